@@ -25,11 +25,12 @@ fn filled(cluster: &mut ProcessCluster) {
          INSERT INTO t SELECT i, hex(randomblob(1500)) FROM n"
     );
     let create = "CREATE TABLE t(id INTEGER PRIMARY KEY, v TEXT)";
+    // The other table first: at the end of the file its page would be taken for one of `t`.
     for sql in [
-        create,
-        &fill,
         "CREATE TABLE other(a)",
         "INSERT INTO other VALUES(7)",
+        create,
+        &fill,
     ] {
         let answer = cluster.client().execute_sql(cluster.address(leader), sql);
         let _ = answer.expect_success();
