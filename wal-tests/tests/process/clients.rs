@@ -150,6 +150,8 @@ fn the_go_client_works() {
     let go = |words: &[&str]| {
         let mut command = command(&["go"]);
         command.args(words).current_dir(&project);
+        // On a new machine it compiles its own library first.
+        command.env("CGO_ENABLED", "0").env("GOGC", "400");
         command
     };
     if !setup.reaches(go(&["mod", "download"])) {
