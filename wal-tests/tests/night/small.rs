@@ -35,9 +35,14 @@ fn own_bytes(cluster: &ProcessCluster) -> u64 {
 /// Has the node enter the group before it does anything else.
 fn confine(cluster: &mut ProcessCluster, group: &ControlGroup) {
     let script = cluster.data_dir(0).with_file_name("start");
-    let entrance = group.entrance();
-    let (entrance, binary) = (entrance.display(), process::binary().display());
-    let text = format!("#!/bin/sh\necho $$ >{entrance} && exec {binary} \"$@\"\n");
+    let steps = group
+        .entrances()
+        .map(|it| format!("echo $$ >{}", it.display()));
+    let (steps, binary) = (
+        steps.collect::<Vec<_>>().join(" && "),
+        process::binary().display(),
+    );
+    let text = format!("#!/bin/sh\n{steps} && exec {binary} \"$@\"\n");
     std::fs::write(&script, text).unwrap();
     std::fs::set_permissions(&script, Permissions::from_mode(0o755)).unwrap();
     cluster.use_binary(&script);
@@ -47,9 +52,11 @@ fn confine(cluster: &mut ProcessCluster, group: &ControlGroup) {
 fn a_small_machine_bears_a_large_database() {
     let mib = std::env::var("WAL_SMALL_MIB").map_or(160, |mib| mib.parse().unwrap());
     let group = ControlGroup::create(MEMORY_BYTES);
-    // What the node would find out by itself in a group.
+    // What the node finds out by itself in a group.
     let heap = (MEMORY_BYTES / 2).to_string();
-    let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &["-db-max-heap", &heap]);
+    let told = ["-db-max-heap", &heap];
+    let flags = if group.is_ok() { &[][..] } else { &told };
+    let mut cluster = ProcessCluster::prepare(1, &Formation::Join, flags);
     match &group {
         Ok(group) => confine(&mut cluster, group),
         // Past the harness, which keeps what tests print that pass.
