@@ -2,18 +2,18 @@
 
 use std::io::{self, Read, Write};
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::SystemTime;
 
 use chrono::{DateTime, Utc};
 use object_store::aws::AmazonS3ConfigKey;
-use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::{Attribute, Attributes, GetOptions, ObjectStore, PutMultipartOptions};
+use object_store::{Attribute, Attributes, GetOptions};
 
 use crate::clouds;
 use crate::error::Error;
-use crate::store::{Download, Parts, Waiting};
+use crate::objects::Objects;
+use crate::parts::Parts;
+use crate::store::{Download, Waiting};
 
 /// Where the object is, in the words of rqlite's files.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -56,7 +56,7 @@ pub enum PlaceAddress {
 /// A place for a backup.
 pub struct Place {
     runtime: Waiting,
-    objects: Arc<dyn ObjectStore>,
+    objects: Objects,
     path: Path,
     /// Files have no metadata.
     has_metadata: bool,
@@ -116,12 +116,8 @@ impl Place {
         parts.pop();
         let path = Path::from_iter(parts).join(file);
         let id = (Attribute::Metadata(ID.into()), id.to_owned());
-        let options = PutMultipartOptions {
-            attributes: Attributes::from_iter(self.has_metadata.then_some(id)),
-            ..PutMultipartOptions::default()
-        };
-        let begun = self.objects.put_multipart_opts(&path, options);
-        let begun = self.runtime.block_on(begun);
+        let attributes = Attributes::from_iter(self.has_metadata.then_some(id));
+        let begun = self.runtime.block_on(self.objects.begin(&path, attributes));
         let begun = begun.map_err(|source| self.failed(source))?;
         let mut parts = Parts::new(&self.runtime, begun, bytes);
         write(&mut parts).map_err(Error::file(self.path.as_ref().as_ref()))?;
@@ -148,12 +144,9 @@ impl Place {
     }
 }
 
-fn connect(address: &PlaceAddress) -> object_store::Result<(Arc<dyn ObjectStore>, &str)> {
+fn connect(address: &PlaceAddress) -> object_store::Result<(Objects, &str)> {
     Ok(match address {
-        PlaceAddress::Directory { dir, name } => {
-            let store = LocalFileSystem::new_with_prefix(dir)?.with_fsync(true);
-            (Arc::new(store), name)
-        }
+        PlaceAddress::Directory { dir, name } => (Objects::directory(dir)?, name),
         PlaceAddress::Gcs {
             bucket,
             name,
@@ -163,7 +156,7 @@ fn connect(address: &PlaceAddress) -> object_store::Result<(Arc<dyn ObjectStore>
             if !credentials_path.is_empty() {
                 builder = builder.with_service_account_path(credentials_path);
             }
-            (Arc::new(builder.build()?), name)
+            (Objects::cloud(builder.build()?), name)
         }
         PlaceAddress::S3 {
             endpoint,
@@ -189,7 +182,7 @@ fn connect(address: &PlaceAddress) -> object_store::Result<(Arc<dyn ObjectStore>
             let endpoint = builder.get_config_value(&AmazonS3ConfigKey::Endpoint);
             let is_virtual = !force_path_style && endpoint.is_none();
             let builder = builder.with_virtual_hosted_style_request(is_virtual);
-            (Arc::new(builder.build()?), path)
+            (Objects::cloud(builder.build()?), path)
         }
     })
 }

@@ -5,7 +5,6 @@ use std::fs::{File, FileTimes};
 use std::io::{self, BufRead as _, BufReader, Read, Write};
 use std::ops::{Deref, Range};
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -14,11 +13,9 @@ use chrono::{DateTime, SecondsFormat, Utc};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use object_store::aws::AmazonS3Builder;
-use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{
-    Attribute, Attributes, GetResult, GetResultPayload, MultipartUpload, ObjectStore,
-    ObjectStoreExt as _, PutMultipartOptions, PutOptions, WriteMultipart,
+    Attribute, Attributes, GetResult, GetResultPayload, ObjectStoreExt as _, PutOptions,
 };
 use tokio::runtime::{Builder, Runtime};
 use url::Url;
@@ -26,12 +23,14 @@ use url::Url;
 use crate::clouds;
 use crate::error::Error;
 use crate::name::{Kind, Name};
+use crate::objects::Objects;
+use crate::parts::Parts;
 use crate::sealed::{ArchiveKey, Opener, Sealer, is_sealed, sealed_head};
 
 /// Where an archive is.
 pub struct Store {
     runtime: Waiting,
-    objects: Arc<dyn ObjectStore>,
+    objects: Objects,
     below: Path,
     time_key: &'static str,
     /// Whether it speaks S3, where Litestream has other folders.
@@ -59,26 +58,21 @@ impl Store {
         };
         let url = Url::parse(address).map_err(|error| refused(error.to_string()))?;
         let runtime = Waiting::new().map_err(|error| refused(error.to_string()))?;
-        let (mut time_key, mut directory) = ("litestream-timestamp", None);
+        let (mut time_key, mut directory) = ("litestream-timestamp", None::<PathBuf>);
         let plain = format!("{}://{}", url.scheme(), url.host_str().unwrap_or_default());
-        let opened: Result<Arc<dyn ObjectStore>, _> = match url.scheme() {
-            "s3" => s3(&url, &plain).build().map(|it| Arc::new(it) as _),
-            "gs" => clouds::gcs()
-                .with_url(plain)
-                .build()
-                .map(|it| Arc::new(it) as _),
+        let opened = match url.scheme() {
+            "s3" => s3(&url, &plain).build().map(Objects::cloud),
+            "gs" => clouds::gcs().with_url(plain).build().map(Objects::cloud),
             "az" => {
                 time_key = "litestreamtimestamp";
                 let builder = clouds::azure().with_url(plain);
-                builder.build().map(|it| Arc::new(it) as _)
+                builder.build().map(Objects::azure)
             }
             "file" => {
                 let path = url.to_file_path().map_err(|()| {
                     refused("a directory is named with three slashes and its whole path".to_owned())
                 })?;
-                let store = LocalFileSystem::new_with_prefix(&path);
-                directory = Some(path);
-                store.map(|it| Arc::new(it.with_fsync(true)) as _)
+                Objects::directory(directory.insert(path).as_path())
             }
             other => return Err(refused(format!("{other}:// is no kind of store"))),
         };
@@ -223,7 +217,7 @@ impl Store {
             None if is_sealed(&stored) => Err(Error::damaged(&name, &ENCRYPTED)),
             None => Ok(stored),
             Some(key) => {
-                let mut opened = Vec::with_capacity(stored.len().min(PART_BYTES_MIN));
+                let mut opened = Vec::with_capacity(stored.len());
                 let opener = opener(name, &*stored, key)?;
                 let read = opener.take(bytes).read_to_end(&mut opened);
                 read.map_err(|error| Error::damaged(&name, &error))?;
@@ -265,11 +259,7 @@ impl Store {
     /// `Store`, `File`.
     pub fn upload(&self, name: Name, bytes: u64, time: SystemTime) -> Result<Upload<'_>, Error> {
         let path = self.path(&name);
-        let options = PutMultipartOptions {
-            attributes: self.attributes(time),
-            ..PutMultipartOptions::default()
-        };
-        let begun = self.objects.put_multipart_opts(&path, options);
+        let begun = self.objects.begin(&path, self.attributes(time));
         let begun = self.runtime.block_on(begun).map_err(failed(name))?;
         let parts = Parts::new(&self.runtime, begun, bytes);
         let out = match &self.key {
@@ -424,56 +414,6 @@ impl Write for Upload<'_> {
     }
 }
 
-/// What an object is sent in.
-pub(crate) struct Parts<'a> {
-    runtime: &'a Runtime,
-    writer: Option<WriteMultipart>,
-}
-
-impl<'a> Parts<'a> {
-    /// For an object of about this size.
-    pub(crate) fn new(runtime: &'a Runtime, begun: Box<dyn MultipartUpload>, bytes: u64) -> Self {
-        let part_bytes = usize::try_from(bytes / PARTS_MAX).unwrap_or(usize::MAX);
-        let part_bytes = part_bytes.max(PART_BYTES_MIN);
-        Self {
-            runtime,
-            writer: Some(WriteMultipart::new_with_chunk_size(begun, part_bytes)),
-        }
-    }
-
-    pub(crate) fn finish(mut self) -> object_store::Result<()> {
-        let writer = self.writer.take().expect(UNFINISHED);
-        self.runtime.block_on(writer.finish()).map(drop)
-    }
-}
-
-impl Drop for Parts<'_> {
-    /// What was sent of it would be kept, and paid for.
-    fn drop(&mut self) {
-        if let Some(writer) = self.writer.take() {
-            // The store may be what failed.
-            drop(self.runtime.block_on(writer.abort()));
-        }
-    }
-}
-
-impl Write for Parts<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let writer = self.writer.as_mut().expect(UNFINISHED);
-        // What is on its way is in memory.
-        let room = writer.wait_for_capacity(PARTS_UNDER_WAY_MAX);
-        self.runtime.block_on(room)?;
-        // It starts a task for each part.
-        let _runtime = self.runtime.enter();
-        writer.write(bytes);
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
 /// An object on its way from the store.
 pub(crate) enum Download<'a> {
     /// It is a file, and nobody has to carry it.
@@ -553,11 +493,6 @@ impl Drop for Waiting {
     }
 }
 
-/// S3 takes 10,000 of at least 5 MiB.
-const PARTS_MAX: u64 = 9000;
-const PART_BYTES_MIN: usize = 8 << 20;
-const PARTS_UNDER_WAY_MAX: usize = 3;
 const ENCRYPTED: &str = "it is encrypted; --archive-key names the file with its key";
 const LISTED_AT_ONCE: u32 = 1000;
 const SHORTEST_SLEEP: Duration = Duration::from_millis(10);
-const UNFINISHED: &str = "only its end takes it";

@@ -6,6 +6,8 @@ lost        it is done, and the answer is 500: whoever asks again has it done tw
 cut         it is done, and half of the answer arrives
 late        it is done after a moment
 disordered  a listing in another order
+
+Below `away/` there is one fault only: the second part of an object is throttled a dozen times.
 """
 
 import random
@@ -31,6 +33,7 @@ class Faults:
         self.percent = percent
         self.lock = threading.Lock()
         self.made = 0
+        self.absence = iter(["throttled"] * 12)
 
     def draw(self, is_listing):
         with self.lock:
@@ -42,7 +45,11 @@ class Faults:
             return self.random.choice(FAULTS if is_listing else FAULTS[:4])
 
     def __call__(self, environ, start_response):
-        fault = self.draw("list-type" in environ["QUERY_STRING"])
+        query = environ["QUERY_STRING"]
+        if "/away/" in environ["PATH_INFO"]:
+            fault = next(self.absence, None) if "partNumber=2" in query else None
+        else:
+            fault = self.draw("list-type" in query)
         if fault == "throttled":
             environ["wsgi.input"].read(int(environ.get("CONTENT_LENGTH") or 0))
             start_response("503 Slow Down", [])

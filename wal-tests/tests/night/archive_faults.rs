@@ -51,12 +51,13 @@ fn whatever_a_store_does_an_archive_comes_back() {
             let made = std::fs::read_to_string(&count).unwrap_or_default();
             made.parse::<u32>().is_ok_and(|made| made >= wanted)
         };
+        let at = &format!("endpoint=https://127.0.0.1:{port}&region=here");
         std::thread::scope(|scope| {
+            scope.spawn(|| outlast(&Store::open(&format!("s3://bucket/away?{at}")).unwrap()));
             for thread in 0..THREADS {
                 let (setup, objects, expected, is_enough) =
                     (&setup, &objects, &expected, &is_enough);
                 scope.spawn(move || {
-                    let at = format!("endpoint=https://127.0.0.1:{port}&region=here");
                     let file = setup.path(&format!("{thread}.db"));
                     for round in 0.. {
                         let url = format!("s3://bucket/{thread}/{round}?{at}");
@@ -69,6 +70,20 @@ fn whatever_a_store_does_an_archive_comes_back() {
             }
         });
     });
+}
+
+/// One upload, although the store is away in its middle for longer than a request is repeated.
+fn outlast(store: &Store) {
+    let name = Name {
+        kind: Kind::Whole,
+        first: 1,
+        last: 1,
+    };
+    let bytes: Vec<u8> = (0..5_000_000_u32).flat_map(u32::to_le_bytes).collect();
+    let mut upload = insist(|| store.upload(name, bytes.len() as u64, SystemTime::now()));
+    upload.write_all(&bytes).unwrap();
+    upload.finish().unwrap();
+    assert!(store.get(name).unwrap() == bytes);
 }
 
 /// What the archive of a node has, and the database that comes back from it.
