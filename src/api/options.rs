@@ -59,6 +59,8 @@ pub struct NodeOptions {
     pub settle_time_max: Duration,
     /// Whether there is an archive, which needs the log until it has it.
     pub is_archived: bool,
+    /// Whether the database is still to come from a backup: until then nothing but a load writes.
+    pub awaits_restore: bool,
     /// How often a node that never was a member asks to be one before it gives up; one that starts
     /// a cluster with others asks for at least `settle_time_max`.
     pub join_attempts: u32,
@@ -142,6 +144,7 @@ impl NodeOptions {
             hands_over: true,
             settle_time_max: JOIN_INTERVAL * JOIN_ATTEMPTS,
             is_archived: false,
+            awaits_restore: false,
             join_attempts: JOIN_ATTEMPTS,
             join_interval: JOIN_INTERVAL,
             replica: false,

@@ -180,7 +180,7 @@ pub struct NodeStatus {
     pub log_cut_off: u64,
     /// Whether foreign keys are enforced.
     pub foreign_keys: bool,
-    /// Whether the database exists and everything recovered is applied.
+    /// Whether the database exists, everything recovered is applied, and the node is in service.
     pub ready: bool,
     /// How far this node is.
     pub progress: Option<Progress>,

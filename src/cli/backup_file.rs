@@ -66,6 +66,10 @@ pub(crate) fn restore(from: &str) -> Result<RestoreFrom, ConfigError> {
         return Ok(RestoreFrom::Archive(from.to_owned()));
     }
     let path = Path::new(from);
+    // Only a new node misses it.
+    if !path.exists() {
+        return Ok(RestoreFrom::File(path.to_owned()));
+    }
     let refuse = |problem: String| refusal("auto-restore", path, &problem);
     let mut head = [0];
     let opened = fs::File::open(path);

@@ -125,7 +125,7 @@ impl ServeConfig {
             join_http,
             join_attempts: flags.pace.join_attempts,
             join_interval: flags.pace.join_interval,
-            stores: flags.stores.config(!flags.join.is_empty())?,
+            stores: flags.stores.config(&flags.join, flags.bootstrap_expect)?,
             extensions: flags.extensions_path,
             log,
             upkeep: flags.pace.upkeep(),

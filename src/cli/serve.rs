@@ -11,7 +11,9 @@ use tokio::time::timeout_at;
 
 use wallaby::http::{HttpOptions, Report};
 use wallaby::node::{Node, STACK_BYTES, take_data_dir};
-use wallaby::ops::{Discovery, DiscoveryError, PeersFileError, Reporter, Upkeep, peers_file};
+use wallaby::ops::{
+    Discovery, DiscoveryError, PeersFileError, Reporter, Upkeep, note_restore_pending, peers_file,
+};
 
 use crate::cli::config::ServeConfig;
 use crate::cli::extensions::{self, ExtensionsError};
@@ -103,10 +105,16 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
     }
     config.node.is_archived = config.stores.archive.is_some();
     let stores = Stores::open(config.stores.clone(), &config.data_dir)?;
+    config.node.awaits_restore = stores.restores();
     config.node.recovery = peers_file::read(&config.data_dir)?;
-    if !config.extensions.is_empty() {
-        // Archives are unpacked there.
+    if !config.extensions.is_empty() || stores.restores() {
+        // Archives of extensions are unpacked there, and a restore is noted.
         take_data_dir(&config.node)?;
+    }
+    if stores.restores() {
+        let what = "the note of -auto-restore in the data directory";
+        let noted = note_restore_pending(&config.data_dir);
+        noted.map_err(|source| ServeError::System { what, source })?;
     }
     config.node.extensions = extensions::open(&config.extensions, &config.data_dir)?;
     config.node.join_as.clone_from(&http.join_as);

@@ -43,6 +43,10 @@ pub(crate) struct StoreFlags {
     /// says where a backup is.
     #[arg(long, value_name = "FILE|URL")]
     auto_restore: Option<String>,
+    /// File with the key of the archive in -auto-restore, if that is not -archive-key; empty: it is
+    /// not encrypted.
+    #[arg(long, value_name = "FILE")]
+    auto_restore_key: Option<String>,
 }
 
 /// What the flags ask for.
@@ -53,6 +57,7 @@ pub(crate) struct StoreConfig {
     pub(crate) archive_rate: u64,
     pub(crate) backup: Option<AutoBackupOptions>,
     pub(crate) restore: Option<RestoreFrom>,
+    pub(crate) restore_key: Option<PathBuf>,
 }
 
 impl StoreFlags {
@@ -61,7 +66,11 @@ impl StoreFlags {
     /// # Errors
     ///
     /// What makes no sense.
-    pub(crate) fn config(&self, joins: bool) -> Result<StoreConfig, ConfigError> {
+    pub(crate) fn config(
+        &self,
+        join: &[String],
+        expected: u64,
+    ) -> Result<StoreConfig, ConfigError> {
         let shortest = Duration::from_secs(1);
         if self.archive_pages_int < shortest || self.archive_copy_int < self.archive_pages_int {
             let why = "-archive-pages-int is 1s or more, and -archive-copy-int not shorter";
@@ -69,11 +78,16 @@ impl StoreFlags {
         }
         let is_given = |text: &&String| !text.is_empty();
         let restore = self.auto_restore.as_ref().filter(is_given);
-        if restore.is_some() && joins {
+        // Nodes that expect each other found a cluster, and join none.
+        if restore.is_some() && !join.is_empty() && expected == 0 {
             let why = "auto-restoring cannot be used when joining a cluster";
             return Err(ConfigError::Together(why));
         }
         let archive = self.archive.as_ref().filter(is_given);
+        if restore.is_some() && restore == archive {
+            let why = "-auto-restore begins a new cluster, whose -archive needs a path of its own";
+            return Err(ConfigError::Together(why));
+        }
         let backup = self.auto_backup.as_ref().filter(is_given);
         Ok(StoreConfig {
             archive: archive.map(|address| ArchiveOptions {
@@ -89,6 +103,10 @@ impl StoreFlags {
                 .map(|path| backup_file::backup(path.as_ref()))
                 .transpose()?,
             restore: restore.map(|from| backup_file::restore(from)).transpose()?,
+            restore_key: match &self.auto_restore_key {
+                None => self.archive_key.clone(),
+                Some(file) => Some(file).filter(is_given).map(PathBuf::from),
+            },
         })
     }
 }

@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use pages::StartLock;
 use wallaby::archive::{self, ArchiveKey, Place, Store};
 use wallaby::node::Node;
-use wallaby::node::files::IDENTITY;
 use wallaby::ops::{self, ArchiveOptions, AutoBackupOptions, Background, RestoreSource};
 
 use crate::cli::backup_file::RestoreFrom;
@@ -45,9 +45,11 @@ impl Stores {
         });
         let backup = config.backup.map(|it| Ok((Place::open(&it.address)?, it)));
         let is_pending = data_dir.join(ops::RESTORE_PENDING).exists();
-        let is_new = is_pending || !data_dir.join(IDENTITY).exists();
+        let is_new = is_pending || !data_dir.join(StartLock::FILE_NAME).exists();
         let restore = config.restore.filter(|_| is_new);
-        let restore = restore.map(|from| source(from, open)).transpose()?;
+        let restore = restore
+            .map(|from| source(from, config.restore_key.as_deref()))
+            .transpose()?;
         Ok(Self {
             archive,
             proved: proved.transpose()?,
@@ -55,6 +57,11 @@ impl Stores {
             restore: restore.flatten(),
             data_dir: data_dir.to_owned(),
         })
+    }
+
+    /// Whether the database is to come from one of them.
+    pub(crate) const fn restores(&self) -> bool {
+        self.restore.is_some()
     }
 
     /// Starts what uses them, until the result is dropped.
@@ -76,15 +83,19 @@ impl Stores {
     }
 }
 
-fn source(
-    from: RestoreFrom,
-    open: impl Fn(&str) -> Result<Store, archive::Error>,
-) -> Result<Option<RestoreSource>, archive::Error> {
+fn source(from: RestoreFrom, key: Option<&Path>) -> Result<Option<RestoreSource>, archive::Error> {
     let (address, goes_on) = match from {
         RestoreFrom::Archive(address) => {
-            return Ok(Some(RestoreSource::Archive(open(&address)?)));
+            let key = key.map(ArchiveKey::read).transpose()?;
+            let store = Store::open(&address)?.with_key(key);
+            return Ok(Some(RestoreSource::Archive(store)));
         }
-        RestoreFrom::File(path) => return Ok(Some(RestoreSource::File(path))),
+        RestoreFrom::File(file) => {
+            return match file.metadata() {
+                Ok(_) => Ok(Some(RestoreSource::File(file))),
+                Err(source) => Err(archive::Error::File { file, source }),
+            };
+        }
         RestoreFrom::Place(address, goes_on) => (address, goes_on),
     };
     let place = Place::open(&address)?;

@@ -54,6 +54,9 @@ pub(super) async fn answer(
     if !parameters.flag("noleader") && server.node.leader().is_none() {
         return refusal::refused(&Refusal::LeaderNotFound, &envelope);
     }
+    if let Err(refusal) = server.node.check_restored() {
+        return refusal::refused(&refusal, &envelope);
+    }
     if let Some(key) = key
         && let Err(refusal) = server.node.check_key(&request, key)
         && !matches!(refusal, Refusal::AnswerLost(_))

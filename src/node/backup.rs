@@ -114,6 +114,7 @@ impl Node {
     pub fn backup(&self, request: BackupRequest) -> BoxFuture<'_, Result<Backup, Refusal>> {
         Box::pin(async move {
             let inner = self.inner()?;
+            inner.check_restored()?;
             let place = Arc::clone(&inner.backups).try_acquire_owned();
             let place = place.map_err(|_| {
                 Refusal::Busy(format!("{BACKUPS_MAX} backups are being sent already"))

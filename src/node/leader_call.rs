@@ -305,6 +305,7 @@ impl Inner {
         requests: Vec<(Request, Option<WriteKey>)>,
         timeout: Duration,
     ) -> Result<Vec<Result<WriteBrief, Refusal>>, NotLed> {
+        self.check_restored()?;
         let deadline = Instant::now() + timeout;
         let mut briefs = Vec::with_capacity(requests.len());
         let mut requests = requests.into_iter().peekable();

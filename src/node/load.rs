@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver as _;
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::preparation::{Preparation, alone, remarked};
 use super::routing::{KeyOnTheWay, Route, Vacancy};
@@ -27,6 +28,7 @@ use crate::api::write_key::WriteKey;
 use crate::api::{Refusal, Served};
 use crate::peers::leader_call::{Done, LeaderAnswer, LeaderCall, Work};
 use crate::peers::wire::{self, kind};
+use crate::raft::LeaderId;
 use crate::replica::disk_space::reserve;
 use crate::replica::owner::Load;
 use crate::replica::receipts::Past;
@@ -153,6 +155,15 @@ impl Inner {
         key: Option<WriteKey>,
         timeout: Duration,
     ) -> Result<Served, NotLed> {
+        let turn = self.turn_to_load(key)?;
+        self.load_in(turn, upload, tables, key, timeout).await
+    }
+
+    /// The leadership under which a load is committed or not at all, and the one place for it.
+    pub(super) fn turn_to_load(
+        &self,
+        key: Option<WriteKey>,
+    ) -> Result<(LeaderId, OwnedSemaphorePermit), NotLed> {
         let Some(leader) = self.cluster.leading() else {
             return Err(None);
         };
@@ -160,10 +171,22 @@ impl Inner {
             return Err(Some(refusal));
         }
         let place = Arc::clone(&self.loads).try_acquire_owned();
-        let Ok(_place) = place else {
+        let Ok(place) = place else {
             let why = "another load is under way; send this one again later".to_owned();
             return Err(Some(Refusal::Busy(why)));
         };
+        Ok((leader, place))
+    }
+
+    /// A load whose turn it is.
+    pub(super) async fn load_in(
+        self: &Arc<Self>,
+        (leader, _place): (LeaderId, OwnedSemaphorePermit),
+        upload: &Arc<Upload>,
+        tables: &[String],
+        key: Option<WriteKey>,
+        timeout: Duration,
+    ) -> Result<Served, NotLed> {
         let patience = timeout + time_for(upload.bytes());
         let preparation = Preparation {
             upload: Arc::clone(upload),

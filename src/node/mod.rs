@@ -6,7 +6,7 @@
 //! | `read`, `read_index` | the read levels |
 //! | `leader_call`, `relay`, `handler` | what is asked of the leader, and what peers ask |
 //! | `backup`, `load`, `preparation`, `upkeep` | whole databases; checkpoints |
-//! | `archiving` | what the archive is made of |
+//! | `archiving`, `restoring` | what the archive is made of; a database that is still to come |
 //! | `open`, `tasks`, `close`, `offline` | the life of a node |
 //! | `status`, `footprint`, `facts`, `under_way` | what it says of itself |
 //! | `decoders` | the door of the fuzz targets |
@@ -37,6 +37,7 @@ mod preparation;
 mod read;
 mod read_index;
 mod relay;
+mod restoring;
 mod routing;
 pub(crate) mod running;
 mod status;

@@ -363,6 +363,7 @@ impl Assembly {
             images: Arc::clone(&self.images),
             backups: Arc::new(Semaphore::new(BACKUPS_MAX)),
             loads: Arc::new(Semaphore::new(1)),
+            awaits_restore: AtomicBool::new(self.options.awaits_restore),
         });
         drop(self.handler_node.set(Arc::downgrade(&inner)));
         tokio::spawn(Arc::clone(&self.member_changes).finish_changes());

@@ -1,6 +1,6 @@
 //! The node: its public face, and the routing of requests to whoever leads.
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -82,6 +82,8 @@ pub(crate) struct Inner {
     pub(crate) backups: Arc<Semaphore>,
     /// The place for a load.
     pub(crate) loads: Arc<Semaphore>,
+    /// Whether the database is still to come from a backup.
+    pub(crate) awaits_restore: AtomicBool,
 }
 
 impl Node {
@@ -256,6 +258,7 @@ impl Inner {
         if self.cluster.leading().is_none() {
             return Err(None);
         }
+        self.check_restored()?;
         let (reply, raft_index) = self.writes.write(write).await?;
         Ok(served(
             reply,

@@ -250,7 +250,16 @@ impl Inner {
         status.log_written = self.cluster.log.written();
         status.log_cut_off = self.cluster.log.cut_off();
         status.foreign_keys = self.receipts.foreign_keys().load(Ordering::Relaxed);
-        status.ready = state.fence.last_data.is_some() && status.out_of_service.is_none();
+        status.start_blocked = status
+            .start_blocked
+            .take()
+            .or_else(|| self.restore_awaited());
+        let hindrances = [
+            &status.out_of_service,
+            &status.removed,
+            &status.start_blocked,
+        ];
+        status.ready = state.fence.last_data.is_some() && hindrances.iter().all(|it| it.is_none());
         let readers = self.cluster.watches.readers.get();
         status.readers = readers.map(Readers::load).unwrap_or_default();
         status.checkpoint_blocked = self.checkpoint_blocked();

@@ -57,7 +57,7 @@ struct Work {
 impl Work {
     fn run(mut self, pauses: &Pauses) {
         while pauses.wait(self.options.interval) {
-            if !self.node.leads() {
+            if !self.node.leads() || self.node.check_restored().is_err() {
                 self.last = None;
                 continue;
             }

@@ -2,14 +2,14 @@
 
 use std::fs::File;
 use std::io::{self, Read};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use archive::{Place, Store, Target};
 use tokio::runtime::Handle;
 
 use super::background::{Background, Pauses};
-use crate::node::{Node, Refusal};
+use crate::node::{Content, Node, Refusal};
 
 /// Where the database comes from.
 pub enum RestoreSource {
@@ -31,8 +31,19 @@ enum AutoRestoreError {
     Read(#[from] io::Error),
     #[error("{0}")]
     Sql(String),
-    #[error("clients have written meanwhile; load it by hand if it is to replace that")]
-    Written,
+    #[error("there is nothing in it; name another backup, or start without -auto-restore")]
+    Empty,
+}
+
+/// Notes in the data directory that its database is to be restored, for a start that follows a
+/// crash. To be called before the node is opened.
+///
+/// # Errors
+///
+/// What the system said.
+pub fn note_pending(dir: &Path) -> io::Result<()> {
+    File::create(dir.join(PENDING))?;
+    File::open(dir)?.sync_all()
 }
 
 /// Loads it as soon as this node leads a cluster whose database is empty, unless another one was
@@ -57,12 +68,9 @@ struct Work {
 
 impl Work {
     fn run(self, pauses: &Pauses) {
-        let pending = self.dir.join(PENDING);
-        if let Err(error) = File::create(&pending) {
-            tracing::warn!(%error, "a start that follows this one will not restore anything");
-        }
         if self.load_once(pauses) {
-            drop(std::fs::remove_file(pending));
+            drop(std::fs::remove_file(self.dir.join(PENDING)));
+            self.node.note_restored();
         }
     }
 
@@ -70,19 +78,17 @@ impl Work {
     fn load_once(&self, pauses: &Pauses) -> bool {
         let mut pause = LOOK_AGAIN;
         while pauses.wait(pause) {
-            let Ok(image) = self.runtime.block_on(self.node.image()) else {
-                continue;
-            };
-            // What everybody begins with has one page.
-            if image.page_count() > 1 {
-                if pause == TRY_AGAIN {
-                    tracing::error!("clients have written meanwhile, so nothing is restored");
+            match self.is_untouched() {
+                Ok(false) => {
+                    if pause == TRY_AGAIN {
+                        tracing::warn!(
+                            "the database has come another way; this node restores none"
+                        );
+                    }
+                    return true;
                 }
-                return true;
-            }
-            drop(image);
-            if !self.node.leads() {
-                continue;
+                Ok(true) if self.node.leads() => {}
+                Ok(true) | Err(_) => continue,
             }
             match self.load() {
                 Ok(()) => {
@@ -96,6 +102,10 @@ impl Work {
             }
         }
         false
+    }
+
+    fn is_untouched(&self) -> Result<bool, Refusal> {
+        self.runtime.block_on(self.node.is_untouched())
     }
 
     fn load(&self) -> Result<(), AutoRestoreError> {
@@ -127,16 +137,15 @@ impl Work {
             upload = self.runtime.block_on(upload.push(&piece[..bytes]))?;
         }
         let upload = self.runtime.block_on(upload.finish())?;
-        // What was acknowledged meanwhile is not replaced.
-        if self.runtime.block_on(self.node.image())?.page_count() > 1 {
-            return Err(AutoRestoreError::Written);
+        if upload.content()? == Content::Nothing {
+            return Err(AutoRestoreError::Empty);
         }
-        let loading = self.node.load(upload, Vec::new(), None, PATIENCE, None);
-        let served = self.runtime.block_on(loading)?;
-        served
-            .reply
-            .error
-            .map_or(Ok(()), |error| Err(AutoRestoreError::Sql(error)))
+        let served = self.runtime.block_on(self.node.restore(upload, PATIENCE))?;
+        match served.reply.error {
+            Some(error) => Err(AutoRestoreError::Sql(error)),
+            None if self.is_untouched()? => Err(AutoRestoreError::Empty),
+            None => Ok(()),
+        }
     }
 }
 

@@ -13,7 +13,9 @@ mod upkeep;
 pub use archive_proof::prove;
 pub use archiver::{ArchiveOptions, archive};
 pub use auto_backup::{AutoBackupOptions, back_up};
-pub use auto_restore::{PENDING as RESTORE_PENDING, RestoreSource, restore};
+pub use auto_restore::{
+    PENDING as RESTORE_PENDING, RestoreSource, note_pending as note_restore_pending, restore,
+};
 pub use background::Background;
 pub use discovery::{Discovery, DiscoveryError, DiscoveryOptions, Reporter};
 pub use peers_file::PeersFileError;

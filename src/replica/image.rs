@@ -313,6 +313,17 @@ impl ImageReader {
         self.manifest.hash.to_string()
     }
 
+    /// How often the schema has changed, as SQLite counts it in page 1.
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::read`].
+    pub fn schema_cookie(&self) -> io::Result<u32> {
+        let mut page = vec![0; self.manifest().page_size.len()];
+        self.read(PageNumber::FIRST, &mut page)?;
+        Ok(u32::from_be_bytes([page[40], page[41], page[42], page[43]]))
+    }
+
     /// The next run of whole pages; `None` after the last one. Errors are texts for the log.
     pub async fn next(&mut self) -> Option<Result<Bytes, String>> {
         if self.next > u64::from(self.manifest.page_count.0) {

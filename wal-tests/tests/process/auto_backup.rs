@@ -69,3 +69,115 @@ fn a_cluster_is_backed_up_when_it_changed_and_another_one_begins_with_that() {
     );
     assert!(!data.exists(), "nothing was touched");
 }
+
+/// The archive is not there at first. It has no key, and the new one has.
+#[test]
+fn nobody_writes_before_the_database_is_restored() {
+    let dir = tempfile::tempdir().unwrap();
+    let url = |name| format!("file://{}", dir.path().join(name).display());
+    let mut old = ProcessCluster::start(1, &Formation::Join, &["-archive", &url("away")]);
+    let client = old.client().clone();
+    let table = "CREATE TABLE t AS SELECT 7 AS v";
+    let _ = client.execute_sql(old.address(0), table).expect_success();
+    old.wait("the first copy", |_| {
+        let is_there = run(&["verify", &url("away")]).status.success();
+        is_there.then_some(()).ok_or("none yet".to_owned())
+    });
+    assert!(old.stop(0).success());
+
+    fs::create_dir(dir.path().join("old")).unwrap();
+    let key = dir.path().join("key").display().to_string();
+    assert!(run(&["keygen", &key]).status.success());
+    let (from, to) = (url("old"), url("new"));
+    let flags = [
+        "-auto-restore",
+        &from,
+        "-auto-restore-key=",
+        "-archive",
+        &to,
+        "-archive-key",
+        &key,
+    ];
+    let mut cluster = ProcessCluster::prepare(3, &Formation::Expect, &flags);
+    (0..3).for_each(|node| cluster.start_node(node));
+    for address in cluster.addresses() {
+        for path in ["/db/execute", "/db/request", "/db/execute?queue"] {
+            cluster.wait("the refusal", |_| {
+                let body = br#"["CREATE TABLE t(v)"]"#;
+                let answer = client.post(&address, path, "application/json", body);
+                let answer = answer.map_err(|error| format!("{error:?}"))?;
+                assert!(answer.status >= 500, "{}", answer.body);
+                let is_said = answer.body.contains("being restored");
+                is_said.then_some(()).ok_or(answer.body)
+            });
+        }
+        for path in ["/readyz", "/db/backup"] {
+            assert_eq!(client.get(&address, path).unwrap().status, 503, "{path}");
+        }
+    }
+    cluster.kill(0);
+    cluster.start_node(0);
+    fs::rename(dir.path().join("away"), dir.path().join("old")).unwrap();
+    cluster.wait_all_ready();
+    let leader = cluster.wait_leader();
+    let address = cluster.address(leader);
+    let _ = client
+        .execute_sql(address, "UPDATE t SET v = v + 1")
+        .expect_success();
+    let rows = client.query(address, "strong", "SELECT v FROM t");
+    assert_eq!(rows.unwrap(), [[json!(8)]]);
+}
+
+#[test]
+fn a_backup_without_tables_is_restored_and_not_needed_again() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let backup = rusqlite::Connection::open(file.path()).unwrap();
+    backup.execute_batch("PRAGMA user_version = 3").unwrap();
+    let flags = ["-auto-restore", file.path().to_str().unwrap()];
+    let mut cluster = ProcessCluster::start(3, &Formation::Expect, &flags);
+    drop((backup, file));
+    cluster.kill(0);
+    cluster.start_node(0);
+    cluster.wait_ready(0);
+}
+
+/// The first leader stands still while it checks the file, and another one restores it.
+#[test]
+fn a_deposed_leader_restores_nothing_over_what_was_acknowledged() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let rows = "CREATE TABLE old(v UNIQUE);
+        WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n WHERE i < 200000)
+        INSERT INTO old SELECT randomblob(8) FROM n";
+    let backup = rusqlite::Connection::open(file.path()).unwrap();
+    backup.execute_batch(rows).unwrap();
+    let bytes = file.path().metadata().unwrap().len();
+    let flags = ["-auto-restore", file.path().to_str().unwrap()];
+    let mut cluster = ProcessCluster::prepare(3, &Formation::Expect, &flags);
+    (0..3).for_each(|node| cluster.start_node(node));
+    let first = cluster.wait("a node to have the file", |cluster| {
+        let has_it = |node: &usize| {
+            let open = fs::read_dir(format!("/proc/{}/fd", cluster.process_id(*node))).unwrap();
+            let mut open = open.flatten().filter_map(|it| it.path().read_link().ok());
+            // On a busy machine the moment may be missed.
+            cluster.log_text(*node).contains("is restored")
+                || open
+                    .any(|it| it != file.path() && it.metadata().is_ok_and(|it| it.len() == bytes))
+        };
+        (0..3).find(has_it).ok_or("none yet".to_owned())
+    });
+    std::thread::sleep(Duration::from_millis(20));
+    cluster.pause(first);
+    let next = cluster.wait_leader_other_than(first);
+    cluster.wait_ready(next);
+    let (client, address) = (cluster.client().clone(), cluster.address(next).to_owned());
+    let _ = client
+        .execute_sql(&address, "CREATE TABLE new(v)")
+        .expect_success();
+    cluster.resume(first);
+    cluster.wait_ready(first);
+    cluster.wait_converged();
+    assert_eq!(
+        client.query(&address, "none", "SELECT * FROM new"),
+        Ok(Vec::new())
+    );
+}
