@@ -104,7 +104,7 @@ impl Work {
         let mut failures = 0_u32;
         while pauses.wait(INTERVAL * 2_u32.pow(failures.min(DOUBLINGS_MAX))) {
             let node = &self.route.node;
-            let result = if node.leads() {
+            let result = if node.leads() && node.check_restored().is_ok() {
                 self.lead()
             } else {
                 self.session = None;
@@ -119,8 +119,9 @@ impl Work {
                     self.route.node.note_archive(|status| status.failure = None);
                 }
                 Err(error) => {
-                    // What the store has got of it is found out anew.
-                    self.session = None;
+                    // What the store has got of it is found out anew; but without the copy that is
+                    // on its way there may be nothing yet to go on from.
+                    self.session = self.session.take().filter(Session::is_sending);
                     failures = failures.saturating_add(1);
                     let counters = self.route.node.counters();
                     counters.count(NodeCounter::ArchiveFailures);
@@ -146,17 +147,21 @@ impl Work {
 
     fn lead(&mut self) -> Result<(), ArchiveError> {
         self.check()?;
-        let mut session = match self.session.take() {
+        let session = match self.session.take() {
             Some(session) => session,
             None => match Session::resume(&self.route)? {
                 Some(session) => session,
                 None => Session::begin(&self.route, self.options.keep)?,
             },
         };
+        let mut session = self.session.insert(session);
         if !session.send_log(&self.route, u64::MAX)? {
             let why = "the log does not go back to where it ends";
-            self.note_hole(session.state.index, why);
-            session = Session::begin(&self.route, self.options.keep)?;
+            let after = session.state.index;
+            self.session = None;
+            self.note_hole(after, why);
+            let begun = Session::begin(&self.route, self.options.keep)?;
+            session = self.session.insert(begun);
         }
         let goes_on = session.send_pages(&self.route, &self.options)?;
         let index = session.state.index;
@@ -164,7 +169,9 @@ impl Work {
             status.index = index;
             status.complete_at = Some(SystemTime::now());
         });
-        self.session = goes_on.then_some(session);
+        if !goes_on {
+            self.session = None;
+        }
         Ok(())
     }
 
@@ -221,8 +228,8 @@ impl Work {
     }
 }
 
-/// How long after a commit its delta is sent.
-const INTERVAL: Duration = Duration::from_secs(1);
+/// How long after a commit its delta is sent: a second, less the time for its way.
+const INTERVAL: Duration = Duration::from_millis(850);
 /// Up to a minute between two attempts.
 const DOUBLINGS_MAX: u32 = 6;
 /// A store that does not answer once is nothing to be told.

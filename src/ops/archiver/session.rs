@@ -22,6 +22,8 @@ pub(super) struct Session {
     pages_sent: Instant,
     whole_made: SystemTime,
     sending: Option<Sending>,
+    /// Whether pages of an earlier session were on their way when this one looked at the archive.
+    is_provisional: bool,
 }
 
 /// Pages on their way, and the name under which they arrive.
@@ -31,6 +33,7 @@ impl Session {
     /// Goes on where the archive ends; `None`: there is none that one could go on with.
     pub(super) fn resume(route: &Route) -> Result<Option<Self>, ArchiveError> {
         let (store, (cluster, _, applied_index)) = (&route.store, route.node.identity()?);
+        let is_provisional = route.is_sending.load(Ordering::Acquire);
         let Some(whole) = archive::wholes(store)?.pop() else {
             return Ok(None);
         };
@@ -76,6 +79,7 @@ impl Session {
             pages_sent: Instant::now(),
             whole_made: UNIX_EPOCH + Duration::from_micros(whole.time.0),
             sending: None,
+            is_provisional,
         }))
     }
 
@@ -95,17 +99,27 @@ impl Session {
             pages_sent: Instant::now(),
             whole_made: SystemTime::now(),
             sending: None,
+            is_provisional: false,
         };
         session.send_image(route, image, None, keep);
         Ok(session)
     }
 
+    /// Whether pages of this session are on their way.
+    pub(super) const fn is_sending(&self) -> bool {
+        self.sending.is_some()
+    }
+
     /// Sends what was committed since, up to an entry. `false`: the log does not have it any more.
     pub(super) fn send_log(&mut self, route: &Route, upto: u64) -> Result<bool, ArchiveError> {
+        // Under load there is always more by the time that the store has answered: whoever went on
+        // with that would make an object of each commit, and never get to the pages.
+        let (_, _, applied_index) = route.node.identity()?;
+        let last = upto.min(applied_index);
         loop {
             let after = self.state.index;
             let end = after.saturating_add(BATCH_ENTRIES_MAX);
-            let deltas = route.node.deltas_after(after, upto.min(end), SEND_BYTES)?;
+            let deltas = route.node.deltas_after(after, last.min(end), SEND_BYTES)?;
             let Some(deltas) = deltas else {
                 return Ok(false);
             };
@@ -114,22 +128,26 @@ impl Session {
             if deltas.entries.is_empty() && !is_needed {
                 return Ok(true);
             }
-            let begin = self.state;
+            let mut next = self.state;
             for (position, delta) in &deltas.entries {
-                self.state.pass(*position, delta, &mut self.changed);
+                next.pass(*position, delta, &mut self.changed);
             }
-            self.state.index = deltas.last;
-            send_batch(route, begin, deltas)?;
+            next.index = deltas.last;
+            send_batch(route, self.state, deltas)?;
+            self.state = next;
         }
     }
 
-    /// Sends pages if it is time for that. `false`: a whole copy has arrived, and it is time to
-    /// look whether another cluster writes here.
+    /// Sends pages if it is time for that. `false`: the archive is to be looked at anew, for the
+    /// pages of an earlier session, or after a whole copy for another cluster that writes here.
     pub(super) fn send_pages(
         &mut self,
         route: &Route,
         options: &ArchiveOptions,
     ) -> Result<bool, ArchiveError> {
+        if self.is_provisional {
+            return Ok(route.is_sending.load(Ordering::Acquire));
+        }
         if let Some(Sending(thread)) = self.sending.take() {
             if !thread.is_finished() {
                 self.sending = Some(Sending(thread));
@@ -148,8 +166,7 @@ impl Session {
         let age = self.whole_made.elapsed().unwrap_or(Duration::MAX);
         let is_whole = age >= options.whole_interval || route.is_outrun.load(Ordering::Acquire);
         let is_due = self.pages_sent.elapsed() >= options.changes_interval;
-        let is_busy = route.is_sending.load(Ordering::Acquire);
-        if is_busy || self.changed.is_empty() || !(is_whole || is_due) {
+        if self.changed.is_empty() || !(is_whole || is_due) {
             return Ok(true);
         }
         let image = route.runtime.block_on(route.node.image())?;
