@@ -1,6 +1,7 @@
 //! The test programs of the workspace, as cargo builds them.
 
 use std::env;
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -99,13 +100,21 @@ fn program(message: &Value) -> Result<Option<Program>, String> {
 }
 
 /// A command of the cargo that this one was started by, in the root of the workspace.
+#[must_use]
+pub fn cargo(arguments: &[&str]) -> Command {
+    let mut command = builder(&env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    command.args(arguments);
+    command
+}
+
+/// A program that has cargo build something, in the root of the workspace.
 ///
 /// What cargo tells a program about its package would be taken for news by build scripts (ring's
 /// watches these variables), and half of the dependencies would be compiled again each time.
 #[must_use]
-pub fn cargo(arguments: &[&str]) -> Command {
-    let mut command = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    command.args(arguments).current_dir(root());
+pub fn builder(program: &OsStr) -> Command {
+    let mut command = Command::new(program);
+    command.current_dir(root());
     for (name, _) in env::vars_os() {
         let told = name.to_string_lossy();
         if told.starts_with("CARGO_MANIFEST_") || told.starts_with("CARGO_PKG_") {

@@ -39,8 +39,8 @@ pub(crate) enum Linked {
 ///
 /// zig is the C compiler and the linker: it has both libraries, also in old versions, for every
 /// processor. With the system's own tools, the binary would only run where the C library is as
-/// young as here. Linked by Rust's own linker, and optimised a step less, the static one was 1.5 MB
-/// smaller, and an insert took half as much processor time again.
+/// young as here. Rust's own linker brings another C library, which is suspected of making inserts
+/// slower.
 pub(crate) fn build(processor: Processor, linked: Linked) -> Result<PathBuf, String> {
     let name = processor.name;
     let (target, asked) = match linked {
@@ -54,14 +54,15 @@ pub(crate) fn build(processor: Processor, linked: Linked) -> Result<PathBuf, Str
         }
     };
     println!("== building for {asked}");
-    let words = ["zigbuild", "--locked", "--profile", "dist"];
-    let status = programs::cargo(&words)
-        .args(["--bin", "wallaby", "--target", &asked])
+    let script = programs::root().join("tools/packaging/small.ld");
+    let status = programs::builder("cargo-zigbuild".as_ref())
+        .args(["rustc", "--locked", "--profile", "dist", "--package", "cli"])
+        .args(["--bin", "wallaby", "--target", &asked, "--"])
+        .arg(format!("-Clink-arg=-Wl,-T,{}", script.display()))
         .env("WALLABY_COMMIT", commit())
         .env("RUSTFLAGS", shorter_paths())
-        .status()
-        .map_err(|error| format!("cargo does not start: {error}"))?;
-    if !status.success() {
+        .status();
+    if !status.is_ok_and(|status| status.success()) {
         return Err(format!(
             "that needs `pip install cargo-zigbuild` and `rustup target add {target}`"
         ));
