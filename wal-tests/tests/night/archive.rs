@@ -30,21 +30,9 @@ fn litestream_restores_the_same_bytes() {
     if !install_litestream(&setup) {
         return;
     }
-    let Some(python) = setup.python(&sources("s3").join("requirements.txt")) else {
+    let Some((server, port)) = serve_s3(&setup) else {
         return;
     };
-    let port = ports::reserve(1)[0];
-    let mut server = Command::new(&python);
-    server.args([
-        "-m",
-        "moto.server",
-        "-H",
-        "127.0.0.1",
-        "-p",
-        &port.to_string(),
-    ]);
-    let server = Ending(server.envs(NO_PROXIES).spawn().unwrap());
-    make_bucket(&setup, &python, port);
     let url = format!("s3://bucket/a/b?endpoint=http://127.0.0.1:{port}&region=us-east-1");
 
     let flags = [
@@ -199,7 +187,12 @@ fn install_litestream(setup: &Setup) -> bool {
 
 /// Until the archive has everything.
 #[track_caller]
-fn wait_restored(cluster: &mut ProcessCluster, mut restore: Command, file: &Path, expected: &[u8]) {
+pub(crate) fn wait_restored(
+    cluster: &mut ProcessCluster,
+    mut restore: Command,
+    file: &Path,
+    expected: &[u8],
+) {
     restore.envs(KEYS).envs(NO_PROXIES);
     cluster.wait("everything to be restored", |_| {
         let _ = std::fs::remove_file(file);
@@ -208,6 +201,24 @@ fn wait_restored(cluster: &mut ProcessCluster, mut restore: Command, file: &Path
         let said = String::from_utf8_lossy(&output.stderr).into_owned();
         (found == expected).then_some(()).ok_or(said)
     });
+}
+
+/// A server with a bucket, and its port; `None`: the test is skipped.
+pub(crate) fn serve_s3(setup: &Setup) -> Option<(Ending, u16)> {
+    let python = setup.python(&sources("s3").join("requirements.txt"))?;
+    let port = ports::reserve(1)[0];
+    let mut server = Command::new(&python);
+    server.args([
+        "-m",
+        "moto.server",
+        "-H",
+        "127.0.0.1",
+        "-p",
+        &port.to_string(),
+    ]);
+    let server = Ending(server.envs(NO_PROXIES).spawn().unwrap());
+    make_bucket(setup, &python, port);
+    Some((server, port))
 }
 
 /// As soon as the server answers.

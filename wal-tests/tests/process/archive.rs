@@ -414,27 +414,3 @@ fn a_removed_archive_begins_anew_and_has_the_last_commit() {
     assert!(restore(&[&url, name]).status.success());
     assert!(fs::read(&file).unwrap() == last.bytes);
 }
-
-/// Stores are paid by the request.
-#[test]
-fn a_steady_load_makes_an_object_a_second_and_not_one_a_commit() {
-    let dir = tempfile::tempdir().unwrap();
-    let (url, begun) = (url_of(dir.path()), Instant::now());
-    let mut cluster = ProcessCluster::start(1, &Formation::Join, &["-archive", &url]);
-    write(cluster.client(), cluster.address(0), HISTORY[0]);
-    wait_restored(&mut cluster, &url, &dir.path().join("restored.db"));
-    let end = Instant::now() + Duration::from_secs(3);
-    while Instant::now() < end {
-        let written = cluster.client().execute_sql(cluster.address(0), HISTORY[1]);
-        let _ = written.expect_success();
-    }
-    let objects = fs::read_dir(dir.path().join("archive/wallaby"))
-        .unwrap()
-        .count();
-    // A slow machine only makes this easier.
-    let seconds = begun.elapsed().as_secs();
-    assert!(
-        objects as u64 <= 2 * seconds + 2,
-        "{objects} in {seconds} s"
-    );
-}

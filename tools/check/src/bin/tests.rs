@@ -231,10 +231,11 @@ const SIZES: [(&str, &str); 19] = [
 /// What runs at night only, or when it is asked for: it has clients, applications or a whole S3
 /// installed, which takes longer than any test. The clients of three other languages are in every
 /// run.
-const AT_NIGHT: [&str; 4] = [
+const AT_NIGHT: [&str; 5] = [
     "night applications::",
     "night archive::litestream",
     "night archive_faults::",
+    "night clouds::",
     "process clients::the_rust_client_works",
 ];
 /// Begun first, so that none of them is alone at the end.

@@ -1,0 +1,137 @@
+//! The archive in the clouds. Azure is Microsoft's emulator, which checks signatures. For
+//! Google the server of S3 stands in, whose requests Google's XML interface shares; nobody signs in.
+
+use std::net::TcpStream;
+use std::process::Command;
+use std::time::Instant;
+
+use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::installed::{NO_PROXIES, Setup, command};
+use wal_tests::ports;
+use wal_tests::process::binary;
+
+use super::archive::{Ending, KEYS, serve_s3, wait_restored};
+
+#[test]
+fn an_archive_comes_back_from_azure() {
+    let setup = Setup::new("azure");
+    let is_served = || setup.reaches(command(&["npm", "view", AZURITE, "version"]));
+    if !setup.has(&[&["npm", "--version"]]) || !is_served() {
+        return;
+    }
+    let here = |words: &[&str]| {
+        let mut command = command(words);
+        command.current_dir(setup.path(""));
+        command
+    };
+    let install = [
+        "npm",
+        "install",
+        "--prefix=.",
+        "--ignore-scripts",
+        "--no-audit",
+    ];
+    setup.run(here(&[&install[..], &[AZURITE, CLIENT]].concat()));
+    let port = ports::reserve(1)[0];
+    let mut server = here(&[
+        "node_modules/.bin/azurite-blob",
+        "--silent",
+        "--disableTelemetry",
+    ]);
+    server.args(["--skipApiVersionCheck", "--blobPort", &port.to_string()]);
+    let _server = Ending::new(server.spawn().unwrap());
+    let mut cluster = prepare("az://bucket/a");
+    cluster.wait("the server", |_| {
+        TcpStream::connect(("127.0.0.1", port)).map_err(|error| error.to_string())
+    });
+    let url = format!("http://127.0.0.1:{port}");
+    let mut make = here(&["node", "-e", MAKE_CONTAINER, &url]);
+    make.envs(NO_PROXIES);
+    setup.run(make);
+    let variables = [
+        ("AZURE_STORAGE_USE_EMULATOR", "true"),
+        ("AZURITE_BLOB_STORAGE_URL", &url),
+    ];
+    there_and_back(&setup, cluster, &variables);
+}
+
+#[test]
+fn an_archive_comes_back_by_googles_client() {
+    let setup = Setup::new("google");
+    let Some((_server, port)) = serve_s3(&setup) else {
+        return;
+    };
+    let url = format!("http://127.0.0.1:{port}");
+    let variables = [("GOOGLE_BEARER_TOKEN", "any"), ("GOOGLE_BASE_URL", &url)];
+    there_and_back(&setup, prepare("gs://bucket/a"), &variables);
+}
+
+/// Stores are paid by the request. Unlike a directory they are slower than a commit.
+#[test]
+fn a_steady_load_makes_an_object_a_second_and_not_one_a_commit() {
+    let setup = Setup::new("s3");
+    let Some((_server, port)) = serve_s3(&setup) else {
+        return;
+    };
+    let url = format!("s3://bucket/a?endpoint=http://127.0.0.1:{port}&region=us-east-1");
+    let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &["-archive", &url]);
+    for (name, value) in KEYS.into_iter().chain(NO_PROXIES) {
+        cluster.set_variable(name, value);
+    }
+    let begun = Instant::now();
+    cluster.start_all(&Formation::Join);
+    let (client, address) = (cluster.client(), cluster.address(0));
+    let _ = client
+        .execute_sql(address, "CREATE TABLE t(v)")
+        .expect_success();
+    while begun.elapsed().as_secs() < 8 {
+        let _ = client
+            .execute_sql(address, "INSERT INTO t VALUES(1)")
+            .expect_success();
+    }
+    let counted = client.json(address, "/debug/vars").unwrap();
+    let objects = counted["archive"]["batches"].as_u64().unwrap();
+    let seconds = begun.elapsed().as_secs();
+    assert!(
+        (1..=2 * seconds).contains(&objects),
+        "{objects} in {seconds} s"
+    );
+}
+
+fn prepare(url: &str) -> ProcessCluster {
+    let flags = [
+        "-archive",
+        url,
+        "-archive-pages-int=1s",
+        "-archive-copy-int=3s",
+    ];
+    ProcessCluster::prepare(1, &Formation::Join, &flags)
+}
+
+/// Objects of several parts, and a node that goes on with what it finds.
+fn there_and_back(setup: &Setup, mut cluster: ProcessCluster, variables: &[(&str, &str)]) {
+    for (name, value) in variables.iter().chain(&NO_PROXIES) {
+        cluster.set_variable(name, value);
+    }
+    let file = setup.path("restored.db");
+    for table in ["one", "two"] {
+        cluster.start_all(&Formation::Join);
+        let (client, address) = (cluster.client(), cluster.address(0));
+        let sql = format!("CREATE TABLE {table} AS SELECT randomblob(9000000)");
+        let _ = client.execute_sql(address, &sql).expect_success();
+        let expected = client.image(address).unwrap();
+        let mut restore = Command::new(binary());
+        restore
+            .args(["restore", cluster.flag(0, "-archive")])
+            .arg(&file);
+        restore.envs(variables.iter().copied());
+        wait_restored(&mut cluster, restore, &file, &expected.bytes);
+        cluster.kill(0);
+    }
+}
+
+const AZURITE: &str = "azurite@3.35.0";
+const CLIENT: &str = "@azure/storage-blob@12.28.0";
+const MAKE_CONTAINER: &str = "const it = require('@azure/storage-blob')
+    const { credential } = it.BlobServiceClient.fromConnectionString('UseDevelopmentStorage=true')
+    new it.ContainerClient(process.argv[1] + '/devstoreaccount1/bucket', credential).create()";
