@@ -110,13 +110,15 @@ fn elsewhere<T>(variables: &[(&str, &str)]) -> Option<Ended> {
     let dir = tempfile::Builder::new().prefix("wallaby-test-").tempdir();
     let dir = dir.expect("a temporary directory can be made");
     let mut command = Command::new(this);
-    command.args(["--exact", test, "--nocapture"]);
+    command.args(["--exact", test, "--nocapture", "--include-ignored"]);
     command.env(HERE, test).env("TMPDIR", dir.path());
     command.envs(variables.iter().copied());
     let output = command.output().expect("a test can be started again");
     for said in [&output.stdout, &output.stderr] {
         print!("{}", String::from_utf8_lossy(said));
     }
+    let has_run = String::from_utf8_lossy(&output.stdout).contains("running 1 test");
+    assert!(has_run, "there is no test {test}");
     Some(Ended { output, dir })
 }
 

@@ -66,6 +66,7 @@ pub fn seed() -> u64 {
     let program = program.split('-').next().unwrap_or_default();
     let thread = std::thread::current();
     let test = thread.name().unwrap_or_default();
-    println!("seed {seed}; to replay: WAL_SEED={seed} cargo test --test {program} {test}");
+    let command = format!("cargo test --test {program} {test} -- --include-ignored");
+    println!("seed {seed}; to replay: WAL_SEED={seed} {command}");
     seed
 }

@@ -132,6 +132,7 @@ fn calls() -> Vec<(String, usize)> {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn every_function_of_sqlite_ends_soon_after_its_time_however_long_its_values_are() {
     let mut client = Client::new();
     let (mut late, mut answered) = (Vec::new(), 0);

@@ -55,22 +55,23 @@ pub struct Ended {
 }
 
 impl Test {
-    /// The tests of a program, without those that are ignored.
+    /// The tests of a program, also those that `cargo test` ignores, unless their names end in
+    /// `_by_hand`.
     ///
     /// # Errors
     ///
     /// When the program does not say.
     pub fn all_of(program: &Program) -> Result<Vec<Self>, String> {
-        let list = |more: &[&str]| {
-            let mut command = program.command();
-            let output = command.args(["--list", "--format", "terse"]).args(more);
-            let output = output.output().map_err(|error| error.to_string())?;
-            Ok::<_, String>(String::from_utf8_lossy(&output.stdout).into_owned())
-        };
-        let (all, ignored) = (list(&[])?, list(&["--ignored"])?);
-        let ignored: Vec<&str> = ignored.lines().collect();
-        let named = all.lines().filter(|line| !ignored.contains(line));
-        let named = named.filter_map(|line| line.strip_suffix(": test"));
+        let listed = program
+            .command()
+            .args(["--list", "--format", "terse"])
+            .output();
+        let listed = listed.map_err(|error| error.to_string())?.stdout;
+        let listed = String::from_utf8_lossy(&listed);
+        let named = listed
+            .lines()
+            .filter_map(|line| line.strip_suffix(": test"));
+        let named = named.filter(|name| !name.ends_with("_by_hand"));
         Ok(named
             .map(|name| Self {
                 name: name.to_owned(),
@@ -140,7 +141,7 @@ impl Test {
         let mut child = self
             .program
             .command()
-            .args(["--show-output", "--exact", &self.name])
+            .args(["--show-output", "--include-ignored", "--exact", &self.name])
             .envs(settings.iter().copied())
             .env("TMPDIR", dir)
             .env(MARK, dir)

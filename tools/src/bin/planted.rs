@@ -112,7 +112,7 @@ impl Court {
         })
     }
 
-    /// Runs the tests that this stands for.
+    /// Runs the tests that this stands for, until one fails.
     fn run(&self, (program, name): (&str, &str), bug: Option<Bug>) -> Result<Vec<Ended>, String> {
         let planted = bug.map(Bug::name).unwrap_or_default();
         let settings = [
@@ -129,7 +129,12 @@ impl Court {
             }
             ended
         };
-        let ended: Vec<Ended> = self.tests.iter().filter(is_meant).map(run).collect();
+        let mut ended: Vec<Ended> = Vec::new();
+        for test in self.tests.iter().filter(is_meant) {
+            if ended.iter().all(|it| it.failure.is_none()) {
+                ended.push(run(test));
+            }
+        }
         if ended.is_empty() {
             return Err(format!("there is no test {name:?} in {program}"));
         }

@@ -37,6 +37,7 @@ const ALL: [(&str, MemberRole); 4] = [
 ];
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn silent_members_are_removed_each_after_its_own_time_and_never_a_majority() {
     simulated(|| {
         let mut cluster = LinkedCluster::prepare(1, 3, |options| {

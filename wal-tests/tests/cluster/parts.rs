@@ -1,6 +1,6 @@
 //! Nodes are killed, paused or brought in while a large transaction is on its way in parts.
 //!
-//! `WAL_ATTEMPTS=50 cargo test --test cluster parts` tries more moments than the few of the default.
+//! `WAL_ATTEMPTS=50 cargo test-all "cluster parts"` tries more moments than the few of the default.
 
 use std::time::Duration;
 
@@ -81,6 +81,7 @@ fn check(cluster: &LinkedCluster, outcomes: &[Result<Served, Refusal>]) {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn a_large_transaction_survives_killed_and_paused_nodes_whole_or_not_at_all() {
     simulated(|| {
         let mut random = Random::new(seed());
@@ -145,6 +146,7 @@ fn purge(cluster: &LinkedCluster) {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn a_node_gets_the_whole_database_while_parts_are_in_flight() {
     simulated(|| {
         let mut random = Random::new(seed());

@@ -29,6 +29,7 @@ fn figure(text: &str, name: &str) -> u64 {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn clusters_keep_their_promises_whatever_goes_wrong() {
     let wanted = std::env::var("WAL_SIMULATIONS").ok();
     let wanted: Option<u64> = wanted.map(|seeds| seeds.parse().unwrap());
@@ -54,6 +55,7 @@ fn clusters_keep_their_promises_whatever_goes_wrong() {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn a_seed_that_was_bad_once_is_good() {
     for seed in SEEDS_THAT_FOUND {
         let (is_good, _) = simulate(&["--seeds", &format!("{seed}..{seed}")]);
@@ -62,6 +64,7 @@ fn a_seed_that_was_bad_once_is_good() {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn a_seed_gives_the_same_events_again() {
     let (is_good, text) = simulate(&["--seeds", "101..102", "--seconds", "5", "--twice"]);
     assert!(is_good);

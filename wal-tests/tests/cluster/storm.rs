@@ -99,6 +99,7 @@ fn three_nodes_lose_nothing_and_invent_nothing_in_a_storm() {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn five_nodes_lose_nothing_and_invent_nothing_in_a_storm() {
     simulated(|| {
         storm(5, rounds(), &mut Random::new(seed()));

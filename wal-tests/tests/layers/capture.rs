@@ -232,7 +232,7 @@ const SIGABRT: i32 = 6;
 
 #[test]
 #[ignore = "writes 4 GiB; by hand after a change of capture: cargo test --test layers lock_byte -- --ignored"]
-fn the_lock_byte_page_is_neither_captured_nor_hashed() {
+fn the_lock_byte_page_is_neither_captured_nor_hashed_by_hand() {
     let dir = tempfile::tempdir().unwrap();
     let size = PageSize::new(65536).unwrap();
     let [leader, follower] = ["leader", "follower"].map(|name| {

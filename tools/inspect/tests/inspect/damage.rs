@@ -54,6 +54,7 @@ fn files(dir: &Path) -> Vec<(PathBuf, &'static str)> {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn no_truncation_makes_it_panic_or_go_on_for_ever() {
     let dir = workbench();
     let mut cuts = 0;

@@ -112,7 +112,7 @@ fn spool() -> Vec<u8> {
 /// golden outputs.
 #[test]
 #[ignore = "run by hand when a format changes: cargo test --test inspect make_samples -- --ignored"]
-fn make_samples() {
+fn make_samples_by_hand() {
     let samples = PathBuf::from(SAMPLES);
     make_plain(&samples.join("plain.db"));
     make_node(&samples.join("node"));

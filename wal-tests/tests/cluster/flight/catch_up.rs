@@ -84,6 +84,7 @@ fn a_follower_behind_the_log_receives_the_database_while_writes_go_on() {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn a_group_in_flight_that_needs_the_follower_who_needs_the_database_is_committed() {
     simulated(|| {
         let mut cluster = three(|options| {
@@ -126,6 +127,7 @@ fn wait_fed(cluster: &LinkedCluster, follower: usize, end: u64) {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn an_interrupted_transfer_of_the_database_goes_on() {
     simulated(|| {
         let mut cluster = three(|options| {

@@ -108,6 +108,7 @@ fn groups_without_a_delta_are_not_answered_by_a_leader_that_is_cut_off() {
 /// They wait at the paused node and are the first thing it sees when it goes on, still believing that
 /// it leads.
 #[test]
+#[ignore = "long: cargo test-all"]
 fn what_waits_at_a_paused_leader_is_not_answered_from_the_past() {
     simulated(|| {
         for _ in 0..10 {

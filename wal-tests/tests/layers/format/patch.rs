@@ -156,6 +156,7 @@ fn inserts() -> [Row; 3] {
 
 /// What a transaction costs in the log is what decides about network and disk.
 #[test]
+#[ignore = "long: cargo test-all"]
 fn a_transaction_costs_about_as_much_as_its_sql() {
     for (what, (sql, stored), limit) in updates().into_iter().chain(inserts()) {
         println!("{what}: {sql:.0} bytes of SQL, {stored:.0} stored");

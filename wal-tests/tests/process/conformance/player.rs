@@ -320,7 +320,11 @@ pub(crate) fn is_test_in(text: &str, name: &str) -> Result<(), String> {
     if !attributes.iter().any(|line| is_test(&line)) {
         return Err(format!("{name} is no test"));
     }
-    if attributes.iter().any(|line| line.starts_with("#[ignore")) {
+    // The long ones are run by `cargo test-all`.
+    if attributes
+        .iter()
+        .any(|line| line.starts_with("#[ignore") && !line.contains("long:"))
+    {
         return Err(format!("{name} is ignored"));
     }
     Ok(())
