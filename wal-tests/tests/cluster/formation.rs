@@ -36,6 +36,7 @@ fn assert_one_cluster(cluster: &LinkedCluster) {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn nodes_that_are_killed_while_they_find_together_form_exactly_one_cluster() {
     simulated(|| {
         let mut random = Random::new(seed());

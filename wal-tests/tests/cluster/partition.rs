@@ -115,6 +115,7 @@ fn writes_go_on_when_two_nodes_reach_each_other_only_by_way_of_the_third() {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn a_leader_that_stood_still_finds_that_the_others_went_on() {
     simulated(|| {
         let (cluster, writers) = begin(|_| {});

@@ -92,6 +92,7 @@ fn rounds() -> usize {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn three_nodes_lose_nothing_and_invent_nothing_in_a_storm() {
     simulated(|| {
         storm(3, rounds(), &mut Random::new(seed()));

@@ -304,6 +304,7 @@ fn replaced_functions_answer_as_those_of_sqlite() {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn what_needs_too_much_memory_fails_and_gives_it_back() {
     alone(|| {
         let mut bench = Bench::new(Limits::default());

@@ -161,6 +161,7 @@ fn a_second_power_cut_during_recovery_loses_nothing_acknowledged() {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn a_power_cut_while_a_segment_grows_loses_nothing_acknowledged() {
     let seed = seed();
     let options = LogOptions {

@@ -34,6 +34,7 @@ fn outrun(cluster: &mut LinkedCluster, leader: usize, follower: usize) -> u64 {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn a_follower_behind_the_log_receives_the_database_while_writes_go_on() {
     simulated(|| {
         let mut cluster = three(|options| {

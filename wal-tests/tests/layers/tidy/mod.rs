@@ -7,6 +7,7 @@ mod source;
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 use source::Source;
 
@@ -17,7 +18,7 @@ fn layers_only_use_what_is_below_them() {
 
 #[test]
 fn modules_in_circles_are_few() {
-    assert_none(rules::circles(&sources()));
+    assert_none(rules::circles(sources()));
 }
 
 #[test]
@@ -54,7 +55,7 @@ fn every_source_file_is_a_module() {
             .any(|source| source.path == "src/wal/page.rs"),
         "found the sources"
     );
-    assert_none(rules::reachable(&sources));
+    assert_none(rules::reachable(sources));
 }
 
 #[test]
@@ -96,12 +97,12 @@ fn each(rule: fn(&Source) -> Vec<String>) -> Vec<String> {
     sources().iter().flat_map(rule).collect()
 }
 
-fn sources() -> Vec<Source> {
-    let paths = files_with(".rs");
-    paths
-        .iter()
-        .map(|path| Source::new(path, &text(path)))
-        .collect()
+fn sources() -> &'static [Source] {
+    static SOURCES: LazyLock<Vec<Source>> = LazyLock::new(|| {
+        let paths = files_with(".rs").into_iter();
+        paths.map(|path| Source::new(&path, &text(&path))).collect()
+    });
+    &SOURCES
 }
 
 fn text(path: &str) -> String {
