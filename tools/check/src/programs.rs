@@ -114,7 +114,7 @@ pub fn cargo(arguments: &[&str]) -> Command {
 #[must_use]
 pub fn builder(program: &OsStr) -> Command {
     let mut command = Command::new(program);
-    command.current_dir(root());
+    command.current_dir(root()).env_remove("OUT_DIR");
     for (name, _) in env::vars_os() {
         let told = name.to_string_lossy();
         if told.starts_with("CARGO_MANIFEST_") || told.starts_with("CARGO_PKG_") {
