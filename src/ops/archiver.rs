@@ -164,10 +164,12 @@ impl Work {
             session = self.session.insert(begun);
         }
         let goes_on = session.send_pages(&self.route, &self.options)?;
-        let index = session.state.index;
+        let (index, has_copy) = (session.state.index, session.has_copy());
         self.route.node.note_archive(|status| {
             status.index = index;
-            status.complete_at = Some(SystemTime::now());
+            if has_copy {
+                status.complete_at = Some(SystemTime::now());
+            }
         });
         if !goes_on {
             self.session = None;

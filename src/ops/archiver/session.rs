@@ -105,6 +105,11 @@ impl Session {
         Ok(session)
     }
 
+    /// Whether all pages have arrived once: before that nothing can be restored.
+    pub(super) const fn has_copy(&self) -> bool {
+        self.pages_upto > 0
+    }
+
     /// Whether pages of this session are on their way.
     pub(super) const fn is_sending(&self) -> bool {
         self.sending.is_some()
@@ -241,7 +246,7 @@ fn send_frozen(
     image: &ImageReader,
 ) -> Result<(), ArchiveError> {
     let read = |page, into: &mut [u8]| image.read(page, into);
-    let sent = copy.send(&route.store, changed, &std::env::temp_dir(), read);
+    let sent = copy.send(&route.store, changed, &route.node.options().data_dir, read);
     route.is_outrun.store(image.is_revoked(), Ordering::Release);
     Ok(sent?)
 }
@@ -258,10 +263,15 @@ fn send_staged(route: &Route, mut copy: Copy) -> Result<Name, ArchiveError> {
     copy.time = staged.state.time;
     copy.page_size = staged.manifest.page_size;
     copy.page_count = staged.manifest.page_count;
-    copy.send(&route.store, None, &std::env::temp_dir(), |page, into| {
-        let offset = page.offset(staged.manifest.page_size);
-        staged.file.read_exact_at(into, offset)
-    })?;
+    copy.send(
+        &route.store,
+        None,
+        &route.node.options().data_dir,
+        |page, into| {
+            let offset = page.offset(staged.manifest.page_size);
+            staged.file.read_exact_at(into, offset)
+        },
+    )?;
     route.is_outrun.store(false, Ordering::Release);
     Ok(copy.name)
 }

@@ -393,13 +393,16 @@ fn a_removed_archive_begins_anew_and_has_the_last_commit() {
     let dir = tempfile::tempdir().unwrap();
     let url = url_of(dir.path());
     let flags = ["-archive", &url, "-archive-pages-int=1s"];
-    let mut cluster = ProcessCluster::start(1, &Formation::Join, &flags);
+    let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &flags);
+    // As in the container image.
+    cluster.set_variable("TMPDIR", "/nowhere");
+    cluster.start_all(&Formation::Join);
     let address = cluster.address(0).to_owned();
     write(cluster.client(), &address, HISTORY[0]);
     let file = dir.path().join("restored.db");
     let name = file.to_str().unwrap();
     wait_restored(&mut cluster, &url, &file);
-    fs::remove_dir_all(dir.path().join("archive")).unwrap();
+    fs::rename(dir.path().join("archive"), dir.path().join("gone")).unwrap();
     wait_restored(&mut cluster, &url, &file);
     let last = write(
         cluster.client(),
