@@ -402,7 +402,6 @@ fn submit_endless(fixture: &Fixture, interests: &[Interest]) {
 }
 
 #[test]
-#[ignore = "long: cargo test-all"]
 fn slow_queries_do_not_keep_others_out() {
     let fixture = fixture(12, 100);
     let interests: Vec<Interest> = (0..11).map(|_| Interest::default()).collect();
@@ -418,7 +417,6 @@ fn slow_queries_do_not_keep_others_out() {
 }
 
 #[test]
-#[ignore = "long: cargo test-all"]
 fn endless_queries_leave_a_thread_to_short_ones_and_long_ones_wait_their_turn() {
     let fixture = fixture(4, 100);
     let endless: Vec<Interest> = (0..12).map(|_| Interest::default()).collect();
