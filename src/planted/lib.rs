@@ -4,7 +4,7 @@
 //! mistake that this program, or one like it, could really have: `planted::is(Bug::...)` stands in
 //! the code where it would be made. In a debug build the environment variable `WAL_PLANTED` names
 //! the one that is made; in a release that is the constant `false` and nothing of it is left in the
-//! program. `cargo run -p tools --bin planted` tries them all on the tests that
+//! program. `cargo run -p check --bin planted` tries them all on the tests that
 //! [`Bug::convicted_by`] names.
 //!
 //! Not planted are three whose tests did not convict them, as other guards stand behind: an entry

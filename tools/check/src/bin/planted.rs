@@ -1,9 +1,9 @@
 //! Which test convicts which bug.
 //!
 //! ```text
-//! cargo run -p tools --bin planted                 every bug
-//! cargo run -p tools --bin planted -- --fast       for CI: those that `cargo test` convicts
-//! cargo run -p tools --bin planted -- FenceIgnored VoteNotSynced
+//! cargo run -p check --bin planted                 every bug
+//! cargo run -p check --bin planted -- --fast       for CI: those that `cargo test` convicts
+//! cargo run -p check --bin planted -- FenceIgnored VoteNotSynced
 //! ```
 //!
 //! Any debug build can have a bug planted. First the tests have to pass without one (with `--fast`
@@ -19,7 +19,7 @@ use std::{env, fs, thread};
 
 use check::programs;
 use check::test::{self, Ended, Test};
-use wallaby::planted::Bug;
+use planted::Bug;
 
 fn main() -> ExitCode {
     let (flags, names): (Vec<String>, Vec<String>) =
