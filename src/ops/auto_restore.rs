@@ -9,7 +9,7 @@ use archive::{Place, Store, Target};
 use tokio::runtime::Handle;
 
 use super::background::{Background, Pauses};
-use crate::node::{Content, Node, Refusal};
+use crate::node::{Answer, Content, Node, Refusal};
 
 /// Where the database comes from.
 pub enum RestoreSource {
@@ -33,6 +33,8 @@ enum AutoRestoreError {
     Sql(String),
     #[error("there is nothing in it; name another backup, or start without -auto-restore")]
     Empty,
+    #[error("{0}; SQL without BEGIN is no transaction: mend it, and begin a new cluster")]
+    Partial(String),
 }
 
 /// Notes in the data directory that its database is to be restored, for a start that follows a
@@ -95,6 +97,10 @@ impl Work {
                     tracing::info!("the database is restored");
                     return true;
                 }
+                Err(error @ AutoRestoreError::Partial(_)) => {
+                    tracing::error!(%error, "only a part of the backup is in the database");
+                    return true;
+                }
                 Err(error) => {
                     tracing::error!(%error, "the database is not restored; it is tried again");
                     pause = TRY_AGAIN;
@@ -141,7 +147,16 @@ impl Work {
             return Err(AutoRestoreError::Empty);
         }
         let served = self.runtime.block_on(self.node.restore(upload, PATIENCE))?;
-        match served.reply.error {
+        let failed = served
+            .reply
+            .outcomes
+            .into_iter()
+            .find_map(|it| match it.answer {
+                Answer::Failed(error) => Some(error),
+                _ => None,
+            });
+        match served.reply.error.or(failed) {
+            Some(error) if !self.is_untouched()? => Err(AutoRestoreError::Partial(error)),
             Some(error) => Err(AutoRestoreError::Sql(error)),
             None if self.is_untouched()? => Err(AutoRestoreError::Empty),
             None => Ok(()),
