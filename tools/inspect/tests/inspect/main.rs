@@ -1,6 +1,6 @@
 //! `wal-inspect`, and the decoder of database pages under it.
 //!
-//! Random tests print their seed; `WAL_SEED=n cargo test --test inspect` replays one. The
+//! Random tests print their seed; `WAL_SEED=n cargo test-all inspect` replays one. The
 //! samples and the expected outputs are described in `samples/README.md`.
 
 #![allow(

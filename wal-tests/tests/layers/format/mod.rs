@@ -1,6 +1,6 @@
 //! The formats of layer `wal`, against SQLite as the oracle and against golden bytes.
 //!
-//! Random tests print their seed; `WAL_SEED=n cargo test --test layers format` replays one.
+//! Random tests print their seed; `WAL_SEED=n cargo test-all format::` replays one.
 
 mod blocks;
 mod delta;
