@@ -19,9 +19,17 @@ const ENDLESS_READ: &str = "SELECT count(*) FROM (WITH RECURSIVE c(x) AS \
 fn lose_soon(interest: &Interest) -> std::thread::JoinHandle<bool> {
     let interest = interest.clone();
     std::thread::spawn(move || {
-        std::thread::sleep(Duration::from_millis(50));
+        wait_running(&interest);
         interest.lose()
     })
+}
+
+/// On a busy machine a request may begin at any time.
+fn wait_running(interest: &Interest) {
+    while !interest.has_begun() {
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    std::thread::sleep(Duration::from_millis(50));
 }
 
 fn names(fixture: &Fixture) -> Vec<String> {
@@ -86,7 +94,7 @@ fn an_error_does_not_outlive_the_row_that_it_came_from() {
     let losing = {
         let [first, _, last] = interests.clone();
         std::thread::spawn(move || {
-            std::thread::sleep(Duration::from_millis(50));
+            wait_running(&last);
             (first.lose(), last.lose())
         })
     };
@@ -152,15 +160,23 @@ fn a_request_that_commits_as_it_goes_is_never_certain_to_be_undone() {
     let group = [execute(&[
         "INSERT INTO foo(name) VALUES ('mine')",
         "VACUUM",
-        ENDLESS_WRITE,
+        &format!("{ENDLESS_WRITE} WHERE give_up()"),
         "INSERT INTO foo(name) VALUES ('mine too')",
     ])];
-    let losing = lose_soon(&interest);
+    // By the statement itself: no pause makes sure that those before it have run.
+    let ((tell, told), losing) = (std::sync::mpsc::channel(), interest.clone());
+    let flags = rusqlite::functions::FunctionFlags::SQLITE_UTF8;
+    fixture
+        .connection
+        .create_scalar_function("give_up", 0, flags, move |_| {
+            Ok(tell.send(losing.lose()).is_ok())
+        })
+        .unwrap();
     let interests = [interest];
     let end = fixture
         .writer
         .run_while(&fixture.connection, &group, &interests, &|_| {});
-    assert!(!losing.join().unwrap(), "a part of it is committed");
+    assert!(!told.try_recv().unwrap(), "a part of it is committed");
     assert_eq!(end.replies.len(), 1);
     assert_eq!(names(&fixture), ["mine"]);
 }
