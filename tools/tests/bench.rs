@@ -5,6 +5,7 @@ use std::process::{Command, Output};
 use serde_json::Value;
 use wal_tests::certificates::{Authority, Files};
 use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::scratch;
 
 fn bench(arguments: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_bench"));
@@ -97,7 +98,7 @@ fn what_is_answered_late_is_measured() {
 fn an_open_loop_keeps_its_rate_and_draws_it() {
     let cluster = ProcessCluster::start(1, &Formation::Expect, &[]);
     let url = format!("http://{}", cluster.address(0));
-    let dir = tempfile::tempdir().expect("a temporary directory can be made");
+    let dir = scratch::on_disk();
     let svg = dir.path().join("load.svg");
     let path = svg.to_str().expect("a path that is text");
     let output = bench(&[
@@ -206,7 +207,7 @@ fn two_clusters_are_compared_in_turns() {
 
 #[test]
 fn the_floors_are_measured_without_a_node() {
-    let dir = tempfile::tempdir().expect("a temporary directory can be made");
+    let dir = scratch::on_disk();
     let path = dir.path().to_str().expect("a path that is text");
     let output = bench(&["floors", "--dir", path, "--seconds", "0.2"]);
     let text = text(&output);

@@ -7,8 +7,10 @@ use std::any::type_name;
 use std::process::{Command, ExitCode, Output};
 use std::{env, panic, process};
 
+use check::scratch::Scratch;
 use tempfile::TempDir;
 
+use crate::scratch;
 use crate::seed::seed;
 use crate::simulation::threads;
 
@@ -82,7 +84,7 @@ pub fn simulated<T: FnOnce() + Send + 'static>(body: T) {
 struct Ended {
     output: Output,
     /// All its files, for it may have ended without removing them.
-    dir: TempDir,
+    dirs: [TempDir; 2],
 }
 
 impl Ended {
@@ -90,8 +92,8 @@ impl Ended {
     fn assert_good(self) {
         let status = self.output.status;
         if !status.success() {
-            println!("its files are kept in {}", self.dir.keep().display());
-            panic!("{status}");
+            let [disk, memory] = self.dirs.map(TempDir::keep);
+            panic!("{status}{}", Scratch { disk, memory }.keep());
         }
     }
 }
@@ -107,11 +109,12 @@ fn elsewhere<T>(variables: &[(&str, &str)]) -> Option<Ended> {
         return None;
     }
     let this = env::current_exe().expect("what runs has a file");
-    let dir = tempfile::Builder::new().prefix("wallaby-test-").tempdir();
-    let dir = dir.expect("a temporary directory can be made");
+    let dirs = [scratch::on_disk(), scratch::in_memory()];
     let mut command = Command::new(this);
     command.args(["--exact", test, "--nocapture", "--include-ignored"]);
-    command.env(HERE, test).env("TMPDIR", dir.path());
+    command.env(HERE, test);
+    let [disk, memory] = dirs.each_ref().map(|dir| dir.path().to_owned());
+    Scratch { disk, memory }.give(&mut command);
     command.envs(variables.iter().copied());
     let output = command.output().expect("a test can be started again");
     for said in [&output.stdout, &output.stderr] {
@@ -119,7 +122,7 @@ fn elsewhere<T>(variables: &[(&str, &str)]) -> Option<Ended> {
     }
     let has_run = String::from_utf8_lossy(&output.stdout).contains("running 1 test");
     assert!(has_run, "there is no test {test}");
-    Some(Ended { output, dir })
+    Some(Ended { output, dirs })
 }
 
 /// Names the test whose body is to run in this process.

@@ -10,6 +10,8 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion};
 
+use crate::scratch;
+
 /// An authority.
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
@@ -178,7 +180,7 @@ impl Files {
     /// When files cannot be written.
     #[must_use]
     pub fn new(authority: &Authority) -> Self {
-        let dir = tempfile::tempdir().expect("a temporary directory can be made");
+        let dir = scratch::on_disk();
         let path = |name: &str| dir.path().join(name);
         let files = Self {
             certificate: path("cert.pem"),

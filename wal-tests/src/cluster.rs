@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use crate::client::{Client, Image};
 use crate::ports;
 use crate::process::{self, Process, Setting, Signal};
+use crate::scratch;
 
 /// How a cluster comes into being.
 #[derive(Clone, Debug)]
@@ -51,8 +52,7 @@ impl ProcessCluster {
     /// When there are no free ports or no temporary directory.
     #[must_use]
     pub fn prepare(nodes: usize, formation: &Formation, flags: &[&str]) -> Self {
-        let dir = tempfile::Builder::new().prefix("wallaby-test-").tempdir();
-        let dir = dir.expect("a temporary directory can be made");
+        let dir = scratch::on_disk();
         let ports = ports::reserve(2 * nodes);
         let ports: Vec<(u16, u16)> = ports.chunks(2).map(|pair| (pair[0], pair[1])).collect();
         let raft: Vec<String> = ports
@@ -547,7 +547,7 @@ impl Drop for ProcessCluster {
         if (failed || std::env::var_os("WAL_KEEP").is_some())
             && let Some(dir) = self.dir.take()
         {
-            println!("logs and data are kept in {}", dir.keep().display());
+            println!("logs and data are kept in {}", scratch::keep(dir).display());
         }
     }
 }

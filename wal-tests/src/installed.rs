@@ -11,6 +11,8 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
+use crate::scratch;
+
 /// What ran: whether it succeeded, and all that it printed.
 pub struct Ended {
     /// Whether it ended with success.
@@ -33,12 +35,9 @@ impl Setup {
     /// Without a directory for temporary files.
     #[must_use]
     pub fn new(what: &'static str) -> Self {
-        let dir = tempfile::Builder::new()
-            .prefix("wallaby-clients-")
-            .tempdir();
         Self {
             what,
-            dir: dir.expect("a place for temporary files"),
+            dir: scratch::on_disk(),
         }
     }
 

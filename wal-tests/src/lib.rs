@@ -28,6 +28,7 @@ pub mod process;
 pub mod raw;
 pub mod recorder;
 pub mod replica;
+pub mod scratch;
 pub mod seed;
 pub mod simulation;
 pub mod sql_workload;

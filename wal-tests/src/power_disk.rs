@@ -22,6 +22,8 @@ use std::time::{Duration, Instant};
 
 use rustix::ioctl::{Setter, opcode};
 
+use crate::scratch;
+
 /// What happens to the journal in memory when the power goes.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Cut {
@@ -63,7 +65,7 @@ impl PowerDisk {
     /// Why that cannot be done here: root, loop devices and ext4 are needed.
     pub fn new(directory: &Path, mib: u64) -> Result<Self, String> {
         let said = |error: io::Error| error.to_string();
-        let dir = crate::replica::data_dir();
+        let dir = scratch::in_memory();
         let image = dir.path().join("disk");
         let made = File::create(&image).and_then(|file| file.set_len(mib << 20));
         made.map_err(said)?;
@@ -149,7 +151,7 @@ impl Drop for PowerDisk {
             .status();
         let _ = run("losetup", &["--detach", &self.device]);
         if std::thread::panicking() {
-            let kept = std::env::temp_dir().join(format!("wallaby-disk-{}", std::process::id()));
+            let kept = scratch::keep(scratch::on_disk()).join("disk");
             if std::fs::copy(&self.image, &kept).is_ok() {
                 println!("a disk is kept in {}", kept.display());
             }

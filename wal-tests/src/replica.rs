@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, Once};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -25,39 +25,6 @@ pub const fn position(index: u64) -> Position {
         index,
     }
 }
-
-/// A directory for a database; in memory where the system has such a place. Those of processes that
-/// were killed go with the first call of the next one.
-///
-/// # Panics
-///
-/// When it cannot be made.
-#[must_use]
-pub fn data_dir() -> tempfile::TempDir {
-    static SWEPT: Once = Once::new();
-    let memory = Path::new("/dev/shm");
-    SWEPT.call_once(|| sweep(memory));
-    let prefix = format!("{PREFIX}{}-", std::process::id());
-    let mut dir = tempfile::Builder::new();
-    let dir = dir.prefix(&prefix);
-    let made = dir.tempdir_in(memory).or_else(|_| dir.tempdir());
-    made.expect("a temporary directory")
-}
-
-fn sweep(memory: &Path) {
-    for entry in std::fs::read_dir(memory).into_iter().flatten().flatten() {
-        let name = entry.file_name().to_string_lossy().into_owned();
-        let owner = name
-            .strip_prefix(PREFIX)
-            .and_then(|id| id.split('-').next());
-        if owner.is_some_and(|id| !Path::new("/proc").join(id).exists()) {
-            // Another process may do the same at this moment.
-            drop(std::fs::remove_dir_all(entry.path()));
-        }
-    }
-}
-
-const PREFIX: &str = "wallaby-data-";
 
 /// What the gate was asked and what it is to answer.
 #[derive(Clone, Default)]

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use rusqlite::Connection;
 use tempfile::TempDir;
+use wal_tests::scratch;
 use wallaby::sql::{
     Answer, Limits, Request, Shape, Statement, Value, Writer, WriterOptions,
     keep_temporary_files_in,
@@ -33,7 +34,7 @@ impl Surroundings {
     fn enter() -> &'static Self {
         static ENTERED: OnceLock<Surroundings> = OnceLock::new();
         ENTERED.get_or_init(|| {
-            let work = place::new_directory();
+            let work = scratch::in_memory();
             std::env::set_current_dir(work.path()).expect("a directory of ours");
             Self { work }
         })
@@ -208,7 +209,7 @@ impl Outside {
 fn template() -> &'static [u8] {
     static TEMPLATE: OnceLock<Vec<u8>> = OnceLock::new();
     TEMPLATE.get_or_init(|| {
-        let dir = place::new_directory();
+        let dir = scratch::in_memory();
         let path = dir.path().join("db");
         let connection = Connection::open(&path).expect("a database");
         connection

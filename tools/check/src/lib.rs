@@ -2,4 +2,5 @@
 //! together with them, it would have the server and its libraries built twice, with two sets of features.
 
 pub mod programs;
+pub mod scratch;
 pub mod test;

@@ -1,34 +1,13 @@
 //! One test in a process of its own, and what it leaves behind.
 
 use std::fs::{self, File};
-use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::programs::Program;
-
-/// A directory below which the tests of this run have theirs. Those of earlier runs go.
-///
-/// # Errors
-///
-/// When it cannot be made.
-pub fn root() -> Result<PathBuf, String> {
-    // Not everybody may write into the same directory.
-    let user = fs::metadata("/proc/self").map_or(0, |own| own.uid());
-    let all = std::env::temp_dir().join(format!("wallaby-tests-{user}"));
-    for earlier in fs::read_dir(&all).into_iter().flatten().flatten() {
-        let runner = Path::new("/proc").join(earlier.file_name());
-        if !runner.exists() {
-            // Another run may do the same at this moment.
-            drop(fs::remove_dir_all(earlier.path()));
-        }
-    }
-    let root = all.join(std::process::id().to_string());
-    fs::create_dir_all(&root).map_err(|error| format!("{}: {error}", root.display()))?;
-    Ok(root)
-}
+use crate::scratch::Scratch;
 
 /// A test of a program.
 #[derive(Clone, Debug)]
@@ -86,36 +65,24 @@ impl Test {
         format!("{} {}", self.program.name, self.name)
     }
 
-    /// Runs it. Its temporary files go into a directory of its own below `root`, which goes with the
-    /// test; of one that failed, what it kept stays. Processes that survive it are ended, and it has
-    /// failed, as has one that takes longer than `patience`.
+    /// Runs it. `scratch` goes with the test; of one that failed, what it left there stays. Processes
+    /// that survive it are ended, and it has failed, as has one that takes longer than `patience`.
     #[must_use]
-    pub fn run(
-        &self,
-        root: &Path,
-        number: usize,
-        settings: &[(&str, &str)],
-        patience: Duration,
-    ) -> Ended {
-        let dir = root.join(number.to_string());
+    pub fn run(&self, scratch: &Scratch, settings: &[(&str, &str)], patience: Duration) -> Ended {
         let begun = Instant::now();
         let mut processor_seconds = 0.0;
-        let run = self.try_run(&dir, settings, patience, &mut processor_seconds);
+        let run = self.try_run(scratch, settings, patience, &mut processor_seconds);
         let (failure, skipped) = match run {
             Ok(skipped) => (None, skipped),
             Err(why) => (Some(why), Vec::new()),
         };
         let seconds = begun.elapsed().as_secs_f64();
-        // Only an empty one goes with a test that failed; an error means that there is more in it.
-        let cleared = match failure {
-            None if std::env::var_os("WAL_KEEP").is_none() => fs::remove_dir_all(&dir),
-            None => Ok(()),
-            Some(_) => fs::remove_dir(&dir),
-        };
-        let failure = match (failure, cleared) {
-            (Some(why), Err(_)) => Some(format!("{why}\nits files are in {}", dir.display())),
-            (None, Err(error)) => Some(format!("{} stays: {error}", dir.display())),
-            (failure, Ok(())) => failure,
+        let failure = if failure.is_some() || std::env::var_os("WAL_KEEP").is_some() {
+            let kept = scratch.keep();
+            failure.map(|why| why + &kept)
+        } else {
+            let error = scratch.remove().err();
+            error.map(|error| format!("{scratch:?} stays: {error}"))
         };
         Ended {
             name: self.title(),
@@ -128,29 +95,26 @@ impl Test {
 
     fn try_run(
         &self,
-        dir: &Path,
+        scratch: &Scratch,
         settings: &[(&str, &str)],
         patience: Duration,
         processor_seconds: &mut f64,
     ) -> Result<Vec<String>, String> {
         let text = |error: std::io::Error| error.to_string();
-        fs::create_dir_all(dir).map_err(text)?;
         // A file and no pipe: whoever survives the test would hold the pipe open.
-        let said = dir.join("output");
+        let said = scratch.disk.join("output");
         let out = File::create(&said).map_err(text)?;
-        let mut child = self
-            .program
-            .command()
+        let mut command = self.program.command();
+        scratch.give(&mut command);
+        let mut child = command
             .args(["--show-output", "--include-ignored", "--exact", &self.name])
             .envs(settings.iter().copied())
-            .env("TMPDIR", dir)
-            .env(MARK, dir)
             .stdin(Stdio::null())
             .stdout(out.try_clone().map_err(text)?)
             .stderr(out)
             .spawn()
             .map_err(text)?;
-        let deadline = Instant::now() + patience;
+        let begun = Instant::now();
         let ended = loop {
             // Before it is asked whether it has ended: after that nobody knows any more.
             if let Some(seconds) = computed(child.id()) {
@@ -163,15 +127,16 @@ impl Test {
                     Err(status.to_string())
                 };
             }
-            if Instant::now() > deadline {
+            if begun.elapsed() > patience {
                 // It may have ended in this moment.
                 drop(child.kill());
                 drop(child.wait());
                 break Err(format!("it has not ended after {patience:?}"));
             }
-            thread::sleep(POLL);
+            // Most are over in a moment, and to the others a moment makes no difference.
+            thread::sleep((begun.elapsed() / 20).clamp(POLL / 4, POLL * 10));
         };
-        let ended = ended.and(end_survivors(dir));
+        let ended = ended.and(end_survivors(&scratch.mark()));
         let output = fs::read(&said).map_err(text)?;
         fs::remove_file(&said).map_err(text)?;
         let output = String::from_utf8_lossy(&output);
@@ -192,11 +157,10 @@ fn computed(process: u32) -> Option<f64> {
 }
 
 /// Ends the processes that a test has started and not ended.
-fn end_survivors(dir: &Path) -> Result<(), String> {
-    let mark = format!("{MARK}={}\0", dir.display());
+fn end_survivors(mark: &str) -> Result<(), String> {
     let begun = Instant::now();
     loop {
-        let survivors = marked(mark.as_bytes());
+        let survivors = marked(mark);
         if survivors.is_empty() {
             return Ok(());
         }
@@ -219,11 +183,14 @@ fn end_survivors(dir: &Path) -> Result<(), String> {
 }
 
 /// The directories in `/proc` of the processes whose environment has this.
-fn marked(mark: &[u8]) -> Vec<PathBuf> {
+fn marked(mark: &str) -> Vec<PathBuf> {
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     let is_marked = |process: &PathBuf| {
-        fs::read(process.join("environ"))
-            .is_ok_and(|environ| environ.windows(mark.len()).any(|part| part == mark))
+        fs::read(process.join("environ")).is_ok_and(|environ| {
+            String::from_utf8_lossy(&environ)
+                .split('\0')
+                .any(|it| it.starts_with(mark))
+        })
     };
     processes
         .map(|entry| entry.path())
@@ -231,7 +198,5 @@ fn marked(mark: &[u8]) -> Vec<PathBuf> {
         .collect()
 }
 
-/// The variable by which a test's processes are known.
-const MARK: &str = "WAL_TEST_DIR";
 const GRACE: Duration = Duration::from_secs(3);
 const POLL: Duration = Duration::from_millis(20);

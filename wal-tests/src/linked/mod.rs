@@ -14,6 +14,7 @@ use wallaby::node::{Error, Level, Node, NodeOptions, NodeStatus};
 
 use crate::links::{Links, Rule};
 use crate::ports;
+use crate::scratch;
 use crate::simulation::cluster::copy;
 use crate::simulation::threads;
 
@@ -81,8 +82,7 @@ impl LinkedCluster {
     #[must_use]
     pub fn prepare(nodes: usize, spares: usize, tune: impl Fn(&mut NodeOptions)) -> Self {
         let runtime = Runtime::new().expect("a runtime can be started");
-        let dir = tempfile::Builder::new().prefix("wallaby-test-").tempdir();
-        let dir = dir.expect("a temporary directory can be made");
+        let dir = scratch::in_memory();
         let addrs: Vec<SocketAddr> = ports::reserve(nodes + spares)
             .into_iter()
             .map(|port| SocketAddr::from(([127, 0, 0, 1], port)))
@@ -506,7 +506,7 @@ impl Drop for LinkedCluster {
         if std::thread::panicking()
             && let Some(dir) = self.dir.take()
         {
-            println!("the data is kept in {}", dir.keep().display());
+            println!("the data is kept in {}", scratch::keep(dir).display());
         }
     }
 }

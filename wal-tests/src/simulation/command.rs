@@ -18,6 +18,8 @@ use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use super::threads;
 use super::trial::{self, Plan};
 
+use crate::scratch;
+
 /// What is asked for.
 #[derive(Clone, Debug)]
 pub struct Asked {
@@ -150,8 +152,7 @@ fn single(asked: &Asked) -> ExitCode {
     };
     // Its name is drawn outside: inside, where a clock begins anew, several runs at a time would
     // draw the same one, and those that come later another, of their own randomness.
-    let dir = tempfile::Builder::new().prefix("wallaby-sim-").tempdir();
-    let dir = dir.expect("a temporary directory can be made");
+    let dir = scratch::in_memory();
     threads::run(plan.seed, move || {
         let verdict = trial::run(plan, dir.path());
         drop(dir);

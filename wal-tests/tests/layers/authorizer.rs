@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use rusqlite::Connection;
+use wal_tests::scratch;
 use wallaby::sql::{Answer, Reply, Request, Shape, Statement, Writer, WriterOptions};
 
 fn request(shape: Shape, sql: &str) -> Request {
@@ -20,7 +21,7 @@ fn request(shape: Shape, sql: &str) -> Request {
 
 /// Runs texts one after the other, each in a group of its own.
 fn run(options: &WriterOptions, shape: Shape, texts: &[&str]) -> Vec<Reply> {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = scratch::on_disk();
     let connection = Connection::open(directory.path().join("db")).unwrap();
     connection
         .execute_batch("PRAGMA journal_mode=WAL; CREATE TABLE t (id INTEGER PRIMARY KEY, x)")
@@ -97,7 +98,7 @@ fn nothing_of_a_request_with_a_disallowed_pragma_runs() {
 
 #[test]
 fn statements_that_reach_beyond_the_database_are_refused() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = scratch::on_disk();
     let outside = directory.path().join("outside.db");
     let outside = outside.to_str().unwrap();
     let attach = format!("ATTACH '{outside}' AS other");
@@ -195,7 +196,7 @@ fn settings(connection: &Connection) -> Vec<(String, Option<String>)> {
 
 #[test]
 fn whatever_pragma_a_request_sends_the_next_one_finds_the_connection_as_it_was() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = scratch::on_disk();
     let connection = Connection::open(directory.path().join("db")).unwrap();
     connection
         .execute_batch("PRAGMA journal_mode=WAL; CREATE TABLE t(x)")
@@ -229,7 +230,7 @@ fn whatever_pragma_a_request_sends_the_next_one_finds_the_connection_as_it_was()
 
 #[test]
 fn a_pragma_of_the_connection_holds_to_the_end_of_its_request() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = scratch::on_disk();
     let connection = Connection::open(directory.path().join("db")).unwrap();
     let schema = "PRAGMA journal_mode=WAL; CREATE TABLE t(x CHECK (x > 0)); \
                   CREATE TABLE parent(id INTEGER PRIMARY KEY); \
@@ -390,7 +391,7 @@ fn ordinary_statements_and_reading_pragmas_are_allowed() {
 #[test]
 fn a_statement_compiled_again_is_judged_for_the_client_that_runs_it() {
     // The pragma is allowed to a writer; the same text must not pass as a query afterwards.
-    let directory = tempfile::tempdir().unwrap();
+    let directory = scratch::on_disk();
     let connection = Connection::open(directory.path().join("db")).unwrap();
     connection.execute_batch("PRAGMA journal_mode=WAL").unwrap();
     let mut writer = Writer::new(&connection, &WriterOptions::default()).unwrap();

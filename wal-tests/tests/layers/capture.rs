@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use rusqlite::{Connection, ErrorCode};
 use wal_tests::apart::end_of;
-use wal_tests::replica::{Replica, data_dir, reader, redo};
+use wal_tests::replica::{Replica, reader, redo};
+use wal_tests::scratch;
 use wallaby::pages::{
     AutoVacuum, Captured, Checkpoint, CommitVerdict, Database, DatabaseOptions, Gate, StartLock,
 };
@@ -26,7 +27,7 @@ fn count(connection: &Connection) -> i64 {
 
 /// What plain SQLite makes of the files if the process died now.
 fn count_after_crash(path: &Path) -> i64 {
-    let copies = data_dir();
+    let copies = scratch::in_memory();
     let copy = copies.path().join("copy");
     for suffix in ["", "-wal"] {
         // In another process: closing the main file in this one would drop SQLite's locks on it.
@@ -67,7 +68,7 @@ fn until_the_gate_has_released_it_a_transaction_is_nowhere() {
     for verdict in [CommitVerdict::Release, CommitVerdict::Discard] {
         // With a spool file and a tiny cache too.
         for spool_bytes_max in [64 << 20, 0] {
-            let dir = data_dir();
+            let dir = scratch::in_memory();
             let mut node = create(dir.path(), DatabaseOptions::default());
             let at = wal_tests::replica::position(2);
             node.checkpoint(Checkpoint::Passive).unwrap();
@@ -109,7 +110,7 @@ fn until_the_gate_has_released_it_a_transaction_is_nowhere() {
 
 #[test]
 fn after_a_discard_the_connection_goes_on_as_if_nothing_had_been() {
-    let dir = data_dir();
+    let dir = scratch::in_memory();
     let node = create(dir.path(), DatabaseOptions::default());
     node.sql()
         .execute_batch("CREATE TABLE t(id INTEGER PRIMARY KEY, body)")
@@ -132,7 +133,7 @@ fn after_a_discard_the_connection_goes_on_as_if_nothing_had_been() {
 
 #[test]
 fn a_transaction_without_changes_asks_nobody() {
-    let dir = data_dir();
+    let dir = scratch::in_memory();
     let node = create(dir.path(), DatabaseOptions::default());
     node.sql().execute_batch("CREATE TABLE t(a)").unwrap();
     let asked = node.decisions.asked();
@@ -145,7 +146,7 @@ fn a_transaction_without_changes_asks_nobody() {
 #[test]
 fn a_transaction_above_the_limit_is_full_and_leaves_the_connection_usable() {
     for cache_spill in ["ON", "OFF"] {
-        let dir = data_dir();
+        let dir = scratch::in_memory();
         let options = DatabaseOptions {
             transaction_bytes_max: 1_000_000,
             ..DatabaseOptions::default()
@@ -170,7 +171,7 @@ fn a_transaction_above_the_limit_is_full_and_leaves_the_connection_usable() {
 
 #[test]
 fn the_writing_connection_stays_in_wal_mode() {
-    let dir = data_dir();
+    let dir = scratch::in_memory();
     let node = create(dir.path(), DatabaseOptions::default());
     node.sql().execute_batch("CREATE TABLE t(a)").unwrap();
     let left = node
@@ -187,7 +188,7 @@ fn the_writing_connection_stays_in_wal_mode() {
 
 #[test]
 fn a_database_in_use_here_is_refused_to_a_second_connection_on_the_same_vfs() {
-    let dir = data_dir();
+    let dir = scratch::in_memory();
     let node = create(dir.path(), DatabaseOptions::default());
     node.sql().execute_batch("CREATE TABLE t(a)").unwrap();
     let flags = rusqlite::OpenFlags::SQLITE_OPEN_READ_WRITE;
@@ -204,7 +205,7 @@ fn a_database_may_move_to_its_thread_and_an_image_to_many() {
     sent::<Database>();
     sent::<wallaby::pages::Image>();
     shared::<wallaby::pages::Image>();
-    let dir = data_dir();
+    let dir = scratch::in_memory();
     let mut node = create(dir.path(), DatabaseOptions::default());
     std::thread::spawn(move || {
         node.sql().execute_batch("CREATE TABLE t(a)").unwrap();
@@ -218,7 +219,7 @@ fn a_database_may_move_to_its_thread_and_an_image_to_many() {
 fn a_commit_that_would_bypass_the_gate_aborts_the_process() {
     let end = end_of(|| {
         // Nobody would remove another one.
-        let dir = tempfile::tempdir().unwrap();
+        let dir = scratch::on_disk();
         let node = create(dir.path(), DatabaseOptions::default());
         // Without its syncs SQLite would publish what the gate has never seen.
         node.sql()
@@ -233,7 +234,7 @@ const SIGABRT: i32 = 6;
 #[test]
 #[ignore = "writes 4 GiB; by hand after a change of capture: cargo test --test layers lock_byte -- --ignored"]
 fn the_lock_byte_page_is_neither_captured_nor_hashed_by_hand() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let size = PageSize::new(65536).unwrap();
     let [leader, follower] = ["leader", "follower"].map(|name| {
         let dir = dir.path().join(name);

@@ -12,7 +12,8 @@ use std::time::Duration;
 
 use rusqlite::Connection;
 use rusqlite::types::Value;
-use wal_tests::replica::{Replica, data_dir};
+use wal_tests::replica::Replica;
+use wal_tests::scratch;
 use wal_tests::seed::Random;
 use wal_tests::sql_workload::{Step, Workload};
 use wallaby::pages::{AutoVacuum, Checkpoint, DatabaseOptions};
@@ -55,7 +56,7 @@ struct Trio {
 }
 
 fn run(seed: u64) {
-    let dir = data_dir();
+    let dir = scratch::in_memory();
     let mut random = Random::new(seed ^ 0x5eed);
     let page_size = random.pick(&[512, 512, 1024, 4096, 4096, 8192, 65536]);
     let (auto_vacuum, pragma) = random.pick(&[

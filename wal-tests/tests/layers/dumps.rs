@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use rusqlite::Connection;
+use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
 use wallaby::sql::{Extensions, build, dump};
 
@@ -147,7 +148,7 @@ fn content(path: &Path) -> Vec<String> {
 fn a_dump_of_any_tables_loads_as_the_same() {
     let mut random = Random::new(seed());
     for _ in 0..25 {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = scratch::on_disk();
         let (before, after) = (dir.path().join("before"), dir.path().join("after"));
         let database = Connection::open(&before).unwrap();
         fill(&database, &mut random);

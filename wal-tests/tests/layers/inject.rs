@@ -8,7 +8,8 @@ use std::thread;
 use std::time::Duration;
 
 use rusqlite::Connection;
-use wal_tests::replica::{Replica, both, data_dir, reader, run, with_change};
+use wal_tests::replica::{Replica, both, reader, run, with_change};
+use wal_tests::scratch;
 use wal_tests::seed::Random;
 use wallaby::pages::{AutoVacuum, Change, Checkpoint, DatabaseOptions, Error};
 use wallaby::wal::{DatabaseHash, Delta, PageCount, PageSize, WalHeader, index};
@@ -144,7 +145,7 @@ fn read_until(path: &Path, stop: &AtomicBool) -> usize {
 
 #[test]
 fn readers_of_all_kinds_see_each_injected_change_whole_or_not_at_all() {
-    let dir = data_dir();
+    let dir = scratch::in_memory();
     let leader = create(&dir.path().join("leader"), 1024);
     let mut follower = create(&dir.path().join("follower"), 1024);
     bank(&leader, &mut follower);
@@ -196,7 +197,7 @@ fn wal_header(replica: &Replica) -> WalHeader {
 
 #[test]
 fn the_wal_starts_afresh_only_when_no_reader_needs_it_and_then_with_new_salts() {
-    let dir = data_dir();
+    let dir = scratch::in_memory();
     let leader = create(&dir.path().join("leader"), 1024);
     let mut follower = create(&dir.path().join("follower"), 1024);
     bank(&leader, &mut follower);
@@ -230,7 +231,7 @@ fn the_wal_starts_afresh_only_when_no_reader_needs_it_and_then_with_new_salts() 
 
 #[test]
 fn either_node_may_write_the_next_transaction() {
-    let dir = data_dir();
+    let dir = scratch::in_memory();
     let mut nodes = [
         create(&dir.path().join("a"), 512),
         create(&dir.path().join("b"), 512),
@@ -267,7 +268,7 @@ fn either_node_may_write_the_next_transaction() {
 
 #[test]
 fn sqlite_recovers_an_injected_wal_by_itself() {
-    let dir = data_dir();
+    let dir = scratch::in_memory();
     for page_size in [512, 4096, 65536] {
         let base = dir.path().join(page_size.to_string());
         let leader = create(&base.join("leader"), page_size);
@@ -290,7 +291,7 @@ fn sqlite_recovers_an_injected_wal_by_itself() {
 
 #[test]
 fn many_regions_of_the_wal_index_are_filled_and_used() {
-    let dir = data_dir();
+    let dir = scratch::in_memory();
     let leader = create(&dir.path().join("leader"), 512);
     let mut follower = create(&dir.path().join("follower"), 512);
     both(
@@ -344,7 +345,7 @@ fn leave_half_written_tail(replica: &Replica, frames: u32) {
 
 #[test]
 fn what_a_dead_writer_left_in_the_wal_index_is_cleaned_up() {
-    let dir = data_dir();
+    let dir = scratch::in_memory();
     let mut leader = create(&dir.path().join("leader"), 512);
     let mut follower = create(&dir.path().join("follower"), 512);
     bank(&leader, &mut follower);
@@ -371,7 +372,7 @@ fn what_a_dead_writer_left_in_the_wal_index_is_cleaned_up() {
 
 #[test]
 fn another_process_can_read_but_neither_write_nor_checkpoint() {
-    let dir = data_dir();
+    let dir = scratch::in_memory();
     let leader = create(&dir.path().join("leader"), 4096);
     let mut follower = create(&dir.path().join("follower"), 4096);
     bank(&leader, &mut follower);
@@ -414,7 +415,7 @@ fn another_process_can_read_but_neither_write_nor_checkpoint() {
 
 #[test]
 fn an_image_stays_as_it_was_and_keeps_checkpoints_away() {
-    let dir = data_dir();
+    let dir = scratch::in_memory();
     let mut node = create(&dir.path().join("node"), 1024);
     let mut other = create(&dir.path().join("other"), 1024);
     bank(&node, &mut other);
@@ -483,7 +484,7 @@ fn inject_first(follower: &mut Replica, delta: &Delta, pages: usize) -> Result<(
 
 #[test]
 fn a_wrong_change_is_refused_and_leaves_no_trace() {
-    let dir = data_dir();
+    let dir = scratch::in_memory();
     let leader = create(&dir.path().join("leader"), 1024);
     let mut follower = create(&dir.path().join("follower"), 1024);
     bank(&leader, &mut follower);
@@ -534,7 +535,7 @@ fn a_wrong_change_is_refused_and_leaves_no_trace() {
 
 #[test]
 fn nothing_is_injected_into_an_open_transaction() {
-    let dir = data_dir();
+    let dir = scratch::in_memory();
     let leader = create(&dir.path().join("leader"), 1024);
     let mut follower = create(&dir.path().join("follower"), 1024);
     let deltas = run(&leader, "CREATE TABLE t(a)");

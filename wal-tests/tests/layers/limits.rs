@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use rusqlite::Connection;
 use wal_tests::apart::alone;
+use wal_tests::scratch;
 use wallaby::http::request::{RequestError, parse_statements};
 use wallaby::http::response::{Envelope, Form, Pieces, TooLong, render, render_within};
 use wallaby::pages::limit_heap;
@@ -29,7 +30,7 @@ struct Bench {
 impl Bench {
     fn new(limits: Limits) -> Self {
         limit_heap(HEAP_BYTES);
-        let directory = tempfile::tempdir().unwrap();
+        let directory = scratch::on_disk();
         let path = directory.path().join("db");
         let connection = Connection::open(&path).unwrap();
         connection

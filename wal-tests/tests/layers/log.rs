@@ -8,8 +8,8 @@ use super::log_model::{IDENTITY, Model, Op, SMALL, Session, entry, log_id, scrip
 use futures_util::TryStreamExt;
 use openraft::RaftLogReader;
 use openraft::storage::RaftLogStorage;
-use tempfile::TempDir;
 use wal_tests::files::{FaultyFiles, Keep};
+use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
 use wallaby::raft::log::{Files as _, Log, LogError, LogIdentity, LogOptions, RealFiles};
 use wallaby::raft::{LogId, position_of};
@@ -17,7 +17,7 @@ use wallaby::wal::ClusterId;
 
 #[test]
 fn a_closed_log_is_found_as_it_was_left_on_a_real_disk() {
-    let directory = TempDir::new().unwrap();
+    let directory = scratch::on_disk();
     let open = || {
         let files = Arc::new(RealFiles::open(directory.path()).unwrap());
         Session::on(files, LogOptions::default()).unwrap()
@@ -51,7 +51,7 @@ fn a_closed_log_is_found_as_it_was_left_on_a_real_disk() {
 
 #[test]
 fn a_log_in_use_is_not_opened_twice() {
-    let directory = TempDir::new().unwrap();
+    let directory = scratch::on_disk();
     let first = RealFiles::open(directory.path()).unwrap();
     let second = RealFiles::open(directory.path())
         .err()

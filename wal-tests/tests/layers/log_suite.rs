@@ -10,6 +10,7 @@ use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, StorageError};
 use tempfile::TempDir;
+use wal_tests::scratch;
 use wallaby::raft::log::{Log, RealFiles};
 use wallaby::raft::{Applied, LogId, StoredMembership, TypeConfig};
 
@@ -92,7 +93,7 @@ struct Builder;
 
 impl StoreBuilder<TypeConfig, Log, Machine, TempDir> for Builder {
     async fn build(&self) -> Result<(TempDir, Log, Machine), StorageError<TypeConfig>> {
-        let directory = TempDir::new().unwrap();
+        let directory = scratch::on_disk();
         let files = Arc::new(RealFiles::open(directory.path()).unwrap());
         let log = Log::open(files, IDENTITY, SMALL).unwrap();
         Ok((directory, log, Machine::default()))

@@ -8,6 +8,7 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use wal_tests::replica::{Replica, both, run};
+use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
 use wallaby::pages::{AutoVacuum, Checkpoint, DatabaseOptions, Error, PageCheck, PagePlace};
 use wallaby::sql::{
@@ -91,7 +92,7 @@ fn flip(path: &Path, offset: usize, bit: usize) {
 #[test]
 fn no_flipped_bit_is_ever_in_an_answer() {
     let mut random = Random::new(seed());
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let node = filled(dir.path(), 200, 30_000);
     let page_check = Arc::clone(node.database.page_check());
     let path = node.path().to_owned();
@@ -135,7 +136,7 @@ fn no_flipped_bit_is_ever_in_an_answer() {
 #[test]
 fn nothing_is_taken_for_damage_that_is_none() {
     let mut random = Random::new(seed());
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let mut node = filled(dir.path(), 100, 3000);
     let page_check = Arc::clone(node.database.page_check());
     let path = node.path().to_owned();
@@ -189,7 +190,7 @@ fn nothing_is_taken_for_damage_that_is_none() {
 /// Prints what comparing costs; nothing depends on it.
 #[test]
 fn what_comparing_costs_is_printed() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let node = filled(dir.path(), 4000, 3000);
     let page_check = Arc::clone(node.database.page_check());
     let pages = f64::from(node.database.page_count().0);
@@ -210,7 +211,7 @@ fn what_comparing_costs_is_printed() {
 /// What changed in a page says nothing to whoever has another version of it.
 #[test]
 fn a_change_to_a_damaged_page_is_stored_whole_and_waits_where_it_is_injected() {
-    let (one, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (one, other) = (scratch::on_disk(), scratch::on_disk());
     let options = DatabaseOptions::default();
     let create = |dir: &Path| Replica::create(dir, PageSize::DEFAULT, AutoVacuum::None, options);
     let (mut leader, mut follower) = (create(one.path()), create(other.path()));

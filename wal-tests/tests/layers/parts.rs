@@ -15,6 +15,7 @@ use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
+use wal_tests::scratch;
 use wallaby::node::{
     Answer, Level, Node, NodeOptions, ReadRequest, Request, Shape, Statement, Value, WriteRequest,
 };
@@ -150,7 +151,7 @@ async fn content(node: &Node) -> Content {
         sum = sum.with(PageHash::of(PageNumber::new(number).unwrap(), page));
     }
     assert_eq!(sum.to_string(), hash, "the hash is not that of the pages");
-    let dir = TempDir::new().unwrap();
+    let dir = scratch::on_disk();
     let file = dir.path().join("image.db");
     std::fs::write(&file, bytes).unwrap();
     let database = rusqlite::Connection::open(file).unwrap();
@@ -163,7 +164,7 @@ async fn content(node: &Node) -> Content {
 
 impl Source {
     fn make(runtime: &Runtime) -> Self {
-        let (dir, files) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+        let (dir, files) = (scratch::on_disk(), scratch::on_disk());
         let (status, before, after) = runtime.block_on(async {
             let node = open(dir.path()).await;
             execute(
@@ -280,7 +281,7 @@ impl Source {
 
     /// A data directory with this log, of which so much is known to be committed.
     fn directory(&self, runtime: &Runtime, history: &[Entry], committed: usize) -> TempDir {
-        let dir = TempDir::new().unwrap();
+        let dir = scratch::on_disk();
         copy_files(self.files.path(), dir.path());
         let log_dir = dir.path().join("log");
         std::fs::create_dir(&log_dir).unwrap();

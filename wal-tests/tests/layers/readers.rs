@@ -23,7 +23,7 @@ struct Fixture {
 }
 
 fn fixture(threads: usize, queue_max: usize) -> Fixture {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = wal_tests::scratch::on_disk();
     let path = directory.path().join("db");
     let readers = Readers::open(ReadersOptions {
         path: path.clone(),
@@ -320,7 +320,7 @@ fn a_full_queue_refuses_and_a_closing_pool_interrupts() {
 
 #[test]
 fn a_missing_database_is_an_error_until_it_exists() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = wal_tests::scratch::on_disk();
     let path = directory.path().join("db");
     let readers = Readers::open(ReadersOptions {
         path: path.clone(),

@@ -7,7 +7,8 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use rusqlite::{Connection, ErrorCode};
-use wal_tests::replica::{Replica, data_dir, position, redo, with_change};
+use wal_tests::replica::{Replica, position, redo, with_change};
+use wal_tests::scratch;
 use wal_tests::seed::Random;
 use wal_tests::sql_workload::{Step, Workload};
 use wallaby::pages::{
@@ -68,7 +69,7 @@ fn first(node: &Replica, workload: &mut Workload) {
 
 #[test]
 fn page_1_of_an_empty_database_is_what_sqlite_itself_writes() {
-    let dir = data_dir();
+    let dir = scratch::in_memory();
     for size in [512, 1024, 2048, 4096, 8192, 16384, 32768, 65536] {
         for (auto_vacuum, pragma) in [
             (AutoVacuum::None, 0),
@@ -95,7 +96,7 @@ fn page_1_of_an_empty_database_is_what_sqlite_itself_writes() {
 
 #[test]
 fn the_start_lock_waits_for_another_process_and_names_it() {
-    let dir = data_dir();
+    let dir = scratch::in_memory();
     let mut node = create(dir.path());
     save(&mut node, 2);
     let path = node.path().to_owned();
@@ -126,7 +127,7 @@ fn the_start_lock_waits_for_another_process_and_names_it() {
 
 #[test]
 fn a_database_is_opened_once_in_a_process_and_again_when_nothing_is_left_of_it() {
-    let dir = data_dir();
+    let dir = scratch::in_memory();
     let node = create(dir.path());
     let image = node.database.image().unwrap();
     let held = || StartLock::acquire(dir.path(), Duration::from_secs(60));
@@ -139,7 +140,7 @@ fn a_database_is_opened_once_in_a_process_and_again_when_nothing_is_left_of_it()
 
 #[test]
 fn a_damaged_record_is_refused() {
-    let dir = data_dir();
+    let dir = scratch::in_memory();
     assert_eq!(Record::load(dir.path()).unwrap(), None);
     let mut node = create(dir.path());
     save(&mut node, 7);
@@ -187,7 +188,7 @@ fn a_damaged_record_is_refused() {
 
 #[test]
 fn a_damaged_table_of_page_hashes_is_made_anew_from_the_pages() {
-    let dir = data_dir();
+    let dir = scratch::in_memory();
     let mut node = create(dir.path());
     save(&mut node, 2);
     drop(node);
@@ -221,7 +222,7 @@ fn a_damaged_table_of_page_hashes_is_made_anew_from_the_pages() {
 
 #[test]
 fn the_record_says_whether_the_file_was_touched() {
-    let dir = data_dir();
+    let dir = scratch::in_memory();
     let mut node = create(dir.path());
     node.sql().execute_batch("CREATE TABLE t(a)").unwrap();
     save(&mut node, 2);
@@ -242,7 +243,7 @@ fn the_record_says_whether_the_file_was_touched() {
 
 #[test]
 fn nothing_is_recorded_before_the_checkpoint_is_complete() {
-    let dir = data_dir();
+    let dir = scratch::in_memory();
     let mut node = create(dir.path());
     node.sql().execute_batch("CREATE TABLE t(a)").unwrap();
     let reader = node.reader();
@@ -303,7 +304,7 @@ fn damage(path: &Path, random: &mut Random, deltas: &[Delta]) {
 #[test]
 fn redo_makes_the_exact_file_out_of_whatever_a_checkpoint_leaves() {
     for seed in 0..60 {
-        let dir = data_dir();
+        let dir = scratch::in_memory();
         let mut random = Random::new(seed);
         let mut workload = Workload::new(seed, true);
         let mut node = create(dir.path());
@@ -365,7 +366,7 @@ fn redo_makes_the_exact_file_out_of_whatever_a_checkpoint_leaves() {
 /// Whatever is missing of the WAL on which a record counts, no start goes on without it.
 #[test]
 fn a_record_that_counts_on_a_wal_that_is_gone_is_no_beginning() {
-    let dir = data_dir();
+    let dir = scratch::in_memory();
     let mut node = create(dir.path());
     node.sql()
         .execute_batch("CREATE TABLE t(a); INSERT INTO t VALUES(1)")
@@ -451,7 +452,7 @@ fn a_file_that_was_replaced_in_part_is_no_database() {
 
 /// A database that was recorded, and the delta and the pages of a transaction after that.
 fn two_tables() -> (tempfile::TempDir, Vec<Delta>, Vec<Vec<u8>>) {
-    let dir = data_dir();
+    let dir = scratch::in_memory();
     let mut node = create(dir.path());
     node.sql()
         .execute_batch("CREATE TABLE t(a); CREATE TABLE u(a)")

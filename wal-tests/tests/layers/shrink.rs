@@ -3,7 +3,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use wal_tests::replica::{Replica, both, data_dir};
+use wal_tests::replica::{Replica, both};
+use wal_tests::scratch;
 use wallaby::pages::{AutoVacuum, Checkpoint, DatabaseOptions};
 use wallaby::wal::PageSize;
 
@@ -17,7 +18,7 @@ fn create(dir: &Path) -> Replica {
 
 #[test]
 fn a_follower_shrinks_with_its_leader() {
-    let dir = data_dir();
+    let dir = scratch::in_memory();
     let mut leader = create(&dir.path().join("a"));
     let mut follower = create(&dir.path().join("b"));
     both(&leader, &mut follower, "CREATE TABLE t(v)");

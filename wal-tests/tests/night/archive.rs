@@ -15,6 +15,7 @@ use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::installed::{NO_PROXIES, Setup, command, sources};
 use wal_tests::ports;
 use wal_tests::process::{binary, run};
+use wal_tests::scratch;
 
 /// What both sides sign with. The bundle of authorities is of no use without TLS, and Litestream
 /// fails for it.
@@ -106,7 +107,7 @@ fn destroyed_clusters_come_back_without_a_gap() {
     let rounds = std::env::var("WAL_DESTROYED").map_or(2, |rounds| rounds.parse().unwrap());
     let (mut longest, mut over_a_second) = (Duration::ZERO, 0);
     for round in 0..rounds {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = scratch::on_disk();
         let url = format!("file://{}", dir.path().join("archive").display());
         let flags = ["-archive", &url, "-archive-pages-int=1s"];
         let mut cluster = ProcessCluster::start(3, &Formation::Join, &flags);

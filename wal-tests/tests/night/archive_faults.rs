@@ -13,6 +13,7 @@ use wal_tests::certificates::Authority;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::installed::{NO_PROXIES, Setup, sources};
 use wal_tests::ports;
+use wal_tests::scratch;
 use wal_tests::seed::seed;
 use wallaby::archive::{Error, Kind, Name, Store, Target, restore};
 
@@ -20,7 +21,7 @@ use super::archive::{Ending, KEYS};
 
 #[test]
 fn whatever_a_store_does_an_archive_comes_back() {
-    let trusted = tempfile::tempdir().unwrap();
+    let trusted = scratch::on_disk();
     let trusted = ("SSL_CERT_DIR", trusted.path().to_str().unwrap());
     let variables: Vec<_> = KEYS
         .into_iter()

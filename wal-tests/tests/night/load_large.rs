@@ -6,6 +6,7 @@ use serde_json::json;
 use wal_tests::client::Client;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::marked;
+use wal_tests::scratch;
 
 /// The machine may be busy with other tests, and an election is not what this is about.
 const FLAGS: [&str; 8] = [
@@ -21,7 +22,7 @@ const FLAGS: [&str; 8] = [
 
 #[test]
 fn a_load_needs_no_memory_for_the_database() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let mut cluster = ProcessCluster::start(3, &Formation::Expect, &FLAGS);
     let leader = cluster.wait_leader();
     let client = Client::new(Duration::from_secs(600));

@@ -20,6 +20,7 @@ use serde_json::Value;
 use wal_tests::client::{Client, Outcome};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::power_disk::{Cut, PowerDisk};
+use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
 
 /// Small, so that segments begin and end, checkpoints run and the log is purged between two cuts;
@@ -324,7 +325,7 @@ fn a_power_cut_of_a_whole_cluster_loses_nothing_acknowledged() {
 
 #[test]
 fn a_disk_gets_no_power_while_another_namespace_has_it_mounted() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let mounted_on = dir.path().join("disk");
     let disk = match PowerDisk::new(&mounted_on, 16) {
         Ok(disk) => disk,

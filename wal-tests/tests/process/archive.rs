@@ -12,6 +12,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use wal_tests::client::{Client, Image, Outcome};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process::run;
+use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
 use wallaby::archive::{ArchiveKey, Store, Target};
 use wallaby::wal::CommitTime;
@@ -106,7 +107,7 @@ fn live(cluster: &mut ProcessCluster) -> Vec<Then> {
 #[test]
 fn every_state_comes_back_when_the_cluster_is_gone() {
     let mut random = Random::new(seed());
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let (url, key) = (url_of(dir.path()), dir.path().join("archive.key"));
     assert!(run(&["keygen", key.to_str().unwrap()]).status.success());
     let key_flag = format!("--archive-key={}", key.display());
@@ -189,7 +190,7 @@ fn refuse_nonsense(url: &str, key_flag: &str, name: &str) {
 
 #[test]
 fn pages_that_are_due_between_the_parts_of_a_transaction_wait_for_its_end() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let url = url_of(dir.path());
     let flags = [
         "-archive",
@@ -231,7 +232,7 @@ fn pages_that_are_due_between_the_parts_of_a_transaction_wait_for_its_end() {
 /// The log has no room for more than a few writes, and the store is away for longer.
 #[test]
 fn a_hole_is_named_and_what_comes_after_it_is_proved() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let url = url_of(dir.path());
     let flags = [
         "-archive",
@@ -296,7 +297,7 @@ fn a_hole_is_named_and_what_comes_after_it_is_proved() {
 /// Whatever is sent from a frozen state is outrun by the WAL.
 #[test]
 fn a_database_that_outruns_its_store_gets_into_the_archive() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let url = url_of(dir.path());
     let flags = [
         "-archive",
@@ -346,7 +347,7 @@ fn a_database_that_outruns_its_store_gets_into_the_archive() {
 /// An old copy of its data directory has another history from there on.
 #[test]
 fn a_cluster_that_went_back_does_not_spoil_its_archive() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let url = url_of(dir.path());
     let mut cluster = ProcessCluster::start(1, &Formation::Join, &["-archive", &url]);
     let address = cluster.address(0).to_owned();
@@ -390,7 +391,7 @@ fn a_cluster_that_went_back_does_not_spoil_its_archive() {
 /// Somebody removes the archive while it is written, and the node is stopped right after a commit.
 #[test]
 fn a_removed_archive_begins_anew_and_has_the_last_commit() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let url = url_of(dir.path());
     let flags = ["-archive", &url, "-archive-pages-int=1s"];
     let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &flags);

@@ -7,10 +7,11 @@ use serde_json::json;
 use wal_tests::client::Client;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process::run;
+use wal_tests::scratch;
 
 #[test]
 fn a_cluster_is_backed_up_when_it_changed_and_another_one_begins_with_that() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let config = json!({
         "version": 1, "type": "file", "interval": "1s", "vacuum": true,
         "sub": {"dir": dir.path(), "name": "db.gz"},
@@ -73,7 +74,7 @@ fn a_cluster_is_backed_up_when_it_changed_and_another_one_begins_with_that() {
 /// The archive is not there at first. It has no key, and the new one has.
 #[test]
 fn nobody_writes_before_the_database_is_restored() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let url = |name| format!("file://{}", dir.path().join(name).display());
     let mut old = ProcessCluster::start(1, &Formation::Join, &["-archive", &url("away")]);
     let client = old.client().clone();

@@ -13,6 +13,7 @@ use rusqlite::Connection;
 use serde_json::json;
 use wal_tests::client::{Client, Download};
 use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::scratch;
 
 fn client() -> Client {
     Client::new(Duration::from_secs(60))
@@ -52,7 +53,7 @@ fn scratch_files(dir: &Path) -> Vec<String> {
 #[test]
 fn every_form_of_a_backup_opens_and_says_what_it_is() {
     let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let (address, client) = (cluster.address(0), client());
     let statements = json!(["CREATE TABLE foo (name text)", "CREATE TABLE big(x)",]);
     let _ = client.execute(address, &statements).expect_success();
@@ -112,7 +113,7 @@ fn a_follower_sends_what_was_just_acknowledged() {
     let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
     let leader = cluster.wait_leader();
     let followers: Vec<_> = (0..3).filter(|&node| node != leader).collect();
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let client = client();
     let table = "CREATE TABLE t(id INTEGER PRIMARY KEY)";
     let address = cluster.address(leader).to_owned();
@@ -165,7 +166,7 @@ fn a_backup_while_writes_go_on_is_one_moment_of_the_database() {
             }
         })
     };
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     for (round, form) in ["", "?vacuum", "?fmt=delete", "", "?fmt=delete", ""]
         .iter()
         .enumerate()

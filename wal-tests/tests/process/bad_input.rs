@@ -8,6 +8,7 @@ use serde_json::json;
 use wal_tests::client::Outcome;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process;
+use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
 
 /// One node with a table of three rows.
@@ -138,7 +139,7 @@ fn a_body_over_the_limit_is_answered_413() {
 
 #[test]
 fn a_command_line_that_makes_no_sense_is_refused_before_anything_is_touched() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let data = dir.path().join("data");
     let data = data.to_str().unwrap();
     for (arguments, expected) in [
@@ -212,7 +213,7 @@ fn a_node_that_fails_after_it_has_found_its_cluster_ends() {
 
 #[test]
 fn a_cluster_key_that_is_none_is_refused() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let key = dir.path().join("key");
     let key = key.to_str().unwrap();
     assert!(process::run(&["keygen", key]).status.success());

@@ -9,6 +9,7 @@ use serde_json::Value;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::network::{Switched, addresses_at};
 use wal_tests::process;
+use wal_tests::scratch;
 use wal_tests::seed::seed;
 
 /// What is started in one container.
@@ -33,7 +34,7 @@ fn start(containers: &[Container]) {
     let Some(switched) = Switched::open_if_possible(containers.len(), seed()) else {
         return;
     };
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let key = dir.path().join("cluster.key").display().to_string();
     let made = process::run(&["keygen", &key]);
     assert!(made.status.success(), "{made:?}");

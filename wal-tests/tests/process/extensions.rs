@@ -6,6 +6,7 @@ use std::process::Command;
 use serde_json::json;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process;
+use wal_tests::scratch;
 
 /// Builds the extension against the headers that come with the SQLite of the node.
 fn compile(to: &Path) {
@@ -68,7 +69,7 @@ fn assert_loaded(path: &Path, nodes: usize) {
 
 #[test]
 fn a_file_is_loaded_by_every_connection_of_every_node() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let file = dir.path().join("twice.so");
     compile(&file);
     assert_loaded(&file, 3);
@@ -76,7 +77,7 @@ fn a_file_is_loaded_by_every_connection_of_every_node() {
 
 #[test]
 fn directories_and_archives_are_taken_apart() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let inner = dir.path().join("inner");
     std::fs::create_dir(&inner).unwrap();
     compile(&inner.join("twice.so"));
@@ -87,7 +88,7 @@ fn directories_and_archives_are_taken_apart() {
 
 #[test]
 fn a_file_that_is_no_extension_stops_the_start() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let file = dir.path().join("nothing.so");
     std::fs::write(&file, "not an object file").unwrap();
     let data = dir.path().join("data");

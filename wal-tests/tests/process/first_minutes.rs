@@ -2,6 +2,7 @@
 
 use std::process::Command;
 
+use wal_tests::scratch;
 use wal_tests::{ports, process};
 
 use crate::runbook::{Step, parse, printed};
@@ -60,7 +61,7 @@ fn settled(text: &str) -> Vec<String> {
 fn the_first_minutes_are_as_the_manual_says() {
     let steps = steps(include_str!("../../../src/manual/start.md"));
     assert!(steps.len() > 10, "the steps were found");
-    let started = Started(tempfile::tempdir().unwrap());
+    let started = Started(scratch::on_disk());
     let dir = started.0.path();
     let program = process::binary();
     let mut archive = Command::new("tar");

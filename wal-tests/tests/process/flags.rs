@@ -5,9 +5,9 @@ use std::fs;
 use std::path::Path;
 use std::process::Output;
 
-use tempfile::TempDir;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process;
+use wal_tests::scratch;
 
 struct Flag {
     name: String,
@@ -52,7 +52,7 @@ fn of_class<'a>(flags: &'a [Flag], class: &str) -> Vec<&'a Flag> {
 
 /// Runs the program with these flags and a data directory that must not come to be.
 fn run(arguments: &[&str]) -> Output {
-    let dir = TempDir::new().unwrap();
+    let dir = scratch::on_disk();
     let data = dir.path().join("data");
     let mut all = arguments.to_vec();
     all.push(data.to_str().unwrap());

@@ -9,6 +9,7 @@ use rusqlite::Connection;
 use tempfile::TempDir;
 use wal_tests::ports::reserve;
 use wal_tests::process;
+use wal_tests::scratch;
 
 /// Everything below a directory.
 fn content(dir: &Path) -> BTreeMap<String, Vec<u8>> {
@@ -55,7 +56,7 @@ fn database(dir: &TempDir, mode: &str) -> Connection {
 #[test]
 fn a_small_database_is_not_taken_for_an_interrupted_beginning() {
     for mode in ["delete", "wal"] {
-        let dir = TempDir::new().unwrap();
+        let dir = scratch::on_disk();
         database(&dir, mode).close().unwrap();
         refused(&dir, "db.sqlite");
     }
@@ -63,8 +64,8 @@ fn a_small_database_is_not_taken_for_an_interrupted_beginning() {
 
 #[test]
 fn rows_that_are_only_in_the_wal_are_kept() {
-    let dir = TempDir::new().unwrap();
-    let aside = TempDir::new().unwrap();
+    let dir = scratch::on_disk();
+    let aside = scratch::on_disk();
     let file = database(&dir, "wal");
     file.execute_batch("CREATE TABLE t (a); INSERT INTO t VALUES (1)")
         .unwrap();
@@ -77,7 +78,7 @@ fn rows_that_are_only_in_the_wal_are_kept() {
 
 #[test]
 fn the_data_directory_of_rqlite_is_refused() {
-    let dir = TempDir::new().unwrap();
+    let dir = scratch::on_disk();
     fs::write(dir.path().join("raft.db"), b"its log").unwrap();
     fs::create_dir(dir.path().join("rsnapshots")).unwrap();
     refused(&dir, "raft.db");
@@ -86,7 +87,7 @@ fn the_data_directory_of_rqlite_is_refused() {
 /// Somebody puts it where a node has found no cluster so far.
 #[test]
 fn a_database_beside_a_node_that_has_none_is_kept() {
-    let dir = TempDir::new().unwrap();
+    let dir = scratch::on_disk();
     let data_dir = dir.path().to_str().unwrap();
     let nowhere = [
         "-join=localhost:1",

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use wal_tests::client::{Client, Response};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process::{binary, run};
+use wal_tests::scratch;
 
 fn load(cluster: &ProcessCluster, path: &str, body: &[u8]) -> Response {
     let kind = "application/octet-stream";
@@ -50,7 +51,7 @@ fn make(dir: &Path, name: &str, statements: &str) -> PathBuf {
 #[test]
 fn files_of_any_origin_are_taken_with_remarks() {
     let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let wide = "PRAGMA encoding = 'UTF-16be'; PRAGMA page_size = 1024; PRAGMA user_version = 7; \
                 CREATE TABLE t(id INTEGER PRIMARY KEY, v TEXT); CREATE INDEX tv ON t(v); \
                 INSERT INTO t VALUES(1, 'gr\u{fc}n'), (2, 'a;' || char(10) || 'b'); \
@@ -179,7 +180,7 @@ fn plain(file: &Path, sql: &str) -> String {
 #[test]
 fn files_of_another_sqlite_are_loaded_changed_and_given_back() {
     let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     for (kind, made, change, question) in KINDS {
         let file = dir.path().join(kind);
         plain(&file, made);
@@ -201,7 +202,7 @@ fn files_of_another_sqlite_are_loaded_changed_and_given_back() {
 fn a_dump_with_virtual_tables_fills_an_empty_database() {
     let cluster =
         ProcessCluster::start(1, &Formation::Join, &["-max-transaction-bytes", "4194304"]);
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let made = "CREATE VIRTUAL TABLE words USING fts5(w); INSERT INTO words VALUES('some words'); \
                 CREATE VIRTUAL TABLE boxes USING rtree(id, x0, x1); \
                 INSERT INTO boxes VALUES(1, 2, 3); CREATE TABLE t(a); INSERT INTO t VALUES(5);";
@@ -301,7 +302,7 @@ fn said(output: &Output) -> String {
 #[test]
 fn a_file_is_imported_by_a_command_that_replaces_nothing_unasked() {
     let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let file = make(
         dir.path(),
         "my.db",
@@ -334,7 +335,7 @@ fn a_file_is_imported_by_a_command_that_replaces_nothing_unasked() {
 
 #[test]
 fn a_file_is_imported_by_one_who_may_and_the_password_is_not_shown() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let users = dir.path().join("users.json");
     let fiona = r#"[{"username": "fiona", "password": "secret", "perms": ["all"]}]"#;
     std::fs::write(&users, fiona).unwrap();
@@ -360,7 +361,7 @@ fn a_file_is_imported_by_one_who_may_and_the_password_is_not_shown() {
 #[test]
 fn a_value_longer_than_most_is_loaded_read_changed_and_dumped() {
     let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let made =
         "CREATE TABLE t(id INTEGER PRIMARY KEY, v); INSERT INTO t VALUES(1, zeroblob(70000000))";
     assert!(remarks(&cluster, &make(dir.path(), "long", made)).is_empty());

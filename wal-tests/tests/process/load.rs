@@ -10,6 +10,7 @@ use rusqlite::Connection;
 use serde_json::json;
 use wal_tests::client::{Client, Response};
 use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
 
 const EMPTY: &str = "{\"results\":[]}";
@@ -57,7 +58,7 @@ const ROWS: &str = "CREATE TABLE t(id INTEGER PRIMARY KEY, v TEXT); CREATE INDEX
 #[test]
 fn every_page_size_journal_mode_and_auto_vacuum_is_taken() {
     let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let mut number = 0;
     for page_bytes in [512, 1024, 2048, 4096, 8192, 16384, 32768, 65536] {
         for (journal, vacuum) in [("DELETE", 0), ("WAL", 1), ("WAL", 2), ("DELETE", 1)] {
@@ -162,7 +163,7 @@ fn content(database: &Connection) -> Vec<String> {
 
 #[test]
 fn a_dump_of_nasty_content_loads_as_what_it_was() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let made = file(dir.path(), NASTY);
     let original = Connection::open(dir.path().join("made.db")).unwrap();
     let first = ProcessCluster::start(1, &Formation::Join, &[]);
@@ -224,7 +225,7 @@ fn sql_is_answered_as_one_statement_and_rolled_back_where_it_fails() {
 #[test]
 fn a_loaded_file_begins_new_counters_and_a_compressed_one_is_the_same() {
     let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let (address, client) = (cluster.address(0), client());
     let statements = json!(["CREATE TABLE t(a)", "INSERT INTO t VALUES(1), (2)"]);
     let _ = client.execute(address, &statements).expect_success();
@@ -247,7 +248,7 @@ fn state(cluster: &mut ProcessCluster) -> (String, u64) {
 fn what_is_no_sound_database_changes_nothing_anywhere() {
     let mut random = Random::new(seed());
     let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     assert_loaded(
         &cluster,
         &file(
@@ -294,7 +295,7 @@ fn what_is_no_sound_database_changes_nothing_anywhere() {
 fn a_flipped_bit_is_found_or_does_no_harm() {
     let mut random = Random::new(seed());
     let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let sound = file(dir.path(), ROWS);
     assert_loaded(&cluster, &sound);
     let mut before = state(&mut cluster);
@@ -338,7 +339,7 @@ fn a_flipped_bit_is_found_or_does_no_harm() {
 fn a_bomb_and_a_large_file_stop_at_the_limit() {
     let flags = ["-max-transaction-bytes", "4194304"];
     let mut cluster = ProcessCluster::start(1, &Formation::Join, &flags);
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     assert_loaded(&cluster, &file(dir.path(), "CREATE TABLE mine(a)"));
     let before = state(&mut cluster);
     let bomb = gzip(&vec![b' '; 256 << 20]);
@@ -376,7 +377,7 @@ fn a_bomb_and_a_large_file_stop_at_the_limit() {
 
 #[test]
 fn boot_fills_a_node_that_is_alone_and_no_other() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let made = file(dir.path(), ROWS);
     let boot = |cluster: &ProcessCluster, node: usize, body: &[u8]| {
         let answer = client()

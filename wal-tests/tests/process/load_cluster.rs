@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use wal_tests::client::Client;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::marked;
+use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
 
 /// Small parts, so that there are many moments between them.
@@ -47,7 +48,7 @@ fn mark(client: &Client, address: &str, level: &str, rows: u64) -> Result<u64, S
 #[test]
 fn a_load_through_a_follower_is_seen_whole_or_not_at_all_on_every_node() {
     const ROWS: u64 = 500;
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let mut cluster = ProcessCluster::start(3, &Formation::Expect, &FLAGS);
     let leader = cluster.wait_leader();
     let client = Client::new(Duration::from_secs(60));
@@ -114,7 +115,7 @@ fn a_load_survives_the_death_of_the_leader_whole_or_not_at_all() {
     const ROWS: u64 = 600;
     let attempts = std::env::var("WAL_ATTEMPTS").map_or(4, |attempts| attempts.parse().unwrap());
     let mut random = Random::new(seed());
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let mut cluster = ProcessCluster::start(3, &Formation::Expect, &FLAGS);
     let client = Client::new(Duration::from_secs(60));
     let first = marked::file(dir.path(), 0, ROWS);

@@ -35,6 +35,7 @@ mod interrupts;
 mod keys;
 mod kill;
 mod leadership;
+mod left_behind;
 mod load;
 mod load_cluster;
 mod local_faults;

@@ -6,6 +6,7 @@ use std::process::Output;
 use serde_json::{Value, json};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process::run;
+use wal_tests::scratch;
 
 /// Runs a command about the cluster of this node.
 fn operate(cluster: &ProcessCluster, node: usize, command: &str, words: &[&str]) -> Output {
@@ -66,7 +67,7 @@ fn a_status_names_the_node_that_is_gone() {
 #[test]
 fn a_backup_comes_back_and_nothing_is_lost_unasked() {
     let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let file = dir.path().join("copy.db");
     let file = file.to_str().unwrap();
     let (client, address) = (cluster.client(), cluster.address(0));

@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde_json::Value;
 use wal_tests::client::{Client, Response};
 use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::scratch;
 
 const JSON: &str = "application/json";
 
@@ -249,7 +250,7 @@ fn what_was_accepted_is_sent_before_the_node_stops() {
 
 #[test]
 fn queued_writes_travel_with_the_credentials_of_their_caller() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let file = dir.path().join("users.json");
     // Formation asks as anybody; writing is for those who are known.
     let users = serde_json::json!([

@@ -10,6 +10,7 @@ use std::{fs, thread};
 use check::programs;
 use rustix::process::{Pid, Signal, kill_process_group};
 use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::scratch;
 use wal_tests::{ports, process};
 
 /// The commands that run in the background, and everything they started.
@@ -52,7 +53,7 @@ fn three_nodes_in_a_minute() {
         "the block is another one now"
     );
     let ports = free_ports(&block);
-    let directory = tempfile::TempDir::new().unwrap();
+    let directory = scratch::on_disk();
     std::os::unix::fs::symlink(process::binary(), directory.path().join("wallaby")).unwrap();
     // The first node is there before the others look for it, as it would be when typed by hand.
     let (first, others) = nodes.split_first().unwrap();
@@ -78,7 +79,7 @@ fn a_cluster_key_is_made_and_used() {
     let cluster = page("cluster");
     let keygen = cluster.lines().find(|line| line.contains(" keygen "));
     let keygen = &format!("./{}", keygen.unwrap());
-    let directory = tempfile::TempDir::new().unwrap();
+    let directory = scratch::on_disk();
     std::os::unix::fs::symlink(process::binary(), directory.path().join("wallaby")).unwrap();
     let made = Command::new("sh")
         .args(["-c", keygen])
@@ -137,7 +138,7 @@ fn answer(directory: &Path, question: &str) -> String {
 #[test]
 fn the_commands_of_the_manual_work() {
     let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
-    let directory = tempfile::TempDir::new().unwrap();
+    let directory = scratch::on_disk();
     let mut count = 0;
     let pages = Path::new(env!("CARGO_MANIFEST_DIR")).join("../src/manual");
     let mut pages: Vec<_> = fs::read_dir(pages)

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::scratch;
 
 /// One command and what it must print.
 #[derive(Debug, Default, Eq, PartialEq)]
@@ -111,7 +112,7 @@ fn run(file: &str, nodes: usize) {
         names.push((name, address));
         names.push((format!("localhost:{}", 4002 + 2 * position), raft));
     }
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     for step in steps {
         let printed = printed(&step.command, &names, dir.path());
         assert!(

@@ -8,6 +8,7 @@ use std::time::Duration;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::installed::Setup;
 use wal_tests::process;
+use wal_tests::scratch;
 
 fn published(name: &str) -> String {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tools/packaging/debian");
@@ -23,7 +24,7 @@ fn told(socket: &UnixDatagram) -> String {
 
 #[test]
 fn systemd_is_told_when_a_node_serves_and_when_it_stops() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let path = dir.path().join("notify");
     let socket = UnixDatagram::bind(&path).unwrap();
     socket

@@ -6,6 +6,7 @@ use std::process::{Child, Command, Output, Stdio};
 
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process::{binary, run};
+use wal_tests::scratch;
 
 /// Starts a program that reads its statements from a pipe.
 fn start(program: &Path, arguments: &[&str]) -> Child {
@@ -121,7 +122,7 @@ fn what_fails_is_said_and_a_transaction_fails_as_a_whole() {
     );
     assert_eq!(shell(&["SELECT count(*) FROM t"]).stdout, b"0\n");
 
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let file = dir.path().join("rows.csv");
     std::fs::write(&file, "a,b\n1,\"x\ny\"\n2\n").unwrap();
     let import = format!(".import '{}' made", file.display());

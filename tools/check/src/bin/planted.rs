@@ -10,15 +10,15 @@
 //! they have, a moment ago); then each runs with its bug planted, and has to fail. A bug that is not
 //! convicted makes the command fail.
 
-use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
-use std::{env, fs, thread};
+use std::{env, thread};
 
 use check::programs;
-use check::test::{self, Ended, Test};
+use check::scratch::Scratch;
+use check::test::{Ended, Test};
 use planted::Bug;
 
 fn main() -> ExitCode {
@@ -93,7 +93,7 @@ fn chosen(only_fast: bool, names: &[String]) -> Result<Vec<Bug>, String> {
 struct Court {
     tests: Vec<Test>,
     server: String,
-    root: PathBuf,
+    root: Scratch,
     runs: AtomicUsize,
 }
 
@@ -107,7 +107,8 @@ impl Court {
         Ok(Self {
             tests,
             server: server.display().to_string(),
-            root: test::root()?,
+            root: Scratch::open()
+                .map_err(|error| format!("no place for temporary files: {error}"))?,
             runs: AtomicUsize::new(0),
         })
     }
@@ -122,10 +123,12 @@ impl Court {
         let is_meant = |test: &&Test| test.program.name == program && test.name.contains(name);
         let run = |test: &Test| {
             let run = self.runs.fetch_add(1, Ordering::Relaxed);
-            let ended = test.run(&self.root, run, &settings, PATIENCE);
+            let scratch = self.root.below(&run.to_string());
+            let scratch = scratch.expect("there is room for a directory");
+            let ended = test.run(&scratch, &settings, PATIENCE);
             if bug.is_some() {
                 // It was to fail. What it kept is of no use.
-                drop(fs::remove_dir_all(self.root.join(run.to_string())));
+                drop(scratch.remove());
             }
             ended
         };
@@ -139,13 +142,6 @@ impl Court {
             return Err(format!("there is no test {name:?} in {program}"));
         }
         Ok(ended)
-    }
-}
-
-impl Drop for Court {
-    fn drop(&mut self) {
-        // Not empty if a test has failed that should not have.
-        drop(fs::remove_dir(&self.root));
     }
 }
 

@@ -21,7 +21,8 @@ use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
 use check::programs;
-use check::test::{self, Ended, Test};
+use check::scratch::Scratch;
+use check::test::{Ended, Test};
 
 fn main() -> ExitCode {
     let (flags, words): (Vec<String>, Vec<String>) =
@@ -81,7 +82,8 @@ fn run_all(words: &[String], length: Length) -> Result<(Vec<Ended>, f64), String
             .unwrap_or(SLOW.len())
     });
     let server = server.display().to_string();
-    let root = test::root()?;
+    let root = Scratch::clear_earlier().and_then(|()| Scratch::open());
+    let root = root.map_err(|error| format!("no place for temporary files: {error}"))?;
     let begun = Instant::now();
     let mut settings = vec![("WAL_BINARY", server.as_str())];
     if length == Length::Night {
@@ -92,14 +94,14 @@ fn run_all(words: &[String], length: Length) -> Result<(Vec<Ended>, f64), String
     } else {
         PATIENCE
     };
-    let run = |test: &Test, number| {
+    let run = |test: &Test, number: usize| {
         // One that runs behind the others may first have to wait for all of them.
         let times = if test.program.is_behind { 4 } else { 1 };
-        test.run(&root, number, &settings, patience * times)
+        let scratch = root.below(&number.to_string());
+        let scratch = scratch.expect("there is room for a directory");
+        test.run(&scratch, &settings, patience * times)
     };
     let ended = all(tests, run);
-    // Not empty if a test has failed.
-    drop(fs::remove_dir(&root));
     Ok((ended, begun.elapsed().as_secs_f64()))
 }
 

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use serde_json::json;
 use wal_tests::client::{Client, Image, Outcome};
 use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::scratch;
 
 use crate::samples::{SEGMENT, copy, flip};
 use crate::{inspect, objects, process, text};
@@ -51,7 +52,7 @@ fn every_state_of_a_running_node_can_be_taken_out_of_its_log() {
         .count();
     assert!(staged > 0, "some transactions had several parts");
     cluster.stop(0);
-    let copied = tempfile::tempdir().unwrap();
+    let copied = scratch::on_disk();
     copy(&dir, copied.path());
     assert_out_of_reach(copied.path(), &images);
     // Without a tail, what a checkpoint covers goes.
@@ -113,7 +114,7 @@ fn states(cluster: &ProcessCluster) -> Vec<Image> {
 }
 
 fn assert_extracted(dir: &Path, image: &Image) {
-    let out = tempfile::tempdir().unwrap();
+    let out = scratch::on_disk();
     let file = out.path().join("then.db");
     let index = image.data_index.to_string();
     let arguments = [
@@ -183,7 +184,7 @@ fn assert_out_of_reach(dir: &Path, images: &[Image]) {
         .map(|entry| entry.unwrap());
     let mut files = files.filter(|file| file.file_name().to_str().unwrap().starts_with(&name));
     flip(&files.next().unwrap().path(), offset + 60);
-    let out = tempfile::tempdir().unwrap();
+    let out = scratch::on_disk();
     let file = out.path().join("then.db");
     let extract = |index: u64| {
         let index = index.to_string();

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use inspect::pages::{BtreePage, Column, Map, Pages, Role, columns, map, whole_payload};
 use rusqlite::Connection;
 use rusqlite::types::Value;
+use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
 use wallaby::wal::{PageCount, PageNumber, PageSize};
 
@@ -44,7 +45,7 @@ fn every_page_and_every_row_are_those_that_sqlite_sees() {
     let seed = seed();
     let mut random = Random::new(seed);
     for (page_bytes, auto_vacuum, encoding) in SETTINGS {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = scratch::on_disk();
         let path = dir.path().join("test.db");
         let database = Connection::open(&path).unwrap();
         database

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use rusqlite::Connection;
 use serde_json::json;
 use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::scratch;
 use wallaby::node::files::Manifest;
 use wallaby::raft::StoredMembership;
 use wallaby::wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize, Position};
@@ -28,7 +29,7 @@ pub(crate) fn copy(from: &Path, to: &Path) {
 
 /// A copy of everything in `samples/`, and the samples that are made from it, in a new directory.
 pub(crate) fn workbench() -> tempfile::TempDir {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::in_memory();
     copy(Path::new(SAMPLES), dir.path());
     let at = |name: &str| dir.path().join(name);
     // One byte of a row in page 2 of the database, and of a page in the WAL.
@@ -119,7 +120,7 @@ fn make_samples_by_hand() {
 }
 
 fn make_plain(path: &Path) {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::in_memory();
     let made = dir.path().join("plain.db");
     let database = Connection::open(&made).unwrap();
     let run = |sql: &str| database.execute_batch(sql).unwrap();

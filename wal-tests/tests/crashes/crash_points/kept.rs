@@ -6,6 +6,7 @@
 use std::fs;
 use std::path::Path;
 
+use wal_tests::scratch;
 use wal_tests::torn_disk::DiskImage;
 use wallaby::wal::DatabaseHash;
 
@@ -14,8 +15,7 @@ use crate::crash_points::story::Tale;
 
 /// Keeps it; returns the error with where.
 pub(crate) fn keep(tale: &Tale, image: &DiskImage, expected: &Expectation, error: &str) -> String {
-    let dir = tempfile::Builder::new().prefix("wallaby-crash-").tempdir();
-    let dir = dir.unwrap().keep();
+    let dir = scratch::keep(scratch::on_disk());
     image.write_to(&dir.join("image")).unwrap();
     let Expectation { floor, ceiling, .. } = expected;
     let mut text = format!("{}\n{floor}\n{ceiling}\n", tale.node);

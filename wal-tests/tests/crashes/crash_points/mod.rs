@@ -31,7 +31,7 @@ use oracle::Expectation;
 use story::Tale;
 use tokio::runtime::Runtime;
 use wal_tests::recorder::{self, Fault, Mishap};
-use wal_tests::replica::data_dir;
+use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
 use wal_tests::torn_disk::{DiskImage, Tear, TornDisk};
 use wal_tests::trace::{self, Event};
@@ -70,7 +70,7 @@ impl Bench {
         Self {
             runtime: runtime.unwrap(),
             // In memory: what the disk makes of it was decided already.
-            dir: data_dir(),
+            dir: scratch::in_memory(),
             tried: 0,
         }
     }

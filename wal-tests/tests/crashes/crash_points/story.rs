@@ -9,6 +9,7 @@ use rusqlite::Connection;
 use wal_tests::client::{Client, Outcome};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::raw;
+use wal_tests::scratch;
 use wal_tests::trace::{self, Event};
 use wallaby::node::NodeOptions;
 use wallaby::wal::DatabaseHash;
@@ -108,7 +109,7 @@ impl Stage {
             needed: vec![0],
             other_votes: Some(false),
             has_fault: fault.is_some(),
-            dir: tempfile::tempdir().unwrap(),
+            dir: scratch::on_disk(),
         }
     }
 

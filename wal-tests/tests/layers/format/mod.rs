@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use rusqlite::Connection;
+use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
 use wallaby::wal::format::{frame_bytes, frame_offset};
 use wallaby::wal::index::{
@@ -261,7 +262,7 @@ struct Database {
 impl Database {
     /// With an empty table in the main file and an empty WAL: then each insert is one transaction.
     fn create(page_size: PageSize) -> Self {
-        let directory = tempfile::tempdir().unwrap();
+        let directory = scratch::on_disk();
         let path = directory.path().join("db");
         let connection = Connection::open(&path).unwrap();
         connection

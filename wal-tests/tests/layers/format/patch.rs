@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use rusqlite::Connection;
+use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
 use wallaby::wal::patch::{self, PAGES_MAX};
 use wallaby::wal::{PageNumber, PageSize, Transactions};
@@ -28,7 +29,7 @@ struct Oracle {
 
 impl Oracle {
     fn new(setup: &str) -> Self {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = scratch::on_disk();
         let connection = Connection::open(dir.path().join("db")).unwrap();
         let set = "PRAGMA journal_mode = WAL; PRAGMA synchronous = OFF;
             PRAGMA wal_autocheckpoint = 0;";

@@ -8,6 +8,7 @@ use std::sync::OnceLock;
 use rusqlite::ffi::{self, sqlite3_file, sqlite3_int64, sqlite3_io_methods, sqlite3_vfs};
 use rusqlite::{Connection, OpenFlags};
 use tempfile::TempDir;
+use wal_tests::scratch;
 use wallaby::sql::{Answer, Reply, Request, Shape, SqlCommit, Statement, Writer};
 
 thread_local! {
@@ -98,7 +99,7 @@ struct Fixture {
 
 fn fixture() -> Fixture {
     register();
-    let directory = tempfile::tempdir().unwrap();
+    let directory = scratch::on_disk();
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE;
     let connection =
         Connection::open_with_flags_and_vfs(directory.path().join("db"), flags, "faulty").unwrap();

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use rusqlite::Connection;
 use tempfile::TempDir;
+use wal_tests::scratch;
 use wallaby::sql::{
     Answer, Reply, Request, Rows, Shape, SqlCommit, Statement, Value, Writer, WriterOptions,
 };
@@ -28,7 +29,7 @@ pub(crate) fn patient() -> WriterOptions {
 
 impl Fixture {
     pub(crate) fn new(options: &WriterOptions, schema: &str) -> Self {
-        let directory = tempfile::tempdir().unwrap();
+        let directory = scratch::on_disk();
         let connection = Connection::open(directory.path().join("db")).unwrap();
         connection.execute_batch("PRAGMA journal_mode=WAL").unwrap();
         connection.execute_batch(schema).unwrap();

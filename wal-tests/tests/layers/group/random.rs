@@ -3,6 +3,7 @@
 use super::fixture::patient;
 use rusqlite::Connection;
 use rusqlite::types::ValueRef;
+use wal_tests::scratch;
 use wal_tests::seed::Random;
 use wallaby::sql::{Answer, Request, Shape, SqlCommit, Statement, Value, Writer, WriterOptions};
 
@@ -373,7 +374,7 @@ fn without_counters(answers: &mut Answers) {
 fn run_seed(seed: u64) -> u32 {
     let mut random = Random::new(seed);
     let foreign_keys = random.chance(50);
-    let directory = tempfile::tempdir().unwrap();
+    let directory = scratch::on_disk();
     let connection = Connection::open(directory.path().join("db")).unwrap();
     connection.execute_batch("PRAGMA journal_mode=WAL").unwrap();
     connection.execute_batch(SCHEMA).unwrap();

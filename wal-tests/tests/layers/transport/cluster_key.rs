@@ -2,6 +2,7 @@
 
 use std::os::unix::fs::PermissionsExt;
 
+use wal_tests::scratch;
 use wallaby::transport::{ClusterKey, Security, TransportError};
 
 #[test]
@@ -60,7 +61,7 @@ fn debug_hides_the_key() {
 
 #[test]
 fn a_key_file_is_for_its_owner_only_and_is_never_overwritten() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = scratch::on_disk();
     let path = directory.path().join("cluster.key");
     let key = ClusterKey::generate().unwrap();
     key.write_new(&path).unwrap();

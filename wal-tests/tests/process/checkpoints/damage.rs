@@ -3,7 +3,8 @@
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 
-use wal_tests::replica::{Replica, data_dir};
+use wal_tests::replica::Replica;
+use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
 use wallaby::pages::{AutoVacuum, Checkpoint, Database, DatabaseOptions, PagePlace};
 use wallaby::wal::PageSize;
@@ -25,7 +26,7 @@ fn move_all(database: &mut Database) -> bool {
 #[test]
 fn a_damaged_frame_is_found_by_its_piece_and_does_not_reach_the_main_file() {
     let mut random = Random::new(seed());
-    let dir = data_dir();
+    let dir = scratch::in_memory();
     let options = DatabaseOptions::default();
     let mut node = Replica::create(dir.path(), PageSize::DEFAULT, AutoVacuum::None, options);
     node.sql()

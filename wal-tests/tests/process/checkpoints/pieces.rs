@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use rusqlite::Connection;
 use rusqlite::types::Value;
-use wal_tests::replica::{Replica, data_dir, position, reader, redo};
+use wal_tests::replica::{Replica, position, reader, redo};
+use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
 use wal_tests::sql_workload::{Step, Workload};
 use wallaby::pages::{AutoVacuum, Checkpoint, DatabaseOptions, Error, Record, RecordDraft};
@@ -202,7 +203,7 @@ impl Scene {
 }
 
 fn run(seed: u64) -> (u32, u32) {
-    let dir = data_dir();
+    let dir = scratch::in_memory();
     let mut random = Random::new(seed);
     let size = PageSize::new(random.pick(&[512, 512, 1024, 4096, 65536])).unwrap();
     let vacuum = random.pick(&[AutoVacuum::None, AutoVacuum::Incremental]);
@@ -281,7 +282,7 @@ fn readers_recovery_and_redo_are_right_between_any_two_pieces() {
 /// Pieces write a page that later frames have too only once: with the last of them.
 #[test]
 fn a_page_that_is_written_again_and_again_is_moved_once() {
-    let dir = data_dir();
+    let dir = scratch::in_memory();
     let size = PageSize::DEFAULT;
     let options = DatabaseOptions::default();
     let mut node = Replica::create(dir.path(), size, AutoVacuum::None, options);

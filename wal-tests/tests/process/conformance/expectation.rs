@@ -1,6 +1,7 @@
 //! The answer that is expected, and how another one differs from it.
 
 use serde_json::Value;
+use wal_tests::scratch;
 
 use crate::conformance::answer::Answer;
 use crate::conformance::pattern::{Names, Pattern};
@@ -278,7 +279,7 @@ impl Expectation {
 /// Opens a body as a database, has SQLite check it, and asks it.
 fn rows_of(body: &[u8], sql: &str) -> Result<Value, String> {
     let said = |error: rusqlite::Error| error.to_string();
-    let dir = tempfile::tempdir().map_err(|error| error.to_string())?;
+    let dir = scratch::on_disk();
     let file = dir.path().join("body.db");
     std::fs::write(&file, body).map_err(|error| error.to_string())?;
     let database = rusqlite::Connection::open(file).map_err(said)?;

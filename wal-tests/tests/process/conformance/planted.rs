@@ -7,6 +7,8 @@ use crate::conformance::pattern::Names;
 use crate::conformance::player::{Failure, is_test_in};
 use crate::conformance::script::{Behaviour, What, parse};
 
+use wal_tests::scratch;
+
 /// A file with one behaviour that begins with these lines.
 fn one(lines: &str) -> Result<Behaviour, String> {
     let mut all = parse("x.txt", &format!("== 1 title\nset-up: fresh\n{lines}"))?;
@@ -121,7 +123,7 @@ fn every_difference_of_an_answer_is_seen() {
 #[test]
 fn bodies_that_are_not_text_are_looked_into() {
     let octets = ("content-type", "application/octet-stream");
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let file = dir.path().join("x.db");
     let database = rusqlite::Connection::open(&file).unwrap();
     database

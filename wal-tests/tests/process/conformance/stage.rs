@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::scratch;
 
 use crate::conformance::answer::Answer;
 use crate::conformance::call::Call;
@@ -55,7 +56,7 @@ impl Stage {
             roles: BTreeMap::new(),
             names: Names::new(),
             files: BTreeMap::new(),
-            dir: tempfile::tempdir().map_err(|error| error.to_string())?,
+            dir: scratch::on_disk(),
         };
         if nodes.starts_with("stopped ") {
             for node in 1..count {

@@ -1,6 +1,7 @@
 //! Files that `/db/load` must not swallow.
 
 use rusqlite::Connection;
+use wal_tests::scratch;
 
 use crate::hostile::Lane;
 use crate::hostile::inputs::{Ending, Input, class_of, fields, lines};
@@ -9,7 +10,7 @@ const LOAD: &str = include_str!("../../../hostile/load.txt");
 
 /// A small database with a table of one row.
 fn database() -> Vec<u8> {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = scratch::on_disk();
     let path = directory.path().join("db");
     let connection = Connection::open(&path).unwrap();
     connection

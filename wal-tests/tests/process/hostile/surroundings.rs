@@ -15,6 +15,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use wal_tests::scratch;
+
 /// The directories around a node.
 pub(crate) struct Surroundings {
     dir: tempfile::TempDir,
@@ -33,8 +35,7 @@ struct Trace {
 
 impl Surroundings {
     pub(crate) fn new() -> Self {
-        let dir = tempfile::Builder::new().prefix("wallaby-around-").tempdir();
-        let dir = dir.unwrap();
+        let dir = scratch::on_disk();
         for name in ["cwd", "home", "tmp", "out"] {
             fs::create_dir(dir.path().join(name)).unwrap();
         }

@@ -3,6 +3,7 @@
 use serde_json::json;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process;
+use wal_tests::scratch;
 
 use crate::secure::users::{UsersFile, user, watchable};
 
@@ -119,7 +120,7 @@ fn nodes_with_users_start_a_cluster_only_with_the_permission() {
 #[test]
 fn the_password_to_join_with_may_come_from_a_file_of_its_own() {
     let file = members();
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let password = dir.path().join("password");
     std::fs::write(&password, "member-secret\n").unwrap();
     let mut cluster = ProcessCluster::prepare(2, &Formation::Join, &[]);
@@ -150,7 +151,7 @@ fn a_user_to_join_as_must_have_a_password_that_can_be_sent() {
     let file = UsersFile::new(&json!([
         {"username": "hashed", "password": hash, "perms": ["join"]},
     ]));
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let data = dir.path().join("data");
     for (who, expected) in [
         ("nobody", "-join-as: no user \"nobody\" in"),

@@ -9,6 +9,7 @@ use serde_json::Value;
 use wal_tests::certificates::{Authority, Files, Pair};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process;
+use wal_tests::scratch;
 
 const CREATE: &str = "CREATE TABLE t(id INTEGER PRIMARY KEY, v)";
 const INSERT: &str = "INSERT INTO t(v) VALUES(randomblob(1000))";
@@ -161,7 +162,7 @@ fn found_another_cluster(cluster: &mut ProcessCluster, node: usize) {
 
 #[test]
 fn an_address_that_others_can_reach_takes_a_key_or_certificates_or_an_explicit_word() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let data = dir.path().join("data");
     let open = ["serve", "-raft-addr", "192.0.2.1:4002"];
     let output = process::run(&[&open[..], &[data.to_str().unwrap()]].concat());

@@ -8,6 +8,7 @@ use serde_json::Value;
 use wal_tests::certificates::{Authority, Files, Pair};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process;
+use wal_tests::scratch;
 
 use crate::secure::raw::{Raw, connect, connect_tls, exchange};
 
@@ -223,7 +224,7 @@ fn a_node_joins_through_an_https_address() {
 fn files_that_cannot_be_used_keep_the_node_from_starting() {
     let authority = Authority::new("authority");
     let files = Files::new(&authority);
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let data = dir.path().join("data");
     let [cert_flag, cert, key_flag, key] = files.flags();
     let missing = "/does/not/exist.pem";

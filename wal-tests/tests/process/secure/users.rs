@@ -9,6 +9,7 @@ use std::process::{Command, Stdio};
 use serde_json::{Value, json};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process;
+use wal_tests::scratch;
 
 use crate::secure::raw::{basic, call, connect, post};
 
@@ -20,7 +21,7 @@ pub(crate) struct UsersFile {
 
 impl UsersFile {
     pub(crate) fn new(users: &Value) -> Self {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = scratch::on_disk();
         let path = dir.path().join("users.json");
         fs::write(&path, users.to_string()).unwrap();
         Self { _dir: dir, path }
@@ -116,7 +117,7 @@ fn a_hash_is_of_something() {
 
 #[test]
 fn a_file_that_cannot_be_used_keeps_the_node_from_starting() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch::on_disk();
     let data = dir.path().join("data");
     let check = |path: &Path, expected: &str| {
         let arguments = [

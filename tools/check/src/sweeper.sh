@@ -1,0 +1,31 @@
+# Clears the directories of a run of tests once its process is gone; see scratch.rs.
+# That process holds the other end of stdin, and the kernel closes it however the process ends.
+trap '' HUP INT TERM
+read -r _
+
+for root; do
+    for environ in $(grep -lszF "WAL_TEST_DIR=$root/" /proc/[0-9]*/environ); do
+        process=${environ#/proc/}
+        kill -9 "${process%/environ}"
+    done
+done
+
+for root; do
+    # Again, for a node that was still dying may have made another file.
+    for _ in 1 2 3; do
+        rmdir "$root" && break
+        while read -r _ point _; do
+            case $point in "$root"/*) umount -l "$point" ;; esac
+        done </proc/mounts
+        losetup --noheadings --output NAME,BACK-FILE | while read -r device file; do
+            case $file in "$root"/*) losetup --detach "$device" ;; esac
+        done
+        again=
+        for dir in "$root"/*; do
+            [ -n "$(find "$dir" -name .kept)" ] || rm -rf "$dir" || again=yes
+        done
+        rmdir "$root"
+        [ "$again" ] || break
+        sleep 1
+    done
+done
