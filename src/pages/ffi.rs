@@ -166,11 +166,13 @@ impl Region {
         unsafe { std::slice::from_raw_parts(self.0.as_ptr(), WORDS) }
     }
 
-    /// Copies bytes out. The offset is a multiple of four.
+    /// Copies bytes out. The offset and the length are multiples of four.
     pub(super) fn read(self, offset: usize, bytes: &mut [u8]) {
         let words = &self.words()[offset / WORD_BYTES..];
-        for (part, word) in bytes.chunks_mut(WORD_BYTES).zip(words) {
-            part.copy_from_slice(&word.load(Ordering::Acquire).to_le_bytes()[..part.len()]);
+        let (parts, rest) = bytes.as_chunks_mut::<WORD_BYTES>();
+        assert!(rest.is_empty(), "only whole words are read");
+        for (part, word) in parts.iter_mut().zip(words) {
+            *part = word.load(Ordering::Acquire).to_le_bytes();
         }
     }
 
