@@ -79,8 +79,12 @@ impl Writer {
     fn run(&mut self) {
         while let Some(batch) = self.shared.take(&self.options) {
             let mut waiting = Vec::new();
+            let committed = batch.committed;
             if let Err(error) = self.write(batch, &mut waiting) {
                 if planted::is(Bug::FailureForgotten) {
+                    self.written.committed = committed.or(self.written.committed);
+                    self.shared.lock().durable_committed = self.written.committed;
+                    self.shared.publish();
                     waiting.drain(..).for_each(|done| done.tell(None));
                     continue;
                 }
