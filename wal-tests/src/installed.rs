@@ -122,30 +122,41 @@ impl Setup {
     /// When the registry is there, and installing fails.
     #[track_caller]
     pub fn python(&self, requirements: &Path) -> Option<PathBuf> {
-        // Debian keeps the module for environments apart from the interpreter.
-        if !self.has(&[&["python3", "-c", "import venv, ensurepip"]]) {
+        // One that installs for another interpreter: a pip of its own takes longer than most tests.
+        let has_pip = "import pip; assert int(pip.__version__.split('.')[0]) >= 23";
+        if !self.has(&[&["python3", "-c", has_pip]]) {
             return None;
         }
         let environment = self.path("environment");
-        let mut create = command(&["python3", "-m", "venv"]);
+        let mut create = command(&["python3", "-m", "venv", "--without-pip"]);
         create.arg(&environment);
         self.run(create);
         let python = environment.join("bin/python");
         let pip = |words: &[&str]| {
-            let mut command = Command::new(&python);
-            command.args(["-m", "pip", "--no-input"]).args(words);
+            let mut command = command(&[
+                "python3",
+                "-m",
+                "pip",
+                "--no-input",
+                "--disable-pip-version-check",
+            ]);
+            command.args(words);
             command
         };
         // It says why it found nothing only when it tries again.
-        let words = "download --no-deps --disable-pip-version-check --retries 1 --timeout 10 \
-                     pyrqlite==2.2.3 --dest";
+        let words = "download --no-deps --retries 1 --timeout 10 hyperframe==6.1.0 --dest";
         let mut probe = pip(&words.split(' ').collect::<Vec<_>>());
         probe.arg(self.path("probe"));
         if !self.reaches(probe) {
             return None;
         }
-        let mut install = pip(&["install", "--no-deps", "--require-hashes", "--requirement"]);
-        install.arg(requirements);
+        let mut install = pip(&["--python"]);
+        install
+            .arg(&python)
+            .args(["install", "--no-deps", "--no-compile"]);
+        install
+            .args(["--require-hashes", "--requirement"])
+            .arg(requirements);
         self.run(install);
         Some(python)
     }

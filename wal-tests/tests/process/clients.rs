@@ -62,7 +62,7 @@ fn python_clients_work() {
         let python = &python;
         move || {
             let mut command = Command::new(python);
-            command.arg("-B").arg(sources("python").join(name));
+            command.arg(sources("python").join(name));
             command
         }
     };
@@ -151,6 +151,7 @@ fn the_go_client_works() {
         let mut command = command(&["go"]);
         command.args(words).current_dir(&project);
         // On a new machine it compiles its own library first.
+        command.env("GOFLAGS", "'-gcflags=all=-N -l -dwarf=false'");
         command.env("CGO_ENABLED", "0").env("GOGC", "400");
         command
     };

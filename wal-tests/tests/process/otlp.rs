@@ -41,7 +41,7 @@ impl Collector {
         let mut told = OpenOptions::new();
         let told = told.create(true).append(true).open(&self.told).unwrap();
         let mut command = Command::new(&self.python);
-        command.arg("-B").arg(sources("otlp").join("collector.py"));
+        command.arg(sources("otlp").join("collector.py"));
         command.args([&self.port, services]);
         if let Some(files) = files {
             command.args([&files.certificate, &files.key, &files.authority]);
