@@ -417,16 +417,9 @@ impl ProcessCluster {
         assert!(!first.bytes.is_empty(), "an empty image proves nothing");
         for other in &images {
             assert_eq!(first.bytes.len(), other.bytes.len(), "bytes of the images");
-            let differs = first
-                .bytes
-                .iter()
-                .zip(&other.bytes)
-                .position(|(a, b)| a != b);
-            if let Some(offset) = differs {
-                panic!(
-                    "the images differ in page {}",
-                    offset / first.page_bytes + 1
-                );
+            let [ours, theirs] = [&first, other].map(|it| it.bytes.chunks(first.page_bytes));
+            if let Some(before) = ours.zip(theirs).position(|(a, b)| a != b) {
+                panic!("the images differ in page {}", before + 1);
             }
             assert_eq!(first.hash, other.hash, "equal images with different hashes");
         }

@@ -256,7 +256,8 @@ fn fill_until(
     mut is_enough: impl FnMut(&mut ProcessCluster) -> bool,
 ) -> u64 {
     let mut rows = 0;
-    while !is_enough(cluster) {
+    // Asking costs more than writing.
+    while rows % 5 != 0 || !is_enough(cluster) {
         rows += 1;
         assert!(rows < ROWS_MAX, "the disk took {rows} rows");
         let insert = "INSERT INTO t(v) VALUES(randomblob(100000))";

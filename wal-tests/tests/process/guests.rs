@@ -155,14 +155,16 @@ fn meanwhile(
             let (is_over, failures) = (&is_over, &failures);
             let mut numbers = numbers.clone().skip(first).step_by(ORDINARY_CLIENTS);
             scope.spawn(move || {
-                let mut times = Vec::new();
+                let (mut times, arrived) = (Vec::new(), Instant::now());
                 while !is_over.load(Ordering::Relaxed) {
                     let begun = Instant::now();
                     if let Err(failure) = ask(client, address, numbers.next().unwrap()) {
                         failures.lock().unwrap().push(failure);
                     }
                     times.push(begun.elapsed());
-                    thread::sleep(Duration::from_millis(20));
+                    // The last guest takes twenty seconds to be refused again and again.
+                    let is_late = arrived.elapsed() > 6 * STAY;
+                    thread::sleep(Duration::from_millis(if is_late { 250 } else { 20 }));
                 }
                 times
             })

@@ -342,7 +342,8 @@ fn a_bomb_and_a_large_file_stop_at_the_limit() {
     let dir = scratch::on_disk();
     assert_loaded(&cluster, &file(dir.path(), "CREATE TABLE mine(a)"));
     let before = state(&mut cluster);
-    let bomb = gzip(&vec![b' '; 256 << 20]);
+    // Several members are one file, and each of these is above the limit by itself.
+    let bomb = gzip(&vec![b' '; 8 << 20]).repeat(32);
     assert!(bomb.len() < 4 << 20);
     for body in [bomb, vec![b' '; 5 << 20]] {
         let answer = load(&cluster, 0, &body);

@@ -19,17 +19,16 @@ fn round_trip(pages: &[(Vec<u8>, Vec<u8>)]) -> usize {
     stored.len()
 }
 
-/// Runs transactions on a database of SQLite's, each of which must be found behind the last.
+/// Runs transactions on a database of SQLite's, and finds each in its WAL.
 struct Oracle {
     dir: tempfile::TempDir,
     connection: Connection,
     pages: BTreeMap<PageNumber, Vec<u8>>,
-    transactions: usize,
 }
 
 impl Oracle {
     fn new(setup: &str) -> Self {
-        let dir = scratch::on_disk();
+        let dir = scratch::in_memory();
         let connection = Connection::open(dir.path().join("db")).unwrap();
         let set = "PRAGMA journal_mode = WAL; PRAGMA synchronous = OFF;
             PRAGMA wal_autocheckpoint = 0;";
@@ -39,7 +38,6 @@ impl Oracle {
             dir,
             connection,
             pages: BTreeMap::new(),
-            transactions: 0,
         };
         let _ = oracle.changed();
         oracle
@@ -50,13 +48,16 @@ impl Oracle {
         let image = fs::read(self.dir.path().join("db-wal")).unwrap();
         let size = PageSize::DEFAULT.len();
         let mut now = BTreeMap::new();
-        let all = Transactions::of(&image).unwrap();
-        let all: Vec<_> = all.collect();
-        for frame in all[self.transactions..].iter().flat_map(|one| &one.frames) {
+        // Empty after an update to what was there already.
+        let all = (!image.is_empty()).then(|| Transactions::of(&image).unwrap());
+        for frame in all.into_iter().flatten().flat_map(|one| one.frames) {
             let begin = usize::try_from(frame.offset).unwrap() + 24;
             now.insert(frame.page, image[begin..begin + size].to_vec());
         }
-        self.transactions = all.len();
+        let emptied = self
+            .connection
+            .execute_batch("PRAGMA wal_checkpoint(TRUNCATE)");
+        emptied.unwrap();
         let versions = now.iter().map(|(page, new)| {
             let old = self.pages.get(page).cloned();
             (old.unwrap_or(vec![0; size]), new.clone())

@@ -9,6 +9,8 @@ pub(crate) struct Source {
     pub(crate) raw: String,
     /// The same length and lines, with comments and the insides of literals blanked.
     pub(crate) code: String,
+    /// The offsets at which lines end.
+    line_ends: Vec<usize>,
 }
 
 impl Source {
@@ -17,6 +19,7 @@ impl Source {
             path: path.to_owned(),
             raw: raw.to_owned(),
             code: blank(raw),
+            line_ends: raw.match_indices('\n').map(|(at, _)| at).collect(),
         }
     }
 
@@ -27,7 +30,7 @@ impl Source {
     }
 
     pub(crate) fn line_at(&self, offset: usize) -> usize {
-        1 + self.code[..offset].matches('\n').count()
+        1 + self.line_ends.partition_point(|end| *end < offset)
     }
 
     /// `wal::page` for `src/wal/page.rs`, `wal` for `src/wal/lib.rs`; `None` outside of `src`.
@@ -88,9 +91,10 @@ impl Source {
 
     /// Whole-word occurrences of a name in the code: their offsets.
     pub(crate) fn words(&self, word: &str) -> Vec<usize> {
-        let matches = tokens(&self.code)
-            .into_iter()
-            .filter(|(_, token)| *token == word);
+        let matches = self.code.match_indices(word).filter(|(at, _)| {
+            !self.code[..*at].ends_with(is_part)
+                && !self.code[at + word.len()..].starts_with(is_part)
+        });
         matches.map(|(offset, _)| offset).collect()
     }
 
@@ -181,12 +185,13 @@ fn body_after(code: &str) -> Option<&str> {
 
 /// As many bytes and lines, and nothing in them.
 fn spaces(text: &str) -> String {
-    text.chars()
-        .map(|character| match character {
-            '\n' => "\n".to_owned(),
-            _ => " ".repeat(character.len_utf8()),
-        })
-        .collect()
+    let lines = text.split('\n').map(|line| " ".repeat(line.len()));
+    lines.collect::<Vec<_>>().join("\n")
+}
+
+/// Whether it can be in a name.
+fn is_part(character: char) -> bool {
+    character.is_alphanumeric() || character == '_'
 }
 
 fn is_name(token: &str) -> bool {
@@ -199,7 +204,6 @@ fn tokens(code: &str) -> Vec<(usize, &str)> {
     let mut at = 0;
     while let Some(first) = code[at..].chars().next() {
         let rest = &code[at..];
-        let is_part = |c: char| c.is_alphanumeric() || c == '_';
         let length = if is_part(first) {
             rest.find(|c| !is_part(c)).unwrap_or(rest.len())
         } else if rest.starts_with("::") {
@@ -254,8 +258,15 @@ fn blank(raw: &str) -> String {
     let mut code = String::with_capacity(raw.len());
     let mut at = 0;
     while at < raw.len() {
+        // Up to where something hidden may begin.
+        let plain = raw[at..]
+            .bytes()
+            .position(|it| matches!(it, b'/' | b'"' | b'\'' | b'b' | b'c' | b'r'));
+        let plain = plain.unwrap_or(raw.len() - at);
+        code.push_str(&raw[at..at + plain]);
+        at += plain;
         let rest = &raw[at..];
-        let in_name = code.ends_with(|c: char| c.is_alphanumeric() || c == '_');
+        let in_name = code.ends_with(is_part);
         let hidden = if rest.starts_with("//") {
             rest.find('\n').unwrap_or(rest.len())
         } else if rest.starts_with("/*") {

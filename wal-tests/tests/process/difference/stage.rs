@@ -130,8 +130,14 @@ impl Stage {
         let leader = self.cluster.wait_leader();
         while self.purged(leader) <= last {
             assert!(Instant::now() < deadline, "the log is not purged");
+            // Asked once: three nodes take longer to say who leads than one takes to write.
+            let now = self.cluster.wait_leader();
             for _ in 0..20 {
-                self.execute("INSERT OR REPLACE INTO again VALUES(1, randomblob(3900))");
+                let sql = "INSERT OR REPLACE INTO again VALUES(1, randomblob(3900))";
+                let _ = self
+                    .client
+                    .execute_sql(self.cluster.address(now), sql)
+                    .expect_success();
             }
         }
     }

@@ -287,8 +287,12 @@ pub(crate) fn fields<const N: usize>(line: &'static str, number: usize) -> [&'st
 
 /// Replaces placeholders and repetitions, the latter as often as they occur.
 fn expand(text: &str, place: &Place) -> String {
+    let text = text
+        .replace("{host}", &place.address)
+        .replace("{out}", &place.out)
+        .replace("{data}", &place.data);
     let mut out = String::new();
-    let mut rest = text;
+    let mut rest = text.as_str();
     while let Some((before, after)) = rest.split_once("<<") {
         out.push_str(before);
         let (count, after) = after.split_once('*').expect("<<N*text>>");
@@ -296,10 +300,7 @@ fn expand(text: &str, place: &Place) -> String {
         out.push_str(&repeated.repeat(count.parse().expect("<<N*text>>")));
         rest = after;
     }
-    out.push_str(rest);
-    out.replace("{host}", &place.address)
-        .replace("{out}", &place.out)
-        .replace("{data}", &place.data)
+    out + rest
 }
 
 /// `\r`, `\n`, `\t` and `\xNN` become bytes.
