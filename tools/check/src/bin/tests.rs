@@ -132,7 +132,8 @@ fn all(tests: Vec<Test>, run: impl Fn(&Test, usize) -> Ended + Sync) -> Vec<Ende
         for _ in 0..at_once.unwrap_or(2 * processors).max(1) {
             scope.spawn(|| work(&queues[0], false));
         }
-        for _ in 0..processors {
+        // A simulation stays on the processor that it began on, also when another one is idle.
+        for _ in 0..2 * processors {
             scope.spawn(|| work(&queues[1], true));
         }
     });
