@@ -3,11 +3,10 @@
 use std::cell::OnceCell;
 use std::path::{Path, PathBuf};
 
-use tempfile::TempDir;
 use wal_tests::scratch;
 
 thread_local! {
-    static PLACE: OnceCell<TempDir> = const { OnceCell::new() };
+    static PLACE: OnceCell<scratch::Dir> = const { OnceCell::new() };
 }
 
 /// A directory of this thread with this name, made if need be.

@@ -8,7 +8,6 @@ use std::process::{Command, ExitCode, Output};
 use std::{env, panic, process};
 
 use check::scratch::Scratch;
-use tempfile::TempDir;
 
 use crate::scratch;
 use crate::seed::seed;
@@ -84,17 +83,14 @@ pub fn simulated<T: FnOnce() + Send + 'static>(body: T) {
 struct Ended {
     output: Output,
     /// All its files, for it may have ended without removing them.
-    dirs: [TempDir; 2],
+    _dirs: [scratch::Dir; 2],
 }
 
 impl Ended {
     #[track_caller]
     fn assert_good(self) {
         let status = self.output.status;
-        if !status.success() {
-            let [disk, memory] = self.dirs.map(TempDir::keep);
-            panic!("{status}{}", Scratch { disk, memory }.keep());
-        }
+        assert!(status.success(), "{status}");
     }
 }
 
@@ -122,7 +118,10 @@ fn elsewhere<T>(variables: &[(&str, &str)]) -> Option<Ended> {
     }
     let has_run = String::from_utf8_lossy(&output.stdout).contains("running 1 test");
     assert!(has_run, "there is no test {test}");
-    Some(Ended { output, dirs })
+    Some(Ended {
+        output,
+        _dirs: dirs,
+    })
 }
 
 /// Names the test whose body is to run in this process.

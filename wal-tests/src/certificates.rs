@@ -163,7 +163,7 @@ impl Authority {
 
 /// The files that a node is given.
 pub struct Files {
-    _dir: tempfile::TempDir,
+    _dir: scratch::Dir,
     /// The certificate.
     pub certificate: PathBuf,
     /// Its key.

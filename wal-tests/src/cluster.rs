@@ -27,8 +27,7 @@ pub struct ProcessCluster {
     binary: Option<PathBuf>,
     setting: Setting,
     client: Client,
-    /// `None` once given away to be kept.
-    dir: Option<tempfile::TempDir>,
+    dir: scratch::Dir,
 }
 
 struct Node {
@@ -105,7 +104,7 @@ impl ProcessCluster {
             binary: None,
             setting: Setting::default(),
             client: Client::new(Duration::from_secs(10)),
-            dir: Some(dir),
+            dir,
         }
     }
 
@@ -225,6 +224,11 @@ impl ProcessCluster {
     pub fn has_ended(&mut self, node: usize) -> bool {
         let process = self.nodes[node].process.as_mut();
         process.is_none_or(|process| process.ended().is_some())
+    }
+
+    /// Leaves logs and data to whoever wants to see what went wrong.
+    pub fn keep(&mut self) {
+        self.dir.keep();
     }
 
     /// How many nodes there are, running or not.
@@ -434,10 +438,7 @@ impl ProcessCluster {
     /// When SQLite cannot open it.
     #[must_use]
     pub fn open(&self, image: &Image) -> rusqlite::Connection {
-        let dir = self
-            .dir
-            .as_ref()
-            .expect("the directory is given away only at the end");
+        let dir = &self.dir;
         let file = dir.path().join("image.db");
         for old in [
             file.clone(),
@@ -525,8 +526,7 @@ impl Drop for ProcessCluster {
         for node in &mut self.nodes {
             node.process = None;
         }
-        let failed = std::thread::panicking();
-        if failed {
+        if std::thread::panicking() {
             for node in 0..self.size() {
                 let log = self.log_text(node);
                 let lines: Vec<&str> = log.lines().collect();
@@ -536,11 +536,6 @@ impl Drop for ProcessCluster {
                     self.nodes[node].name
                 );
             }
-        }
-        if (failed || std::env::var_os("WAL_KEEP").is_some())
-            && let Some(dir) = self.dir.take()
-        {
-            println!("logs and data are kept in {}", scratch::keep(dir).display());
         }
     }
 }

@@ -37,6 +37,8 @@ impl ControlGroup {
 
     fn add_below(&mut self, parent: &Path) -> Result<PathBuf, String> {
         let directory = parent.join(format!("wallaby-test-{}", std::process::id()));
+        // A test with the same id may have been killed.
+        drop(fs::remove_dir(&directory));
         fs::create_dir(&directory).map_err(|error| format!("{}: {error}", directory.display()))?;
         self.0.push(directory.clone());
         Ok(directory)

@@ -9,8 +9,6 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use tempfile::TempDir;
-
 use crate::scratch;
 
 /// What ran: whether it succeeded, and all that it printed.
@@ -24,7 +22,7 @@ pub struct Ended {
 /// What a test needs before it can begin, in a directory that goes with it.
 pub struct Setup {
     what: &'static str,
-    dir: TempDir,
+    dir: scratch::Dir,
 }
 
 impl Setup {

@@ -52,9 +52,8 @@ const SHUTDOWN: rustix::ioctl::Opcode = opcode::read::<u32>(b'X', 125);
 pub struct PowerDisk {
     mounted_on: PathBuf,
     device: String,
-    image: PathBuf,
     // Keeps the image.
-    _dir: tempfile::TempDir,
+    _dir: scratch::Dir,
 }
 
 impl PowerDisk {
@@ -75,7 +74,6 @@ impl PowerDisk {
         let disk = Self {
             mounted_on: directory.to_owned(),
             device: device.trim().to_owned(),
-            image,
             _dir: dir,
         };
         std::fs::create_dir_all(directory).map_err(said)?;
@@ -150,12 +148,6 @@ impl Drop for PowerDisk {
             .arg(&self.mounted_on)
             .status();
         let _ = run("losetup", &["--detach", &self.device]);
-        if std::thread::panicking() {
-            let kept = scratch::keep(scratch::on_disk()).join("disk");
-            if std::fs::copy(&self.image, &kept).is_ok() {
-                println!("a disk is kept in {}", kept.display());
-            }
-        }
     }
 }
 

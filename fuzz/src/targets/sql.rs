@@ -11,7 +11,6 @@ use std::sync::{Once, OnceLock};
 use std::time::Duration;
 
 use rusqlite::Connection;
-use tempfile::TempDir;
 use wal_tests::scratch;
 use wallaby::sql::{
     Answer, Limits, Request, Shape, Statement, Value, Writer, WriterOptions,
@@ -27,7 +26,7 @@ const CANARY: &str = "canary-4f1d";
 
 /// Where the process works, so that a relative name leads there.
 struct Surroundings {
-    work: TempDir,
+    work: scratch::Dir,
 }
 
 impl Surroundings {

@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 use std::{env, fs, io};
 
 /// The directories of a run, or of one test in it.
@@ -29,8 +29,8 @@ impl Scratch {
         })
     }
 
-    /// New ones, which go when this process has ended. What earlier runs have kept in memory goes
-    /// now, if nobody has wanted it for an hour.
+    /// New ones, which go when this process has ended. What earlier runs have kept goes now: from
+    /// memory after an hour, from the disk after a day.
     ///
     /// # Errors
     ///
@@ -38,7 +38,10 @@ impl Scratch {
     pub fn open() -> io::Result<Self> {
         let all = Self::of_user()?;
         clear(&all.memory, Duration::from_secs(3600));
-        let own = all.below(&std::process::id().to_string())?;
+        clear(&all.disk, Duration::from_secs(24 * 3600));
+        // Ids of processes come again, and containers that share a directory have the same ones.
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() % 1_000_000;
+        let own = all.below(&format!("{}.{now}", std::process::id()))?;
         let sweeper = Command::new("sh")
             .args(["-c", include_str!("sweeper.sh"), "sweeper"])
             .args(own.both())
@@ -53,25 +56,15 @@ impl Scratch {
         Ok(own)
     }
 
-    /// Removes all that earlier runs have kept.
-    ///
-    /// # Errors
-    ///
-    /// When there is no place for temporary files.
-    pub fn clear_earlier() -> io::Result<()> {
-        for all in Self::of_user()?.both() {
-            clear(all, Duration::ZERO);
-        }
-        Ok(())
-    }
-
     fn of_user() -> io::Result<Self> {
         let user = fs::metadata("/proc/self")?.uid();
         let temporary = env::temp_dir().canonicalize()?;
-        let memory = Some(Path::new("/dev/shm")).filter(|memory| has_room(memory));
+        let name = format!("wallaby-memory-{user}");
+        let memory = Some(Path::new("/dev/shm").join(&name));
+        let memory = memory.filter(|it| fs::create_dir_all(it).is_ok() && has_room(it));
         let all = Self {
             disk: temporary.join(format!("wallaby-tests-{user}")),
-            memory: (memory.unwrap_or(&temporary)).join(format!("wallaby-memory-{user}")),
+            memory: memory.unwrap_or_else(|| temporary.join(name)),
         };
         for dir in all.both() {
             fs::create_dir_all(dir)?;
@@ -147,7 +140,12 @@ fn clear(all: &Path, age_min: Duration) {
     for run in fs::read_dir(all).into_iter().flatten().flatten() {
         let changed = run.metadata().and_then(|it| it.modified());
         let is_old = changed.is_ok_and(|it| it.elapsed().unwrap_or_default() >= age_min);
-        if is_old && !Path::new("/proc").join(run.file_name()).exists() {
+        if is_old
+            && !Path::new("/proc")
+                .join(run.file_name())
+                .with_extension("")
+                .exists()
+        {
             // Another run may do the same at this moment.
             drop(fs::remove_dir_all(run.path()));
         }

@@ -28,8 +28,7 @@ pub struct LinkedCluster {
     runtime: Runtime,
     /// How many lives there were.
     lives: u32,
-    /// `None` once given away to be kept.
-    dir: Option<tempfile::TempDir>,
+    dir: scratch::Dir,
 }
 
 /// The place of a node, running or not.
@@ -115,7 +114,7 @@ impl LinkedCluster {
             links,
             runtime,
             lives: 0,
-            dir: Some(dir),
+            dir,
         }
     }
 
@@ -236,7 +235,7 @@ impl LinkedCluster {
     #[track_caller]
     pub fn kill(&mut self, node: usize) {
         let killed = take(&self.seats[node].node).expect("the node runs");
-        let dir = self.dir.as_ref().expect("given away only at the end");
+        let dir = &self.dir;
         let next = dir.path().join(format!("life{}-{}", self.lives, node + 1));
         let seat = &mut self.seats[node];
         threads::freeze(seat.group);
@@ -447,7 +446,7 @@ impl LinkedCluster {
     }
 
     fn open(&self, image: &FrozenImage) -> rusqlite::Connection {
-        let dir = self.dir.as_ref().expect("given away only at the end");
+        let dir = &self.dir;
         let file = tempfile::Builder::new()
             .suffix(".db")
             .tempfile_in(dir.path());
@@ -502,11 +501,6 @@ impl Drop for LinkedCluster {
             for runtime in seat.runtimes.drain(..) {
                 runtime.shutdown_background();
             }
-        }
-        if std::thread::panicking()
-            && let Some(dir) = self.dir.take()
-        {
-            println!("the data is kept in {}", scratch::keep(dir).display());
         }
     }
 }

@@ -57,6 +57,17 @@ impl Disks {
         assert!(self.resize(node, LARGE), "{dir} cannot be made large");
     }
 
+    /// Has what is on them outlast them, beside where they are mounted.
+    pub(super) fn copy(&self) {
+        for dir in &self.0 {
+            run(
+                "cp",
+                &["-a", &dir.to_string_lossy()],
+                &dir.with_extension("copy"),
+            );
+        }
+    }
+
     fn resize(&self, node: usize, bytes: u64) -> bool {
         let options = format!("remount,size={bytes}");
         run("mount", &["-o", &options], &self.0[node])
@@ -65,14 +76,10 @@ impl Disks {
 
 impl Drop for Disks {
     fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.copy();
+        }
         for dir in &self.0 {
-            if std::thread::panicking() {
-                println!(
-                    "kept for whoever looks into it; then: umount -l {}",
-                    dir.display()
-                );
-                continue;
-            }
             // Lazily: a process may still have files open.
             run("umount", &["-l"], dir);
         }

@@ -93,8 +93,7 @@ pub fn run(plan: &Plan) -> Report {
     for node in 0..cluster.size() {
         cluster.kill(node);
     }
-    drop(disks);
-    Report {
+    let report = Report {
         plan: plan.clone(),
         network: network.name(),
         frames: network.switched().map(Switched::counts),
@@ -105,7 +104,13 @@ pub fn run(plan: &Plan) -> Report {
         time: begin.elapsed(),
         checking: checking.elapsed(),
         verdicts,
+    };
+    if !report.wrong().is_empty() {
+        disks.copy();
+        cluster.keep();
     }
+    drop(disks);
+    report
 }
 
 fn create_tables(cluster: &ProcessCluster) {

@@ -24,7 +24,7 @@ struct Bench {
     readers: Readers,
     writer: Writer,
     connection: Connection,
-    _directory: tempfile::TempDir,
+    _directory: scratch::Dir,
 }
 
 impl Bench {

@@ -9,7 +9,6 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, StorageError};
-use tempfile::TempDir;
 use wal_tests::scratch;
 use wallaby::raft::log::{Log, RealFiles};
 use wallaby::raft::{Applied, LogId, StoredMembership, TypeConfig};
@@ -91,8 +90,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
 
 struct Builder;
 
-impl StoreBuilder<TypeConfig, Log, Machine, TempDir> for Builder {
-    async fn build(&self) -> Result<(TempDir, Log, Machine), StorageError<TypeConfig>> {
+impl StoreBuilder<TypeConfig, Log, Machine, scratch::Dir> for Builder {
+    async fn build(&self) -> Result<(scratch::Dir, Log, Machine), StorageError<TypeConfig>> {
         let directory = scratch::on_disk();
         let files = Arc::new(RealFiles::open(directory.path()).unwrap());
         let log = Log::open(files, IDENTITY, SMALL).unwrap();

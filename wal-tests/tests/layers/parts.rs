@@ -13,7 +13,6 @@ use std::time::{Duration, Instant};
 use openraft::EntryPayload;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
-use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use wal_tests::scratch;
 use wallaby::node::{
@@ -48,7 +47,7 @@ struct Content {
 struct Source {
     /// The node's files before the transaction, but for the log: its checkpoint record is what
     /// redo begins at.
-    files: TempDir,
+    files: scratch::Dir,
     log: LogIdentity,
     /// The term of the transaction.
     term: u64,
@@ -280,7 +279,7 @@ impl Source {
     }
 
     /// A data directory with this log, of which so much is known to be committed.
-    fn directory(&self, runtime: &Runtime, history: &[Entry], committed: usize) -> TempDir {
+    fn directory(&self, runtime: &Runtime, history: &[Entry], committed: usize) -> scratch::Dir {
         let dir = scratch::on_disk();
         copy_files(self.files.path(), dir.path());
         let log_dir = dir.path().join("log");

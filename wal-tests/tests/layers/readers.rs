@@ -4,7 +4,6 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use rusqlite::Connection;
-use tempfile::TempDir;
 use wallaby::sql::{
     Answer, Extensions, Full, Interest, Limits, Parameter, Readers, ReadersOptions, Reply, Request,
     Shape, Statement, Value,
@@ -19,7 +18,7 @@ const ENDLESS: &str =
 struct Fixture {
     readers: Readers,
     connection: Connection,
-    _directory: TempDir,
+    _directory: wal_tests::scratch::Dir,
 }
 
 fn fixture(threads: usize, queue_max: usize) -> Fixture {

@@ -451,7 +451,7 @@ fn a_file_that_was_replaced_in_part_is_no_database() {
 }
 
 /// A database that was recorded, and the delta and the pages of a transaction after that.
-fn two_tables() -> (tempfile::TempDir, Vec<Delta>, Vec<Vec<u8>>) {
+fn two_tables() -> (scratch::Dir, Vec<Delta>, Vec<Vec<u8>>) {
     let dir = scratch::in_memory();
     let mut node = create(dir.path());
     node.sql()

@@ -8,7 +8,7 @@ use wal_tests::{ports, process};
 use crate::runbook::{Step, parse, printed};
 
 /// The nodes that the page starts in a directory; they end with this value.
-struct Started(tempfile::TempDir);
+struct Started(scratch::Dir);
 
 impl Drop for Started {
     fn drop(&mut self) {

@@ -6,7 +6,6 @@ use std::path::Path;
 use std::process::Output;
 
 use rusqlite::Connection;
-use tempfile::TempDir;
 use wal_tests::ports::reserve;
 use wal_tests::process;
 use wal_tests::scratch;
@@ -34,7 +33,7 @@ fn start(data_dir: &str, flags: &[&str]) -> Output {
 }
 
 /// A node that is started there ends with this in what it says, and leaves everything as it is.
-fn refused(dir: &TempDir, why: &str) {
+fn refused(dir: &scratch::Dir, why: &str) {
     let before = content(dir.path());
     let data_dir = dir.path().to_str().unwrap();
     let output = start(data_dir, &[]);
@@ -45,7 +44,7 @@ fn refused(dir: &TempDir, why: &str) {
 }
 
 /// A database of one page, the smallest that can be lost.
-fn database(dir: &TempDir, mode: &str) -> Connection {
+fn database(dir: &scratch::Dir, mode: &str) -> Connection {
     let file = Connection::open(dir.path().join("db.sqlite")).unwrap();
     file.pragma_update(None, "page_size", 65536).unwrap();
     file.pragma_update(None, "journal_mode", mode).unwrap();

@@ -14,11 +14,18 @@ use wal_tests::scratch;
 use crate::disk_full::Disk;
 
 #[test]
-fn a_test_that_is_killed_leaves_only_what_was_kept() {
+fn a_run_that_is_killed_leaves_only_the_files_of_what_failed() {
     if let Some(told) = env::var_os(TOLD).map(PathBuf::from) {
         let kept = told.with_extension("kept");
-        if !kept.exists() {
-            std::os::unix::fs::symlink(scratch::keep(scratch::on_disk()), kept).unwrap();
+        if !kept.is_symlink() {
+            let failing = thread::spawn(|| {
+                let dir = scratch::on_disk();
+                let evidence = dir.path().join("evidence");
+                fs::write(&evidence, "").unwrap();
+                std::os::unix::fs::symlink(evidence, kept).unwrap();
+                panic!("as an earlier test of the run might");
+            });
+            failing.join().unwrap_err();
         }
         return alone(|| hang(&told));
     }

@@ -82,8 +82,7 @@ fn run_all(words: &[String], length: Length) -> Result<(Vec<Ended>, f64), String
             .unwrap_or(SLOW.len())
     });
     let server = server.display().to_string();
-    let root = Scratch::clear_earlier().and_then(|()| Scratch::open());
-    let root = root.map_err(|error| format!("no place for temporary files: {error}"))?;
+    let root = Scratch::open().map_err(|error| format!("no place for temporary files: {error}"))?;
     let begun = Instant::now();
     let mut settings = vec![("WAL_BINARY", server.as_str())];
     if length == Length::Night {

@@ -28,7 +28,7 @@ pub(crate) fn copy(from: &Path, to: &Path) {
 }
 
 /// A copy of everything in `samples/`, and the samples that are made from it, in a new directory.
-pub(crate) fn workbench() -> tempfile::TempDir {
+pub(crate) fn workbench() -> scratch::Dir {
     let dir = scratch::in_memory();
     copy(Path::new(SAMPLES), dir.path());
     let at = |name: &str| dir.path().join(name);

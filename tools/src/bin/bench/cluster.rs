@@ -37,7 +37,7 @@ impl Cluster {
         let mut cluster = ProcessCluster::start(self.nodes.max(1), &Formation::Expect, &[]);
         let leader = cluster.wait_leader();
         let idle = self.resident(&cluster);
-        let dir = tempfile::tempdir().map_err(|error| error.to_string())?;
+        let dir = wal_tests::scratch::on_disk();
         let mut table = Table::new(self.json, floors::measure(dir.path(), time)?);
         for connections in ECHO_CONNECTIONS {
             table.compare(

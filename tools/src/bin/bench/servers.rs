@@ -5,7 +5,6 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use clap::Subcommand;
-use tempfile::TempDir;
 use tools::bench::connection::Endpoint;
 use tools::bench::workload::Level;
 use tools::bench::{Load, Measurement, Workload, echo, kept_echo, plain_server, run};
@@ -42,16 +41,19 @@ struct Server {
     child: Child,
     addr: String,
     /// Where it keeps its files.
-    _dir: TempDir,
+    _dir: wal_tests::scratch::Dir,
 }
 
 impl Server {
     fn start(arguments: &[&str]) -> Result<Self, String> {
         let me = std::env::current_exe().map_err(|error| error.to_string())?;
-        let dir = tempfile::tempdir().map_err(|error| error.to_string())?;
+        let dir = wal_tests::scratch::on_disk();
         let mut command = Command::new(me);
         let command = command.arg("serve").args(arguments).stdin(Stdio::null());
-        let child = command.current_dir(&dir).stdout(Stdio::piped()).spawn();
+        let child = command
+            .current_dir(dir.path())
+            .stdout(Stdio::piped())
+            .spawn();
         let mut server = Self {
             child: child.map_err(|error| error.to_string())?,
             addr: String::new(),

@@ -15,7 +15,9 @@ use crate::crash_points::story::Tale;
 
 /// Keeps it; returns the error with where.
 pub(crate) fn keep(tale: &Tale, image: &DiskImage, expected: &Expectation, error: &str) -> String {
-    let dir = scratch::keep(scratch::on_disk());
+    let mut dir = scratch::on_disk();
+    dir.keep();
+    let dir = dir.path();
     image.write_to(&dir.join("image")).unwrap();
     let Expectation { floor, ceiling, .. } = expected;
     let mut text = format!("{}\n{floor}\n{ceiling}\n", tale.node);

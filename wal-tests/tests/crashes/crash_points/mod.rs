@@ -49,7 +49,7 @@ fn size(variable: &str, default: usize) -> usize {
 /// A place where images are written and recovered.
 struct Bench {
     runtime: Runtime,
-    dir: tempfile::TempDir,
+    dir: scratch::Dir,
     tried: usize,
 }
 

@@ -86,7 +86,7 @@ pub(crate) struct Stage {
     /// Whether there is a second voter, where that is certain.
     pub(crate) other_votes: Option<bool>,
     has_fault: bool,
-    dir: tempfile::TempDir,
+    dir: scratch::Dir,
 }
 
 impl Stage {

@@ -254,7 +254,7 @@ fn no_region_content_makes_the_index_functions_panic() {
 
 /// A database in WAL mode with one connection that is never checkpointed by itself.
 struct Database {
-    _directory: tempfile::TempDir,
+    _directory: scratch::Dir,
     path: PathBuf,
     connection: Connection,
 }

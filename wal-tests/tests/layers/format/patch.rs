@@ -21,7 +21,7 @@ fn round_trip(pages: &[(Vec<u8>, Vec<u8>)]) -> usize {
 
 /// Runs transactions on a database of SQLite's, and finds each in its WAL.
 struct Oracle {
-    dir: tempfile::TempDir,
+    dir: scratch::Dir,
     connection: Connection,
     pages: BTreeMap<PageNumber, Vec<u8>>,
 }

@@ -7,7 +7,6 @@ use std::sync::OnceLock;
 
 use rusqlite::ffi::{self, sqlite3_file, sqlite3_int64, sqlite3_io_methods, sqlite3_vfs};
 use rusqlite::{Connection, OpenFlags};
-use tempfile::TempDir;
 use wal_tests::scratch;
 use wallaby::sql::{Answer, Reply, Request, Shape, SqlCommit, Statement, Writer};
 
@@ -94,7 +93,7 @@ fn register() {
 struct Fixture {
     writer: Writer,
     connection: Connection,
-    _directory: TempDir,
+    _directory: scratch::Dir,
 }
 
 fn fixture() -> Fixture {

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rusqlite::Connection;
-use tempfile::TempDir;
 use wal_tests::scratch;
 use wallaby::sql::{
     Answer, Reply, Request, Rows, Shape, SqlCommit, Statement, Value, Writer, WriterOptions,
@@ -14,7 +13,7 @@ use wallaby::sql::{
 pub(crate) struct Fixture {
     pub(crate) writer: Writer,
     pub(crate) connection: Connection,
-    pub(crate) directory: TempDir,
+    pub(crate) directory: scratch::Dir,
     /// How many SQLite transactions the groups took.
     pub(crate) runs: usize,
 }

@@ -22,7 +22,7 @@ pub(crate) struct Stage {
     pub(crate) names: Names,
     /// Contents of files by name.
     pub(crate) files: BTreeMap<String, Vec<u8>>,
-    dir: tempfile::TempDir,
+    dir: scratch::Dir,
 }
 
 /// What every test finds in its table `foo`.

@@ -19,7 +19,7 @@ use wal_tests::scratch;
 
 /// The directories around a node.
 pub(crate) struct Surroundings {
-    dir: tempfile::TempDir,
+    dir: scratch::Dir,
     before: BTreeMap<PathBuf, Trace>,
 }
 

@@ -15,7 +15,7 @@ use crate::secure::raw::{basic, call, connect, post};
 
 /// A users file in a directory that goes with it.
 pub(crate) struct UsersFile {
-    _dir: tempfile::TempDir,
+    _dir: scratch::Dir,
     pub(crate) path: PathBuf,
 }
 
