@@ -120,25 +120,27 @@ impl Setup {
     /// When the registry is there, and installing fails.
     #[track_caller]
     pub fn python(&self, requirements: &Path) -> Option<PathBuf> {
-        // One that installs for another interpreter: a pip of its own takes longer than most tests.
-        let has_pip = "import pip; assert int(pip.__version__.split('.')[0]) >= 23";
-        if !self.has(&[&["python3", "-c", has_pip]]) {
+        // A pip of its own takes longer than most tests, so the machine's installs, if it can do that.
+        let can = "import pip; assert int(pip.__version__.split('.')[0]) >= 23";
+        let can = command(&["python3", "-c", can])
+            .output()
+            .is_ok_and(|it| it.status.success());
+        // Debian keeps the module for environments apart from the interpreter.
+        if !can && !self.has(&[&["python3", "-c", "import venv, ensurepip"]]) {
             return None;
         }
         let environment = self.path("environment");
-        let mut create = command(&["python3", "-m", "venv", "--without-pip"]);
-        create.arg(&environment);
+        let mut create = command(&["python3", "-m", "venv"]);
+        create
+            .args(can.then_some("--without-pip"))
+            .arg(&environment);
         self.run(create);
         let python = environment.join("bin/python");
         let pip = |words: &[&str]| {
-            let mut command = command(&[
-                "python3",
-                "-m",
-                "pip",
-                "--no-input",
-                "--disable-pip-version-check",
-            ]);
-            command.args(words);
+            let mut command = Command::new(if can { Path::new("python3") } else { &python });
+            command
+                .args(["-m", "pip", "--no-input", "--disable-pip-version-check"])
+                .args(words);
             command
         };
         // It says why it found nothing only when it tries again.
@@ -148,13 +150,12 @@ impl Setup {
         if !self.reaches(probe) {
             return None;
         }
-        let mut install = pip(&["--python"]);
-        install
-            .arg(&python)
-            .args(["install", "--no-deps", "--no-compile"]);
-        install
-            .args(["--require-hashes", "--requirement"])
-            .arg(requirements);
+        let mut install = pip(&[]);
+        if can {
+            install.arg("--python").arg(&python);
+        }
+        install.args(["install", "--no-deps", "--no-compile", "--require-hashes"]);
+        install.arg("--requirement").arg(requirements);
         self.run(install);
         Some(python)
     }

@@ -151,7 +151,8 @@ fn the_go_client_works() {
         let mut command = command(&["go"]);
         command.args(words).current_dir(&project);
         // On a new machine it compiles its own library first.
-        command.env("GOFLAGS", "'-gcflags=all=-N -l -dwarf=false'");
+        let flags = std::env::var("GOFLAGS").unwrap_or_default();
+        command.env("GOFLAGS", flags + " '-gcflags=all=-N -l -dwarf=false'");
         command.env("CGO_ENABLED", "0").env("GOGC", "400");
         command
     };
