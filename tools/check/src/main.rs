@@ -135,11 +135,11 @@ const NIGHT: [&[Step]; 2] = [
     &[Step {
         name: "test",
         arguments: &["test-all", "--night"],
-        environment: &[],
+        environment: LINTED,
     }],
     &[Step {
         name: "planted",
         arguments: &["run", "--locked", "--quiet", "--bin", "planted"],
-        environment: &[],
+        environment: LINTED,
     }],
 ];

@@ -1,7 +1,8 @@
 //! Whole clusters on simulated time, threads, network and disks; see `wal_tests::simulation`.
 //!
-//! `WAL_SIMULATIONS=n` runs so many new seeds; what plays a bad one again is printed with it. The
-//! same in release and with more figures: `cargo run --release -p tools --bin simulate`.
+//! `WAL_SIMULATIONS=n` runs so many new seeds, or as many as begin within `WAL_SECONDS`; what plays
+//! a bad one again is printed with it. The same in release and with more figures:
+//! `cargo run --release -p tools --bin simulate`.
 
 use std::process::Command;
 
@@ -36,7 +37,9 @@ fn clusters_keep_their_promises_whatever_goes_wrong() {
     let (is_good, text) = match wanted {
         Some(seeds) => {
             let first = seed();
-            simulate(&["--seeds", &format!("{first}..{}", first + seeds - 1)])
+            let seeds = format!("{first}..{}", first + seeds - 1);
+            let within = std::env::var("WAL_SECONDS").unwrap_or_else(|_| u32::MAX.to_string());
+            simulate(&["--seeds", &seeds, "--within", &within])
         }
         None => simulate(&["--seeds", &format!("1..{SEEDS}"), "--within", SECONDS]),
     };

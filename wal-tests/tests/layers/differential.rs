@@ -29,14 +29,16 @@ fn a_follower_of_pages_equals_its_leader_after_every_commit() {
         return;
     }
     let seeds = number("WAL_SEEDS").unwrap_or(30);
-    let next = AtomicU64::new(0);
+    // By day the same ones, which are known to convict a planted mistake.
+    let first = number("WAL_SEEDS").map_or(0, |_| wal_tests::seed::seed());
+    let next = AtomicU64::new(first);
     let threads = thread::available_parallelism().map_or(1, usize::from);
     thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {
                 loop {
                     let seed = next.fetch_add(1, Ordering::Relaxed);
-                    if seed >= seeds {
+                    if seed >= first + seeds {
                         break;
                     }
                     if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(seed))) {

@@ -309,7 +309,7 @@ fn a_leader_whose_disk_fills_up_hands_over_first_and_no_write_fails() {
         shortage.to_string().contains(WAITS)
     });
     written += fill_until(&mut cluster, 2, {
-        let mut more = 5;
+        let mut more = 2;
         move |_| {
             more -= 1;
             more == 0

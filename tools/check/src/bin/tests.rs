@@ -14,6 +14,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io::{IsTerminal as _, Write as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -58,6 +59,14 @@ enum Length {
 
 /// Builds and runs; what ended, and how long the tests took.
 fn run_all(words: &[String], length: Length) -> Result<(Vec<Ended>, f64), String> {
+    let is_root = fs::metadata("/proc/self").is_ok_and(|own| own.uid() == 0);
+    if length == Length::Night && words.is_empty() && !is_root {
+        return Err(
+            "a whole night takes root, for its power cuts; name the tests to run \
+                    without: cargo test-all --night WORD"
+                .to_owned(),
+        );
+    }
     let is_wanted = |test: &Test| {
         let title = test.title();
         if words.is_empty() {
@@ -86,7 +95,7 @@ fn run_all(words: &[String], length: Length) -> Result<(Vec<Ended>, f64), String
     let begun = Instant::now();
     let mut settings = vec![("WAL_BINARY", server.as_str())];
     if length == Length::Night {
-        settings.extend(SIZES);
+        settings.extend(SIZES.iter().filter(|(name, _)| env::var_os(name).is_none()));
     }
     let patience = if length == Length::Night {
         PATIENCE_AT_NIGHT
@@ -100,16 +109,17 @@ fn run_all(words: &[String], length: Length) -> Result<(Vec<Ended>, f64), String
         let scratch = scratch.expect("there is room for a directory");
         test.run(&scratch, &settings, patience * times)
     };
-    let ended = all(tests, run);
+    let ended = all(tests, length, run);
     Ok((ended, begun.elapsed().as_secs_f64()))
 }
 
 /// Runs them side by side.
-fn all(tests: Vec<Test>, run: impl Fn(&Test, usize) -> Ended + Sync) -> Vec<Ended> {
+fn all(tests: Vec<Test>, length: Length, run: impl Fn(&Test, usize) -> Ended + Sync) -> Vec<Ended> {
     let count = tests.len();
-    let (waiting, computing): (Vec<Test>, Vec<Test>) = tests
-        .into_iter()
-        .partition(|test| WAITING.iter().any(|name| test.title().starts_with(name)));
+    let (waiting, computing): (Vec<Test>, Vec<Test>) = tests.into_iter().partition(|test| {
+        let is_among = |names: &[&str]| names.iter().any(|it| test.title().starts_with(it));
+        is_among(&WAITING) || (length != Length::Night && is_among(&TIMED))
+    });
     let queues = [waiting, computing].map(|tests| Mutex::new(VecDeque::from(tests)));
     let (ended, number) = (Mutex::new(Vec::new()), AtomicUsize::new(0));
     let work = |queue: &Mutex<VecDeque<Test>>, is_behind: bool| {
@@ -127,6 +137,14 @@ fn all(tests: Vec<Test>, run: impl Fn(&Test, usize) -> Ended + Sync) -> Vec<Ende
     let processors = thread::available_parallelism().map_or(1, usize::from);
     let at_once = env::var("WAL_TESTS_AT_ONCE").ok();
     let at_once = at_once.and_then(|number| number.parse().ok());
+    if length == Length::Night {
+        // Behind tests that take an hour they would get nothing, and be taken for hanging.
+        thread::scope(|scope| {
+            for _ in 0..processors {
+                scope.spawn(|| work(&queues[1], false));
+            }
+        });
+    }
     thread::scope(|scope| {
         for _ in 0..at_once.unwrap_or(2 * processors).max(1) {
             scope.spawn(|| work(&queues[0], false));
@@ -208,10 +226,15 @@ const WAITING: [&str; 5] = [
     "cluster smoke::",
     "cluster flight::discard::a_group_that_is_still_executing",
 ];
-/// How much the tests do in a night; each says in its file what the variable stands for.
+/// Tests that compute until their time is over: behind the others they would try next to nothing.
+const TIMED: [&str; 2] = [
+    "cluster simulation::clusters",
+    "replay every_target_survives",
+];
+/// How much the tests do in a night, unless the variable is set; each says in its file what it means.
 const SIZES: [(&str, &str); 19] = [
     ("FUZZ_SECONDS", "600"),
-    ("WAL_ATTEMPTS", "10"),
+    ("WAL_ATTEMPTS", "20"),
     ("WAL_CHECKPOINT_KILLS", "100"),
     ("WAL_CRASH_POINTS", "200000"),
     ("WAL_DESTROYED", "100"),
@@ -249,7 +272,7 @@ const SLOW: [&str; 8] = [
     "simulation::clusters",
     "differential::",
     "a_crash_at_any_call",
-    "format::patch::a_transaction_costs",
+    "a_leader_whose_disk_fills_up",
 ];
 
 fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
