@@ -52,6 +52,7 @@ const SHUTDOWN: rustix::ioctl::Opcode = opcode::read::<u32>(b'X', 125);
 pub struct PowerDisk {
     mounted_on: PathBuf,
     device: String,
+    image: PathBuf,
     // Keeps the image.
     _dir: scratch::Dir,
 }
@@ -74,6 +75,7 @@ impl PowerDisk {
         let disk = Self {
             mounted_on: directory.to_owned(),
             device: device.trim().to_owned(),
+            image,
             _dir: dir,
         };
         std::fs::create_dir_all(directory).map_err(said)?;
@@ -148,6 +150,13 @@ impl Drop for PowerDisk {
             .arg(&self.mounted_on)
             .status();
         let _ = run("losetup", &["--detach", &self.device]);
+        if std::thread::panicking() {
+            // What a night has kept in memory would go with the first run of the morning.
+            let kept = scratch::on_disk();
+            if std::fs::copy(&self.image, kept.path().join("disk")).is_ok() {
+                let _ = std::fs::remove_file(&self.image);
+            }
+        }
     }
 }
 
