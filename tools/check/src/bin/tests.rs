@@ -8,7 +8,8 @@
 //! Most tests with real processes wait for elections, time-outs and killed nodes and leave the
 //! processor idle: of those there are twice as many at once as the machine has processors, or
 //! `WAL_TESTS_AT_ONCE`. The others compute, and no clock matters to them: they run beside the
-//! first, with what those leave of the processor.
+//! first, with what those leave of the processor; at night, before them. The few that compute until
+//! their time is over count among the first by day.
 //!
 //! How long each test took and computed is in `target/tests.tsv` afterwards.
 
