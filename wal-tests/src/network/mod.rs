@@ -106,6 +106,11 @@ impl Switched {
         self.switch.set(from, to, conduct);
     }
 
+    /// Waits until all that was sent has arrived, is lost or is held.
+    pub fn wait_idle(&self) {
+        self.switch.wait_idle();
+    }
+
     /// What became of the frames so far.
     #[must_use]
     pub fn counts(&self) -> Counts {

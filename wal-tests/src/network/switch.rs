@@ -3,7 +3,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -39,6 +39,8 @@ pub struct Counts {
 struct Shared {
     state: Mutex<State>,
     stop: AtomicBool,
+    /// How often the thread has found nothing to read and had nothing to deliver later.
+    idle_rounds: AtomicU64,
 }
 
 struct State {
@@ -79,6 +81,7 @@ impl Switch {
                 counts: Counts::default(),
             }),
             stop: AtomicBool::new(false),
+            idle_rounds: AtomicU64::new(0),
         });
         let wires = Wires {
             shared: Arc::clone(&shared),
@@ -107,6 +110,15 @@ impl Switch {
     pub(super) fn counts(&self) -> Counts {
         self.shared.lock().counts
     }
+
+    pub(super) fn wait_idle(&self) {
+        let rounds = || self.shared.idle_rounds.load(Ordering::SeqCst);
+        // The round that ends next may have looked at the cards before this call.
+        let wanted = rounds() + 2;
+        while rounds() < wanted {
+            std::thread::sleep(PAUSE_MAX);
+        }
+    }
 }
 
 impl Drop for Switch {
@@ -130,6 +142,7 @@ impl Wires {
         let mut buffer = vec![0; FRAME_BYTES_MAX];
         while !self.shared.stop.load(Ordering::Relaxed) {
             self.wait();
+            let mut has_read = false;
             for from in 0..self.devices.len() {
                 // A bounded number of each, so that none is kept waiting by another.
                 for _ in 0..BATCH {
@@ -137,6 +150,7 @@ impl Wires {
                     let Ok(length) = self.devices[from].recv(&mut buffer) else {
                         break;
                     };
+                    has_read = true;
                     if let Some(to) = frame::destination(&buffer[..length], self.subnet)
                         && to < self.devices.len()
                     {
@@ -146,6 +160,9 @@ impl Wires {
             }
             self.release_held();
             self.deliver_due();
+            if !has_read && self.waiting.is_empty() {
+                self.shared.idle_rounds.fetch_add(1, Ordering::SeqCst);
+            }
         }
     }
 
