@@ -5,11 +5,10 @@
 //! kill::a_log_keeps_what_its_record_does_not_cover`. `--sample` has the night's too, in short;
 //! `--night` everything at length, for `cargo night`.
 //!
-//! Most tests with real processes wait for elections, time-outs and killed nodes and leave the
-//! processor idle: of those there are twice as many at once as the machine has processors, or
-//! `WAL_TESTS_AT_ONCE`. The others compute, and no clock matters to them: they run beside the
-//! first, with what those leave of the processor; at night, before them. The few that compute until
-//! their time is over count among the first by day.
+//! Most tests wait for elections, time-outs and killed nodes and leave the processor idle: there
+//! are twice as many at once as the machine has processors, or `WAL_TESTS_AT_ONCE`. Those to which
+//! no clock is known to matter run behind them, with what they leave of the processor; at night,
+//! before them.
 //!
 //! How long each test took and computed is in `target/tests.tsv` afterwards.
 
@@ -119,7 +118,10 @@ fn all(tests: Vec<Test>, length: Length, run: impl Fn(&Test, usize) -> Ended + S
     let count = tests.len();
     let (waiting, computing): (Vec<Test>, Vec<Test>) = tests.into_iter().partition(|test| {
         let is_among = |names: &[&str]| names.iter().any(|it| test.title().starts_with(it));
-        is_among(&WAITING) || (length != Length::Night && is_among(&TIMED))
+        if is_among(&TIMED) {
+            return length != Length::Night;
+        }
+        !is_among(&CLOCKLESS) || is_among(&[SMOKE])
     });
     let queues = [waiting, computing].map(|tests| Mutex::new(VecDeque::from(tests)));
     let (ended, number) = (Mutex::new(Vec::new()), AtomicUsize::new(0));
@@ -219,14 +221,20 @@ const PATIENCE: Duration = Duration::from_secs(600);
 const PATIENCE_AT_NIGHT: Duration = Duration::from_secs(8 * 3600);
 /// The program of tests that take long.
 const NIGHT: &str = "night";
-/// Tests that start nodes and wait for them, by the beginning of their titles.
-const WAITING: [&str; 5] = [
-    "process ",
-    "night ",
-    "bench ",
-    "cluster smoke::",
-    "cluster flight::discard::a_group_that_is_still_executing",
+/// Tests that compute much, on simulated time or without threads that wait for each other, by the
+/// beginning of their titles. No other may run behind: a thread stands still for seconds there.
+const CLOCKLESS: [&str; 8] = [
+    "cluster ",
+    "inspect damage::",
+    "layers differential::",
+    "layers dumps::",
+    "layers format::",
+    "layers group::random::",
+    "layers log_crash::",
+    "layers recovery::",
 ];
+/// What is not simulated in the program `cluster`.
+const SMOKE: &str = "cluster smoke::";
 /// Tests that compute until their time is over: behind the others they would try next to nothing.
 const TIMED: [&str; 2] = [
     "cluster simulation::clusters",
