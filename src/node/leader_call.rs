@@ -337,12 +337,15 @@ impl Inner {
             if briefs.is_empty() && written.iter().all(|one| matches!(one, Err(None))) {
                 return Err(None);
             }
-            failed = written.iter().any(Result::is_err);
             briefs.extend(written.into_iter().map(|one| match one {
+                Ok((reply, _)) if reply.lacked_space() => {
+                    Err(Refusal::NotCommitted(reply.error.unwrap_or_default()))
+                }
                 Ok((reply, _)) => Ok(brief(&reply)),
                 Err(Some(refusal)) => Err(refusal),
                 Err(None) => Err(Refusal::NotCommitted("leadership was lost".to_owned())),
             }));
+            failed = briefs.iter().any(Result::is_err);
         }
         Ok(briefs)
     }

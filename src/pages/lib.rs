@@ -61,6 +61,6 @@ pub use published::Published;
 pub use reading_processes::reading_processes;
 pub use record::{Record, Stamp};
 pub use redo::Redo;
-pub use shim::{CommitVerdict, Gate};
+pub use shim::{CommitVerdict, Gate, NO_SPACE};
 pub use start_lock::StartLock;
 pub use vfs::{NAME as VFS, take_damage, take_refusal, trust_only};

@@ -473,12 +473,15 @@ fn reserve(owner: &mut Owner, wal_bytes: u64) -> Result<(), ResultCode> {
     }
 }
 
+/// How the refusal of a transaction begins that a disk has no room for; also a [`Gate`]'s.
+pub const NO_SPACE: &str = "no space";
+
 /// Refuses a transaction before it is proposed, and leaves word for its client.
 fn no_space(owner: &mut Owner, what: &str, why: &str) -> ResultCode {
     tracing::warn!(why, "no space for the {what}");
     owner.frames.refusal = Some(format!(
-        "no space for the {what} on the leader ({why}): nothing was changed; free some there, and \
-         send the request again"
+        "{NO_SPACE} for the {what} on the leader ({why}): nothing was changed; free some there, \
+         and send the request again"
     ));
     ResultCode::FULL
 }

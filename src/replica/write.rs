@@ -286,7 +286,7 @@ impl WriteQueue {
                     ticket.clients.take_all()
                 }
             };
-            if end.refusal.is_some() {
+            if end.refusal.is_some() || end.replies.last().is_some_and(Reply::lacked_space) {
                 let left_out = ticket.clients.take_rest_of(waiters.last());
                 requests.drain(..left_out.len());
                 let why = "one that was sent before it was not";

@@ -133,6 +133,45 @@ fn a_node_without_any_space_refuses_writes_until_it_has() {
 }
 
 #[test]
+fn a_queued_write_waits_a_while_for_space_and_is_not_overtaken() {
+    // Both of a pair are in one batch.
+    let flags = ["-write-queue-batch-size=2", "-write-queue-timeout=1m"];
+    let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &flags);
+    let Some(disk) = Disk::mount(cluster.data_dir(0), SMALL) else {
+        return;
+    };
+    cluster.start_all(&Formation::Join);
+    create(&cluster, 0);
+    let (client, address) = (Client::new(PATIENCE), cluster.address(0).to_owned());
+    let queue = |wait: &str, bytes: u64| {
+        let path = format!("/db/execute?queue{wait}");
+        let sql = format!("[\"INSERT INTO t(v) VALUES(zeroblob({bytes}))\"]");
+        let answer = client.post(&address, &path, "application/json", sql.as_bytes());
+        answer.unwrap()
+    };
+    let large = SMALL / 3;
+    assert_eq!([large, 1].map(|bytes| queue("", bytes).status), [200; 2]);
+    // Once for both, once by itself; and then the queue knows.
+    cluster.wait("a second attempt", |cluster| {
+        let log = cluster.log_text(0);
+        let is_known = log.matches(REFUSED).count() >= 3;
+        is_known.then_some(()).ok_or(log)
+    });
+    disk.resize(LARGE);
+    assert_eq!(queue("&wait", 2).status, 200);
+    let written = client.query(&address, "strong", "SELECT length(v) FROM t ORDER BY id");
+    assert_eq!(written.unwrap(), [[large], [1], [2]]);
+
+    // What never fits does not block the queue, and is not taken for done.
+    disk.resize(2 * SMALL);
+    let refused = queue("&wait&timeout=1m", large);
+    assert_eq!(refused.status, 503, "{}", refused.body);
+    assert!(refused.body.contains(REFUSED), "{}", refused.body);
+    assert_eq!(queue("&wait", 3).status, 200);
+    assert_eq!(rows(&cluster, 0), 4);
+}
+
+#[test]
 fn a_node_without_space_waits_with_its_start() {
     let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &[]);
     let Some(disk) = Disk::mount(cluster.data_dir(0), LARGE) else {
