@@ -475,6 +475,17 @@ impl ProcessCluster {
         }
     }
 
+    /// Waits until a node has purged entries behind this index from its log.
+    #[track_caller]
+    pub fn wait_purged_beyond(&mut self, node: usize, index: u64) {
+        self.wait(&format!("a purge beyond {index}"), |cluster| {
+            let path = "/status?key=wallaby.purged_index";
+            let purged = cluster.client.json(cluster.address(node), path)?;
+            let is_beyond = purged.as_u64() > Some(index);
+            is_beyond.then_some(()).ok_or(purged.to_string())
+        });
+    }
+
     /// Checks that no node has panicked, and none lost its database under what it applied.
     #[track_caller]
     pub fn assert_healthy_logs(&self) {

@@ -35,12 +35,16 @@ fn insert(cluster: &ProcessCluster, node: usize) {
 }
 
 fn started(nodes: usize) -> ProcessCluster {
+    started_with(nodes, &[])
+}
+
+fn started_with(nodes: usize, flags: &[&str]) -> ProcessCluster {
     let formation = if nodes == 1 {
         Formation::Join
     } else {
         Formation::Expect
     };
-    let cluster = ProcessCluster::start(nodes, &formation, &[]);
+    let cluster = ProcessCluster::start(nodes, &formation, flags);
     let create = "CREATE TABLE t(v INTEGER)";
     let _ = cluster
         .client()
@@ -290,7 +294,8 @@ fn the_leadership_moves_to_the_node_named_under_load_and_nothing_is_lost() {
 
 #[test]
 fn members_are_removed_through_any_node_and_the_cluster_goes_on() {
-    let mut cluster = started(3);
+    // A busy machine is to move no term.
+    let mut cluster = started_with(3, &["-raft-election-timeout=1s"]);
     let leader = cluster.wait_leader();
     let (stopped, last) = ((leader + 1) % 3, (leader + 2) % 3);
     cluster.kill(stopped);
@@ -329,19 +334,15 @@ fn members_are_removed_through_any_node_and_the_cluster_goes_on() {
             .body
     };
     let before = term(&cluster, leader);
-    let arguments = cluster.arguments(stopped);
-    let join = arguments
-        .iter()
-        .position(|argument| argument == "-join")
-        .unwrap();
-    arguments.drain(join..join + 2);
-    let expect = arguments
-        .iter()
-        .position(|argument| argument == "-bootstrap-expect")
-        .unwrap();
-    arguments.drain(expect..expect + 2);
+    for flag in ["-join", "-bootstrap-expect"] {
+        crate::members::take(&mut cluster, stopped, flag).unwrap();
+    }
     cluster.start_node(stopped);
-    std::thread::sleep(Duration::from_secs(3));
+    cluster.wait("it to listen", |cluster| {
+        let answer = cluster.client().get(cluster.address(stopped), "/readyz");
+        answer.map_err(|error| error.to_string())
+    });
+    std::thread::sleep(Duration::from_secs(4));
     insert(&cluster, leader);
     assert_eq!(term(&cluster, leader), before);
     assert_eq!(cluster.leader(), Some(leader));

@@ -260,13 +260,17 @@ fn a_hole_is_named_and_what_comes_after_it_is_proved() {
     let (there, away) = (dir.path().join("archive"), dir.path().join("away"));
     fs::rename(&there, &away).unwrap();
     fs::write(&there, "no directory").unwrap();
+    let archived = cluster
+        .client()
+        .json(&address, "/status?key=wallaby.data_index");
+    let archived = archived.unwrap().as_u64().unwrap();
     for _ in 0..6 {
         let large = "INSERT INTO t(v) VALUES (randomblob(1500000))";
         write(cluster.client(), &address, large);
     }
     let snapshot = cluster.client().post(&address, "/snapshot", "", b"");
     assert!(snapshot.unwrap().status < 300);
-    sleep(Duration::from_secs(1));
+    cluster.wait_purged_beyond(0, archived);
     fs::remove_file(&there).unwrap();
     fs::rename(&away, &there).unwrap();
     let after = cluster.wait("the archive to begin anew", |cluster| {

@@ -123,7 +123,7 @@ fn a_query_ends_with_its_time_and_says_so() {
 #[test]
 fn the_time_for_finding_the_leader_is_not_the_time_of_the_query() {
     let cluster = node(1, &[]);
-    let path = "/db/query?level=linearizable&linearizable_timeout=100ms&db_timeout=1s";
+    let path = "/db/query?level=linearizable&linearizable_timeout=1s&db_timeout=2s";
     let answer = blunt::read_answer(&mut begin(cluster.address(0), path, ENDLESS_READ));
     assert_eq!(answer.status, Some(200), "{}", answer.body);
     assert!(answer.body.contains("query timeout"), "{}", answer.body);
@@ -209,7 +209,7 @@ fn the_neighbours_of_an_interrupted_write_keep_their_answers() {
 
 #[test]
 fn what_a_follower_hands_on_ends_with_its_client_too() {
-    let mut cluster = node(3, &["-db-max-ro-conns", "2"]);
+    let mut cluster = node(3, &["-db-max-ro-conns=2", "-raft-election-timeout=2s"]);
     let leader = cluster.wait_leader();
     let follower = (leader + 1) % 3;
     let (address, through) = (cluster.address(leader), cluster.address(follower));

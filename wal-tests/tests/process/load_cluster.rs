@@ -69,7 +69,10 @@ fn a_load_through_a_follower_is_seen_whole_or_not_at_all_on_every_node() {
             let address = cluster.address(node).to_owned();
             std::thread::spawn(move || {
                 let (mut seen, mut last) = (BTreeSet::new(), 0);
-                while !stop.load(Ordering::Relaxed) {
+                let mut is_last = false;
+                while !is_last {
+                    // Before the read: the last one begins when every node has the last load.
+                    is_last = stop.load(Ordering::Relaxed);
                     // A follower may still be waiting for its first database.
                     let Ok(mark) = mark(&client, &address, "none", ROWS) else {
                         continue;
@@ -92,7 +95,6 @@ fn a_load_through_a_follower_is_seen_whole_or_not_at_all_on_every_node() {
         }
     }
     cluster.wait_converged();
-    std::thread::sleep(Duration::from_millis(100));
     stop.store(true, Ordering::Relaxed);
     for reader in readers {
         assert!(reader.join().unwrap().contains(&3), "the last one was seen");

@@ -85,13 +85,14 @@ fn slow_calls_are_logged_as_json_and_without_their_parameters() {
         );
         assert!(answer.unwrap().body.contains(parameter));
     }
-    cluster.wait_log(0, "a slow call");
+    cluster.wait_log(0, "WITH n(i)");
     assert!(cluster.stop(0).success());
     let log = cluster.log_text(0);
     assert!(!log.contains("secret") && !log.contains("quick"), "{log}");
     let lines = log.lines().map(serde_json::from_str::<Value>);
     let lines: Vec<Value> = lines.collect::<Result<_, _>>().expect("each line is JSON");
-    let call = lines.iter().find(|line| line["message"] == "a slow call");
+    // On a busy machine the first one is slow too.
+    let call = lines.iter().rfind(|line| line["message"] == "a slow call");
     let call = call.unwrap_or_else(|| panic!("{log}"));
     assert_eq!(
         (&call["rows"], &call["outcome"]),

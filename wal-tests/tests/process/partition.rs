@@ -27,7 +27,7 @@ fn assert_leaderless(nodes: &Partitioned, node: usize) {
     let is_refused = matches!(outcome, Outcome::NotCommitted(_) | Outcome::Unknown(_));
     assert!(is_refused, "{outcome:?}");
     // Its own data it still has.
-    assert!(client.query(address, "none", count).is_ok());
+    assert!(nodes.cluster.client().query(address, "none", count).is_ok());
 }
 
 /// Writes one row through one node.

@@ -108,7 +108,9 @@ fn a_large_transaction_survives_killed_and_stopped_nodes_whole_or_not_at_all() {
     let mut cluster = start();
     for batch in 0..attempts(3) {
         let leader = cluster.wait_leader();
-        let first = number(&cluster, leader, "last_log_index").unwrap();
+        let first = cluster.wait("the end of the leader's log", |cluster| {
+            number(cluster, leader, "last_log_index").ok_or("it does not say".to_owned())
+        });
         let running = begin(&cluster, leader, batch);
         let parts = 1 + random.bits() % PARTS;
         wait_parts(&cluster, leader, first + parts, &running);

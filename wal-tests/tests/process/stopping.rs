@@ -76,8 +76,11 @@ fn a_node_without_a_quorum_stops_within_seconds_and_answers_all_who_wait() {
         stream.write_all(&bytes).unwrap();
         (path, stream)
     });
-    // Long enough for all of them to be under way.
-    std::thread::sleep(Duration::from_millis(500));
+    cluster.wait("all of them to be under way", |cluster| {
+        let counted = &cluster.client().json(&address, "/debug/vars?key=http")?["http"];
+        let are_there = counted["execute_stmts_rx"] == 4 && counted["query_stmts_rx"] == 2;
+        are_there.then_some(()).ok_or(counted.to_string())
+    });
     let begun = Instant::now();
     assert!(cluster.stop(leader).success());
     let elapsed = begun.elapsed();

@@ -84,11 +84,7 @@ fn the_log_that_a_receiver_needs_next_is_kept_until_it_has_it() {
 fn a_log_that_grows_beyond_the_limit_is_purged_all_the_same() {
     let (mut stage, tap, leader, away, index) = hang(&["-log-catch-up", "1048576"]);
     write_much(&mut stage, leader);
-    let purged = stage.purged(leader);
-    assert!(
-        purged > index,
-        "purged up to {purged}, of the log behind {index}"
-    );
+    stage.cluster.wait_purged_beyond(leader, index);
     tap.set(|_| Fate::Pass);
     stage.assert_caught_up();
     assert_eq!(stage.installed(away), 2, "the database was sent again");

@@ -1,10 +1,12 @@
 //! Ways into a cluster, and how long a node tries.
 
+use std::path::Path;
 use std::time::Duration;
 
 use serde_json::{Value, json};
 use wal_tests::client::Client;
 use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::halt::{self, Halt};
 
 use crate::members::{add, members, raft_addr, set, status, take, wait_roles, write};
 
@@ -135,7 +137,7 @@ fn a_node_that_has_not_caught_up_is_shown_as_joining_and_has_no_vote() {
         cluster.start_node(node);
         cluster.wait_ready(node);
     });
-    // Far more than a node receives between two looks, and all of it, because there is no log.
+    // The third node needs all of it, because there is no log.
     write(&cluster, cluster.address(0), "CREATE TABLE t(v)");
     for _ in 0..8 {
         let rows = "INSERT INTO t VALUES(randomblob(4000000))";
@@ -151,7 +153,12 @@ fn a_node_that_has_not_caught_up_is_shown_as_joining_and_has_no_vote() {
         let snapshots = client.json(cluster.address(node), shown).unwrap();
         assert_eq!(snapshots.as_array().map(Vec::len), Some(1), "{snapshots}");
     }
-    cluster.start_node(2);
+    cluster.use_binary(Path::new(env!("CARGO_BIN_EXE_node_with_faults")));
+    halt::start(
+        &mut cluster,
+        2,
+        &Halt::at(1, "received pages are in the spool"),
+    );
     let joining = Some((json!("joining"), json!(false), json!("Nonvoter")));
     let transfer = cluster.wait("the third node to be sent the database", |cluster| {
         let client = Client::new(Duration::from_secs(1));
@@ -161,8 +168,6 @@ fn a_node_that_has_not_caught_up_is_shown_as_joining_and_has_no_vote() {
         let mut first = (0..2).filter_map(|node| shown(node)?.as_array()?.first().cloned());
         first.next().ok_or("nobody sends it".to_owned())
     });
-    // From here on it does not get any further.
-    cluster.pause(2);
     assert_eq!(transfer["direction"], "send", "{transfer}");
     assert_eq!(transfer["peer"], "node3", "{transfer}");
     assert!(transfer["percent"].as_u64() <= Some(100), "{transfer}");

@@ -19,7 +19,7 @@ fn add(cluster: &mut ProcessCluster, node: usize, flags: &[&str]) {
 }
 
 /// Takes a flag and its value from a node.
-fn take(cluster: &mut ProcessCluster, node: usize, flag: &str) -> Option<String> {
+pub(super) fn take(cluster: &mut ProcessCluster, node: usize, flag: &str) -> Option<String> {
     let arguments = cluster.arguments(node);
     let place = arguments.iter().position(|argument| argument == flag)?;
     arguments.drain(place..place + 2).next_back()

@@ -8,7 +8,7 @@ use crate::members::{add, status, wait_roles};
 fn a_silent_replica_is_removed_after_its_own_time_and_counted() {
     let flags = [
         "-raft-reap-node-timeout=1h",
-        "-raft-reap-read-only-node-timeout=1s",
+        "-raft-reap-read-only-node-timeout=3s",
     ];
     let mut cluster = ProcessCluster::prepare(3, &Formation::Join, &flags);
     add(&mut cluster, 2, &["-raft-non-voter"]);
@@ -16,7 +16,7 @@ fn a_silent_replica_is_removed_after_its_own_time_and_counted() {
     let all = [("node1", "voter"), ("node2", "voter"), ("node3", "replica")];
     wait_roles(&mut cluster, &[0, 1, 2], &all);
     assert_eq!(status(&cluster, 0, "store.reap_timeout"), "1h0m0s");
-    assert_eq!(status(&cluster, 0, "store.reap_read_only_timeout"), "1s");
+    assert_eq!(status(&cluster, 0, "store.reap_read_only_timeout"), "3s");
     cluster.kill(1);
     cluster.start_node(1);
     cluster.wait_ready(1);

@@ -24,11 +24,13 @@ fn slow_headers_and_idle_connections_are_ended_while_others_are_served() {
     let flags = ["-http-header-timeout", "1s", "-http-idle-timeout", "2s"];
     let cluster = ProcessCluster::start(1, &Formation::Join, &flags);
     let address = cluster.address(0);
-    let mut slow: Vec<TcpStream> = (0..100).map(|_| connect(address)).collect();
-    for stream in &mut slow {
+    let mut slow = Vec::new();
+    for _ in 0..100 {
+        let mut stream = connect(address);
         stream
             .write_all(b"GET /status HTTP/1.1\r\nHost: loc")
             .unwrap();
+        slow.push(stream);
     }
     let silent: Vec<TcpStream> = (0..100).map(|_| connect(address)).collect();
     // One more byte now and then does not help.
