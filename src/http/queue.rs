@@ -22,7 +22,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::node::{Credentials, Node, Refusal, Request, Shape, WriteBrief, WriteKey};
+use crate::node::{Credentials, NO_SPACE, Node, Refusal, Request, Shape, WriteBrief, WriteKey};
 
 /// How writes are queued.
 #[derive(Clone, Copy, Debug)]
@@ -360,7 +360,7 @@ impl Courier {
             // One of them may be what no leader ever takes; alone it is found out.
             let was_alone = run_length == 1;
             run_length = 1;
-            refusals += 1;
+            refusals += weight(&refusal, start.elapsed());
             let is_too_long = was_alone && start.elapsed() >= ATTEMPT;
             if (is_too_long || refusals > REFUSALS_MAX)
                 && let Some(queued) = waiting.pop_front()
@@ -429,6 +429,18 @@ fn is_its_own(refusal: &Refusal) -> bool {
     matches!(refusal, Refusal::Damaged(_) | Refusal::NotCommitted(_))
 }
 
+/// For how many refusals one counts. That there is no space is found out after the request has run,
+/// with the leader's only writer: a slow one gets three attempts and not twenty.
+fn weight(refusal: &Refusal, took: Duration) -> u32 {
+    match refusal {
+        Refusal::NotCommitted(why) if why.starts_with(NO_SPACE) => {
+            let pauses = u32::try_from(took.as_millis() / PAUSE.as_millis());
+            1 + pauses.unwrap_or(u32::MAX).min(REFUSALS_MAX / 3)
+        }
+        _ => 1,
+    }
+}
+
 /// Of all requests together.
 const BYTES_MAX: usize = 128 << 20;
 /// One group of the leader's write path takes as much.
@@ -439,3 +451,19 @@ const ATTEMPT: Duration = Duration::from_secs(3600);
 const PAUSE: Duration = Duration::from_millis(250);
 /// With the pause: five seconds of refusals for one and the same request.
 const REFUSALS_MAX: u32 = 20;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_slow_request_without_space_is_given_up_after_few_attempts() {
+        let attempts = |why: &str, seconds| {
+            let refusal = Refusal::NotCommitted(why.to_owned());
+            REFUSALS_MAX / weight(&refusal, Duration::from_secs(seconds)) + 1
+        };
+        assert_eq!(attempts("no space for the WAL", 0), 21);
+        assert_eq!(attempts("no space for the WAL", 30), 3);
+        assert_eq!(attempts("leadership was lost", 30), 21);
+    }
+}
