@@ -192,7 +192,7 @@ fn delay_and_a_limited_rate_make_what_arrives_arrive_later() {
         ..Conduct::OPEN
     };
     pair.set(narrow);
-    // At 142 bytes each, 20 of them take 284 ms, and of 200 the queue drops some.
+    // At 142 bytes each, 20 of them take 284 ms, and of 200 the queue drops most.
     let begin = Instant::now();
     for number in 0..20 {
         pair.sockets[0].send_to(&datagram(number), to).unwrap();
@@ -207,5 +207,5 @@ fn delay_and_a_limited_rate_make_what_arrives_arrive_later() {
     for number in 0..NUMBERS {
         pair.sockets[0].send_to(&datagram(number), to).unwrap();
     }
-    assert!(pair.received().len() < 200);
+    assert!(pair.received().len() < 100);
 }

@@ -223,15 +223,12 @@ const PATIENCE_AT_NIGHT: Duration = Duration::from_secs(8 * 3600);
 const NIGHT: &str = "night";
 /// Tests that compute much, on simulated time or without threads that wait for each other, by the
 /// beginning of their titles. No other may run behind: a thread stands still for seconds there.
-const CLOCKLESS: [&str; 8] = [
+const CLOCKLESS: [&str; 5] = [
     "cluster ",
     "inspect damage::",
     "layers differential::",
-    "layers dumps::",
     "layers format::",
-    "layers group::random::",
     "layers log_crash::",
-    "layers recovery::",
 ];
 /// What is not simulated in the program `cluster`.
 const SMOKE: &str = "cluster smoke::";
