@@ -31,6 +31,8 @@ pub struct Ended {
     pub failure: Option<String>,
     /// What it has left out on this machine, in its words.
     pub skipped: Vec<String>,
+    /// The seeds with which it has passed and how to replay them, in its words.
+    pub seeds: Vec<String>,
 }
 
 impl Test {
@@ -72,9 +74,13 @@ impl Test {
         let begun = Instant::now();
         let mut processor_seconds = 0.0;
         let run = self.try_run(scratch, settings, patience, &mut processor_seconds);
-        let (failure, skipped) = match run {
-            Ok(skipped) => (None, skipped),
-            Err(why) => (Some(why), Vec::new()),
+        let (failure, output) = match run {
+            Ok(output) => (None, output),
+            Err(why) => (Some(why), String::new()),
+        };
+        let lines = |start: &str| {
+            let lines = output.lines().filter(|line| line.starts_with(start));
+            lines.map(str::to_owned).collect()
         };
         let seconds = begun.elapsed().as_secs_f64();
         let failure = if failure.is_some() || std::env::var_os("WAL_KEEP").is_some() {
@@ -89,7 +95,8 @@ impl Test {
             seconds,
             processor_seconds,
             failure,
-            skipped,
+            skipped: lines("skipped: "),
+            seeds: lines("seed "),
         }
     }
 
@@ -99,7 +106,7 @@ impl Test {
         settings: &[(&str, &str)],
         patience: Duration,
         processor_seconds: &mut f64,
-    ) -> Result<Vec<String>, String> {
+    ) -> Result<String, String> {
         let text = |error: std::io::Error| error.to_string();
         // A file and no pipe: whoever survives the test would hold the pipe open.
         let said = scratch.disk.join("output");
@@ -141,8 +148,7 @@ impl Test {
         fs::remove_file(&said).map_err(text)?;
         let output = String::from_utf8_lossy(&output);
         ended.map_err(|why| format!("{output}\n{why}"))?;
-        let skipped = output.lines().filter(|line| line.starts_with("skipped: "));
-        Ok(skipped.map(str::to_owned).collect())
+        Ok(output.into_owned())
     }
 }
 

@@ -61,6 +61,11 @@ fn try_all(only_fast: bool, names: &[String]) -> Result<bool, String> {
             (ended.name.as_str(), ended.seconds)
         });
         println!("| {} | {} | {by} | {seconds:.1} |", bug.name(), tier(*bug));
+        if failed.is_none() {
+            for seed in ended.iter().filter_map(|ended| ended.seeds.first()) {
+                eprintln!("WAL_PLANTED={} went unnoticed with {seed}", bug.name());
+            }
+        }
         Ok(failed.is_some())
     });
     let convicted: Vec<bool> = convicted.into_iter().collect::<Result<_, String>>()?;
