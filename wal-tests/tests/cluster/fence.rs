@@ -41,6 +41,9 @@ struct Forger {
     /// The hash after the last data entries of the log: a delta on one of them that names another
     /// is refused before any fence.
     hashes: BTreeMap<Position, DatabaseHash>,
+    /// The kinds of entries that have to come before any comes again: whatever the seed, four
+    /// rounds have them all.
+    kinds_left: Vec<usize>,
     random: Random,
 }
 
@@ -49,7 +52,7 @@ impl Forger {
     fn payloads(&mut self, base: Position) -> Vec<Content> {
         let whole = Part::WHOLE;
         let mut payloads = Vec::new();
-        for _ in 0..=self.random.below(4) {
+        for _ in 0..2 + self.random.below(3) {
             self.sequence += 1;
             let stale = Position {
                 index: base.index - 1,
@@ -59,7 +62,7 @@ impl Forger {
                 index: base.index + 1000,
                 ..base
             };
-            match self.random.below(8) {
+            match self.next_kind() {
                 0 => payloads.push(self.delta(None, whole)),
                 1 => payloads.push(self.delta(Some(stale), whole)),
                 2 => payloads.push(self.delta(Some(future), whole)),
@@ -76,6 +79,14 @@ impl Forger {
             }
         }
         payloads
+    }
+
+    fn next_kind(&mut self) -> usize {
+        if self.kinds_left.is_empty() {
+            self.kinds_left.extend(0..8);
+        }
+        let place = self.random.below(self.kinds_left.len());
+        self.kinds_left.swap_remove(place)
     }
 
     fn delta(&mut self, base: Option<Position>, part: Part) -> Content {
@@ -264,6 +275,7 @@ fn nodes_that_were_restarted_or_fed_the_database_reject_and_accept_like_the_othe
             cluster: ClusterId(id),
             sequence: 1000,
             hashes: BTreeMap::new(),
+            kinds_left: Vec::new(),
             random: random.fork(),
         };
         for round in 0..rounds {
