@@ -3,10 +3,14 @@
 
 use tokio::sync::watch;
 
+use super::reported::Reported;
+
 /// The node's health; shared by everything that can fail.
 pub(crate) struct Health {
     failure: watch::Sender<Option<String>>,
     dismissal: watch::Sender<Option<String>>,
+    /// Problems that leave the node in service.
+    pub(crate) reported: Reported,
 }
 
 impl Default for Health {
@@ -14,6 +18,7 @@ impl Default for Health {
         Self {
             failure: watch::Sender::new(None),
             dismissal: watch::Sender::new(None),
+            reported: Reported::default(),
         }
     }
 }

@@ -6,12 +6,14 @@
 pub(crate) mod backlog;
 pub(crate) mod blocking;
 pub(crate) mod caller;
+pub(crate) mod checks;
 pub(crate) mod counters;
 pub(crate) mod error;
 pub(crate) mod founding;
 pub(crate) mod health;
 pub(crate) mod message;
 pub(crate) mod options;
+pub(crate) mod reported;
 pub(crate) mod requests;
 pub(crate) mod status;
 pub(crate) mod under_way;

@@ -1,6 +1,6 @@
 //! What a node says of itself and of the others, to whoever looks at it.
 
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
@@ -99,6 +99,14 @@ pub struct RepairStatus {
 /// What a node knows of the archive outside the cluster.
 #[derive(Clone, Debug, Default)]
 pub struct ArchiveStatus {
+    /// The archive's URL, without credentials.
+    pub url: String,
+    /// The timeline that this node writes to while it leads.
+    pub timeline: Option<u32>,
+    /// The earliest and latest point in time that can be restored. Set on the leader.
+    pub recovery_window: Option<(SystemTime, SystemTime)>,
+    /// When the oldest unarchived commit was made; `None` if there is none. Set on the leader.
+    pub unarchived_since: Option<Instant>,
     /// The archive has the log up to this entry; a node that does not lead looks now and then.
     pub index: u64,
     /// When nothing was missing there, as far as this node saw while it led.

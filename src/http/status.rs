@@ -40,6 +40,7 @@ pub(super) async fn answer(server: &Server, parameters: &Parameters) -> Response
             "https": server.options.tls.is_some().to_string(),
         },
         "extensions": { "names": server.node.options().extensions.names() },
+        "health": health(server, &status),
         "http": {
             "allow_origin": server.options.allow_origin.as_deref().unwrap_or_default(),
             "auth": if server.node.has_authority() { "enabled" } else { "disabled" },
@@ -69,6 +70,21 @@ pub(super) async fn answer(server: &Server, parameters: &Parameters) -> Response
         body = json::indent(&body);
     }
     refusal::json(StatusCode::OK, body)
+}
+
+fn health(server: &Server, status: &NodeStatus) -> Value {
+    let problems = server.node.problems();
+    let worst = problems.iter().map(|(_, problem)| problem.severity).max();
+    let problems = problems.iter().map(|(check, problem)| {
+        let mut value = json!(problem);
+        value["check"] = json!(check.name());
+        value["node"] = json!(status.name);
+        value
+    });
+    json!({
+        "status": worst.map_or("ok", crate::node::Severity::name),
+        "problems": problems.collect::<Vec<_>>(),
+    })
 }
 
 /// The part of a tree that a dotted key names.

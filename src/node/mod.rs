@@ -8,7 +8,7 @@
 //! | `backup`, `load`, `preparation`, `upkeep` | whole databases; checkpoints |
 //! | `archiving`, `restoring` | what the archive is made of; a database that is still to come |
 //! | `open`, `tasks`, `close`, `offline` | the life of a node |
-//! | `status`, `footprint`, `facts`, `under_way` | what it says of itself |
+//! | `status`, `health`, `footprint`, `facts`, `under_way` | what it says of itself |
 //! | `decoders` | the door of the fuzz targets |
 //!
 //! The methods of [`Node`] that take time return boxed futures: an `async fn` is compiled again in
@@ -29,6 +29,7 @@ pub mod decoders;
 mod facts;
 mod footprint;
 mod handler;
+mod health;
 mod leader_call;
 mod load;
 mod offline;
@@ -47,8 +48,10 @@ mod upkeep;
 
 pub use crate::api::backlog::Backlog;
 pub(crate) use crate::api::blocking::blocking;
+pub use crate::api::checks::{Check, Problem, Severity};
 pub(crate) use crate::api::counters::counted;
 pub use crate::api::counters::{Count, Counted, Counters, NodeCounter};
+pub use crate::api::reported::Watchdog;
 pub use crate::api::under_way::{Asked, CallReport, CallsUnderWay};
 pub use crate::api::write_key::WriteKey;
 pub use crate::api::{

@@ -1,0 +1,98 @@
+//! Problems that background tasks report, directly or by missing a watchdog's deadline.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use super::checks::{Check, Problem, Severity};
+
+/// The problems reported on this node.
+#[derive(Default)]
+pub(crate) struct Reported(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    problems: BTreeMap<Check, Problem>,
+    timers: Vec<Weak<Timer>>,
+    /// The checks that were last logged as failing.
+    logged: BTreeMap<Check, Severity>,
+}
+
+/// Reports a problem whenever it has not been reset within its timeout, until it is dropped.
+#[derive(Debug)]
+#[must_use = "a watchdog stops when it is dropped"]
+pub struct Watchdog(Arc<Timer>);
+
+#[derive(Debug)]
+struct Timer {
+    check: Check,
+    problem: Problem,
+    timeout: Duration,
+    reset_at: Mutex<Instant>,
+}
+
+impl Watchdog {
+    /// Records progress, which restarts the timeout.
+    pub fn reset(&self) {
+        *self.0.reset_at.lock() = Instant::now();
+    }
+}
+
+impl Reported {
+    /// Sets or clears the problem of a check.
+    pub(crate) fn set(&self, check: Check, problem: Option<Problem>) {
+        match problem {
+            Some(problem) => self.0.lock().problems.insert(check, problem),
+            None => self.0.lock().problems.remove(&check),
+        };
+        self.evaluate();
+    }
+
+    /// Starts a watchdog.
+    pub(crate) fn watchdog(&self, check: Check, timeout: Duration, problem: Problem) -> Watchdog {
+        let timer = Arc::new(Timer {
+            check,
+            problem,
+            timeout,
+            reset_at: Mutex::new(Instant::now()),
+        });
+        self.0.lock().timers.push(Arc::downgrade(&timer));
+        Watchdog(timer)
+    }
+
+    /// Returns the most severe problem of each failing check, and logs changes since the last call.
+    /// At equal severity a reported problem wins over a watchdog's, because it is more specific.
+    pub(crate) fn evaluate(&self) -> BTreeMap<Check, Problem> {
+        let mut state = self.0.lock();
+        state.timers.retain(|timer| timer.strong_count() > 0);
+        let mut failing = state.problems.clone();
+        for timer in state.timers.iter().filter_map(Weak::upgrade) {
+            let known = failing.get(&timer.check).map(|problem| problem.severity);
+            let has_expired = timer.reset_at.lock().elapsed() >= timer.timeout;
+            if has_expired && known < Some(timer.problem.severity) {
+                failing.insert(timer.check, timer.problem.clone());
+            }
+        }
+        for (check, problem) in &failing {
+            if state.logged.insert(*check, problem.severity) < Some(problem.severity) {
+                tracing::warn!(
+                    check = check.name(),
+                    severity = problem.severity.name(),
+                    cause = problem.cause,
+                    remedy = problem.remedy,
+                    "health check failed"
+                );
+            }
+        }
+        state.logged.retain(|check, _| {
+            let is_failing = failing.contains_key(check);
+            if !is_failing {
+                tracing::info!(check = check.name(), "health check recovered");
+            }
+            is_failing
+        });
+        failing
+    }
+}
