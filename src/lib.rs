@@ -29,10 +29,10 @@
 //!
 //! Dependencies go strictly downward, and siblings do not know each other. `http` and `ops` see
 //! nothing but the public face of `node`; `ops` also writes the [`archive`], a package that knows
-//! `wal` and `pages` only, so that the way back needs no node. The rooms below `api` are packages,
-//! so the compiler sees to that; above them the test `tidy` reads the imports, and fails on any
-//! other edge and on circles of more than four modules. [`planted`] lies below all: the mistakes
-//! that tests put back.
+//! `wal`, `pages` and `sql` (for the integrity check) only, so that the way back needs no node. The
+//! rooms below `api` are packages, so the compiler sees to that; above them the test `tidy` reads
+//! the imports, and fails on any other edge and on circles of more than four modules. [`planted`]
+//! lies below all: the mistakes that tests put back.
 //!
 //! # One write, in a straight line
 //!

@@ -7,7 +7,6 @@
 //! A virtual table keeps its content in shadow tables that only its module may write, so what is
 //! written is its rows, and for a full-text index over other tables the command to build it anew.
 
-use std::ffi::CString;
 use std::io::{self, Write};
 use std::path::Path;
 use std::time::Duration;
@@ -18,6 +17,7 @@ use super::extensions::Extensions;
 use super::failure::Failure;
 use super::private::{self, Origin};
 use super::raw::Prepared;
+use super::schema::{each_row, prepare};
 use super::tokens::{Token, Tokens};
 use super::values::Value;
 use pages::Error;
@@ -456,23 +456,4 @@ fn bytes(value: Value) -> Vec<u8> {
         Value::Blob(bytes) | Value::Text(bytes) => bytes,
         _ => Vec::new(),
     }
-}
-
-fn prepare(connection: &Connection, sql: &[u8]) -> Result<Prepared, Failure> {
-    let empty = || Failure::new(rusqlite::ffi::SQLITE_ERROR, "a name with a NUL in it");
-    let sql = CString::new(sql).map_err(|_| empty())?;
-    let (prepared, _) = Prepared::new(connection, &sql, 0)?;
-    prepared.ok_or_else(empty)
-}
-
-fn each_row<E: From<Failure>>(
-    connection: &Connection,
-    sql: &[u8],
-    mut row: impl FnMut(&Prepared) -> Result<(), E>,
-) -> Result<(), E> {
-    let mut prepared = prepare(connection, sql)?;
-    while prepared.step()? {
-        row(&prepared)?;
-    }
-    Ok(())
 }

@@ -22,6 +22,12 @@ impl Failure {
             message: message.into(),
         }
     }
+
+    /// Whether the SQL could not be compiled or evaluated, as opposed to a constraint violation,
+    /// corruption or a lack of resources.
+    pub(crate) fn is_sql_error(&self) -> bool {
+        self.code & 0xff == ffi::SQLITE_ERROR
+    }
 }
 
 impl From<rusqlite::Error> for Failure {

@@ -12,7 +12,7 @@
 //! | `writer`, `client_transaction`, `interest` | groups of writes |
 //! | `readers`, `reader`, `prompt` | queries |
 //! | `statement`, `raw`, `values`, `result_rows` | one statement, and what it answers |
-//! | `load`, `vet`, `dump`, `rebuild`, `private` | whole databases |
+//! | `load`, `vet`, `integrity`, `dump`, `rebuild`, `private` | whole databases |
 //!
 //! What it must never do: touch a file of the database past SQLite, or know of other nodes.
 
@@ -24,6 +24,7 @@ mod dump;
 mod extensions;
 mod failure;
 mod functions;
+mod integrity;
 mod interest;
 mod limits;
 mod load;
@@ -37,6 +38,7 @@ mod reader;
 mod readers;
 mod rebuild;
 mod result_rows;
+mod schema;
 mod settings;
 mod statement;
 mod statement_cache;
@@ -49,6 +51,7 @@ mod writer;
 
 pub use dump::{DumpError, dump};
 pub use extensions::{ExtensionError, Extensions};
+pub use integrity::{IntegrityError, check_integrity};
 pub use interest::{Interest, Waiting};
 pub use limits::Limits;
 pub use private::{JournalMode, compact, set_journal_mode};

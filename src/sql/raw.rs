@@ -302,6 +302,27 @@ pub(crate) fn set_last_insert_id(connection: &Connection, id: i64) {
     unsafe { ffi::sqlite3_set_last_insert_rowid(connection.handle(), id) };
 }
 
+/// Defines a collation under which all text is equal. If that fails, it stays undefined.
+pub(crate) fn define_placeholder_collation(connection: &Connection, name: &str) {
+    type Text = *const c_void;
+    extern "C" fn equal(_: *mut c_void, _: c_int, _: Text, _: c_int, _: Text) -> c_int {
+        0
+    }
+    let name = CString::new(name).unwrap_or_default();
+    // SAFETY: the connection is open, SQLite copies the name, and the callback reads nothing.
+    unsafe {
+        let (database, data) = (connection.handle(), ptr::null_mut());
+        let (name, encoding) = (name.as_ptr(), ffi::SQLITE_UTF8);
+        ffi::sqlite3_create_collation_v2(database, name, encoding, data, Some(equal), None);
+    }
+}
+
+/// Unregisters all virtual table modules.
+pub(crate) fn drop_modules(connection: &Connection) {
+    // SAFETY: the connection is open, and open tables hold their own reference to their module.
+    unsafe { ffi::sqlite3_drop_modules(connection.handle(), ptr::null_mut()) };
+}
+
 /// Loads an extension into a connection. SQL cannot do so before or after.
 pub(crate) fn load_extension(connection: &Connection, path: &Path) -> Result<(), Failure> {
     let failed = |message: String| Failure::new(ffi::SQLITE_ERROR, message);

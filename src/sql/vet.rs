@@ -17,9 +17,11 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rusqlite::Connection;
+use rusqlite::ffi;
 
 use super::extensions::Extensions;
+use super::failure::Failure;
+use super::integrity::{self, IntegrityError, Report};
 use super::private::{self, JournalMode, Origin};
 use super::rebuild;
 use pages::Error;
@@ -71,9 +73,8 @@ pub fn vet(
 ) -> Result<Fit, Unfit> {
     let header = Header::read(path)?;
     private::set_journal_mode(path, JournalMode::Delete).map_err(Unfit::Failed)?;
-    let connection = private::open(path, Origin::Received, extensions, time_max);
-    let connection = connection.map_err(damaged)?;
-    let mut remarks = check(&connection)?;
+    let open = || private::open(path, Origin::Received, extensions, time_max).map_err(damaged);
+    let mut remarks = remarks(integrity::check(open()?)?);
     if header.page_bytes == page_bytes && !header.is_utf16 {
         return Ok(Fit {
             path: path.to_owned(),
@@ -82,11 +83,10 @@ pub fn vet(
         });
     }
     if header.is_utf16 {
-        drop(connection);
         let left_out = rebuild::in_utf8(path, converted, page_bytes, extensions, time_max)?;
         remarks.extend(left_out);
     } else {
-        private::vacuum_into(&connection, converted, page_bytes).map_err(damaged)?;
+        private::vacuum_into(&open()?, converted, page_bytes).map_err(damaged)?;
     }
     let bytes = std::fs::metadata(converted).map(|metadata| metadata.len());
     Ok(Fit {
@@ -96,81 +96,41 @@ pub fn vet(
     })
 }
 
-/// Reads everything, and returns what is odd about it.
-fn check(connection: &Connection) -> Result<Vec<String>, Unfit> {
-    match findings(connection, "PRAGMA integrity_check(20)") {
-        Err(error) if is_of_application(&error) => {}
-        found => return remarks(found),
+fn remarks(report: Report) -> Vec<String> {
+    let mut remarks = report.inconsistencies;
+    if report.unused_pages > 0 {
+        remarks.push("the file has pages that are never used; VACUUM reclaims them".to_owned());
     }
-    // Something in it cannot be compiled: one table after the other shows what.
-    let tables = "SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage > 0";
-    let mut odd = Vec::new();
-    for table in findings(connection, tables).map_err(|error| damaged(error.into()))? {
-        let table = table.replace('"', "\"\"");
-        match findings(connection, &format!("PRAGMA integrity_check(\"{table}\")")) {
-            Err(error) if is_of_application(&error) => {
-                let rows = format!("SELECT count(*) FROM \"{table}\" NOT INDEXED");
-                match connection.query_row(&rows, (), |_| Ok(())) {
-                    Err(error) if !is_of_application(&error) => return Err(damaged(error.into())),
-                    _ => {}
-                }
-                odd.push(format!(
-                    "table {table}: {error}; what writes to it or uses its indexes will fail, \
-                     until all nodes load an extension that has it (-extensions-path)"
-                ));
+    remarks.extend(report.unchecked.into_iter().map(|line| {
+        format!(
+            "{line}; statements that need a missing function, collation or module fail until all \
+             nodes load an extension that defines it (-extensions-path)"
+        )
+    }));
+    remarks
+}
+
+impl From<Failure> for Unfit {
+    fn from(failure: Failure) -> Self {
+        if failure.code == ffi::SQLITE_INTERRUPT {
+            let why = "the SQLite file took too long to check: load it in smaller pieces, as SQL";
+            return Self::Unsupported(why.to_owned());
+        }
+        let code = ffi::Error::new(failure.code);
+        match failure.into() {
+            IntegrityError::Corrupt(message) => Self::Damaged(message),
+            IntegrityError::Io(message) => {
+                Self::Failed(rusqlite::Error::SqliteFailure(code, Some(message)).into())
             }
-            found => odd.extend(remarks(found)?),
         }
     }
-    Ok(odd)
-}
-
-fn findings(connection: &Connection, sql: &str) -> rusqlite::Result<Vec<String>> {
-    let mut statement = connection.prepare(sql)?;
-    let found = statement.query_map((), |row| row.get(0))?;
-    found.collect()
-}
-
-/// Whether an error is about a function, a collation or a module that is not here.
-fn is_of_application(error: &rusqlite::Error) -> bool {
-    let text = error.to_string();
-    [
-        "unknown function",
-        "no such function",
-        "no such collation",
-        "no such module",
-    ]
-    .iter()
-    .any(|missing| text.contains(missing))
-}
-
-/// Tells remarks from damage. What is wrong with pages SQLite says in one text, a line each, after
-/// a line that names the database; of those a page that nothing refers to does no harm.
-fn remarks(found: rusqlite::Result<Vec<String>>) -> Result<Vec<String>, Unfit> {
-    let found = found.map_err(|error| damaged(error.into()))?;
-    let is_damage = |text: &&String| {
-        let mut pages = text.lines().skip(1);
-        text.starts_with("***") && pages.any(|line| !line.ends_with(": never used"))
-    };
-    if let Some(damage) = found.iter().find(is_damage) {
-        return Err(Unfit::Damaged(damage.clone()));
-    }
-    Ok(found.into_iter().filter(|line| line != "ok").collect())
 }
 
 /// SQLite reports damage in many ways; what the operating system refused is reported as such.
 pub(super) fn damaged(error: Error) -> Unfit {
-    use rusqlite::ErrorCode::{CannotOpen, DiskFull, OperationInterrupted, SystemIoFailure};
-
-    let Error::Sqlite(rusqlite::Error::SqliteFailure(failure, message)) = &error else {
-        return Unfit::Failed(error);
-    };
-    match failure.code {
-        OperationInterrupted => Unfit::Unsupported(
-            "the SQLite file took too long to check: load it in smaller pieces, as SQL".to_owned(),
-        ),
-        CannotOpen | DiskFull | SystemIoFailure => Unfit::Failed(error),
-        _ => Unfit::Damaged(message.clone().unwrap_or_else(|| failure.to_string())),
+    match error {
+        Error::Sqlite(error @ rusqlite::Error::SqliteFailure(..)) => Failure::from(error).into(),
+        other => Unfit::Failed(other),
     }
 }
 

@@ -17,6 +17,7 @@ mod http_bytes;
 mod http_requests;
 mod http_text;
 mod inject;
+mod integrity;
 mod limits;
 mod log;
 mod log_crash;

@@ -1,0 +1,61 @@
+//! Internal queries on a database's schema, whose names and text need not be valid UTF-8.
+
+use std::ffi::CString;
+
+use rusqlite::{Connection, ffi};
+
+use super::failure::Failure;
+use super::raw::Prepared;
+use super::values::Value;
+
+/// Quotes a name for use in SQL.
+pub(super) fn identifier(name: &str) -> String {
+    format!("\"{}\"", name.replace('"', "\"\""))
+}
+
+/// Compiles the first statement of `sql`.
+pub(super) fn prepare(connection: &Connection, sql: impl AsRef<[u8]>) -> Result<Prepared, Failure> {
+    let invalid = || Failure::new(ffi::SQLITE_ERROR, "the schema contains a NUL character");
+    let sql = CString::new(sql.as_ref()).map_err(|_| invalid())?;
+    let (prepared, _) = Prepared::new(connection, &sql, 0)?;
+    prepared.ok_or_else(invalid)
+}
+
+/// Runs the first statement of `sql` and passes each result row to `row`.
+pub(super) fn each_row<E: From<Failure>>(
+    connection: &Connection,
+    sql: impl AsRef<[u8]>,
+    mut row: impl FnMut(&Prepared) -> Result<(), E>,
+) -> Result<(), E> {
+    let mut prepared = prepare(connection, sql)?;
+    while prepared.step()? {
+        row(&prepared)?;
+    }
+    Ok(())
+}
+
+/// The first column of each row of a query.
+pub(super) fn strings(
+    connection: &Connection,
+    sql: &str,
+    parameters: &[&str],
+) -> Result<Vec<String>, Failure> {
+    let mut prepared = prepare(connection, sql)?;
+    for (index, parameter) in parameters.iter().enumerate() {
+        prepared.bind(index + 1, &Value::Text(parameter.as_bytes().to_vec()))?;
+    }
+    let mut strings = Vec::new();
+    while prepared.step()? {
+        strings.push(text_of(&prepared, 0));
+    }
+    Ok(strings)
+}
+
+/// A text or integer column of the current row. Other values are empty.
+pub(super) fn text_of(row: &Prepared, column: usize) -> String {
+    match row.value(column) {
+        Value::Text(bytes) | Value::Blob(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
+        Value::Integer(value) => value.to_string(),
+        Value::Null | Value::Real(_) => String::new(),
+    }
+}
