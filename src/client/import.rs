@@ -17,11 +17,11 @@ pub struct ImportFlags {
     /// Which cluster.
     #[command(flatten)]
     pub cluster: ClusterFlags,
-    /// Put the file in the place of what the database has.
+    /// Replace the whole database by the file; with -tables, replace only those tables.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub replace: bool,
-    /// Load only these tables of a SQLite file, and leave the others alone.
+    /// Load only these tables (comma-separated), and leave the others alone.
     #[arg(long, value_name = "LIST")]
     pub tables: Option<String>,
     /// What to load.
@@ -36,31 +36,59 @@ pub fn run(flags: &ImportFlags) -> Result<(), ClientError> {
     let file = &flags.file;
     check(file)?;
     let cluster = Cluster::new(&flags.cluster)?;
-    if is_sqlite(file)? && !flags.replace && flags.tables.is_none() {
-        let tables = tables(&cluster)?;
-        if tables > 0 {
-            return Err(ClientError::NotAgreed(format!(
-                "the database at {} has {tables} tables and indexes, and a SQLite file would take \
-                 their place; to have that, keep a copy (wallaby backup before.db) and add \
-                 -replace",
-                cluster.node()
-            )));
-        }
+    let tables = flags.tables.as_deref();
+    if !flags.replace
+        && (tables.is_some() || is_sqlite(file)?)
+        && let Some(existing) = existing(&cluster, tables)?
+    {
+        return Err(ClientError::NotAgreed(format!(
+            "the import would overwrite {existing}; to do that, keep a copy (wallaby backup \
+             before.db) and add -replace"
+        )));
     }
-    let tables = flags.tables.as_ref();
-    let query = tables.map(|tables| format!("?tables={}", escaped(tables)));
-    load(&cluster, file, &query.unwrap_or_default())
+    load(&cluster, file, tables, flags.replace)
 }
 
-/// How many tables and indexes the database has.
-pub(crate) fn tables(cluster: &Cluster) -> Result<u64, ClientError> {
-    let count = "SELECT count(*) FROM sqlite_schema WHERE name NOT LIKE 'sqlite_%'";
-    let counted = cluster.json(&format!("/db/query?q={}", escaped(count)))?;
-    Ok(counted["results"][0]["values"][0][0].as_u64().unwrap_or(0))
+/// Describes what a load of these tables, or of a whole database, would overwrite.
+pub(crate) fn existing(
+    cluster: &Cluster,
+    tables: Option<&str>,
+) -> Result<Option<String>, ClientError> {
+    let sql = "SELECT name FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*' AND type != 'trigger'";
+    let response = cluster.json(&format!("/db/query?q={}", escaped(sql)))?;
+    let result = &response["results"][0];
+    if let Some(why) = response["error"].as_str().or(result["error"].as_str()) {
+        return Err(ClientError::Refused(why.to_owned()));
+    }
+    let rows = result["values"].as_array().into_iter().flatten();
+    let mut names: Vec<_> = rows.filter_map(|row| row[0].as_str()).collect();
+    let node = cluster.node();
+    let description = if let Some(tables) = tables {
+        names.retain(|name| {
+            tables
+                .split(',')
+                .any(|it| it.trim().eq_ignore_ascii_case(name))
+        });
+        format!("the existing table {} at {node}", names.join(", table "))
+    } else {
+        format!(
+            "the database at {node}, which has {} tables and indexes",
+            names.len()
+        )
+    };
+    Ok((!names.is_empty()).then_some(description))
 }
 
 /// Sends a file, and prints what the cluster remarks about it.
-pub(crate) fn load(cluster: &Cluster, file: &Path, query: &str) -> Result<(), ClientError> {
+pub(crate) fn load(
+    cluster: &Cluster,
+    file: &Path,
+    tables: Option<&str>,
+    _replace: bool,
+) -> Result<(), ClientError> {
+    let query = tables
+        .map(|tables| format!("?tables={}", escaped(tables)))
+        .unwrap_or_default();
     let bytes = fs::metadata(file).map_err(ClientError::file(file))?.len();
     let bar = transfer::bar(Some(bytes));
     let answer = cluster.send(&format!("/db/load{query}"), file, &bar);
@@ -79,8 +107,13 @@ pub(crate) fn load(cluster: &Cluster, file: &Path, query: &str) -> Result<(), Cl
         say(remark[0].as_str().unwrap_or_default());
     }
     let (file, node) = (file.display(), answer.node);
+    let loaded = match tables {
+        Some(tables) if tables.contains(',') => format!("tables {tables} are"),
+        Some(table) => format!("table {table} is"),
+        None => format!("{file} is"),
+    };
     say(format!(
-        "{file} is loaded, on all nodes. Look at it: {node}/console/"
+        "{loaded} loaded, on all nodes. Look at it: {node}/console/"
     ));
     Ok(())
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use archive::{Restored, Store, Target, moment};
 
 use crate::archived::{ArchivedFlags, with_steps};
-use crate::import::{self, is_sqlite};
+use crate::import;
 use crate::out::say;
 use crate::prompt::agree;
 use crate::switch::switch;
@@ -29,6 +29,10 @@ pub struct RestoreFlags {
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub list: bool,
+    /// Restore only these tables (comma-separated), with their indexes and triggers, into the
+    /// running cluster. Other tables are not changed.
+    #[arg(long, value_name = "LIST", conflicts_with_all = ["to", "list"])]
+    pub tables: Option<String>,
     /// The backup, a SQLite file; or the URL of an archive, as in -archive.
     pub from: String,
     /// New file for what comes from an archive, or a directory, where it is called restored.db
@@ -53,6 +57,7 @@ pub fn run(flags: &RestoreFlags) -> Result<(), ClientError> {
         return put(
             &Cluster::new(&flags.cluster)?,
             Path::new(&flags.from),
+            flags.tables.as_deref(),
             flags.yes,
         );
     }
@@ -73,7 +78,7 @@ pub fn run(flags: &RestoreFlags) -> Result<(), ClientError> {
     let directory = tempfile::tempdir().map_err(ClientError::file(&std::env::temp_dir()))?;
     let file = directory.path().join("restored.db");
     fetch(&store, target, &file)?;
-    put(&cluster, &file, flags.yes)
+    put(&cluster, &file, flags.tables.as_deref(), flags.yes)
 }
 
 fn fetch(store: &Store, target: Target, file: &Path) -> Result<Restored, ClientError> {
@@ -113,22 +118,17 @@ pub(crate) fn list(store: &Store) -> Result<(), ClientError> {
 ///
 /// # Errors
 /// As [`run`].
-pub(crate) fn put(cluster: &Cluster, file: &Path, is_agreed: bool) -> Result<(), ClientError> {
+pub(crate) fn put(
+    cluster: &Cluster,
+    file: &Path,
+    tables: Option<&str>,
+    is_agreed: bool,
+) -> Result<(), ClientError> {
     import::check(file)?;
-    let name = file.display();
-    if !is_sqlite(file)? {
-        let why =
-            format!("{name} is not a SQLite file; SQL text is loaded by wallaby import {name}");
-        return Err(ClientError::Flag(why));
+    let mut replace = is_agreed;
+    if !replace && let Some(existing) = import::existing(cluster, tables)? {
+        agree(false, &format!("The restore will overwrite {existing}."))?;
+        replace = true;
     }
-    let tables = import::tables(cluster)?;
-    if tables > 0 {
-        let node = cluster.node();
-        let question = format!(
-            "{name} will take the place of the database at {node}, which has {tables} tables and \
-             indexes."
-        );
-        agree(is_agreed, &question)?;
-    }
-    import::load(cluster, file, "")
+    import::load(cluster, file, tables, replace)
 }

@@ -272,7 +272,7 @@ pub(super) const COMMANDS: [Command; 27] = [
     }),
     command(".restore", "FILE", "Put a backup in the place of the database", |session, words| {
         session.is_schema_new = true;
-        restore::put(&session.cluster, Path::new(argument(words, "FILE")?), false)
+        restore::put(&session.cluster, Path::new(argument(words, "FILE")?), None, false)
     }),
     command(".schema", "[TABLE]", "Show the statements that made the tables", |session, words| {
         schema::schema(session, words.first().copied())
