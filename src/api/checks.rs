@@ -27,6 +27,28 @@ macro_rules! checks {
 }
 
 checks! {
+    /// The node has not joined a cluster, was removed from it, or has stopped serving.
+    Service = "service",
+    /// The node knows no leader.
+    Leader = "leader",
+    /// A member does not respond.
+    Unreachable = "unreachable",
+    /// A member is far behind the log, or has stopped applying it.
+    ReplicationLag = "replication_lag",
+    /// A member's database differs from the leader's at the same index.
+    Divergence = "divergence",
+    /// Database pages are corrupt and not repaired yet.
+    Corruption = "corruption",
+    /// The disk is almost full.
+    DiskSpace = "disk_space",
+    /// Checkpoints are blocked.
+    Checkpoint = "checkpoint",
+    /// A voter's `-archive` is missing or differs from the cluster's.
+    ArchiveConfig = "archive_config",
+    /// A commit has waited too long to be archived.
+    ArchiveLag = "archive_lag",
+    /// A voter's `-auto-backup` is missing.
+    AutoBackupConfig = "auto_backup_config",
     /// Uploads to the archive fail or hang.
     Archive = "archive",
     /// The archive belongs to another cluster, or its timelines conflict.
@@ -47,7 +69,6 @@ checks! {
 
 /// How urgent a problem is.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
-#[serde(rename_all = "lowercase")]
 pub enum Severity {
     /// The cluster works, but needs attention.
     Warning,

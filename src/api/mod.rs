@@ -11,6 +11,7 @@ pub(crate) mod counters;
 pub(crate) mod error;
 pub(crate) mod founding;
 pub(crate) mod health;
+pub(crate) mod health_report;
 pub(crate) mod message;
 pub(crate) mod options;
 pub(crate) mod reported;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::caller::{Authority, Credentials};
 use super::error::Error;
+use super::health_report::BackupSettings;
 use crate::api::Discovery;
 use crate::api::Recovery;
 use crate::raft::log::{Files, LogOptions};
@@ -57,6 +58,8 @@ pub struct NodeOptions {
     pub hands_over: bool,
     /// How long a node without a cluster looks for one before it gives up.
     pub settle_time_max: Duration,
+    /// The backup flags, which the health checks compare between members.
+    pub backups: BackupSettings,
     /// Whether there is an archive, which needs the log until it has it.
     pub is_archived: bool,
     /// Whether the database is still to come from a backup: until then nothing but a load writes.
@@ -143,6 +146,7 @@ impl NodeOptions {
             checkpoint_interval: CHECKPOINT_INTERVAL,
             hands_over: true,
             settle_time_max: JOIN_INTERVAL * JOIN_ATTEMPTS,
+            backups: BackupSettings::default(),
             is_archived: false,
             awaits_restore: false,
             join_attempts: JOIN_ATTEMPTS,

@@ -247,6 +247,15 @@ pub struct Progress {
     pub silent_since: Option<SystemTime>,
 }
 
+impl Progress {
+    /// Whether two members have equal databases; `None` if they are at different indexes, where
+    /// the hashes cannot be compared.
+    #[must_use]
+    pub fn has_same_database(&self, other: &Self) -> Option<bool> {
+        (self.data_index == other.data_index).then(|| self.database_hash == other.database_hash)
+    }
+}
+
 /// A transfer as it is shown.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct TransferStatus {

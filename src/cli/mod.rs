@@ -6,6 +6,7 @@
 mod address;
 mod arguments;
 mod backup_file;
+mod backup_settings;
 mod completions;
 mod config;
 mod demo;
@@ -56,6 +57,7 @@ pub(crate) fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         Ok(normalised) => normalised,
         Err(error) => return misused(&error),
     };
+    let backups = backup_settings::from_arguments(&normalised);
     let line = match CommandLine::try_parse_from(std::iter::once(program).chain(normalised)) {
         Ok(line) => line,
         Err(error) => error.exit(),
@@ -75,7 +77,10 @@ pub(crate) fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         Command::Restore(flags) => finished(client::restore::run(&flags)),
         Command::Serve(flags) if flags.version => finished(version::run()),
         Command::Serve(flags) => match ServeConfig::from_flags(*flags) {
-            Ok(config) => finished(serve::run(config)),
+            Ok(mut config) => {
+                config.node.backups = backups;
+                finished(serve::run(config))
+            }
             Err(error) => misused(&error),
         },
         Command::Shell(flags) => finished(client::shell::run(&flags)),

@@ -7,6 +7,7 @@ use std::time::Duration;
 use wallaby::ops::{ArchiveOptions, AutoBackupOptions};
 
 use crate::cli::backup_file::{self, RestoreFrom};
+use crate::cli::backup_settings::OFF;
 use crate::cli::flag_values::{ConfigError, span};
 
 /// Where the database is kept beside the cluster, and where a new one comes from.
@@ -14,6 +15,7 @@ use crate::cli::flag_values::{ConfigError, span};
 pub(crate) struct StoreFlags {
     /// Object store that gets every commit within a second or two, the same for all nodes:
     /// s3://BUCKET/PATH, gs://BUCKET/PATH, az://CONTAINER/PATH or file:///DIRECTORY.
+    /// `off` stops archiving deliberately.
     #[arg(long, value_name = "URL")]
     archive: Option<String>,
     /// How far back `wallaby restore` can go.
@@ -37,6 +39,7 @@ pub(crate) struct StoreFlags {
     #[arg(long, value_name = "DURATION", default_value = "0", value_parser = span)]
     archive_verify: Duration,
     /// File that says where whole backups are sent, and how often; in rqlite's form.
+    /// `off` stops automatic backups deliberately.
     #[arg(long, value_name = "FILE")]
     auto_backup: Option<String>,
     /// What a new cluster begins with: a backup, the address of an archive, or rqlite's file that
@@ -83,12 +86,13 @@ impl StoreFlags {
             let why = "auto-restoring cannot be used when joining a cluster";
             return Err(ConfigError::Together(why));
         }
-        let archive = self.archive.as_ref().filter(is_given);
+        let is_enabled = |text: &&String| is_given(text) && *text != OFF;
+        let archive = self.archive.as_ref().filter(is_enabled);
         if restore.is_some() && restore == archive {
             let why = "-auto-restore begins a new cluster, whose -archive needs a path of its own";
             return Err(ConfigError::Together(why));
         }
-        let backup = self.auto_backup.as_ref().filter(is_given);
+        let backup = self.auto_backup.as_ref().filter(is_enabled);
         Ok(StoreConfig {
             archive: archive.map(|address| ArchiveOptions {
                 address: address.clone(),

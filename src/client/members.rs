@@ -60,7 +60,8 @@ pub fn run(flags: &MembersFlags) -> Result<(), ClientError> {
         return Ok(());
     };
     if action == Change::Add {
-        say(invitation(&members));
+        let backup_flags = cluster.json("/status?key=health.backup_flags")?;
+        say(invitation(&members, &backup_flags));
         return Ok(());
     }
     let Some(name) = &flags.node else {
@@ -91,14 +92,32 @@ pub fn run(flags: &MembersFlags) -> Result<(), ClientError> {
 }
 
 /// How a node becomes a member: by being started.
-fn invitation(members: &[Value]) -> String {
+fn invitation(members: &[Value], backup_flags: &Value) -> String {
     let addresses = members.iter().map(|member| text(&member["addr"]));
     let addresses: Vec<_> = addresses.filter(|address| !address.is_empty()).collect();
+    let mut arguments = vec![addresses.join(",")];
+    let backup_flags = backup_flags.as_array().into_iter().flatten();
+    arguments.extend(backup_flags.map(|word| shell_quote(&text(word))));
+    let credentials = if arguments.len() > 1 {
+        "\n\nThe node also needs the object store's credentials, and a copy of each file that \
+         these flags name."
+    } else {
+        ""
+    };
     format!(
         "A node becomes a member when it starts. On its machine, with its own name and addresses:\
          \n\n  wallaby serve -node-id NAME -http-addr HOST:4001 -raft-addr HOST:4002 -join {} data\
          \n\nGive it the same -cluster-key and -extensions-path as the others. One that only \
-         reads, and has no vote: add -raft-non-voter",
-        addresses.join(",")
+         reads, and has no vote: add -raft-non-voter{credentials}",
+        arguments.join(" ")
     )
+}
+
+/// Quotes an argument for a POSIX shell if necessary. Archive URLs often contain `?` and `&`.
+fn shell_quote(word: &str) -> String {
+    let is_plain = |it: char| it.is_ascii_alphanumeric() || "-_./:".contains(it);
+    if !word.is_empty() && word.chars().all(is_plain) {
+        return word.to_owned();
+    }
+    format!("'{}'", word.replace('\'', r"'\''"))
 }

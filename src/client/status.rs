@@ -1,6 +1,5 @@
 //! `wallaby status`: the members, how far each is, what is wrong, and what to do about it.
 
-use std::fmt::Write as _;
 use std::thread;
 use std::time::Duration;
 
@@ -35,32 +34,89 @@ pub fn run(flags: &StatusFlags) -> Result<(), ClientError> {
     let cluster = Cluster::new(&flags.cluster)?;
     // Of the leader when it was first seen: under load nobody is ever equal for long.
     let mut goal = None;
-    let (members, problems) = loop {
-        let members = members(&cluster);
-        let problems = members.as_deref().map(problems).unwrap_or_default();
-        let all = members.as_deref().unwrap_or_default();
-        let leader = all.iter().find(|member| member["leader"] == true);
-        goal = goal.or_else(|| leader.and_then(index));
-        let has_caught_up = goal.is_some() && all.iter().all(|member| index(member) >= goal);
-        let is_well = members.is_ok() && problems.is_empty() && has_caught_up;
-        if is_well || !flags.wait {
-            break (members?, problems);
+    let status = loop {
+        let status = Status::fetch(&cluster);
+        let is_final = status.as_ref().is_ok_and(|Status { members, health }| {
+            let leader = members.iter().find(|member| member["leader"] == true);
+            goal = goal.or_else(|| leader.and_then(index));
+            let has_caught_up = goal.is_some() && members.iter().all(|it| index(it) >= goal);
+            // Waiting does not make an older version report its health.
+            health["status"].is_null() || (health["status"] == "ok" && has_caught_up)
+        });
+        if is_final || !flags.wait {
+            break status?;
         }
         thread::sleep(PAUSE);
     };
+    let health = &status.health;
     if flags.json {
-        say(json!({ "members": members, "problems": problems }));
+        say(json!({
+            "status": health["status"],
+            "problems": health["problems"],
+            "archive": health["archive"],
+            "members": status.members,
+        }));
     } else {
-        say(overview(&members));
-        for problem in &problems {
-            say(format!("\n{problem}"));
+        say(status.render());
+    }
+    match health["status"].as_str() {
+        Some("ok") => Ok(()),
+        Some(_) => Err(ClientError::Unwell),
+        None => Err(ClientError::Refused(format!(
+            "{} runs a version without health checks; name an upgraded node with -host",
+            cluster.node()
+        ))),
+    }
+}
+
+/// The members of a cluster and its health, as one node reports them.
+pub(crate) struct Status {
+    members: Vec<Value>,
+    health: Value,
+}
+
+impl Status {
+    /// Fetches the members first: that makes the node poll its peers, so the health is current.
+    pub(crate) fn fetch(cluster: &Cluster) -> Result<Self, ClientError> {
+        Ok(Self {
+            members: members(cluster)?,
+            health: cluster.json("/status?key=health")?,
+        })
+    }
+
+    /// The members, the archive, and each problem with its remedy.
+    pub(crate) fn render(&self) -> String {
+        let mut sections = vec![overview(&self.members)];
+        if self.health["archive"].is_object() {
+            sections.push(archive(&self.health["archive"]));
         }
+        for problem in self.health["problems"].as_array().into_iter().flatten() {
+            let [severity, check, node, cause, remedy] =
+                ["severity", "check", "node", "cause", "remedy"].map(|key| text(&problem[key]));
+            sections.push(format!(
+                "{severity}: {check} on {node}\n  {cause}\n  Remedy: {remedy}"
+            ));
+        }
+        sections.join("\n\n")
     }
-    if problems.is_empty() {
-        Ok(())
-    } else {
-        Err(ClientError::Unwell)
-    }
+}
+
+fn archive(archive: &Value) -> String {
+    let timeline = archive["timeline"]
+        .as_u64()
+        .map(|it| format!(" (timeline {it})"));
+    // Not rounded, so that both ends are valid targets for `wallaby restore --at`.
+    let window = match &archive["recovery_window"] {
+        Value::Null => "unknown".to_owned(),
+        window => format!("{} to {}", text(&window["from"]), text(&window["to"])),
+    };
+    let age = archive["oldest_unarchived_seconds"].as_f64();
+    let age = age.map_or_else(|| "none".to_owned(), |age| format!("{age:.1} s old"));
+    format!(
+        "Archive: {}{}\nRecovery window: {window}\nOldest unarchived commit: {age}",
+        text(&archive["url"]),
+        timeline.unwrap_or_default(),
+    )
 }
 
 /// What `/nodes` says of all members.
@@ -108,48 +164,6 @@ pub(crate) fn overview(members: &[Value]) -> String {
     table(&titles, rows)
 }
 
-/// What is wrong, each with what to do.
-pub(crate) fn problems(members: &[Value]) -> Vec<String> {
-    let mut problems = Vec::new();
-    let voters = members.iter().filter(|member| member["voter"] == true);
-    let (voters, leader) = (voters.count(), members.iter().find(|m| m["leader"] == true));
-    let needed = voters / 2 + 1;
-    if leader.is_none() {
-        problems.push(format!(
-            "No node leads, so nothing can be written. {needed} of the {voters} voters have to run \
-             and reach each other at their Raft addresses. If they are lost for good: wallaby help \
-             cluster"
-        ));
-    }
-    for member in members {
-        let (name, own) = (text(&member["id"]), &member["wallaby"]);
-        if member["reachable"] != true {
-            let mut problem = format!("{name} does not answer");
-            if let Some(since) = own["silent_since"].as_str() {
-                let to_the_second = since.split('.').next().unwrap_or(since);
-                // Into a String, which takes everything.
-                let _ = write!(problem, " since {} UTC", to_the_second.replace('T', " "));
-            }
-            problems.push(format!(
-                "{problem}. Start it; it catches up by itself. If it is gone for good: wallaby \
-                 members remove {name}"
-            ));
-        } else if own["lacks_room"] == true {
-            problems.push(format!(
-                "The disk of {name} is almost full. Make room or enlarge it; the node need not be \
-                 restarted."
-            ));
-        }
-        if leader.is_some_and(|leader| differs(leader, member)) {
-            problems.push(format!(
-                "{name} has another database than the leader. Stop it, keep its directory for a \
-                 report, and start it with an empty one: it gets the database anew."
-            ));
-        }
-    }
-    problems
-}
-
 /// Whether both have applied the same, and have the same.
 fn is_equal(leader: &Value, member: &Value) -> bool {
     is_as_far(leader, member) && hash(leader) == hash(member)
@@ -185,31 +199,3 @@ pub(crate) fn text(value: &Value) -> String {
 
 /// From one look to the next.
 const PAUSE: Duration = Duration::from_millis(200);
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn member(name: &str, leader: bool, index: u64, hash: &str) -> Value {
-        json!({ "id": name, "voter": true, "reachable": true, "leader": leader,
-            "wallaby": { "role": "voter", "data_index": index, "database_hash": hash } })
-    }
-
-    #[test]
-    fn each_problem_names_its_node_and_a_healthy_cluster_has_none() {
-        let mut members = vec![
-            member("a", true, 7, "x"),
-            member("b", false, 7, "x"),
-            member("c", false, 6, "y"),
-        ];
-        assert_eq!(problems(&members), Vec::<String>::new());
-        members[2]["wallaby"]["data_index"] = json!(7);
-        members[1]["reachable"] = json!(false);
-        let found = problems(&members);
-        assert_eq!(found.len(), 2, "{found:?}");
-        assert!(found[0].starts_with("b does not answer."), "{found:?}");
-        assert!(found[1].starts_with("c has another database"), "{found:?}");
-        members[0]["leader"] = json!(false);
-        assert!(problems(&members)[0].contains("2 of the 3 voters"));
-    }
-}

@@ -1,6 +1,6 @@
 //! How far each member is: what it said of itself when it was last heard. Every node asks every
 //! other one from time to time, so that the last known values of one that is gone are known
-//! everywhere.
+//! everywhere. The same poll fetches each member's health report.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::Cluster;
 use crate::api::MemberStatus;
 use crate::api::Progress;
+use crate::api::health_report::HealthReport;
 use crate::peers::wire::{self, kind};
 use crate::replica::need::{Left, Need};
 use crate::transport::Priority;
@@ -34,7 +35,25 @@ pub(crate) struct ProgressReport {
 
 /// What is known of the others, by Raft id.
 #[derive(Debug, Default)]
-pub(crate) struct MembersProgress(Mutex<BTreeMap<u64, Heard>>);
+pub(crate) struct MembersProgress {
+    heard: Mutex<BTreeMap<u64, Heard>>,
+    health: Mutex<BTreeMap<u64, PeerHealth>>,
+}
+
+/// The outcome of polling a member for its health.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct PeerHealth {
+    /// Whether the last poll failed.
+    pub(crate) is_unreachable: bool,
+    /// The last report; `None` before the first one, and for a version without health checks.
+    pub(crate) report: Option<HealthReport>,
+}
+
+/// The reply to a poll with the body [`WITH_HEALTH`].
+pub(crate) type ProgressWithHealth = Option<(ProgressReport, HealthReport)>;
+
+/// Requests the health report too. Older versions ignore the body and send their progress only.
+pub(crate) const WITH_HEALTH: &[u8] = &[1];
 
 #[derive(Clone, Copy, Debug)]
 struct Heard {
@@ -48,7 +67,12 @@ struct Heard {
 
 impl MembersProgress {
     /// Notes what a member said just now.
-    fn note(&self, id: u64, stand: ProgressReport, committed: u64) {
+    fn note(&self, id: u64, stand: ProgressReport, report: Option<HealthReport>, committed: u64) {
+        let health = PeerHealth {
+            is_unreachable: false,
+            report,
+        };
+        self.health.lock().insert(id, health);
         let at = SystemTime::now();
         let heard = Heard {
             stand,
@@ -56,12 +80,13 @@ impl MembersProgress {
             committed,
             silent_since: None,
         };
-        self.0.lock().insert(id, heard);
+        self.heard.lock().insert(id, heard);
     }
 
     /// Notes that a member did not answer.
     fn miss(&self, id: u64) {
-        if let Some(heard) = self.0.lock().get_mut(&id) {
+        self.health.lock().entry(id).or_default().is_unreachable = true;
+        if let Some(heard) = self.heard.lock().get_mut(&id) {
             heard.silent_since.get_or_insert_with(SystemTime::now);
         }
     }
@@ -69,11 +94,17 @@ impl MembersProgress {
     /// Forgets all but these.
     fn retain(&self, members: &[MemberStatus]) {
         let is_member = |id: u64| members.iter().any(|member| member.raft_id == id);
-        self.0.lock().retain(|id, _| is_member(*id));
+        self.heard.lock().retain(|id, _| is_member(*id));
+        self.health.lock().retain(|id, _| is_member(*id));
+    }
+
+    /// What the last poll found out about a member's health.
+    pub(crate) fn health(&self, id: u64) -> PeerHealth {
+        self.health.lock().get(&id).cloned().unwrap_or_default()
     }
 
     fn of(&self, id: u64) -> Option<Heard> {
-        self.0.lock().get(&id).copied()
+        self.heard.lock().get(&id).copied()
     }
 
     /// Whether a member said that its disk is not almost full.
@@ -83,7 +114,7 @@ impl MembersProgress {
 
     /// Whether none of them said that its disk is almost full.
     pub(crate) fn have_room(&self) -> bool {
-        let heard = self.0.lock();
+        let heard = self.heard.lock();
         heard.values().all(|heard| !heard.stand.lacks_room)
     }
 
@@ -97,14 +128,14 @@ impl MembersProgress {
 
     /// Notes that all of them are about to be sent something that needs this.
     pub(crate) fn spend(&self, need: Need) {
-        for heard in self.0.lock().values_mut() {
+        for heard in self.heard.lock().values_mut() {
             heard.stand.offered = heard.stand.offered.without(need);
         }
     }
 
     /// The greatest index that any of them knew to be committed.
     fn committed(&self) -> u64 {
-        let heard = self.0.lock();
+        let heard = self.heard.lock();
         let committed = heard.values().map(|heard| heard.stand.committed);
         committed.max().unwrap_or(0)
     }
@@ -114,8 +145,9 @@ impl MembersProgress {
 pub(crate) async fn follow(cluster: Arc<Cluster>) {
     while cluster.health.failure().is_none() {
         cluster.progress.retain(&cluster.known_members());
-        cluster.ask_all_stands(ANSWER_TIME_MAX).await;
-        tokio::time::sleep(ASK_INTERVAL).await;
+        // Concurrently, so that a dead member does not delay the reports of the others.
+        let next_poll = tokio::time::sleep(ASK_INTERVAL);
+        tokio::join!(cluster.ask_all_stands(ANSWER_TIME_MAX), next_poll);
     }
 }
 
@@ -150,14 +182,16 @@ impl Cluster {
         }
         let peer = self.endpoint.peer(&member.raft_addr, Some(member.raft_id));
         let committed = self.committed();
-        let reply = peer
-            .request(kind::PROGRESS, Priority::Control, Bytes::new(), timeout)
-            .await;
-        match reply.map(|reply| wire::decode::<Option<ProgressReport>>(&reply)) {
-            Ok(Ok(Some(stand))) => self.progress.note(member.raft_id, stand, committed),
-            // It answers, and has nothing to say yet.
-            Ok(_) => {}
-            Err(_) => self.progress.miss(member.raft_id),
+        let (id, body) = (member.raft_id, Bytes::from_static(WITH_HEALTH));
+        let reply = peer.request(kind::PROGRESS, Priority::Control, body, timeout);
+        let reply = reply.await.unwrap_or_default();
+        if let Ok(Some((stand, health))) = wire::decode::<ProgressWithHealth>(&reply) {
+            self.progress.note(id, stand, Some(health), committed);
+        } else if let Ok(Some(stand)) = wire::decode(&reply) {
+            self.progress.note(id, stand, None, committed);
+        } else {
+            // This includes a node that responds but has not started Raft, and so cannot vote.
+            self.progress.miss(id);
         }
     }
 

@@ -16,11 +16,11 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 
-use crate::node::{ArchiveProof, MemberStatus, NodeStatus, Progress, blocking};
+use crate::node::{ArchiveProof, MemberStatus, NodeStatus, blocking};
 
 use super::body::{self, Body};
-use super::refusal;
 use super::server::Server;
+use super::{health, refusal};
 
 #[derive(Clone, Debug, EncodeLabelSet, Eq, Hash, PartialEq)]
 struct Member {
@@ -93,6 +93,7 @@ fn registry(server: &Server, status: &NodeStatus, machine: Vec<Figure>) -> Regis
         let about = "Processor time of this process";
         registry.register("process_cpu_seconds", about, ConstCounter::new(seconds));
     }
+    health::register(&mut registry, &server.node.health());
     archive(&mut registry, status);
     members(&mut registry, status);
     let build = Family::<Build, Gauge>::default();
@@ -186,16 +187,6 @@ fn figures(status: &NodeStatus) -> Vec<Figure> {
             status.readers.waiting as f64,
         ),
         (
-            "disk_short",
-            "1 while the disk is almost full",
-            yes(status.shortage.is_some()),
-        ),
-        (
-            "checkpoints_blocked",
-            "1 while a reader keeps the WAL from being emptied",
-            yes(status.checkpoint_blocked.is_some()),
-        ),
-        (
             "pages_damaged",
             "Pages that are damaged now",
             status.repair.damaged.len() as f64,
@@ -218,11 +209,6 @@ fn archive(registry: &mut Registry, status: &NodeStatus) {
         "The archive has the log up to this entry",
         archive.index as f64,
     )];
-    if let Some(complete_at) = archive.complete_at {
-        let lag = complete_at.elapsed().unwrap_or_default().as_secs_f64();
-        let about = "Seconds since the archive had everything, on the leader";
-        figures.push(("archive_lag_seconds", about, lag));
-    }
     if let Some(ArchiveProof { at, result }) = &archive.proof {
         let at = at.duration_since(UNIX_EPOCH).unwrap_or_default();
         let about = "When a restore was last tried, since 1970";
@@ -264,7 +250,7 @@ fn members(registry: &mut Registry, status: &NodeStatus) {
         if let Some(is_equal) = status
             .progress
             .as_ref()
-            .and_then(|own| equals(own, progress))
+            .and_then(|own| own.has_same_database(progress))
         {
             equal.get_or_create(&member).set(is_equal.into());
         }
@@ -278,14 +264,6 @@ fn members(registry: &mut Registry, status: &NodeStatus) {
     registry.register("member_lag_bytes", "Their size in the log", bytes);
     let about = "1 where its database equals this node's, after the same log entry";
     registry.register("member_equal", about, equal);
-}
-
-/// Whether two databases are equal; `None` while one is a moment behind, and there is nothing to
-/// compare. Index and hash are taken together in what a node says of its progress, and only there:
-/// from two moments they would name a healthy node as damaged.
-fn equals(one: &Progress, other: &Progress) -> Option<bool> {
-    let is_same_moment = one.data_index == other.data_index;
-    is_same_moment.then(|| one.database_hash == other.database_hash)
 }
 
 /// The room on the disk, which may hang, and the memory of the process.
@@ -319,27 +297,4 @@ fn processor_seconds() -> Option<f64> {
     let fields = stat.rsplit_once(") ")?.1.split(' ').skip(11).take(2);
     let ticks: u64 = fields.filter_map(|field| field.parse::<u64>().ok()).sum();
     Some(ticks as f64 / rustix::param::clock_ticks_per_second() as f64)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn databases_are_compared_at_one_moment_only() {
-        let progress = |data_index, hash: &str| Progress {
-            applied_index: 9,
-            lag_entries: 0,
-            lag_bytes: 0,
-            data_index,
-            database_hash: hash.to_owned(),
-            lacks_room: false,
-            last_contact: None,
-            silent_since: None,
-        };
-        let own = progress(5, "a");
-        assert_eq!(equals(&own, &progress(5, "a")), Some(true));
-        assert_eq!(equals(&own, &progress(5, "b")), Some(false));
-        assert_eq!(equals(&own, &progress(4, "b")), None);
-    }
 }

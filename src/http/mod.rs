@@ -22,6 +22,7 @@ mod counters;
 pub mod date;
 mod delivery;
 pub mod duration;
+mod health;
 mod history;
 mod image;
 pub mod json;

@@ -27,7 +27,7 @@ use super::body::Body;
 use super::date::moment;
 use super::parameters::Parameters;
 use super::server::Server;
-use super::{duration, json, nodes, queued, refusal};
+use super::{duration, health, json, nodes, queued, refusal};
 
 pub(super) async fn answer(server: &Server, parameters: &Parameters) -> Response<Body> {
     let status = server.status().await;
@@ -40,7 +40,7 @@ pub(super) async fn answer(server: &Server, parameters: &Parameters) -> Response
             "https": server.options.tls.is_some().to_string(),
         },
         "extensions": { "names": server.node.options().extensions.names() },
-        "health": health(server, &status),
+        "health": health::section(&server.node.health()),
         "http": {
             "allow_origin": server.options.allow_origin.as_deref().unwrap_or_default(),
             "auth": if server.node.has_authority() { "enabled" } else { "disabled" },
@@ -70,21 +70,6 @@ pub(super) async fn answer(server: &Server, parameters: &Parameters) -> Response
         body = json::indent(&body);
     }
     refusal::json(StatusCode::OK, body)
-}
-
-fn health(server: &Server, status: &NodeStatus) -> Value {
-    let problems = server.node.problems();
-    let worst = problems.iter().map(|(_, problem)| problem.severity).max();
-    let problems = problems.iter().map(|(check, problem)| {
-        let mut value = json!(problem);
-        value["check"] = json!(check.name());
-        value["node"] = json!(status.name);
-        value
-    });
-    json!({
-        "status": worst.map_or("ok", crate::node::Severity::name),
-        "problems": problems.collect::<Vec<_>>(),
-    })
 }
 
 /// The part of a tree that a dotted key names.

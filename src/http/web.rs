@@ -90,7 +90,7 @@ struct File {
     content: &'static str,
 }
 
-const FILES: [File; 20] = [
+const FILES: [File; 21] = [
     File {
         name: "",
         content_type: "text/html; charset=utf-8",
@@ -106,6 +106,7 @@ const FILES: [File; 20] = [
     script("chart.js", include_str!("console/chart.js")),
     script("elements.js", include_str!("console/elements.js")),
     script("export.js", include_str!("console/export.js")),
+    script("health.js", include_str!("console/health.js")),
     script("history.js", include_str!("console/history.js")),
     script("json.js", include_str!("console/json.js")),
     script("main.js", include_str!("console/main.js")),

@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::relay;
-use crate::cluster::progress::ProgressReport;
+use crate::cluster::progress::{ProgressReport, ProgressWithHealth};
 use crate::peers::append_frame;
 use crate::peers::leader_call::{LeaderAnswer, LeaderCall};
 use crate::peers::snapshot_frame::{self, Pages, Part, Reply};
@@ -28,7 +28,7 @@ use crate::wal::{PageNumber, PageSize};
 pub type Decoder = fn(&[u8]) -> Result<Vec<u8>, String>;
 
 /// The messages between nodes, by name.
-pub const MESSAGES: [(&str, Decoder); 20] = [
+pub const MESSAGES: [(&str, Decoder); 21] = [
     ("append frame", append),
     ("append reply", message::<AppendReply>),
     ("vote request", message::<VoteMessage>),
@@ -49,6 +49,7 @@ pub const MESSAGES: [(&str, Decoder); 20] = [
     ("snapshot verdict", message::<SnapshotReply>),
     ("snapshot reply", |bytes| Ok(Reply::decode(bytes)?.encode())),
     ("writes", writes),
+    ("health", message::<ProgressWithHealth>),
 ];
 
 fn message<T: DeserializeOwned + Serialize>(bytes: &[u8]) -> Result<Vec<u8>, String> {

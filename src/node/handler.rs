@@ -20,6 +20,7 @@ use crate::api::counters::{Counters, NodeCounter};
 use crate::cluster::add_member::MemberChanges;
 use crate::cluster::join_gate::JoinGate;
 use crate::cluster::membership::Membership;
+use crate::cluster::progress::{ProgressWithHealth, WITH_HEALTH};
 use crate::cluster::scrutiny::{Scrutiny, agree};
 use crate::peers::addresses::Addresses;
 use crate::peers::append_frame;
@@ -156,10 +157,7 @@ impl Peers {
             }
             kind::HEARTBEAT => Ok(wire::encode(&self.heartbeat(peer, &body).await?)),
             kind::LEADER_CALL => Ok(self.passed_on(wire::decode(&body)?).await),
-            kind::PROGRESS => {
-                let inner = self.node.get().and_then(Weak::upgrade);
-                Ok(wire::encode(&inner.map(|inner| inner.cluster.stand())))
-            }
+            kind::PROGRESS => Ok(self.progress(&body)),
             kind::CALLS => {
                 let inner = self.node.get().and_then(Weak::upgrade);
                 let inner = inner.ok_or("the node is not complete yet")?;
@@ -183,6 +181,16 @@ impl Peers {
             }
             _ => Err("unknown kind of request".to_owned()),
         }
+    }
+
+    /// This node's progress, with its health if the peer's version asks for it.
+    fn progress(&self, body: &[u8]) -> Vec<u8> {
+        let inner = self.node.get().and_then(Weak::upgrade);
+        if body != WITH_HEALTH {
+            return wire::encode(&inner.map(|inner| inner.cluster.stand()));
+        }
+        let reply: ProgressWithHealth = inner.map(|it| (it.cluster.stand(), it.health_report()));
+        wire::encode(&reply)
     }
 
     /// The answer to what another node hands on, if it fits a frame.

@@ -1,10 +1,20 @@
-//! The health checks of this node.
+//! The health model: one list of failing checks for the whole cluster.
+//!
+//! Each node evaluates its own checks (`local`), including those that background tasks report. Its
+//! peers fetch the result with every progress poll and add what only they can see (`observed`).
+//! `/status`, the metrics, the command line and the console display that list and judge nothing.
 
+mod local;
+mod observed;
+
+use std::cmp::Reverse;
 use std::time::Duration;
 
-use super::running::Node;
+use super::running::{Inner, Node};
 use crate::api::checks::{Check, Problem};
+use crate::api::health_report::{ClusterHealth, Finding};
 use crate::api::reported::Watchdog;
+pub(super) use local::monitor;
 
 impl Node {
     /// Sets or clears this node's problem for a check, from any thread. Logs once when the check
@@ -19,8 +29,121 @@ impl Node {
         self.shell.health.reported.watchdog(check, timeout, problem)
     }
 
-    /// The failing checks of this node.
-    pub(crate) fn problems(&self) -> Vec<(Check, Problem)> {
-        self.shell.health.reported.evaluate().into_iter().collect()
+    /// The health of the cluster. Uses the peers' last reports, and never waits for I/O.
+    #[must_use]
+    pub fn health(&self) -> ClusterHealth {
+        let shell = &self.shell;
+        let mut health = match self.as_member() {
+            Ok(inner) => inner.cluster_health(),
+            Err(problem) => {
+                let name = &shell.membership.member.name;
+                let mut problems = shell.health.reported.evaluate();
+                problems.insert(Check::Service, problem);
+                if let Some(shortage) = shell.room.shortage() {
+                    problems.insert(Check::DiskSpace, local::disk_space(&shortage));
+                }
+                let mut health = ClusterHealth::default();
+                for (check, problem) in problems {
+                    add(&mut health, check.name(), name, problem);
+                }
+                health
+            }
+        };
+        health
+            .findings
+            .sort_by_key(|it| (Reverse(it.problem.severity), it.node.clone()));
+        health
+    }
+
+    /// The running node, or why it takes no part in a cluster and cannot speak for one.
+    fn as_member(&self) -> Result<&Inner, Problem> {
+        let membership = &self.shell.membership;
+        let cause = match self.inner() {
+            Ok(inner) if inner.cluster.role_of(membership.raft_id()).is_some() => return Ok(inner),
+            Ok(_) => "it has not joined the cluster yet".to_owned(),
+            Err(refusal) => refusal.to_string(),
+        };
+        let rejection = membership.refusal().map(|why| format!("; {why}"));
+        Err(Problem::critical(
+            format!(
+                "The node is not serving: {cause}{}.",
+                rejection.unwrap_or_default()
+            ),
+            "Check the node's log, and that the nodes named by -join are running. Ask another \
+             node for the state of the cluster.",
+        ))
+    }
+}
+
+impl Inner {
+    fn cluster_health(&self) -> ClusterHealth {
+        let cluster = &self.cluster;
+        let mut health = ClusterHealth::default();
+        let mut members = cluster.known_members();
+        // The leader's backup flags win a tie.
+        members.sort_by_key(|member| !member.leader);
+        if let Some(problem) = observed::leader(&members) {
+            add(
+                &mut health,
+                Check::Leader.name(),
+                &cluster.member().name,
+                problem,
+            );
+        }
+        let leader = members.iter().find(|member| member.leader);
+        let leader = leader.and_then(|leader| cluster.progress_of(leader.raft_id));
+        let mut backups = Vec::new();
+        for member in &members {
+            let mut peer = cluster.progress.health(member.raft_id);
+            if member.raft_id == cluster.membership.raft_id() {
+                peer.report = Some(self.health_report());
+            }
+            let report = peer.report.unwrap_or_default();
+            let progress = cluster.progress_of(member.raft_id);
+            backups.push(report.backups);
+            if peer.is_unreachable {
+                // The member's last report is out of date.
+                let problem = observed::unreachable(member, progress.as_ref());
+                add(
+                    &mut health,
+                    Check::Unreachable.name(),
+                    &member.name,
+                    problem,
+                );
+                continue;
+            }
+            if member.leader {
+                health.archive = report.archive;
+            }
+            for (check, problem) in report.problems {
+                add(&mut health, &check, &member.name, problem);
+            }
+            let observed = progress.map(|it| observed::replication(&it, leader.as_ref()));
+            for (check, problem) in observed.unwrap_or_default() {
+                add(&mut health, check.name(), &member.name, problem);
+            }
+        }
+        for flag in &self.backup_flags {
+            health
+                .backup_arguments
+                .extend_from_slice(flag.arguments(&backups));
+        }
+        health
+    }
+}
+
+/// Adds a finding, unless the check already fails on that node.
+fn add(health: &mut ClusterHealth, check: &str, node: &str, problem: Problem) {
+    let findings = &mut health.findings;
+    if !findings
+        .iter()
+        .any(|it| it.check == check && it.node == node)
+    {
+        let (check, node) = (check.to_owned(), node.to_owned());
+        findings.push(Finding {
+            check,
+            node,
+            problem,
+        });
     }
 }

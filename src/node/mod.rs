@@ -8,7 +8,8 @@
 //! | `backup`, `load`, `preparation`, `upkeep` | whole databases; checkpoints |
 //! | `archiving`, `restoring` | what the archive is made of; a database that is still to come |
 //! | `open`, `tasks`, `close`, `offline` | the life of a node |
-//! | `status`, `health`, `footprint`, `facts`, `under_way` | what it says of itself |
+//! | `status`, `footprint`, `facts`, `under_way` | what it says of itself |
+//! | `health`, `backup_flags` | the health checks |
 //! | `decoders` | the door of the fuzz targets |
 //!
 //! The methods of [`Node`] that take time return boxed futures: an `async fn` is compiled again in
@@ -23,6 +24,7 @@
 
 mod archiving;
 mod backup;
+mod backup_flags;
 mod close;
 #[doc(hidden)]
 pub mod decoders;
@@ -51,6 +53,9 @@ pub(crate) use crate::api::blocking::blocking;
 pub use crate::api::checks::{Check, Problem, Severity};
 pub(crate) use crate::api::counters::counted;
 pub use crate::api::counters::{Count, Counted, Counters, NodeCounter};
+pub use crate::api::health_report::{
+    ArchiveSummary, BackupSetting, BackupSettings, ClusterHealth, Finding,
+};
 pub use crate::api::reported::Watchdog;
 pub use crate::api::under_way::{Asked, CallReport, CallsUnderWay};
 pub use crate::api::write_key::WriteKey;

@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
 use super::backup::BACKUPS_MAX;
+use super::backup_flags::BackupFlag;
 use super::footprint::Footprints;
 use super::handler::{Peers, Shared};
 use super::read_index::Questions;
@@ -357,6 +358,7 @@ impl Assembly {
             questions: Questions::of(Arc::clone(&self.handler_node)),
             relay: Relay::default(),
             awaited: self.awaited.clone(),
+            backup_flags: BackupFlag::load(&self.options.data_dir),
             footprints: Footprints::default(),
             facts: OnceLock::new(),
             freezes,

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{Semaphore, watch};
 
+use super::backup_flags::BackupFlag;
 use super::facts::SqliteFacts;
 use super::footprint::Footprints;
 use super::read_index::Questions;
@@ -72,6 +73,7 @@ pub(crate) struct Inner {
     pub(crate) relay: Relay,
     /// What followers wait for while this node leads.
     pub(crate) awaited: Awaited,
+    pub(crate) backup_flags: [BackupFlag; 2],
     pub(crate) footprints: Footprints,
     pub(crate) facts: OnceLock<SqliteFacts>,
     /// How long freezing and checkpoints have taken.

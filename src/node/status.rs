@@ -285,7 +285,7 @@ impl Inner {
     }
 
     /// What is in the way of checkpoints, with the processes that read the database besides us.
-    fn checkpoint_blocked(&self) -> Option<String> {
+    pub(super) fn checkpoint_blocked(&self) -> Option<String> {
         let why = self.cluster.watches.blocked.borrow().clone()?;
         let readers = reading_processes(&self.cluster.options.data_dir).into_iter();
         let readers: Vec<String> = readers.map(|pid| pid.to_string()).collect();

@@ -7,6 +7,7 @@ use std::time::Duration;
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
 
+use super::health;
 use super::running::Inner;
 use crate::cluster::notices;
 use crate::cluster::progress;
@@ -45,6 +46,7 @@ pub(crate) fn start(inner: &Arc<Inner>, origin: Origin, was_closed: bool) {
     tokio::spawn(notices::silence(Arc::clone(cluster)));
     tokio::spawn(reap(Arc::clone(cluster)));
     tokio::spawn(progress::follow(Arc::clone(cluster)));
+    tokio::spawn(health::monitor(Arc::clone(inner)));
     tokio::spawn(room::watch(Arc::clone(cluster)));
     tokio::spawn(leave_when_failed(Arc::clone(inner)));
     tokio::spawn(keep_connections(Arc::clone(inner)));

@@ -19,6 +19,7 @@
 //! | 14 | stream, data | several [`LeaderCall`]: see `node::relay` | several [`LeaderAnswer`] |
 //! | 20 | request, data | `replica::repair::Wanted` | page numbers and images |
 //! | 21 | request, control | nothing | `cluster::progress::ProgressReport`, if the node has one |
+//! | 21 | request, control | the byte 1 | `cluster::progress::ProgressWithHealth` |
 //!
 //! Kinds 8 and 10 are the only ones that a peer without a cluster may send or receive.
 //!

@@ -201,8 +201,15 @@ fn spoken() -> [Vec<u8>; decoders::MESSAGES.len()] {
             b"b",
         ]
         .concat(),
+        HEALTH.to_vec(),
     ]
 }
+
+/// A progress report, one problem, an archive setting, and an archive summary.
+const HEALTH: &[u8] = b"\x01\x01\x02\x03\x04\x00\x09\x01\x08\
+    \x01\x05clock\x01\x01c\x01r\
+    \x02\x01u\x01\x01u\x00\
+    \x01\x01u\x01\x01\x01\x05\x06\x00";
 
 fn membership() -> Vec<u8> {
     use wallaby::raft::{Member, Membership, Role, StoredMembership};

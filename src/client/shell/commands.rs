@@ -196,16 +196,8 @@ fn show(session: &mut Session, _: &[&str]) -> Result<(), ClientError> {
 }
 
 fn show_status(session: &mut Session, _: &[&str]) -> Result<(), ClientError> {
-    let members = status::members(&session.cluster)?;
-    let problems = status::problems(&members)
-        .into_iter()
-        .map(|problem| format!("\n{problem}\n"));
-    let text = format!(
-        "{}\n{}",
-        status::overview(&members),
-        problems.collect::<String>()
-    );
-    session.output.write(&text)
+    let status = status::Status::fetch(&session.cluster)?;
+    session.output.write(&(status.render() + "\n"))
 }
 
 const LEVELS: [&str; 5] = ["none", "weak", "linearizable", "strong", "auto"];

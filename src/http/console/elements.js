@@ -36,6 +36,12 @@ export function renew(parent, ...children) {
   });
 }
 
+// An entry of a definition list.
+export function fact(name, value, more) {
+  const shown = element("dd", [value, more ? element("small", more) : null]);
+  return element("div", [element("dt", name), shown]);
+}
+
 export function failure(error) {
   return element("p", error.message || String(error), "error");
 }

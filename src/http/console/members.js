@@ -28,28 +28,7 @@ export async function show() {
   const rows = members.map((member) => row(HEADS, cells(member, leader)));
   const made = table(HEADS, rows);
   made.classList.add("records");
-  const [text, isGood] = verdict(leader);
-  renew(find("nodes"), element("p", text, isGood ? "good" : "bad"), made);
-}
-
-// What the cluster can bear, in words, and whether that is all that there could be.
-function verdict(leader) {
-  if (members[0].wallaby.role === "removed") {
-    return ["This node was removed from the cluster and serves nobody.", false];
-  }
-  const silent = members.filter((member) => !member.reachable).map((member) => member.id);
-  const voters = members.filter((member) => member.voter);
-  const there = voters.filter((member) => member.reachable).length;
-  const majority = majorityOf(voters.length);
-  const all = { 1: "The only node answers", 2: "Both nodes answer" }[members.length] ||
-    `All ${members.length} nodes answer`;
-  const parts = [`${silent.length ? `No answer from ${silent.join(" and ")}` : all}.`];
-  if (there < majority) parts.push("Too few voters are left for writes: start the others.");
-  else if (!leader) parts.push("Nobody leads at the moment, so writes have to wait.");
-  else if (there < voters.length && there === majority) {
-    parts.push("Writes go on, and would stop if one more voter failed.");
-  }
-  return [parts.join(" "), !silent.length && Boolean(leader)];
+  renew(find("nodes"), made);
 }
 
 function majorityOf(voters) {
@@ -71,7 +50,6 @@ function state(member, progress) {
     made.title = member.error || "";
     return made;
   }
-  if (progress.lacks_room) return element("span", "its disk is almost full", "bad");
   if (progress.catch_up) return `receives the database, ${progress.catch_up.percent} %`;
   return element("span", progress.last_contact ? "answers" : "this node", "good");
 }

@@ -1,7 +1,8 @@
 // The page "Status": the cluster, the last quarter of an hour, and what this node says of itself.
 
 import { get, send } from "./api.js";
-import { element, find, renew } from "./elements.js";
+import { element, fact, find, renew } from "./elements.js";
+import * as health from "./health.js";
 import * as history from "./history.js";
 import * as members from "./members.js";
 import { count, size } from "./units.js";
@@ -23,14 +24,12 @@ async function own() {
   const status = await get("status");
   const { store, wallaby } = status;
   const { raft, sqlite3 } = store;
-  const stopped = wallaby.removed || wallaby.out_of_service;
-  const trouble = [stopped, wallaby.shortage, wallaby.checkpoint.blocked].filter(Boolean);
-  const isReady = store.ready && !stopped;
-  const ready = element("span", isReady ? "yes" : "no", isReady ? "good" : "bad");
+  health.show(status.health);
+  const ready = element("span", store.ready ? "yes" : "no", store.ready ? "good" : "bad");
   const up = status.node.uptime.replace(/\.\d+s$/, "s");
   renew(
     find("own"),
-    fact("Ready", ready, trouble.join("; ")),
+    fact("Ready", ready),
     fact("Role", wallaby.role, `term ${raft.term}`),
     fact("Leader", store.leader.node_id || "none"),
     fact("Up for", up),
@@ -42,9 +41,4 @@ async function own() {
   );
   find("self").hidden = false;
   for (const place of document.querySelectorAll(".node")) place.textContent = store.node_id;
-}
-
-function fact(name, value, more) {
-  const shown = element("dd", [value, more ? element("small", more) : null]);
-  return element("div", [element("dt", name), shown]);
 }

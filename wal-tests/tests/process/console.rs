@@ -151,6 +151,27 @@ fn opened(setup: &Setup, cluster: &mut ProcessCluster, page: &str) -> Option<Bro
 }
 
 #[test]
+fn the_first_page_shows_failing_health_checks() {
+    let setup = Setup::new("health in the console");
+    let url = format!("file://{}", setup.path("archive").display());
+    let mut cluster = ProcessCluster::start(1, &Formation::Join, &["-archive", &url]);
+    let Some(mut page) = opened(&setup, &mut cluster, "status") else {
+        return;
+    };
+    let mut shows = |cluster: &mut ProcessCluster, text: &str| {
+        cluster.wait(text, |_| {
+            let shown = page.evaluate("document.body.innerText")?.to_string();
+            shown.contains(text).then_some(()).ok_or(shown)
+        });
+    };
+    shows(&mut cluster, "All health checks pass.");
+    shows(&mut cluster, "Recovery window");
+    super::health::restart_with(&mut cluster, 0, "-archive", None);
+    shows(&mut cluster, "critical: archive_config on node1");
+    shows(&mut cluster, "Remedy: Restart the node");
+}
+
+#[test]
 fn every_statement_shows_its_result() {
     let setup = Setup::new("the console");
     let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);

@@ -27,6 +27,7 @@ mod flags;
 mod foreign;
 mod formation;
 mod guests;
+mod health;
 mod hostile;
 mod http_server;
 mod import;

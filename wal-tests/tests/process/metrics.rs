@@ -73,10 +73,14 @@ impl Prometheus {
         let published = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tools/packaging/prometheus");
         let read = |name: &str| std::fs::read_to_string(published.join(name)).unwrap();
         let mut rules = read("alerts.yml");
-        for time in ["1m", "2m", "5m", "10m"] {
+        for time in ["30s", "1m", "2m", "10m"] {
             rules = rules.replace(&format!("for: {time}\n"), &format!("for: {FOR}\n"));
         }
-        assert!(rules.matches(FOR).count() >= 8, "{rules}");
+        assert_eq!(
+            rules.matches(FOR).count(),
+            rules.matches("for: ").count(),
+            "{rules}"
+        );
         let config = read("prometheus.yml").replace(": 15s", ": 1s").replace(
             "[\"localhost:4001\", \"localhost:4003\", \"localhost:4005\"]",
             &json!(targets).to_string(),
@@ -103,13 +107,16 @@ impl Prometheus {
         Self { process, address }
     }
 
-    /// The names of the alerts that fire.
+    /// The names of the alerts that fire, each followed by its check and member if it has them.
     fn firing(&self) -> Result<BTreeSet<String>, String> {
         let client = Client::new(Duration::from_secs(5));
         let answer = client.json(&self.address, "/api/v1/alerts")?;
         let alerts = answer["data"]["alerts"].as_array().cloned();
         let fires = |alert: &Value| alert["state"] == "firing";
-        let name = |alert: &Value| alert["labels"]["alertname"].as_str().unwrap().to_owned();
+        let name = |alert: &Value| {
+            let labels = ["alertname", "check", "member"].map(|it| alert["labels"][it].as_str());
+            labels.into_iter().flatten().collect::<Vec<_>>().join(" ")
+        };
         Ok(alerts
             .unwrap_or_default()
             .iter()
@@ -190,7 +197,7 @@ fn the_right_alert_fires_and_none_while_a_healthy_cluster_is_restarted() {
             .execute_sql(cluster.address(0), insert)
             .expect_success();
     }
-    fires(&mut cluster, "WallabyCheckpointsBlocked");
+    fires(&mut cluster, "WallabyHealthWarning checkpoint node1");
     drop(reader);
     cluster.wait("the small disk to be short", |cluster| {
         drop(cluster.client().execute_sql(cluster.address(0), insert));
@@ -199,10 +206,11 @@ fn the_right_alert_fires_and_none_while_a_healthy_cluster_is_restarted() {
             .json(cluster.address(2), "/status?key=wallaby.shortage")?;
         status.is_string().then_some(()).ok_or(status.to_string())
     });
-    fires(&mut cluster, "WallabyDiskShort");
+    fires(&mut cluster, "WallabyHealthCritical disk_space node3");
     cluster.kill(1);
     fires(&mut cluster, "WallabyNodeDown");
     cluster.kill(0);
     cluster.kill(2);
+    fires(&mut cluster, "WallabyClusterDown");
     drop(disk);
 }

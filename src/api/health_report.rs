@@ -1,0 +1,95 @@
+//! The health that each node reports to its peers, and the cluster-wide view built from it.
+
+use serde::{Deserialize, Serialize};
+
+use super::checks::{Problem, Severity};
+
+/// How a node was started with respect to `-archive` or `-auto-backup`.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+pub enum BackupSetting {
+    /// The flag is missing.
+    #[default]
+    Unset,
+    /// The flag is explicitly `off`.
+    Off,
+    /// The flag is set. Neither field contains secrets.
+    On {
+        /// The value of the flag.
+        value: String,
+        /// The flag and the related flags, as command-line arguments for another node.
+        arguments: Vec<String>,
+    },
+}
+
+impl BackupSetting {
+    /// The value of the flag, if the backup is enabled.
+    pub(crate) fn value(&self) -> Option<&str> {
+        match self {
+            Self::On { value, .. } => Some(value),
+            Self::Off | Self::Unset => None,
+        }
+    }
+}
+
+/// The backup flags of a node, which all voters should share.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub struct BackupSettings {
+    /// `-archive`.
+    pub archive: BackupSetting,
+    /// `-auto-backup`.
+    pub auto_backup: BackupSetting,
+}
+
+/// The state of the archive according to the leader.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct ArchiveSummary {
+    /// The archive's URL, without credentials.
+    pub url: String,
+    /// The timeline that the leader writes to.
+    pub timeline: Option<u32>,
+    /// The earliest and latest restorable point in time, in microseconds since 1970.
+    pub recovery_window_us: Option<(u64, u64)>,
+    /// The age of the oldest unarchived commit, if there is one. An age, unlike a timestamp, does
+    /// not depend on the clocks of two nodes agreeing.
+    pub unarchived_ms: Option<u64>,
+}
+
+/// What a node reports about itself. This is a wire format.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub(crate) struct HealthReport {
+    /// The failing checks, by name, so that an older node can show the checks of a newer one.
+    pub(crate) problems: Vec<(String, Problem)>,
+    pub(crate) backups: BackupSettings,
+    /// Set on a leader that archives.
+    pub(crate) archive: Option<ArchiveSummary>,
+}
+
+/// A failing check on one node.
+#[derive(Clone, Debug)]
+pub struct Finding {
+    /// The name of the check.
+    pub check: String,
+    /// The name of the affected node.
+    pub node: String,
+    /// Severity, cause and remedy.
+    pub problem: Problem,
+}
+
+/// The health of the whole cluster, as seen from one node.
+#[derive(Clone, Debug, Default)]
+pub struct ClusterHealth {
+    /// The failing checks of all members, most severe first.
+    pub findings: Vec<Finding>,
+    /// The state of the archive, if there is a reachable leader that archives.
+    pub archive: Option<ArchiveSummary>,
+    /// The backup flags that a new member should be started with.
+    pub backup_arguments: Vec<String>,
+}
+
+impl ClusterHealth {
+    /// The highest severity of all findings; `None` if the cluster is healthy.
+    #[must_use]
+    pub fn severity(&self) -> Option<Severity> {
+        self.findings.iter().map(|it| it.problem.severity).max()
+    }
+}

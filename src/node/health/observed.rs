@@ -1,0 +1,93 @@
+//! The checks that a node evaluates on behalf of members that cannot report the problem themselves.
+
+use crate::api::checks::{Check, Problem};
+use crate::api::{MemberStatus, Progress};
+
+/// The problem of a cluster without a leader.
+pub(super) fn leader(members: &[MemberStatus]) -> Option<Problem> {
+    if members.iter().any(|member| member.leader) {
+        return None;
+    }
+    let voters = members.iter().filter(|member| member.voter).count();
+    let quorum = voters / 2 + 1;
+    Some(Problem::critical(
+        "The node has no leader, so it cannot accept writes.",
+        format!(
+            "{quorum} of the {voters} voters must run and reach each other at their Raft \
+             addresses. If they are lost permanently, see: wallaby help cluster"
+        ),
+    ))
+}
+
+/// The problem of a member that did not respond to the last poll.
+pub(super) fn unreachable(member: &MemberStatus, progress: Option<&Progress>) -> Problem {
+    let MemberStatus {
+        name, raft_addr, ..
+    } = member;
+    let silence = progress.and_then(|it| it.last_contact?.elapsed().ok());
+    let contact = silence.map(|it| format!(" (last contact {} s ago)", it.as_secs()));
+    Problem::warning(
+        format!(
+            "{name} does not answer at {raft_addr}{}.",
+            contact.unwrap_or_default()
+        ),
+        format!(
+            "Start the node or repair its network; it catches up automatically. If it is lost \
+             permanently, run: wallaby members remove {name}"
+        ),
+    )
+}
+
+/// The problems that show in a member's progress.
+pub(super) fn replication(member: &Progress, leader: Option<&Progress>) -> Vec<(Check, Problem)> {
+    let mut problems = Vec::new();
+    if leader.and_then(|leader| leader.has_same_database(member)) == Some(false) {
+        let index = member.data_index;
+        let problem = Problem::critical(
+            format!("The node's database differs from the leader's at index {index}."),
+            "Stop the node, keep its data directory for a bug report, and start it with an empty \
+             one. It then receives a snapshot from the leader.",
+        );
+        problems.push((Check::Divergence, problem));
+    }
+    if member.lag_bytes > LAG_BYTES_MAX {
+        let (entries, mib) = (member.lag_entries, member.lag_bytes >> 20);
+        let problem = Problem::warning(
+            format!("The node is {entries} entries ({mib} MiB) behind the committed log."),
+            "If the lag does not shrink, check the node's CPU, disk and network.",
+        );
+        problems.push((Check::ReplicationLag, problem));
+    }
+    problems
+}
+
+const LAG_BYTES_MAX: u64 = 64 << 20;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn databases_are_compared_at_equal_indexes_and_small_lag_is_healthy() {
+        let progress = |data_index, hash: &str, lag_bytes| Progress {
+            applied_index: 9,
+            lag_entries: 1,
+            lag_bytes,
+            data_index,
+            database_hash: hash.to_owned(),
+            lacks_room: false,
+            last_contact: None,
+            silent_since: None,
+        };
+        for (member, expected) in [
+            (progress(5, "a", 0), None),
+            (progress(5, "b", 0), Some(Check::Divergence)),
+            (progress(4, "b", 1 << 20), None),
+            (progress(4, "b", 65 << 20), Some(Check::ReplicationLag)),
+        ] {
+            let found = replication(&member, Some(&progress(5, "a", 0)));
+            let found: Vec<_> = found.iter().map(|(check, _)| *check).collect();
+            assert_eq!(found, expected.as_slice(), "{member:?}");
+        }
+    }
+}

@@ -1,0 +1,305 @@
+//! The health model: every node reports the same problems in `/status`, `wallaby status` and
+//! `/metrics`.
+
+use std::net::TcpListener;
+use std::path::Path;
+
+use serde_json::{Value, json};
+use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::process::run;
+use wal_tests::scratch;
+use wallaby::node::Check;
+
+/// Sets or removes a flag for the next start of a node.
+fn set_flag(cluster: &mut ProcessCluster, node: usize, flag: &str, value: Option<&str>) {
+    let arguments = cluster.arguments(node);
+    if let Some(at) = arguments.iter().position(|it| it == flag) {
+        arguments.drain(at..at + 2);
+    }
+    if let Some(value) = value {
+        arguments.splice(0..0, [flag.to_owned(), value.to_owned()]);
+    }
+}
+
+pub(super) fn restart_with(
+    cluster: &mut ProcessCluster,
+    node: usize,
+    flag: &str,
+    value: Option<&str>,
+) {
+    assert!(cluster.stop(node).success());
+    set_flag(cluster, node, flag, value);
+    cluster.start_node(node);
+    cluster.wait_ready(node);
+}
+
+/// Runs a command against a node, and returns its exit status and output.
+fn command(cluster: &ProcessCluster, node: usize, words: &[&str]) -> (Option<i32>, String) {
+    let output = run(&[words, &["-host", cluster.address(node)]].concat());
+    (
+        output.status.code(),
+        String::from_utf8(output.stdout).unwrap(),
+    )
+}
+
+/// Severity, check and node.
+type Expected<'a> = [&'a str; 3];
+
+fn lists(health: &Value, expected: &[Expected<'_>]) -> Result<(), String> {
+    let problems = health["problems"].as_array().ok_or("no problem list")?;
+    let found = problems.iter().map(|problem| {
+        for key in ["cause", "remedy"] {
+            assert_ne!(problem[key].as_str().unwrap(), "", "{problem}");
+        }
+        ["severity", "check", "node"].map(|key| problem[key].as_str().unwrap())
+    });
+    let status = expected.first().map_or("ok", |worst| worst[0]);
+    let is_equal = found.eq(expected.iter().copied()) && health["status"] == status;
+    is_equal.then_some(()).ok_or(health.to_string())
+}
+
+/// Whether a node shows exactly these problems in every form. Returns the text of `wallaby status`.
+fn shows(
+    cluster: &ProcessCluster,
+    node: usize,
+    expected: &[Expected<'_>],
+) -> Result<String, String> {
+    let (client, address) = (cluster.client(), cluster.address(node));
+    // First, because `wallaby status` makes the node poll its peers.
+    lists(&client.json(address, "/status")?["health"], expected)?;
+    let metrics = client.get(address, "/metrics").unwrap().body;
+    let (json_exit, json) = command(cluster, node, &["status", "--json"]);
+    lists(&serde_json::from_str(&json).unwrap(), expected)?;
+    let (exit, text) = command(cluster, node, &["status"]);
+    let has_all = expected.iter().all(|[severity, check, node]| {
+        let labels = format!(r#"check="{check}",member="{node}",severity="{severity}""#);
+        metrics.contains(&format!("wallaby_health_problem{{{labels}}} 1\n"))
+            && text.contains(&format!("{severity}: {check} on {node}\n"))
+    });
+    let agrees = [exit, json_exit] == [Some(i32::from(!expected.is_empty())); 2]
+        && metrics.contains("wallaby_health_status 0\n") == expected.is_empty();
+    let failure = format!("{exit:?} {json_exit:?}\n{text}\n{metrics}");
+    (has_all && agrees).then_some(text).ok_or(failure)
+}
+
+/// Waits until every running node shows exactly these problems.
+#[track_caller]
+fn wait_problems(cluster: &mut ProcessCluster, expected: &[Expected<'_>]) -> String {
+    wait_problems_led_by(cluster, None, expected)
+}
+
+/// The same with a given leader, which a busy machine may have to elect more than once.
+#[track_caller]
+fn wait_problems_led_by(
+    cluster: &mut ProcessCluster,
+    leader: Option<usize>,
+    expected: &[Expected<'_>],
+) -> String {
+    cluster.wait(&format!("the problems {expected:?}"), |cluster| {
+        if let Some(leader) = leader.filter(|it| cluster.leader() != Some(*it)) {
+            command(
+                cluster,
+                leader,
+                &["leader", "move", &format!("node{}", leader + 1)],
+            );
+        }
+        let nodes = (0..cluster.size()).filter(|node| cluster.serving(*node));
+        nodes.map(|node| shows(cluster, node, expected)).collect()
+    })
+}
+
+fn archive_url(dir: &Path) -> String {
+    format!("file://{}/archive", dir.display())
+}
+
+#[test]
+fn a_hung_member_and_a_lost_quorum_are_reported() {
+    let mut cluster = ProcessCluster::start(3, &Formation::Join, &[]);
+    wait_problems(&mut cluster, &[]);
+    cluster.pause(2);
+    let hung = ["warning", "unreachable", "node3"];
+    wait_problems(&mut cluster, &[hung]);
+    cluster.kill(1);
+    let lost = [
+        ["critical", "leader", "node1"],
+        ["warning", "unreachable", "node2"],
+        hung,
+    ];
+    let text = wait_problems(&mut cluster, &lost);
+    assert!(text.contains("2 of the 3 voters"), "{text}");
+    // A restarted node has never heard from the others.
+    cluster.kill(0);
+    cluster.start_node(0);
+    wait_problems(&mut cluster, &lost);
+    cluster.resume(2);
+    cluster.start_node(1);
+    wait_problems(&mut cluster, &[]);
+}
+
+#[test]
+fn a_node_without_a_cluster_is_not_healthy() {
+    let mut cluster = ProcessCluster::prepare(3, &Formation::Expect, &[]);
+    cluster.start_node(0);
+    wait_problems(&mut cluster, &[["critical", "service", "node1"]]);
+}
+
+#[test]
+fn blocked_checkpoints_are_reported_by_every_node_and_logged_once() {
+    let mut cluster = ProcessCluster::start(3, &Formation::Join, &["-raft-snap-wal-size", "65536"]);
+    let (client, address) = (cluster.client().clone(), cluster.address(0).to_owned());
+    let write = |sql| drop(client.execute_sql(&address, sql).expect_success());
+    write("CREATE TABLE t(v)");
+    let _ = cluster.wait_converged();
+    let reader = rusqlite::Connection::open(cluster.data_dir(1).join("db.sqlite")).unwrap();
+    reader.execute_batch("BEGIN; SELECT * FROM t;").unwrap();
+    for _ in 0..20 {
+        write("INSERT INTO t VALUES(randomblob(50000))");
+    }
+    let text = wait_problems(&mut cluster, &[["warning", "checkpoint", "node2"]]);
+    assert!(
+        text.contains(&format!("process {}", std::process::id())),
+        "{text}"
+    );
+    drop(reader);
+    wait_problems(&mut cluster, &[]);
+    let log = cluster.log_text(1);
+    for message in ["health check failed", "health check recovered"] {
+        assert_eq!(log.matches(message).count(), 1, "{log}");
+    }
+}
+
+#[test]
+fn a_missing_or_different_archive_flag_is_reported() {
+    let dir = scratch::on_disk();
+    let url = archive_url(dir.path());
+    let mut cluster = ProcessCluster::prepare(4, &Formation::Join, &[]);
+    set_flag(&mut cluster, 0, "-archive", Some(&url));
+    set_flag(&mut cluster, 1, "-archive", Some(&format!("{url}/")));
+    // A read replica never leads, so it does not need the flag.
+    cluster.arguments(3).insert(0, "-raft-non-voter".to_owned());
+    cluster.start_all(&Formation::Join);
+    let warning = [["warning", "archive_config", "node3"]];
+    let critical = [["critical", "archive_config", "node3"]];
+    let text = wait_problems_led_by(&mut cluster, Some(0), &warning);
+    assert!(text.contains(&format!("uses -archive {url}")), "{text}");
+    wait_problems_led_by(&mut cluster, Some(2), &critical);
+    for value in ["off", &format!("{url}-typo")] {
+        restart_with(&mut cluster, 2, "-archive", Some(value));
+        wait_problems_led_by(&mut cluster, Some(0), &warning);
+    }
+    wait_problems_led_by(&mut cluster, Some(2), &critical);
+    let (_, text) = command(&cluster, 2, &["members", "add"]);
+    assert!(text.contains(&format!(" -archive {url} data")), "{text}");
+    restart_with(&mut cluster, 2, "-archive", Some(&url));
+    wait_problems(&mut cluster, &[]);
+}
+
+#[test]
+fn a_backup_flag_is_remembered_until_it_is_turned_off() {
+    let dir = scratch::on_disk();
+    let file = dir.path().join("backup.json");
+    let config = json!({ "version": 1, "type": "file", "interval": "1h",
+        "sub": { "dir": dir.path(), "name": "backup.gz" } });
+    std::fs::write(&file, config.to_string()).unwrap();
+    for (flag, value, check) in [
+        ("-archive", archive_url(dir.path()), "archive_config"),
+        (
+            "-auto-backup",
+            file.display().to_string(),
+            "auto_backup_config",
+        ),
+    ] {
+        let mut cluster = ProcessCluster::start(1, &Formation::Join, &[flag, &value]);
+        wait_problems(&mut cluster, &[]);
+        // An empty value is what an unset shell variable expands to.
+        for forgotten in [None, Some("")] {
+            restart_with(&mut cluster, 0, flag, forgotten);
+            let text = wait_problems(&mut cluster, &[["critical", check, "node1"]]);
+            assert!(
+                text.contains(&value) && text.contains(&format!("{flag} off")),
+                "{text}"
+            );
+        }
+        for deliberate in [Some("off"), None] {
+            restart_with(&mut cluster, 0, flag, deliberate);
+            wait_problems(&mut cluster, &[]);
+        }
+    }
+}
+
+#[test]
+fn replacing_the_last_archiving_member_is_reported() {
+    let dir = scratch::on_disk();
+    let mut cluster = ProcessCluster::prepare(2, &Formation::Join, &[]);
+    set_flag(&mut cluster, 0, "-archive", Some(&archive_url(dir.path())));
+    cluster.start_all(&Formation::Join);
+    wait_problems_led_by(
+        &mut cluster,
+        Some(0),
+        &[["warning", "archive_config", "node2"]],
+    );
+    cluster.wait("the new node to remember the archive", |cluster| {
+        let marker = cluster.data_dir(1).join("archive-enabled");
+        marker.metadata().map_err(|error| error.to_string())
+    });
+    assert_eq!(
+        command(&cluster, 1, &["members", "remove", "node1", "-yes"]).0,
+        Some(0)
+    );
+    cluster.wait("the removed node to report its removal", |cluster| {
+        shows(cluster, 0, &[["critical", "service", "node1"]])
+    });
+    cluster.kill(0);
+    wait_problems(&mut cluster, &[["critical", "archive_config", "node2"]]);
+}
+
+/// Starts one node with credentials for S3, so that it does not look for any.
+fn start_with_s3(flags: &[&str]) -> ProcessCluster {
+    let mut cluster = ProcessCluster::prepare(1, &Formation::Join, flags);
+    cluster.set_variable("AWS_ACCESS_KEY_ID", "id");
+    cluster.set_variable("AWS_SECRET_ACCESS_KEY", "hunter2");
+    cluster.start_node(0);
+    cluster
+}
+
+#[test]
+fn a_pending_restore_is_reported() {
+    let hanging = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!(
+        "s3://bucket/db?endpoint=http://{}",
+        hanging.local_addr().unwrap()
+    );
+    let mut cluster = start_with_s3(&["-auto-restore", &url]);
+    wait_problems(&mut cluster, &[["critical", "auto_restore", "node1"]]);
+}
+
+#[test]
+fn members_add_prints_the_backup_flags_without_secrets() {
+    let hanging = TcpListener::bind("127.0.0.1:0").unwrap();
+    let host = hanging.local_addr().unwrap();
+    let url = format!("s3://id:hunter2@bucket/db?region=eu&endpoint=http://id:hunter2@{host}");
+    let mut cluster = start_with_s3(&["--archive-keep=48h", "-archive", &url]);
+    cluster.wait_ready(0);
+    let (_, text) = command(&cluster, 0, &["members", "add"]);
+    let url = format!("s3://bucket/db?endpoint=http://{host}&region=eu");
+    assert!(
+        text.contains(&format!(" -archive '{url}' -archive-keep 48h data\n")),
+        "{text}"
+    );
+    let (_, status) = command(&cluster, 0, &["status", "-json"]);
+    assert!(
+        !text.contains("hunter2") && !status.contains("hunter2"),
+        "{text}{status}"
+    );
+}
+
+#[test]
+fn the_manual_describes_every_check() {
+    let manual = String::from_utf8(run(&["help", "watch"]).stdout).unwrap();
+    for check in Check::ALL {
+        assert!(
+            manual.contains(&format!("| `{}` |", check.name())),
+            "{check:?}"
+        );
+    }
+}
