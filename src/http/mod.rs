@@ -21,6 +21,7 @@ mod connection;
 mod counters;
 pub mod date;
 mod delivery;
+mod destructive;
 pub mod duration;
 mod health;
 mod history;

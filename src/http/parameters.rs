@@ -37,7 +37,7 @@
 //! mistypes `linearizable` reads old data without knowing it.
 //!
 //! Keys are case-sensitive, the first value counts, a flag is on whatever its value, and unknown
-//! parameters are ignored.
+//! parameters are ignored, except by destructive endpoints (see `destructive`).
 
 use std::time::Duration;
 
@@ -173,6 +173,11 @@ impl Parameters {
             linearizable_timeout: self.linearizable_timeout.min(timeout_max),
             ..self
         }
+    }
+
+    /// All names and values, in order.
+    pub(super) fn all(&self) -> &[(String, String)] {
+        &self.values
     }
 
     /// Whether a flag is there.

@@ -25,8 +25,8 @@ use super::refusal::{self, JSON};
 use super::routes::{self, Endpoint, Route};
 use super::server::Server;
 use super::{
-    backup, body, caller, image, leader, load, metrics, nodes, promotion, readiness, removal,
-    statements, status, syntax, under_way, upkeep, variables, web,
+    backup, body, caller, destructive, image, leader, load, metrics, nodes, promotion, readiness,
+    removal, statements, status, syntax, under_way, upkeep, variables, web,
 };
 
 /// Where there are users, every answer asks for one, as in rqlite.
@@ -118,6 +118,12 @@ async fn dispatch(server: &Arc<Server>, request: Request<Body>) -> Response<Body
     if let Some(status) = refusal {
         body::ignore(request).await;
         return refused(route, status);
+    }
+    if let Err(error) = destructive::validate(route, request.method(), &call.path, &call.parameters)
+    {
+        body::ignore(request).await;
+        let message = format!("request rejected, nothing was changed: {error}");
+        return refusal::text(StatusCode::BAD_REQUEST, &message);
     }
     if let Some(counter) = HttpCounter::of(route.endpoint) {
         server.counters.count(counter);

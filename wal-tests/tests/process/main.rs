@@ -16,6 +16,7 @@ mod conformance;
 mod console;
 mod containers;
 mod demo;
+mod destructive;
 mod difference;
 mod discovery;
 mod disk_faults;
