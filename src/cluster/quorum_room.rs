@@ -14,7 +14,6 @@ use openraft::async_runtime::WatchReceiver as _;
 use tokio::runtime::Handle;
 
 use super::Cluster;
-use crate::pages::NO_SPACE;
 use crate::replica::need::Need;
 
 /// Asks the voters on behalf of the owner thread.
@@ -107,7 +106,7 @@ impl Voters {
         let mut names: Vec<String> = self.unable.iter().map(|id| cluster.name_of(*id)).collect();
         names.sort_unstable();
         let why = format!(
-            "{NO_SPACE} for this transaction: it may take {} MiB on the disk of each node, and \
+            "no space for this transaction: it may take {} MiB on the disk of each node, and \
              there is less on {}, which is needed for a majority. Nothing was changed; free some \
              there, or write less at a time",
             need.all().div_ceil(1 << 20),

@@ -22,7 +22,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::node::{Credentials, NO_SPACE, Node, Refusal, Request, Shape, WriteBrief, WriteKey};
+use crate::node::{Credentials, Node, Refusal, Request, Shape, WriteBrief, WriteKey};
 
 /// How writes are queued.
 #[derive(Clone, Copy, Debug)]
@@ -68,8 +68,8 @@ pub(super) struct QueueStatus {
 #[error("queue is full; send the request again later")]
 pub(super) struct Full;
 
-/// What came of a request that was waited for.
-pub(super) type Fate = Result<(), Refusal>;
+/// The outcome of a request with `wait`. `Ok(Some(_))` describes writes that were not applied.
+pub(super) type Fate = Result<Option<String>, Refusal>;
 
 /// The entrance of the queue.
 pub(super) struct Queue {
@@ -92,6 +92,8 @@ struct Counts {
     waiting: AtomicU64,
     statements_failed: AtomicU64,
     requests_lost: AtomicU64,
+    /// Requests dropped since the last flush (`[]` with `wait`) that no client was told about.
+    unreported: AtomicU64,
 }
 
 /// A request in the queue.
@@ -318,7 +320,10 @@ impl Courier {
                 continue;
             }
             let (caller, number) = (first.caller.clone(), first.sequence_number);
-            let sent: Vec<_> = waiting.drain(..run_length.min(waiting.len())).collect();
+            // A flush completes only after the writes before it, including their retries.
+            let writes = waiting.iter().take(run_length);
+            let writes = writes.take_while(|it| !it.request.statements.is_empty());
+            let sent: Vec<_> = waiting.drain(..writes.count()).collect();
             let keyed = sent.iter().map(|it| (it.request.clone(), it.key));
             let requests = keyed.collect();
             let start = Instant::now();
@@ -402,15 +407,31 @@ impl Courier {
             }
         }
         self.counts.waiting.fetch_sub(1, Ordering::Relaxed);
-        if let Some(done) = queued.done {
-            // As in rqlite nobody is told of a statement that failed. But who waits for a request
-            // of which nothing was run must not take it for done.
-            let told = match fate {
-                Ok(brief) if brief.refused => Err(Refusal::Failed(brief.error.unwrap_or_default())),
-                fate => fate.map(drop),
-            };
-            // A client that went away needs no answer.
-            let _ = done.send(told);
+        self.respond(queued, fate);
+    }
+
+    /// Reports the outcome to the waiting client. Without one, the next flush reports a drop.
+    fn respond(&self, queued: Queued, fate: Result<WriteBrief, Refusal>) {
+        let statements = queued.request.statements.len();
+        let unreported = &self.counts.unreported;
+        let (dropped, outcome) = match fate {
+            Err(refusal) => (1, Err(refusal)),
+            Ok(brief) if brief.refused => {
+                (1, Err(Refusal::Failed(brief.error.unwrap_or_default())))
+            }
+            Ok(_) if statements == 0 => {
+                let count = unreported.swap(0, Ordering::Relaxed);
+                let error = format!("{count} earlier queued requests were dropped; see the log");
+                (count, Ok((count > 0).then_some(error)))
+            }
+            Ok(WriteBrief { failed, error, .. }) => {
+                let describe =
+                    |first| format!("{failed} of {statements} statements failed: {first}");
+                (0, Ok(error.map(describe)))
+            }
+        };
+        if queued.done.is_none_or(|done| done.send(outcome).is_err()) {
+            unreported.fetch_add(dropped, Ordering::Relaxed);
         }
     }
 }
@@ -426,14 +447,17 @@ fn is_final(refusal: &Refusal, key: Option<WriteKey>) -> bool {
 
 /// Whether another request might be taken where this one is not.
 fn is_its_own(refusal: &Refusal) -> bool {
-    matches!(refusal, Refusal::Damaged(_) | Refusal::NotCommitted(_))
+    matches!(
+        refusal,
+        Refusal::Busy(_) | Refusal::Damaged(_) | Refusal::NotCommitted(_)
+    )
 }
 
 /// For how many refusals one counts. That there is no space is found out after the request has run,
 /// with the leader's only writer: a slow one gets three attempts and not twenty.
 fn weight(refusal: &Refusal, took: Duration) -> u32 {
     match refusal {
-        Refusal::NotCommitted(why) if why.starts_with(NO_SPACE) => {
+        Refusal::Busy(_) => {
             let pauses = u32::try_from(took.as_millis() / PAUSE.as_millis());
             1 + pauses.unwrap_or(u32::MAX).min(REFUSALS_MAX / 3)
         }
@@ -458,12 +482,12 @@ mod tests {
 
     #[test]
     fn only_a_slow_request_without_space_is_given_up_after_few_attempts() {
-        let attempts = |why: &str, seconds| {
-            let refusal = Refusal::NotCommitted(why.to_owned());
+        let attempts = |kind: fn(String) -> Refusal, seconds| {
+            let refusal = kind(String::new());
             REFUSALS_MAX / weight(&refusal, Duration::from_secs(seconds)) + 1
         };
-        assert_eq!(attempts("no space for the WAL", 0), 21);
-        assert_eq!(attempts("no space for the WAL", 30), 3);
-        assert_eq!(attempts("leadership was lost", 30), 21);
+        assert_eq!(attempts(Refusal::Busy, 0), 21);
+        assert_eq!(attempts(Refusal::Busy, 30), 3);
+        assert_eq!(attempts(Refusal::NotCommitted, 30), 21);
     }
 }

@@ -8,8 +8,10 @@
 //! | `wait`, and not sent within `timeout` | 408 | `queue wait timeout`; the write stays queued |
 //! | `wait`, and given up | as without `queue` | as without `queue` |
 //! | `wait`, and refused as a whole | 500 | why |
+//! | `wait`, and a statement failed | 200 | as when sent, with a top-level `error` |
 //!
-//! `[]` with `wait` queues nothing and waits for everything before it.
+//! `[]` with `wait` queues nothing and waits for everything before it. Its response has a
+//! top-level `error` if requests were dropped unreported since the previous such flush.
 
 use std::time::Instant;
 
@@ -80,9 +82,10 @@ pub(super) async fn answer(
         Ok(sequence_number) => sequence_number,
         Err(full) => return refusal::text(StatusCode::SERVICE_UNAVAILABLE, &full.to_string()),
     };
+    let mut error = None;
     if let Some(fate) = fate {
         match timeout(patience.saturating_sub(started.elapsed()), fate).await {
-            Ok(Ok(Ok(()))) => {}
+            Ok(Ok(Ok(failure))) => error = failure,
             Ok(Ok(Err(refusal))) => return refusal::refused(&refusal, &envelope),
             Ok(Err(_)) => {
                 let why = "the node is shutting down".to_owned();
@@ -93,6 +96,9 @@ pub(super) async fn answer(
     }
     envelope.elapsed += started.elapsed();
     let mut body = b"{\"results\":[]".to_vec();
+    if let Some(error) = error {
+        body.extend_from_slice(format!(",\"error\":{}", json!(error)).as_bytes());
+    }
     if envelope.form.timings {
         body.extend_from_slice(b",\"time\":");
         json::number(&mut body, envelope.elapsed.as_secs_f64());

@@ -338,9 +338,6 @@ impl Inner {
                 return Err(None);
             }
             briefs.extend(written.into_iter().map(|one| match one {
-                Ok((reply, _)) if reply.lacked_space() => {
-                    Err(Refusal::NotCommitted(reply.error.unwrap_or_default()))
-                }
                 Ok((reply, _)) => Ok(brief(&reply)),
                 Err(Some(refusal)) => Err(refusal),
                 Err(None) => Err(Refusal::NotCommitted("leadership was lost".to_owned())),

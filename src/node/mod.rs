@@ -65,7 +65,6 @@ pub use crate::api::{
     Permission, Progress, ReadRequest, Recovery, RecoveryMember, Refusal, RepairStatus, Served,
     TransferStatus, WriteBrief, WriteRequest,
 };
-pub(crate) use crate::pages::NO_SPACE;
 pub use crate::replica::data_dir::take_data_dir;
 pub use crate::replica::image::ImageReader;
 pub use crate::replica::scratch::Scratch;

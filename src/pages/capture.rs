@@ -148,7 +148,16 @@ pub(super) struct Frames {
     spool: Option<File>,
     /// Why the last `SQLITE_FULL` was returned, for the client: SQLite only says that something is
     /// full. Outlives the transaction.
-    pub(super) refusal: Option<String>,
+    pub(super) refusal: Option<FullReason>,
+}
+
+/// Why the VFS failed a transaction with `SQLITE_FULL`, with the message for the client.
+#[derive(Debug)]
+pub enum FullReason {
+    /// A disk is full. A retry may succeed.
+    NoSpace(String),
+    /// The transaction exceeds the size limit.
+    TooLarge(String),
 }
 
 impl Frames {
@@ -202,20 +211,35 @@ impl Frames {
             return Err(ResultCode::IOERR_WRITE);
         }
         if end - self.begin > self.limits.transaction_bytes_max {
-            self.refusal = Some(format!(
+            self.refusal = Some(FullReason::TooLarge(format!(
                 "transaction too large: it changes more than {} bytes of pages \
                  (-max-transaction-bytes) and was rolled back; divide it into smaller ones",
                 self.limits.transaction_bytes_max
-            ));
+            )));
             return Err(ResultCode::FULL);
         }
         self.note(bytes, offset)?;
         self.store(bytes, offset - self.begin).map_err(|error| {
+            if matches!(
+                error.kind(),
+                io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+            ) {
+                return self.no_space("spool file", &error.to_string());
+            }
             tracing::error!(%error, "cannot write the spool file");
             ResultCode::IOERR_WRITE
         })?;
         self.end = self.end.max(end);
         Ok(())
+    }
+
+    /// Rejects the transaction before it is proposed, and records the reason for the client.
+    pub(super) fn no_space(&mut self, what: &str, why: &str) -> ResultCode {
+        tracing::warn!(why, "no space for the {what}");
+        self.refusal = Some(FullReason::NoSpace(format!(
+            "no space for the {what} on the leader ({why}): nothing was changed; free some there"
+        )));
+        ResultCode::FULL
     }
 
     /// Looks at what is being written; anything that is no header and no page of a WAL is refused,

@@ -43,7 +43,7 @@ mod start_lock;
 mod vfs;
 mod wal_index;
 
-pub use capture::Captured;
+pub use capture::{Captured, FullReason};
 pub use checkpoint::{Backfill, Checkpoint};
 pub use database::{Database, DatabaseOptions, assert_version};
 pub use draft::{Flusher, RecordDraft};
@@ -61,6 +61,6 @@ pub use published::Published;
 pub use reading_processes::reading_processes;
 pub use record::{Record, Stamp};
 pub use redo::Redo;
-pub use shim::{CommitVerdict, Gate, NO_SPACE};
+pub use shim::{CommitVerdict, Gate};
 pub use start_lock::StartLock;
 pub use vfs::{NAME as VFS, take_damage, take_refusal, trust_only};

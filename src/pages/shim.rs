@@ -22,7 +22,7 @@ use planted::Bug;
 use wal::format::{frame_bytes, frame_offset};
 use wal::{PageHash, PageNumber, PageSize, index};
 
-use super::capture::{Captured, CommitFrame, Frames, LastImages};
+use super::capture::{Captured, CommitFrame, Frames, FullReason, LastImages};
 use super::ffi::{self, Lock, ResultCode};
 use super::heap::Exempt;
 use super::image::Source;
@@ -39,8 +39,8 @@ const RESERVE_BYTES: u64 = 1024 * 1024;
 /// It runs on the thread of the writing connection, in the middle of its COMMIT. It must not use
 /// that [`Database`](super::Database), and a panic in it aborts the process.
 pub trait Gate: Send {
-    /// Why a transaction that changes so many pages must not even be tried to commit. Asked first;
-    /// the client is told.
+    /// The message for the client if there is no disk space for a transaction of this size.
+    /// Called before [`Self::commit`].
     fn refusal(&mut self, _pages: usize, _page_size: PageSize) -> Option<String> {
         None
     }
@@ -373,7 +373,7 @@ impl Shim {
         let page_size = owner.hashes.page_size();
         check_pages(&owner.hashes, commit, last, page_size)?;
         if let Some(why) = owner.gate.refusal(last.pages.len(), page_size) {
-            owner.frames.refusal = Some(why);
+            owner.frames.refusal = Some(FullReason::NoSpace(why));
             return Err(ResultCode::FULL);
         }
         let wal_bytes = frame_offset(commit.frame, page_size) + frame_bytes(page_size);
@@ -381,7 +381,7 @@ impl Shim {
         for region in 0..=index::region_of_frame(commit.frame).region {
             if let Err(code) = self.main.region(region) {
                 let why = format!("SQLite result code {}", code.0);
-                return Err(no_space(owner, "WAL-index", &why));
+                return Err(owner.frames.no_space("WAL-index", &why));
             }
         }
         let mut image = vec![0; page_size.len()];
@@ -397,7 +397,7 @@ impl Shim {
     }
 
     /// Why this connection got its last `SQLITE_FULL`, once, if it came from here.
-    pub(super) fn take_refusal(&self) -> Option<String> {
+    pub(super) fn take_refusal(&self) -> Option<FullReason> {
         self.owner.borrow_mut().as_mut()?.frames.refusal.take()
     }
 
@@ -469,21 +469,8 @@ fn reserve(owner: &mut Owner, wal_bytes: u64) -> Result<(), ResultCode> {
             owner.reserved += length;
             Ok(())
         }
-        Err(error) => Err(no_space(owner, "WAL", &error.to_string())),
+        Err(error) => Err(owner.frames.no_space("WAL", &error.to_string())),
     }
-}
-
-/// How the refusal of a transaction begins that a disk has no room for; also a [`Gate`]'s.
-pub const NO_SPACE: &str = "no space";
-
-/// Refuses a transaction before it is proposed, and leaves word for its client.
-fn no_space(owner: &mut Owner, what: &str, why: &str) -> ResultCode {
-    tracing::warn!(why, "no space for the {what}");
-    owner.frames.refusal = Some(format!(
-        "{NO_SPACE} for the {what} on the leader ({why}): nothing was changed; free some there, \
-         and send the request again"
-    ));
-    ResultCode::FULL
 }
 
 /// Ends the process: what it did in memory no longer is what the cluster has committed. The next

@@ -20,6 +20,7 @@ use libsqlite3_sys as sqlite;
 use rusqlite::Connection;
 use wal::index;
 
+use super::capture::FullReason;
 use super::error::Error;
 use super::ffi::{self, ResultCode};
 use super::page_check::{Damage, PageCheck};
@@ -154,7 +155,7 @@ pub fn take_damage(connection: &Connection) -> Option<Damage> {
 }
 
 /// Why a connection got its last `SQLITE_FULL`, once; `None` if not from this VFS.
-pub fn take_refusal(connection: &Connection) -> Option<String> {
+pub fn take_refusal(connection: &Connection) -> Option<FullReason> {
     shim_of(connection).ok()?.take_refusal()
 }
 

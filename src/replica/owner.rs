@@ -29,10 +29,10 @@ use super::receipts::Receipts;
 use super::repair::{Repairs, wait_mended};
 use super::scratch::Scratch;
 use super::upload::Upload;
-use crate::api::Checkpointed;
 use crate::api::counters::{Counters, NodeCounter};
 use crate::api::error::Error;
 use crate::api::health::Health;
+use crate::api::{Checkpointed, Refusal};
 use crate::pages::{
     self, Change, Database, DatabaseOptions, Installation, PageCheck, PageHashes, StartLock,
 };
@@ -58,8 +58,8 @@ pub(crate) struct GroupEnd {
     pub(crate) landed: Landed,
     /// Whether it was one request whose statements were committed one by one.
     pub(crate) is_stepwise: bool,
-    /// Why the requests were not run: they need a page that is damaged.
-    pub(crate) refusal: Option<String>,
+    /// Why the requests were not run: a corrupt page (`Damaged`) or a full disk (`Busy`).
+    pub(crate) refusal: Option<Refusal>,
 }
 
 /// What the owner can be asked to do. Each answer goes to `done`.

@@ -130,7 +130,11 @@ impl WriteQueue {
         let keyed = vec![(write.request, write.key)];
         let mut written = self.write_all(keyed, write.timeout).await?;
         let missing = || Some(Refusal::NotCommitted("it was not run".to_owned()));
-        written.pop().ok_or_else(missing)?
+        match written.pop().ok_or_else(missing)? {
+            // Clients expect a JSON error for a failed write.
+            Err(Some(Refusal::Busy(why))) => Err(Some(Refusal::NotCommitted(why))),
+            written => written,
+        }
     }
 
     /// Queues writes that are run in this order and in one group, each by itself, and waits for
@@ -286,7 +290,7 @@ impl WriteQueue {
                     ticket.clients.take_all()
                 }
             };
-            if end.refusal.is_some() || end.replies.last().is_some_and(Reply::lacked_space) {
+            if end.refusal.is_some() {
                 let left_out = ticket.clients.take_rest_of(waiters.last());
                 requests.drain(..left_out.len());
                 let why = "one that was sent before it was not";
@@ -387,8 +391,8 @@ impl WriteQueue {
 
     /// Turns the end of a group into answers.
     fn conclude(&self, leader: LeaderId, waiters: Vec<Waiter>, end: GroupEnd) {
-        if let Some(why) = end.refusal {
-            return answer(waiters, || Err(Some(Refusal::Damaged(why.clone()))));
+        if let Some(refusal) = end.refusal {
+            return answer(waiters, || Err(Some(refusal.clone())));
         }
         match (end.sql_commit, end.landed.discarded, end.landed.committed) {
             (SqlCommit::Done, None, Some(position)) if !end.is_stepwise => {

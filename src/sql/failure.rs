@@ -2,6 +2,7 @@
 
 use std::ffi::c_int;
 
+use pages::FullReason;
 use rusqlite::{Connection, ffi};
 
 /// An error of SQLite (or of a rule of ours, with the code that SQLite would have used).
@@ -41,8 +42,21 @@ impl From<rusqlite::Error> for Failure {
     }
 }
 
-/// What was full, if our own VFS said so.
-pub(crate) fn full(connection: &Connection, failure: &Failure) -> Option<String> {
-    let is_full = failure.code & 0xff == ffi::SQLITE_FULL;
-    is_full.then(|| pages::take_refusal(connection)).flatten()
+/// Replaces SQLite's generic `SQLITE_FULL` with the reason that our VFS recorded, if there is one.
+pub(crate) fn explain_full(connection: &Connection, failure: Failure) -> Failure {
+    let is_full = failure.code == ffi::SQLITE_FULL;
+    match is_full.then(|| pages::take_refusal(connection)).flatten() {
+        Some(FullReason::NoSpace(message)) => Failure::new(NO_SPACE, message),
+        Some(FullReason::TooLarge(message)) => Failure::new(failure.code, message),
+        None => failure,
+    }
 }
+
+/// A full disk fails the whole request rather than one statement, so that a retry is safe.
+pub(crate) fn check_space(failure: Option<&Failure>) -> Result<(), Failure> {
+    let no_space = failure.filter(|failure| failure.code == NO_SPACE);
+    no_space.cloned().map_or(Ok(()), Err)
+}
+
+/// Our extended result code of `SQLITE_FULL` for a full disk, as opposed to a size limit.
+pub(crate) const NO_SPACE: c_int = ffi::SQLITE_FULL | (1 << 8);

@@ -8,7 +8,7 @@ use rusqlite::{Connection, ffi};
 
 use super::counters::CounterTracker;
 use super::extensions::Extensions;
-use super::failure::{Failure, full};
+use super::failure::{Failure, explain_full};
 use super::private::{self, Origin};
 use super::values::Reply;
 use super::writer::{GroupEnd, SqlCommit, Writer};
@@ -31,7 +31,7 @@ impl Writer {
                 (Reply::default(), SqlCommit::Refused { partial: false })
             }
             Err(failure) => {
-                let reason = full(connection, &failure).unwrap_or(failure.message);
+                let reason = explain_full(connection, failure).message;
                 let reply = Reply {
                     outcomes: Vec::new(),
                     error: Some(reason),

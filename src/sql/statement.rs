@@ -11,7 +11,7 @@ use super::authorizer::{Guard, Mode, SavepointAction, WRITE_IN_QUERY};
 use super::client_transaction::ClientTransaction;
 use super::control::Control;
 use super::counters::{ChangeCounters, CounterTracker};
-use super::failure::{Failure, full};
+use super::failure::{Failure, explain_full};
 use super::functions;
 use super::interest::Interest;
 use super::limits::Limits;
@@ -193,8 +193,8 @@ impl Executor {
     fn reworded(&self, connection: &Connection, mut failure: Failure, shape: Shape) -> Failure {
         if let Some(reason) = self.guard.take_refusal() {
             failure.message = reason;
-        } else if let Some(reason) = full(connection, &failure) {
-            failure.message = reason;
+        } else if failure.code == ffi::SQLITE_FULL {
+            failure = explain_full(connection, failure);
         } else if self.guard.has_expired() {
             let is_query = shape == Shape::Query || (shape == Shape::Unified && self.was_read);
             failure.message = if is_query {

@@ -129,14 +129,3 @@ pub struct Reply {
     /// pragma`.
     pub error: Option<String>,
 }
-
-impl Reply {
-    /// Whether nothing of the request was done because a disk is full: it may be sent again, and
-    /// another leader may take it.
-    #[must_use]
-    pub fn lacked_space(&self) -> bool {
-        let error = self.error.as_deref().unwrap_or_default();
-        // Around a VACUUM some statements may be committed and others not.
-        self.outcomes.is_empty() && error.starts_with(pages::NO_SPACE)
-    }
-}

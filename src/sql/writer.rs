@@ -15,6 +15,7 @@
 //! whatever it had done. Once it has run it is sealed, and giving it up costs the others nothing.
 
 mod alone;
+mod request;
 mod skips;
 mod touch;
 
@@ -27,14 +28,14 @@ use rusqlite::{Connection, ffi};
 
 use super::authorizer::Guard;
 use super::extensions::Extensions;
-use super::failure::{Failure, full};
+use super::failure::{Failure, NO_SPACE, explain_full};
 use super::functions;
 use super::interest::{Interest, Sealing};
 use super::limits::Limits;
 use super::statement::{Executor, Scope};
 use super::tokens;
 use super::values::{Reply, Request, Shape};
-use skips::{Skip, SkippedStatement, Skips};
+use skips::{Skip, Skips};
 
 /// How the writer's connection is set up.
 #[derive(Clone, Debug)]
@@ -139,6 +140,7 @@ pub struct Writer {
     pub(super) executor: Executor,
     result_bytes_max: usize,
     group_time_max: Duration,
+    lacked_space: bool,
 }
 
 /// How one run of a group ended.
@@ -178,7 +180,14 @@ impl Writer {
             executor: Executor::new(connection, guard, &options.foreign_keys, options.limits)?,
             result_bytes_max: options.limits.result_bytes_max,
             group_time_max: options.group_time_max,
+            lacked_space: false,
         })
+    }
+
+    /// Whether the last transaction was rolled back because a disk is full.
+    #[must_use]
+    pub const fn lacked_space(&self) -> bool {
+        self.lacked_space
     }
 
     /// What a request sets `PRAGMA foreign_keys` to, if it does nothing else.
@@ -286,6 +295,7 @@ impl Writer {
 
     /// Runs a group once, from BEGIN to COMMIT.
     fn attempt(&mut self, connection: &Connection, group: Group<'_>, skips: &mut Skips) -> Attempt {
+        self.lacked_space = false;
         if group.requests.is_empty() {
             return Attempt::Committed(Vec::new());
         }
@@ -408,119 +418,9 @@ impl Writer {
             // If even this fails, the next BEGIN does too, and says so to its clients.
             let _ = self.executor.control.rollback();
         }
-        Attempt::Failed(full(connection, &failure).unwrap_or(failure.message))
-    }
-
-    /// Runs one request inside the group's transaction. The inner error is a kill; the outer one a
-    /// failure of our own statements.
-    fn run_request(
-        &mut self,
-        connection: &Connection,
-        request: &Request,
-        number: usize,
-        skips: &Skips,
-    ) -> Result<Result<Reply, Skip>, Failure> {
-        if let Some(reply) = skips.requests.get(&number) {
-            return Ok(Ok(reply.clone()));
-        }
-        if let Some(reply) = refused_as_a_whole(&self.executor, request) {
-            return Ok(Ok(reply));
-        }
-        // What a transaction of the client's takes with it if it is killed.
-        let mut open = Vec::new();
-        if request.transaction {
-            return self.run_transaction(connection, request);
-        }
-        let mut bytes_left = self.result_bytes_max;
-        let mut reply = Reply::default();
-        for (index, statement) in request.statements.iter().enumerate() {
-            if self.executor.is_abandoned() {
-                break;
-            }
-            if statement.sql.is_empty() {
-                continue;
-            }
-            let skipped = skips.statements.get(&(number, index));
-            let mut scope = scope_of(request);
-            if let Some(skipped) = skipped {
-                scope.pieces_max = skipped.pieces_kept;
-            }
-            let (mut outcome, _) = self
-                .executor
-                .run(connection, statement, scope, &mut bytes_left);
-            let is_killed = connection.is_autocommit();
-            if self.executor.pieces_kept.is_some() {
-                open.clear();
-            }
-            if is_killed || self.executor.has_open_transaction() {
-                let skipped = SkippedStatement {
-                    outcome: outcome.clone(),
-                    counters: self.executor.counters.now(),
-                    pieces_kept: self.executor.pieces_kept.unwrap_or(0),
-                };
-                open.push((index, skipped));
-            } else {
-                open.clear();
-            }
-            if is_killed {
-                return Ok(Err(Skip::Statements(open)));
-            }
-            if let Some(skipped) = skipped {
-                outcome = skipped.outcome.clone();
-                self.executor.counters.restore(skipped.counters);
-            }
-            reply.outcomes.push(outcome);
-        }
-        self.executor.end_request(connection, &mut reply.outcomes)?;
-        Ok(Ok(reply))
-    }
-
-    /// Runs a request whose statements stand or fall together.
-    fn run_transaction(
-        &mut self,
-        connection: &Connection,
-        request: &Request,
-    ) -> Result<Result<Reply, Skip>, Failure> {
-        let before = self.executor.counters.now();
-        let mut bytes_left = self.result_bytes_max;
-        let mut reply = Reply::default();
-        let mut has_failed = false;
-        self.executor.control.open_savepoint()?;
-        for statement in request
-            .statements
-            .iter()
-            .filter(|statement| !statement.sql.is_empty())
-        {
-            let scope = scope_of(request);
-            let (outcome, failure) =
-                self.executor
-                    .run(connection, statement, scope, &mut bytes_left);
-            reply.outcomes.push(outcome);
-            if connection.is_autocommit() {
-                return Ok(Err(Skip::Request(reply)));
-            }
-            if failure.is_some() || self.executor.is_abandoned() {
-                has_failed = true;
-                break;
-            }
-        }
-        if !has_failed && let Err(failure) = self.executor.settings.check_foreign_keys(connection) {
-            has_failed = true;
-            reply = Reply {
-                outcomes: Vec::new(),
-                error: Some(failure.message),
-            };
-        }
-        if has_failed {
-            self.executor.end_request(connection, &mut [])?;
-            self.executor.control.undo_savepoint()?;
-            self.executor.counters.restore(before);
-        } else {
-            self.executor.keep_request()?;
-            self.executor.end_request(connection, &mut [])?;
-            self.executor.control.keep_savepoint()?;
-        }
-        Ok(Ok(reply))
+        let failure = explain_full(connection, failure);
+        self.lacked_space = failure.code == NO_SPACE;
+        Attempt::Failed(failure.message)
     }
 }
 

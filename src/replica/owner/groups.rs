@@ -8,6 +8,7 @@ use super::super::proposer::Ticket;
 use super::super::receipts::{Past, note};
 use super::super::repair::wait_mended;
 use super::{DatabaseState, GroupEnd, Load, OwnerThread};
+use crate::api::Refusal;
 use crate::pages::Damage;
 use crate::sql::{Interest, Reply, Request, SqlCommit, Writer};
 
@@ -34,7 +35,7 @@ impl OwnerThread {
                 let end = GroupEnd {
                     replies: vec![Reply::default()],
                     sql_commit: SqlCommit::Done,
-                    refusal: Some(self.context.repairs.explain(damage)),
+                    refusal: Some(Refusal::Damaged(self.context.repairs.explain(damage))),
                     ..end
                 };
                 return Some(with_rest(end, requests, rest));
@@ -47,7 +48,9 @@ impl OwnerThread {
             sql_commit: SqlCommit::Done,
             landed: Landed::default(),
             is_stepwise: false,
-            refusal: Some("pages are damaged again and again on the leader".to_owned()),
+            refusal: Some(Refusal::Damaged(
+                "pages are damaged again and again on the leader".to_owned(),
+            )),
         };
         Some(with_rest(end, requests, rest))
     }
@@ -77,6 +80,17 @@ impl OwnerThread {
         };
         let writer = &mut open.writer;
         let mut end = writer.run_while(connection, requests, interests, &annotate);
+        let no_space = end
+            .replies
+            .first()
+            .filter(|_| writer.lacked_space() && !is_stepwise);
+        let refusal = no_space
+            .and_then(|reply| reply.error.clone())
+            .map(Refusal::Busy);
+        if self.context.desk.has_note() {
+            // After a failed COMMIT the note still reports the rolled-back requests as successful.
+            annotate(&end.replies);
+        }
         // What changes nothing now may change something when it is sent again.
         let is_named = keys.iter().flatten().any(|key| !key.is_drawn());
         if (is_named || is_set.get())
@@ -92,7 +106,7 @@ impl OwnerThread {
             sql_commit: end.sql_commit,
             landed: self.context.desk.close(),
             is_stepwise,
-            refusal: None,
+            refusal,
         };
         Some((end, damage))
     }

@@ -172,6 +172,55 @@ fn a_queued_write_waits_a_while_for_space_and_is_not_overtaken() {
 }
 
 #[test]
+fn write_dropped_for_lack_of_space_is_never_reported_as_successful() {
+    let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &[]);
+    let Some(disk) = Disk::mount(cluster.data_dir(0), SMALL) else {
+        return;
+    };
+    cluster.start_all(&Formation::Join);
+    create(&cluster, 0);
+    let post = |query: &str, key: &str, body: &str| {
+        let url = format!(
+            "http://{}/db/execute?timeout=2m&{query}",
+            cluster.address(0)
+        );
+        let request = ureq::post(url).header("Idempotency-Key", key).config();
+        let request = request.proxy(None).http_status_as_error(false).build();
+        let mut response = request.content_type("application/json").send(body).unwrap();
+        (
+            response.status().as_u16(),
+            response.body_mut().read_to_string().unwrap(),
+        )
+    };
+    let at_commit = format!("[\"INSERT INTO t(v) VALUES(zeroblob({}))\"]", SMALL / 3);
+    let in_statement = format!(
+        "[\"{}\"]",
+        LARGE_INSERT.replace("30", "150").replace("random", "zero")
+    );
+    for (query, key, body) in [
+        ("queue&wait", "a", &in_statement),
+        // A retry with the same key must not find a cached success.
+        ("queue&wait", "b", &at_commit),
+        ("", "b", &at_commit),
+    ] {
+        let (status, body) = post(query, key, body);
+        assert!(
+            status == 503 && body.contains("no space"),
+            "{status} {body}"
+        );
+    }
+    assert!(cluster.log_text(0).contains("no space for the spool file"));
+    assert_eq!(post("queue", "c", &at_commit).0, 200);
+    let flush = || post("queue&wait", "d", "[]").1;
+    assert!(flush().contains("1 earlier queued requests were dropped"));
+    assert!(!flush().contains("error"));
+    assert_eq!(rows(&cluster, 0), 0);
+    disk.resize(LARGE);
+    assert_eq!(post("queue&wait", "b", &at_commit).0, 200);
+    assert_eq!(rows(&cluster, 0), 1);
+}
+
+#[test]
 fn a_node_without_space_waits_with_its_start() {
     let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &[]);
     let Some(disk) = Disk::mount(cluster.data_dir(0), LARGE) else {

@@ -118,7 +118,8 @@ fn a_request_that_fails_neither_blocks_nor_loses_others() {
             };
             let _ = number(&queue(address, "", bad));
         }
-        let _ = number(&queue(address, "&wait", "[]"));
+        let flush = queue(address, "&wait", "[]").body;
+        assert!(flush.contains("5 earlier queued requests"), "{flush}");
         let found =
             cluster
                 .client()
@@ -149,12 +150,12 @@ fn a_request_that_fails_neither_blocks_nor_loses_others() {
             "lost writes are told"
         );
         assert!(!log.contains("INSERT INTO"), "no SQL in the log");
-        // One whose answer is waited for says no more than that it was sent, as in rqlite.
-        let _ = number(&queue(
-            address,
-            "&wait",
-            "[\"INSERT INTO missing VALUES(1)\"]",
-        ));
+        let failed = queue(address, "&wait", "[\"INSERT INTO missing VALUES(1)\"]");
+        assert!(
+            failed
+                .body
+                .contains("1 of 1 statements failed: no such table")
+        );
     }
 }
 
