@@ -262,6 +262,10 @@ fn refusal(node: &str, status: StatusCode, said: &str) -> ClientError {
             "{node} serves its users only, and those who may do this; say who you are: -user \
              NAME:PASSWORD, WALLABY_USER, or -host http://USER:PASSWORD@HOST:PORT"
         ),
+        // The error page of a proxy.
+        _ if said.starts_with('<') => format!(
+            "the proxy at {node} responded with {status}; check that the node behind it is running"
+        ),
         "" => format!("{node} answers {status}"),
         said => said.to_owned(),
     })

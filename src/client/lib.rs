@@ -9,6 +9,7 @@ mod archived;
 pub mod backup;
 mod call;
 mod cluster;
+mod completeness;
 mod error;
 pub mod import;
 pub mod leader;

@@ -1,6 +1,6 @@
 //! Long transfers, shown where somebody is watching.
 
-use std::io::{self, Read as _, Write};
+use std::io::{self, Read, Write};
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -8,7 +8,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use ureq::Body;
 use ureq::http::Response;
 
-use crate::{ClientError, Cluster};
+use crate::{ClientError, Cluster, completeness};
 
 /// A bar over so many bytes; `None`: nobody knows yet how many will come.
 pub(crate) fn bar(bytes: Option<u64>) -> ProgressBar {
@@ -17,8 +17,7 @@ pub(crate) fn bar(bytes: Option<u64>) -> ProgressBar {
     bar.with_style(style(bytes.is_some()))
 }
 
-/// Copies an answer. The outer error is of the connection, the inner one of whoever takes the
-/// bytes.
+/// Copies a backup. The outer error is a failed or truncated download, the inner a failed write.
 pub(crate) fn copy(
     response: Response<Body>,
     bar: &ProgressBar,
@@ -30,18 +29,38 @@ pub(crate) fn copy(
         bar.set_style(style(true));
     }
     bar.set_position(0);
-    let mut reader = body.as_reader();
-    let (mut piece, mut copied) = (vec![0; PIECE_BYTES], 0);
-    loop {
-        let bytes = reader.read(&mut piece)?;
-        if bytes == 0 {
-            return Ok(to.flush().map(|()| copied));
+    let mut tee = Tee {
+        from: bar.wrap_read(body.as_reader()),
+        to,
+        written: Ok(0),
+    };
+    match (completeness::check(&mut tee), tee.written) {
+        (Err(error), Ok(bytes)) => {
+            let message = format!("the backup is truncated after {bytes} bytes ({error})");
+            Err(io::Error::other(message).into())
         }
-        if let Err(error) = to.write_all(&piece[..bytes]) {
-            return Ok(Err(error));
-        }
-        copied += bytes as u64;
-        bar.set_position(copied);
+        (_, written) => Ok(written.and_then(|bytes| tee.to.flush().map(|()| bytes))),
+    }
+}
+
+/// Writes everything that is read through it. A write error ends the input.
+struct Tee<R, W> {
+    from: R,
+    to: W,
+    written: io::Result<u64>,
+}
+
+impl<R: Read, W: Write> Read for Tee<R, W> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let Ok(total) = self.written else {
+            return Ok(0);
+        };
+        let bytes = self.from.read(buffer)?;
+        self.written = self
+            .to
+            .write_all(&buffer[..bytes])
+            .map(|()| total + bytes as u64);
+        Ok(bytes)
     }
 }
 
@@ -75,5 +94,3 @@ fn style(is_length_known: bool) -> ProgressStyle {
     };
     ProgressStyle::with_template(text).expect("the templates above are right")
 }
-
-const PIECE_BYTES: usize = 256 << 10;

@@ -10,19 +10,21 @@
 //! | `noleader` | of what this node has, without asking the leader |
 //!
 //! A copy that is cut off is told from a whole one: a file by its `Content-Length`, the others by
-//! the end of the chunked body, which is missing.
+//! the end of the chunked body, which is missing. HTTP/1.0, which nginx speaks to its upstreams by
+//! default, has no chunks, so there every form gets a `Content-Length`. That costs a second pass
+//! over the data, but no disk space.
 
 use std::io::{self, Write};
 
 use bytes::Bytes;
 use futures_util::stream;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
-use http::{HeaderValue, Response, StatusCode, Uri};
+use http::{HeaderValue, Response, StatusCode, Uri, Version};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::{Duration, timeout};
 
-use crate::node::{Backup, BackupForm, BackupRequest, Credentials};
+use crate::node::{Backup, BackupForm, BackupRequest, Credentials, Refusal, blocking};
 
 use super::body::{Body, streamed};
 use super::parameters::Parameters;
@@ -39,6 +41,7 @@ pub(super) async fn answer(
     server: &Server,
     parameters: &Parameters,
     uri: &Uri,
+    version: Version,
     caller: Option<Credentials>,
 ) -> Response<Body> {
     if parameters.flag("redirect")
@@ -72,7 +75,18 @@ pub(super) async fn answer(
         Ok(backup) => backup,
         Err(refusal) => return refusal::plain(&refusal),
     };
-    let length = backup.bytes();
+    let (length, backup) = if version >= Version::HTTP_11 {
+        (backup.bytes(), backup)
+    } else {
+        let measured = blocking(move || match backup.measure() {
+            Ok(bytes) => Ok((Some(bytes), backup)),
+            Err(error) => Err(Refusal::Failed(format!("backup failed: {error}"))),
+        });
+        match measured.await {
+            Ok(measured) => measured,
+            Err(refusal) => return refusal::plain(&refusal),
+        }
+    };
     let mut response = Response::new(body(backup, server.options.write_pause_max));
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, content_type);

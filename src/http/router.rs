@@ -189,7 +189,9 @@ fn found(server: &Server, request: &Request<Body>) -> Result<Found, (StatusCode,
 async fn others(server: &Arc<Server>, call: Found, request: Request<Body>) -> Response<Body> {
     let (parameters, caller) = (&call.parameters, call.caller);
     match call.route.endpoint {
-        Endpoint::Backup => backup::answer(server, parameters, request.uri(), caller).await,
+        Endpoint::Backup => {
+            backup::answer(server, parameters, request.uri(), request.version(), caller).await
+        }
         Endpoint::Boot => load::boot(server, parameters, caller, request).await,
         Endpoint::Console => web::console(&call.path, request.method()),
         Endpoint::History => refusal::json(StatusCode::OK, server.history.shown()),

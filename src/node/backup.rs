@@ -76,6 +76,20 @@ impl Backup {
         (is_file && !self.is_compressed).then_some(self.bytes)
     }
 
+    /// The exact size of the output. Generates and discards it if necessary, so this blocks.
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::write_to`].
+    pub fn measure(&self) -> io::Result<u64> {
+        if let Some(bytes) = self.bytes() {
+            return Ok(bytes);
+        }
+        let mut counter = ByteCounter(0);
+        self.write_to(&mut counter)?;
+        Ok(counter.0)
+    }
+
     /// Writes all of it; memory is bounded by the longest row. Blocks as long as `out` does.
     ///
     /// # Errors
@@ -102,6 +116,19 @@ impl Backup {
         } else {
             Err(io::ErrorKind::UnexpectedEof.into())
         }
+    }
+}
+
+struct ByteCounter(u64);
+
+impl Write for ByteCounter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0 += bytes.len() as u64;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 

@@ -7,7 +7,7 @@ use super::rows::Import;
 use super::session::Session;
 use super::{reading, schema};
 use crate::address::escaped;
-use crate::{ClientError, backup, restore, status, transfer};
+use crate::{ClientError, backup, restore, status};
 
 /// A command.
 pub(super) struct Command {
@@ -89,7 +89,7 @@ fn dump(session: &mut Session, words: &[&str]) -> Result<(), ClientError> {
         format!("&tables={}", escaped(&tables))
     };
     let path = format!("/db/backup?fmt=sql{chosen}");
-    transfer::print(&session.cluster, &path, session.output.writer()?)
+    session.output.dump(&session.cluster, &path)
 }
 
 fn help(session: &mut Session, _: &[&str]) -> Result<(), ClientError> {

@@ -19,6 +19,7 @@ mod grid;
 mod mistake;
 mod mode;
 mod output;
+mod output_file;
 mod reading;
 mod rows;
 mod schema;

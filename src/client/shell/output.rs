@@ -1,16 +1,16 @@
 //! Where results go: the terminal, a file, or a file for once.
 
-use std::fs::File;
 use std::io::{self, BufWriter, IsTerminal as _, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::ClientError;
+use super::output_file::OutputFile;
+use crate::{ClientError, Cluster, transfer};
 
 /// Where results go.
 pub(super) struct Output {
-    file: Option<(PathBuf, File)>,
+    file: Option<OutputFile>,
     /// How many statements and commands it is for, if not for all.
     parts_left: Option<u8>,
     is_terminal: bool,
@@ -37,13 +37,8 @@ impl Output {
         file: Option<&Path>,
         is_for_once: bool,
     ) -> Result<(), ClientError> {
-        self.file = match file {
-            None => None,
-            Some(path) => {
-                let file = File::create(path).map_err(ClientError::file(path))?;
-                Some((path.to_owned(), file))
-            }
-        };
+        let open = |path| OutputFile::open(path).map_err(ClientError::file(path));
+        self.file = file.map(open).transpose()?;
         // The command that says so is the first.
         self.parts_left = is_for_once.then_some(2);
         Ok(())
@@ -63,19 +58,19 @@ impl Output {
         let file = self.file.as_ref();
         file.map_or_else(
             || "stdout".to_owned(),
-            |(path, _)| path.display().to_string(),
+            |file| file.path.display().to_string(),
         )
     }
 
-    /// The same place for somebody else to write to.
+    /// Writes the dump at this URL path.
     ///
     /// # Errors
-    /// The system has no room for another open file.
-    pub(super) fn writer(&self) -> Result<Box<dyn Write + Send>, ClientError> {
-        Ok(match &self.file {
-            None => Box::new(io::stdout()),
-            Some((path, file)) => Box::new(file.try_clone().map_err(ClientError::file(path))?),
-        })
+    /// The download or the write failed.
+    pub(super) fn dump(&mut self, cluster: &Cluster, path: &str) -> Result<(), ClientError> {
+        match &mut self.file {
+            None => transfer::print(cluster, path, io::stdout()),
+            Some(file) => file.dump(cluster, path),
+        }
     }
 
     /// Writes a text, line by line as long as nobody has had enough.
@@ -83,10 +78,8 @@ impl Output {
     /// # Errors
     /// [`ClientError::Stopped`], or the file cannot be written.
     pub(super) fn write(&mut self, text: &str) -> Result<(), ClientError> {
-        if let Some((path, file)) = &mut self.file {
-            return file
-                .write_all(text.as_bytes())
-                .map_err(ClientError::file(path));
+        if let Some(file) = &mut self.file {
+            return file.append(text.as_bytes());
         }
         let mut out = BufWriter::new(io::stdout().lock());
         for line in text.split_inclusive('\n') {

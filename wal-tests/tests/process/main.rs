@@ -7,6 +7,7 @@ mod archive;
 mod auto_backup;
 mod back_pressure;
 mod backup;
+mod backup_proxy;
 mod bad_input;
 mod checkpoints;
 mod chinook;
