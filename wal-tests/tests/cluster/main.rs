@@ -8,6 +8,7 @@ mod errands;
 mod fence;
 mod flight;
 mod formation;
+mod health;
 mod keys;
 mod load_permits;
 mod members;

@@ -84,7 +84,7 @@ fn shows(
 
 /// Waits until every running node shows exactly these problems.
 #[track_caller]
-fn wait_problems(cluster: &mut ProcessCluster, expected: &[Expected<'_>]) -> String {
+pub(super) fn wait_problems(cluster: &mut ProcessCluster, expected: &[Expected<'_>]) -> String {
     wait_problems_led_by(cluster, None, expected)
 }
 

@@ -341,6 +341,7 @@ fn a_lone_node_refuses_what_needs_the_page_until_a_backup_is_loaded() {
     expect_refusal("/db/query", ALL);
     expect_refusal("/db/execute", "UPDATE t SET v = v || 'x'");
     assert_eq!(repair(&cluster, 0)["damaged"].as_array().unwrap().len(), 1);
+    super::health::wait_problems(&mut cluster, &[["critical", "corruption", "node1"]]);
     // Everything else goes on.
     let other = client
         .query(&address, "weak", "SELECT a FROM other")

@@ -1,0 +1,86 @@
+//! Health checks that depend on elapsed time, on a simulated clock.
+
+use std::thread::sleep;
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use wal_tests::apart::simulated;
+use wal_tests::linked::LinkedCluster;
+use wal_tests::links::Rule;
+use wallaby::node::{Check, Problem, Severity};
+
+/// The simulated time within which every node knows of a change.
+const PROPAGATION: Duration = Duration::from_secs(3);
+
+/// The problem that `observer` shows for a check on `node`.
+fn problem(cluster: &LinkedCluster, observer: usize, check: Check, node: usize) -> Option<Problem> {
+    let name = cluster.status(node).name;
+    let mut findings = cluster.node(observer).health().findings.into_iter();
+    let found = findings.find(|it| it.check == check.name() && it.node == name);
+    found.map(|finding| finding.problem)
+}
+
+#[test]
+fn reports_and_watchdogs_reach_other_nodes_while_a_member_is_dead() {
+    simulated(|| {
+        let mut cluster = LinkedCluster::start(3, 0, |_| {});
+        cluster.kill(2);
+        let seen = || {
+            sleep(PROPAGATION);
+            problem(&cluster, 1, Check::Archive, 0)
+        };
+        let hangs = Problem::critical("the upload hangs", "check the store");
+        let fails = Problem::critical("access denied", "check the credentials");
+        let (node, timeout) = (cluster.node(0), Duration::from_secs(5));
+        let watchdog = node.watchdog(Check::Archive, timeout, hangs.clone());
+        for _ in 0..3 {
+            assert_eq!(seen(), None);
+            watchdog.reset();
+        }
+        sleep(timeout);
+        assert_eq!(seen(), Some(hangs.clone()));
+        node.report(Check::Archive, Some(fails.clone()));
+        assert_eq!(seen(), Some(fails));
+        node.report(Check::Archive, None);
+        assert_eq!(seen(), Some(hangs));
+        drop(watchdog);
+        assert_eq!(seen(), None);
+    });
+}
+
+#[test]
+fn a_follower_shows_the_leaders_recovery_window_and_archive_lag() {
+    simulated(|| {
+        let cluster = LinkedCluster::start(3, 0, |options| options.is_archived = true);
+        let leader = cluster.wait_leader();
+        let follower = (leader + 1) % 3;
+        cluster.node(leader).note_archive(|status| {
+            status.recovery_window = Some((UNIX_EPOCH, UNIX_EPOCH + Duration::from_secs(1)));
+            status.unarchived_since = Some(Instant::now());
+        });
+        let lag = || problem(&cluster, follower, Check::ArchiveLag, leader).map(|it| it.severity);
+        sleep(PROPAGATION);
+        let archive = cluster.node(follower).health().archive.unwrap();
+        assert_eq!(archive.recovery_window_us, Some((0, 1_000_000)));
+        assert!(archive.unarchived_ms.is_some());
+        assert_eq!(lag(), None);
+        sleep(Duration::from_secs(30));
+        assert_eq!(lag(), Some(Severity::Warning));
+    });
+}
+
+#[test]
+fn a_member_that_responds_but_stops_applying_is_reported() {
+    simulated(|| {
+        let cluster = LinkedCluster::start(3, 0, |_| {});
+        let leader = cluster.wait_leader();
+        let (stalled, observer) = ((leader + 1) % 3, (leader + 2) % 3);
+        cluster.links().set_pair(leader, stalled, Rule::Cut);
+        let _ = cluster.commit(leader, &["CREATE TABLE t(v)"]);
+        let lag = || problem(&cluster, observer, Check::ReplicationLag, stalled);
+        cluster.wait("the stall to be reported", |_| {
+            lag().ok_or_else(String::new)
+        });
+        cluster.heal();
+        cluster.wait("the recovery", |_| lag().map_or(Ok(()), |it| Err(it.cause)));
+    });
+}
