@@ -25,7 +25,9 @@ pub use error::Error;
 pub use founding::{Discovery, Found, Recovery, RecoveryMember};
 pub use options::NodeOptions;
 pub(crate) use requests::NotLed;
-pub use requests::{Freshness, Level, ReadRequest, Refusal, Served, WriteBrief, WriteRequest};
+pub use requests::{
+    Freshness, Level, LoadOptions, ReadRequest, Refusal, Served, WriteBrief, WriteRequest,
+};
 pub use status::{
     ArchiveProof, ArchiveStatus, CatchUp, Checkpointed, Footprint, MemberRole, MemberStatus,
     NodeStatus, Progress, RepairStatus, TransferStatus,

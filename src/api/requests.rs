@@ -178,3 +178,13 @@ pub enum Refusal {
 
 /// A request that this node does not lead: `None` means "route it again, nothing was done".
 pub(crate) type NotLed = Option<Refusal>;
+
+/// What a load takes from its data, and what it may overwrite.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub struct LoadOptions {
+    /// If not empty, only these tables are loaded.
+    pub tables: Vec<String>,
+    /// Whether the database, or the selected tables, are replaced. By default a SQLite file and
+    /// selected tables replace what exists, and SQL text is added to it.
+    pub replace: Option<bool>,
+}

@@ -84,11 +84,13 @@ pub(crate) fn load(
     cluster: &Cluster,
     file: &Path,
     tables: Option<&str>,
-    _replace: bool,
+    replace: bool,
 ) -> Result<(), ClientError> {
-    let query = tables
-        .map(|tables| format!("?tables={}", escaped(tables)))
-        .unwrap_or_default();
+    // The leader checks again, because tables may be created during the upload.
+    let mut query = format!("?replace={replace}");
+    if let Some(tables) = tables {
+        query = format!("{query}&tables={}", escaped(tables));
+    }
     let bytes = fs::metadata(file).map_err(ClientError::file(file))?.len();
     let bar = transfer::bar(Some(bytes));
     let answer = cluster.send(&format!("/db/load{query}"), file, &bar);
@@ -97,7 +99,13 @@ pub(crate) fn load(
     let results = answer.content["results"].as_array().into_iter().flatten();
     let mut parts = std::iter::once(&answer.content).chain(results.clone());
     if let Some(why) = parts.find_map(|part| part["error"].as_str()) {
-        return Err(ClientError::Refused(why.to_owned()));
+        let hint = if replace || tables.is_some() {
+            ""
+        } else {
+            "\nThe database is unchanged. SQL is added to the existing data; to replace the whole \
+             database instead, add -replace."
+        };
+        return Err(ClientError::Refused(format!("{why}{hint}")));
     }
     let remarks = results.filter(|result| result["columns"][0] == "remark");
     let rows = remarks

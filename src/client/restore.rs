@@ -33,7 +33,7 @@ pub struct RestoreFlags {
     /// running cluster. Other tables are not changed.
     #[arg(long, value_name = "LIST", conflicts_with_all = ["to", "list"])]
     pub tables: Option<String>,
-    /// The backup, a SQLite file; or the URL of an archive, as in -archive.
+    /// The backup, a SQLite file or a dump; or the URL of an archive, as in -archive.
     pub from: String,
     /// New file for what comes from an archive, or a directory, where it is called restored.db
     /// (default: it takes the place of the database).

@@ -31,7 +31,7 @@ pub(super) fn validate(
     parameters: &Parameters,
 ) -> Result<(), UrlError> {
     let used = match route.endpoint {
-        Endpoint::Load => "tables, timeout, redirect, pretty, timings",
+        Endpoint::Load => "tables, replace, timeout, redirect, pretty, timings",
         Endpoint::Boot | Endpoint::Promote => "timeout",
         Endpoint::Remove => "timeout, redirect",
         Endpoint::Snapshot => "trailing_logs",

@@ -7,7 +7,7 @@ use http::header::CONTENT_TYPE;
 use http::{Request, Response, StatusCode};
 use http_body_util::BodyExt as _;
 
-use crate::node::{Content, Credentials, Refusal, Shape, Upload, WriteKey};
+use crate::node::{Content, Credentials, LoadOptions, Refusal, Shape, Upload, WriteKey};
 
 use super::activity::Visit;
 use super::body::{self, BodyError, Pace};
@@ -43,11 +43,13 @@ pub(super) async fn answer(
             return refusal::text(StatusCode::BAD_REQUEST, &error.to_string());
         }
     };
-    if parameters.flag("tables") && parameters.tables().is_empty() {
-        body::ignore(request).await;
-        let why = "`tables` names none; without it the whole database is replaced";
-        return refusal::text(StatusCode::BAD_REQUEST, why);
-    }
+    let options = match options(parameters) {
+        Ok(options) => options,
+        Err(why) => {
+            body::ignore(request).await;
+            return refusal::text(StatusCode::BAD_REQUEST, why);
+        }
+    };
     let visit = Visit::of(&request);
     let room = server
         .uploads
@@ -78,13 +80,27 @@ pub(super) async fn answer(
     let key = name.map(|name| WriteKey::new(caller.as_ref(), name.as_bytes(), &[&content]));
     let loading = server
         .node
-        .load(upload, parameters.tables(), key, parameters.timeout, caller);
+        .load(upload, options, key, parameters.timeout, caller);
     let served = loading.await;
     envelope.elapsed = started.elapsed();
     match served {
         Ok(served) => sniffed(response::render(&served.reply, &envelope)),
         Err(refusal) => refusal::refused(&refusal, &envelope),
     }
+}
+
+fn options(parameters: &Parameters) -> Result<LoadOptions, &'static str> {
+    let tables = parameters.tables();
+    if parameters.flag("tables") && tables.is_empty() {
+        return Err("`tables` names none; without it the whole database is replaced");
+    }
+    let replace = match parameters.text("replace") {
+        None => None,
+        Some("" | "true") => Some(true),
+        Some("false") => Some(false),
+        Some(_) => return Err("`replace` must be true or false"),
+    };
+    Ok(LoadOptions { tables, replace })
 }
 
 /// rqlite leaves the content type of this one to be guessed, and JSON is guessed to be text.
@@ -133,9 +149,13 @@ pub(super) async fn boot(
     if upload.content() != Ok(Content::Database) {
         return refusal::text(StatusCode::BAD_REQUEST, "invalid SQLite data");
     }
-    let loading = server
-        .node
-        .load(upload, Vec::new(), None, parameters.timeout, caller);
+    let loading = server.node.load(
+        upload,
+        LoadOptions::default(),
+        None,
+        parameters.timeout,
+        caller,
+    );
     match loading.await {
         Ok(_) => refusal::empty(StatusCode::OK),
         Err(refusal) => refusal::plain(&refusal),

@@ -5,7 +5,8 @@
 //! | `transaction` | flag | off | all statements stand or fall together |
 //! | `level` | one of five | `weak` | guarantee of a read; any case |
 //! | `fmt` | one of three | `binary` | `/db/backup` |
-//! | `tables` | text | all | `/db/backup` as SQL, `/db/load` of a SQLite file: these only |
+//! | `tables` | text | all | `/db/backup` as SQL, `/db/load`: these only |
+//! | `replace` | `true`, `false` | by content | `/db/load`: whether existing data is replaced |
 //! | `qualify_columns` | flag | off | `table.column` for columns that come from a table |
 //! | `timings`, `pretty`, `associative` | flag | off | form of the answer |
 //! | `raft_index`, `blob_array` | flag | off | form of the answer |

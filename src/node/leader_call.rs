@@ -292,7 +292,7 @@ impl Inner {
                 let promoted = Box::pin(self.cluster.promote(name)).await;
                 promoted.map(|()| Done::Change)
             }
-            Work::Load { .. } => {
+            Work::Load { .. } | Work::LoadWith { .. } => {
                 let what = "a load without its data".to_owned();
                 Err(Some(Refusal::Unfit(what)))
             }

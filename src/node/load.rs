@@ -12,25 +12,26 @@
 //! | after that | as with any write: committed, certainly not, or unknown |
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::preparation::{Preparation, alone, remarked};
+use super::preparation::{Preparation, alone};
 use super::routing::{KeyOnTheWay, Route, Vacancy};
 use super::running::{Inner, Node};
 use crate::api::NotLed;
 use crate::api::blocking::blocking;
 use crate::api::caller::Credentials;
 use crate::api::write_key::WriteKey;
-use crate::api::{Refusal, Served};
+use crate::api::{LoadOptions, Refusal, Served};
 use crate::peers::leader_call::{Done, LeaderAnswer, LeaderCall, Work};
 use crate::peers::wire::{self, kind};
 use crate::raft::LeaderId;
 use crate::replica::disk_space::reserve;
-use crate::replica::owner::Load;
+use crate::replica::owner::LoadKind;
 use crate::replica::receipts::Past;
 use crate::replica::scratch::free_bytes;
 use crate::replica::upload::{Content, Upload, failed};
@@ -68,8 +69,7 @@ impl Node {
 }
 
 impl Node {
-    /// Loads what was received; with `tables` only these of a SQLite file, in the place of those
-    /// that have their names. A load takes the time that its size needs on top of `timeout`.
+    /// Loads what was received. A load takes the time that its size needs on top of `timeout`.
     ///
     /// # Errors
     ///
@@ -77,7 +77,7 @@ impl Node {
     pub fn load(
         &self,
         upload: Upload,
-        tables: Vec<String>,
+        options: LoadOptions,
         key: Option<WriteKey>,
         timeout: Duration,
         caller: Option<Credentials>,
@@ -85,6 +85,9 @@ impl Node {
         Box::pin(async move {
             let content = upload.content()?;
             if content == Content::Nothing {
+                if options.replace == Some(true) || !options.tables.is_empty() {
+                    return Err(Refusal::Unfit("the request body is empty".to_owned()));
+                }
                 let inner = self.inner()?;
                 return Ok(served(
                     Reply::default(),
@@ -93,7 +96,7 @@ impl Node {
                 ));
             }
             let upload = &Arc::new(upload);
-            let (caller, tables) = (&caller, &tables);
+            let (caller, options) = (&caller, &options);
             let deadline = Instant::now() + timeout;
             let vacancy = if key.is_some() {
                 Vacancy::Wait
@@ -103,13 +106,10 @@ impl Node {
             let key = &KeyOnTheWay::new(key);
             self.at_leader(deadline, vacancy, key, |inner, route, _| async move {
                 match route {
-                    Route::Here => inner.lead_load(upload, tables, key.known(), timeout).await,
+                    Route::Here => inner.lead_load(upload, options, key.known(), timeout).await,
                     Route::There { node, addr } => {
-                        let work = Work::Load {
-                            bytes: upload.bytes(),
-                            tables: tables.clone(),
-                            key: Some(key.drawn(&inner.keys)),
-                        };
+                        let (bytes, key) = (upload.bytes(), Some(key.drawn(&inner.keys)));
+                        let work = forwarded(content, bytes, options.clone(), key);
                         let call = LeaderCall::new(work, timeout, caller.clone());
                         let served = inner
                             .send_load(node, &addr, upload, &call)
@@ -151,12 +151,12 @@ impl Inner {
     async fn lead_load(
         self: &Arc<Self>,
         upload: &Arc<Upload>,
-        tables: &[String],
+        options: &LoadOptions,
         key: Option<WriteKey>,
         timeout: Duration,
     ) -> Result<Served, NotLed> {
         let turn = self.turn_to_load(key)?;
-        self.load_in(turn, upload, tables, key, timeout).await
+        self.load_in(turn, upload, options, key, timeout).await
     }
 
     /// The leadership under which a load is committed or not at all, and the one place for it.
@@ -183,14 +183,15 @@ impl Inner {
         self: &Arc<Self>,
         (leader, _place): (LeaderId, OwnedSemaphorePermit),
         upload: &Arc<Upload>,
-        tables: &[String],
+        options: &LoadOptions,
         key: Option<WriteKey>,
         timeout: Duration,
     ) -> Result<Served, NotLed> {
         let patience = timeout + time_for(upload.bytes());
         let preparation = Preparation {
             upload: Arc::clone(upload),
-            tables: tables.to_owned(),
+            options: options.clone(),
+            foreign_keys: self.receipts.foreign_keys().load(Ordering::Relaxed),
             is_empty: self.is_empty(Instant::now() + timeout).await,
             page_bytes: self.cluster.watches.extent.borrow().page_size,
             bytes_max: self.cluster.options.transaction_bytes_max,
@@ -199,11 +200,11 @@ impl Inner {
             time_max: patience,
         };
         let (load, remarks) = blocking(move || preparation.run()).await.map_err(Some)?;
-        let is_database = matches!(load, Load::Database { .. });
+        let is_database = matches!(load.kind, LoadKind::Database { .. });
         let written = self.writes.write_alone(leader, load, key, patience);
         let (mut reply, raft_index) = written.await?;
-        if reply.error.is_none() && !remarks.is_empty() {
-            reply.outcomes.push(remarked(remarks));
+        if reply.error.is_none() {
+            reply.add_remarks(remarks);
         }
         match reply.error {
             Some(why) if is_database => Err(Some(Refusal::Failed(why))),
@@ -265,8 +266,17 @@ impl Inner {
         if let Err(refused) = self.admit(&call).await {
             return Ok(Err(refused));
         }
-        let Work::Load { bytes, tables, key } = call.work else {
-            return Err("a stream of data for something else than a load".to_owned());
+        let (bytes, options, key) = match call.work {
+            Work::Load { bytes, tables, key } => {
+                let replace = None;
+                (bytes, LoadOptions { tables, replace }, key)
+            }
+            Work::LoadWith {
+                bytes,
+                options,
+                key,
+            } => (bytes, options, key),
+            _ => return Err("a stream of data for something else than a load".to_owned()),
         };
         if self.cluster.leading().is_none() {
             return Ok(Err(None));
@@ -275,13 +285,13 @@ impl Inner {
             Ok(upload) => Arc::new(upload),
             Err(refusal) => return Ok(Err(Some(refusal))),
         };
-        let served = self.lead_load(&upload, &tables, key, timeout).await;
+        let served = self.lead_load(&upload, &options, key, timeout).await;
         Ok(served.map(Done::Served))
     }
 
     /// Whether the database has nothing in it that a client has made.
     async fn is_empty(&self, deadline: Instant) -> bool {
-        let count = "SELECT count(*) FROM sqlite_schema WHERE name NOT LIKE 'sqlite_%'";
+        let count = "SELECT count(*) FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*'";
         let counted = self
             .read(alone(count.to_owned(), Shape::Query), deadline)
             .await;
@@ -320,6 +330,20 @@ impl Inner {
     }
 }
 
+/// The message that forwards a load: the one that older leaders know, if that means the same.
+fn forwarded(content: Content, bytes: u64, options: LoadOptions, key: Option<WriteKey>) -> Work {
+    let default = content == Content::Database || !options.tables.is_empty();
+    if options.replace.is_some_and(|replace| replace != default) {
+        return Work::LoadWith {
+            bytes,
+            options,
+            key,
+        };
+    }
+    let tables = options.tables;
+    Work::Load { bytes, tables, key }
+}
+
 /// Sends all of it and the end of the stream.
 async fn send(mut writer: FrameWriter, upload: &Arc<Upload>) -> Result<(), String> {
     let mut sent = 0;
@@ -340,9 +364,9 @@ async fn send(mut writer: FrameWriter, upload: &Arc<Upload>) -> Result<(), Strin
     Ok(())
 }
 
-/// What so many bytes need in addition: a disk that does 2 MiB in a second is a slow one.
+/// What so many bytes need in addition: SQL with short rows may load at only 512 KiB a second.
 fn time_for(bytes: u64) -> Duration {
-    Duration::from_secs(1 + bytes / (2 << 20))
+    Duration::from_secs(1 + bytes / (512 << 10))
 }
 
 /// Nothing moves for so long: the transfer is given up.

@@ -61,9 +61,9 @@ pub use crate::api::under_way::{Asked, CallReport, CallsUnderWay};
 pub use crate::api::write_key::WriteKey;
 pub use crate::api::{
     ArchiveProof, ArchiveStatus, Authority, CatchUp, Checkpointed, Credentials, Discovery, Error,
-    Footprint, Found, Freshness, Level, MemberRole, MemberStatus, NodeOptions, NodeStatus,
-    Permission, Progress, ReadRequest, Recovery, RecoveryMember, Refusal, RepairStatus, Served,
-    TransferStatus, WriteBrief, WriteRequest,
+    Footprint, Found, Freshness, Level, LoadOptions, MemberRole, MemberStatus, NodeOptions,
+    NodeStatus, Permission, Progress, ReadRequest, Recovery, RecoveryMember, Refusal, RepairStatus,
+    Served, TransferStatus, WriteBrief, WriteRequest,
 };
 pub use crate::replica::data_dir::take_data_dir;
 pub use crate::replica::image::ImageReader;

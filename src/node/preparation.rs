@@ -2,28 +2,28 @@
 //!
 //! | content | becomes |
 //! |---|---|
-//! | SQL | one request |
-//! | SQL that writes the schema table, as dumps with virtual tables do | a SQLite file |
+//! | SQL | one transaction on the live database |
+//! | SQL that replaces the database, writes the schema table or supplies tables | a SQLite file |
 //! | a SQLite file | a database in the place of the present one, if it is fit |
-//! | a SQLite file of which only some tables are wanted | SQL that replaces these |
+//! | a SQLite file of which only some tables are wanted | one transaction that copies these |
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::api::Refusal;
-use crate::replica::owner::Load;
+use crate::api::{LoadOptions, Refusal};
+use crate::replica::owner::{Load, LoadKind};
 use crate::replica::scratch::{Scratch, check_room, free_bytes};
 use crate::replica::upload::{Content, Upload, failed};
 use crate::sql::{
-    self, Answer, Extensions, Interest, Outcome, Request, Rows, Shape, Statement, Unfit, Value,
+    self, Extensions, Import, Interest, Request, Script, Shape, Statement, Tables, Unfit,
 };
 
 /// Data that is about to be loaded.
 pub(super) struct Preparation {
     pub(super) upload: Arc<Upload>,
-    /// If there are any, only these.
-    pub(super) tables: Vec<String>,
+    pub(super) options: LoadOptions,
+    /// Whether the cluster enforces foreign keys.
+    pub(super) foreign_keys: bool,
     /// Whether the database has nothing yet that a load could replace.
     pub(super) is_empty: bool,
     pub(super) page_bytes: u32,
@@ -40,27 +40,38 @@ impl Preparation {
     pub(super) fn run(self) -> Result<(Load, Vec<String>), Refusal> {
         let dir = self.upload.dir();
         let scratch = || Scratch::name(dir).map_err(|error| failed(&error));
-        let mut files = Vec::new();
-        let source = if self.upload.content()? == Content::Script {
-            let script = self.upload.text()?;
-            if !sql::writes_schema(&script) {
-                if !self.tables.is_empty() {
-                    return Err(Refusal::Unfit(NO_TABLES.to_owned()));
-                }
-                let request = alone(script, Shape::Execute);
-                return Ok((Load::Script(request, Interest::default()), Vec::new()));
+        let LoadOptions { tables, replace } = &self.options;
+        let is_script = self.upload.content()? == Content::Script;
+        let may_replace = replace.unwrap_or(!is_script || !tables.is_empty());
+        let only_if_empty = !may_replace && tables.is_empty();
+        let (mut files, mut remarks) = (Vec::new(), Vec::new());
+        let source = if is_script {
+            let script = Script::scan(self.upload.path()).map_err(unfit)?;
+            if !may_replace && tables.is_empty() && !script.writes_schema {
+                let kind = LoadKind::Import(Import::Script(script), Interest::default());
+                return Ok((self.into_load(kind, files), remarks));
             }
-            if !self.is_empty && self.tables.is_empty() {
-                return Err(Refusal::Unfit(NOT_EMPTY.to_owned()));
+            if only_if_empty && !self.is_empty {
+                return Err(Refusal::Unfit(WRITES_SCHEMA.to_owned()));
             }
             let built = scratch()?;
             let free = free_bytes(dir).map_err(Refusal::Busy)?;
             let room = free.saturating_sub(self.reserve_bytes) / (COPIES + 1);
             let size = (self.page_bytes, self.bytes_max.min(room));
             let (into, extensions) = (built.path().to_owned(), &self.extensions);
-            sql::build(&script, &into, size, extensions, self.time_max).map_err(unfit)?;
+            let result = sql::build(
+                &script,
+                &into,
+                size,
+                self.foreign_keys,
+                extensions,
+                self.time_max,
+            );
+            remarks = result.map_err(unfit)?;
             files.push(built);
             into
+        } else if only_if_empty && !self.is_empty {
+            return Err(Refusal::Unfit(NOT_EMPTY.to_owned()));
         } else {
             check_room(dir, self.upload.bytes()).map_err(Refusal::Busy)?;
             self.upload.path().to_owned()
@@ -76,19 +87,24 @@ impl Preparation {
         let fit = fit.map_err(unfit)?;
         files.push(converted);
         check_room(dir, fit.bytes.saturating_mul(COPIES)).map_err(Refusal::Busy)?;
-        let load = if self.tables.is_empty() {
-            self.database(fit.path, files)
+        let kind = if tables.is_empty() {
+            LoadKind::Database {
+                path: fit.path,
+                only_if_empty,
+            }
         } else {
-            let script = sql::tables_anew(&fit.path, &self.tables, &self.extensions);
-            let request = alone(script.map_err(unfit)?, Shape::Execute);
-            Load::Script(request, Interest::default())
+            // The foreign keys of these tables are checked against the live database instead.
+            remarks.clear();
+            let tables = Tables::select(&fit.path, tables, may_replace, &self.extensions);
+            LoadKind::Import(Import::Tables(tables.map_err(unfit)?), Interest::default())
         };
-        Ok((load, fit.remarks))
+        remarks.extend(fit.remarks);
+        Ok((self.into_load(kind, files), remarks))
     }
 
-    fn database(self, path: PathBuf, files: Vec<Scratch>) -> Load {
-        Load::Database {
-            path,
+    fn into_load(self, kind: LoadKind, files: Vec<Scratch>) -> Load {
+        Load {
+            kind,
             _files: (self.upload, files),
         }
     }
@@ -116,26 +132,10 @@ pub(super) fn alone(sql: String, shape: Shape) -> Request {
     }
 }
 
-/// Remarks as a result that clients of rqlite can read.
-pub(super) fn remarked(remarks: Vec<String>) -> Outcome {
-    let rows = remarks
-        .into_iter()
-        .map(|remark| vec![Value::Text(remark.into_bytes())]);
-    Outcome {
-        answer: Answer::Rows(Rows {
-            columns: vec!["remark".to_owned()],
-            types: vec!["text".to_owned()],
-            declared: vec![false],
-            values: rows.collect(),
-        }),
-        elapsed: Duration::ZERO,
-    }
-}
-
-const NO_TABLES: &str = "`tables` chooses from a SQLite file, and this is SQL";
-const NOT_EMPTY: &str = "this SQL writes the schema table, as dumps with full-text or R-tree \
-     tables do, and such a dump can only be loaded into an empty database. To add it to what is \
-     there, make a file of it (sqlite3 new.db < dump.sql) and name the tables: \
-     /db/load?tables=a,b with new.db";
+const NOT_EMPTY: &str = "the database is not empty, and replacing it was not requested";
+const WRITES_SCHEMA: &str = "this SQL writes the schema table, as dumps with full-text or R-tree \
+     tables do, so it cannot be added to a database that is not empty. Name the tables to load \
+     (/db/load?tables=a,b or wallaby import -tables a,b), or replace the whole database \
+     (/db/load?replace or wallaby import -replace)";
 /// The captured pages, the log, the WAL, and the main file once they are checkpointed.
 const COPIES: u64 = 4;

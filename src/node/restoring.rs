@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::running::{Inner, Node};
 use crate::api::blocking::blocking;
-use crate::api::{NotLed, Refusal, Served};
+use crate::api::{LoadOptions, NotLed, Refusal, Served};
 use crate::replica::upload::Upload;
 
 impl Node {
@@ -28,7 +28,8 @@ impl Node {
             return Err(Refusal::Failed("another one has come meanwhile".to_owned()));
         }
         let upload = Arc::new(upload);
-        let loaded = inner.load_in(turn, &upload, &[], None, timeout).await;
+        let options = LoadOptions::default();
+        let loaded = inner.load_in(turn, &upload, &options, None, timeout).await;
         loaded.map_err(refusal)
     }
 

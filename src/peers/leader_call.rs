@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::wire::LogIdMirror;
 use crate::api::caller::{Credentials, Permission};
 use crate::api::write_key::WriteKey;
-use crate::api::{Level, NotLed, Refusal, Served, WriteBrief};
+use crate::api::{Level, LoadOptions, NotLed, Refusal, Served, WriteBrief};
 use crate::sql::Request;
 
 /// Work for the leader. The authority that counts is the leader's, so the caller goes with it.
@@ -48,6 +48,13 @@ pub(crate) enum Work {
     StepDown { to: Option<String>, wait: bool },
     /// Give the replica of this name a vote.
     Promote { name: String },
+    /// A load with options that `Load` cannot express. An older leader cannot decode it, and so
+    /// never ignores them.
+    LoadWith {
+        bytes: u64,
+        options: LoadOptions,
+        key: Option<WriteKey>,
+    },
 }
 
 /// How statements are run.
@@ -113,7 +120,7 @@ impl Work {
                 Call::Request(_) => (&[Query, Execute], "Request"),
             },
             Self::ExecuteAll(_) => (&[Execute], "Execute"),
-            Self::Load { .. } => (&[Load], "load"),
+            Self::Load { .. } | Self::LoadWith { .. } => (&[Load], "load"),
             Self::ReadIndex(purpose) => match purpose {
                 Purpose::Backup => (&[Backup], "backup"),
                 Purpose::Query => (&[Query], "query"),
@@ -131,7 +138,10 @@ impl Work {
         match self {
             Self::Run { call, .. } => matches!(call, Call::Query(_)),
             Self::ReadIndex(_) | Self::Remove { .. } | Self::Promote { .. } => true,
-            Self::ExecuteAll(_) | Self::Load { .. } | Self::StepDown { .. } => false,
+            Self::ExecuteAll(_)
+            | Self::Load { .. }
+            | Self::LoadWith { .. }
+            | Self::StepDown { .. } => false,
         }
     }
 }

@@ -6,6 +6,7 @@
 
 mod checkpoints;
 mod groups;
+mod load;
 mod recorder;
 
 use std::path::PathBuf;
@@ -17,6 +18,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
 use checkpoints::Pace;
+pub(crate) use load::{Load, LoadKind};
 use recorder::Recorder;
 
 use super::arrival::Arrival;
@@ -27,8 +29,6 @@ use super::parts::{StagedParts, all_pages, first_hash};
 use super::proposer::Ticket;
 use super::receipts::Receipts;
 use super::repair::{Repairs, wait_mended};
-use super::scratch::Scratch;
-use super::upload::Upload;
 use crate::api::counters::{Counters, NodeCounter};
 use crate::api::error::Error;
 use crate::api::health::Health;
@@ -103,18 +103,6 @@ pub(crate) trait Groups: Send + Sync {
 /// Runs requests as one transaction; `None`: there is no database.
 pub(crate) type RunGroup<'a> =
     dyn FnMut(Vec<Request>, &[Interest], &Ticket) -> Option<GroupEnd> + 'a;
-
-/// What is loaded.
-pub(crate) enum Load {
-    /// A SQLite file that was found fit.
-    Database {
-        path: PathBuf,
-        /// The file is one of these, and goes with them.
-        _files: (Arc<Upload>, Vec<Scratch>),
-    },
-    /// A long SQL text, for as long as somebody waits.
-    Script(Request, Interest),
-}
 
 /// What the owner needs besides its jobs.
 pub(crate) struct OwnerContext {
@@ -284,7 +272,8 @@ impl OwnerThread {
                 self.checkpoint_when_due();
             }
             Job::Load { load, ticket, done } => {
-                let end = self.run_load(load, ticket);
+                let end = self.run_load(&load, &ticket);
+                drop(load);
                 self.publish_extent();
                 let _ = done.send(end);
                 self.checkpoint_when_due();

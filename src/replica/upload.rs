@@ -186,24 +186,6 @@ impl Upload {
         self.scratch.path()
     }
 
-    /// All of it as text. Blocks.
-    pub(crate) fn text(&self) -> Result<String, Refusal> {
-        if self.bytes > SCRIPT_BYTES_MAX {
-            let what = format!(
-                "{} bytes of SQL are more than the {SCRIPT_BYTES_MAX} that are taken at once; \
-                 load a SQLite file, or less at a time",
-                self.bytes
-            );
-            return Err(Refusal::TooLarge(what));
-        }
-        let bytes = std::fs::read(self.path()).map_err(|error| failed(&error))?;
-        let neither = || Refusal::Unfit(NEITHER.to_owned());
-        if bytes.contains(&0) {
-            return Err(neither());
-        }
-        String::from_utf8(bytes).map_err(|_| neither())
-    }
-
     /// A run of its bytes; empty at the end. Blocks.
     pub(crate) fn run(&self, from: u64) -> io::Result<Vec<u8>> {
         let mut run = vec![0; BUFFER_BYTES];
@@ -225,11 +207,8 @@ pub(crate) fn failed(error: &dyn std::fmt::Display) -> Refusal {
 }
 
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
-const NEITHER: &str = "neither a SQLite file nor SQL in UTF-8";
 /// One write, one frame between nodes.
 const BUFFER_BYTES: usize = 1 << 20;
-/// SQL is held in memory, twice for a while.
-const SCRIPT_BYTES_MAX: u64 = 256 << 20;
 
 #[cfg(test)]
 mod tests {

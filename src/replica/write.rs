@@ -19,7 +19,7 @@ use tokio::sync::{Semaphore, oneshot};
 use super::clients::{Clients, Waiter, answer, deliver, doubtful};
 use super::flight::Discard;
 use super::gathering::Gathering;
-use super::owner::{GroupEnd, Groups, Job, Load, Owner, RunGroup};
+use super::owner::{GroupEnd, Groups, Job, Load, LoadKind, Owner, RunGroup};
 use super::proposer::Ticket;
 use super::receipts::{Past, Receipts};
 use super::stages::{Stage, Stages};
@@ -345,9 +345,9 @@ impl WriteQueue {
     ) -> Result<(Reply, Option<u64>), NotLed> {
         self.stages.add(Stage::Grouped, 1);
         // A database is copied as a whole, and may be committed at any time.
-        let interest = match &load {
-            Load::Script(_, interest) => Some(interest.clone()),
-            Load::Database { .. } => None,
+        let interest = match &load.kind {
+            LoadKind::Import(_, interest) => Some(interest.clone()),
+            LoadKind::Database { .. } => None,
         };
         let _waiting = interest.as_ref().map(Interest::waiting);
         let (waiter, answered) = Waiter::new(None, key, None);

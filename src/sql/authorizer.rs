@@ -5,6 +5,7 @@
 //! so the mode has to be right when a statement *runs*, not only when it is prepared. That
 //! holds for our own control statements too.
 
+use std::collections::BTreeSet;
 use std::ffi::c_int;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
@@ -105,6 +106,8 @@ pub(crate) struct Guard {
     /// From then on statements are given up.
     give_up_at: Mutex<Option<Instant>>,
     has_given_up: AtomicBool,
+    /// During a load: the tables that its statements write, in lower case.
+    written_tables: Mutex<Option<BTreeSet<String>>>,
 }
 
 impl Guard {
@@ -129,6 +132,7 @@ impl Guard {
             has_given_way: AtomicBool::new(false),
             give_up_at: Mutex::new(None),
             has_given_up: AtomicBool::new(false),
+            written_tables: Mutex::new(None),
         })
     }
 
@@ -292,8 +296,33 @@ impl Guard {
         }
     }
 
+    /// Starts recording which tables are written by the statements compiled from now on.
+    pub(crate) fn record_written_tables(&self) {
+        *self.written_tables.lock() = Some(BTreeSet::new());
+    }
+
+    /// Stops recording, and returns the names in lower case.
+    pub(crate) fn take_written_tables(&self) -> BTreeSet<String> {
+        self.written_tables.lock().take().unwrap_or_default()
+    }
+
+    fn record_write(&self, action: &Action<'_>) {
+        let table = match action.code {
+            ffi::SQLITE_INSERT
+            | ffi::SQLITE_UPDATE
+            | ffi::SQLITE_DELETE
+            | ffi::SQLITE_DROP_TABLE => action.first,
+            ffi::SQLITE_ALTER_TABLE => action.second,
+            _ => return,
+        };
+        if let Some(tables) = &mut *self.written_tables.lock() {
+            tables.insert(text(table).to_ascii_lowercase());
+        }
+    }
+
     /// The authorizer: whether the action is allowed. A refusal's reason is kept.
     pub(crate) fn verdict(&self, action: &Action<'_>) -> Permit {
+        self.record_write(action);
         if action.code == ffi::SQLITE_SAVEPOINT {
             *self.savepoint.lock() = savepoint_action(action);
         }

@@ -13,6 +13,7 @@
 //! | `readers`, `reader`, `prompt` | queries |
 //! | `statement`, `raw`, `values`, `result_rows` | one statement, and what it answers |
 //! | `load`, `vet`, `integrity`, `dump`, `rebuild`, `private` | whole databases |
+//! | `script`, `splitter`, `tables`, `violations`, `schema` | loads of SQL and of tables |
 //!
 //! What it must never do: touch a file of the database past SQLite, or know of other nodes.
 
@@ -39,14 +40,18 @@ mod readers;
 mod rebuild;
 mod result_rows;
 mod schema;
+mod script;
 mod settings;
+mod splitter;
 mod statement;
 mod statement_cache;
 mod syntax;
+mod tables;
 mod temporary;
 mod tokens;
 mod values;
 mod vet;
+mod violations;
 mod writer;
 
 pub use dump::{DumpError, dump};
@@ -56,9 +61,11 @@ pub use interest::{Interest, Waiting};
 pub use limits::Limits;
 pub use private::{JournalMode, compact, set_journal_mode};
 pub use readers::{Done, Full, Readers, ReadersLoad, ReadersOptions, STACK_BYTES, Unread};
-pub use rebuild::{build, tables_anew, writes_schema};
+pub use rebuild::build;
+pub use script::Script;
 pub use syntax::Syntax;
+pub use tables::Tables;
 pub use temporary::keep_temporary_files_in;
 pub use values::{Answer, Outcome, Parameter, Reply, Request, Rows, Shape, Statement, Value};
 pub use vet::{Fit, MAGIC, Unfit, vet};
-pub use writer::{GroupEnd, SetupError, SqlCommit, Writer, WriterOptions};
+pub use writer::{GroupEnd, Import, SetupError, SqlCommit, Writer, WriterOptions};

@@ -10,6 +10,7 @@ use super::counters::CounterTracker;
 use super::extensions::Extensions;
 use super::failure::{Failure, explain_full};
 use super::private::{self, Origin};
+use super::schema::strings;
 use super::values::Reply;
 use super::writer::{GroupEnd, SqlCommit, Writer};
 
@@ -20,9 +21,14 @@ impl Writer {
     /// Replaces the whole database by the one at `source`, which was found fit (see
     /// [`vet`](super::vet())), as one transaction of its own: all readers see the old one or the
     /// new one. Memory does not grow with it but for a few bytes per page. The counters begin at
-    /// zero again.
-    pub fn replace(&mut self, connection: &mut Connection, source: &Path) -> GroupEnd {
-        let (reply, sql_commit) = match copy(source, connection) {
+    /// zero again. With `only_if_empty`, a database that has a schema is left unchanged.
+    pub fn replace(
+        &mut self,
+        connection: &mut Connection,
+        source: &Path,
+        only_if_empty: bool,
+    ) -> GroupEnd {
+        let (reply, sql_commit) = match copy(source, connection, only_if_empty) {
             Ok(()) => {
                 self.executor.counters = CounterTracker::new();
                 (Reply::default(), SqlCommit::Done)
@@ -48,7 +54,12 @@ impl Writer {
 
 /// The pages go through the writing connection's pager, so that the shim captures them like those
 /// of any transaction.
-fn copy(source: &Path, connection: &mut Connection) -> Result<(), Failure> {
+fn copy(source: &Path, connection: &mut Connection, only_if_empty: bool) -> Result<(), Failure> {
+    let objects = "SELECT name FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*' LIMIT 1";
+    if only_if_empty && let [name] = &strings(connection, objects, &[])?[..] {
+        let why = format!("the database is no longer empty (it has {name}); nothing was loaded");
+        return Err(Failure::new(ffi::SQLITE_ERROR, why));
+    }
     // Only its pages are read: none of its SQL runs.
     let extensions = Extensions::default();
     let source = private::open(source, Origin::Received, &extensions, COPY_TIME_MAX)

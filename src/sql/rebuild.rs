@@ -5,104 +5,59 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use rusqlite::fallible_iterator::FallibleIterator as _;
+use rusqlite::Connection;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
-use rusqlite::{Batch, Connection};
 
 use super::dump::{self, DumpError};
 use super::extensions::Extensions;
-use super::tokens;
-use super::vet::{Unfit, damaged};
+use super::failure::Failure;
+use super::pragmas::{self, Treatment};
+use super::schema::{each_row, strings};
+use super::script::Script;
+use super::vet::Unfit;
+use super::violations::Violations;
 use pages::Error;
 
 /// Makes a database of at most `bytes_max` in a new file by running a script, as
-/// `sqlite3 into < script` would. This is how dumps are read that write the schema table, which
-/// nobody may on the cluster's connection.
+/// `sqlite3 into < script` would. This is used for dumps that replace the database, and for those
+/// that write the schema table. `foreign_keys` is the initial setting. Returns remarks for the
+/// client.
 ///
 /// # Errors
 ///
 /// `Unsupported`: the script failed. `Failed`.
 pub fn build(
-    script: &str,
+    script: &Script,
     into: &Path,
     (page_bytes, bytes_max): (u32, u64),
+    foreign_keys: bool,
     extensions: &Extensions,
     time_max: Duration,
-) -> Result<(), Unfit> {
+) -> Result<Vec<String>, Unfit> {
     let connection = begin(into, (page_bytes, bytes_max), extensions, time_max)?;
-    let mut batch = Batch::new(&connection, script);
-    loop {
-        let failed = |error: rusqlite::Error| Unfit::Unsupported(error.to_string());
-        let Some(mut statement) = batch.next().map_err(failed)? else {
-            return Ok(());
-        };
-        let run = statement.raw_query().map(|_| Ok(())).count();
-        if let Err(error) = run {
-            let sql = statement.expanded_sql().unwrap_or_default();
-            let sql: String = sql.chars().take(SHOWN_CHARACTERS).collect();
-            return Err(Unfit::Unsupported(format!("{error}, at: {sql}")));
-        }
+    let summary = script.run(&connection, foreign_keys, |statement| {
+        each_row(&connection, &statement.sql, |_| Ok(())).map_err(|failure: Failure| {
+            let sql: String = statement
+                .sql
+                .trim()
+                .chars()
+                .take(SHOWN_CHARACTERS)
+                .collect();
+            Failure::new(failure.code, format!("{failure}, at: {sql}"))
+        })?;
+        Ok(!connection.is_autocommit())
+    });
+    let mut summary = summary.map_err(|failure| Unfit::Unsupported(failure.message))?;
+    if strings(&connection, "PRAGMA page_count", &[])? == ["0"] {
+        let why = "the SQL creates nothing; the database was not changed";
+        return Err(Unfit::Unsupported(why.to_owned()));
     }
-}
-
-/// Whether a script can only be run by [`build`].
-#[must_use]
-pub fn writes_schema(script: &str) -> bool {
-    tokens::writes_schema(script)
-}
-
-/// SQL that puts tables of the database at `from`, which nobody else uses, in the place of those
-/// that have their names.
-///
-/// # Errors
-///
-/// `Unsupported`: it has no such table, or the text would be too long. `Damaged`, `Failed`.
-pub fn tables_anew(
-    from: &Path,
-    tables: &[String],
-    extensions: &Extensions,
-) -> Result<String, Unfit> {
-    let names = || -> rusqlite::Result<Vec<String>> {
-        let connection = Connection::open(from)?;
-        let names = "SELECT name FROM sqlite_schema \
-                     WHERE type = 'table' AND name NOT LIKE 'sqlite_%' ORDER BY name";
-        let mut names = connection.prepare(names)?;
-        names.query_map((), |row| row.get(0))?.collect()
-    };
-    let names = names().map_err(|error| damaged(error.into()))?;
-    if let Some(missing) = tables.iter().find(|table| !names.contains(table)) {
-        let names = names.join(", ");
-        return Err(Unfit::Unsupported(format!(
-            "the file has no table {missing}; it has {names}"
-        )));
+    let violations = Violations::find(&connection, |_| true)?;
+    match violations.rejection(&Violations::default()) {
+        Some(why) if summary.enforces_foreign_keys => return Err(Unfit::Unsupported(why)),
+        _ => summary.remarks.extend(violations.remarks()),
     }
-    let mut script = Script(Vec::new());
-    dump::write(from, tables, extensions, &mut script, true).map_err(undumped)?;
-    let drop = |table: &String| {
-        let table = table.replace('"', "\"\"");
-        format!("DROP TABLE IF EXISTS \"{table}\";\n")
-    };
-    let drops: String = tables.iter().map(drop).collect();
-    let script = String::from_utf8_lossy(&script.0);
-    Ok(script.replacen(BEGIN, &format!("{BEGIN}{drops}"), 1))
-}
-
-/// A text that is held in memory, twice for a while.
-struct Script(Vec<u8>);
-
-impl Write for Script {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.0.len() + bytes.len() > SCRIPT_BYTES_MAX {
-            let why = format!("more than {} MiB of SQL", SCRIPT_BYTES_MAX >> 20);
-            return Err(io::Error::other(why));
-        }
-        self.0.extend_from_slice(bytes);
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
+    Ok(summary.remarks)
 }
 
 fn undumped(error: DumpError) -> Unfit {
@@ -128,16 +83,8 @@ pub(super) fn in_utf8(
         text: Vec::new(),
         left_out: Vec::new(),
     };
-    dump::write(from, &[], extensions, &mut runner, false).map_err(undumped)?;
-    let left_out = runner.left_out;
-    let source = Connection::open(from).map_err(|error| damaged(error.into()))?;
-    for name in ["application_id", "user_version"] {
-        let copied = source
-            .pragma_query_value(None, name, |row| row.get::<_, i64>(0))
-            .and_then(|value| connection.pragma_update(None, name, value));
-        copied.map_err(|error| damaged(error.into()))?;
-    }
-    Ok(left_out)
+    dump::dump(from, &[], extensions, &mut runner).map_err(undumped)?;
+    Ok(runner.left_out)
 }
 
 /// Runs the statements of a dump, each of which ends with a write that ends a line.
@@ -188,6 +135,7 @@ fn begin(
         let set = format!("PRAGMA max_page_count={pages_max}");
         connection.query_row(&set, (), |_| Ok(()))?;
         connection.execute_batch("PRAGMA journal_mode=MEMORY; PRAGMA synchronous=OFF;")?;
+        connection.execute_batch("PRAGMA foreign_keys=OFF")?;
         let deadline = Instant::now() + time_max;
         let is_late = move || Instant::now() >= deadline;
         connection.progress_handler(PROGRESS_INSTRUCTIONS, Some(is_late))?;
@@ -208,22 +156,22 @@ fn judge(context: AuthContext<'_>) -> Authorization {
         AuthAction::Pragma {
             pragma_name,
             pragma_value: Some(_),
-        } if !PRAGMAS.contains(&pragma_name) => Authorization::Ignore,
+        } if !is_allowed(pragma_name) => Authorization::Ignore,
         _ => Authorization::Allow,
     }
 }
 
-/// How the transaction of a dump begins.
-const BEGIN: &str = "BEGIN TRANSACTION;\n";
+/// Allows the pragmas that take effect on the cluster's connection, and `writable_schema`.
+fn is_allowed(pragma: &str) -> bool {
+    let treatment = pragmas::treat(pragma, Some(""), false);
+    matches!(
+        treatment,
+        Treatment::Run | Treatment::Change | Treatment::RunUntil(_)
+    ) || pragma.eq_ignore_ascii_case("writable_schema")
+}
+
 /// Enough to find a statement again.
 const SHOWN_CHARACTERS: usize = 80;
 /// The most that a database grows by in UTF-8, with room for half-full pages.
 const GROWTH: u64 = 4;
-const SCRIPT_BYTES_MAX: usize = 256 << 20;
-const PRAGMAS: [&str; 4] = [
-    "application_id",
-    "foreign_keys",
-    "user_version",
-    "writable_schema",
-];
 const PROGRESS_INSTRUCTIONS: std::ffi::c_int = 10_000;

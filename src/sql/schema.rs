@@ -1,5 +1,6 @@
 //! Internal queries on a database's schema, whose names and text need not be valid UTF-8.
 
+use std::collections::BTreeSet;
 use std::ffi::CString;
 
 use rusqlite::{Connection, ffi};
@@ -58,4 +59,10 @@ pub(super) fn text_of(row: &Prepared, column: usize) -> String {
         Value::Integer(value) => value.to_string(),
         Value::Null | Value::Real(_) => String::new(),
     }
+}
+
+/// The names of all tables, in lower case.
+pub(super) fn table_names(connection: &Connection) -> Result<BTreeSet<String>, Failure> {
+    let sql = "SELECT lower(name) FROM main.sqlite_schema WHERE type = 'table'";
+    Ok(strings(connection, sql, &[])?.into_iter().collect())
 }

@@ -49,14 +49,14 @@ pub(crate) struct Scope {
 /// Runs the texts of clients on one connection, which it must not outlive.
 #[derive(Debug)]
 pub(crate) struct Executor {
-    guard: Arc<Guard>,
+    pub(crate) guard: Arc<Guard>,
     /// Our own transactions and savepoints.
     pub(crate) control: Control,
     /// The counters to report.
     pub(crate) counters: CounterTracker,
     cache: StatementCache,
     pub(crate) settings: Settings,
-    limits: Limits,
+    pub(crate) limits: Limits,
     /// Those of all other texts, while one runs that needs its own.
     usual_limits: Option<Limits>,
     /// What clients have open themselves.

@@ -27,3 +27,18 @@ fn set(dir: &Path) -> Result<(), String> {
         .pragma_update(None, "temp_store_directory", dir)
         .map_err(|error| error.to_string())
 }
+
+/// Does something for which SQLite needs room by the size of a table or of the database: in files,
+/// not in memory. Files are the wrong place for everything else, such as the journals of
+/// savepoints, which only memory gives back as savepoints are released. Not inside a transaction.
+pub(crate) fn with_files<T>(
+    connection: &Connection,
+    work: impl FnOnce() -> T,
+) -> rusqlite::Result<T> {
+    connection.execute_batch("PRAGMA temp_store=FILE")?;
+    let done = work();
+    if let Err(error) = connection.execute_batch("PRAGMA temp_store=MEMORY") {
+        tracing::warn!(%error, "the journals of savepoints will be files");
+    }
+    Ok(done)
+}

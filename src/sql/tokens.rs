@@ -15,7 +15,8 @@ pub(crate) enum Token<'s> {
 }
 
 impl Token<'_> {
-    fn is_word(self, word: &str) -> bool {
+    /// Whether this is the given keyword, in any case.
+    pub(crate) fn is_word(self, word: &str) -> bool {
         matches!(self, Self::Word(text) if text.eq_ignore_ascii_case(word))
     }
 }
@@ -265,7 +266,7 @@ pub(crate) fn foreign_keys_set_by(sql: &str) -> Option<bool> {
 }
 
 /// The name of a pragma in small letters, what follows it, and the rest.
-fn pragma(mut tokens: Tokens<'_>) -> Option<(String, Option<Token<'_>>, Tokens<'_>)> {
+pub(crate) fn pragma(mut tokens: Tokens<'_>) -> Option<(String, Option<Token<'_>>, Tokens<'_>)> {
     let mut name = tokens.next();
     let mut next = tokens.next();
     if next == Some(Token::Symbol(b'.')) {

@@ -129,3 +129,22 @@ pub struct Reply {
     /// pragma`.
     pub error: Option<String>,
 }
+
+impl Reply {
+    /// Appends the remarks on a load, if any, as a result that clients of rqlite can read.
+    pub fn add_remarks(&mut self, remarks: Vec<String>) {
+        if remarks.is_empty() {
+            return;
+        }
+        let row = |remark: String| vec![Value::Text(remark.into_bytes())];
+        self.outcomes.push(Outcome {
+            answer: Answer::Rows(Rows {
+                columns: vec!["remark".to_owned()],
+                types: vec!["text".to_owned()],
+                declared: vec![false],
+                values: remarks.into_iter().map(row).collect(),
+            }),
+            elapsed: Duration::ZERO,
+        });
+    }
+}

@@ -15,6 +15,7 @@
 //! whatever it had done. Once it has run it is sealed, and giving it up costs the others nothing.
 
 mod alone;
+mod import;
 mod request;
 mod skips;
 mod touch;
@@ -33,8 +34,10 @@ use super::functions;
 use super::interest::{Interest, Sealing};
 use super::limits::Limits;
 use super::statement::{Executor, Scope};
+use super::temporary::with_files;
 use super::tokens;
 use super::values::{Reply, Request, Shape};
+pub use import::Import;
 use skips::{Skip, Skips};
 
 /// How the writer's connection is set up.
@@ -422,18 +425,6 @@ impl Writer {
         self.lacked_space = failure.code == NO_SPACE;
         Attempt::Failed(failure.message)
     }
-}
-
-/// Does something for which SQLite needs room by the size of a table or of the database: in files,
-/// not in memory. Files are the wrong place for everything else, such as the journals of
-/// savepoints, which only memory gives back as savepoints are released. Not inside a transaction.
-fn with_files<T>(connection: &Connection, work: impl FnOnce() -> T) -> rusqlite::Result<T> {
-    connection.execute_batch("PRAGMA temp_store=FILE")?;
-    let done = work();
-    if let Err(error) = connection.execute_batch("PRAGMA temp_store=MEMORY") {
-        tracing::warn!(%error, "the journals of savepoints will be files");
-    }
-    Ok(done)
 }
 
 /// The reply to a request that nobody waits for.

@@ -37,7 +37,7 @@ pub fn load(data: &[u8]) -> Reached {
         format!("PRAGMA page_size = {page_bytes}; PRAGMA journal_mode = WAL; CREATE TABLE old(a);");
     here.execute_batch(&set_up).expect("a database");
     let mut writer = Writer::new(&here, &WriterOptions::default()).expect("a connection");
-    let end = writer.replace(&mut here, &fit.path);
+    let end = writer.replace(&mut here, &fit.path, false);
     assert_eq!(end.sql_commit, SqlCommit::Done);
     assert_eq!(end.replies[0].error, None, "it was found fit");
     drop(writer);

@@ -46,7 +46,7 @@ async function restore(event) {
   button.disabled = true;
   await report(find("restore-message"), "Restoring, please wait ...", async () => {
     const options = { type: "application/octet-stream" };
-    const body = await post(boots ? "boot" : "db/load", file, options);
+    const body = await post(boots ? "boot" : "db/load?replace", file, options);
     const answer = body.trim() ? parse(body) : {};
     const error = answer.error || answer.results?.find((result) => result.error)?.error;
     if (error) throw new Error(error);

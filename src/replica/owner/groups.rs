@@ -1,13 +1,12 @@
-//! Groups and loads on the owner thread, and what becomes of them when a page they need is damaged.
+//! Groups on the owner thread, and what becomes of them when a page they need is damaged.
 
 use std::cell::Cell;
-use std::slice;
 
 use super::super::gate::Landed;
 use super::super::proposer::Ticket;
-use super::super::receipts::{Past, note};
+use super::super::receipts::note;
 use super::super::repair::wait_mended;
-use super::{DatabaseState, GroupEnd, Load, OwnerThread};
+use super::{DatabaseState, GroupEnd, OwnerThread};
 use crate::api::Refusal;
 use crate::pages::Damage;
 use crate::sql::{Interest, Reply, Request, SqlCommit, Writer};
@@ -110,51 +109,10 @@ impl OwnerThread {
         };
         Some((end, damage))
     }
-
-    pub(super) fn run_load(&mut self, load: Load, ticket: Ticket) -> Option<GroupEnd> {
-        // An earlier attempt may have been committed while this one was made ready.
-        let key = ticket.clients.keys().first().copied().flatten();
-        if let Some(Past::Done(reply, _)) = key.map(|key| self.context.receipts.past(key)) {
-            return Some(GroupEnd {
-                replies: vec![reply],
-                rest: Vec::new(),
-                sql_commit: SqlCommit::Done,
-                landed: Landed::default(),
-                is_stepwise: false,
-                refusal: None,
-            });
-        }
-        let (path, _files) = match load {
-            Load::Script(request, interest) => {
-                return self.run_group(vec![request], slice::from_ref(&interest), &ticket);
-            }
-            Load::Database { path, _files } => (path, _files),
-        };
-        let DatabaseState::Open(open) = &mut self.state else {
-            return None;
-        };
-        let _ = open.database.take_damage();
-        let keys = ticket.clients.keys();
-        self.context.desk.open(ticket);
-        let annotation = note(&keys, &[], &[Reply::default()]);
-        self.context.desk.annotate(annotation);
-        // SQLite reads each page before it replaces it; whatever it finds there is of no matter.
-        open.database.be_lenient(true);
-        let end = open.writer.replace(open.database.connection_mut(), &path);
-        open.database.be_lenient(false);
-        Some(GroupEnd {
-            replies: end.replies,
-            rest: Vec::new(),
-            sql_commit: end.sql_commit,
-            landed: self.context.desk.close(),
-            is_stepwise: false,
-            refusal: None,
-        })
-    }
 }
 
 /// Whether nothing of a group was proposed.
-fn is_undone(landed: &Landed) -> bool {
+pub(super) fn is_undone(landed: &Landed) -> bool {
     landed.committed.is_none() && landed.discarded.is_none()
 }
 
@@ -170,4 +128,4 @@ fn with_rest(end: GroupEnd, mut requests: Vec<Request>, left_out: Vec<Request>) 
 }
 
 /// How many damaged pages one group waits for.
-const MENDINGS_MAX: usize = 16;
+pub(super) const MENDINGS_MAX: usize = 16;

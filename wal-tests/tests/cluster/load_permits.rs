@@ -32,8 +32,14 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 async fn load(node: Node, caller: Option<Credentials>) -> Result<Served, Refusal> {
     let upload = node.upload().await?;
     let upload = upload.push(b"CREATE TABLE loaded(a)").await?;
-    node.load(upload.finish().await?, Vec::new(), None, TIMEOUT, caller)
-        .await
+    node.load(
+        upload.finish().await?,
+        Default::default(),
+        None,
+        TIMEOUT,
+        caller,
+    )
+    .await
 }
 
 async fn back_up(node: Node, caller: Option<Credentials>) -> Result<usize, Refusal> {

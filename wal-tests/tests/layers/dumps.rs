@@ -6,7 +6,7 @@ use std::time::Duration;
 use rusqlite::Connection;
 use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
-use wallaby::sql::{Extensions, build, dump};
+use wallaby::sql::{Extensions, Script, build, dump};
 
 /// A schema each, and how a row `{n}` gets in. What has no rows of its own comes after what it needs.
 const KINDS: [(&str, &str); 12] = [
@@ -151,16 +151,20 @@ fn a_dump_of_any_tables_loads_as_the_same() {
         let dir = scratch::on_disk();
         let (before, after) = (dir.path().join("before"), dir.path().join("after"));
         let database = Connection::open(&before).unwrap();
+        database.execute_batch("PRAGMA user_version=1").unwrap();
         fill(&database, &mut random);
         database.close().unwrap();
         let expected = content(&before);
         let (mut script, extensions) = (Vec::new(), Extensions::default());
         dump(&before, &[], &extensions, &mut script).unwrap();
         let script = String::from_utf8(script).unwrap();
+        let file = dir.path().join("dump.sql");
+        std::fs::write(&file, &script).unwrap();
         let made = build(
-            &script,
+            &Script::scan(&file).unwrap(),
             &after,
             (4096, 1 << 30),
+            true,
             &extensions,
             Duration::from_secs(60),
         );

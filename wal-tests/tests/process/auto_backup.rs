@@ -185,14 +185,20 @@ fn a_deposed_leader_restores_nothing_over_what_was_acknowledged() {
 
 #[test]
 fn sql_that_fails_is_not_called_restored() {
-    for (begin, said) in [("", "only a part"), ("BEGIN;", "tried again")] {
+    for begin in ["", "BEGIN;"] {
         let file = tempfile::NamedTempFile::new().unwrap();
         let sql = format!("{begin} CREATE TABLE t(v); INSERT INTO missing VALUES(1);");
         fs::write(file.path(), sql).unwrap();
         let flags = ["-auto-restore", file.path().to_str().unwrap()];
         let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &flags);
         cluster.start_node(0);
-        cluster.wait_log(0, said);
         cluster.wait_log(0, "no such table: missing");
+        // This would fail if the first attempt had left its table behind.
+        fs::write(file.path(), "CREATE TABLE t AS SELECT 7;").unwrap();
+        cluster.wait_ready(0);
+        let rows = cluster
+            .client()
+            .query(cluster.address(0), "weak", "SELECT * FROM t");
+        assert_eq!(rows.unwrap(), [[json!(7)]]);
     }
 }

@@ -375,4 +375,13 @@ fn a_value_longer_than_most_is_loaded_read_changed_and_dumped() {
     assert_eq!(rows(&cluster, "SELECT id FROM t WHERE v > 'e'"), json!([]));
     let dump = client.download(address, "/db/backup?fmt=sql").unwrap();
     assert!(dump.bytes.len() > 140_000_000 && dump.bytes.ends_with(b"COMMIT;\n"));
+    let _ = client.execute_sql(address, "DROP TABLE t").expect_success();
+    let loaded = client
+        .post(address, "/db/load", "text/plain", &dump.bytes)
+        .unwrap();
+    assert!(!loaded.body.contains("error"), "{}", loaded.body);
+    assert_eq!(
+        rows(&cluster, "SELECT octet_length(v) FROM t"),
+        json!([[70_000_003]])
+    );
 }

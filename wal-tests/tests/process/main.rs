@@ -41,6 +41,7 @@ mod leadership;
 mod left_behind;
 mod load;
 mod load_cluster;
+mod loads;
 mod local_faults;
 mod logging;
 mod members;

@@ -1,0 +1,167 @@
+//! SQL text that is loaded as a whole.
+//!
+//! `PRAGMA foreign_keys` in a script applies to that script only. While it is on, INSERT, UPDATE
+//! and DELETE run their foreign key actions, but violations are left to the caller's check at the
+//! end. DROP TABLE never runs them: replacing a parent table must not delete child rows.
+
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use rusqlite::config::DbConfig;
+use rusqlite::{Connection, ffi};
+
+use super::failure::Failure;
+use super::pragmas::is_on;
+use super::schema::prepare;
+use super::splitter::Splitter;
+use super::tokens::{self, Keyword, Token, Tokens};
+use super::values::Statement;
+use super::vet::Unfit;
+use pages::Error;
+
+const UNTERMINATED: &str = "the SQL ends inside a transaction (BEGIN without COMMIT), so the file \
+     is probably truncated; nothing was loaded";
+const FAILED_DUMP: &str = "the dump ends with \"ROLLBACK; -- due to errors\": sqlite3 could not \
+     read all of its source database; nothing was loaded";
+const VACUUM_SKIPPED: &str = "VACUUM was skipped because a load is one transaction";
+
+/// A file of SQL statements.
+#[derive(Debug)]
+pub struct Script {
+    path: PathBuf,
+    /// Whether it writes the schema table, which only [`build`](super::build) allows.
+    pub writes_schema: bool,
+    pub(super) has_disallowed_pragma: bool,
+}
+
+/// The result of running all statements of a load.
+#[derive(Default)]
+pub(super) struct Summary {
+    /// Whether anything was written while foreign keys were on.
+    pub(super) enforces_foreign_keys: bool,
+    pub(super) remarks: Vec<String>,
+}
+
+impl Script {
+    /// Reads through the file without running it.
+    ///
+    /// # Errors
+    ///
+    /// `Unsupported` if the file is not SQL text; `Failed` if it cannot be read.
+    pub fn scan(path: &Path) -> Result<Self, Unfit> {
+        let unfit = |error: io::Error| match error.kind() {
+            ErrorKind::InvalidData => Unfit::Unsupported(error.to_string()),
+            _ => Unfit::Failed(Error::io("read", path, error)),
+        };
+        let mut script = Self {
+            path: path.to_owned(),
+            writes_schema: false,
+            has_disallowed_pragma: false,
+        };
+        let mut splitter = Splitter::open(path).map_err(unfit)?;
+        while let Some(sql) = splitter.next_statement().map_err(unfit)? {
+            if tokens::keyword(&sql) != Keyword::Change {
+                script.writes_schema |= tokens::writes_schema(&sql);
+                script.has_disallowed_pragma |= tokens::has_disallowed_pragma(&sql);
+            }
+        }
+        Ok(script)
+    }
+
+    /// Passes each statement to `execute`, which runs it on `connection` and returns whether the
+    /// script has a transaction open. The connection must not enforce foreign keys itself. After an
+    /// error the caller must discard all changes.
+    pub(super) fn run(
+        &self,
+        connection: &Connection,
+        mut foreign_keys: bool,
+        mut execute: impl FnMut(&Statement) -> Result<bool, Failure>,
+    ) -> Result<Summary, Failure> {
+        let unread = |error| Failure::new(ffi::SQLITE_IOERR, format!("cannot read SQL: {error}"));
+        let mut splitter = Splitter::open(&self.path).map_err(unread)?;
+        let mut summary = Summary::default();
+        let (mut in_transaction, mut keyword) = (false, Keyword::Other);
+        while let Some(sql) = splitter.next_statement().map_err(unread)? {
+            if keyword == Keyword::Rollback && sql.starts_with(" -- due to errors") {
+                return Err(Failure::new(ffi::SQLITE_ERROR, FAILED_DUMP));
+            }
+            keyword = tokens::keyword(&sql);
+            if tokens::is_blank(&sql) || clears_missing_sequence(connection, &sql) {
+                continue;
+            }
+            if let Some(is_on) = foreign_keys_pragma(&sql) {
+                // As in SQLite, the pragma has no effect inside a transaction.
+                if !in_transaction {
+                    foreign_keys = is_on;
+                }
+                continue;
+            }
+            if keyword == Keyword::Vacuum && !Tokens::new(&sql).any(|it| it.is_word("INTO")) {
+                summary.remarks = vec![VACUUM_SKIPPED.to_owned()];
+                continue;
+            }
+            let parameters = Vec::new();
+            let statement = Statement { sql, parameters };
+            let changes_rows = matches!(keyword, Keyword::Change | Keyword::With);
+            summary.enforces_foreign_keys |=
+                foreign_keys && (changes_rows || keyword == Keyword::Define);
+            in_transaction = if foreign_keys && changes_rows {
+                with_foreign_key_actions(connection, || execute(&statement))?;
+                in_transaction
+            } else {
+                execute(&statement)?
+            };
+        }
+        if in_transaction {
+            return Err(Failure::new(ffi::SQLITE_ERROR, UNTERMINATED));
+        }
+        Ok(summary)
+    }
+}
+
+/// Runs a statement with cascades and the other foreign key actions, ignoring violations.
+fn with_foreign_key_actions(
+    connection: &Connection,
+    mut execute: impl FnMut() -> Result<bool, Failure>,
+) -> Result<(), Failure> {
+    let needs_transaction = connection.is_autocommit();
+    if needs_transaction {
+        connection.execute_batch("BEGIN")?;
+    }
+    connection.execute_batch("PRAGMA defer_foreign_keys=ON")?;
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, true)?;
+    let result = execute();
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, false)?;
+    // This also resets SQLite's count of deferred violations.
+    connection.execute_batch("PRAGMA defer_foreign_keys=OFF")?;
+    match result {
+        // The parent table or its unique index may be created later in the script.
+        Err(failure) if failure.is_sql_error() && !connection.is_autocommit() => execute()?,
+        result => result?,
+    };
+    if needs_transaction {
+        connection.execute_batch("COMMIT")?;
+    }
+    Ok(())
+}
+
+/// The value that a statement assigns to `PRAGMA foreign_keys`.
+fn foreign_keys_pragma(sql: &str) -> Option<bool> {
+    let mut tokens = Tokens::new(sql);
+    tokens.next().filter(|token| token.is_word("PRAGMA"))?;
+    let (_, _, mut rest) = tokens::pragma(tokens)
+        .filter(|(name, ..)| matches!(name.as_str(), "foreign_keys" | "request_foreign_keys"))?;
+    rest.find_map(|token| match token {
+        Token::Word(value) | Token::Quoted(value) => Some(is_on(value)),
+        Token::Symbol(_) => None,
+    })
+}
+
+/// Dumps from sqlite3, rqlite and earlier versions of Wallaby clear `sqlite_sequence` even if they
+/// contain no AUTOINCREMENT table that would create it.
+fn clears_missing_sequence(connection: &Connection, sql: &str) -> bool {
+    matches!(
+        sql.trim(),
+        "DELETE FROM sqlite_sequence;" | "DELETE FROM \"sqlite_sequence\";"
+    ) && prepare(connection, sql).is_err_and(|failure| failure.is_sql_error())
+}

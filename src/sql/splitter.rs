@@ -1,0 +1,78 @@
+//! Reads a SQL file one statement at a time, so that memory is bounded by the longest statement.
+
+use std::fs::File;
+use std::io::{self, BufRead as _, BufReader, ErrorKind, Read as _, Take};
+use std::path::Path;
+
+use super::tokens::{Token, Tokens};
+
+const STATEMENT_BYTES_MAX: u64 = 256 << 20;
+
+/// The statements of a file.
+pub(super) struct Splitter(Take<BufReader<File>>);
+
+impl Splitter {
+    pub(super) fn open(path: &Path) -> io::Result<Self> {
+        Ok(Self(BufReader::new(File::open(path)?).take(0)))
+    }
+
+    /// The next statement with the comments before it. Fails with `InvalidData` if the file is not
+    /// text or the statement is too long.
+    pub(super) fn next_statement(&mut self) -> io::Result<Option<String>> {
+        self.0.set_limit(STATEMENT_BYTES_MAX);
+        let mut sql = self.segment()?;
+        // The body of a trigger contains semicolons, and ends with "; END".
+        let mut is_in_trigger = creates_trigger(&sql);
+        while is_in_trigger {
+            let segment = self.segment()?;
+            let first = Tokens::new(&segment).next();
+            is_in_trigger = first.is_some_and(|token| !token.is_word("END"));
+            sql.push_str(&segment);
+        }
+        Ok(Some(sql).filter(|sql| !sql.is_empty()))
+    }
+
+    /// Reads through the next semicolon outside quotes and comments, or to the end of the file.
+    fn segment(&mut self) -> io::Result<String> {
+        let mut text = Vec::new();
+        while let Some(byte) = self.peek()? {
+            self.0.consume(1);
+            text.push(byte);
+            let close = match byte {
+                b';' => break,
+                b'\'' | b'"' | b'`' => byte,
+                b'[' => b']',
+                b'-' if self.peek()? == Some(b'-') => b'\n',
+                b'/' if self.peek()? == Some(b'*') => {
+                    let body = text.len() + 1;
+                    while self.0.read_until(b'/', &mut text)? > 0 && !text[body..].ends_with(b"*/")
+                    {
+                    }
+                    continue;
+                }
+                _ => continue,
+            };
+            self.0.read_until(close, &mut text)?;
+        }
+        if self.0.limit() == 0 {
+            let mib = STATEMENT_BYTES_MAX >> 20;
+            let why = format!("a statement is longer than {mib} MiB; load a SQLite file instead");
+            return Err(io::Error::new(ErrorKind::InvalidData, why));
+        }
+        let text = String::from_utf8(text).ok().filter(|it| !it.contains('\0'));
+        let why = "neither a SQLite file nor SQL in UTF-8";
+        text.ok_or_else(|| io::Error::new(ErrorKind::InvalidData, why))
+    }
+
+    fn peek(&mut self) -> io::Result<Option<u8>> {
+        Ok(self.0.fill_buf()?.first().copied())
+    }
+}
+
+fn creates_trigger(sql: &str) -> bool {
+    let optional = ["EXPLAIN", "QUERY", "PLAN", "TEMP", "TEMPORARY"];
+    let is_required = |token: &Token<'_>| !optional.iter().any(|word| token.is_word(word));
+    let mut tokens = Tokens::new(sql).filter(is_required);
+    let mut is_next = |word| tokens.next().is_some_and(|token| token.is_word(word));
+    is_next("CREATE") && is_next("TRIGGER")
+}

@@ -1,0 +1,142 @@
+//! Copies selected tables from a SQLite file into the live database, one row at a time.
+
+use std::path::{Path, PathBuf};
+
+use rusqlite::config::DbConfig;
+use rusqlite::{Connection, ffi};
+
+use super::dump::{self, Object, Sink};
+use super::extensions::Extensions;
+use super::failure::Failure;
+use super::limits::Limits;
+use super::patterns;
+use super::raw::Prepared;
+use super::schema::{each_row, identifier, prepare};
+use super::vet::{Unfit, damaged};
+
+/// Tables of a SQLite file that passed [`vet`](super::vet()).
+#[derive(Debug)]
+pub struct Tables {
+    path: PathBuf,
+    names: Vec<String>,
+    may_replace: bool,
+    extensions: Extensions,
+}
+
+impl Tables {
+    /// Selects tables by name. Unless `may_replace` is set, their load fails if one already exists.
+    ///
+    /// # Errors
+    ///
+    /// `Unsupported` if the file lacks one of them; `Damaged`, `Failed`.
+    pub fn select(
+        path: &Path,
+        names: &[String],
+        may_replace: bool,
+        extensions: &Extensions,
+    ) -> Result<Self, Unfit> {
+        let mut tables = Object::all(&dump::open(path, extensions).map_err(damaged)?)?;
+        tables.retain(Object::is_user_table);
+        let is_missing = |name: &&String| !tables.iter().any(|table| table.is_named(name));
+        if let Some(missing) = names.iter().find(is_missing) {
+            let mut found: Vec<_> = tables.iter().map(Object::display_name).collect();
+            found.sort();
+            let found = if found.is_empty() {
+                "no tables".to_owned()
+            } else {
+                found.join(", ")
+            };
+            let why = format!("the file has no table {missing}; it has {found}");
+            return Err(Unfit::Unsupported(why));
+        }
+        Ok(Self {
+            path: path.to_owned(),
+            names: names.to_owned(),
+            may_replace,
+            extensions: extensions.clone(),
+        })
+    }
+
+    /// Copies the tables with their indexes and triggers, within the open transaction of a
+    /// connection that does not enforce foreign keys.
+    pub(super) fn copy(&self, connection: &Connection, limits: Limits) -> Result<(), Failure> {
+        let source = dump::open(&self.path, &self.extensions);
+        let source = source.map_err(|error| Failure::new(ffi::SQLITE_IOERR, error.to_string()))?;
+        let mut target = Target { connection, limits };
+        let mut existing = Object::all(connection)?;
+        existing.retain(|it| it.is_user_table() && self.includes(it));
+        if let Some(table) = existing.first().filter(|_| !self.may_replace) {
+            let name = table.display_name();
+            let why = format!("table {name} already exists, and replacing it was not requested");
+            return Err(Failure::new(ffi::SQLITE_ERROR, why));
+        }
+        // Virtual tables are copied through their shadow tables, which are otherwise read-only.
+        connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, false)?;
+        // Newest first: opening a virtual table may require an older table.
+        let dropped = existing.iter().rev().try_for_each(|table| {
+            let name = identifier(&table.display_name());
+            target.statement(format!("DROP TABLE IF EXISTS {name}").as_bytes())
+        });
+        let copied = dropped.and_then(|()| dump::export(&source, &self.names, &mut target));
+        connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
+        copied
+    }
+
+    fn includes(&self, table: &Object) -> bool {
+        self.names.iter().any(|name| table.is_named(name))
+    }
+
+    /// Rebuilds each full-text index that was copied without its content table, or vice versa.
+    /// Returns remarks for the client.
+    pub(super) fn rebuild_text_indexes(
+        &self,
+        connection: &Connection,
+    ) -> Result<Vec<String>, Failure> {
+        let objects = Object::all(connection)?;
+        let mut remarks = Vec::new();
+        for index in &objects {
+            let content = index.external_content(&objects);
+            if content.is_some_and(|content| self.includes(content) != self.includes(index)) {
+                prepare(connection, index.command("rebuild"))?.step()?;
+                let name = index.display_name();
+                remarks.push(format!("the full-text index {name} was rebuilt"));
+            }
+        }
+        Ok(remarks)
+    }
+}
+
+struct Target<'a> {
+    connection: &'a Connection,
+    limits: Limits,
+}
+
+impl Sink for Target<'_> {
+    type Error = Failure;
+    const IS_LIVE: bool = true;
+
+    fn statement(&mut self, sql: &[u8]) -> Result<(), Failure> {
+        each_row(self.connection, sql, |_| Ok(()))
+    }
+
+    fn rows(&mut self, insert: &[u8], mut rows: Prepared) -> Result<(), Failure> {
+        let values = format!("{})", vec!["?"; rows.column_count()].join(","));
+        let mut insert = prepare(self.connection, [insert, values.as_bytes()].concat())?;
+        while rows.step()? {
+            let mut copy = || {
+                insert.reset();
+                for column in 0..rows.column_count() {
+                    insert.bind(column + 1, &rows.value(column))?;
+                }
+                insert.step()
+            };
+            match copy() {
+                Err(failure) if failure.code == ffi::SQLITE_TOOBIG => {
+                    patterns::with_longer_values(self.connection, &self.limits, copy)?
+                }
+                result => result?,
+            };
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,230 @@
+//! Loads that add to the live database: one transaction, with foreign keys checked at the end.
+//!
+//! If foreign keys are enforced, a load that adds violations is rolled back. Violations that
+//! existed before do not block it. They can only be counted after a rollback, so in that rare case
+//! the load runs twice. Violations that do not block a load are reported with its result.
+
+use std::time::{Duration, Instant};
+
+use rusqlite::limits::Limit;
+use rusqlite::{Connection, ffi};
+
+use super::{Attempt, GroupEnd, SqlCommit, Writer};
+use crate::authorizer::Mode;
+use crate::failure::{Failure, NO_SPACE, explain_full};
+use crate::interest::{Interest, Sealing};
+use crate::patterns;
+use crate::schema::{each_row, table_names};
+use crate::script::{Script, Summary};
+use crate::statement::Scope;
+use crate::tables::Tables;
+use crate::temporary::with_files;
+use crate::tokens::{self, Keyword};
+use crate::values::{Answer, Outcome, Reply, Shape};
+use crate::violations::Violations;
+
+/// What a load adds to the database.
+#[derive(Debug)]
+pub enum Import {
+    /// SQL statements. Their own transactions become savepoints.
+    Script(Script),
+    /// Tables of another database.
+    Tables(Tables),
+}
+
+const SCOPE: Scope = Scope {
+    shape: Shape::Execute,
+    time_max: None,
+    is_transaction: false,
+    pieces_max: usize::MAX,
+    qualify_columns: false,
+};
+
+impl Writer {
+    /// Applies all of `import` or none of it. `before_commit` receives the reply before the COMMIT.
+    pub fn import(
+        &mut self,
+        connection: &Connection,
+        import: &Import,
+        interest: &Interest,
+        before_commit: &dyn Fn(&[Reply]),
+    ) -> GroupEnd {
+        self.lacked_space = false;
+        let counters = self.executor.counters.now();
+        let mut reply = Reply::default();
+        let attempt = with_files(connection, || {
+            if matches!(import, Import::Script(script) if script.has_disallowed_pragma) {
+                return Attempt::Failed("disallowed pragma".to_owned());
+            }
+            self.executor.watch(Some(interest));
+            let applied = self.apply_checked(connection, import);
+            self.executor.watch(None);
+            self.executor.guard.set_mode(Mode::Server);
+            match applied.map_err(|failure| explain_full(connection, failure)) {
+                Ok(_) if interest.seal() == Sealing::Lost => self.abandon(connection, cancelled()),
+                Ok(reply) => {
+                    let replies = vec![reply];
+                    before_commit(&replies);
+                    self.commit(connection, replies)
+                }
+                Err(failure) if failure.code == NO_SPACE => self.abandon(connection, failure),
+                Err(Failure { message, .. }) => {
+                    // rqlite reports a failed load as the result of its only statement.
+                    let (answer, elapsed) = (Answer::Failed(message.clone()), Duration::ZERO);
+                    reply.outcomes.push(Outcome { answer, elapsed });
+                    self.roll_back(connection, Attempt::Failed(message))
+                }
+            }
+        });
+        let mut sql_commit = SqlCommit::Done;
+        match attempt.unwrap_or_else(|error| Attempt::Failed(error.to_string())) {
+            Attempt::Committed(replies) => {
+                return GroupEnd {
+                    replies,
+                    sql_commit,
+                };
+            }
+            Attempt::Refused => sql_commit = SqlCommit::Refused { partial: false },
+            Attempt::Failed(message) if reply.outcomes.is_empty() => reply.error = Some(message),
+            _ => {}
+        }
+        self.executor.counters.restore(counters);
+        let replies = vec![reply];
+        GroupEnd {
+            replies,
+            sql_commit,
+        }
+    }
+
+    /// Begins a transaction, applies the load and checks foreign keys. The caller ends it.
+    fn apply_checked(
+        &mut self,
+        connection: &Connection,
+        import: &Import,
+    ) -> Result<Reply, Failure> {
+        let started = Instant::now();
+        let mut baseline = None;
+        loop {
+            self.executor.forget_request(connection)?;
+            let foreign_keys = self.executor.settings.foreign_keys;
+            self.executor
+                .settings
+                .enforce_foreign_keys(connection, false)?;
+            self.executor.control.begin_immediate()?;
+            // Any flag pragma expires cached statements, so that the authorizer sees every write.
+            connection.execute_batch("PRAGMA defer_foreign_keys=OFF")?;
+            let existing = table_names(connection)?;
+            self.executor.guard.record_written_tables();
+            let mut answer = Answer::Written {
+                last_insert_id: 0,
+                rows_affected: 0,
+            };
+            let summary = match import {
+                Import::Script(script) => {
+                    self.apply_script(connection, script, foreign_keys, &mut answer)
+                }
+                Import::Tables(tables) => self.apply_tables(connection, tables, foreign_keys),
+            };
+            let written = self.executor.guard.take_written_tables();
+            let mut summary = summary?;
+            // A rename is recorded under the old name only.
+            let is_changed = |table: &str| written.contains(table) || !existing.contains(table);
+            // Only statements that run on behalf of a client can be cancelled.
+            self.executor.guard.set_running(Mode::Write);
+            let violations = Violations::find(connection, is_changed)?;
+            let rejection =
+                violations.rejection(baseline.as_ref().unwrap_or(&Violations::default()));
+            let Some(rejection) = rejection.filter(|_| summary.enforces_foreign_keys) else {
+                self.executor.forget_request(connection)?;
+                let elapsed = started.elapsed();
+                let mut reply = Reply {
+                    outcomes: vec![Outcome { answer, elapsed }],
+                    error: None,
+                };
+                summary.remarks.extend(violations.remarks());
+                reply.add_remarks(summary.remarks);
+                return Ok(reply);
+            };
+            self.executor.control.rollback()?;
+            self.executor.guard.set_running(Mode::Write);
+            let before = Violations::find(connection, is_changed)?;
+            if let Some(why) = violations
+                .rejection(&before)
+                .or(baseline.map(|_| rejection))
+            {
+                return Err(Failure::new(ffi::SQLITE_CONSTRAINT_FOREIGNKEY, why));
+            }
+            baseline = Some(before);
+        }
+    }
+
+    /// Runs a script, and leaves the result of its last statement in `answer`.
+    fn apply_script(
+        &mut self,
+        connection: &Connection,
+        script: &Script,
+        foreign_keys: bool,
+        answer: &mut Answer,
+    ) -> Result<Summary, Failure> {
+        script.run(connection, foreign_keys, |statement| {
+            if self.executor.is_abandoned() {
+                return Err(cancelled());
+            }
+            let sql = &statement.sql;
+            let sql_bytes_max = self.executor.limits.sql_bytes_max;
+            let is_long = i32::try_from(sql.len()).is_ok_and(|bytes| bytes > sql_bytes_max);
+            if is_long && tokens::keyword(sql) == Keyword::Change {
+                self.apply_long_statement(connection, sql)?;
+                return Ok(self.executor.has_open_transaction());
+            }
+            let mut bytes_left = self.result_bytes_max;
+            let (outcome, failure) =
+                self.executor
+                    .run(connection, statement, SCOPE, &mut bytes_left);
+            // In case the statement set the pragma in a form that the script does not recognize.
+            self.executor
+                .settings
+                .enforce_foreign_keys(connection, false)?;
+            *answer = outcome.answer;
+            failure.map_or(Ok(self.executor.has_open_transaction()), Err)
+        })
+    }
+
+    /// Runs a statement that is too long for a request: a dump has two characters per BLOB byte.
+    fn apply_long_statement(&self, connection: &Connection, sql: &str) -> Result<(), Failure> {
+        let (guard, limits) = (&self.executor.guard, &self.executor.limits);
+        guard.set_running(Mode::Write);
+        let result = patterns::with_longer_values(connection, limits, || {
+            // Not higher: SQLite silently reads a BLOB literal above the value limit as NULL.
+            let value_bytes_max = connection.limit(Limit::SQLITE_LIMIT_LENGTH)?;
+            connection.set_limit(Limit::SQLITE_LIMIT_SQL_LENGTH, value_bytes_max)?;
+            each_row(connection, sql, |_| Ok(()))
+        });
+        guard.set_mode(Mode::Server);
+        limits.set_all(connection).and(result)
+    }
+
+    fn apply_tables(
+        &self,
+        connection: &Connection,
+        tables: &Tables,
+        foreign_keys: bool,
+    ) -> Result<Summary, Failure> {
+        let guard = &self.executor.guard;
+        // The schema of the file is a client's SQL.
+        guard.set_running(Mode::Write);
+        tables.copy(connection, self.executor.limits)?;
+        // Virtual tables cache their shadow tables. Reloading the schema reopens them.
+        guard.set_mode(Mode::Server);
+        connection.execute_batch("PRAGMA writable_schema=RESET")?;
+        guard.set_running(Mode::Write);
+        Ok(Summary {
+            enforces_foreign_keys: foreign_keys,
+            remarks: tables.rebuild_text_indexes(connection)?,
+        })
+    }
+}
+
+fn cancelled() -> Failure {
+    Failure::new(ffi::SQLITE_INTERRUPT, "the load was cancelled")
+}

@@ -1,0 +1,158 @@
+//! SQL text is loaded completely or not at all.
+
+use std::io::Write as _;
+
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use serde_json::json;
+use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::scratch;
+
+use super::{FAMILY, Node, assert_contains};
+
+#[test]
+fn failed_sql_load_changes_nothing() {
+    let mut cluster = ProcessCluster::start(3, &Formation::Expect, &["-fk"]);
+    let follower = (cluster.wait_leader() + 1) % 3;
+    let node = Node::of(&cluster, follower);
+    node.load("", FAMILY).unwrap();
+    let before = node.dump();
+    let start = "PRAGMA user_version=4; CREATE TABLE t(a UNIQUE); INSERT INTO t VALUES(1);";
+    let endings = [
+        ("INSERT INTO missing VALUES(1);", "no such table"),
+        (
+            "BEGIN; DELETE FROM t; COMMIT; BEGIN; nonsense; COMMIT;",
+            "syntax error",
+        ),
+        (
+            "PRAGMA foreign_keys=OFF; BEGIN; INSERT INTO t VALUES(2);",
+            "truncated",
+        ),
+        ("SAVEPOINT s; INSERT INTO t VALUES(2);", "truncated"),
+        ("INSERT INTO t VALUES('cut", "unrecognized token"),
+        (
+            "CREATE TRIGGER g AFTER INSERT ON t BEGIN SELECT 1;",
+            "incomplete",
+        ),
+        ("INSERT OR ROLLBACK INTO t VALUES(1);", "UNIQUE"),
+        ("INSERT OR FAIL INTO t VALUES(2), (1);", "UNIQUE"),
+        ("VACUUM; INSERT INTO t VALUES(1);", "UNIQUE"),
+        ("COMMIT; INSERT INTO t VALUES(2);", "transaction"),
+        (
+            "BEGIN; DELETE FROM t;\nROLLBACK; -- due to errors\n",
+            "sqlite3",
+        ),
+        (
+            "CREATE TABLE u(a REFERENCES t(a)); INSERT INTO u VALUES(5);",
+            "FOREIGN KEY",
+        ),
+    ];
+    let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
+    gzip.write_all(start.as_bytes()).unwrap();
+    let gzip = gzip.finish().unwrap();
+    for query in ["", "replace", "tables=t"] {
+        for (ending, error) in endings {
+            assert_contains(
+                &node.load(query, format!("{start}{ending}")).unwrap_err(),
+                error,
+            );
+            assert_eq!(node.dump(), before, "{query}: {ending}");
+        }
+        assert_contains(
+            &node.load(query, &gzip[..gzip.len() - 4]).unwrap_err(),
+            "gzip",
+        );
+    }
+    for nothing in ["", "PRAGMA foreign_keys=OFF;\n", "-- comment"] {
+        node.load("replace", nothing).unwrap_err();
+    }
+    assert_eq!(node.dump(), before);
+    assert!(node.enforces_foreign_keys());
+
+    let ending = "BEGIN; INSERT INTO t VALUES(2); ROLLBACK; /*/ ; ' */ -- ; \"
+        CREATE TRIGGER [g;] AFTER INSERT ON t BEGIN SELECT CASE WHEN 1 THEN ';' END; /**/ end;;
+        BEGIN; INSERT INTO t VALUES(8/2-1); COMMIT; VACUUM";
+    assert_contains(
+        &node.load("", format!("{start}{ending}")).unwrap(),
+        "VACUUM was skipped",
+    );
+    assert_eq!(node.rows("SELECT a FROM t"), json!([[1], [3]]));
+    cluster.assert_identical();
+}
+
+#[test]
+fn foreign_keys_are_checked_at_the_end() {
+    let cluster = ProcessCluster::start(1, &Formation::Join, &["-fk"]);
+    let node = Node::of(&cluster, 0);
+    let children_first =
+        "CREATE TABLE c(p REFERENCES p ON DELETE CASCADE); INSERT INTO c VALUES(1);
+        CREATE TABLE p(id INTEGER PRIMARY KEY); BEGIN; INSERT INTO c VALUES(2); COMMIT;
+        INSERT INTO c VALUES(3); INSERT INTO p VALUES(1), (2), (3); DELETE FROM p WHERE id = 3;";
+    let new_parent = "DROP TABLE p; CREATE TABLE p(id PRIMARY KEY); INSERT INTO p VALUES(1), (2);";
+    for (query, sql) in [
+        ("", children_first),
+        ("replace", children_first),
+        ("", new_parent),
+    ] {
+        assert!(!node.load(query, sql).unwrap().contains("remark"));
+        assert_eq!(node.rows("SELECT p FROM c"), json!([[1], [2]]));
+    }
+    node.execute(
+        "CREATE TABLE t(a); CREATE TRIGGER g AFTER INSERT ON t BEGIN INSERT INTO c VALUES(7); END",
+    );
+    // The second INSERT comes from the statement cache.
+    for sql in [
+        "DROP TABLE p",
+        "UPDATE p SET id = id + 2",
+        "INSERT INTO t VALUES(1)",
+        "INSERT INTO t VALUES(1)",
+    ] {
+        assert_contains(
+            &node.load("", sql).unwrap_err(),
+            "in table c without a parent",
+        );
+    }
+    let unenforced = node.load("", "PRAGMA foreign_keys=OFF; INSERT INTO c VALUES(8);");
+    assert_contains(&unenforced.unwrap(), "1 row in table c");
+    // The existing violation neither blocks a valid load nor excuses another one.
+    node.load("", "INSERT INTO c VALUES(2)").unwrap();
+    node.load("", "INSERT INTO c VALUES(9)").unwrap_err();
+    assert_eq!(node.rows("SELECT p FROM c"), json!([[1], [2], [8], [2]]));
+}
+
+#[test]
+fn loads_do_not_change_settings_for_other_clients() {
+    for (flags, value) in [(&["-fk"][..], "OFF"), (&[], "ON")] {
+        let cluster = ProcessCluster::start(1, &Formation::Join, flags);
+        let node = Node::of(&cluster, 0);
+        node.execute(FAMILY);
+        for rest in [
+            "",
+            "INSERT INTO c VALUES(1);",
+            "PRAGMA defer_foreign_keys=ON; nonsense",
+        ] {
+            let loaded = node.load("", format!("PRAGMA foreign_keys={value};{rest}"));
+            assert_eq!(loaded.is_err(), rest.ends_with("nonsense"));
+            assert_eq!(node.enforces_foreign_keys(), !flags.is_empty(), "{rest}");
+        }
+    }
+}
+
+#[test]
+fn import_replace_swaps_the_database_for_a_dump() {
+    let cluster = ProcessCluster::start(1, &Formation::Join, &["-fk"]);
+    let (node, dir) = (Node::of(&cluster, 0), scratch::on_disk());
+    node.execute(FAMILY);
+    let (dump, file) = (node.dump(), dir.path().join("dump.sql"));
+    std::fs::write(&file, &dump).unwrap();
+    let file = file.to_str().unwrap();
+    for (command, flag) in [("import", "-replace"), ("restore", "-yes")] {
+        node.execute("DELETE FROM p; CREATE TABLE later(a)");
+        let changed = node.dump();
+        assert_contains(&node.command(&[command, file]).unwrap_err(), flag);
+        assert_eq!(node.dump(), changed);
+        node.command(&[command, flag, file]).unwrap();
+        assert_eq!(node.dump(), dump);
+        assert!(node.enforces_foreign_keys());
+    }
+}
