@@ -146,8 +146,10 @@ impl Node {
             let place = place.map_err(|_| {
                 Refusal::Busy(format!("{BACKUPS_MAX} backups are being sent already"))
             })?;
-            if !request.is_local {
-                let deadline = Instant::now() + request.timeout;
+            let deadline = Instant::now() + request.timeout;
+            if request.is_local {
+                inner.check_locally_readable(deadline).await?;
+            } else {
                 let asking = Asking {
                     purpose: Purpose::Backup,
                     caller: request.caller.clone(),

@@ -272,6 +272,7 @@ impl Inner {
                 served.map(Done::Served)
             }
             Work::ReadIndex(_) => {
+                self.check_readable()?;
                 let position = self.confirmed().await?;
                 self.awaited.note(position.index);
                 Ok(Done::Index(log_id_of(position).into()))

@@ -366,6 +366,7 @@ impl Assembly {
             backups: Arc::new(Semaphore::new(BACKUPS_MAX)),
             loads: Arc::new(Semaphore::new(1)),
             awaits_restore: AtomicBool::new(self.options.awaits_restore),
+            leader_restore: Default::default(),
         });
         drop(self.handler_node.set(Arc::downgrade(&inner)));
         tokio::spawn(Arc::clone(&self.member_changes).finish_changes());

@@ -51,6 +51,7 @@ impl Node {
         self.catch_up_with_leader(&asking, confirm_timeout, deadline)
             .await?;
         let inner = self.inner()?;
+        inner.check_readable()?;
         inner.applied(read.index_min, deadline).await?;
         let reply = inner.read(read.request, deadline).await?;
         Ok(served(reply, None, &inner.cluster.options.http_adv_addr))
@@ -68,6 +69,7 @@ impl Inner {
             ..
         } = read;
         let deadline = Instant::now() + timeout;
+        self.check_readable()?;
         let mut leader = None;
         let raft_index = match level {
             Level::None => None,

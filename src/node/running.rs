@@ -86,6 +86,14 @@ pub(crate) struct Inner {
     pub(crate) loads: Arc<Semaphore>,
     /// Whether the database is still to come from a backup.
     pub(crate) awaits_restore: AtomicBool,
+    pub(crate) leader_restore: LeaderRestore,
+}
+
+/// What this node knows about a pending restore on the leader.
+#[derive(Default)]
+pub(crate) struct LeaderRestore {
+    pub(super) was_reported: AtomicBool,
+    pub(super) is_ruled_out: AtomicBool,
 }
 
 impl Node {
@@ -218,6 +226,7 @@ impl Node {
         };
         let (write, key) = (&write, &KeyOnTheWay::new(write.key));
         self.at_leader(deadline, vacancy, key, |inner, route, left| async move {
+            inner.check_readable()?;
             let key = match (&route, call) {
                 (Route::Here, _) if !under_way::is_traced() => key.known(),
                 (_, Call::Query(_)) => None,
@@ -289,6 +298,7 @@ impl Inner {
     /// Runs statements on the local database, whatever its age unless that is limited.
     pub(crate) async fn read_local(&self, read: ReadRequest) -> Result<Served, Refusal> {
         let deadline = Instant::now() + read.timeout;
+        self.check_locally_readable(deadline).await?;
         self.applied(read.index_min, deadline).await?;
         let reply = if read.freshness.is_some_and(|limit| self.is_stale(limit)) {
             Reply {

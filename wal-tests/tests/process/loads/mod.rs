@@ -1,6 +1,7 @@
 //! Loads are atomic, overwrite only on request, and reproduce what was dumped.
 
 mod atomic;
+mod pending;
 mod round_trip;
 mod tables;
 
