@@ -36,7 +36,12 @@ impl Node {
         let upload = Arc::new(upload);
         let options = LoadOptions::default();
         let loaded = inner.load_in(turn, &upload, &options, None, timeout).await;
-        loaded.map_err(refusal)
+        let served = loaded.map_err(refusal)?;
+        // No client receives the remarks, which include foreign key violations.
+        for remark in served.reply.remarks() {
+            tracing::warn!(%remark, "the restored backup needs attention");
+        }
+        Ok(served)
     }
 
     /// Whether the database is the one that everybody begins with. A backup without tables has one

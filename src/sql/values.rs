@@ -131,6 +131,18 @@ pub struct Reply {
 }
 
 impl Reply {
+    /// The remarks on a load.
+    pub fn remarks(&self) -> impl Iterator<Item = std::borrow::Cow<'_, str>> {
+        let rows = self.outcomes.iter().filter_map(|it| match &it.answer {
+            Answer::Rows(rows) if rows.columns == ["remark"] => Some(&rows.values),
+            _ => None,
+        });
+        rows.flatten().filter_map(|row| match row.first() {
+            Some(Value::Text(text)) => Some(String::from_utf8_lossy(text)),
+            _ => None,
+        })
+    }
+
     /// Appends the remarks on a load, if any, as a result that clients of rqlite can read.
     pub fn add_remarks(&mut self, remarks: Vec<String>) {
         if remarks.is_empty() {

@@ -56,7 +56,7 @@ fn reads_are_rejected_until_the_restore_completes() {
             });
         }
     }
-    std::fs::write(&fixed, FAMILY).unwrap();
+    std::fs::write(&fixed, format!("{FAMILY} INSERT INTO c VALUES(3);")).unwrap();
     std::fs::rename(fixed, file).unwrap();
     for address in cluster.addresses().iter().rev() {
         for level in LEVELS {
@@ -65,4 +65,5 @@ fn reads_are_rejected_until_the_restore_completes() {
             assert_eq!(rows, [[json!(2)]]);
         }
     }
+    cluster.wait_log(0, "1 row in table c without a parent row");
 }
