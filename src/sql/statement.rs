@@ -180,13 +180,8 @@ impl Executor {
                 (Answer::Failed(failure.message.clone()), Some(failure))
             }
         };
-        (
-            Outcome {
-                answer,
-                elapsed: start.elapsed(),
-            },
-            failure,
-        )
+        let elapsed = start.elapsed();
+        (Outcome { answer, elapsed }, failure)
     }
 
     /// Says what happened in the client's terms, where SQLite could only report its end of it.
@@ -334,7 +329,13 @@ impl Executor {
             self.control.look_at_schema()?;
         }
         self.guard.set_mode(mode);
-        let compiled = Prepared::new(connection, sql, offset);
+        let mut compiled = Prepared::new(connection, sql, offset);
+        if compiled.as_ref().is_err_and(Failure::is_sql_error) {
+            // SQLite reloads a stale schema only for some errors, such as a missing table.
+            self.control.look_at_schema()?;
+            self.guard.set_mode(mode);
+            compiled = Prepared::new(connection, sql, offset);
+        }
         if !compiled.as_ref().is_err_and(Limits::is_for_arguments) || self.usual_limits.is_some() {
             return compiled;
         }

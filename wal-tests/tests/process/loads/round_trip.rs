@@ -151,3 +151,23 @@ fn dumps_leave_other_counters_and_constraints_intact() {
     assert_eq!(counters, serde_json::json!([["t", 9], ["u", 9]]));
     node.load("", "INSERT INTO t VALUES(10)").unwrap_err();
 }
+
+#[test]
+fn readers_use_the_loaded_schema() {
+    let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
+    let node = Node::of(&cluster, 0);
+    for (schema, query) in [
+        ("CREATE TABLE t(a)", "SELECT a FROM t"),
+        ("CREATE TABLE t(a, b)", "SELECT * FROM t ORDER BY 2"),
+        (
+            "CREATE VIRTUAL TABLE t USING fts5(a)",
+            "SELECT a FROM t('x')",
+        ),
+    ] {
+        node.load("replace", schema).unwrap();
+        // Each read connection caches the schema.
+        for _ in 0..10 {
+            assert_eq!(node.rows(query), serde_json::json!([]));
+        }
+    }
+}
