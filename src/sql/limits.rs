@@ -46,8 +46,11 @@ impl Limits {
     /// Allows functions as many arguments as SQLite does, beside shorter values. Returns the limits
     /// that hold then.
     pub(crate) fn for_many_arguments(self, connection: &Connection) -> Result<Self, Failure> {
+        let value_bytes_max = self.value_bytes_max / (MANY_ARGUMENTS_MAX / ARGUMENTS_MAX);
         let limits = Self {
-            value_bytes_max: self.value_bytes_max / (MANY_ARGUMENTS_MAX / ARGUMENTS_MAX),
+            value_bytes_max,
+            // SQLite silently reads a BLOB literal above the value limit as NULL.
+            sql_bytes_max: self.sql_bytes_max.min(2 * value_bytes_max),
             ..self
         };
         limits.set_all(connection)?;

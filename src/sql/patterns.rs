@@ -10,6 +10,8 @@ use rusqlite::{Connection, ffi};
 
 use super::failure::Failure;
 use super::limits::Limits;
+use super::tokens::{Token, Tokens};
+use super::values::Statement;
 
 /// Allows values of any length, and short patterns.
 pub(crate) fn prefer_long_values(connection: &Connection, limits: &Limits) -> Result<(), Failure> {
@@ -25,14 +27,21 @@ pub(crate) fn is_too_long(failure: &Failure) -> bool {
 pub(crate) fn with_longer_patterns<T>(
     connection: &Connection,
     limits: &Limits,
+    statement: &Statement,
     mut run: impl FnMut() -> Result<T, Failure>,
 ) -> Result<T, Failure> {
     let mut pattern = short(limits);
+    let blob_bytes = longest_blob_literal(&statement.sql);
     loop {
         pattern = pattern.saturating_mul(2).min(limits.pattern_bytes_max);
         let value = limits.value_bytes_max.min(beside(pattern));
         set(connection, value, pattern)?;
-        let done = run();
+        // SQLite silently reads a BLOB literal above the value limit as NULL.
+        let done = if blob_bytes > value {
+            Err(Failure::new(ffi::SQLITE_TOOBIG, "string or blob too big"))
+        } else {
+            run()
+        };
         if pattern < limits.pattern_bytes_max && done.as_ref().is_err_and(is_too_long) {
             continue;
         }
@@ -68,6 +77,15 @@ pub(crate) fn with_longer_values<T>(
     let done = run();
     prefer_long_values(connection, limits)?;
     done
+}
+
+fn longest_blob_literal(sql: &str) -> i32 {
+    let pairs = Tokens::new(sql).zip(Tokens::new(sql).skip(1));
+    let lengths = pairs.map(|pair| match pair {
+        (Token::Word("x" | "X"), Token::Quoted(digits)) => digits.len() / 2,
+        _ => 0,
+    });
+    i32::try_from(lengths.max().unwrap_or(0)).unwrap_or(i32::MAX)
 }
 
 /// The longest pattern beside the longest value.

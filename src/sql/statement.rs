@@ -480,7 +480,7 @@ impl Executor {
             run(prepared, bytes_left)
         };
         if result.as_ref().is_err_and(patterns::is_too_long) {
-            result = patterns::with_longer_patterns(connection, &self.limits, again);
+            result = patterns::with_longer_patterns(connection, &self.limits, statement, again);
         } else if result.as_ref().is_err_and(patterns::is_for_values)
             && piece.is_alone
             && self.compiles(connection, (statement, scope), piece.keyword)
