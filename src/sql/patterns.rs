@@ -10,8 +10,6 @@ use rusqlite::{Connection, ffi};
 
 use super::failure::Failure;
 use super::limits::Limits;
-use super::tokens::{Token, Tokens};
-use super::values::Statement;
 
 /// Allows values of any length, and short patterns.
 pub(crate) fn prefer_long_values(connection: &Connection, limits: &Limits) -> Result<(), Failure> {
@@ -24,14 +22,14 @@ pub(crate) fn is_too_long(failure: &Failure) -> bool {
 }
 
 /// Runs a statement until there is room for its patterns. What has failed has changed nothing.
+/// `blob_bytes` is the size of its longest BLOB literal.
 pub(crate) fn with_longer_patterns<T>(
     connection: &Connection,
     limits: &Limits,
-    statement: &Statement,
+    blob_bytes: i32,
     mut run: impl FnMut() -> Result<T, Failure>,
 ) -> Result<T, Failure> {
     let mut pattern = short(limits);
-    let blob_bytes = longest_blob_literal(&statement.sql);
     loop {
         pattern = pattern.saturating_mul(2).min(limits.pattern_bytes_max);
         let value = limits.value_bytes_max.min(beside(pattern));
@@ -77,15 +75,6 @@ pub(crate) fn with_longer_values<T>(
     let done = run();
     prefer_long_values(connection, limits)?;
     done
-}
-
-fn longest_blob_literal(sql: &str) -> i32 {
-    let pairs = Tokens::new(sql).zip(Tokens::new(sql).skip(1));
-    let lengths = pairs.map(|pair| match pair {
-        (Token::Word("x" | "X"), Token::Quoted(digits)) => digits.len() / 2,
-        _ => 0,
-    });
-    i32::try_from(lengths.max().unwrap_or(0)).unwrap_or(i32::MAX)
 }
 
 /// The longest pattern beside the longest value.

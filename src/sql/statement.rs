@@ -480,7 +480,8 @@ impl Executor {
             run(prepared, bytes_left)
         };
         if result.as_ref().is_err_and(patterns::is_too_long) {
-            result = patterns::with_longer_patterns(connection, &self.limits, statement, again);
+            let blob_bytes = tokens::longest_blob_literal(&statement.sql);
+            result = patterns::with_longer_patterns(connection, &self.limits, blob_bytes, again);
         } else if result.as_ref().is_err_and(patterns::is_for_values)
             && piece.is_alone
             && self.compiles(connection, (statement, scope), piece.keyword)

@@ -12,6 +12,7 @@ use super::limits::Limits;
 use super::patterns;
 use super::raw::Prepared;
 use super::schema::{each_row, identifier, prepare};
+use super::tokens::longest_blob_literal;
 use super::vet::{Unfit, damaged};
 
 /// Tables of a SQLite file that passed [`vet`](super::vet()).
@@ -116,7 +117,14 @@ impl Sink for Target<'_> {
     const IS_LIVE: bool = true;
 
     fn statement(&mut self, sql: &[u8]) -> Result<(), Failure> {
-        each_row(self.connection, sql, |_| Ok(()))
+        let run = || each_row(self.connection, sql, |_| Ok(()));
+        match run() {
+            Err(failure) if patterns::is_too_long(&failure) => {
+                let blob_bytes = longest_blob_literal(&String::from_utf8_lossy(sql));
+                patterns::with_longer_patterns(self.connection, &self.limits, blob_bytes, run)
+            }
+            result => result,
+        }
     }
 
     fn rows(&mut self, insert: &[u8], mut rows: Prepared) -> Result<(), Failure> {
@@ -133,6 +141,10 @@ impl Sink for Target<'_> {
             match copy() {
                 Err(failure) if failure.code == ffi::SQLITE_TOOBIG => {
                     patterns::with_longer_values(self.connection, &self.limits, copy)?
+                }
+                // A generated column may use a long LIKE or GLOB pattern.
+                Err(failure) if patterns::is_too_long(&failure) => {
+                    patterns::with_longer_patterns(self.connection, &self.limits, 0, copy)?
                 }
                 result => result?,
             };

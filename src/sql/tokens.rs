@@ -98,6 +98,16 @@ pub(crate) fn is_blank(sql: &str) -> bool {
     Tokens::new(sql).all(|token| token == Token::Symbol(b';'))
 }
 
+/// The size in bytes of the longest BLOB literal.
+pub(crate) fn longest_blob_literal(sql: &str) -> i32 {
+    let pairs = Tokens::new(sql).zip(Tokens::new(sql).skip(1));
+    let lengths = pairs.map(|pair| match pair {
+        (Token::Word("x" | "X"), Token::Quoted(digits)) => digits.len() / 2,
+        _ => 0,
+    });
+    i32::try_from(lengths.max().unwrap_or(0)).unwrap_or(i32::MAX)
+}
+
 /// What kind of statement a text begins with, as far as it matters here.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Keyword {

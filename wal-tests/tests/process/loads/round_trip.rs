@@ -8,6 +8,8 @@ use super::{Node, client, sqlite3};
 
 /// The scripts that create a database, and a query for what the rows of its tables do not show.
 const CASES: &[(&[&str], &str)] = &[
+    (&["CREATE TABLE t(a, b AS (a LIKE hex(zeroblob(50))) STORED); INSERT INTO t VALUES('x');
+        CREATE INDEX i ON t(a LIKE hex(zeroblob(50)))"], "SELECT 1"),
     (&[
         "CREATE VIEW v AS SELECT 1 -- note",
         "CREATE VIEW w AS SELECT '--' /* open",
