@@ -22,6 +22,7 @@ pub(crate) mod kind {
     pub(crate) const PAGES: u8 = 20;
     pub(crate) const PROGRESS: u8 = 21;
     pub(crate) const CALLS: u8 = 22;
+    pub(crate) const FOREIGN_KEYS: u8 = 24;
 }
 
 /// Encodes a message.

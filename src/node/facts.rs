@@ -1,7 +1,6 @@
 //! What SQLite says about itself, asked over the node's own connections: opening the file anew
 //! would cost the process its locks on it.
 
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::running::Node;
@@ -27,7 +26,7 @@ impl Node {
     pub async fn sqlite_facts(&self) -> SqliteFacts {
         let mut facts = self.ask_sqlite().await;
         if let Some(inner) = self.shell.inner.get() {
-            let is_on = inner.receipts.foreign_keys().load(Ordering::Relaxed);
+            let is_on = inner.receipts.foreign_keys().is_on();
             let pragmas = facts.readers.iter_mut().chain(&mut facts.writer);
             for (_, value) in pragmas.filter(|(name, _)| name == "foreign_keys") {
                 *value = u8::from(is_on).to_string();

@@ -158,6 +158,12 @@ impl Peers {
             kind::HEARTBEAT => Ok(wire::encode(&self.heartbeat(peer, &body).await?)),
             kind::LEADER_CALL => Ok(self.passed_on(wire::decode(&body)?).await),
             kind::PROGRESS => Ok(self.progress(&body)),
+            kind::FOREIGN_KEYS => {
+                let inner = self.node.get().and_then(Weak::upgrade);
+                let is_set =
+                    inner.is_some_and(|it| it.receipts.foreign_keys().is_set_since_start());
+                Ok(wire::encode(&is_set))
+            }
             kind::CALLS => {
                 let inner = self.node.get().and_then(Weak::upgrade);
                 let inner = inner.ok_or("the node is not complete yet")?;

@@ -307,6 +307,7 @@ impl Inner {
         timeout: Duration,
     ) -> Result<Vec<Result<WriteBrief, Refusal>>, NotLed> {
         self.check_restored()?;
+        self.restore_foreign_keys().await?;
         let deadline = Instant::now() + timeout;
         let mut briefs = Vec::with_capacity(requests.len());
         let mut requests = requests.into_iter().peekable();

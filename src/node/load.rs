@@ -12,7 +12,6 @@
 //! | after that | as with any write: committed, certainly not, or unknown |
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -187,11 +186,12 @@ impl Inner {
         key: Option<WriteKey>,
         timeout: Duration,
     ) -> Result<Served, NotLed> {
+        self.restore_foreign_keys().await?;
         let patience = timeout + time_for(upload.bytes());
         let preparation = Preparation {
             upload: Arc::clone(upload),
             options: options.clone(),
-            foreign_keys: self.receipts.foreign_keys().load(Ordering::Relaxed),
+            foreign_keys: self.receipts.foreign_keys().is_on(),
             is_empty: self.is_empty(Instant::now() + timeout).await,
             page_bytes: self.cluster.watches.extent.borrow().page_size,
             bytes_max: self.cluster.options.transaction_bytes_max,

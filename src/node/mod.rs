@@ -10,6 +10,7 @@
 //! | `open`, `tasks`, `close`, `offline` | the life of a node |
 //! | `status`, `footprint`, `facts`, `under_way` | what it says of itself |
 //! | `health`, `backup_flags` | the health checks |
+//! | `foreign_keys` | restores `-fk` after a restart |
 //! | `decoders` | the door of the fuzz targets |
 //!
 //! The methods of [`Node`] that take time return boxed futures: an `async fn` is compiled again in
@@ -30,6 +31,7 @@ mod close;
 pub mod decoders;
 mod facts;
 mod footprint;
+mod foreign_keys;
 mod handler;
 mod health;
 mod leader_call;

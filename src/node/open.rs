@@ -503,7 +503,7 @@ impl Assembly {
             0 => memory::bytes().map_or(0, |bytes| bytes / 2),
             bytes => bytes,
         });
-        let foreign_keys = from.receipts.foreign_keys();
+        let foreign_keys = &from.receipts.foreign_keys().enforced;
         let context = OwnerContext {
             database: DatabaseOptions {
                 spool_bytes_max: usize::try_from(options.spool_bytes_max).unwrap_or(usize::MAX),

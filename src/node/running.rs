@@ -270,6 +270,7 @@ impl Inner {
             return Err(None);
         }
         self.check_restored()?;
+        self.restore_foreign_keys().await?;
         let (reply, raft_index) = self.writes.write(write).await?;
         Ok(served(
             reply,
@@ -289,7 +290,9 @@ impl Inner {
             timeout: deadline.saturating_duration_since(Instant::now()),
             ..read
         };
-        if is_read_only.map_err(Some)? {
+        // rqlite runs a strong request on its write connection, where the pragma persists.
+        let persists = read.level == Level::Strong && Writer::sets_foreign_keys(&read.request);
+        if is_read_only.map_err(Some)? && !persists {
             return self.lead_read(read).await;
         }
         self.lead_write(read.into()).await

@@ -1,7 +1,6 @@
 //! What a node says about itself and about the others.
 
 use std::collections::VecDeque;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use prometheus_client::metrics::histogram::Histogram;
@@ -249,7 +248,7 @@ impl Inner {
         status.log_bytes = self.cluster.log.bytes();
         status.log_written = self.cluster.log.written();
         status.log_cut_off = self.cluster.log.cut_off();
-        status.foreign_keys = self.receipts.foreign_keys().load(Ordering::Relaxed);
+        status.foreign_keys = self.receipts.foreign_keys().is_on();
         status.start_blocked = status
             .start_blocked
             .take()

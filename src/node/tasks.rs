@@ -38,6 +38,7 @@ pub(crate) fn start(inner: &Arc<Inner>, origin: Origin, was_closed: bool) {
     ));
     tokio::spawn(scrub::run(Arc::clone(cluster), was_closed));
     tokio::spawn(create_database(Arc::clone(inner), origin));
+    tokio::spawn(super::foreign_keys::monitor(Arc::clone(inner)));
     tokio::spawn(purge(Arc::clone(inner)));
     tokio::spawn(forget_transfers(Arc::clone(inner)));
     tokio::spawn(watch_log(Arc::clone(inner)));

@@ -31,6 +31,7 @@ pub(crate) mod commit_clock;
 pub(crate) mod data_dir;
 pub(crate) mod disk_space;
 pub(crate) mod flight;
+mod foreign_keys;
 pub(crate) mod frontier;
 pub(crate) mod gate;
 pub(crate) mod gathering;

@@ -30,7 +30,6 @@ mod shelf;
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -42,6 +41,7 @@ use crate::api::error::Error;
 use crate::api::message;
 use crate::api::write_key::WriteKey;
 use crate::replica::commit_clock::CommitClock;
+use crate::replica::foreign_keys::ForeignKeys;
 use crate::sql::{Answer, Outcome, Reply, Request, Writer};
 use crate::wal::{CommitTime, Delta};
 
@@ -62,7 +62,7 @@ pub(crate) struct Receipts {
     drawn: Shelf,
     /// What clients have set for the cluster.
     settings: Shelf,
-    foreign_keys: Arc<AtomicBool>,
+    foreign_keys: ForeignKeys,
     clock: Arc<CommitClock>,
 }
 
@@ -77,7 +77,7 @@ impl Receipts {
         let dir = data_dir.join(DIRECTORY);
         fs::create_dir_all(&dir).map_err(Error::io(format!("create {}", dir.display())))?;
         let settings = Shelf::open(&dir, "settings", Duration::MAX)?;
-        let foreign_keys = settings.latest(FOREIGN_KEYS).map_or(foreign_keys, is_on);
+        let foreign_keys = ForeignKeys::new(foreign_keys, settings.latest(FOREIGN_KEYS).map(is_on));
         let drawn = Shelf::open(&dir, "drawn", DRAWN_KEPT)?;
         let clock = Arc::<CommitClock>::default();
         clock.observe(CommitTime(drawn.latest(TIME).unwrap_or(0)));
@@ -85,13 +85,13 @@ impl Receipts {
             named: Shelf::open(&dir, "named", NAMED_KEPT)?,
             drawn,
             settings,
-            foreign_keys: Arc::new(AtomicBool::new(foreign_keys)),
+            foreign_keys,
             clock,
         })
     }
 
     /// Whether the cluster enforces foreign keys.
-    pub(crate) fn foreign_keys(&self) -> &Arc<AtomicBool> {
+    pub(crate) fn foreign_keys(&self) -> &ForeignKeys {
         &self.foreign_keys
     }
 
@@ -100,22 +100,9 @@ impl Receipts {
         &self.clock
     }
 
-    /// Adds to the note of a group what its requests set for the cluster. `false`: nothing new.
-    pub(crate) fn note_settings(
-        &self,
-        note: &mut Vec<u8>,
-        requests: &[Request],
-        replies: &[Reply],
-    ) -> bool {
-        let was_on = self.foreign_keys.load(Ordering::Relaxed);
-        let pairs = requests.iter().zip(replies);
-        let mut set = pairs.filter_map(|(request, reply)| {
-            let is_on = Writer::foreign_keys_set_by(request)?;
-            let failed = |it: &Outcome| matches!(it.answer, Answer::Failed(_));
-            let is_done = reply.error.is_none() && !reply.outcomes.iter().any(failed);
-            is_done.then_some(is_on)
-        });
-        let Some(is_on) = set.next_back().filter(|is_on| *is_on != was_on) else {
+    /// Adds a batch's `PRAGMA foreign_keys` to its note. Returns whether anything was added.
+    pub(crate) fn note_foreign_keys(&self, note: &mut Vec<u8>, requested: Option<bool>) -> bool {
+        let Some(is_on) = requested.filter(|is_on| self.foreign_keys.request(*is_on)) else {
             return false;
         };
         let key = WriteKey {
@@ -157,11 +144,11 @@ impl Receipts {
     /// Keeps what the entry at `index` says, which is committed.
     pub(crate) fn keep_those_of(&self, index: u64, delta: &Delta) -> Result<(), Error> {
         self.clock.observe(delta.header().time);
-        self.keep(index, delta.note())
+        self.keep(index, delta.note(), Some(delta.header().time))
     }
 
     /// Keeps receipts of the entry at `index`, or of all before it.
-    fn keep(&self, index: u64, note: &[u8]) -> Result<(), Error> {
+    fn keep(&self, index: u64, note: &[u8], time: Option<CommitTime>) -> Result<(), Error> {
         if note.is_empty() {
             return Ok(());
         }
@@ -170,7 +157,7 @@ impl Receipts {
             match receipt.key {
                 WriteKey { id, content } if id == FOREIGN_KEYS => {
                     self.settings.keep(index, &[receipt])?;
-                    self.foreign_keys.store(is_on(content), Ordering::Relaxed);
+                    self.foreign_keys.apply(is_on(content), index, time);
                 }
                 WriteKey { id, content } if id == TIME => {
                     self.clock.observe(CommitTime(content));
@@ -211,7 +198,8 @@ impl Receipts {
         let (id, content) = (TIME, time);
         let mut note = Vec::new();
         put(&mut note, WriteKey { id, content }, Some(&[]));
-        self.keep(NO_ENTRY, &note)
+        // Bypasses the clock, which may have advanced in the meantime.
+        self.drawn.keep(NO_ENTRY, &Note(&note).collect::<Vec<_>>())
     }
 
     /// Keeps a piece that another node has sent. Blocks.
@@ -219,7 +207,7 @@ impl Receipts {
         let mut kept = Ok(());
         journal::read(piece, |index, note| {
             if kept.is_ok() {
-                kept = self.keep(index, note);
+                kept = self.keep(index, note, None);
             }
         });
         kept

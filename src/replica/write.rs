@@ -442,7 +442,11 @@ impl WriteQueue {
             (_, Some(Discard::Unknown(why)), None) => {
                 answer(waiters, || Err(Some(doubtful(&why))));
             }
-            (SqlCommit::Refused { .. }, None, _) => {
+            (SqlCommit::Refused { .. }, None, Some(_)) => {
+                let why = "only a part of the request was committed";
+                answer(waiters, || Err(Some(Refusal::Unknown(why.to_owned()))));
+            }
+            (SqlCommit::Refused { .. }, None, None) => {
                 let why = "SQLite rolled the group back";
                 answer(waiters, || Err(Some(Refusal::NotCommitted(why.to_owned()))));
             }

@@ -16,7 +16,7 @@ use rusqlite::ffi;
 
 use super::functions;
 use super::interest::Interest;
-use super::pragmas::{self, Treatment};
+use super::pragmas::{self, ForeignKeysPragma, Treatment};
 
 /// Why a COMMIT or ROLLBACK without a BEGIN in the same request is refused.
 pub(crate) const SPANNING: &str = "explicit transactions cannot span requests: send BEGIN and \
@@ -86,7 +86,7 @@ pub(crate) struct Guard {
     mode: AtomicU8,
     refusal: Mutex<Option<String>>,
     savepoint: Mutex<Option<SavepointAction>>,
-    foreign_keys_asked: Mutex<Option<bool>>,
+    foreign_keys_asked: Mutex<Option<ForeignKeysPragma>>,
     /// What takes back the pragmas that hold to the end of the request.
     lasting: Mutex<Vec<&'static str>>,
     /// Whether a statement is running, and not only being compiled.
@@ -207,7 +207,7 @@ impl Guard {
     }
 
     /// What the statement that was compiled last sets `PRAGMA foreign_keys` to, if it does.
-    pub(crate) fn take_foreign_keys_asked(&self) -> Option<bool> {
+    pub(crate) fn take_foreign_keys_asked(&self) -> Option<ForeignKeysPragma> {
         self.foreign_keys_asked.lock().take()
     }
 
@@ -361,8 +361,8 @@ impl Guard {
                     self.lasting.lock().push(end);
                     false
                 }
-                Treatment::ForeignKeys(is_on) => {
-                    *self.foreign_keys_asked.lock() = Some(is_on);
+                Treatment::ForeignKeys(pragma) => {
+                    *self.foreign_keys_asked.lock() = Some(pragma);
                     true
                 }
                 Treatment::LeaveOut => true,

@@ -6,7 +6,8 @@
 //! | [`ANSWERING`], [`WITH_ARGUMENT`] | it answers |
 //! | [`CHANGING`], [`STORED`] | it changes the database, on all nodes |
 //! | [`LASTING`] | it holds to the end of the request |
-//! | `foreign_keys` | the same; sent alone it is set for the cluster, and kept |
+//! | `foreign_keys` | on the writer it changes the cluster's setting |
+//! | `request_foreign_keys` | our own: overrides that setting until the end of the request |
 //! | [`REFUSED`] | refused: it would reach beyond the database, or harm others |
 //! | any other | accepted and left out: it tunes a connection, or SQLite does not know it |
 //!
@@ -25,11 +26,20 @@ pub(crate) enum Treatment {
     /// SQLite runs it, and at the end of the request this, which takes it back.
     RunUntil(&'static str),
     /// The enforcement of foreign keys, which SQLite would not change inside a transaction.
-    ForeignKeys(bool),
+    ForeignKeys(ForeignKeysPragma),
     /// Nothing, and no error.
     LeaveOut,
     /// Refused, for this reason.
     Refuse(String),
+}
+
+/// A pragma that turns foreign key enforcement on or off.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum ForeignKeysPragma {
+    /// `foreign_keys`.
+    Cluster(bool),
+    /// `request_foreign_keys`.
+    Request(bool),
 }
 
 /// What to do about `PRAGMA name=value`, for a client that only reads or for any other.
@@ -54,7 +64,10 @@ pub(crate) fn treat(name: &str, value: Option<&str>, only_reads: bool) -> Treatm
         };
     };
     if name == "foreign_keys" {
-        return Treatment::ForeignKeys(is_on(value));
+        return Treatment::ForeignKeys(ForeignKeysPragma::Cluster(is_on(value)));
+    }
+    if name == "request_foreign_keys" {
+        return Treatment::ForeignKeys(ForeignKeysPragma::Request(is_on(value)));
     }
     if let Some((_, why)) = REFUSED.iter().find(|(refused, _)| *refused == name) {
         return Treatment::Refuse(format!("not authorized: PRAGMA {name}={value}: {why}"));
@@ -63,12 +76,16 @@ pub(crate) fn treat(name: &str, value: Option<&str>, only_reads: bool) -> Treatm
     lasting.map_or(Treatment::LeaveOut, |(_, end)| Treatment::RunUntil(end))
 }
 
-/// What SQLite takes for true: all numbers but zero, and some words.
+/// Parses a boolean as SQLite does: the low byte of a leading unsigned integer, or a keyword.
 pub(crate) fn is_on(value: &str) -> bool {
-    let value = value.trim_matches(['\'', '"']);
-    match value.parse::<i64>() {
-        Ok(number) => number != 0,
-        Err(_) => ["on", "yes", "true"].contains(&value.to_ascii_lowercase().as_str()),
+    let value = value.trim_matches(['\'', '"']).to_ascii_lowercase();
+    let (digits, radix) = value
+        .strip_prefix("0x")
+        .map_or((&*value, 10), |hex| (hex, 16));
+    let digits = digits.split(|it: char| !it.is_digit(radix)).next();
+    match i32::from_str_radix(digits.unwrap_or_default(), radix) {
+        Ok(number) => number & 0xff != 0,
+        Err(_) => ["on", "yes", "true"].contains(&value.as_str()),
     }
 }
 

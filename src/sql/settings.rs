@@ -8,6 +8,7 @@ use rusqlite::{Connection, ffi};
 
 use super::authorizer::{Guard, Mode};
 use super::failure::Failure;
+use super::pragmas::ForeignKeysPragma;
 use super::raw;
 
 /// The settings of one connection.
@@ -18,6 +19,10 @@ pub(crate) struct Settings {
     pub(crate) foreign_keys: bool,
     /// Whether they are for whoever asks for nothing else.
     foreign_keys_set: Arc<AtomicBool>,
+    /// The last effective `PRAGMA foreign_keys` of the current request.
+    foreign_keys_requested: Option<bool>,
+    /// The cluster's setting as changed by earlier requests of the uncommitted batch.
+    pub(crate) foreign_keys_pending: Option<bool>,
 }
 
 impl Settings {
@@ -27,6 +32,8 @@ impl Settings {
             guard: Arc::clone(guard),
             foreign_keys: false,
             foreign_keys_set: Arc::clone(foreign_keys),
+            foreign_keys_requested: None,
+            foreign_keys_pending: None,
         }
     }
 
@@ -44,11 +51,39 @@ impl Settings {
         Ok(())
     }
 
+    /// Applies a client's pragma to the current request.
+    pub(crate) fn apply(
+        &mut self,
+        connection: &Connection,
+        pragma: ForeignKeysPragma,
+        in_transaction: bool,
+    ) -> Result<(), Failure> {
+        match pragma {
+            // As in SQLite, it has no effect inside a transaction.
+            ForeignKeysPragma::Cluster(_) if in_transaction => Ok(()),
+            ForeignKeysPragma::Cluster(is_on) => {
+                self.foreign_keys_requested = Some(is_on);
+                self.enforce_foreign_keys(connection, is_on)
+            }
+            ForeignKeysPragma::Request(is_on) => {
+                // An open deferred violation would otherwise fail the COMMIT of the whole batch.
+                self.check_foreign_keys(connection)?;
+                self.enforce_foreign_keys(connection, is_on)
+            }
+        }
+    }
+
+    /// Lets the current request's `PRAGMA foreign_keys` outlive it. Reads and loads never do this.
+    pub(crate) fn persist_foreign_keys(&mut self) {
+        self.foreign_keys_pending = self.foreign_keys_requested.or(self.foreign_keys_pending);
+    }
+
     /// Makes the connection what it was before a request set anything.
     pub(crate) fn restore(&mut self, connection: &Connection) -> Result<(), Failure> {
         self.take_back_pragmas(connection)?;
         let is_on = self.foreign_keys_set.load(Ordering::Relaxed);
-        self.enforce_foreign_keys(connection, is_on)
+        self.foreign_keys_requested = None;
+        self.enforce_foreign_keys(connection, self.foreign_keys_pending.unwrap_or(is_on))
     }
 
     /// Takes back the pragmas that hold to the end of a request. Some have their effect when they

@@ -271,10 +271,9 @@ impl Executor {
             if !self.has_open_transaction() {
                 self.pieces_kept = Some(pieces);
             }
-            // As in SQLite, it has no effect inside a transaction.
             let is_open = scope.is_transaction || self.has_open_transaction();
-            if let Some(is_on) = self.guard.take_foreign_keys_asked().filter(|_| !is_open) {
-                self.settings.enforce_foreign_keys(connection, is_on)?;
+            if let Some(pragma) = self.guard.take_foreign_keys_asked() {
+                self.settings.apply(connection, pragma, is_open)?;
             }
             let Some(mut prepared) = prepared else {
                 continue;
@@ -574,8 +573,6 @@ impl Executor {
             offset = end.max(offset + 1);
             is_read_only =
                 prepared.is_none_or(|prepared| prepared.is_read_only() || prepared.is_explain());
-            // It may be meant for the cluster.
-            is_read_only &= self.guard.take_foreign_keys_asked().is_none();
             is_read_only &= !self.guard.is_change();
         }
         self.settings.take_back_pragmas(connection).is_ok() && is_read_only

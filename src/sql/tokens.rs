@@ -1,8 +1,6 @@
 //! The little of SQL's lexical grammar that is needed to recognise a statement by its first words,
 //! with comments, strings and quoted names told apart (SQLite: "SQL Comment Syntax", tokenize.c).
 
-use super::pragmas::is_on;
-
 /// One token of SQL text.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Token<'s> {
@@ -260,19 +258,15 @@ pub(crate) fn writes_schema(sql: &str) -> bool {
         })
 }
 
-/// What a text sets `PRAGMA foreign_keys` to, if it does nothing else.
-pub(crate) fn foreign_keys_set_by(sql: &str) -> Option<bool> {
-    let mut tokens = Tokens::new(sql);
-    if !tokens.next()?.is_word("PRAGMA") {
-        return None;
-    }
-    let (name, next, mut rest) = pragma(tokens)?;
-    let is_set = name == "foreign_keys" && matches!(next, Some(Token::Symbol(b'=' | b'(')));
-    let (Token::Word(value) | Token::Quoted(value)) = rest.next().filter(|_| is_set)? else {
-        return None;
-    };
-    let is_alone = rest.all(|token| matches!(token, Token::Symbol(b')' | b';')));
-    is_alone.then(|| is_on(value))
+/// Whether any statement of `sql` assigns to `PRAGMA foreign_keys`.
+pub(crate) fn sets_foreign_keys(sql: &str) -> bool {
+    mentions(sql, b"foreign_keys")
+        && starts(sql).any(|mut tokens| {
+            tokens.next().is_some_and(|token| token.is_word("PRAGMA"))
+                && pragma(tokens).is_some_and(|(name, next, _)| {
+                    name == "foreign_keys" && matches!(next, Some(Token::Symbol(b'=' | b'(')))
+                })
+        })
 }
 
 /// The name of a pragma in small letters, what follows it, and the rest.

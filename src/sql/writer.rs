@@ -109,13 +109,16 @@ pub enum SqlCommit {
     },
 }
 
+/// Receives the replies of a batch and its last effective `PRAGMA foreign_keys`.
+type BeforeCommit<'a> = &'a dyn Fn(&[Reply], Option<bool>);
+
 /// The requests of a group, and for each who waits for it. Those beyond the second list always run.
 #[derive(Clone, Copy)]
 struct Group<'a> {
     requests: &'a [Request],
     interests: &'a [Interest],
     /// Is shown the replies before the COMMIT that makes them true.
-    before_commit: &'a dyn Fn(&[Reply]),
+    before_commit: BeforeCommit<'a>,
 }
 
 impl<'a> Group<'a> {
@@ -144,6 +147,7 @@ pub struct Writer {
     result_bytes_max: usize,
     group_time_max: Duration,
     lacked_space: bool,
+    foreign_keys_requested: Option<bool>,
 }
 
 /// How one run of a group ended.
@@ -184,6 +188,7 @@ impl Writer {
             result_bytes_max: options.limits.result_bytes_max,
             group_time_max: options.group_time_max,
             lacked_space: false,
+            foreign_keys_requested: None,
         })
     }
 
@@ -193,16 +198,20 @@ impl Writer {
         self.lacked_space
     }
 
-    /// What a request sets `PRAGMA foreign_keys` to, if it does nothing else.
+    /// Whether a request contains an assignment to `PRAGMA foreign_keys`.
     #[must_use]
-    pub fn foreign_keys_set_by(request: &Request) -> Option<bool> {
-        match request.statements.as_slice() {
-            // In a transaction SQLite leaves it as it is.
-            [alone] if request.shape != Shape::Query && !request.transaction => {
-                tokens::foreign_keys_set_by(&alone.sql)
-            }
-            _ => None,
-        }
+    pub fn sets_foreign_keys(request: &Request) -> bool {
+        request
+            .statements
+            .iter()
+            .any(|it| tokens::sets_foreign_keys(&it.sql))
+    }
+
+    /// The last effective `PRAGMA foreign_keys` of the last run. The caller replicates it, and
+    /// stores it in [`WriterOptions::foreign_keys`].
+    #[must_use]
+    pub const fn foreign_keys_requested(&self) -> Option<bool> {
+        self.foreign_keys_requested
     }
 
     /// Whether a request has to be a group of its own because a statement of it cannot run inside a
@@ -222,7 +231,7 @@ impl Writer {
     /// after another had.
     /// At least one request is run, unless the group is empty.
     pub fn run(&mut self, connection: &Connection, group: &[Request]) -> GroupEnd {
-        self.run_while(connection, group, &[], &|_| {})
+        self.run_while(connection, group, &[], &|_, _| {})
     }
 
     /// As [`Self::run`], each request only for as long as there is interest in it: in the order of
@@ -235,18 +244,20 @@ impl Writer {
         connection: &Connection,
         requests: &[Request],
         interests: &[Interest],
-        before_commit: &dyn Fn(&[Reply]),
+        before_commit: BeforeCommit<'_>,
     ) -> GroupEnd {
         let group = Group {
             requests,
             interests,
             before_commit,
         };
-        if requests.first().is_some_and(Self::runs_alone) {
-            return self.run_alone(connection, group.head(1));
-        }
-        let end = requests.iter().position(Self::runs_alone);
-        self.run_group(connection, group.head(end.unwrap_or(requests.len())))
+        self.foreign_keys_requested = None;
+        let end = match requests.iter().position(Self::runs_alone) {
+            Some(0) => self.run_alone(connection, group.head(1)),
+            end => self.run_group(connection, group.head(end.unwrap_or(requests.len()))),
+        };
+        self.executor.settings.foreign_keys_pending = None;
+        end
     }
 
     fn run_group(&mut self, connection: &Connection, mut group: Group<'_>) -> GroupEnd {
@@ -255,7 +266,10 @@ impl Writer {
         let mut kills = 0;
         loop {
             let attempt = self.attempt(connection, group, &mut skips);
-            if !matches!(attempt, Attempt::Committed(_)) {
+            if matches!(attempt, Attempt::Committed(_)) {
+                self.foreign_keys_requested = self.executor.settings.foreign_keys_pending;
+            } else {
+                self.executor.settings.foreign_keys_pending = self.foreign_keys_requested;
                 self.executor.counters.restore(before);
             }
             match attempt {
@@ -327,7 +341,7 @@ impl Writer {
         let mut seals = Vec::new();
         let attempt = match self.run_requests(connection, group, skips, &mut seals) {
             Ok(replies) => {
-                (group.before_commit)(&replies);
+                (group.before_commit)(&replies, self.executor.settings.foreign_keys_pending);
                 self.commit(connection, replies)
             }
             Err(attempt) => attempt,

@@ -114,7 +114,7 @@ impl Import<'_> {
                 .flat_map(|row| (0..width).map(move |at| value(row, at)));
             std::iter::once(text).chain(values).collect()
         };
-        let send = |statements: Value| session.cluster.request("transaction", &statements);
+        let send = |statements: Value| session.request("transaction", statements);
         if errors(&send(json!([insert(batch)]))?).next().is_none() {
             return Ok(());
         }

@@ -38,6 +38,8 @@ pub(super) struct Session {
     /// How many files are being read because the one before says so.
     pub(super) depth: usize,
     changes: u64,
+    /// This session's `PRAGMA foreign_keys`; `None` follows the cluster's setting.
+    foreign_keys: Option<bool>,
     /// Statements since BEGIN: nodes keep no transaction open between requests.
     transaction: Option<Vec<String>>,
 }
@@ -60,6 +62,7 @@ impl Session {
             failures: 0,
             depth: 0,
             changes: 0,
+            foreign_keys: None,
             transaction: None,
         }
     }
@@ -129,6 +132,9 @@ impl Session {
                 }
                 return sent;
             }
+            (Kind::Other, None) if statement::sets_foreign_keys(text) => {
+                return self.set_foreign_keys(text);
+            }
             (Kind::Other, None) => return self.send(&[text.to_owned()], ""),
             (Kind::Other, Some(mut statements)) => {
                 statements.push(text.to_owned());
@@ -179,11 +185,53 @@ impl Session {
         })
     }
 
+    /// Sends statements with this session's foreign key setting.
+    ///
+    /// # Errors
+    /// The request failed as a whole.
+    pub(super) fn request(&self, query: &str, mut statements: Value) -> Result<Value, ClientError> {
+        let (Some(is_on), Some(list)) = (self.foreign_keys, statements.as_array_mut()) else {
+            return self.cluster.request(query, &statements);
+        };
+        list.insert(0, json!(format!("PRAGMA request_foreign_keys={is_on}")));
+        let mut response = self.cluster.request(query, &statements)?;
+        if let Some(results) = response["results"]
+            .as_array_mut()
+            .filter(|it| !it.is_empty())
+            && let Some(error) = results.remove(0)["error"].as_str()
+        {
+            return Err(ClientError::Refused(error.to_owned()));
+        }
+        Ok(response)
+    }
+
+    /// Applies `PRAGMA foreign_keys` to this session only. The leader evaluates it in a read-only
+    /// request, which does not change the cluster's setting.
+    fn set_foreign_keys(&mut self, pragma: &str) -> Result<(), ClientError> {
+        let evaluate = |pragma: &str| {
+            let statements = json!([pragma, "PRAGMA foreign_keys"]);
+            let response = self.cluster.request("level=weak", &statements)?;
+            let results = &response["results"];
+            let mut parts = [&response, &results[0], &results[1]].into_iter();
+            match parts.find_map(|part| part["error"].as_str()) {
+                Some(error) => Err(ClientError::Refused(error.to_owned())),
+                None => Ok(results[1]["values"][0][0] == 1),
+            }
+        };
+        let is_on = evaluate(pragma)?;
+        if evaluate(&format!("PRAGMA request_foreign_keys={is_on}"))? != is_on {
+            let error = "the leader cannot set foreign_keys for one session; upgrade the cluster";
+            return Err(ClientError::Refused(error.to_owned()));
+        }
+        self.foreign_keys = Some(is_on);
+        Ok(())
+    }
+
     fn send(&mut self, statements: &[String], query: &str) -> Result<(), ClientError> {
         let (begun, asked) = (Instant::now(), self.cluster.node());
         let (level, timeout) = (escaped(&self.level), escaped(&self.timeout));
         let query = format!("{query}blob_array&timings&level={level}&timeout={timeout}");
-        let answer = self.cluster.request(&query, &json!(statements))?;
+        let answer = self.request(&query, json!(statements))?;
         let elapsed = begun.elapsed();
         let node = self.cluster.node();
         if node != asked {

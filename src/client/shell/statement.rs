@@ -74,6 +74,37 @@ pub(super) fn changes_schema(statement: &str) -> bool {
     first.is_some_and(changes)
 }
 
+/// Whether a statement assigns to `PRAGMA foreign_keys`, in any spelling.
+pub(super) fn sets_foreign_keys(statement: &str) -> bool {
+    let mut tokens = Tokens {
+        text: statement,
+        at: 0,
+    };
+    // SQLite applies the pragma while compiling it, even under EXPLAIN.
+    let is_prefix = |token: &Token<'_>| {
+        ["EXPLAIN", "QUERY", "PLAN"]
+            .iter()
+            .any(|it| token.is_word(it))
+    };
+    let first = tokens.find(|token| *token != Token::Semicolon && !is_prefix(token));
+    if !first.is_some_and(|token| token.is_word("PRAGMA")) {
+        return false;
+    }
+    let mut name = "";
+    while tokens.next().is_some() {
+        let consumed = &statement[..tokens.at];
+        if consumed.ends_with(['=', '(']) {
+            return name.eq_ignore_ascii_case("foreign_keys");
+        }
+        let unquoted = consumed.trim_end_matches(['\'', '"', '`', ']']);
+        name = unquoted
+            .rsplit(|c| !is_of_word(c))
+            .next()
+            .unwrap_or_default();
+    }
+    false
+}
+
 /// Only there do semicolons end something else than the statement.
 fn is_trigger(begin: &[String]) -> bool {
     let begin: Vec<&str> = begin.iter().map(String::as_str).collect();
@@ -135,7 +166,7 @@ impl<'a> Iterator for Tokens<'a> {
                         return Some(Token::Open);
                     }
                 }
-                _ if first.is_whitespace() => self.at += first.len_utf8(),
+                _ if first.is_whitespace() || first == '\u{feff}' => self.at += first.len_utf8(),
                 _ if is_of_word(first) => {
                     let length = rest.find(|c| !is_of_word(c)).unwrap_or(rest.len());
                     self.at += length;

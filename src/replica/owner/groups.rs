@@ -71,10 +71,10 @@ impl OwnerThread {
         let interests = &interests[..interests.len().min(requests.len())];
         let keys = ticket.clients.keys();
         let is_set = Cell::new(false);
-        let annotate = |replies: &[Reply]| {
+        let annotate = |replies: &[Reply], foreign_keys| {
             let mut note = note(&keys, requests, replies);
             let receipts = &self.context.receipts;
-            is_set.set(receipts.note_settings(&mut note, requests, replies));
+            is_set.set(receipts.note_foreign_keys(&mut note, foreign_keys));
             self.context.desk.annotate(note);
         };
         let writer = &mut open.writer;
@@ -86,9 +86,10 @@ impl OwnerThread {
         let refusal = no_space
             .and_then(|reply| reply.error.clone())
             .map(Refusal::Busy);
-        if self.context.desk.has_note() {
+        if is_stepwise || self.context.desk.has_note() {
             // After a failed COMMIT the note still reports the rolled-back requests as successful.
-            annotate(&end.replies);
+            // A stepwise request has no note yet.
+            annotate(&end.replies, writer.foreign_keys_requested());
         }
         // What changes nothing now may change something when it is sent again.
         let is_named = keys.iter().flatten().any(|key| !key.is_drawn());

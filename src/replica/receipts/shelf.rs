@@ -264,7 +264,7 @@ mod tests {
     fn keep(receipts: &Receipts, name: u32) {
         let note = note(&[Some(key(name))], &[], &[reply(name.into())]);
         assert!(note.len() <= 40, "{} bytes in the log", note.len());
-        receipts.keep(name.into(), &note).unwrap();
+        receipts.keep(name.into(), &note, None).unwrap();
     }
 
     fn is_done(receipts: &Receipts, name: u32) -> bool {
@@ -298,7 +298,7 @@ mod tests {
         };
         assert!(note(&request).is_empty(), "it was rolled back");
         request.transaction = false;
-        receipts.keep(9, &note(&request)).unwrap();
+        receipts.keep(9, &note(&request), None).unwrap();
         let past = receipts.past(key(1));
         assert!(matches!(past, Past::Refused(Refusal::AnswerLost(9))));
     }

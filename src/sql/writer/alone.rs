@@ -48,7 +48,7 @@ impl Writer {
                 };
                 let single = Group {
                     requests: slice::from_ref(&single),
-                    before_commit: &|_| {},
+                    before_commit: &|_, _| {},
                     ..group
                 };
                 let mut end = self.run_group(connection, single);
@@ -105,6 +105,8 @@ impl Writer {
             outcomes: vec![outcome],
             error: None,
         };
+        self.executor.settings.persist_foreign_keys();
+        self.foreign_keys_requested = self.executor.settings.foreign_keys_pending;
         let ended = self.executor.end_request(connection, &mut reply.outcomes);
         reply.error = ended.err().map(|failure| failure.message);
         let is_refused = failure.is_some_and(|it| it.code == ffi::SQLITE_IOERR_FSYNC);

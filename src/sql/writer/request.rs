@@ -69,6 +69,7 @@ impl Writer {
             }
             reply.outcomes.push(outcome);
         }
+        self.executor.settings.persist_foreign_keys();
         self.executor.end_request(connection, &mut reply.outcomes)?;
         Ok(Ok(reply))
     }

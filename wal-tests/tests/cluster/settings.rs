@@ -23,8 +23,8 @@ fn foreign_keys_stay_as_a_client_has_set_them_whoever_leads() {
         ];
         let _ = cluster.commit(leader, &schema);
         assert!(!is_enforced(&cluster));
-        // Beside other statements it is for them alone.
-        let _ = cluster.commit(leader, &["PRAGMA foreign_keys=ON", "SELECT 1"]);
+        // This pragma applies to its request only.
+        let _ = cluster.commit(leader, &["PRAGMA request_foreign_keys=ON", "SELECT 1"]);
         assert!(!is_enforced(&cluster));
         let follower = (leader + 1) % 3;
         let _ = cluster.commit(follower, &["PRAGMA foreign_keys=ON"]);

@@ -207,8 +207,14 @@ fn whatever_pragma_a_request_sends_the_next_one_finds_the_connection_as_it_was()
     assert!(before.len() > 60, "{before:?}");
     for value in ["1", "0", "on", "off", "17", "'x'"] {
         for (name, _) in &before {
-            // Their value is the database's.
-            if ["application_id", "user_version", "auto_vacuum"].contains(&name.as_str()) {
+            // Their value is the database's or the cluster's.
+            let persistent = [
+                "application_id",
+                "user_version",
+                "auto_vacuum",
+                "foreign_keys",
+            ];
+            if persistent.contains(&name.as_str()) {
                 continue;
             }
             let sql = format!("PRAGMA {name}={value}");

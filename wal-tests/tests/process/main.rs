@@ -27,6 +27,7 @@ mod extensions;
 mod first_minutes;
 mod flags;
 mod foreign;
+mod foreign_keys;
 mod formation;
 mod guests;
 mod health;

@@ -379,11 +379,8 @@ fn a_dump_loads_as_text_as_one_string_and_line_by_line_with_and_without_foreign_
                 "SELECT name FROM child JOIN parent ON parent = parent.id",
                 r#"{"columns":["name"],"types":["text"],"values":[["a;b"]]}"#,
             );
-            let orphan = if flags.is_empty() {
-                r#"{"last_insert_id":2,"rows_affected":1}"#
-            } else {
-                r#"{"error":"FOREIGN KEY constraint failed"}"#
-            };
+            // As in rqlite, the dump's pragma persists on this endpoint.
+            let orphan = r#"{"last_insert_id":2,"rows_affected":1}"#;
             check(
                 &cluster,
                 "/db/execute",

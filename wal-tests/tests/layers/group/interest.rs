@@ -66,7 +66,7 @@ fn an_endless_request_that_is_given_up_leaves_nothing_and_its_neighbours_everyth
         let losing = lose_soon(&interests[1]);
         let end = fixture
             .writer
-            .run_while(&fixture.connection, &group, &interests, &|_| {});
+            .run_while(&fixture.connection, &group, &interests, &|_, _| {});
         assert!(losing.join().unwrap(), "it was not sealed");
         assert_eq!(end.replies.len(), 3);
         assert_eq!(answers(&end.replies[0]), [written(1, 1)]);
@@ -100,7 +100,7 @@ fn an_error_does_not_outlive_the_row_that_it_came_from() {
     };
     let run = fixture
         .writer
-        .run_while(&fixture.connection, &group, &interests, &|_| {});
+        .run_while(&fixture.connection, &group, &interests, &|_, _| {});
     assert_eq!(losing.join().unwrap(), (false, true), "the first had run");
     assert_eq!(answers(&run.replies[1]), [written(1, 1)]);
     assert_eq!(names(&fixture), ["same"]);
@@ -124,7 +124,7 @@ fn many_that_are_given_up_cost_a_bounded_number_of_runs() {
     let losing = lose_soon(&interests[1]);
     let end = fixture
         .writer
-        .run_while(&fixture.connection, &group, &interests, &|_| {});
+        .run_while(&fixture.connection, &group, &interests, &|_, _| {});
     assert!(losing.join().unwrap());
     assert_eq!(end.replies.len(), 20, "in one run and its repetition");
     let expected: Vec<String> = (0..10).map(|number| format!("good {number}")).collect();
@@ -146,7 +146,7 @@ fn a_request_given_up_before_it_begins_does_not_run() {
         let interests = [interest.clone()];
         let end = fixture
             .writer
-            .run_while(&fixture.connection, &group, &interests, &|_| {});
+            .run_while(&fixture.connection, &group, &interests, &|_, _| {});
         assert_eq!(end.replies.len(), 1);
         assert!(end.replies[0].error.is_some());
         assert!(names(&fixture).is_empty());
@@ -175,7 +175,7 @@ fn a_request_that_commits_as_it_goes_is_never_certain_to_be_undone() {
     let interests = [interest];
     let end = fixture
         .writer
-        .run_while(&fixture.connection, &group, &interests, &|_| {});
+        .run_while(&fixture.connection, &group, &interests, &|_, _| {});
     assert!(!told.try_recv().unwrap(), "a part of it is committed");
     assert_eq!(end.replies.len(), 1);
     assert_eq!(names(&fixture), ["mine"]);

@@ -60,7 +60,7 @@ impl Watched {
         let group: Vec<Request> = (0..4).map(insert).collect();
         let connection = &self.fixture.connection;
         let writer = &mut self.fixture.writer;
-        let end = writer.run_while(connection, &group, &self.interests, &|_| {});
+        let end = writer.run_while(connection, &group, &self.interests, &|_, _| {});
         assert_eq!(end.replies.len(), 4);
         [0, 1, 2, 3].map(|request| self.runs[request].load(Ordering::Relaxed))
     }
@@ -126,7 +126,7 @@ fn nobody_waits_for_an_endless_request_behind_him() {
         let connection = &fixture.connection;
         let end = fixture
             .writer
-            .run_while(connection, &group, &interests, &|_| {});
+            .run_while(connection, &group, &interests, &|_, _| {});
         assert!(!interests[1].is_lost(), "it ended with its client only");
         assert_eq!(
             end.replies.len(),

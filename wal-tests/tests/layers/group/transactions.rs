@@ -341,7 +341,7 @@ const DUMP: [&str; 8] = [
 ];
 
 #[test]
-fn a_dump_loads_where_foreign_keys_are_enforced_and_leaves_them_enforced() {
+fn a_dump_loads_where_foreign_keys_are_enforced() {
     let as_one = DUMP.concat();
     for request in [execute(&DUMP), execute(&[&as_one])] {
         for enforced in [true, false] {
@@ -351,7 +351,10 @@ fn a_dump_loads_where_foreign_keys_are_enforced_and_leaves_them_enforced() {
                 Fixture::plain("")
             };
             let orphan = || execute(&["INSERT INTO child VALUES (9, 99)"]);
-            let replies = fixture.run(&[request.clone(), orphan()]);
+            let mut replies = fixture.run(std::slice::from_ref(&request));
+            // The writer only reports the change. Storing it is up to its caller.
+            assert_eq!(fixture.writer.foreign_keys_requested(), Some(false));
+            replies.extend(fixture.run(&[orphan()]));
             for answer in answers(&replies[0]) {
                 assert!(!matches!(answer, Answer::Failed(_)), "{answer:?}");
             }
@@ -372,7 +375,10 @@ fn foreign_keys_are_off_from_the_pragma_to_the_end_of_its_request_whatever_happe
         CREATE TABLE child (id INTEGER PRIMARY KEY, parent REFERENCES parent(id));
         CREATE TABLE trap (x);
         CREATE TRIGGER spring BEFORE INSERT ON trap BEGIN SELECT RAISE(ROLLBACK, 'sprung'); END";
-    let (off, on) = ("PRAGMA foreign_keys=OFF", "PRAGMA main.foreign_keys(yes)");
+    let (off, on) = (
+        "PRAGMA request_foreign_keys=OFF",
+        "PRAGMA main.foreign_keys(yes)",
+    );
     let [one, two, three] = [1, 2, 3].map(|id| format!("INSERT INTO child VALUES ({id}, 99)"));
     let violated = || failed("FOREIGN KEY constraint failed");
     let table: [(Vec<&str>, Vec<Answer>); 6] = [
@@ -387,7 +393,7 @@ fn foreign_keys_are_off_from_the_pragma_to_the_end_of_its_request_whatever_happe
             ],
         ),
         (
-            vec!["PRAGMA foreign_keys=OFF; nonsense", &one],
+            vec!["PRAGMA request_foreign_keys=OFF; nonsense", &one],
             vec![failed("near \"nonsense\": syntax error"), written(1, 1)],
         ),
         // In a transaction it has no effect, as in SQLite.
@@ -418,7 +424,9 @@ fn foreign_keys_are_off_from_the_pragma_to_the_end_of_its_request_whatever_happe
         assert_eq!(only(&replies[1]), violated(), "{texts:?}");
     }
     let mut fixture = Fixture::with_foreign_keys(schema);
-    let reply = fixture.run(&[transaction(&[off, &one])]).remove(0);
+    let reply = fixture
+        .run(&[transaction(&["PRAGMA foreign_keys=OFF", &one])])
+        .remove(0);
     assert_eq!(answers(&reply), [written(0, 0), violated()]);
 }
 
