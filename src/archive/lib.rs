@@ -45,7 +45,7 @@ pub use copy::{Copy, expire};
 pub use error::Error;
 pub use name::{Kind, Name};
 pub use page_set::PageSet;
-pub use place::{Place, PlaceAddress};
+pub use place::{Place, PlaceAddress, StoredBackup};
 pub use restore::{Restored, Target, check_leftovers, restore};
 pub use sealed::ArchiveKey;
 pub use spans::{Moment, Span, log_after, spans, wholes};

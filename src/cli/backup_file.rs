@@ -130,6 +130,12 @@ impl File {
                 name: needed("name")?,
                 credentials_path: sub.text("credentials_path"),
             }),
+            // It would appear in every error of the store client.
+            "s3" if sub.text("endpoint").contains('@') => Err(
+                "sub: endpoint must not contain credentials; use access_key_id and \
+                 secret_access_key"
+                    .to_owned(),
+            ),
             "s3" => Ok(PlaceAddress::S3 {
                 endpoint: with_protocol(sub.text("endpoint")),
                 region: sub.text("region"),
@@ -206,6 +212,10 @@ mod tests {
     fn what_is_wrong_is_named() {
         for (text, said) in [
             ("{", "EOF"),
+            (
+                r#"{"version": 1, "interval": "1m", "type": "s3", "sub": {"endpoint": "a:b@c"}}"#,
+                "must not contain credentials",
+            ),
             (r#"{"version": 2}"#, "version"),
             (r#"{"version": 1, "interval": "soon"}"#, "interval"),
             (r#"{"version": 1, "interval": "1m", "type": "ftp"}"#, "ftp"),

@@ -28,6 +28,7 @@ use crate::replica::image::FrozenImage;
 use crate::replica::scratch::{Scratch, check_room};
 use crate::sql::{self, Extensions, JournalMode};
 use crate::transport::BoxFuture;
+use crate::wal::ClusterId;
 
 /// What a copy looks like.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -133,6 +134,20 @@ impl Write for ByteCounter {
 }
 
 impl Node {
+    /// The cluster id, the applied index, and whether the cluster created its database empty and
+    /// has never loaded data. If so, it cannot be the continuation of another cluster's backup.
+    pub(crate) fn provenance(&self) -> Result<(ClusterId, u64, bool), Refusal> {
+        let inner = self.inner()?;
+        let reached = inner.cluster.frontier.reached();
+        let cluster = inner
+            .cluster
+            .membership
+            .cluster()
+            .ok_or(Refusal::LeaderNotFound)?;
+        let started_empty = reached.data.is_none() || inner.receipts.started_empty(cluster);
+        Ok((cluster, reached.index(), started_empty))
+    }
+
     /// Makes a copy of the database.
     ///
     /// # Errors

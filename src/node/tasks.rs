@@ -21,6 +21,7 @@ use crate::planted::{self, Bug};
 use crate::raft::{LeaderId, Outcome, Payload};
 use crate::replica::gate::Origin;
 use crate::replica::mending;
+use crate::replica::receipts::genesis_note;
 use crate::wal::{
     DatabaseHash, DeltaHeader, DeltaWriter, Encoding, PageCount, PageHash, PageNumber, PageSize,
     Part,
@@ -126,6 +127,7 @@ async fn propose_genesis(inner: &Inner, origin: Origin, leader: LeaderId) {
         time: inner.cluster.frontier.clock.now(),
     };
     let mut delta = DeltaWriter::new(header, Encoding::Raw);
+    delta.annotate(&genesis_note(origin.cluster));
     delta.push(PageNumber::FIRST, &image);
     let (responder, outcome) = Outcome::awaited();
     let proposal = inner.cluster.raft.write(Payload(delta.finish()));

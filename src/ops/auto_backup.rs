@@ -1,13 +1,22 @@
 //! `-auto-backup`: a backup of the whole database at intervals, where rqlite's file says. The
 //! leader sends it, if something has changed.
+//!
+//! A backup of other data is never destroyed (see `ownership`). Between backups every node probes
+//! the store, so that a failure is reported long before a backup is due.
 
-use std::time::Duration;
+mod ownership;
 
-use archive::{Place, PlaceAddress};
+use std::io::{self, Write};
+use std::time::{Duration, Instant, SystemTime};
+
+use archive::{Place, PlaceAddress, StoredBackup};
 use tokio::runtime::Handle;
 
 use super::background::{Background, Pauses};
-use crate::node::{BackupForm, BackupRequest, Node, NodeCounter, Refusal};
+use crate::node::{
+    BackupForm, BackupRequest, Check, Node, NodeCounter, Problem, Refusal, Watchdog,
+};
+use ownership::{Decision, Label};
 
 /// What rqlite's file says.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -40,7 +49,9 @@ pub fn back_up(node: &Node, place: Place, options: AutoBackupOptions) -> Backgro
         place,
         options,
         runtime: Handle::current(),
-        last: None,
+        last_hash: None,
+        is_writable: false,
+        had_conflict: false,
     };
     Background::start("auto-backup", move |pauses| work.run(pauses))
 }
@@ -50,41 +61,131 @@ struct Work {
     place: Place,
     options: AutoBackupOptions,
     runtime: Handle,
-    /// The hash of the database that was sent last.
-    last: Option<String>,
+    /// The database hash in this leader's last backup.
+    last_hash: Option<String>,
+    /// Whether an upload could be started, with no failure since.
+    is_writable: bool,
+    /// Whether the backup at the configured path was seen to hold other data.
+    had_conflict: bool,
 }
 
 impl Work {
     fn run(mut self, pauses: &Pauses) {
-        while pauses.wait(self.options.interval) {
-            if !self.node.leads() || self.node.check_restored().is_err() {
-                self.last = None;
-                continue;
+        let interval = self.options.interval;
+        let mut due = Instant::now() + interval;
+        // A successful probe does not show that a failed upload would now succeed.
+        let mut failed_upload = None;
+        loop {
+            let leads = self.node.leads() && self.node.check_restored().is_ok();
+            if !leads {
+                (self.last_hash, failed_upload) = (None, None);
             }
-            match self.send() {
-                Ok(counter) => self.node.counters().count(counter),
-                Err(error) => {
-                    self.node.counters().count(NodeCounter::UploadsFailed);
-                    tracing::warn!(%error, "the automatic backup failed; the next one may not");
-                }
+            let is_due = Instant::now() >= due;
+            let uploads = leads && is_due;
+            let result = self
+                .round(leads, uploads)
+                .map_err(|error| self.failure(&error));
+            self.is_writable &= result.is_ok();
+            if uploads {
+                failed_upload = result.clone().err();
+                self.node
+                    .counters()
+                    .add(NodeCounter::UploadsFailed, result.is_err().into());
+            }
+            if is_due {
+                let retry = failed_upload.as_ref().map(|_| interval.min(RETRY_INTERVAL));
+                due = Instant::now() + retry.unwrap_or(interval);
+            }
+            let problem = result.map_or_else(Some, |conflict| failed_upload.clone().or(conflict));
+            self.node.report(Check::AutoBackup, problem);
+            if !pauses.wait(
+                due.saturating_duration_since(Instant::now())
+                    .min(PROBE_INTERVAL),
+            ) {
+                return;
             }
         }
     }
 
-    fn send(&mut self) -> Result<NodeCounter, AutoBackupError> {
-        let image = self.runtime.block_on(self.node.image())?;
-        let bytes = u64::from(image.page_count()) * u64::from(image.page_size());
-        let id = image.database_hash();
-        drop(image);
-        if self.last.as_ref() == Some(&id) {
+    /// Probes the store, and makes a backup if `uploads`. Returns an ownership conflict.
+    fn round(&mut self, leads: bool, uploads: bool) -> Result<Option<Problem>, AutoBackupError> {
+        let stored = self.probe()?.filter(|_| !self.options.has_stamp);
+        // After a slow probe, the backup may be the newer one of the next leader.
+        if !leads || !self.node.leads() {
+            return Ok(None);
+        }
+        let (cluster, index, started_empty) = self.node.provenance()?;
+        let label = Label {
+            hash: String::new(),
+            index,
+            cluster: cluster.to_string(),
+            superseded: Vec::new(),
+        };
+        let decision = match stored.as_ref().map(|it| label.decide(it, started_empty)) {
+            // A restored volume whose log index has caught up still holds different data.
+            Some(Decision::Replace) if self.had_conflict => Decision::TakeOver,
+            decision => decision.unwrap_or(Decision::Replace),
+        };
+        let (prefix, conflict) = match decision {
+            Decision::Conflict(reason) => {
+                let prefix = format!("cluster-{cluster}_");
+                let problem = self.conflict(reason, &prefix);
+                (prefix, Some(problem))
+            }
+            _ if self.options.has_stamp => (Place::timestamp_prefix(SystemTime::now()), None),
+            _ => (String::new(), None),
+        };
+        self.had_conflict |= conflict.is_some();
+        if uploads {
+            let counter = self.upload(&prefix, label, decision == Decision::TakeOver)?;
+            self.node.counters().count(counter);
+            self.had_conflict = conflict.is_some();
+        }
+        Ok(conflict)
+    }
+
+    fn probe(&mut self) -> Result<Option<StoredBackup>, archive::Error> {
+        let _watchdog = self.watchdog();
+        if !self.is_writable {
+            self.place.check_writable()?;
+            self.is_writable = true;
+        }
+        self.place.head("")
+    }
+
+    fn upload(
+        &mut self,
+        prefix: &str,
+        mut label: Label,
+        takes_over: bool,
+    ) -> Result<NodeCounter, AutoBackupError> {
+        if self.runtime.block_on(self.node.is_untouched())? {
             return Ok(NodeCounter::UploadsSkipped);
         }
-        // Another leader may have sent the same.
-        if self.last.is_none() && self.place.id()?.as_ref() == Some(&id) {
-            self.last = Some(id);
+        let image = self.runtime.block_on(self.node.image())?;
+        let bytes = u64::from(image.page_count()) * u64::from(image.page_size());
+        label.hash = image.database_hash();
+        drop(image);
+        let watchdog = self.watchdog();
+        let stored = self.place.head(prefix)?;
+        let previous = stored.as_ref().and_then(Label::of);
+        let is_stored = !takes_over && previous.as_ref().is_some_and(|it| it.hash == label.hash);
+        if self.last_hash.as_ref() == Some(&label.hash) && (is_stored || self.options.has_stamp) {
+            return Ok(NodeCounter::UploadsSkipped);
+        }
+        if is_stored {
+            self.last_hash = Some(label.hash);
             return Ok(NodeCounter::UploadsKnown);
         }
-        let request = BackupRequest {
+        if let Some(stored) = stored.filter(|_| takes_over) {
+            self.preserve(&stored, &label.cluster, &watchdog)?;
+        }
+        if let Some(previous) = previous {
+            label.supersede(previous);
+        }
+        // Copying and compacting a large database takes long without involving the store.
+        drop(watchdog);
+        let backup = self.runtime.block_on(self.node.backup(BackupRequest {
             form: if self.options.is_vacuumed {
                 BackupForm::Vacuumed
             } else {
@@ -92,16 +193,90 @@ impl Work {
             },
             is_compressed: self.options.is_compressed,
             is_local: false,
-            timeout: PATIENCE,
+            timeout: LEADER_TIMEOUT,
             caller: None,
-        };
-        let backup = self.runtime.block_on(self.node.backup(request))?;
-        let named = (self.options.has_stamp, id.as_str());
-        self.place.put(named, bytes, |out| backup.write_to(out))?;
-        self.last = Some(id);
+        }))?;
+        let watchdog = &self.watchdog();
+        let text = (!self.options.has_stamp).then(|| label.to_string());
+        self.place.put(prefix, text.as_deref(), bytes, |out| {
+            backup.write_to(&mut WatchedWriter { out, watchdog })
+        })?;
+        self.last_hash = Some(label.hash);
         Ok(NodeCounter::UploadsDone)
+    }
+
+    /// Copies the backup at the configured path. It is streamed, because S3 copies at most 5 GB.
+    fn preserve(
+        &self,
+        stored: &StoredBackup,
+        cluster: &str,
+        watchdog: &Watchdog,
+    ) -> Result<(), archive::Error> {
+        let prefix = format!(
+            "before-{cluster}-{}",
+            Place::timestamp_prefix(stored.modified)
+        );
+        let mut source = self.place.get()?;
+        self.place.put(&prefix, None, stored.bytes, |out| {
+            let copied = io::copy(&mut source, &mut WatchedWriter { out, watchdog })?;
+            let changed = || io::Error::other("the backup changed while it was being copied");
+            (copied == stored.bytes).then_some(()).ok_or_else(changed)
+        })?;
+        tracing::warn!(
+            copy = self.place.key(&prefix),
+            "taking over the -auto-backup path; kept a copy of the existing backup"
+        );
+        Ok(())
+    }
+
+    fn conflict(&self, reason: &str, prefix: &str) -> Problem {
+        let (key, fallback) = (self.place.key(""), self.place.key(prefix));
+        Problem::critical(
+            format!(
+                "The automatic backup {key} {reason}. It is left intact, and this cluster's \
+                 backups go to {fallback}."
+            ),
+            "If this cluster should have that data, load the backup with `wallaby restore`. \
+             Otherwise move the backup away, or give -auto-backup another path.",
+        )
+    }
+
+    fn failure(&self, error: &AutoBackupError) -> Problem {
+        let cause = self.options.address.redact(&error.to_string());
+        let remedy = match error {
+            AutoBackupError::Node(_) => "Check this node's log and its free disk space.",
+            AutoBackupError::Place(_) => STORE_REMEDY,
+        };
+        Problem::critical(format!("Automatic backup is failing: {cause}."), remedy)
+    }
+
+    fn watchdog(&self) -> Watchdog {
+        let cause = format!("The -auto-backup store has made no progress for {HANG_TIMEOUT:?}.");
+        let problem = Problem::critical(cause, STORE_REMEDY);
+        self.node.watchdog(Check::AutoBackup, HANG_TIMEOUT, problem)
     }
 }
 
-/// For the leader to say that it leads.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Resets a watchdog whenever an upload accepts data.
+struct WatchedWriter<'a> {
+    out: &'a mut dyn Write,
+    watchdog: &'a Watchdog,
+}
+
+impl Write for WatchedWriter<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.out.write(bytes).inspect(|_| self.watchdog.reset())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.out.flush()
+    }
+}
+
+const STORE_REMEDY: &str = "Check that the store is reachable and has space, and that the \
+    credentials in the -auto-backup file can read and write the backup's directory.";
+const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Together with the store client's retries, this reports a failure within 10 seconds.
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+const HANG_TIMEOUT: Duration = Duration::from_secs(45);

@@ -43,7 +43,7 @@ use crate::api::write_key::WriteKey;
 use crate::replica::commit_clock::CommitClock;
 use crate::replica::foreign_keys::ForeignKeys;
 use crate::sql::{Answer, Outcome, Reply, Request, Writer};
-use crate::wal::{CommitTime, Delta};
+use crate::wal::{ClusterId, CommitTime, Delta};
 
 /// What became of a write with a key, as far as this node knows.
 #[derive(Debug)]
@@ -113,6 +113,19 @@ impl Receipts {
         true
     }
 
+    /// Whether `cluster` created its database empty, and has never loaded data into it.
+    pub(crate) fn started_empty(&self, cluster: ClusterId) -> bool {
+        self.settings.latest(ORIGIN) == Some(origin(cluster))
+    }
+
+    /// Adds to the note of a load that the database now contains data from elsewhere.
+    pub(crate) fn note_load(&self, note: &mut Vec<u8>) {
+        let (id, content) = (ORIGIN, LOADED);
+        if self.settings.latest(id) != Some(content) {
+            put(note, WriteKey { id, content }, Some(&[]));
+        }
+    }
+
     /// What is known of a write. Certain only on the leader: it has applied all that is committed.
     pub(crate) fn past(&self, key: WriteKey) -> Past {
         let shelf = self.shelf(key);
@@ -159,6 +172,7 @@ impl Receipts {
                     self.settings.keep(index, &[receipt])?;
                     self.foreign_keys.apply(is_on(content), index, time);
                 }
+                WriteKey { id: ORIGIN, .. } => self.settings.keep(index, &[receipt])?,
                 WriteKey { id, content } if id == TIME => {
                     self.clock.observe(CommitTime(content));
                     drawn.push(receipt);
@@ -309,6 +323,18 @@ fn put(note: &mut Vec<u8>, key: WriteKey, answer: Option<&[u8]>) {
     note.extend_from_slice(answer.unwrap_or_default());
 }
 
+/// The note of the entry that creates an empty database.
+pub(crate) fn genesis_note(cluster: ClusterId) -> Vec<u8> {
+    let (id, content, mut note) = (ORIGIN, origin(cluster), Vec::new());
+    put(&mut note, WriteKey { id, content }, Some(&[]));
+    note
+}
+
+/// Always odd, and so neither zero nor [`LOADED`].
+fn origin(cluster: ClusterId) -> u64 {
+    xxhash_rust::xxh3::xxh3_64(&cluster.0.to_le_bytes()) | 1
+}
+
 fn is_on(content: u64) -> bool {
     content == ON
 }
@@ -318,6 +344,10 @@ fn is_on(content: u64) -> bool {
 const FOREIGN_KEYS: u128 = 1;
 /// The same of the one with the time of the last commit.
 const TIME: u128 = 2;
+/// The id of the setting that records where the database came from: a hash of the id of the cluster
+/// that created it empty, or [`LOADED`]. Databases of earlier versions have none.
+const ORIGIN: u128 = 4;
+const LOADED: u64 = 2;
 /// The index of a receipt that belongs to no entry; zero is a journal's own.
 const NO_ENTRY: u64 = 1;
 const OFF: u64 = 1;

@@ -63,7 +63,11 @@ impl OwnerThread {
         let _ = open.database.take_damage();
         let (desk, keys) = (&self.context.desk, ticket.clients.keys());
         desk.open(ticket.clone());
-        let annotate = |replies: &[Reply]| desk.annotate(note(&keys, &[], replies));
+        let annotate = |replies: &[Reply]| {
+            let mut note = note(&keys, &[], replies);
+            self.context.receipts.note_load(&mut note);
+            desk.annotate(note);
+        };
         let (end, damage) = match kind {
             LoadKind::Database {
                 path,

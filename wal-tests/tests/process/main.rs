@@ -5,6 +5,7 @@
 mod administration;
 mod archive;
 mod auto_backup;
+mod auto_backup_safety;
 mod back_pressure;
 mod backup;
 mod backup_proxy;
