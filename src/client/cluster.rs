@@ -263,6 +263,10 @@ fn refusal(node: &str, status: StatusCode, said: &str) -> ClientError {
              NAME:PASSWORD, WALLABY_USER, or -host http://USER:PASSWORD@HOST:PORT"
         ),
         // The error page of a proxy.
+        _ if said.starts_with('<') && status == StatusCode::PAYLOAD_TOO_LARGE => format!(
+            "the proxy at {node} responded with {status}; raise its limit (client_max_body_size \
+             in nginx), or connect to a node directly"
+        ),
         _ if said.starts_with('<') => format!(
             "the proxy at {node} responded with {status}; check that the node behind it is running"
         ),

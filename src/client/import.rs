@@ -129,7 +129,11 @@ pub(crate) fn load(
 /// Refuses a file that is empty, or whose last changes are in another one.
 pub(crate) fn check(file: &Path) -> Result<(), ClientError> {
     let partial = |why: String| Err(ClientError::Flag(format!("{}: {why}", file.display())));
-    if fs::metadata(file).map_err(ClientError::file(file))?.len() == 0 {
+    let metadata = fs::metadata(file).map_err(ClientError::file(file))?;
+    if !metadata.is_file() {
+        return partial("not a regular file; save the data to a file, and load that".to_owned());
+    }
+    if metadata.len() == 0 {
         return partial("the file is empty".to_owned());
     }
     let mut wal = file.to_owned().into_os_string();

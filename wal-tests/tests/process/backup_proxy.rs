@@ -178,3 +178,23 @@ fn truncated_backup_fails_in_every_form_and_keeps_the_older_file() {
     ];
     commands.into_iter().for_each(check);
 }
+
+#[test]
+fn import_errors_name_the_proxy_limit_and_a_non_regular_file() {
+    let (mut cluster, dir) = (node_with_rows(1), scratch::on_disk());
+    let node = cluster.address(0).to_owned();
+    let (_nginx, proxy) = nginx(&mut cluster, dir.path(), &node);
+    let file = dir.path().join("large.sql").display().to_string();
+    fs::write(&file, "SELECT 1;\n".repeat(110_000)).unwrap();
+    for (file, expected) in [
+        (&*file, "client_max_body_size"),
+        ("/dev/zero", "not a regular file"),
+    ] {
+        let output = run(&["import", "-host", &proxy, file]);
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            !output.status.success() && error.contains(expected),
+            "{error}"
+        );
+    }
+}
