@@ -223,6 +223,12 @@ fn make(
         return Ok((file, bytes));
     }
     sql::set_journal_mode(file.path(), JournalMode::Delete).map_err(|error| failed(&error))?;
+    if let BackupForm::Sql(tables) = form {
+        let missing = sql::missing_table(file.path(), tables, extensions);
+        if let Some(name) = missing.map_err(|error| failed(&error))? {
+            return Err(Refusal::Unfit(format!("no such table: {name}")));
+        }
+    }
     if *form != BackupForm::Vacuumed {
         return Ok((file, bytes));
     }

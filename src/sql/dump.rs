@@ -65,6 +65,25 @@ pub fn dump(
     sink.statement(b"COMMIT")
 }
 
+/// The first of `tables` that is neither a table nor a view. [`dump`] would silently omit it.
+///
+/// # Errors
+///
+/// The database cannot be read.
+pub fn missing_table<'a>(
+    path: &Path,
+    tables: &'a [String],
+    extensions: &Extensions,
+) -> Result<Option<&'a String>, DumpError> {
+    if tables.is_empty() {
+        return Ok(None);
+    }
+    let objects = Object::all(&open(path, extensions)?)?;
+    Ok(tables
+        .iter()
+        .find(|name| !objects.iter().any(|it| it.belongs_to(name))))
+}
+
 /// Opens the source of an export.
 pub(super) fn open(path: &Path, extensions: &Extensions) -> Result<Connection, Error> {
     private::open(path, Origin::Copied, extensions, TIME_MAX)

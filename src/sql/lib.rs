@@ -54,7 +54,7 @@ mod vet;
 mod violations;
 mod writer;
 
-pub use dump::{DumpError, dump};
+pub use dump::{DumpError, dump, missing_table};
 pub use extensions::{ExtensionError, Extensions};
 pub use integrity::{IntegrityError, check_integrity};
 pub use interest::{Interest, Waiting};

@@ -35,10 +35,8 @@ pub(crate) fn export<S: Sink>(
     tables: &[String],
     sink: &mut S,
 ) -> Result<(), S::Error> {
-    let is_wanted = |object: &&Object| {
-        let is_named = |name: &String| object.table.eq_ignore_ascii_case(name.as_bytes());
-        tables.is_empty() || tables.iter().any(is_named)
-    };
+    let is_wanted =
+        |object: &&Object| tables.is_empty() || tables.iter().any(|name| object.belongs_to(name));
     let objects = &Object::all(connection)?;
     let wanted = || objects.iter().filter(is_wanted);
     let mut export = Export {

@@ -87,6 +87,11 @@ impl Object {
         self.name.eq_ignore_ascii_case(name.as_bytes())
     }
 
+    /// Whether this is the table or view `name`, or one of its indexes and triggers.
+    pub(crate) fn belongs_to(&self, name: &str) -> bool {
+        self.table.eq_ignore_ascii_case(name.as_bytes())
+    }
+
     pub(crate) fn display_name(&self) -> Cow<'_, str> {
         String::from_utf8_lossy(&self.name)
     }

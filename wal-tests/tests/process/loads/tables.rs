@@ -139,3 +139,14 @@ fn large_table_and_its_dump_load_in_bounded_memory() {
     println!("peak memory: {peak_bytes} bytes");
     assert!(peak_bytes < dump.len());
 }
+
+#[test]
+fn backup_of_an_unknown_table_fails() {
+    let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
+    let node = Node::of(&cluster, 0);
+    node.execute("CREATE TABLE t(a); CREATE INDEX i ON t(a); CREATE VIEW v AS SELECT 1");
+    let backup = |tables| node.command(&["backup", "-tables", tables, "-"]);
+    assert_contains(&backup("t,typo").unwrap_err(), "no such table: typo");
+    assert_contains(&backup("i").unwrap_err(), "no such table: i");
+    assert_contains(&backup("T,v").unwrap(), "CREATE VIEW v");
+}
