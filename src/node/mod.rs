@@ -42,6 +42,7 @@ mod preparation;
 mod read;
 mod read_index;
 mod relay;
+mod restore_leader;
 mod restoring;
 mod routing;
 pub(crate) mod running;

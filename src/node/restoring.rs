@@ -72,8 +72,15 @@ impl Node {
 impl Inner {
     /// What is said while the database is still to come.
     pub(crate) fn restore_awaited(&self) -> Option<String> {
-        let awaits = self.awaits_restore.load(Ordering::Acquire);
+        let awaits = self.awaits_restore.load(Ordering::Acquire) || self.cluster_awaits_restore();
         awaits.then(|| PENDING.to_owned())
+    }
+
+    /// Whether the cluster was created for a restore that is still pending, on whichever node.
+    pub(super) fn cluster_awaits_restore(&self) -> bool {
+        !self.leader_restore.is_over.load(Ordering::Acquire)
+            && self.page_count() <= 1
+            && self.receipts.awaits_restore()
     }
 
     /// Rejects a read while this node awaits a restore whose data has not arrived.

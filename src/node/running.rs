@@ -94,6 +94,8 @@ pub(crate) struct Inner {
 pub(crate) struct LeaderRestore {
     pub(super) was_reported: AtomicBool,
     pub(super) is_ruled_out: AtomicBool,
+    /// The cluster was created without a restore, or the restore is complete or cancelled.
+    pub(super) is_over: AtomicBool,
 }
 
 impl Node {

@@ -40,6 +40,7 @@ pub(crate) fn start(inner: &Arc<Inner>, origin: Origin, was_closed: bool) {
     tokio::spawn(scrub::run(Arc::clone(cluster), was_closed));
     tokio::spawn(create_database(Arc::clone(inner), origin));
     tokio::spawn(super::foreign_keys::monitor(Arc::clone(inner)));
+    tokio::spawn(super::restore_leader::monitor(Arc::clone(inner)));
     tokio::spawn(purge(Arc::clone(inner)));
     tokio::spawn(forget_transfers(Arc::clone(inner)));
     tokio::spawn(watch_log(Arc::clone(inner)));
@@ -109,6 +110,7 @@ fn ready_to_create(inner: &Inner) -> Option<LeaderId> {
 }
 
 async fn propose_genesis(inner: &Inner, origin: Origin, leader: LeaderId) {
+    let awaits_restore = super::restore_leader::is_restore_requested(inner).await;
     let page_size = PageSize::DEFAULT;
     let image = genesis_page(page_size, AutoVacuum::None);
     let hash = DatabaseHash::default().with(PageHash::of(PageNumber::FIRST, &image));
@@ -127,7 +129,7 @@ async fn propose_genesis(inner: &Inner, origin: Origin, leader: LeaderId) {
         time: inner.cluster.frontier.clock.now(),
     };
     let mut delta = DeltaWriter::new(header, Encoding::Raw);
-    delta.annotate(&genesis_note(origin.cluster));
+    delta.annotate(&genesis_note(origin.cluster, awaits_restore));
     delta.push(PageNumber::FIRST, &image);
     let (responder, outcome) = Outcome::awaited();
     let proposal = inner.cluster.raft.write(Payload(delta.finish()));

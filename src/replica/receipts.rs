@@ -118,6 +118,12 @@ impl Receipts {
         self.settings.latest(ORIGIN) == Some(origin(cluster))
     }
 
+    /// Whether the database was created for `-auto-restore`, and nothing has been loaded since.
+    pub(crate) fn awaits_restore(&self) -> bool {
+        let created = self.settings.latest(RESTORE);
+        created.is_some() && created == self.settings.latest(ORIGIN)
+    }
+
     /// Adds to the note of a load that the database now contains data from elsewhere.
     pub(crate) fn note_load(&self, note: &mut Vec<u8>) {
         let (id, content) = (ORIGIN, LOADED);
@@ -172,7 +178,10 @@ impl Receipts {
                     self.settings.keep(index, &[receipt])?;
                     self.foreign_keys.apply(is_on(content), index, time);
                 }
-                WriteKey { id: ORIGIN, .. } => self.settings.keep(index, &[receipt])?,
+                WriteKey {
+                    id: ORIGIN | RESTORE,
+                    ..
+                } => self.settings.keep(index, &[receipt])?,
                 WriteKey { id, content } if id == TIME => {
                     self.clock.observe(CommitTime(content));
                     drawn.push(receipt);
@@ -324,9 +333,11 @@ fn put(note: &mut Vec<u8>, key: WriteKey, answer: Option<&[u8]>) {
 }
 
 /// The note of the entry that creates an empty database.
-pub(crate) fn genesis_note(cluster: ClusterId) -> Vec<u8> {
-    let (id, content, mut note) = (ORIGIN, origin(cluster), Vec::new());
-    put(&mut note, WriteKey { id, content }, Some(&[]));
+pub(crate) fn genesis_note(cluster: ClusterId, awaits_restore: bool) -> Vec<u8> {
+    let (content, mut note) = (origin(cluster), Vec::new());
+    for id in std::iter::once(ORIGIN).chain(awaits_restore.then_some(RESTORE)) {
+        put(&mut note, WriteKey { id, content }, Some(&[]));
+    }
     note
 }
 
@@ -348,6 +359,9 @@ const TIME: u128 = 2;
 /// that created it empty, or [`LOADED`]. Databases of earlier versions have none.
 const ORIGIN: u128 = 4;
 const LOADED: u64 = 2;
+/// The id of the setting that records that the database was created for `-auto-restore`. Its value
+/// is the initial value of [`ORIGIN`].
+const RESTORE: u128 = 5;
 /// The index of a receipt that belongs to no entry; zero is a journal's own.
 const NO_ENTRY: u64 = 1;
 const OFF: u64 = 1;

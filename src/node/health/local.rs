@@ -1,6 +1,7 @@
 //! The checks that a node evaluates on itself and reports to its peers.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::api::blocking::blocking;
@@ -59,13 +60,14 @@ impl Inner {
         let unarchived_ms = archive.as_ref().and_then(|archive| archive.unarchived_ms);
         let corrupt = cluster.repairs.status(&cluster.options).damaged;
         let snapshot = cluster.transfers.catch_up().map(|it| snapshot(it.percent));
+        // Peers take `auto_restore` to mean that this node can perform the restore.
+        let restores = self.awaits_restore.load(Ordering::Acquire);
+        let awaits_peer = !restores && self.cluster_awaits_restore();
         // These conditions are logged where they arise.
         let derived = [
             (Check::ArchiveLag, unarchived_ms.and_then(archive_lag)),
-            (
-                Check::AutoRestore,
-                self.restore_awaited().map(|_| restore_pending()),
-            ),
+            (Check::AutoRestore, restores.then(restore_pending)),
+            (Check::Service, awaits_peer.then(peer_restore_pending)),
             (Check::Corruption, corruption(&corrupt)),
             (
                 Check::DiskSpace,
@@ -140,6 +142,14 @@ fn archive_lag(unarchived_ms: u64) -> Option<Problem> {
         return Some(Problem::critical(cause, remedy));
     }
     (seconds >= ARCHIVE_LAG_WARNING_SECONDS).then(|| Problem::warning(cause, remedy))
+}
+
+fn peer_restore_pending() -> Problem {
+    Problem::critical(
+        "The node is not serving until a voter with -auto-restore has restored the database.",
+        "Make sure that this voter is running, or load a backup with `wallaby restore -yes`. To \
+         start with an empty database, run all voters without -auto-restore.",
+    )
 }
 
 fn restore_pending() -> Problem {
