@@ -22,8 +22,8 @@ impl fmt::Display for Position {
     }
 }
 
-/// When a group was committed: microseconds since 1970 by the leader's clock, and never less than
-/// that of the data entry before. Zero: not known, because an early program wrote the entry.
+/// When a group was committed: microseconds since 1970 by the leader's clock. Timestamps decrease
+/// only after a large clock correction. Zero means unknown, in entries of early versions.
 #[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
 pub struct CommitTime(pub u64);
 

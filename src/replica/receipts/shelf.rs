@@ -314,10 +314,10 @@ mod tests {
         for piece in receipts.pieces().unwrap() {
             copied.take(&piece).unwrap();
         }
-        assert_eq!(copied.clock().now(), tomorrow);
+        assert_eq!(copied.clock().last(), tomorrow);
         drop(receipts);
         let receipts = Receipts::open(here.path(), false).unwrap();
-        assert_eq!(receipts.clock().now(), tomorrow);
+        assert_eq!(receipts.clock().last(), tomorrow);
     }
 
     #[test]
