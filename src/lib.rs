@@ -104,7 +104,7 @@
 //!
 //! Each is described in one place, a table in the file that implements it: deltas ([`wal::delta`]),
 //! SQLite's WAL and WAL-index ([`mod@wal::format`], [`wal::index`]), the log ([`raft::log`]), the
-//! codecs ([`raft::codec`]), the archive ([`archive::Batch`], [`archive::ltx`]), and the private
+//! codecs ([`raft::codec`]), the archive ([`archive`]), and the private
 //! ones: checkpoint record and page hashes (`pages/record`, `pages/page_hashes`), snapshot
 //! manifest, spool and stream (`replica/manifest`, `replica/spool`, `peers/snapshot_frame`),
 //! identity (`replica/identity`), what is left to do after damage or for another cluster

@@ -21,10 +21,9 @@
 //! the [`delta`](wal::delta) as it stands in the log. Entries without a delta are left out.
 
 use bytes::{Buf as _, Bytes};
-use wal::{ClusterId, CommitTime, DatabaseHash, Position};
+use wal::{ClusterId, CommitTime, DatabaseHash, DeltaHeader, DeltaVerdict, Position};
 
 use crate::error::Error;
-use crate::name::{Kind, Name};
 use crate::state::State;
 
 /// What was committed after one entry, up to another.
@@ -39,22 +38,34 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// How the object is called.
-    #[must_use]
-    pub const fn name(&self) -> Name {
-        Name {
-            kind: Kind::Batch,
-            first: self.begin.index,
-            last: self.last,
-        }
+    /// The state after each commit in the batch.
+    pub fn commits(&self) -> impl Iterator<Item = State> {
+        let mut state = self.begin.mid_log();
+        self.entries.iter().filter_map(move |(position, delta)| {
+            let verdict = state.follow(*position, &DeltaHeader::peek(delta)?);
+            (verdict == DeltaVerdict::Accept).then_some(state)
+        })
     }
 
-    /// Whether it may follow a state that was reached. Two leaders may have archived the same
-    /// entries in other batches.
-    pub(crate) fn goes_on_from(&self, state: &State) -> bool {
-        let begin = &self.begin;
-        let is_same = begin.hash == state.hash && begin.data() == state.data();
-        begin.cluster == state.cluster && (begin.index != state.index || is_same)
+    /// The state at an index that the batch covers.
+    #[must_use]
+    pub fn state_at(&self, index: u64) -> State {
+        let commits = self.commits().take_while(|state| state.index <= index);
+        let mut state = commits.last().unwrap_or(self.begin).mid_log();
+        state.index = index;
+        state
+    }
+
+    /// Checks that the batch with this key belongs to the history that led to `state`.
+    pub(crate) fn check_continues(&self, key: &str, state: &State) -> Result<(), Error> {
+        let own = self.state_at(state.index);
+        if (own.cluster, own.hash, own.data()) == (state.cluster, state.hash, state.data()) {
+            return Ok(());
+        }
+        Err(Error::corrupt(
+            key,
+            &"the object belongs to a different history",
+        ))
     }
 
     /// Its bytes.
@@ -92,26 +103,26 @@ impl Batch {
         bytes
     }
 
-    /// Reads a batch of this name. What is wrong is damage.
+    /// Decodes the object with this key.
     ///
     /// # Errors
     ///
-    /// `Damaged`.
-    pub fn decode(name: Name, bytes: &[u8]) -> Result<Self, Error> {
-        let damaged = |what: &str| Error::damaged(&name, &what);
+    /// `Corrupt`.
+    pub fn decode(key: &str, bytes: &[u8]) -> Result<Self, Error> {
+        let corrupt = |what: &str| Error::corrupt(key, &what);
         let (head, frame) = bytes
             .split_at_checked(HEAD_BYTES)
             .filter(|(head, _)| head[..8] == MAGIC)
-            .ok_or_else(|| damaged("it does not begin like a batch"))?;
+            .ok_or_else(|| corrupt("invalid or truncated header"))?;
         let mut fields = &head[8..];
         let version = fields.get_u32_le();
         if version != VERSION {
-            let what = format!("its version is {version}, and this program reads {VERSION}");
-            return Err(damaged(&what));
+            let what = format!("unsupported format version {version}");
+            return Err(corrupt(&what));
         }
         let sum = u32::from_le_bytes(head[100..].try_into().expect("four bytes"));
         if checksum(&head[..100], frame) != sum || fields.get_u32_le() != 0 {
-            return Err(damaged("its checksum is wrong"));
+            return Err(corrupt("checksum mismatch"));
         }
         let cluster = ClusterId(fields.get_u128_le());
         let (begin, last) = (fields.get_u64_le(), fields.get_u64_le());
@@ -119,13 +130,13 @@ impl Batch {
         let hash = DatabaseHash(fields.get_u128_le());
         let time = CommitTime(fields.get_u64_le());
         let length = fields.get_u32_le() as usize;
-        if (begin, last) != (name.first, name.last) || length > BATCH_BYTES_MAX {
-            return Err(damaged("it is not what its name says"));
+        if last < begin || length > BATCH_BYTES_MAX {
+            return Err(corrupt("invalid header"));
         }
         let entries = zstd::bulk::decompress(frame, length);
         let entries = entries.ok().filter(|entries| entries.len() == length);
-        let entries = entries.ok_or_else(|| damaged("its entries cannot be decompressed"))?;
-        let entries = split(entries.into()).ok_or_else(|| damaged("an entry is cut short"))?;
+        let entries = entries.ok_or_else(|| corrupt("the entries cannot be decompressed"))?;
+        let entries = split(entries.into()).ok_or_else(|| corrupt("an entry is truncated"))?;
         let data = (data != NOWHERE).then_some(data);
         Ok(Self {
             begin: State::at(cluster, begin, data, hash, time),
@@ -211,15 +222,15 @@ mod tests {
     #[test]
     fn a_batch_reads_as_it_was_written() {
         let mut batch = batch();
-        assert_eq!(Batch::decode(batch.name(), &batch.encode()).unwrap(), batch);
+        assert_eq!(Batch::decode("key", &batch.encode()).unwrap(), batch);
         batch.entries.clear();
         batch.begin = State::at(ClusterId(1), 20, None, DatabaseHash(0), CommitTime(0));
-        assert_eq!(Batch::decode(batch.name(), &batch.encode()).unwrap(), batch);
+        assert_eq!(Batch::decode("key", &batch.encode()).unwrap(), batch);
     }
 
     #[test]
     fn every_truncation_and_every_flipped_bit_is_damage() {
-        let (name, bytes) = (batch().name(), batch().encode());
+        let (name, bytes) = ("key", batch().encode());
         for length in 0..bytes.len() {
             assert!(Batch::decode(name, &bytes[..length]).is_err());
         }

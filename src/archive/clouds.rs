@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{env, fs};
 
-use object_store::RetryConfig;
 use object_store::aws::AmazonS3Builder;
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::GoogleCloudStorageBuilder;
+use object_store::{BackoffConfig, RetryConfig};
 
 use crate::http::Http;
 
@@ -41,9 +41,14 @@ pub(crate) fn s3(credentials: Option<(&str, &str)>) -> AmazonS3Builder {
     builder.with_http_connector(Http).with_retry(retries())
 }
 
-/// An object may take hours, and its last piece is worth another try like its first.
+/// Ten retries within three seconds, so that health checks learn of a failure promptly. There is no
+/// overall timeout, because it would also stop a long download from resuming.
 fn retries() -> RetryConfig {
     RetryConfig {
+        backoff: BackoffConfig {
+            max_backoff: Duration::from_millis(300),
+            ..BackoffConfig::default()
+        },
         retry_timeout: Duration::from_secs(24 * 3600),
         ..RetryConfig::default()
     }

@@ -1,84 +1,122 @@
-//! Why something could not be archived or restored.
+//! Errors of archiving and restoring.
 
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
-use wal::DatabaseHash;
-
-/// Why something could not be archived or restored.
+/// An error of archiving or restoring. No variant contains credentials.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// An address that is none, or of a kind of store that is not known.
+    /// The archive URL is invalid.
     #[error(
         "{address}: {why}; an archive is s3://BUCKET/PATH, gs://BUCKET/PATH, az://CONTAINER/PATH \
              or file:///DIRECTORY"
     )]
     Address {
-        /// As it was given.
+        /// The redacted URL.
         address: String,
-        /// What is wrong.
+        /// What is wrong with the URL.
         why: String,
     },
-    /// The database itself is damaged, and was when it was archived: the hash is the right one.
-    #[error("SQLite finds the restored database damaged: {0}")]
-    Corrupt(String),
-    /// An object is not what was stored there.
-    #[error("{object} in the archive cannot be used: {what}")]
-    Damaged {
-        /// Its name.
+    /// Several timelines each have commits that the others lack. Carries their descriptions.
+    #[error(
+        "the archive has diverging timelines:\n  {}\nChoose one with --timeline N, or make one the \
+         default with `wallaby archive select URL --timeline N`", .0.join("\n  ")
+    )]
+    Ambiguous(Vec<String>),
+    /// An object differs from what was stored.
+    #[error("{object} is corrupt: {what}")]
+    Corrupt {
+        /// The object's key.
         object: String,
-        /// What is wrong.
+        /// The check that failed.
         what: String,
     },
-    /// What was restored is not what the log recorded.
-    #[error(
-        "after entry {index} the restored database has the hash {found}, and the log recorded \
-             {expected}; nothing was written"
-    )]
-    Disproved {
-        /// The last entry in it.
-        index: u64,
-        /// What it is.
-        found: DatabaseHash,
-        /// What it should be.
-        expected: DatabaseHash,
-    },
-    /// A file on this machine.
+    /// The URL holds no archived data.
+    #[error("no archived database was found; check the URL")]
+    Empty,
+    /// Another writer has created the object with this key.
+    #[error("{0} was created by another writer")]
+    Exists(String),
+    /// A local file operation failed.
     #[error("{}: {source}", file.display())]
     File {
-        /// Which one.
+        /// The file.
         file: PathBuf,
-        /// What the system said.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// The archive does not have that state.
+    /// The restored database has the recorded hash, but fails SQLite's integrity check.
+    #[error("integrity check of the restored database: {0}")]
+    Integrity(#[from] sql::IntegrityError),
+    /// An object does not match the encryption key. A corrupt encryption header looks the same.
+    #[error("cannot read {object}: {what}")]
+    Key {
+        /// The object's key in the store.
+        object: String,
+        /// The mismatch, and what to do.
+        what: &'static str,
+    },
+    /// The object with this key does not exist.
+    #[error("{0} is missing")]
+    Missing(String),
+    /// The archive does not contain the requested state.
     #[error("{0}")]
     OutOfReach(String),
-    /// A place for a backup that cannot be one.
+    /// The destination of an automatic backup is invalid.
     #[error("{0}")]
     Place(String),
-    /// The store refuses, or does not answer.
-    #[error("{object}: {source}")]
+    /// A request to the store failed or timed out.
+    #[error("{object}: {}", Vec::from_iter(source.to_string().split_whitespace()).join(" "))]
     Store {
-        /// What was asked for.
+        /// The key or prefix that was requested.
         object: String,
-        /// What it said.
+        /// The client's error.
         source: object_store::Error,
     },
 }
 
 impl Error {
-    /// What the system said about a file.
+    /// Whether one object is unusable. Other objects may substitute for it, but a retry cannot
+    /// help.
+    #[must_use]
+    pub const fn is_defect(&self) -> bool {
+        matches!(
+            self,
+            Self::Corrupt { .. } | Self::Key { .. } | Self::Missing(_)
+        )
+    }
+
     pub(crate) fn file(file: &Path) -> impl FnOnce(io::Error) -> Self {
         let file = file.to_owned();
         move |source| Self::File { file, source }
     }
 
-    /// What is wrong with an object.
-    pub(crate) fn damaged(object: &dyn fmt::Display, what: &dyn fmt::Display) -> Self {
-        Self::Damaged {
-            object: object.to_string(),
+    pub(crate) fn corrupt(object: &str, what: &dyn fmt::Display) -> Self {
+        Self::Corrupt {
+            object: object.to_owned(),
             what: what.to_string(),
         }
+    }
+
+    /// Classifies an error that occurred while an object was being downloaded and decoded.
+    pub(crate) fn reading(object: &str, error: io::Error) -> Self {
+        match error.downcast::<object_store::Error>() {
+            Ok(source) => Self::Store {
+                object: object.to_owned(),
+                source,
+            },
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                Self::corrupt(object, &"the object is truncated")
+            }
+            Err(error) => Self::corrupt(object, &error),
+        }
+    }
+}
+
+/// Moves a [defect](Error::is_defect) into the inner result, so that `?` propagates only the rest.
+pub(crate) fn catch_defect<T>(result: Result<T, Error>) -> Result<Result<T, Error>, Error> {
+    match result {
+        Err(error) if !error.is_defect() => Err(error),
+        other => Ok(other),
     }
 }

@@ -2,6 +2,7 @@
 //! on threads that wait for it.
 
 use std::io::{self, Read};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -39,7 +40,10 @@ impl HttpConnector for Http {
             .timeout_per_write(Some(PATIENCE))
             .tls_config(TlsConfig::builder().root_certs(authorities()).build())
             .build();
-        Ok(HttpClient::new(Client(config.into())))
+        Ok(HttpClient::new(Client {
+            agent: config.into(),
+            has_timed_out: AtomicBool::new(false),
+        }))
     }
 }
 
@@ -54,7 +58,11 @@ fn authorities() -> RootCerts {
 }
 
 #[derive(Debug)]
-struct Client(Agent);
+struct Client {
+    agent: Agent,
+    /// Whether the previous request timed out.
+    has_timed_out: AtomicBool,
+}
 
 type Head = oneshot::Sender<Result<response::Parts, HttpError>>;
 type Pieces = mpsc::Sender<Result<Bytes, HttpError>>;
@@ -67,10 +75,17 @@ impl HttpService for Client {
         let request = http::Request::from_parts(parts, body);
         let (head, answered) = oneshot::channel();
         let (pieces, mut arriving) = mpsc::channel(1);
-        let agent = self.0.clone();
+        let agent = self.agent.clone();
         spawn_blocking(move || exchange(&agent, request, head, &pieces));
         let gone = |error| HttpError::new(HttpErrorKind::Interrupted, error);
-        let parts = answered.await.map_err(gone)??;
+        let response = answered.await.map_err(gone)?;
+        let is_timeout = matches!(&response, Err(error) if error.kind() == HttpErrorKind::Timeout);
+        let is_hung = self.has_timed_out.swap(is_timeout, Ordering::Relaxed) && is_timeout;
+        let parts = match response {
+            // This kind is not retried. Ten retries would hide a hung store for five minutes.
+            Err(error) if is_hung => Err(HttpError::new(HttpErrorKind::Unknown, error)),
+            response => response,
+        }?;
         let body = stream::poll_fn(move |context| {
             let piece = arriving.poll_recv(context);
             piece.map(|piece| piece.map(|piece| piece.map(Frame::data)))

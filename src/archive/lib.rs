@@ -1,54 +1,77 @@
-//! The archive: every state of a database, in an object store outside the cluster.
+//! Continuous backup to an object store, and point-in-time recovery from it.
 //!
-//! | below the archive's address | holds | made |
+//! An archive holds one or more [timelines](Timeline), each a linear history of the database.
+//! Timeline 1 is stored directly under the archive URL, and timeline `N` under `timelines/N/`:
+//!
+//! | Key within a timeline | Content | Written |
 //! |---|---|---|
-//! | `wallaby/<begin>-<last>.log` | a [`Batch`]: the deltas after an entry | every second |
-//! | `ltx/0/<first>-<last>.ltx` | [pages](ltx) that changed, as they were last | in minutes |
-//! | `ltx/9/<1>-<last>.ltx` | all pages | daily |
+//! | `wallaby/<after>.<sequence>.log` | log object: a [`Batch`] of Raft entries | every second |
+//! | `wallaby/<index>-<index>.log` | anchor: the [`State`] at an index | before each page file |
+//! | `ltx/0/<first>-<last>.ltx` | incremental page file: [changed pages](ltx) | every 5 minutes |
+//! | `ltx/9/<1>-<last>.ltx` | snapshot: a page file with all pages | daily |
 //!
-//! On S3 the folders of LTX files are `0000` and `0009`, because Litestream looks there. The
-//! numbers are indexes of the log, of 16 hexadecimal digits. The LTX files are Litestream's format
-//! in Litestream's places, so there is a second way out that we did not write.
+//! Numbers have 16 hexadecimal digits. Page files use Litestream's format and layout, so on S3
+//! their folders are `0000` and `0009`. The folder `timelines/` also holds the [`Catalog`]: a
+//! [`Record`] for each timeline, and [`Tag`]s.
 //!
 //! Invariants:
-//! * Only committed entries are archived, and those are the same everywhere. So it does no harm if
-//!   two nodes do it at once, and nobody needs a lease.
-//! * Where an LTX file ends a batch begins, which says what the hash of the database is there. Each
-//!   delta says it again. Nothing is restored whose hash is another.
+//! * Objects are never overwritten.
+//! * The key of a log object depends only on its predecessor, and the object is created
+//!   conditionally. Of two writers that extend a timeline, exactly one succeeds, without a lease.
+//! * A writer stores an anchor or page file only for an index up to which the timeline's log equals
+//!   its own. Objects with equal keys therefore describe equal databases.
+//! * Every anchor and delta carries the hash of the whole database, and a restore checks each one.
 //!
-//! It must never know of a cluster: whoever feeds it is `ops`.
+//! This crate knows nothing of a running cluster; the module `ops` of the server feeds it.
 
+mod address;
 mod batch;
+mod catalog;
 mod clouds;
-mod copy;
+mod encryption;
 mod error;
 mod http;
+mod legacy_encryption;
+pub mod log;
 pub mod ltx;
-pub mod moment;
 mod name;
 mod objects;
+mod page_file;
 mod page_set;
 mod parts;
 mod place;
 mod rebuilt;
+mod replay;
 mod restore;
-mod sealed;
-mod spans;
+mod retention;
 mod state;
 mod store;
+mod tag;
+mod target;
 #[cfg(test)]
 mod tests;
+mod timeline;
+pub mod timestamp;
+mod upload;
 mod verify;
+mod window;
 
+pub use address::redact;
 pub use batch::{BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, Batch};
-pub use copy::{Copy, expire};
+pub use catalog::Catalog;
+pub use encryption::ArchiveKey;
 pub use error::Error;
-pub use name::{Kind, Name};
+pub use name::{Folder, Name, TimelineId};
+pub use page_file::PageFile;
 pub use page_set::PageSet;
 pub use place::{Place, PlaceAddress, StoredBackup};
-pub use restore::{Restored, Target, check_leftovers, restore};
-pub use sealed::ArchiveKey;
-pub use spans::{Moment, Span, log_after, spans, wholes};
+pub use restore::{Restored, check_leftovers, restore};
+pub use retention::{Retention, expire};
 pub use state::State;
-pub use store::{Store, Upload};
+pub use store::Store;
+pub use tag::{Tag, TagKind};
+pub use target::Target;
+pub use timeline::{Branch, Reason, Record, Timeline};
+pub use upload::Upload;
 pub use verify::{Verified, verify};
+pub use window::{Defect, Depth, Span, Window};

@@ -161,18 +161,16 @@ impl<W: Write> LtxWriter<W> {
 /// # Errors
 ///
 /// `InvalidData` with what is wrong, and whatever `from` and `each` say.
-pub fn read<E: From<io::Error>>(
+pub fn read(
     from: &mut impl Read,
-    mut begin: impl FnMut(&LtxHeader) -> Result<(), E>,
-    mut each: impl FnMut(PageNumber, &[u8]) -> Result<(), E>,
-) -> Result<LtxHeader, E> {
-    let damaged = |what: &str| E::from(io::Error::new(io::ErrorKind::InvalidData, what));
+    mut each: impl FnMut(PageNumber, &[u8]) -> io::Result<()>,
+) -> io::Result<LtxHeader> {
+    let corrupt = |what: &str| io::Error::new(io::ErrorKind::InvalidData, what);
     let mut sum = checksum();
     let mut head = [0; HEADER_BYTES];
     from.read_exact(&mut head)?;
     sum.update(&head);
-    let header = LtxHeader::decode(&head).ok_or_else(|| damaged("it is no LTX file of ours"))?;
-    begin(&header)?;
+    let header = LtxHeader::decode(&head).ok_or_else(|| corrupt("invalid LTX header"))?;
     let mut image = vec![0; header.page_size.len()];
     let mut block = Vec::new();
     let mut head = [0; PAGE_HEAD_BYTES - 4];
@@ -188,13 +186,13 @@ pub fn read<E: From<io::Error>>(
         sum.update(&length);
         let length = u32::from_be_bytes(length) as usize;
         if length > 2 * image.len() || !header.page_count.contains(page) {
-            return Err(damaged("a page has an impossible length or number"));
+            return Err(corrupt("a page has an impossible length or number"));
         }
         block.resize(length, 0);
         from.read_exact(&mut block)?;
         let unpacked = lz4_flex::block::decompress_into(&block, &mut image);
         if unpacked.ok() != Some(image.len()) {
-            return Err(damaged("a page cannot be decompressed"));
+            return Err(corrupt("a page cannot be decompressed"));
         }
         sum.update(&image);
         each(page, &image)?;
@@ -210,7 +208,7 @@ pub fn read<E: From<io::Error>>(
             return if rest == expected {
                 Ok(header)
             } else {
-                Err(damaged("its checksum is wrong"))
+                Err(corrupt("checksum mismatch"))
             };
         }
         sum.update(&rest[..covered]);
@@ -280,14 +278,10 @@ mod tests {
 
     fn read_all(mut bytes: &[u8]) -> io::Result<(LtxHeader, Pages)> {
         let mut pages = Vec::new();
-        let header = read(
-            &mut bytes,
-            |_| Ok(()),
-            |page, image| {
-                pages.push((page, image.to_vec()));
-                io::Result::Ok(())
-            },
-        )?;
+        let header = read(&mut bytes, |page, image| {
+            pages.push((page, image.to_vec()));
+            io::Result::Ok(())
+        })?;
         Ok((header, pages))
     }
 

@@ -1,70 +1,140 @@
-//! How objects are called; the table stands in [`archive`](crate).
+//! Object names. The [crate documentation](crate) describes the layout.
 
 use std::fmt;
 
-/// What an object holds.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Kind {
-    /// Entries of the log.
-    Batch,
-    /// Pages that changed.
-    Changes,
-    /// All pages.
-    Whole,
+use serde::{Deserialize, Serialize};
+
+/// The number of a timeline. Timelines are numbered from 1 in the order of their creation.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
+pub struct TimelineId(pub u32);
+
+impl TimelineId {
+    /// The timeline that is stored directly under the archive URL.
+    pub const FIRST: Self = Self(1);
 }
 
-/// The name of an object.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct Name {
-    /// What it holds.
-    pub kind: Kind,
-    /// The first index: of a batch the one after which it begins, otherwise the first one in it.
-    pub first: u64,
-    /// The last index in it.
-    pub last: u64,
-}
-
-impl Kind {
-    /// The folder in which objects of this kind are.
-    #[must_use]
-    pub const fn folder(self) -> &'static str {
-        match self {
-            Self::Batch => "wallaby",
-            Self::Changes => "ltx/0",
-            Self::Whole => "ltx/9",
-        }
-    }
-
-    const fn extension(self) -> &'static str {
-        match self {
-            Self::Batch => "log",
-            Self::Changes | Self::Whole => "ltx",
-        }
-    }
-
-    /// Reads the last part of a name; `None`: somebody else has put that there.
-    #[must_use]
-    pub fn parse(self, file: &str) -> Option<Name> {
-        let stem = file.strip_suffix(self.extension())?.strip_suffix('.')?;
-        let (first, last) = stem.split_once('-')?;
-        let number = |text: &str| {
-            let is_ours = text.len() == 16 && !text.contains(|it: char| !it.is_ascii_hexdigit());
-            is_ours.then(|| u64::from_str_radix(text, 16).ok())?
-        };
-        let name = Name {
-            kind: self,
-            first: number(first)?,
-            last: number(last)?,
-        };
-        (name.first <= name.last).then_some(name)
-    }
-}
-
-impl fmt::Display for Name {
+impl fmt::Display for TimelineId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { kind, first, last } = self;
-        let (folder, extension) = (kind.folder(), kind.extension());
-        write!(f, "{folder}/{first:016x}-{last:016x}.{extension}")
+        self.0.fmt(f)
+    }
+}
+
+/// A folder within a timeline.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Folder {
+    /// Log objects and anchors.
+    Log,
+    /// Incremental page files.
+    Incrementals,
+    /// Snapshots.
+    Snapshots,
+}
+
+/// The name of an object within a timeline. Indexes are those of the Raft log.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub enum Name {
+    /// A batch without entries, which records the database state at this index.
+    Anchor(u64),
+    /// A log object written before timelines existed.
+    LegacyLog {
+        /// The index that precedes the first entry.
+        after: u64,
+        /// The last index covered.
+        last: u64,
+    },
+    /// A log object.
+    Log {
+        /// The index that precedes the first entry.
+        after: u64,
+        /// The predecessor's number plus one, or zero. A listing thus reveals a missing object.
+        sequence: u64,
+    },
+    /// The pages that changed in a range of entries.
+    Incremental {
+        /// The index of the page file that this one builds on.
+        after: u64,
+        /// The last index covered.
+        last: u64,
+    },
+    /// All pages at this index.
+    Snapshot(u64),
+}
+
+impl Name {
+    /// The index of the state that the object builds on or, if it needs none, describes.
+    #[must_use]
+    pub const fn start(self) -> u64 {
+        match self {
+            Self::Anchor(index) | Self::Snapshot(index) => index,
+            Self::LegacyLog { after, .. }
+            | Self::Log { after, .. }
+            | Self::Incremental { after, .. } => after,
+        }
+    }
+
+    /// The last index covered. For [`Name::Log`] this is only a lower bound.
+    #[must_use]
+    pub const fn end(self) -> u64 {
+        match self {
+            Self::Anchor(index) | Self::Snapshot(index) => index,
+            Self::LegacyLog { last, .. } | Self::Incremental { last, .. } => last,
+            Self::Log { after, .. } => after.saturating_add(1),
+        }
+    }
+
+    /// The folder that holds the object.
+    #[must_use]
+    pub const fn folder(self) -> Folder {
+        match self {
+            Self::Anchor(_) | Self::LegacyLog { .. } | Self::Log { .. } => Folder::Log,
+            Self::Incremental { .. } => Folder::Incrementals,
+            Self::Snapshot(_) => Folder::Snapshots,
+        }
+    }
+
+    pub(crate) fn file(self) -> String {
+        match self {
+            Self::Anchor(index) => format!("{index:016x}-{index:016x}.log"),
+            Self::LegacyLog { after, last } => format!("{after:016x}-{last:016x}.log"),
+            Self::Log { after, sequence } => format!("{after:016x}.{sequence:016x}.log"),
+            Self::Incremental { after, last } => format!("{:016x}-{last:016x}.ltx", after + 1),
+            Self::Snapshot(index) => format!("{:016x}-{index:016x}.ltx", 1),
+        }
+    }
+}
+
+impl Folder {
+    /// Litestream uses different folder names on S3.
+    pub(crate) const fn path(self, is_s3: bool) -> &'static str {
+        match (self, is_s3) {
+            (Self::Log, _) => "wallaby",
+            (Self::Incrementals, false) => "ltx/0",
+            (Self::Incrementals, true) => "0000",
+            (Self::Snapshots, false) => "ltx/9",
+            (Self::Snapshots, true) => "0009",
+        }
+    }
+
+    /// Parses a file name in this folder. Returns `None` for unrelated files.
+    pub(crate) fn parse(self, file: &str) -> Option<Name> {
+        // Limited to 63 bits, so that arithmetic on an index cannot overflow.
+        let number = |range| u64::try_from(i64::from_str_radix(file.get(range)?, 16).ok()?).ok();
+        let (first, last) = (number(0..16)?, number(17..33)?);
+        let name = match self {
+            Self::Log if file.get(16..17) == Some(".") => Name::Log {
+                after: first,
+                sequence: last,
+            },
+            _ if first > last => return None,
+            Self::Log if first == last => Name::Anchor(last),
+            Self::Log => Name::LegacyLog { after: first, last },
+            Self::Incrementals => Name::Incremental {
+                after: first.checked_sub(1)?,
+                last,
+            },
+            Self::Snapshots => Name::Snapshot(last),
+        };
+        (name.file() == file).then_some(name)
     }
 }
 
@@ -73,25 +143,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_reads_as_it_was_written_and_others_are_none() {
-        for kind in [Kind::Batch, Kind::Changes, Kind::Whole] {
-            let name = Name {
-                kind,
-                first: 0x1_0203,
-                last: u64::MAX,
-            };
-            let text = name.to_string();
-            let (folder, file) = text.rsplit_once('/').unwrap();
-            assert_eq!((folder, kind.parse(file)), (kind.folder(), Some(name)));
-            for other in [
-                file.replace('-', "_"),
-                file.to_uppercase(),
-                format!("{file}.tmp"),
-            ] {
-                assert_eq!(kind.parse(&other), None, "{other}");
-            }
+    fn names_round_trip_and_unrelated_files_are_ignored() {
+        let (after, last, sequence) = (0x1_0203, 0xab_cdef, 3);
+        for name in [
+            Name::Anchor(last),
+            Name::LegacyLog { after, last },
+            Name::Log { after, sequence },
+            Name::Incremental { after, last },
+            Name::Snapshot(last),
+        ] {
+            let (folder, file) = (name.folder(), name.file());
+            assert_eq!(folder.parse(&file), Some(name));
+            assert_eq!(folder.parse(&file.to_uppercase()), None);
+            assert_eq!(folder.parse(&format!("{file}.tmp")), None);
         }
         let backwards = "0000000000000002-0000000000000001.ltx";
-        assert_eq!(Kind::Whole.parse(backwards), None);
+        assert_eq!(Folder::Incrementals.parse(backwards), None);
     }
 }

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Deref;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -27,7 +27,11 @@ pub(crate) struct Objects {
     whole: Arc<dyn ObjectStore>,
     /// The same, where a part can be sent again by its number.
     in_parts: Option<Arc<dyn MultipartStore>>,
+    upload_failure: UploadFailure,
 }
+
+/// The last error of a request that an upload is still retrying.
+type UploadFailure = Arc<Mutex<Weak<String>>>;
 
 impl Objects {
     pub(crate) fn cloud(store: impl ObjectStore + MultipartStore) -> Self {
@@ -35,6 +39,7 @@ impl Objects {
         Self {
             whole: Arc::clone(&store) as _,
             in_parts: Some(store),
+            upload_failure: Arc::default(),
         }
     }
 
@@ -44,6 +49,7 @@ impl Objects {
         Self {
             whole: Arc::new(store),
             in_parts: None,
+            upload_failure: Arc::default(),
         }
     }
 
@@ -51,7 +57,16 @@ impl Objects {
         Ok(Self {
             whole: Arc::new(LocalFileSystem::new_with_prefix(path)?.with_fsync(true)),
             in_parts: None,
+            upload_failure: Arc::default(),
         })
+    }
+
+    pub(crate) fn upload_failure(&self) -> Option<String> {
+        self.upload_failure
+            .blocking_lock()
+            .upgrade()
+            .as_deref()
+            .cloned()
     }
 
     /// Begins an object that is sent in parts.
@@ -69,6 +84,7 @@ impl Objects {
             path: path.clone(),
             next: 0,
             arrived: Arc::default(),
+            failure: Arc::clone(&self.upload_failure),
         }))
     }
 }
@@ -90,6 +106,7 @@ struct Resuming {
     /// The number of the next part.
     next: usize,
     arrived: Arc<Mutex<BTreeMap<usize, PartId>>>,
+    failure: UploadFailure,
 }
 
 impl Resuming {
@@ -101,13 +118,13 @@ impl Resuming {
         ask: impl Fn() -> F,
     ) -> Result<T> {
         let (begun, mut pause) = (Instant::now(), PAUSE_MIN);
+        // The failure stays visible until this request succeeds or is cancelled.
+        let mut failure;
         loop {
             match ask().await {
                 Err(error @ Error::Generic { .. }) if begun.elapsed() < patience => {
-                    if pause == PAUSE_MIN {
-                        let object = &self.path;
-                        tracing::warn!(%error, %object, "an upload waits for its store");
-                    }
+                    failure = Arc::new(format!("{}: {error}", self.path));
+                    *self.failure.lock().await = Arc::downgrade(&failure);
                 }
                 answer => return answer,
             }

@@ -1,6 +1,8 @@
 //! Pages that changed.
 
-use wal::PageNumber;
+use wal::{Delta, PageNumber};
+
+use crate::batch::Batch;
 
 /// Pages, one bit for each: a large database has many.
 #[derive(Clone, Debug, Default)]
@@ -17,10 +19,26 @@ impl PageSet {
         let (word, bit) = place(page);
         self.0.get(word).is_some_and(|word| word & bit != 0)
     }
-}
 
-impl Extend<PageNumber> for PageSet {
-    fn extend<T: IntoIterator<Item = PageNumber>>(&mut self, pages: T) {
+    /// Adds the pages that the entries of a batch write.
+    pub fn add(&mut self, batch: &Batch) {
+        for (_, bytes) in &batch.entries {
+            // An invalid delta had no effect.
+            if let Ok(delta) = Delta::decode(bytes.clone()) {
+                self.extend(delta.page_numbers());
+            }
+        }
+    }
+
+    /// Adds the pages of another set.
+    pub fn merge(&mut self, other: &Self) {
+        self.0.resize(self.0.len().max(other.0.len()), 0);
+        for (word, other) in self.0.iter_mut().zip(&other.0) {
+            *word |= other;
+        }
+    }
+
+    fn extend(&mut self, pages: impl IntoIterator<Item = PageNumber>) {
         for page in pages {
             let (word, bit) = place(page);
             if self.0.len() <= word {

@@ -2,13 +2,16 @@
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use pages::PageHashes;
 use tempfile::NamedTempFile;
 use wal::{DatabaseHash, Delta, DeltaError, PageCount, PageHash, PageNumber, PageSize, Part};
 
 use crate::error::Error;
+use crate::name::Name;
+use crate::page_file;
+use crate::store::Store;
 
 /// A database that has no name yet: it gets one when it is proved.
 pub(crate) struct Rebuilt {
@@ -47,20 +50,50 @@ impl Rebuilt {
         u64::from(self.hashes.page_count().0) * u64::from(self.hashes.page_size().bytes())
     }
 
-    /// Begins anew with another page size, which only a whole database may have.
-    pub(crate) fn begin(&mut self, page_size: PageSize) {
-        self.hashes = PageHashes::new(page_size);
+    /// Applies a page file. The page count in its header is trusted only after the checksum has
+    /// matched, because a flipped bit there would allocate gigabytes.
+    pub(crate) fn load(
+        &mut self,
+        store: &Store,
+        name: Name,
+        progress: &mut dyn FnMut(&str),
+    ) -> Result<(), Error> {
+        let mut bytes = 0;
+        let header = page_file::download(store, name, |page, image| {
+            if bytes % (1 << 20) == 0 {
+                progress(&format!(
+                    "pages at index {}: {} MiB",
+                    name.end(),
+                    bytes >> 20
+                ));
+            }
+            bytes += image.len();
+            let page_size = u32::try_from(image.len()).ok().and_then(PageSize::new);
+            self.set_page_size(page_size.expect("the LTX reader has validated the page size"));
+            if !self.hashes.page_count().contains(page) {
+                self.hashes.resize(PageCount(page.number()));
+            }
+            self.put(page, image)
+        })?;
+        self.resize(header.page_count)
+    }
+
+    /// A change of the page size replaces all pages.
+    fn set_page_size(&mut self, page_size: PageSize) {
+        if page_size != self.hashes.page_size() {
+            self.hashes = PageHashes::new(page_size);
+        }
     }
 
     /// Gives the database so many pages; new ones are all zeros.
-    pub(crate) fn resize(&mut self, page_count: PageCount) -> Result<(), Error> {
+    fn resize(&mut self, page_count: PageCount) -> Result<(), Error> {
         self.flush()?;
         self.hashes.resize(page_count);
         let sized = self.file.as_file().set_len(self.bytes());
         sized.map_err(Error::file(self.file.path()))
     }
 
-    pub(crate) fn put(&mut self, page: PageNumber, image: &[u8]) -> Result<(), Error> {
+    fn put(&mut self, page: PageNumber, image: &[u8]) -> Result<(), Error> {
         self.hashes.replace(page, PageHash::of(page, image));
         let offset = page.offset(self.hashes.page_size());
         let goes_on = self.run_offset + self.run.len() as u64 == offset;
@@ -78,37 +111,30 @@ impl Rebuilt {
         written.map_err(Error::file(self.file.path()))
     }
 
-    /// Makes the changes of a transaction, given in its parts.
-    pub(crate) fn apply(
-        &mut self,
-        parts: impl Iterator<Item = Result<Delta, Error>>,
-    ) -> Result<(), Error> {
-        for delta in parts {
-            let delta = delta?;
-            let header = *delta.header();
-            if header.page_size != self.hashes.page_size() {
-                self.begin(header.page_size);
+    /// Applies a transaction, or its next chunk, from the log object with this key.
+    pub(crate) fn apply(&mut self, key: &str, delta: &Delta) -> Result<(), Error> {
+        let header = *delta.header();
+        self.set_page_size(header.page_size);
+        if header.part == Part::WHOLE {
+            self.flush()?;
+            // Patches are for the pages as they were before any of this.
+            let old = |page: PageNumber, image: &mut [u8]| self.read(page, image);
+            let pages = delta.pages(old).map(|page| {
+                let (page, image) = page?;
+                Ok((page, image.into_owned()))
+            });
+            let pages: Result<Vec<_>, Unread> = pages.collect();
+            let pages = pages.map_err(|error| error.of(key, self.file.path()))?;
+            self.resize(header.page_count)?;
+            for (page, image) in pages {
+                self.put(page, &image)?;
             }
-            if header.part == Part::WHOLE {
-                self.flush()?;
-                // Patches are for the pages as they were before any of this.
-                let old = |page: PageNumber, image: &mut [u8]| self.read(page, image);
-                let pages = delta.pages(old).map(|page| {
-                    let (page, image) = page?;
-                    Ok((page, image.into_owned()))
-                });
-                let pages: Result<Vec<_>, Unread> = pages.collect();
-                let pages = pages.map_err(|error| error.of(&self.path()))?;
-                self.resize(header.page_count)?;
-                for (page, image) in pages {
-                    self.put(page, &image)?;
-                }
-            } else {
-                self.resize(header.page_count)?;
-                for page in delta.whole_pages() {
-                    let (page, image) = page.map_err(|it| Unread::Delta(it).of(&self.path()))?;
-                    self.put(page, &image)?;
-                }
+        } else {
+            self.resize(header.page_count)?;
+            for page in delta.whole_pages() {
+                let (page, image) =
+                    page.map_err(|it| Unread::Delta(it).of(key, self.file.path()))?;
+                self.put(page, &image)?;
             }
         }
         Ok(())
@@ -137,10 +163,6 @@ impl Rebuilt {
         let read = self.file.as_file().read_exact_at(image, offset);
         read.map_err(Unread::File)
     }
-
-    fn path(&self) -> PathBuf {
-        self.file.path().to_owned()
-    }
 }
 
 const RUN_BYTES: usize = 1 << 20;
@@ -152,9 +174,9 @@ enum Unread {
 }
 
 impl Unread {
-    fn of(self, file: &Path) -> Error {
+    fn of(self, key: &str, file: &Path) -> Error {
         match self {
-            Self::Delta(error) => Error::damaged(&"an entry", &error),
+            Self::Delta(error) => Error::corrupt(key, &error),
             Self::File(error) => Error::file(file)(error),
         }
     }

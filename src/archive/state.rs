@@ -1,9 +1,7 @@
 //! The database at one place of the log, as far as the log tells.
 
 use bytes::Bytes;
-use wal::{ClusterId, CommitTime, DatabaseHash, Delta, DeltaHeader, DeltaVerdict, Fence, Position};
-
-use crate::page_set::PageSet;
+use wal::{ClusterId, CommitTime, DatabaseHash, DeltaHeader, DeltaVerdict, Fence, Part, Position};
 
 /// A state of the database. It follows the log by what deltas say of themselves.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -17,6 +15,8 @@ pub struct State {
     /// When the last change was committed.
     pub time: CommitTime,
     fence: Fence,
+    /// Whether a chunked transaction may have started before the fence did.
+    is_mid_log: bool,
 }
 
 impl State {
@@ -35,7 +35,36 @@ impl State {
             hash,
             time,
             fence: Fence::at(None, data),
+            is_mid_log: false,
         }
+    }
+
+    /// Marks a state that was read from a log object, which can start within a transaction.
+    pub(crate) const fn mid_log(self) -> Self {
+        Self {
+            is_mid_log: true,
+            ..self
+        }
+    }
+
+    /// The index of the last entry that changed a page, or 0.
+    #[must_use]
+    pub fn data_index(&self) -> u64 {
+        self.data().map_or(0, |position| position.index)
+    }
+
+    /// Whether a delta was executed on this state. A later chunk of a transaction counts only if
+    /// `is_adjacent` says that no chunk lies between the state and the delta.
+    #[must_use]
+    pub fn is_base_of(&self, delta: &Bytes, is_adjacent: bool) -> bool {
+        DeltaHeader::peek(delta).is_some_and(|header| {
+            let fits = if header.part.is_first() {
+                header.hash_before == self.hash
+            } else {
+                is_adjacent
+            };
+            fits && header.base == self.data()
+        })
     }
 
     /// The last entry that changed a page.
@@ -53,18 +82,15 @@ impl State {
         self.data() == Some(position) && is_same
     }
 
-    /// Passes the next entry of the log, and notes its pages.
-    pub fn pass(&mut self, position: Position, delta: &Bytes, changed: &mut PageSet) {
-        // What is no delta took no effect either.
-        if let Ok(delta) = Delta::decode(delta.clone()) {
-            self.follow(position, delta.header());
-            changed.extend(delta.page_numbers());
-        }
-    }
-
     /// Passes the next delta of the log.
     pub(crate) fn follow(&mut self, position: Position, header: &DeltaHeader) -> DeltaVerdict {
-        let verdict = self.fence.judge(header, position);
+        self.is_mid_log &= !header.part.is_first();
+        let mut header = *header;
+        if self.is_mid_log && header.part.is_last() {
+            // The fence has not seen the earlier chunks, so only the base can be checked.
+            header.part = Part::WHOLE;
+        }
+        let verdict = self.fence.judge(&header, position);
         self.index = position.index;
         if verdict == DeltaVerdict::Accept {
             self.hash = header.hash_after;

@@ -1,424 +1,397 @@
-//! An object store, for threads that may wait for it.
+//! Blocking access to the objects of an archive.
 
-use std::fmt;
-use std::fs::{File, FileTimes};
-use std::io::{self, BufRead as _, BufReader, Read, Write};
+use std::fs::File;
+use std::io::{self, BufReader, Read, Write as _};
 use std::ops::{Deref, Range};
-use std::path::PathBuf;
-use std::thread::sleep;
-use std::time::{Duration, Instant, SystemTime};
+use std::sync::Arc;
+use std::time::SystemTime;
 
 use bytes::Bytes;
-use chrono::{DateTime, SecondsFormat, Utc};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use object_store::aws::AmazonS3Builder;
 use object_store::path::Path;
 use object_store::{
-    Attribute, Attributes, GetResult, GetResultPayload, ObjectStoreExt as _, PutOptions,
+    GetResult, GetResultPayload, ObjectMeta, ObjectStoreExt as _, PutMode, PutPayload,
 };
 use tokio::runtime::{Builder, Runtime};
+use tokio::sync::Mutex;
 use url::Url;
+use wal::CommitTime;
 
-use crate::clouds;
+use crate::address::{self, Backend, redact};
+use crate::encryption::{ArchiveKey, decrypt};
 use crate::error::Error;
-use crate::name::{Kind, Name};
+use crate::name::{Folder, Name, TimelineId};
 use crate::objects::Objects;
-use crate::parts::Parts;
-use crate::sealed::{ArchiveKey, Opener, Sealer, is_sealed, sealed_head};
 
-/// Where an archive is.
+/// A handle to an archive. Names refer to one timeline, initially the first. Cloning is cheap.
+#[derive(Clone)]
 pub struct Store {
-    runtime: Waiting,
-    objects: Objects,
-    below: Path,
-    time_key: &'static str,
-    /// Whether it speaks S3, where Litestream has other folders.
-    is_s3: bool,
-    /// The directory, if it is one.
-    directory: Option<PathBuf>,
-    key: Option<ArchiveKey>,
-    /// How much of pages may leave for it in a second.
-    bytes_per_second: Option<f64>,
+    pub(crate) client: Arc<Client>,
+    timeline: TimelineId,
+    pub(crate) key: Option<ArchiveKey>,
+    /// The upload rate limit for page files.
+    pub(crate) bytes_per_second: Option<f64>,
+    cache: Option<Arc<Mutex<Option<Cached>>>>,
+}
+
+/// An object, its content, and when it was stored.
+type Cached = ((TimelineId, Name), (Vec<u8>, CommitTime));
+
+/// The connection that all handles to an archive share.
+pub(crate) struct Client {
+    pub(crate) runtime: Waiting,
+    pub(crate) objects: Objects,
+    pub(crate) backend: Backend,
+    prefix: Path,
+    url: String,
 }
 
 impl Store {
-    /// Opens a store. Credentials are found as the clouds' own tools find them: in the environment,
-    /// in their files, or from the machine. Nothing is asked of it yet.
+    /// Opens an archive without sending a request. Credentials come from the environment, the cloud
+    /// provider's configuration files or the instance metadata service.
     ///
-    /// `s3://` takes `?endpoint=URL&region=NAME` for stores that are not Amazon's.
+    /// `s3://` also accepts `KEY:SECRET@` and `?endpoint=URL&region=NAME`.
     ///
     /// # Errors
     ///
     /// `Address`.
     pub fn open(address: &str) -> Result<Self, Error> {
-        let refused = |why: String| Error::Address {
-            address: address.to_owned(),
-            why,
-        };
-        let url = Url::parse(address).map_err(|error| refused(error.to_string()))?;
-        let runtime = Waiting::new().map_err(|error| refused(error.to_string()))?;
-        let (mut time_key, mut directory) = ("litestream-timestamp", None::<PathBuf>);
-        let plain = format!("{}://{}", url.scheme(), url.host_str().unwrap_or_default());
-        let opened = match url.scheme() {
-            "s3" => s3(&url, &plain).build().map(Objects::cloud),
-            "gs" => clouds::gcs().with_url(plain).build().map(Objects::cloud),
-            "az" => {
-                time_key = "litestreamtimestamp";
-                let builder = clouds::azure().with_url(plain);
-                builder.build().map(Objects::azure)
-            }
-            "file" => {
-                let path = url.to_file_path().map_err(|()| {
-                    refused("a directory is named with three slashes and its whole path".to_owned())
-                })?;
-                Objects::directory(directory.insert(path).as_path())
-            }
-            other => return Err(refused(format!("{other}:// is no kind of store"))),
-        };
-        let objects = opened.map_err(|error| refused(error.to_string()))?;
-        let below = match directory {
-            Some(_) => Path::default(),
-            None => Path::parse(url.path()).map_err(|error| refused(error.to_string()))?,
-        };
+        let (backend, objects, prefix) = address::connect(address)?;
+        let url = redact(address);
+        let runtime = Waiting::new().map_err(Error::file(url.as_ref()))?;
         Ok(Self {
-            runtime,
-            objects,
-            below,
-            time_key,
-            is_s3: url.scheme() == "s3",
-            directory,
+            client: Arc::new(Client {
+                runtime,
+                objects,
+                backend,
+                prefix,
+                url,
+            }),
+            timeline: TimelineId::FIRST,
             key: None,
             bytes_per_second: None,
+            cache: None,
         })
     }
 
-    /// The same for whoever begins an archive: a directory is made if there is none.
+    /// Like [`Store::open`], but creates the directory of a `file://` URL if necessary. Its parent
+    /// must exist, so that a volume that is not mounted does not pass for an empty archive.
     ///
     /// # Errors
     ///
     /// `Address`, `File`.
     pub fn create(address: &str) -> Result<Self, Error> {
-        let directory = Url::parse(address)
-            .ok()
-            .filter(|url| url.scheme() == "file");
+        let url = Url::parse(address).ok();
+        let directory = url.filter(|url| url.scheme() == "file");
         if let Some(path) = directory.and_then(|url| url.to_file_path().ok()) {
+            if path.parent().is_some_and(|parent| !parent.exists()) {
+                let why = "the archive's parent directory does not exist; mount or create it";
+                return Err(Error::file(&path)(io::Error::new(
+                    io::ErrorKind::NotFound,
+                    why,
+                )));
+            }
             std::fs::create_dir_all(&path).map_err(Error::file(&path))?;
         }
         Self::open(address)
     }
 
-    /// Has it encrypted, from its beginning on.
+    /// Sets the encryption key. With a key, unencrypted objects are rejected.
     #[must_use]
     pub fn with_key(self, key: Option<ArchiveKey>) -> Self {
         Self { key, ..self }
     }
 
-    /// Sends no more than so much of pages in a second; 0: there is no limit. The log never waits.
+    /// Limits the upload rate of page files; 0 means unlimited. Log objects are never delayed.
     #[must_use]
     pub fn with_limit(self, bytes_per_second: u64) -> Self {
-        let limit = (bytes_per_second > 0).then_some(bytes_per_second as f64);
+        let bytes_per_second = (bytes_per_second > 0).then_some(bytes_per_second as f64);
         Self {
-            bytes_per_second: limit,
+            bytes_per_second,
             ..self
         }
     }
 
-    /// The names of a kind whose first index is one of these, ascending.
+    /// Returns a handle for one restore. It keeps the newest log object that it has downloaded,
+    /// which a restore reads several times to find the end of the timeline.
+    #[must_use]
+    pub fn cached(&self) -> Self {
+        let cache = Some(Arc::default());
+        Self {
+            cache,
+            ..self.clone()
+        }
+    }
+
+    /// Returns a handle to another timeline of the same archive.
+    #[must_use]
+    pub fn on(&self, timeline: TimelineId) -> Self {
+        Self {
+            timeline,
+            ..self.clone()
+        }
+    }
+
+    /// The timeline that names refer to.
+    #[must_use]
+    pub const fn timeline(&self) -> TimelineId {
+        self.timeline
+    }
+
+    /// The archive's URL, normalized and without credentials.
+    #[must_use]
+    pub fn url(&self) -> &str {
+        &self.client.url
+    }
+
+    /// The last error of a multipart upload that is still retrying.
+    #[must_use]
+    pub fn upload_failure(&self) -> Option<String> {
+        self.client.objects.upload_failure()
+    }
+
+    /// The object's full key in the bucket, or its file path.
+    #[must_use]
+    pub fn key_of(&self, name: Name) -> String {
+        self.display(&self.path(name))
+    }
+
+    /// Lists the objects whose [start](Name::start) is in a range, ordered by start.
     ///
     /// # Errors
     ///
     /// `Store`.
-    pub fn list(&self, kind: Kind, firsts: Range<u64>) -> Result<Vec<Name>, Error> {
-        let folder = self.path(&kind.folder());
-        // Names are compared as texts: this one is behind all that begin one index earlier.
-        let offset = Path::from(format!("{folder}/{:016x}z", firsts.start.saturating_sub(1)));
-        let listed = match firsts.start {
-            0 => self.objects.list(Some(&folder)),
-            _ => self.objects.list_with_offset(Some(&folder), &offset),
+    pub fn list(&self, folder: Folder, starts: Range<u64>) -> Result<Vec<Name>, Error> {
+        let (objects, path) = (&self.client.objects, self.folder_path(folder));
+        let listed = if starts.start == 0 || folder == Folder::Snapshots {
+            objects.list(Some(&path))
+        } else {
+            let offset = path.clone().join(format!("{:016x}", starts.start));
+            objects.list_with_offset(Some(&path), &offset)
         };
         let names = listed.try_filter_map(|object| {
-            let file = object.location.filename().map(str::to_owned);
-            std::future::ready(Ok(file.and_then(|file| kind.parse(&file))))
+            let name = object.location.filename().and_then(|it| folder.parse(it));
+            std::future::ready(Ok(name))
         });
-        // Directories are listed in any order. Stores list by name, or almost: who has passed the
-        // end for a whole page of a listing needs no more of it.
-        let (end, is_sorted, mut behind) = (firsts.end, self.directory.is_none(), 0);
+        // Directories list in any order. Some object stores are unordered within a result page, so
+        // the listing stops only after a whole page beyond the range.
+        let is_sorted = !matches!(self.client.backend, Backend::Directory(_));
+        let (end, mut beyond) = (starts.end, 0);
         let names = names.try_take_while(move |name| {
-            behind = if name.first < end { 0 } else { behind + 1 };
-            std::future::ready(Ok(!is_sorted || behind <= LISTED_AT_ONCE))
+            beyond = if name.start() < end { 0 } else { beyond + 1 };
+            std::future::ready(Ok(!is_sorted || beyond <= LIST_PAGE_KEYS))
         });
-        let names = names.try_collect::<Vec<_>>();
-        let mut names = self
-            .runtime
-            .block_on(names)
-            .map_err(|source| Error::Store {
-                object: folder.to_string(),
-                source,
-            })?;
-        names.retain(|name| firsts.contains(&name.first));
-        names.sort_unstable_by_key(|name| (name.first, name.last));
+        let names = names.try_filter(|name| std::future::ready(starts.contains(&name.start())));
+        let mut names: Vec<Name> = self.request(&path, names.try_collect())?;
+        names.sort_unstable_by_key(|name| (name.start(), *name));
         Ok(names)
     }
 
-    /// All of an object.
+    /// The stored size of an object in bytes, or `None` if it does not exist.
     ///
     /// # Errors
     ///
-    /// `Store`, `Damaged`.
-    pub fn get(&self, name: Name) -> Result<Bytes, Error> {
-        let path = self.path(&name);
-        let got = async { self.objects.get(&path).await?.bytes().await };
-        let got = self.runtime.block_on(got).map_err(failed(name))?;
-        self.open_bytes(name, got, u64::MAX)
+    /// `Store`.
+    pub fn size(&self, name: Name) -> Result<Option<u64>, Error> {
+        Ok(self.head_at(&self.path(name))?.map(|meta| meta.size))
     }
 
-    /// The first bytes of an object.
+    /// When an object was stored, by the store's clock, or `None` if it does not exist.
     ///
     /// # Errors
     ///
-    /// `Store`, `Damaged`.
-    pub fn get_head(&self, name: Name, bytes: u64) -> Result<Bytes, Error> {
-        let path = self.path(&name);
-        let stored = if self.key.is_some() {
-            sealed_head(bytes)
-        } else {
-            bytes
-        };
-        let got = self.objects.get_range(&path, 0..stored);
-        let got = self.runtime.block_on(got).map_err(failed(name))?;
-        self.open_bytes(name, got, bytes)
+    /// `Store`.
+    pub fn stored_at(&self, name: Name) -> Result<Option<SystemTime>, Error> {
+        Ok(self
+            .head_at(&self.path(name))?
+            .map(|meta| meta.last_modified.into()))
     }
 
-    /// An object that is read from beginning to end.
+    /// Downloads and decrypts an object.
     ///
     /// # Errors
     ///
-    /// `Store`, `Damaged`.
-    pub fn read(&self, name: Name) -> Result<Box<dyn Read + '_>, Error> {
-        let path = self.path(&name);
-        let got = self.runtime.block_on(self.objects.get(&path));
-        // Whoever reads pages takes a few bytes at a time.
-        let got = Download::new(&self.runtime, got.map_err(failed(name))?);
-        let mut got = BufReader::with_capacity(64 << 10, got);
-        let head = got.fill_buf();
-        if self.key.is_none() && head.is_ok_and(is_sealed) {
-            return Err(Error::damaged(&name, &ENCRYPTED));
+    /// `Store`, or a [defect](Error::is_defect).
+    pub fn get(&self, name: Name) -> Result<Vec<u8>, Error> {
+        self.get_dated(name).map(|(bytes, _)| bytes)
+    }
+
+    /// Like [`Store::get`], but also returns when the object was stored, by the store's clock.
+    pub(crate) fn get_dated(&self, name: Name) -> Result<(Vec<u8>, CommitTime), Error> {
+        let cache = self
+            .cache
+            .as_ref()
+            .filter(|_| matches!(name, Name::Log { .. }));
+        let id = (self.timeline, name);
+        if let Some(cache) = cache
+            && let Some((cached, content)) = &*cache.blocking_lock()
+            && *cached == id
+        {
+            return Ok(content.clone());
         }
-        Ok(match &self.key {
-            None => Box::new(got),
-            Some(key) => Box::new(opener(name, got, key)?),
-        })
-    }
-
-    /// So many bytes of what an object holds, given how it is stored.
-    fn open_bytes(&self, name: Name, stored: Bytes, bytes: u64) -> Result<Bytes, Error> {
-        match &self.key {
-            None if is_sealed(&stored) => Err(Error::damaged(&name, &ENCRYPTED)),
-            None => Ok(stored),
-            Some(key) => {
-                let mut opened = Vec::with_capacity(stored.len());
-                let opener = opener(name, &*stored, key)?;
-                let read = opener.take(bytes).read_to_end(&mut opened);
-                read.map_err(|error| Error::damaged(&name, &error))?;
-                Ok(opened.into())
-            }
+        let (mut reader, stored_at) = self.read(name)?;
+        let mut bytes = Vec::new();
+        let read = reader.read_to_end(&mut bytes);
+        read.map_err(|error| Error::reading(&self.key_of(name), error))?;
+        if let Some(mut slot) = cache.map(|cache| cache.blocking_lock())
+            && slot.as_ref().is_none_or(|(cached, _)| *cached < id)
+        {
+            *slot = Some((id, (bytes.clone(), stored_at)));
         }
+        Ok((bytes, stored_at))
     }
 
-    /// Stores an object. One that is there already is the same.
+    /// Like [`Store::get_dated`], but streams the object.
+    pub(crate) fn read(&self, name: Name) -> Result<(Box<dyn Read + '_>, CommitTime), Error> {
+        let found = self.fetch(&self.path(name))?;
+        let stored_us = u64::try_from(found.meta.last_modified.timestamp_micros());
+        let stored = BufReader::with_capacity(64 << 10, Download::new(&self.client.runtime, found));
+        let legacy_name = format!("{}/{}", name.folder().path(false), name.file());
+        let reader = decrypt(self.key.as_ref(), stored, &self.key_of(name), &legacy_name)?;
+        Ok((reader, CommitTime(stored_us.unwrap_or(0))))
+    }
+
+    /// Creates an object. Also succeeds if an object with the same content exists, as it does when
+    /// a request is retried after a lost response.
     ///
     /// # Errors
     ///
-    /// `Store`, `File`.
-    pub fn put(&self, name: Name, mut bytes: Vec<u8>, time: SystemTime) -> Result<(), Error> {
-        let path = self.path(&name);
-        if let Some(key) = &self.key {
-            let sealed = Vec::with_capacity(bytes.len() + bytes.len() / 64 + 100);
-            let sealer = Sealer::new(sealed, key, &name.to_string());
-            let sealed = sealer.and_then(|mut sealer| {
-                sealer.write_all(&bytes)?;
-                sealer.finish()
-            });
-            bytes = sealed.map_err(Error::file(path.as_ref().as_ref()))?;
+    /// `Exists`, `Store`.
+    pub fn put(&self, name: Name, bytes: &[u8]) -> Result<(), Error> {
+        let stored = self.key.as_ref().map_or_else(
+            || Ok(bytes.to_owned()),
+            |key| {
+                let mut writer = key.encrypt(Vec::new())?;
+                writer.write_all(bytes)?;
+                writer.finish()
+            },
+        );
+        let stored = stored.map_err(Error::file(self.key_of(name).as_ref()))?;
+        match self.create_at(&self.path(name), stored) {
+            Err(Error::Exists(_)) if self.get(name).is_ok_and(|found| found == bytes) => Ok(()),
+            result => result,
         }
-        let options = PutOptions {
-            attributes: self.attributes(time),
-            ..PutOptions::default()
-        };
-        let put = self.objects.put_opts(&path, bytes.into(), options);
-        self.runtime.block_on(put).map_err(failed(name))?;
-        self.date(name, time)
     }
 
-    /// Begins an object of about this size that is written piece by piece. It is there when it is
-    /// finished, and not before.
-    ///
-    /// # Errors
-    ///
-    /// `Store`, `File`.
-    pub fn upload(&self, name: Name, bytes: u64, time: SystemTime) -> Result<Upload<'_>, Error> {
-        let path = self.path(&name);
-        let begun = self.objects.begin(&path, self.attributes(time));
-        let begun = self.runtime.block_on(begun).map_err(failed(name))?;
-        let parts = Parts::new(&self.runtime, begun, bytes);
-        let out = match &self.key {
-            None => Out::Plain(parts),
-            Some(key) => {
-                let sealer = Sealer::new(parts, key, &name.to_string());
-                Out::Sealed(Box::new(
-                    sealer.map_err(Error::file(path.as_ref().as_ref()))?,
-                ))
-            }
-        };
-        Ok(Upload {
-            store: self,
-            out,
-            name,
-            time,
-            free_at: Instant::now(),
-        })
-    }
-
-    /// Removes objects, many at a time where the store knows that.
+    /// Deletes objects, in bulk where the store supports it.
     ///
     /// # Errors
     ///
     /// `Store`.
     pub fn remove(&self, names: &[Name]) -> Result<(), Error> {
-        let paths: Vec<_> = names.iter().map(|name| Ok(self.path(name))).collect();
-        let mut removed = self.objects.delete_stream(stream::iter(paths).boxed());
-        while let Some(result) = self.runtime.block_on(removed.next()) {
-            match result {
-                Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
-                Err(source) => {
-                    return Err(Error::Store {
-                        object: "what is too old".to_owned(),
-                        source,
-                    });
+        self.remove_at(names.iter().map(|name| self.path(*name)).collect())
+    }
+
+    /// The names of the files and folders in the catalog.
+    pub(crate) fn list_catalog(&self) -> Result<Vec<String>, Error> {
+        let path = self.client.prefix.clone().join(CATALOG);
+        let listed = self.request(&path, self.client.objects.list_with_delimiter(Some(&path)))?;
+        let files = listed.objects.iter().map(|object| &object.location);
+        let names = files
+            .chain(&listed.common_prefixes)
+            .filter_map(Path::filename);
+        Ok(names.map(str::to_owned).collect())
+    }
+
+    /// Downloads an object without decrypting it.
+    pub(crate) fn get_at(&self, path: &Path) -> Result<Bytes, Error> {
+        self.request(path, self.fetch(path)?.bytes())
+    }
+
+    /// Creates an object without encrypting it, or fails with `Exists`.
+    pub(crate) fn create_at(&self, path: &Path, bytes: Vec<u8>) -> Result<(), Error> {
+        // Some S3 implementations silently ignore the condition. There, this check narrows the race
+        // between two writers to one round trip.
+        if self.head_at(path)?.is_some() {
+            return Err(Error::Exists(self.display(path)));
+        }
+        let (objects, payload) = (&self.client.objects, PutPayload::from(bytes));
+        let created = self.request(path, async {
+            match objects
+                .put_opts(path, payload.clone(), PutMode::Create.into())
+                .await
+            {
+                Err(object_store::Error::AlreadyExists { .. }) => Ok(None),
+                // The operator has set AWS_CONDITIONAL_PUT=disabled.
+                Err(object_store::Error::NotImplemented { .. }) => {
+                    objects.put(path, payload).await.map(Some)
                 }
+                result => result.map(Some),
             }
+        })?;
+        created
+            .map(drop)
+            .ok_or_else(|| Error::Exists(self.display(path)))
+    }
+
+    pub(crate) fn remove_at(&self, paths: Vec<Path>) -> Result<(), Error> {
+        let paths = stream::iter(paths).map(Ok).boxed();
+        let removed = self.client.objects.delete_stream(paths).map(optional);
+        self.request(&self.client.prefix, removed.try_for_each(async |_| Ok(())))
+    }
+
+    fn head_at(&self, path: &Path) -> Result<Option<ObjectMeta>, Error> {
+        let head = async { optional(self.client.objects.head(path).await) };
+        self.request(path, head)
+    }
+
+    fn fetch(&self, path: &Path) -> Result<GetResult, Error> {
+        let get = async { optional(self.client.objects.get(path).await) };
+        let found = self.request(path, get)?;
+        found.ok_or_else(|| Error::Missing(self.display(path)))
+    }
+
+    /// Waits for a request and attributes its failure to `path`.
+    pub(crate) fn request<T>(
+        &self,
+        path: &Path,
+        request: impl Future<Output = object_store::Result<T>>,
+    ) -> Result<T, Error> {
+        let result = self.client.runtime.block_on(request);
+        result.map_err(|source| Error::Store {
+            object: self.display(path),
+            source,
+        })
+    }
+
+    pub(crate) fn display(&self, path: &Path) -> String {
+        match &self.client.backend {
+            Backend::Directory(root) => root.join(path.as_ref()).display().to_string(),
+            _ => path.to_string(),
         }
-        Ok(())
     }
 
-    fn path(&self, name: &dyn fmt::Display) -> Path {
-        let mut name = name.to_string();
-        if self.is_s3 {
-            name = name.replace("ltx/", "000");
-        }
-        name.split('/').fold(self.below.clone(), Path::join)
+    pub(crate) fn path(&self, name: Name) -> Path {
+        self.folder_path(name.folder()).join(name.file())
     }
 
-    /// Litestream looks there when it is asked for a moment.
-    fn attributes(&self, time: SystemTime) -> Attributes {
-        let time = DateTime::<Utc>::from(time).to_rfc3339_opts(SecondsFormat::Nanos, true);
-        let time = (Attribute::Metadata(self.time_key.into()), time);
-        // Files have no metadata.
-        let time = self.directory.is_none().then_some(time);
-        time.into_iter().collect()
+    pub(crate) fn catalog_path(&self, file: &str) -> Path {
+        self.client.prefix.clone().join(CATALOG).join(file)
     }
 
-    /// The same for files.
-    fn date(&self, name: Name, time: SystemTime) -> Result<(), Error> {
-        let Some(directory) = &self.directory else {
-            return Ok(());
+    fn folder_path(&self, folder: Folder) -> Path {
+        let root = match self.timeline {
+            TimelineId::FIRST => self.client.prefix.clone(),
+            other => self.catalog_path(&other.to_string()),
         };
-        let path = directory.join(name.to_string());
-        let file = File::options().write(true).open(&path);
-        let dated = file.and_then(|file| file.set_times(FileTimes::new().set_modified(time)));
-        dated.map_err(Error::file(&path))
+        let folder = folder.path(self.client.backend == Backend::S3);
+        folder.split('/').fold(root, Path::join)
     }
 }
 
-fn s3(url: &Url, plain: &str) -> AmazonS3Builder {
-    let mut builder = clouds::s3(None).with_url(plain);
-    for (key, value) in url.query_pairs() {
-        builder = match &*key {
-            "endpoint" => builder
-                .with_allow_http(value.starts_with("http:"))
-                .with_endpoint(value),
-            "region" => builder.with_region(value),
-            _ => builder,
-        };
-    }
-    builder
-}
-
-fn failed(name: Name) -> impl FnOnce(object_store::Error) -> Error {
-    move |source| Error::Store {
-        object: name.to_string(),
-        source,
+fn optional<T>(result: object_store::Result<T>) -> object_store::Result<Option<T>> {
+    match result {
+        Err(object_store::Error::NotFound { .. }) => Ok(None),
+        other => other.map(Some),
     }
 }
 
-fn opener<R: Read>(name: Name, stored: R, key: &ArchiveKey) -> Result<Opener<R>, Error> {
-    let opener = Opener::new(stored, key, &name.to_string());
-    opener.map_err(|error| Error::damaged(&name, &error))
-}
-
-/// An object on its way to the store.
-pub struct Upload<'a> {
-    store: &'a Store,
-    out: Out<'a>,
-    name: Name,
-    time: SystemTime,
-    /// When the limit allows the next byte.
-    free_at: Instant,
-}
-
-enum Out<'a> {
-    Plain(Parts<'a>),
-    Sealed(Box<Sealer<Parts<'a>>>),
-}
-
-impl Upload<'_> {
-    /// Makes the object be there.
-    ///
-    /// # Errors
-    ///
-    /// `Store`, `File`.
-    pub fn finish(self) -> Result<(), Error> {
-        let parts = match self.out {
-            Out::Plain(parts) => parts,
-            Out::Sealed(sealer) => {
-                let name = self.name.to_string();
-                sealer.finish().map_err(Error::file(name.as_ref()))?
-            }
-        };
-        parts.finish().map_err(failed(self.name))?;
-        self.store.date(self.name, self.time)
-    }
-}
-
-impl Write for Upload<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let written = match &mut self.out {
-            Out::Plain(parts) => parts.write(bytes),
-            Out::Sealed(sealer) => sealer.write(bytes),
-        }?;
-        if let Some(bytes_per_second) = self.store.bytes_per_second {
-            let now = Instant::now();
-            let takes = Duration::from_secs_f64(written as f64 / bytes_per_second);
-            self.free_at = self.free_at.max(now) + takes;
-            let ahead = self.free_at - now;
-            if ahead > SHORTEST_SLEEP {
-                sleep(ahead);
-            }
-        }
-        Ok(written)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
-/// An object on its way from the store.
+/// A blocking reader of an object.
 pub(crate) enum Download<'a> {
-    /// It is a file, and nobody has to carry it.
+    /// A local file.
     Here(File),
-    /// It comes in pieces.
+    /// A response body.
     Stream {
         runtime: &'a Runtime,
         stream: BoxStream<'static, object_store::Result<Bytes>>,
@@ -485,7 +458,7 @@ impl Deref for Waiting {
 }
 
 impl Drop for Waiting {
-    /// A start that fails drops it where nobody may wait.
+    /// Does not block, because a failed startup drops the runtime in an asynchronous context.
     fn drop(&mut self) {
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();
@@ -493,6 +466,5 @@ impl Drop for Waiting {
     }
 }
 
-const ENCRYPTED: &str = "it is encrypted; --archive-key names the file with its key";
-const LISTED_AT_ONCE: u32 = 1000;
-const SHORTEST_SLEEP: Duration = Duration::from_millis(10);
+const CATALOG: &str = "timelines";
+const LIST_PAGE_KEYS: u32 = 1000;

@@ -9,7 +9,10 @@ use wal::{
     PageHash, PageNumber, PageSize, Part, Position,
 };
 
-use crate::{Batch, Copy, Error, Kind, Name, State, Store, Target, expire, restore, spans};
+use crate::{
+    Batch, Catalog, Depth, Error, Name, PageFile, Retention, Span, State, Store, Target, Window,
+    expire, restore,
+};
 
 const SIZE: PageSize = PageSize::DEFAULT;
 
@@ -43,12 +46,8 @@ impl History {
 
     /// Archives all pages, and the place where the log goes on.
     fn copy_all(&self) {
-        let whole = Copy {
-            name: Name {
-                kind: Kind::Whole,
-                first: 1,
-                last: self.index,
-            },
+        let whole = PageFile {
+            name: Name::Snapshot(self.index),
             page_size: SIZE,
             page_count: PageCount(2),
             time: self.state.time,
@@ -58,7 +57,7 @@ impl History {
             Ok(())
         };
         whole
-            .send(&self.store, None, self.dir.path(), read)
+            .upload(&self.store, None, self.dir.path(), read)
             .unwrap();
         self.archive(self.state, self.index, Vec::new());
     }
@@ -126,13 +125,48 @@ impl History {
             last,
             entries,
         };
-        let now = std::time::SystemTime::now();
-        self.store.put(batch.name(), batch.encode(), now).unwrap();
+        let name = match begin.index {
+            after if after < last => Name::LegacyLog { after, last },
+            _ => Name::Anchor(last),
+        };
+        self.store.put(name, &batch.encode()).unwrap();
+        // The store shares the leader's clock, which is the worst case for retention.
+        let file = std::fs::File::open(self.store.key_of(name)).unwrap();
+        let time = crate::timestamp::system_time(batch.state_at(last).time);
+        file.set_modified(time).unwrap();
+    }
+
+    fn spans(&self) -> Vec<Span> {
+        let catalog = Catalog::load(&self.store).unwrap();
+        Window::of(catalog.choose(None).unwrap(), u64::MAX, Depth::Content)
+            .unwrap()
+            .spans
+    }
+
+    fn expire(&self, keep_seconds: u64, interval_seconds: u64) {
+        let catalog = Catalog::load(&self.store).unwrap();
+        let retention = Retention {
+            keep: Duration::from_secs(keep_seconds),
+            snapshot_interval: Duration::from_secs(interval_seconds),
+        };
+        expire(&catalog, catalog.choose(None).unwrap(), retention).unwrap();
+    }
+
+    fn commit_and_snapshot(&mut self, second: u64) {
+        let entries = self.commit(1, second * 1_000_000, true);
+        self.archive_each(entries);
+        self.copy_all();
     }
 
     fn restored(&self, target: Target) -> Result<Vec<u8>, Error> {
         let file = self.dir.path().join("restored");
-        restore(&self.store, target, &file, &mut |_| {})?;
+        restore(
+            &Catalog::load(&self.store)?,
+            None,
+            target,
+            &file,
+            &mut |_| {},
+        )?;
         let bytes = std::fs::read(&file).unwrap();
         std::fs::remove_file(&file).unwrap();
         Ok(bytes)
@@ -201,11 +235,11 @@ fn nothing_comes_back_from_behind_a_hole() {
     history.archive_each(last);
     for target in [Target::Newest, Target::Time(CommitTime(5_000_000))] {
         let refused = history.restored(target).unwrap_err().to_string();
-        assert!(refused.contains("a hole after entry 2"), "{refused}");
+        assert!(refused.contains("a gap after index 2"), "{refused}");
     }
     assert!(history.restored(Target::Index(2)).unwrap() == known);
     assert!(history.restored(Target::Index(4)).is_err());
-    let spans = spans(&history.store).unwrap();
+    let spans = history.spans();
     assert_eq!((spans.len(), spans[0].last.index), (1, 2));
 }
 
@@ -218,7 +252,7 @@ fn entries_of_another_cluster_are_no_continuation() {
     history.archive_each(foreign);
     assert_ne!(history.state.cluster, cluster);
     let refused = history.restored(Target::Newest).unwrap_err().to_string();
-    assert!(refused.contains("two clusters"), "{refused}");
+    assert!(refused.contains("different history"), "{refused}");
 }
 
 #[test]
@@ -226,13 +260,13 @@ fn what_is_too_old_goes_and_every_later_state_stays() {
     let mut history = History::new();
     let mut states = Vec::new();
     for second in 2..=9 {
-        let entries = history.commit(1, second * 1_000_000, true);
-        history.archive_each(entries);
-        history.copy_all();
+        history.commit_and_snapshot(second);
         states.push((history.index, history.pages.concat()));
     }
-    // From the last copy but one, of the eighth second.
-    expire(&history.store, Duration::from_secs(3)).unwrap();
+    for start in [3, 5, 5] {
+        history.expire(3, 1);
+        assert_eq!(history.spans()[0].first.index, start);
+    }
     for (index, expected) in &states {
         let found = history.restored(Target::Index(*index));
         if *index < 5 {
@@ -283,6 +317,42 @@ fn what_two_leaders_archived_at_once_is_one_log() {
     let expected = history.pages.concat();
     assert!(history.restored(Target::Newest).unwrap() == expected);
     // Whoever looks from the copy on finds his way into the batch that began before it.
-    let spans = spans(&history.store).unwrap();
+    let spans = history.spans();
     assert_eq!((spans.len(), spans[0].last.index), (1, 4));
+}
+
+#[test]
+fn clock_jumps_expire_nothing() {
+    const YEAR: u64 = 365 * 86_400;
+    let mut history = History::new();
+    for second in [2, YEAR, YEAR + 1, YEAR + 2, 6, YEAR + 4, YEAR + 5, 9] {
+        history.commit_and_snapshot(second);
+        history.expire(3600, 86_400);
+        assert_eq!(history.spans()[0].first.index, 1, "at second {second}");
+    }
+}
+
+#[test]
+fn retention_keeps_the_fallback_for_a_corrupt_snapshot() {
+    let mut history = History::new();
+    (2..=9).for_each(|second| history.commit_and_snapshot(second));
+    std::fs::write(history.store.key_of(Name::Snapshot(5)), "corrupt").unwrap();
+    (0..3).for_each(|_| history.expire(3, 1));
+    assert_eq!(history.spans()[0].first.index, 3);
+}
+
+#[test]
+fn exactly_one_of_several_writers_creates_an_object() {
+    let history = History::new();
+    let store = &history.store;
+    for after in 1..20 {
+        let name = Name::Log { after, sequence: 0 };
+        let results = std::thread::scope(|scope| {
+            let writers = [0, 1, 2].map(|id| scope.spawn(move || store.put(name, &[id; 8])));
+            writers.map(|writer| writer.join().unwrap().is_ok())
+        });
+        let winner = store.get(name).unwrap()[0];
+        assert_eq!(results, [0, 1, 2].map(|id| id == winner));
+        store.put(name, &[winner; 8]).unwrap();
+    }
 }

@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 
-use url::{Position, Url};
+use wallaby::archive::redact;
 use wallaby::node::{BackupSetting, BackupSettings};
 
 /// The value of `-archive` and `-auto-backup` that disables the backup deliberately.
@@ -12,7 +12,7 @@ pub(crate) const OFF: &str = "off";
 /// arguments have no defaults filled in and keep the operator's spelling.
 pub(crate) fn from_arguments(arguments: &[OsString]) -> BackupSettings {
     BackupSettings {
-        archive: setting(arguments, "archive", canonical_url),
+        archive: setting(arguments, "archive", redact),
         auto_backup: setting(arguments, "auto-backup", str::to_owned),
     }
 }
@@ -27,33 +27,18 @@ fn setting(arguments: &[OsString], flag: &str, publish: fn(&str) -> String) -> B
         Some((_, value)) => publish(value),
     };
     let mut arguments = vec![format!("-{flag}"), value.clone()];
-    for (name, value) in flags.filter(|(name, _)| name.starts_with(&format!("{flag}-"))) {
+    for (name, value) in flags
+        .clone()
+        .filter(|(name, _)| name.starts_with(&format!("{flag}-")))
+    {
         arguments.extend([format!("-{name}"), value.to_owned()]);
     }
+    if flag == "archive"
+        && flags
+            .clone()
+            .any(|(name, url)| name == "auto-restore" && publish(url) == value)
+    {
+        arguments.extend(["-auto-restore".to_owned(), value.clone()]);
+    }
     BackupSetting::On { value, arguments }
-}
-
-/// Keeps only the parts of a URL that locate the archive, in a fixed order. The result has no
-/// credentials, can be compared between nodes, and is still a valid value for `-archive`.
-fn canonical_url(address: &str) -> String {
-    // Without a scheme, `user:password@host` would parse as a scheme and a path.
-    let Some(url) = Url::parse(address).ok().filter(Url::has_authority) else {
-        return "INVALID-URL".to_owned();
-    };
-    let mut parameters: Vec<_> = url
-        .query_pairs()
-        .filter_map(|(key, value)| match &*key {
-            "endpoint" => Some(format!("endpoint={}", canonical_url(&value))),
-            "region" => Some(format!("region={value}")),
-            _ => None,
-        })
-        .collect();
-    parameters.sort();
-    let location = url[Position::BeforeHost..Position::AfterPath].trim_end_matches('/');
-    let separator = if parameters.is_empty() { "" } else { "?" };
-    format!(
-        "{}://{location}{separator}{}",
-        url.scheme(),
-        parameters.join("&")
-    )
 }

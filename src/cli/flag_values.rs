@@ -38,3 +38,18 @@ pub(crate) fn span(text: &str) -> Result<Duration, String> {
     let malformed = || format!("`{text}` is not a duration such as 300ms, 1.5s or 2m30s");
     duration::parse(text).ok_or_else(malformed)
 }
+
+/// Like [`span`], but also accepts leading weeks and days: `2w`, `30d`, `1d12h`.
+pub(crate) fn long_span(text: &str) -> Result<Duration, String> {
+    let malformed = || format!("`{text}` is not a duration such as 30d, 1d12h or 90m");
+    let (mut total, mut rest) = (Duration::ZERO, text);
+    for (unit, hours) in [('w', 168), ('d', 24)] {
+        if let Some((count, after)) = rest.split_once(unit) {
+            count.parse::<f64>().map_err(|_| malformed())?;
+            total += duration::parse(&format!("{count}h")).ok_or_else(malformed)? * hours;
+            rest = if after.is_empty() { "0" } else { after };
+        }
+    }
+    let rest = duration::parse(rest).filter(|_| !text.contains('-'));
+    Ok(total + rest.ok_or_else(malformed)?)
+}

@@ -84,7 +84,9 @@ pub(crate) enum Command {
     Shell(client::shell::ShellFlags),
     /// Show how the cluster is, what is wrong, and what to do.
     Status(client::status::StatusFlags),
-    /// Prove that an archive can be restored.
+    /// Maintain an archive: take a snapshot, select a timeline, manage keys.
+    Archive(client::archive_admin::ArchiveFlags),
+    /// Check an archive's recovery window, and run a trial restore.
     Verify(client::verify::VerifyFlags),
     /// Print the versions of Wallaby, SQLite and openraft.
     Version,

@@ -16,8 +16,8 @@ pub(crate) fn run(file: &Path) -> Result<(), TransportError> {
     let _ = writeln!(
         std::io::stdout(),
         "Wrote {0}. Copy it to every node and start each with -cluster-key {0}. Whoever has it can \
-         join the cluster and read and change everything. For -archive-key make another one, and \
-         keep a copy of it elsewhere: nothing is restored without.",
+         join the cluster and read and change everything. For -archive-key, use `wallaby archive \
+         keygen`.",
         file.display()
     );
     Ok(())

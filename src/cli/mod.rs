@@ -63,6 +63,7 @@ pub(crate) fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         Err(error) => error.exit(),
     };
     match line.command {
+        Command::Archive(flags) => finished(client::archive_admin::run(&flags)),
         Command::Backup(flags) => finished(client::backup::run(&flags)),
         Command::Completions { shell } => finished(completions::run(shell)),
         Command::Demo(flags) => demo::run(&flags),

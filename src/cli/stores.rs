@@ -1,7 +1,6 @@
 //! The stores outside the cluster: opened before the node, so that a wrong address is said at once.
 
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::path::Path;
 
 use pages::StartLock;
 use wallaby::archive::{self, ArchiveKey, Place, Store};
@@ -14,11 +13,8 @@ use crate::cli::store_flags::StoreConfig;
 /// What is sent there, and fetched from there.
 pub(crate) struct Stores {
     archive: Option<(Store, ArchiveOptions)>,
-    /// The same archive, for the proofs.
-    proved: Option<(Store, Duration)>,
     backup: Option<(Place, AutoBackupOptions)>,
     restore: Option<RestoreSource>,
-    data_dir: PathBuf,
 }
 
 impl Stores {
@@ -30,32 +26,21 @@ impl Stores {
     pub(crate) fn open(config: StoreConfig, data_dir: &Path) -> Result<Self, archive::Error> {
         let key = config.archive_key.as_deref().map(ArchiveKey::read);
         let key = key.transpose()?;
-        let open = |address: &str| -> Result<Store, archive::Error> {
-            Ok(Store::open(address)?.with_key(key.clone()))
-        };
-        let limit = config.archive_rate;
-        let archive = config.archive.map(|options| {
-            let store = Store::create(&options.address)?.with_key(key.clone());
-            Ok::<_, archive::Error>((store.with_limit(limit), options))
-        });
-        let archive = archive.transpose()?;
-        let proved = archive.as_ref().and_then(|(_, options)| {
-            let interval = options.proof_interval?;
-            Some(open(&options.address).map(|store| (store, interval)))
-        });
-        let backup = config.backup.map(|it| Ok((Place::open(&it.address)?, it)));
+        let archive = config.archive.as_deref().map(Store::create).transpose()?;
+        let archive = archive.map(|store| store.with_key(key).with_limit(config.archive_rate));
+        let backup = config
+            .backup
+            .map(|it| Place::open(&it.address).map(|place| (place, it)));
         let is_pending = data_dir.join(ops::RESTORE_PENDING).exists();
         let is_new = is_pending || !data_dir.join(StartLock::FILE_NAME).exists();
         let restore = config.restore.filter(|_| is_new);
         let restore = restore
-            .map(|from| source(from, config.restore_key.as_deref()))
+            .map(|from| source(from, config.restore_key.as_deref(), archive.as_ref()))
             .transpose()?;
         Ok(Self {
-            archive,
-            proved: proved.transpose()?,
+            archive: archive.map(|store| (store, config.archive_options)),
             backup: backup.transpose()?,
             restore: restore.flatten(),
-            data_dir: data_dir.to_owned(),
         })
     }
 
@@ -69,25 +54,27 @@ impl Stores {
         let archive = self
             .archive
             .map(|(store, options)| ops::archive(node, store, options));
-        let proofs = self
-            .proved
-            .map(|(store, interval)| ops::prove(node, store, interval));
         let backup = self
             .backup
             .map(|(place, options)| ops::back_up(node, place, options));
-        let restore = self
-            .restore
-            .map(|from| ops::restore(node, from, self.data_dir));
-        let started = archive.into_iter().chain(proofs);
+        let restore = self.restore.map(|from| ops::restore(node, from));
+        let started = archive.into_iter().flatten();
         started.chain(backup).chain(restore).collect()
     }
 }
 
-fn source(from: RestoreFrom, key: Option<&Path>) -> Result<Option<RestoreSource>, archive::Error> {
+fn source(
+    from: RestoreFrom,
+    key: Option<&Path>,
+    own: Option<&Store>,
+) -> Result<Option<RestoreSource>, archive::Error> {
     let (address, goes_on) = match from {
         RestoreFrom::Archive(address) => {
             let key = key.map(ArchiveKey::read).transpose()?;
             let store = Store::open(&address)?.with_key(key);
+            if own.is_some_and(|own| own.url() == store.url()) {
+                return Ok(Some(RestoreSource::OwnArchive(store)));
+            }
             return Ok(Some(RestoreSource::Archive(store)));
         }
         RestoreFrom::File(file) => {

@@ -1,62 +1,139 @@
-//! A state in an archive, as a command line names it.
+//! Flags and output that the commands for reading an archive share.
 
-use std::path::PathBuf;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use archive::{ArchiveKey, Store, Target, moment};
+use archive::{ArchiveKey, Catalog, Store, Target, TimelineId, Window, timestamp};
 use indicatif::ProgressBar;
+use tempfile::TempDir;
 
 use crate::ClientError;
+use crate::out::say;
 
-/// The flags of commands that read an archive.
+/// Flags that identify a timeline of an archive.
 #[derive(clap::Args)]
-pub struct ArchivedFlags {
-    /// Of an archive: the state at a moment, such as "2026-12-20 14:32" (UTC) or in RFC 3339.
-    #[arg(long, value_name = "TIME", conflicts_with = "index")]
-    pub at: Option<String>,
-    /// Of an archive: the state after this entry of the log.
+pub struct TimelineFlags {
+    /// The archive's timeline, as `wallaby restore URL --list` shows it (default: the latest).
     #[arg(long, value_name = "N")]
-    pub index: Option<u64>,
-    /// Of an archive that is encrypted: the file with the key.
+    pub timeline: Option<u32>,
+    /// The key file of an encrypted archive.
     #[arg(long, value_name = "FILE")]
     pub archive_key: Option<PathBuf>,
 }
 
-impl ArchivedFlags {
-    /// Whether they say something that only an archive has.
-    pub(crate) fn are_given(&self) -> bool {
-        self.at.is_some() || self.index.is_some() || self.archive_key.is_some()
+impl TimelineFlags {
+    pub(crate) fn open(&self, url: &str) -> Result<Catalog, ClientError> {
+        let key = self.archive_key.as_deref().map(ArchiveKey::read);
+        let store = Store::open(url)?.with_key(key.transpose()?).cached();
+        with_steps(|progress| {
+            progress("reading the archive's timelines");
+            Ok(Catalog::load(&store)?)
+        })
     }
 
-    pub(crate) fn open(&self, url: &str) -> Result<Store, ClientError> {
-        let key = self.archive_key.as_deref().map(ArchiveKey::read);
-        Ok(Store::open(url)?.with_key(key.transpose()?))
+    pub(crate) fn id(&self) -> Option<TimelineId> {
+        self.timeline.map(TimelineId)
+    }
+}
+
+/// Flags that identify an archived state.
+#[derive(clap::Args)]
+pub struct ArchivedFlags {
+    /// The archived state at this time, such as 2026-12-20T14:32. UTC unless it has an offset.
+    #[arg(long, value_name = "TIME", conflicts_with = "index")]
+    pub at: Option<String>,
+    /// The archived state after this Raft index.
+    #[arg(long, value_name = "N")]
+    pub index: Option<u64>,
+    /// The timeline.
+    #[command(flatten)]
+    pub source: TimelineFlags,
+    /// Directory for a temporary copy of the database (default: the system's temporary directory
+    /// or, if that is not writable, the current directory).
+    #[arg(long, value_name = "DIR")]
+    pub scratch: Option<PathBuf>,
+}
+
+impl ArchivedFlags {
+    /// Whether any flag is set that applies only to an archive.
+    pub(crate) fn are_given(&self) -> bool {
+        let TimelineFlags {
+            timeline,
+            archive_key,
+        } = &self.source;
+        self.at.is_some() || self.index.is_some() || timeline.is_some() || archive_key.is_some()
     }
 
     pub(crate) fn target(&self) -> Result<Target, ClientError> {
         let Some(text) = &self.at else {
             return Ok(self.index.map_or(Target::Newest, Target::Index));
         };
-        let time = moment::parse(text).ok_or_else(|| {
-            let why = format!(
-                "{text:?} is no moment; write it as 2026-12-20 14:32, which is in UTC, or with a \
-                 zone as 2026-12-20T14:32:00+01:00"
-            );
-            ClientError::Flag(why)
+        let time = timestamp::parse(text).ok_or_else(|| {
+            ClientError::Flag(format!(
+                "invalid time {text:?}; use 2026-12-20T14:32 for UTC, or 2026-12-20T14:32+01:00"
+            ))
         })?;
-        // It would be the newest state, and that is not what somebody means who names a time.
-        let now = SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default();
-        if u128::from(time.0) > now.as_micros() {
-            let why = format!("{text:?} is yet to come; a time without a zone is in UTC");
+        // Most likely a local time. The newest state would include the mistake that is being
+        // undone.
+        if time > timestamp::now() {
+            let why = format!("{text:?} is in the future; a time without an offset is UTC");
             return Err(ClientError::Flag(why));
         }
         Ok(Target::Time(time))
     }
+
+    pub(crate) fn scratch_dir(&self) -> Result<TempDir, ClientError> {
+        let create = |parent: &Path| TempDir::with_prefix_in("wallaby-restore-", parent);
+        let created = match &self.scratch {
+            Some(parent) => create(parent),
+            None => create(&std::env::temp_dir()).or_else(|_| create(Path::new("."))),
+        };
+        created.map_err(|error| {
+            ClientError::Flag(format!(
+                "cannot create a temporary directory: {error}; name a writable one with --scratch"
+            ))
+        })
+    }
 }
 
-/// Runs something long that tells its steps, and shows the last one meanwhile.
+/// Prints the recovery windows of timelines. Fails if one has a defect that is not acknowledged.
+pub(crate) fn print_windows(catalog: &Catalog, windows: &[Window]) -> Result<(), ClientError> {
+    let default = catalog.choose(None).ok().map(archive::Timeline::id);
+    for window in windows {
+        let mark = if default == Some(window.timeline) {
+            " (default)"
+        } else {
+            ""
+        };
+        say(format_args!(
+            "{}{mark}",
+            catalog.choose(Some(window.timeline))?
+        ));
+        for span in &window.spans {
+            let [first, last] = [span.first, span.last]
+                .map(|it| format!("{} (index {})", timestamp::text(it.time), it.index));
+            say(format_args!("  restorable from {first} to {last}"));
+        }
+        if window.snapshot.is_none() {
+            say("  no usable snapshot");
+        }
+        for defect in &window.defects {
+            let label = if defect.is_acknowledged {
+                "acknowledged"
+            } else {
+                "problem"
+            };
+            say(format_args!("  {label}: {}", defect.description));
+        }
+    }
+    let mut defects = windows.iter().flat_map(|window| &window.defects);
+    match defects.find(|defect| !defect.is_acknowledged) {
+        Some(defect) => Err(ClientError::ArchiveDefect(defect.description.clone())),
+        None => Ok(()),
+    }
+}
+
+/// Runs a long operation, and shows its current step next to a spinner.
 pub(crate) fn with_steps<T>(work: impl FnOnce(&mut dyn FnMut(&str)) -> T) -> T {
     let bar = ProgressBar::new_spinner();
     bar.enable_steady_tick(Duration::from_millis(200));

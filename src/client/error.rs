@@ -9,6 +9,9 @@ pub enum ClientError {
     /// The archive does not have what was asked for, or its store does not answer.
     #[error(transparent)]
     Archive(#[from] archive::Error),
+    /// The recovery window has a gap or an unusable object; carries the first one.
+    #[error("the recovery window has a problem: {0}; see `wallaby help recovery`")]
+    ArchiveDefect(String),
     /// Statements of a shell that is no dialogue failed; each has said why.
     #[error("{0} of the statements failed")]
     Failed(usize),

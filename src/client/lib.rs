@@ -5,6 +5,7 @@
 //! does.
 
 mod address;
+pub mod archive_admin;
 mod archived;
 pub mod backup;
 mod call;

@@ -7,3 +7,8 @@ use std::io::{self, Write as _};
 pub(crate) fn say(text: impl Display) {
     let _ = writeln!(io::stdout().lock(), "{text}");
 }
+
+/// Prints a warning on standard error.
+pub(crate) fn warn(text: impl Display) {
+    let _ = writeln!(io::stderr().lock(), "warning: {text}");
+}

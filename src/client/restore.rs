@@ -3,11 +3,11 @@
 
 use std::path::{Path, PathBuf};
 
-use archive::{Restored, Store, Target, moment};
+use archive::{Catalog, Depth, Target, TimelineId, Window, timestamp};
 
-use crate::archived::{ArchivedFlags, with_steps};
+use crate::archived::{ArchivedFlags, print_windows, with_steps};
 use crate::import;
-use crate::out::say;
+use crate::out::{say, warn};
 use crate::prompt::agree;
 use crate::switch::switch;
 use crate::{ClientError, Cluster, ClusterFlags};
@@ -25,7 +25,7 @@ pub struct RestoreFlags {
     /// Which state.
     #[command(flatten)]
     pub archived: ArchivedFlags,
-    /// Of an archive: show from when on one can go back, and restore nothing.
+    /// List an archive's timelines, recovery windows and gaps instead of restoring.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub list: bool,
@@ -61,9 +61,10 @@ pub fn run(flags: &RestoreFlags) -> Result<(), ClientError> {
             flags.yes,
         );
     }
-    let store = flags.archived.open(&flags.from)?;
+    let catalog = flags.archived.source.open(&flags.from)?;
+    let timeline = flags.archived.source.id();
     if flags.list {
-        return list(&store);
+        return list(&catalog, timeline);
     }
     let target = flags.archived.target()?;
     if let Some(to) = &flags.to {
@@ -72,45 +73,48 @@ pub fn run(flags: &RestoreFlags) -> Result<(), ClientError> {
         } else {
             to
         };
-        return fetch(&store, target, file).map(drop);
+        return fetch(&catalog, timeline, target, file);
     }
     let cluster = Cluster::new(&flags.cluster)?;
-    let directory = tempfile::tempdir().map_err(ClientError::file(&std::env::temp_dir()))?;
+    let directory = flags.archived.scratch_dir()?;
     let file = directory.path().join("restored.db");
-    fetch(&store, target, &file)?;
+    fetch(&catalog, timeline, target, &file)?;
     put(&cluster, &file, flags.tables.as_deref(), flags.yes)
 }
 
-fn fetch(store: &Store, target: Target, file: &Path) -> Result<Restored, ClientError> {
-    let restored = with_steps(|told| archive::restore(store, target, file, told))?;
+fn fetch(
+    catalog: &Catalog,
+    timeline: Option<TimelineId>,
+    target: Target,
+    file: &Path,
+) -> Result<(), ClientError> {
+    let restored =
+        with_steps(|progress| archive::restore(catalog, timeline, target, file, progress))?;
     say(format_args!(
-        "{}: the database after entry {}, committed {}, {} bytes; its hash is the one that the log \
-         recorded, {}",
+        "{}: timeline {}, index {}, last commit {}, {} bytes, verified hash {}",
         file.display(),
+        restored.timeline,
         restored.index,
-        moment::text(restored.time),
+        timestamp::text(restored.time),
         restored.bytes,
         restored.hash
     ));
-    Ok(restored)
+    restored.warnings.iter().for_each(warn);
+    Ok(())
 }
 
-/// From when to when one can go.
-pub(crate) fn list(store: &Store) -> Result<(), ClientError> {
-    let spans = archive::spans(store)?;
-    if spans.is_empty() {
-        let why = "there is no archive of a database here".to_owned();
-        return Err(ClientError::Flag(why));
-    }
-    for span in spans {
-        say(format_args!(
-            "from entry {}, {}, to entry {}, {}",
-            span.first.index,
-            moment::text(span.first.time),
-            span.last.index,
-            moment::text(span.last.time)
-        ));
-    }
+/// Lists one timeline, or all that have not expired. Problems are warnings here; `verify` fails.
+fn list(catalog: &Catalog, timeline: Option<TimelineId>) -> Result<(), ClientError> {
+    let conflict = match catalog.choose(timeline) {
+        Err(conflict @ archive::Error::Ambiguous(_)) => Some(conflict),
+        chosen => chosen.map(|_| None)?,
+    };
+    let wanted = catalog
+        .timelines()
+        .filter(|it| timeline.map_or(!it.is_expired(), |id| id == it.id()));
+    let windows = wanted.map(|it| Window::of(it, u64::MAX, Depth::Listing));
+    print_windows(catalog, &windows.collect::<Result<Vec<_>, _>>()?).unwrap_or_else(warn);
+    conflict.iter().for_each(warn);
     Ok(())
 }
 
@@ -126,7 +130,12 @@ pub(crate) fn put(
 ) -> Result<(), ClientError> {
     import::check(file)?;
     let mut replace = is_agreed;
-    if !replace && let Some(existing) = import::existing(cluster, tables)? {
+    let existing = || match import::existing(cluster, tables) {
+        // A cluster that awaits -auto-restore rejects queries, but accepts a load.
+        Err(ClientError::Refused(why)) => Ok(Some(format!("any existing data ({why})"))),
+        result => result,
+    };
+    if !replace && let Some(existing) = existing()? {
         agree(false, &format!("The restore will overwrite {existing}."))?;
         replace = true;
     }

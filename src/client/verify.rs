@@ -1,46 +1,56 @@
-//! `wallaby verify`: proves that an archive comes back.
+//! `wallaby verify`: checks an archive's whole recovery window, and runs a trial restore.
 
-use std::path::PathBuf;
+use archive::{Depth, Verified, Window, timestamp};
 
-use archive::moment;
-
-use crate::archived::{ArchivedFlags, with_steps};
-use crate::out::say;
-use crate::{ClientError, restore};
+use crate::ClientError;
+use crate::archived::{ArchivedFlags, print_windows, with_steps};
+use crate::out::{say, warn};
+use crate::switch::switch;
 
 /// The flags of `wallaby verify`.
 #[derive(clap::Args)]
 pub struct VerifyFlags {
-    /// Which state.
+    /// The state for the trial restore.
     #[command(flatten)]
     pub archived: ArchivedFlags,
-    /// Directory with room for the database; nothing is left there (default: that for temporary
-    /// files).
-    #[arg(long, value_name = "DIR")]
-    pub scratch: Option<PathBuf>,
+    /// Check the recovery window only for missing objects, instead of downloading every object.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
+        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    pub quick: bool,
     /// The URL of the archive, as in -archive.
     pub archive: String,
 }
 
-/// Restores a state where nobody sees it, has SQLite look for damage, and says how long it took.
+/// Verifies a timeline and its ancestors.
 ///
 /// # Errors
-/// It would not come back.
+/// The trial restore failed, or the recovery window has a defect.
 pub fn run(flags: &VerifyFlags) -> Result<(), ClientError> {
-    let store = flags.archived.open(&flags.archive)?;
-    let target = flags.archived.target()?;
-    let scratch = flags.scratch.clone().unwrap_or_else(std::env::temp_dir);
-    let directory = tempfile::tempdir_in(&scratch).map_err(ClientError::file(&scratch))?;
+    let (target, id) = (flags.archived.target()?, flags.archived.source.id());
+    let catalog = flags.archived.source.open(&flags.archive)?;
+    let directory = flags.archived.scratch_dir()?;
+    let depth = if flags.quick {
+        Depth::Listing
+    } else {
+        Depth::Content
+    };
+    let windows = with_steps(|progress| {
+        progress("checking the recovery window");
+        Window::of_lineage(&catalog, catalog.choose(id)?, depth)
+    })?;
+    let window_result = print_windows(&catalog, &windows);
     let file = directory.path().join("restored.db");
-    let verified = with_steps(|told| archive::verify(&store, target, &file, told))?;
-    let (restored, seconds) = (verified.restored, verified.duration.as_secs_f64());
+    let Verified { restored, duration } =
+        with_steps(|progress| archive::verify(&catalog, id, target, &file, progress))?;
     say(format_args!(
-        "the database after entry {}, committed {}, comes back: {} bytes in {seconds:.1} s. Its \
-         hash is the one that the log recorded, and SQLite finds no damage.\n\
-         Not tried now, the archive goes",
+        "Trial restore of timeline {}, index {} (last commit {}): {} bytes in {:.1} s. The hash \
+         matches, and SQLite's integrity check found no corruption.",
+        restored.timeline,
         restored.index,
-        moment::text(restored.time),
+        timestamp::text(restored.time),
         restored.bytes,
+        duration.as_secs_f64()
     ));
-    restore::list(&store)
+    restored.warnings.iter().for_each(warn);
+    window_result
 }

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::recover_cluster::is_refounded;
+use super::recover_cluster::recovered_from;
 use super::search::Search;
 use crate::api::Found;
 use crate::api::error::Error;
@@ -382,7 +382,7 @@ impl Membership {
             let met = self.greet_all(&endpoint, &self.search.join).await;
             match met.cluster() {
                 Some(theirs) if theirs != mine => {
-                    if is_refounded(&self.dir, mine).unwrap_or(false) {
+                    if matches!(recovered_from(&self.dir, mine), Ok(Some(_))) {
                         let why = "a node given by -join was not founded anew with this one";
                         return tracing::warn!(cluster = %mine, theirs = %theirs, why);
                     }

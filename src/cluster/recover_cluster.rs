@@ -37,7 +37,7 @@
 
 mod switch;
 
-pub(crate) use switch::is_refounded;
+pub(crate) use switch::recovered_from;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};

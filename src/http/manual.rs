@@ -3,8 +3,9 @@
 use pulldown_cmark::{CowStr, Event, Options, Parser, html};
 
 /// Each page by its name, as text.
-pub const MANUAL: [(&str, &str); 20] = [
+pub const MANUAL: [(&str, &str); 22] = [
     ("answers", include_str!("../manual/answers.md")),
+    ("archive", include_str!("../manual/archive.md")),
     ("backup", include_str!("../manual/backup.md")),
     ("changes", include_str!("../manual/changes.md")),
     ("cluster", include_str!("../manual/cluster.md")),
@@ -15,6 +16,7 @@ pub const MANUAL: [(&str, &str); 20] = [
     ("inspect", include_str!("../manual/inspect.md")),
     ("install", include_str!("../manual/install.md")),
     ("limits", include_str!("../manual/limits.md")),
+    ("recovery", include_str!("../manual/recovery.md")),
     ("rqlite", include_str!("../manual/rqlite.md")),
     ("security", include_str!("../manual/security.md")),
     ("shell", include_str!("../manual/shell.md")),

@@ -57,7 +57,11 @@ fn command_line(arguments: impl Iterator<Item = std::ffi::OsString>) -> Vec<u8> 
         if position > 0 {
             out.push(b',');
         }
-        json::string(&mut out, &argument.to_string_lossy());
+        let mut argument = argument.to_string_lossy().into_owned();
+        if argument.contains("://") {
+            argument = archive::redact(&argument);
+        }
+        json::string(&mut out, &argument);
     }
     out.push(b']');
     out

@@ -1,14 +1,18 @@
 //! What the archive asks of a node: the log as far as it is applied, and that it is kept meanwhile.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use openraft::EntryPayload;
 
 use super::running::Node;
 use crate::api::{ArchiveStatus, Refusal};
+use crate::cluster::recover_cluster::recovered_from;
+use crate::pages::{AutoVacuum, genesis_page};
 use crate::raft::position_of;
 use crate::replica::disk_space::reserve;
 use crate::replica::scratch::{Scratch, check_room_beside};
-use crate::wal::{ClusterId, CommitTime, Position};
+use crate::wal::{ClusterId, CommitTime, DeltaHeader, PageSize, Position};
 
 /// Deltas that stand in the log one after the other.
 #[derive(Debug)]
@@ -17,6 +21,23 @@ pub struct Deltas {
     pub entries: Vec<(Position, Bytes)>,
     /// The last entry that was looked at.
     pub last: u64,
+}
+
+/// How far a node has applied its log.
+#[derive(Clone, Copy, Debug)]
+pub struct AppliedState {
+    /// The cluster.
+    pub cluster: ClusterId,
+    /// The last applied index.
+    pub index: u64,
+    /// The last index that has been purged from the log.
+    pub purged: u64,
+    /// The last commit.
+    pub data: Option<Position>,
+    /// The timestamp of the last commit.
+    pub time: CommitTime,
+    /// Whether that timestamp is implausibly far ahead of this node's clock.
+    pub is_clock_skewed: bool,
 }
 
 impl Node {
@@ -59,17 +80,54 @@ impl Node {
         Ok(Some(deltas))
     }
 
-    /// Whose log it is, the time of the last commit, and the last entry that is applied.
+    /// How far this node has applied its log.
     ///
     /// # Errors
     ///
     /// `NotReady`.
-    pub fn identity(&self) -> Result<(ClusterId, CommitTime, u64), Refusal> {
+    pub fn applied_state(&self) -> Result<AppliedState, Refusal> {
         let inner = self.inner()?;
         let missing = || Refusal::NotReady("this node has no cluster yet".to_owned());
         let cluster = inner.cluster.membership.cluster().ok_or_else(missing)?;
         let frontier = &inner.cluster.frontier;
-        Ok((cluster, frontier.clock.last(), frontier.reached().index()))
+        let reached = frontier.reached();
+        Ok(AppliedState {
+            cluster,
+            index: reached.index(),
+            purged: inner.cluster.log.purged().map_or(0, |id| id.index),
+            data: reached.data,
+            time: frontier.clock.last(),
+            is_clock_skewed: frontier.clock.is_skewed(),
+        })
+    }
+
+    /// The id that a cluster had before this node recovered it with `peers.json`. Blocks.
+    pub(crate) fn recovered_from(&self, cluster: ClusterId) -> Option<ClusterId> {
+        recovered_from(&self.options().data_dir, cluster).ok()?
+    }
+
+    /// Whether the log shows that a commit is the first one after the creation of the database.
+    pub(crate) fn is_first_commit(&self, commit: Position) -> bool {
+        let header = |at: Position| {
+            let deltas = self.deltas_after(at.index - 1, at.index, 1).ok()??;
+            DeltaHeader::peek(&deltas.entries.first()?.1)
+        };
+        let previous = header(commit).and_then(|it| header(it.base?));
+        previous.is_some_and(|it| it.base.is_none())
+    }
+
+    /// The file of a database without tables.
+    pub(crate) fn empty_database() -> Vec<u8> {
+        genesis_page(PageSize::DEFAULT, AutoVacuum::None)
+    }
+
+    /// Commits an empty entry. Success proves that this node is the leader, and has applied
+    /// everything that was committed before the call.
+    pub(crate) async fn barrier(&self, timeout: Duration) -> Result<(), Refusal> {
+        let committed = self.inner()?.mark(timeout).await;
+        committed
+            .map(drop)
+            .map_err(|error| error.unwrap_or(Refusal::LeaderNotFound))
     }
 
     /// Notes what has become known of the archive. The log behind its last entry is kept, as long

@@ -74,7 +74,7 @@ pub use crate::replica::scratch::Scratch;
 pub use crate::replica::stages::Stage;
 pub use crate::replica::traced::TracedStage;
 pub use crate::replica::upload::{Content, Upload};
-pub use archiving::Deltas;
+pub use archiving::{AppliedState, Deltas};
 pub use backup::{Backup, BackupForm, BackupRequest};
 pub use facts::SqliteFacts;
 pub use offline::{Offline, recover_offline};

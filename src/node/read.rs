@@ -120,7 +120,7 @@ impl Inner {
     }
 
     /// Writes an entry that changes nothing, and waits until it is applied.
-    async fn mark(&self, timeout: Duration) -> Result<u64, NotLed> {
+    pub(super) async fn mark(&self, timeout: Duration) -> Result<u64, NotLed> {
         let Some(leader) = self.cluster.leading() else {
             return Err(None);
         };

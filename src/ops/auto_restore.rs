@@ -1,23 +1,25 @@
-//! `-auto-restore`: a new cluster begins with a backup, or with the last state of an archive.
+//! `-auto-restore`: initializes a new cluster from a backup or from the newest state of an archive.
 
 use std::fs::File;
 use std::io::{self, Read};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
-use archive::{Place, Store, Target};
+use archive::{Catalog, Place, Store, Tag, TagKind, Target};
 use tokio::runtime::Handle;
 
 use super::background::{Background, Pauses};
-use crate::node::{Answer, Content, Node, Refusal};
+use crate::node::{Answer, Check, Content, Node, Problem, Refusal, Watchdog};
 
 /// Where the database comes from.
 pub enum RestoreSource {
-    /// The last state of an archive.
+    /// An archive that must contain data.
     Archive(Store),
-    /// A file: SQLite, or SQL; also compressed by gzip.
-    File(PathBuf),
-    /// The same in a store.
+    /// The archive that this cluster also writes. If it is empty, the cluster starts empty.
+    OwnArchive(Store),
+    /// A local SQLite or SQL file, optionally compressed with gzip.
+    File(std::path::PathBuf),
+    /// Such a file in an object store.
     Place(Place),
 }
 
@@ -27,136 +29,162 @@ enum AutoRestoreError {
     Archive(#[from] archive::Error),
     #[error(transparent)]
     Node(#[from] Refusal),
-    #[error("it ends too early: {0}")]
+    #[error("cannot read the backup: {0}")]
     Read(#[from] io::Error),
     #[error("{0}")]
     Sql(String),
-    #[error("there is nothing in it; name another backup, or start without -auto-restore")]
+    #[error("the backup is empty")]
     Empty,
-    #[error("{0}; SQL without BEGIN is no transaction: mend it, and begin a new cluster")]
-    Partial(String),
 }
 
-/// Notes in the data directory that its database is to be restored, for a start that follows a
-/// crash. To be called before the node is opened.
+/// Marks a data directory as awaiting a restore, so that a restart resumes it. Call this before the
+/// node is opened.
 ///
 /// # Errors
 ///
-/// What the system said.
+/// The operating system's error.
 pub fn note_pending(dir: &Path) -> io::Result<()> {
     File::create(dir.join(PENDING))?;
     File::open(dir)?.sync_all()
 }
 
-/// Loads it as soon as this node leads a cluster whose database is empty, unless another one was
-/// faster. Scratch files are made in `dir`. To be called on a runtime.
+/// Restores the database once this node leads, unless another leader does so first. Retries until
+/// it succeeds. Requires a Tokio runtime.
 #[must_use]
-pub fn restore(node: &Node, source: RestoreSource, dir: PathBuf) -> Background {
-    let work = Work {
+pub fn restore(node: &Node, source: RestoreSource) -> Background {
+    let pending = Problem::warning(
+        "the node serves no data until the leader has completed -auto-restore",
+        "Wait for the restore, or cancel it by restarting the nodes without -auto-restore.",
+    );
+    node.report(Check::AutoRestore, Some(pending));
+    let task = Task {
         node: node.clone(),
         source,
-        dir,
         runtime: Handle::current(),
     };
-    Background::start("auto-restore", move |pauses| work.run(pauses))
+    Background::start("auto-restore", move |pauses| task.run(pauses))
 }
 
-struct Work {
+struct Task {
     node: Node,
     source: RestoreSource,
-    dir: PathBuf,
     runtime: Handle,
 }
 
-impl Work {
+impl Task {
     fn run(self, pauses: &Pauses) {
-        if self.load_once(pauses) {
-            drop(std::fs::remove_file(self.dir.join(PENDING)));
-            self.node.note_restored();
-        }
-    }
-
-    /// `false`: the node has stopped before.
-    fn load_once(&self, pauses: &Pauses) -> bool {
-        let mut pause = LOOK_AGAIN;
+        let mut pause = POLL_INTERVAL;
         while pauses.wait(pause) {
-            match self.is_untouched() {
-                Ok(false) => {
-                    if pause == TRY_AGAIN {
-                        tracing::warn!(
-                            "the database has come another way; this node restores none"
-                        );
-                    }
-                    return true;
-                }
-                Ok(true) if self.node.leads() => {}
+            let result = match self.is_untouched() {
+                Ok(false) => Ok(()),
+                Ok(true) if self.node.leads() => self.attempt(),
                 Ok(true) | Err(_) => continue,
-            }
-            match self.load() {
-                Ok(()) => {
-                    tracing::info!("the database is restored");
-                    return true;
-                }
-                Err(error @ AutoRestoreError::Partial(_)) => {
-                    tracing::error!(%error, "only a part of the backup is in the database");
-                    return true;
-                }
-                Err(error) => {
-                    tracing::error!(%error, "the database is not restored; it is tried again");
-                    pause = TRY_AGAIN;
-                }
-            }
+            };
+            let Err(error) = result else {
+                drop(std::fs::remove_file(
+                    self.node.options().data_dir.join(PENDING),
+                ));
+                self.node.report(Check::AutoRestore, None);
+                self.node.note_restored();
+                return;
+            };
+            let problem = Problem::critical(format!("-auto-restore failed: {error}"), REMEDY);
+            self.node.report(Check::AutoRestore, Some(problem));
+            pause = RETRY_DELAY;
         }
-        false
     }
 
     fn is_untouched(&self) -> Result<bool, Refusal> {
         self.runtime.block_on(self.node.is_untouched())
     }
 
-    fn load(&self) -> Result<(), AutoRestoreError> {
+    fn attempt(&self) -> Result<(), AutoRestoreError> {
+        let cause = format!("-auto-restore has made no progress for {HANG_TIMEOUT:?}");
+        let watchdog = self.node.watchdog(
+            Check::AutoRestore,
+            HANG_TIMEOUT,
+            Problem::critical(cause, REMEDY),
+        );
         match &self.source {
-            RestoreSource::File(path) => self.take(File::open(path)?),
-            RestoreSource::Place(place) => self.take(place.get()?),
+            RestoreSource::File(path) => self.load(File::open(path)?, watchdog)?,
+            RestoreSource::Place(place) => self.load(place.get()?, watchdog)?,
             RestoreSource::Archive(store) => {
-                let file = self.dir.join(SCRATCH);
-                // A start that was broken off may have left one.
-                drop(std::fs::remove_file(&file));
-                let restored = archive::restore(store, Target::Newest, &file, &mut |_| {});
-                let taken = restored
-                    .map_err(AutoRestoreError::from)
-                    .and_then(|_| self.take(File::open(&file)?));
-                drop(std::fs::remove_file(&file));
-                taken
+                self.load(
+                    self.download(&Catalog::load(&store.cached())?, &watchdog)?,
+                    watchdog,
+                )?;
+            }
+            RestoreSource::OwnArchive(store) => {
+                let catalog = Catalog::load(&store.cached())?;
+                if catalog.is_empty() {
+                    tracing::info!("the archive is empty; starting with an empty database");
+                    // The load tells the other nodes that the restore is over.
+                    return self.load(&*Node::empty_database(), watchdog);
+                }
+                let file = self.download(&catalog, &watchdog)?;
+                self.record_branch_point(&catalog)?;
+                self.load(file, watchdog)?;
             }
         }
+        tracing::info!("the database is restored");
+        Ok(())
     }
 
-    fn take(&self, mut from: impl Read) -> Result<(), AutoRestoreError> {
+    /// Restores the default timeline into a file that is deleted when it is closed.
+    fn download(&self, catalog: &Catalog, watchdog: &Watchdog) -> Result<File, AutoRestoreError> {
+        let path = self.node.options().data_dir.join(SCRATCH);
+        let restored = archive::restore(catalog, None, Target::Newest, &path, &mut |_| {
+            watchdog.reset();
+        })?;
+        let file = File::open(&path);
+        std::fs::remove_file(&path)?;
+        for warning in &restored.warnings {
+            tracing::warn!("-auto-restore: {warning}");
+        }
+        let (timeline, last_commit) = (restored.timeline, archive::timestamp::text(restored.time));
+        tracing::info!(%timeline, last_commit, "downloaded the archived database");
+        Ok(file?)
+    }
+
+    /// Tells the leader that starts this cluster's timeline, possibly another node, its parent.
+    fn record_branch_point(&self, catalog: &Catalog) -> Result<(), AutoRestoreError> {
+        let parent = catalog.choose(None)?;
+        let index = parent.head.map_or(0, |head| head.data_index());
+        let kind = TagKind::Restored(self.node.applied_state()?.cluster);
+        // A read-only store must not prevent recovery. The timelines will show a conflict instead.
+        if let Err(error) = Tag::create(&parent.store, index, kind) {
+            tracing::warn!(%error, "cannot record the restore in the archive");
+        }
+        Ok(())
+    }
+
+    /// Loads a backup in one transaction.
+    fn load(&self, mut backup: impl Read, watchdog: Watchdog) -> Result<(), AutoRestoreError> {
         let mut upload = self.runtime.block_on(self.node.upload())?;
-        let mut piece = vec![0; 1 << 20];
+        let mut chunk = vec![0; 1 << 20];
         loop {
-            let bytes = from.read(&mut piece)?;
+            let bytes = backup.read(&mut chunk)?;
             if bytes == 0 {
                 break;
             }
-            upload = self.runtime.block_on(upload.push(&piece[..bytes]))?;
+            upload = self.runtime.block_on(upload.push(&chunk[..bytes]))?;
+            watchdog.reset();
         }
+        // The load itself has a timeout that scales with its size.
+        drop((backup, watchdog));
         let upload = self.runtime.block_on(upload.finish())?;
         if upload.content()? == Content::Nothing {
             return Err(AutoRestoreError::Empty);
         }
-        let served = self.runtime.block_on(self.node.restore(upload, PATIENCE))?;
-        let failed = served
-            .reply
-            .outcomes
-            .into_iter()
-            .find_map(|it| match it.answer {
-                Answer::Failed(error) => Some(error),
-                _ => None,
-            });
-        match served.reply.error.or(failed) {
-            Some(error) if !self.is_untouched()? => Err(AutoRestoreError::Partial(error)),
+        let reply = self
+            .runtime
+            .block_on(self.node.restore(upload, LOAD_TIMEOUT))?
+            .reply;
+        let failed = reply.outcomes.into_iter().find_map(|it| match it.answer {
+            Answer::Failed(error) => Some(error),
+            _ => None,
+        });
+        match reply.error.or(failed) {
             Some(error) => Err(AutoRestoreError::Sql(error)),
             None if self.is_untouched()? => Err(AutoRestoreError::Empty),
             None => Ok(()),
@@ -164,10 +192,15 @@ impl Work {
     }
 }
 
-const LOOK_AGAIN: Duration = Duration::from_millis(200);
-const TRY_AGAIN: Duration = Duration::from_secs(5);
-/// On top of what the size of the file needs.
-const PATIENCE: Duration = Duration::from_secs(60);
-const SCRATCH: &str = "auto-restore.db";
-/// In the data directory while the database is still to be restored.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+const HANG_TIMEOUT: Duration = Duration::from_secs(45);
+/// In addition to the time that the size of the backup requires.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(60);
+/// A node deletes files with this prefix when it starts.
+const SCRATCH: &str = "scratch-auto-restore";
+const REMEDY: &str = "Fix the source or the access to it; the leader keeps retrying. \
+                      Alternatively, load another state with `wallaby restore`, or \
+                      restart without -auto-restore.";
+/// The file that marks a data directory as awaiting a restore.
 pub const PENDING: &str = "auto-restore.pending";

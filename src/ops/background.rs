@@ -10,6 +10,7 @@ pub struct Background {
     stop: Option<mpsc::Sender<()>>,
     ended: mpsc::Receiver<()>,
     patience: Duration,
+    name: String,
 }
 
 /// How the thread hears of its end.
@@ -31,6 +32,7 @@ impl Background {
             stop: Some(stop),
             ended,
             patience: Duration::ZERO,
+            name: name.to_owned(),
         }
     }
 
@@ -44,8 +46,14 @@ impl Background {
 impl Drop for Background {
     fn drop(&mut self) {
         drop(self.stop.take());
-        // It has ended, or takes too long.
-        let _ = self.ended.recv_timeout(self.patience);
+        let has_timed_out =
+            self.ended.recv_timeout(self.patience) == Err(RecvTimeoutError::Timeout);
+        if has_timed_out && !self.patience.is_zero() {
+            tracing::warn!(
+                task = self.name,
+                "stopping before the last uploads have completed"
+            );
+        }
     }
 }
 

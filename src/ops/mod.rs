@@ -1,7 +1,6 @@
 //! What is done to a database from time to time, how nodes find each other, and what an
 //! operator does to them, on the public interface of a node only.
 
-mod archive_proof;
 mod archiver;
 mod auto_backup;
 mod auto_restore;
@@ -10,7 +9,6 @@ mod discovery;
 pub mod peers_file;
 mod upkeep;
 
-pub use archive_proof::prove;
 pub use archiver::{ArchiveOptions, archive};
 pub use auto_backup::{AutoBackupOptions, back_up};
 pub use auto_restore::{

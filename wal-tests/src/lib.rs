@@ -28,6 +28,7 @@ pub mod process;
 pub mod raw;
 pub mod recorder;
 pub mod replica;
+pub mod s3;
 pub mod scratch;
 pub mod seed;
 pub mod simulation;

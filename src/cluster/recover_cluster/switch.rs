@@ -77,10 +77,10 @@ pub(super) fn finish_interrupted(
     }
 }
 
-/// Whether this cluster was founded anew by the node of this directory, among others: then nodes
-/// that were given up may still be where they were.
-pub(crate) fn is_refounded(dir: &Path, cluster: ClusterId) -> Result<bool, Error> {
-    Ok(Switch::read(dir, DONE)?.is_some_and(|done| done.to == cluster))
+/// The cluster's previous id, if the node of this directory took part in its `peers.json` recovery.
+pub(crate) fn recovered_from(dir: &Path, cluster: ClusterId) -> Result<Option<ClusterId>, Error> {
+    let done = Switch::read(dir, DONE)?.filter(|done| done.to == cluster);
+    Ok(done.map(|done| done.from))
 }
 
 /// The cluster from which this one was founded anew, as long as nothing has happened in it.

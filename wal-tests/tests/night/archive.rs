@@ -5,25 +5,17 @@
 
 use std::collections::HashSet;
 use std::path::Path;
-use std::process::{Child, Command};
+use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use wal_tests::client::{Client, Outcome};
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::installed::{NO_PROXIES, Setup, command, sources};
-use wal_tests::ports;
-use wal_tests::process::{binary, run};
+use wal_tests::installed::{NO_PROXIES, Setup, command};
+use wal_tests::process::{Signal, binary, run};
+use wal_tests::s3::{KEYS, serve_s3};
 use wal_tests::scratch;
-
-/// What both sides sign with. The bundle of authorities is of no use without TLS, and Litestream
-/// fails for it.
-pub(crate) const KEYS: [(&str, &str); 3] = [
-    ("AWS_ACCESS_KEY_ID", "a"),
-    ("AWS_SECRET_ACCESS_KEY", "b"),
-    ("AWS_CA_BUNDLE", ""),
-];
 
 #[test]
 fn litestream_restores_the_same_bytes() {
@@ -58,8 +50,8 @@ fn litestream_restores_the_same_bytes() {
     for round in 0..12 {
         // Nobody waits for a store that does not answer.
         match round {
-            4 => server.signal("STOP"),
-            7 => server.signal("CONT"),
+            4 => server.signal(Signal::STOP),
+            7 => server.signal(Signal::CONT),
             _ => {}
         }
         write("INSERT INTO t(v) VALUES (hex(randomblob(9000)))");
@@ -202,59 +194,4 @@ pub(crate) fn wait_restored(
         let said = String::from_utf8_lossy(&output.stderr).into_owned();
         (found == expected).then_some(()).ok_or(said)
     });
-}
-
-/// A server with a bucket, and its port; `None`: the test is skipped.
-pub(crate) fn serve_s3(setup: &Setup) -> Option<(Ending, u16)> {
-    let python = setup.python(&sources("s3").join("requirements.txt"))?;
-    let port = ports::reserve(1)[0];
-    let mut server = Command::new(&python);
-    server.args([
-        "-m",
-        "moto.server",
-        "-H",
-        "127.0.0.1",
-        "-p",
-        &port.to_string(),
-    ]);
-    let server = Ending(server.envs(NO_PROXIES).spawn().unwrap());
-    make_bucket(setup, &python, port);
-    Some((server, port))
-}
-
-/// As soon as the server answers.
-fn make_bucket(setup: &Setup, python: &Path, port: u16) {
-    let mut make = Command::new(python);
-    make.arg("-c").arg(format!(
-        "import time, urllib.request as it\n\
-         for _ in range(300):\n\
-         \x20   try:\n\
-         \x20       it.urlopen(it.Request('http://127.0.0.1:{port}/bucket', method='PUT')); break\n\
-         \x20   except OSError: time.sleep(0.1)\n\
-         else: raise SystemExit('no server')"
-    ));
-    make.envs(NO_PROXIES);
-    setup.run(make);
-}
-
-/// Ends a server with the test.
-pub(crate) struct Ending(Child);
-
-impl Ending {
-    pub(crate) const fn new(server: Child) -> Self {
-        Self(server)
-    }
-
-    fn signal(&self, name: &str) {
-        let id = self.0.id().to_string();
-        let sent = Command::new("kill").args(["-s", name, &id]).status();
-        assert!(sent.unwrap().success());
-    }
-}
-
-impl Drop for Ending {
-    fn drop(&mut self) {
-        drop(self.0.kill());
-        drop(self.0.wait());
-    }
 }

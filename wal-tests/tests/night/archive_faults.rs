@@ -13,11 +13,10 @@ use wal_tests::certificates::Authority;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::installed::{NO_PROXIES, Setup, sources};
 use wal_tests::ports;
+use wal_tests::s3::{KEYS, Server};
 use wal_tests::scratch;
 use wal_tests::seed::seed;
-use wallaby::archive::{Error, Kind, Name, Store, Target, restore};
-
-use super::archive::{Ending, KEYS};
+use wallaby::archive::{Catalog, Error, Folder, Name, Store, Target, Upload, restore};
 
 #[test]
 fn whatever_a_store_does_an_archive_comes_back() {
@@ -45,7 +44,7 @@ fn whatever_a_store_does_an_archive_comes_back() {
         server.arg(sources("s3").join("faults.py"));
         server.args([&port.to_string(), &seed().to_string(), "40"]);
         server.args([&count, &certificate, &key]);
-        let _server = Ending::new(server.spawn().unwrap());
+        let _server = Server(server.spawn().unwrap());
         let (objects, expected) = history(&setup.path("history"));
         let wanted = std::env::var("WAL_FAULTS").map_or(300, |number| number.parse().unwrap());
         let is_enough = || {
@@ -75,13 +74,9 @@ fn whatever_a_store_does_an_archive_comes_back() {
 
 /// One upload, although the store is away in its middle for longer than a request is repeated.
 fn outlast(store: &Store) {
-    let name = Name {
-        kind: Kind::Whole,
-        first: 1,
-        last: 1,
-    };
+    let name = Name::Snapshot(1);
     let bytes: Vec<u8> = (0..5_000_000_u32).flat_map(u32::to_le_bytes).collect();
-    let mut upload = insist(|| store.upload(name, bytes.len() as u64, SystemTime::now()));
+    let mut upload = insist(|| Upload::start(store, name, bytes.len() as u64, SystemTime::now()));
     upload.write_all(&bytes).unwrap();
     upload.finish().unwrap();
     assert!(store.get(name).unwrap() == bytes);
@@ -119,9 +114,9 @@ fn history(dir: &Path) -> (Vec<(Name, Vec<u8>)>, Vec<u8>) {
             .ok_or("not yet".to_owned())
     });
     drop(cluster);
-    let kinds = [Kind::Whole, Kind::Changes, Kind::Batch].into_iter();
+    let kinds = [Folder::Snapshots, Folder::Incrementals, Folder::Log].into_iter();
     let names = kinds.flat_map(|kind| store.list(kind, 0..u64::MAX).unwrap());
-    let objects = names.map(|name| (name, store.get(name).unwrap().to_vec()));
+    let objects = names.map(|name| (name, store.get(name).unwrap()));
     (objects.collect(), expected)
 }
 
@@ -129,12 +124,12 @@ fn there_and_back(store: &Store, objects: &[(Name, Vec<u8>)], expected: &[u8], f
     let now = SystemTime::now();
     for (name, bytes) in objects {
         insist(|| {
-            if name.kind == Kind::Batch {
-                return store.put(*name, bytes.clone(), now);
+            if name.folder() == Folder::Log {
+                return store.put(*name, bytes);
             }
-            let mut upload = store.upload(*name, bytes.len() as u64, now)?;
+            let mut upload = Upload::start(store, *name, bytes.len() as u64, now)?;
             let file = |source| Error::File {
-                file: name.to_string().into(),
+                file: store.key_of(*name).into(),
                 source,
             };
             upload.write_all(bytes).map_err(file)?;
@@ -144,12 +139,18 @@ fn there_and_back(store: &Store, objects: &[(Name, Vec<u8>)], expected: &[u8], f
     assert!(insist(|| restored(store, file)) == expected);
     let names: Vec<_> = objects.iter().map(|(name, _)| *name).collect();
     insist(|| store.remove(&names));
-    let left = insist(|| store.list(Kind::Batch, 0..u64::MAX));
+    let left = insist(|| store.list(Folder::Log, 0..u64::MAX));
     assert!(left.is_empty(), "{left:?}");
 }
 
 fn restored(store: &Store, file: &Path) -> Result<Vec<u8>, Error> {
-    restore(store, Target::Newest, file, &mut |_| {})?;
+    restore(
+        &Catalog::load(store)?,
+        None,
+        Target::Newest,
+        file,
+        &mut |_| {},
+    )?;
     let bytes = std::fs::read(file).unwrap();
     std::fs::remove_file(file).unwrap();
     Ok(bytes)

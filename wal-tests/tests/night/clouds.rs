@@ -9,8 +9,9 @@ use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::installed::{NO_PROXIES, Setup, command};
 use wal_tests::ports;
 use wal_tests::process::binary;
+use wal_tests::s3::{KEYS, Server, serve_s3};
 
-use super::archive::{Ending, KEYS, serve_s3, wait_restored};
+use super::archive::wait_restored;
 
 #[test]
 fn an_archive_comes_back_from_azure() {
@@ -39,7 +40,7 @@ fn an_archive_comes_back_from_azure() {
         "--disableTelemetry",
     ]);
     server.args(["--skipApiVersionCheck", "--blobPort", &port.to_string()]);
-    let _server = Ending::new(server.spawn().unwrap());
+    let _server = Server(server.spawn().unwrap());
     let mut cluster = prepare("az://bucket/a");
     cluster.wait("the server", |_| {
         TcpStream::connect(("127.0.0.1", port)).map_err(|error| error.to_string())

@@ -14,7 +14,7 @@ use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process::run;
 use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
-use wallaby::archive::{ArchiveKey, Store, Target};
+use wallaby::archive::{ArchiveKey, Catalog, Store, Target};
 use wallaby::wal::CommitTime;
 
 /// Tables, rows, everything anew, much at once.
@@ -121,6 +121,7 @@ fn every_state_comes_back_when_the_cluster_is_gone() {
         "-entry-bytes=131072",
     ];
     let mut cluster = ProcessCluster::start(3, &Formation::Join, &flags);
+    cluster.wait_log(0, "started a new archive timeline");
     let states = live(&mut cluster);
     let last = states.last().unwrap().image.data_index;
     let file = dir.path().join("restored.db");
@@ -135,8 +136,9 @@ fn every_state_comes_back_when_the_cluster_is_gone() {
 
     let store = Store::open(&url).unwrap();
     let store = store.with_key(Some(ArchiveKey::read(&key).unwrap()));
+    let catalog = Catalog::load(&store).unwrap();
     let expect = |target: Target, then: &Then| {
-        let restored = wallaby::archive::restore(&store, target, &file, &mut |_| {});
+        let restored = wallaby::archive::restore(&catalog, None, target, &file, &mut |_| {});
         let restored = restored.unwrap_or_else(|error| panic!("{target:?}: {error}"));
         assert!(fs::read(&file).unwrap() == then.image.bytes, "{target:?}");
         assert_eq!(restored.hash.to_string(), then.image.hash);
@@ -168,18 +170,22 @@ fn every_state_comes_back_when_the_cluster_is_gone() {
 fn refuse_nonsense(url: &str, key_flag: &str, name: &str) {
     let listed = restore(&["--list", key_flag, url]);
     let listed = String::from_utf8(listed.stdout).unwrap();
-    assert_eq!(listed.lines().count(), 1, "a hole: {listed}");
+    assert_eq!(
+        listed.lines().count(),
+        2,
+        "expected one timeline with one span: {listed}"
+    );
     for (target, said) in [
         (
             ["--index", "999999", key_flag],
-            "does not reach entry 999999",
+            "does not reach index 999999",
         ),
         (
             ["--at", "2001-01-01", key_flag],
-            "nothing before can be restored",
+            "before the recovery window",
         ),
-        (["--at", "yesterday", key_flag], "is no moment"),
-        (["--at", "2001-01-01", "--list=0"], "it is encrypted"),
+        (["--at", "yesterday", key_flag], "invalid time"),
+        (["--at", "2001-01-01", "--list=0"], "is encrypted"),
     ] {
         let refused = restore(&[&target[..], &[url, name]].concat());
         let text = String::from_utf8_lossy(&refused.stderr).into_owned();
@@ -227,75 +233,6 @@ fn pages_that_are_due_between_the_parts_of_a_transaction_wait_for_its_end() {
         let found = fs::read(&file).unwrap_or_default();
         (found == image.bytes).then_some(()).ok_or(said)
     });
-}
-
-/// The log has no room for more than a few writes, and the store is away for longer.
-#[test]
-fn a_hole_is_named_and_what_comes_after_it_is_proved() {
-    let dir = scratch::on_disk();
-    let url = url_of(dir.path());
-    let flags = [
-        "-archive",
-        &url,
-        "-archive-verify=1s",
-        "-archive-rate=100000000",
-        "-archive-pages-int=1s",
-        "-log-segment=1048576",
-        "-log-tail=0",
-        "-log-catch-up=0",
-    ];
-    let mut cluster = ProcessCluster::start(1, &Formation::Join, &flags);
-    let address = cluster.address(0).to_owned();
-    write(cluster.client(), &address, HISTORY[0]);
-    let proved = |cluster: &ProcessCluster| {
-        let path = "/status?key=wallaby.archive";
-        let archive = cluster.client().json(&address, path)?;
-        let is_proved = archive["proof"]["failure"].is_null() && archive["proof"].is_object();
-        is_proved
-            .then_some(archive.clone())
-            .ok_or(archive.to_string())
-    };
-    let before = cluster.wait("the first proof", |cluster| proved(cluster));
-    assert!(before["hole_after"].is_null(), "{before}");
-    let (there, away) = (dir.path().join("archive"), dir.path().join("away"));
-    fs::rename(&there, &away).unwrap();
-    fs::write(&there, "no directory").unwrap();
-    let archived = cluster
-        .client()
-        .json(&address, "/status?key=wallaby.data_index");
-    let archived = archived.unwrap().as_u64().unwrap();
-    for _ in 0..6 {
-        let large = "INSERT INTO t(v) VALUES (randomblob(1500000))";
-        write(cluster.client(), &address, large);
-    }
-    let snapshot = cluster.client().post(&address, "/snapshot", "", b"");
-    assert!(snapshot.unwrap().status < 300);
-    cluster.wait_purged_beyond(0, archived);
-    fs::remove_file(&there).unwrap();
-    fs::rename(&away, &there).unwrap();
-    let after = cluster.wait("the archive to begin anew", |cluster| {
-        let archive = proved(cluster)?;
-        let is_anew = archive["proof"]["index"].as_u64() > archive["hole_after"].as_u64();
-        let is_known = archive["hole_after"].is_u64() && archive["failure"].is_null();
-        (is_anew && is_known)
-            .then_some(archive.clone())
-            .ok_or(archive.to_string())
-    });
-    let metrics = cluster.client().get(&address, "/metrics").unwrap().body;
-    assert!(
-        metrics.contains("wallaby_archive_holes_total 1\n"),
-        "{metrics}"
-    );
-    assert!(
-        metrics.contains("wallaby_archive_proof_failed 0.0\n"),
-        "{metrics}"
-    );
-
-    let verified = run(&["verify", &url]);
-    let said = String::from_utf8(verified.stdout).unwrap();
-    let hole = format!(" to entry {},", after["hole_after"]);
-    assert!(verified.status.success() && said.contains(&hole), "{said}");
-    assert_eq!(said.lines().count(), 4, "{said}");
 }
 
 /// Whatever is sent from a frozen state is outrun by the WAL.
@@ -383,12 +320,12 @@ fn a_cluster_that_went_back_does_not_spoil_its_archive() {
             "INSERT INTO t(v) VALUES ('another history')",
         );
     }
-    cluster.wait("the archive to be refused", |cluster| {
-        let path = "/status?key=wallaby.archive.failure";
-        let failure = cluster.client().json(&address, path)?.to_string();
-        failure.contains("older copy").then_some(()).ok_or(failure)
-    });
-    assert!(restore(&[&url, file.to_str().unwrap()]).status.success());
+    cluster.wait_log(0, "timelines diverge");
+    assert!(
+        restore(&["--timeline=1", &url, file.to_str().unwrap()])
+            .status
+            .success()
+    );
     assert!(fs::read(&file).unwrap() == kept.bytes);
 }
 
@@ -408,6 +345,7 @@ fn a_removed_archive_begins_anew_and_has_the_last_commit() {
     let name = file.to_str().unwrap();
     wait_restored(&mut cluster, &url, &file);
     fs::rename(dir.path().join("archive"), dir.path().join("gone")).unwrap();
+    cluster.wait_log(0, "deleted from the store");
     wait_restored(&mut cluster, &url, &file);
     let last = write(
         cluster.client(),

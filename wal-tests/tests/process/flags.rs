@@ -157,10 +157,7 @@ fn flags_that_contradict_each_other_are_refused_in_rqlites_words() {
     for (arguments, expected) in CONTRADICTIONS {
         refused(arguments, expected);
     }
-    refused(
-        &["-archive=s3://a/b", "-auto-restore=s3://a/b"],
-        "a path of its own",
-    );
+    refused(&["-archive-keep=0"], "must be positive");
     let bare = process::run(&["-node-id", "1"]);
     let error = String::from_utf8(bare.stderr).unwrap();
     assert_eq!(bare.status.code(), Some(2));

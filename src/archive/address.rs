@@ -1,0 +1,144 @@
+//! Archive URLs: selecting the storage backend, and removing credentials for display.
+
+use std::path::PathBuf;
+
+use object_store::aws::AmazonS3Builder;
+use object_store::path::Path;
+use percent_encoding::percent_decode_str;
+use url::Url;
+
+use crate::clouds;
+use crate::error::Error;
+use crate::objects::Objects;
+
+/// The kind of store behind an archive URL.
+#[derive(Debug, Eq, PartialEq)]
+pub(crate) enum Backend {
+    Azure,
+    Directory(PathBuf),
+    Gcs,
+    S3,
+}
+
+/// Creates the client for a URL, without sending a request. Also returns the archive's key prefix.
+pub(crate) fn connect(address: &str) -> Result<(Backend, Objects, Path), Error> {
+    let invalid = |why: &dyn ToString| Error::Address {
+        address: redact(address),
+        why: why.to_string(),
+    };
+    let url = Url::parse(address);
+    if split_user(address).is_some() && !url.as_ref().is_ok_and(|url| url.password().is_some()) {
+        let why = "credentials have the form KEY:SECRET@, with special characters percent-encoded";
+        return Err(invalid(&why));
+    }
+    let url = url.map_err(|error| invalid(&error))?;
+    let bucket = format!("{}://{}", url.scheme(), url.host_str().unwrap_or_default());
+    let (backend, objects) = match url.scheme() {
+        "s3" => {
+            let builder = s3(&url).map_err(|error| invalid(&format!("endpoint: {error}")))?;
+            let built = builder.with_url(bucket).build();
+            (Backend::S3, built.map(Objects::cloud))
+        }
+        "gs" => {
+            let built = clouds::gcs().with_url(bucket).build();
+            (Backend::Gcs, built.map(Objects::cloud))
+        }
+        "az" => {
+            let built = clouds::azure().with_url(bucket).build();
+            (Backend::Azure, built.map(Objects::azure))
+        }
+        "file" => {
+            let why = "a directory needs three slashes and an absolute path";
+            let path = url.to_file_path().map_err(|()| invalid(&why))?;
+            let objects = Objects::directory(&path);
+            (Backend::Directory(path), objects)
+        }
+        other => return Err(invalid(&format!("unsupported scheme {other}://"))),
+    };
+    let prefix = match backend {
+        Backend::Directory(_) => Path::default(),
+        _ => Path::parse(url.path()).map_err(|error| invalid(&error))?,
+    };
+    Ok((backend, objects.map_err(|error| invalid(&error))?, prefix))
+}
+
+fn s3(url: &Url) -> Result<AmazonS3Builder, url::ParseError> {
+    let decode = |text| percent_decode_str(text).decode_utf8_lossy();
+    let (key, secret) = (decode(url.username()), url.password().map(decode));
+    let mut builder = clouds::s3(secret.as_deref().map(|secret| (&*key, secret)));
+    for (name, value) in url.query_pairs() {
+        builder = match &*name {
+            "endpoint" => {
+                // S3 requests are signed, so a password here would only leak into error messages.
+                let endpoint = without_user(&value);
+                if !Url::parse(&endpoint)?.has_host() {
+                    return Err(url::ParseError::RelativeUrlWithoutBase);
+                }
+                let is_plain = endpoint.starts_with("http:");
+                builder.with_allow_http(is_plain).with_endpoint(endpoint)
+            }
+            "region" => builder.with_region(value),
+            _ => builder,
+        };
+    }
+    Ok(builder)
+}
+
+/// Returns an archive URL without credentials and without parameters that Wallaby does not use.
+/// Also accepts malformed URLs, because error messages quote those.
+#[must_use]
+pub fn redact(address: &str) -> String {
+    let address = without_user(address);
+    let (location, query) = address.split_once('?').unwrap_or((&address, ""));
+    let mut kept: Vec<String> = url::form_urlencoded::parse(query.as_bytes())
+        .filter(|(name, _)| name == "endpoint" || name == "region")
+        .map(|(name, value)| format!("{name}={}", without_user(&value)))
+        .collect();
+    kept.sort();
+    let separator = if kept.is_empty() { "" } else { "?" };
+    let location = location.trim_end_matches('/');
+    format!("{location}{separator}{}", kept.join("&"))
+}
+
+fn without_user(url: &str) -> String {
+    split_user(url).map_or_else(|| url.to_owned(), |(scheme, rest)| [scheme, rest].concat())
+}
+
+/// Returns the text before and after `USER:PASSWORD@`. AWS secrets often contain an unescaped `/`.
+fn split_user(url: &str) -> Option<(&str, &str)> {
+    let (scheme, rest) = url.split_at(url.find("://").map_or(0, |at| at + 3));
+    let at = rest.split('?').next()?.rfind('@')?;
+    let authority = rest.split('/').next()?;
+    let has_user = authority.contains([':', '@']);
+    has_user.then(|| (scheme, &rest[at + 1..]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn credentials_are_removed_from_urls_and_errors() {
+        for (given, shown) in [
+            ("s3://key:secret@b/p/", "s3://b/p"),
+            ("s3://key:secret/x@b/p", "s3://b/p"),
+            ("s3://key:12/secret@b/p", "s3://b/p"),
+            ("ftp://key:secret@b/p", "ftp://b/p"),
+            ("az://b/p?sig=secret", "az://b/p"),
+            (
+                "s3://b?endpoint=http://u:secret@h:1",
+                "s3://b?endpoint=http://h:1",
+            ),
+            (
+                "s3://b?endpoint=http://u%3Asecret%40h",
+                "s3://b?endpoint=http://h",
+            ),
+            ("s3://b/a@b", "s3://b/a@b"),
+            ("file:///a@b", "file:///a@b"),
+        ] {
+            assert_eq!(redact(given), shown);
+            let visible = connect(given).map_or_else(|it| it.to_string(), |it| it.2.to_string());
+            assert!(!visible.contains("secret"), "{visible}");
+        }
+    }
+}

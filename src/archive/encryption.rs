@@ -1,0 +1,197 @@
+//! Encryption of objects in the age format (<https://age-encryption.org/v1>).
+//!
+//! A key file is an age identity file. The first identity encrypts and any of them decrypts, which
+//! allows key rotation. A line that is not an age identity is a plain secret, as earlier versions
+//! used: it decrypts their objects, and stands for the X25519 identity that HKDF-SHA-256 derives
+//! from it with the salt `wallaby archive age identity` and empty info.
+
+use std::io::{self, BufRead, Read, Write};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+use std::sync::Arc;
+use std::{fmt, fs, iter};
+
+use age::secrecy::{ExposeSecret as _, SecretString};
+use age::stream::StreamWriter;
+use age::{DecryptError, Decryptor, Encryptor, pq, x25519};
+use bech32::{Bech32, Hrp};
+use ring::hkdf::{HKDF_SHA256, Salt};
+use ring::rand::SystemRandom;
+
+use crate::error::Error;
+use crate::legacy_encryption::{self, LegacyReader};
+
+/// The keys of an encrypted archive.
+#[derive(Clone)]
+pub struct ArchiveKey {
+    /// Never empty.
+    pairs: Arc<[KeyPair]>,
+    legacy_secret: Option<Vec<u8>>,
+}
+
+struct KeyPair {
+    text: SecretString,
+    identity: Box<dyn age::Identity + Send + Sync>,
+    recipient: Box<dyn age::Recipient + Send + Sync>,
+}
+
+impl ArchiveKey {
+    /// Writes a new age identity to a file that only its owner can read.
+    ///
+    /// # Errors
+    ///
+    /// `File`, also if the file exists.
+    pub fn generate(path: &Path) -> Result<(), Error> {
+        let write = || {
+            let random = ring::rand::generate(&SystemRandom::new());
+            let random = random.map_err(|_| io::Error::other("no random numbers are available"))?;
+            let mut options = fs::File::options();
+            let mut file = options
+                .write(true)
+                .create_new(true)
+                .mode(0o600)
+                .open(path)?;
+            writeln!(file, "{}", encode_identity(&random.expose()))?;
+            file.sync_all()
+        };
+        write().map_err(Error::file(path))
+    }
+
+    /// Reads a key file.
+    ///
+    /// # Errors
+    ///
+    /// `File`.
+    pub fn read(path: &Path) -> Result<Self, Error> {
+        let bytes = fs::read(path).map_err(Error::file(path))?;
+        Self::parse(bytes.trim_ascii()).ok_or_else(|| {
+            let why = "expected an age identity (AGE-SECRET-KEY-...) or a secret of at least 32 \
+                       characters; create a key with `wallaby archive keygen FILE`";
+            Error::file(path)(io::Error::new(io::ErrorKind::InvalidData, why))
+        })
+    }
+
+    fn parse(file: &[u8]) -> Option<Self> {
+        let mut lines: Vec<&[u8]> = (file.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii))
+            .filter(|line| !line.is_empty() && !line.starts_with(b"#"))
+            .collect();
+        // A public key is not secret, so it must not pass as a plain secret.
+        let is_age = |line: &[u8]| line.starts_with(b"AGE-") || line.starts_with(b"age1");
+        if !lines.iter().any(|line| is_age(line)) {
+            lines = vec![file];
+        }
+        let (mut pairs, mut legacy_secret) = (Vec::new(), None);
+        for line in lines {
+            if is_age(line) {
+                pairs.push(KeyPair::parse(str::from_utf8(line).ok()?)?);
+            } else if line.len() >= SECRET_BYTES_MIN {
+                let secret = Salt::new(HKDF_SHA256, DERIVATION_SALT).extract(line);
+                let mut derived = [0; 32];
+                secret
+                    .expand(&[], HKDF_SHA256)
+                    .ok()?
+                    .fill(&mut derived)
+                    .ok()?;
+                pairs.push(KeyPair::parse(&encode_identity(&derived))?);
+                legacy_secret = Some(line.to_owned());
+            } else {
+                return None;
+            }
+        }
+        let pairs = pairs.into();
+        Some(Self {
+            pairs,
+            legacy_secret,
+        })
+    }
+
+    /// The secret age identities, in the form that `age --identity` reads.
+    pub fn identities(&self) -> impl Iterator<Item = &str> {
+        self.pairs.iter().map(|pair| pair.text.expose_secret())
+    }
+
+    pub(crate) fn encrypt<W: Write>(&self, out: W) -> io::Result<StreamWriter<W>> {
+        let recipient: &dyn age::Recipient = &*self.pairs[0].recipient;
+        let encryptor = Encryptor::with_recipients(iter::once(recipient));
+        encryptor.map_err(io::Error::other)?.wrap_output(out)
+    }
+}
+
+impl KeyPair {
+    fn parse(text: &str) -> Option<Self> {
+        if let Ok(identity) = text.parse::<x25519::Identity>() {
+            return Some(Self {
+                text: text.into(),
+                recipient: Box::new(identity.to_public()),
+                identity: Box::new(identity),
+            });
+        }
+        let identity = text.parse::<pq::Identity>().ok()?;
+        Some(Self {
+            text: text.into(),
+            recipient: Box::new(identity.to_public()),
+            identity: Box::new(identity),
+        })
+    }
+}
+
+impl fmt::Debug for ArchiveKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ArchiveKey(hidden)")
+    }
+}
+
+fn encode_identity(secret: &[u8; 32]) -> String {
+    let prefix = Hrp::parse_unchecked("age-secret-key-");
+    bech32::encode_upper::<Bech32>(prefix, secret).expect("32 bytes are within Bech32's limit")
+}
+
+/// Returns a reader of an object's plaintext. `object` appears in errors; `legacy_name` is the name
+/// that the legacy format derives its key from.
+pub(crate) fn decrypt<'a>(
+    key: Option<&ArchiveKey>,
+    mut stored: impl BufRead + 'a,
+    object: &str,
+    legacy_name: &str,
+) -> Result<Box<dyn Read + 'a>, Error> {
+    let failed = |error| Error::reading(object, error);
+    let mismatch = |what| Error::Key {
+        object: object.to_owned(),
+        what,
+    };
+    let mut magic = [0; 8];
+    stored.read_exact(&mut magic).map_err(failed)?;
+    let stored = io::Cursor::new(magic).chain(stored);
+    match (key, magic) {
+        (None, AGE_MAGIC | legacy_encryption::MAGIC) => Err(mismatch(KEY_MISSING)),
+        (None, _) => Ok(Box::new(stored)),
+        (Some(key), AGE_MAGIC) => {
+            let identities = key.pairs.iter().map(|pair| &*pair.identity as _);
+            match Decryptor::new_buffered(stored).and_then(|it| it.decrypt(identities)) {
+                Ok(reader) => Ok(Box::new(reader)),
+                Err(DecryptError::NoMatchingKeys) => Err(mismatch(KEY_WRONG)),
+                Err(DecryptError::Io(error)) => Err(failed(error)),
+                Err(error) => Err(Error::corrupt(object, &error)),
+            }
+        }
+        (Some(key), legacy_encryption::MAGIC) => {
+            let secret = key.legacy_secret.as_ref();
+            let secret = secret.ok_or_else(|| mismatch(KEY_WRONG))?;
+            match LegacyReader::new(stored, secret, legacy_name) {
+                Ok(reader) => Ok(Box::new(reader)),
+                Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                    Err(mismatch(KEY_WRONG))
+                }
+                Err(error) => Err(failed(error)),
+            }
+        }
+        (Some(_), _) => Err(mismatch(KEY_UNEXPECTED)),
+    }
+}
+
+const AGE_MAGIC: [u8; 8] = *b"age-encr";
+const DERIVATION_SALT: &[u8] = b"wallaby archive age identity";
+const SECRET_BYTES_MIN: usize = 32;
+const KEY_MISSING: &str = "the object is encrypted; pass its key file with --archive-key";
+const KEY_WRONG: &str = "the object was encrypted with a different key, or is corrupt";
+const KEY_UNEXPECTED: &str = "a key was given, but the object is not encrypted, or is corrupt";

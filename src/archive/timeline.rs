@@ -1,0 +1,183 @@
+//! Timelines and their records.
+//!
+//! A record is the unencrypted object `timelines/<number>.history`. Its first line is a [`Record`]
+//! as JSON, and its second line is the CRC-32 of the first in eight hexadecimal digits. Creating
+//! the record reserves the number. Archives of earlier versions are a timeline 1 without a record.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::error::Error;
+use crate::log::Head;
+use crate::name::TimelineId;
+use crate::store::Store;
+use crate::tag::{Tag, TagKind};
+use crate::timestamp;
+
+/// A linear history of the database, which starts with a snapshot of its own.
+#[derive(Clone)]
+pub struct Timeline {
+    /// The timeline's objects.
+    pub store: Store,
+    /// How the timeline started; `None` if the record is missing or corrupt.
+    pub record: Option<Record>,
+    /// Where the timeline ends; `None` if it has no objects yet, or has expired.
+    pub head: Option<Head>,
+    pub(crate) record_defect: Option<String>,
+    pub(crate) tags: Vec<Tag>,
+}
+
+/// How a timeline started.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub struct Record {
+    /// Why a new timeline was needed.
+    pub reason: Reason,
+    /// The last state shared with an earlier timeline.
+    pub parent: Option<Branch>,
+    /// The index of the first state.
+    pub start_index: u64,
+    /// Whether the first state has already grown past the branch point or, without a parent, past
+    /// the empty database.
+    pub starts_ahead: bool,
+    /// The creator's retention. A descendant with a shorter one does not expire this timeline
+    /// early.
+    pub retention_seconds: u64,
+    /// The Raft address of the leader that created the timeline, to help operators identify it.
+    pub created_by: String,
+    /// The creation time in RFC 3339.
+    pub created_at: String,
+}
+
+/// A branch point.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub struct Branch {
+    /// The parent timeline.
+    pub timeline: TimelineId,
+    /// The parent's index of the last shared commit.
+    pub index: u64,
+}
+
+/// Why a timeline was created.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Reason {
+    /// The cluster shares no history with the archive.
+    New,
+    /// A new cluster was restored from the parent. Unlike in other cases, its indexes restart.
+    Restore,
+    /// `peers.json` recovery gave the cluster a new id.
+    Recovery,
+    /// The parent has entries that the cluster lacks, as happens when a data directory is copied.
+    Divergence,
+    /// The entries that follow the branch point could not be archived, or were lost from the store.
+    Gap,
+}
+
+impl Record {
+    pub(crate) fn create(&self, store: &Store) -> Result<(), Error> {
+        let json = serde_json::to_string(self).expect("a record has only strings and numbers");
+        let text = format!("{json}\n{:08x}\n", crc32fast::hash(json.as_bytes()));
+        match store.create_at(&path(store), text.into_bytes()) {
+            Err(Error::Exists(_)) if Self::read(store).is_ok_and(|found| found == *self) => Ok(()),
+            result => result,
+        }
+    }
+
+    pub(crate) fn read(store: &Store) -> Result<Self, Error> {
+        let corrupt = |what: &str| Error::corrupt(&store.display(&path(store)), &what);
+        let bytes = store.get_at(&path(store))?;
+        let text = String::from_utf8_lossy(&bytes);
+        let (json, checksum) = text.split_once('\n').unwrap_or_default();
+        if checksum != format!("{:08x}\n", crc32fast::hash(json.as_bytes())) {
+            return Err(corrupt("checksum mismatch"));
+        }
+        let record: Self = serde_json::from_str(json).map_err(|it| corrupt(&it.to_string()))?;
+        if record
+            .parent
+            .is_some_and(|it| it.timeline >= store.timeline())
+        {
+            return Err(corrupt("the parent is not an earlier timeline"));
+        }
+        Ok(record)
+    }
+}
+
+fn path(store: &Store) -> object_store::path::Path {
+    store.catalog_path(&format!("{}{RECORD_SUFFIX}", store.timeline()))
+}
+
+impl Timeline {
+    /// The timeline's number.
+    #[must_use]
+    pub const fn id(&self) -> TimelineId {
+        self.store.timeline()
+    }
+
+    /// The branch point, if the timeline has a parent.
+    #[must_use]
+    pub fn parent(&self) -> Option<Branch> {
+        self.record.as_ref()?.parent
+    }
+
+    /// The highest index that has a tag of this kind.
+    #[must_use]
+    pub fn tagged(&self, kind: TagKind) -> Option<u64> {
+        self.indexes(kind).max()
+    }
+
+    /// All indexes that have a tag of this kind.
+    pub fn indexes(&self, kind: TagKind) -> impl Iterator<Item = u64> {
+        let tags = self.tags.iter().filter(move |tag| tag.kind == kind);
+        tags.map(|tag| tag.index)
+    }
+
+    /// Whether retention has removed the whole timeline.
+    #[must_use]
+    pub fn is_expired(&self) -> bool {
+        self.window_start() == u64::MAX
+    }
+
+    pub(crate) fn window_start(&self) -> u64 {
+        self.tagged(TagKind::WindowStart).unwrap_or(0)
+    }
+
+    pub(crate) fn reason(&self) -> Option<Reason> {
+        self.record.as_ref().map(|record| record.reason)
+    }
+
+    /// Whether the commit at `data_index` lies past the branch point.
+    pub(crate) fn has_grown_at(&self, data_index: u64) -> bool {
+        let record = self.record.as_ref();
+        record.is_none_or(|record| record.starts_ahead || data_index > record.start_index)
+    }
+}
+
+impl fmt::Display for Timeline {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "timeline {}", self.id())?;
+        if let Some(record) = &self.record {
+            let reason = match record.reason {
+                Reason::New => "for a new database",
+                Reason::Restore => "after a restore",
+                Reason::Recovery => "after peers.json recovery",
+                Reason::Divergence => "after a divergence",
+                Reason::Gap => "after a gap",
+            };
+            write!(
+                f,
+                ", created {} by {} {reason}",
+                record.created_at, record.created_by
+            )?;
+        }
+        if let Some(Branch { timeline, index }) = self.parent() {
+            write!(f, ", branched from timeline {timeline} at index {index}")?;
+        }
+        match self.head.and_then(|head| head.state) {
+            Some(state) => write!(f, ", last commit {}", timestamp::text(state.time)),
+            None => f.write_str(", no readable data"),
+        }
+    }
+}
+
+pub(crate) const RECORD_SUFFIX: &str = ".history";

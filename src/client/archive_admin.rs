@@ -1,0 +1,145 @@
+//! `wallaby archive`: maintenance of an archive and its keys.
+//!
+//! The commands write to the archive, not to a node. They therefore also work when the cluster is
+//! lost, and a request survives a leader change.
+
+use std::path::Path;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use archive::{ArchiveKey, Catalog, Depth, Folder, Tag, TagKind, Timeline, Window};
+
+use crate::ClientError;
+use crate::archived::{TimelineFlags, with_steps};
+use crate::out::say;
+
+/// The flags of `wallaby archive`.
+#[derive(clap::Args)]
+pub struct ArchiveFlags {
+    /// The timeline.
+    #[command(flatten)]
+    pub source: TimelineFlags,
+    /// How long `snapshot` waits for the upload.
+    #[arg(long, value_name = "SECONDS", default_value_t = 600)]
+    pub wait: u64,
+    /// What to do.
+    pub action: Action,
+    /// The URL of the archive or, for `keygen` and `identity`, the key file.
+    #[arg(value_name = "URL|FILE")]
+    pub subject: String,
+}
+
+/// An action of `wallaby archive`.
+#[derive(Clone, Copy, Debug, Eq, PartialEq, clap::ValueEnum)]
+pub enum Action {
+    /// Have the leader upload a new snapshot, and wait for it.
+    Snapshot,
+    /// Make --timeline the default for restores. Deletes nothing.
+    Select,
+    /// Accept the gaps and corrupt objects that exist now, so that checks no longer fail on them.
+    Acknowledge,
+    /// Write a new key for -archive-key, which is an age identity file.
+    Keygen,
+    /// Print a key file as age identities, to decrypt with the `age` program.
+    Identity,
+}
+
+/// Runs the action.
+///
+/// # Errors
+/// The archive or the key file is not accessible, or the snapshot did not arrive in time.
+pub fn run(flags: &ArchiveFlags) -> Result<(), ClientError> {
+    let ArchiveFlags {
+        source, subject, ..
+    } = flags;
+    match flags.action {
+        Action::Snapshot => {
+            let timeout = Duration::from_secs(flags.wait);
+            snapshot(source.open(subject)?.choose(source.id())?, timeout)?;
+        }
+        Action::Select => {
+            let why = "select needs --timeline N; `wallaby restore URL --list` shows the timelines";
+            let id = source
+                .id()
+                .ok_or_else(|| ClientError::Flag(why.to_owned()))?;
+            source.open(subject)?.select(id)?;
+            say(format_args!(
+                "Timeline {id} is now the default for restores."
+            ));
+        }
+        Action::Acknowledge => {
+            let catalog = source.open(subject)?;
+            acknowledge(&catalog, catalog.choose(source.id())?)?;
+        }
+        Action::Keygen => {
+            ArchiveKey::generate(Path::new(subject))?;
+            say(format_args!(
+                "Wrote {subject}. Start every node with -archive-key {subject}, and keep a copy \
+                 outside the cluster: the archive cannot be restored without it."
+            ));
+        }
+        Action::Identity => ArchiveKey::read(Path::new(subject))?
+            .identities()
+            .for_each(say),
+    }
+    Ok(())
+}
+
+fn acknowledge(catalog: &Catalog, timeline: &Timeline) -> Result<(), ClientError> {
+    let windows = with_steps(|progress| {
+        progress("checking the recovery window");
+        Window::of_lineage(catalog, timeline, Depth::Content)
+    })?;
+    if windows.last().is_some_and(Window::needs_snapshot) {
+        let why = "the newest state depends on a defective object; run `wallaby archive snapshot \
+                   URL` first";
+        return Err(ClientError::Refused(why.to_owned()));
+    }
+    // The leader's audit only lists objects, so it can see a gap start later than it does.
+    let listed = Window::of_lineage(catalog, timeline, Depth::Listing)?;
+    for (mut window, mut listed) in windows.into_iter().zip(listed) {
+        listed
+            .defects
+            .retain(|defect| !window.defects.contains(defect));
+        window.defects.extend(listed.defects);
+        if window.defects.is_empty() {
+            say(format_args!("Timeline {} has no defects.", window.timeline));
+        }
+        let store = &catalog.choose(Some(window.timeline))?.store;
+        for defect in &window.defects {
+            Tag::create(store, defect.index, TagKind::Acknowledged)?;
+            say(format_args!(
+                "Acknowledged on timeline {}: {}",
+                window.timeline, defect.description
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn snapshot(timeline: &Timeline, timeout: Duration) -> Result<(), ClientError> {
+    let (store, started) = (&timeline.store, Instant::now());
+    let index = timeline.head.map_or(0, |head| head.index);
+    Tag::create(store, index, TagKind::SnapshotRequest)?;
+    let name = with_steps(|progress| {
+        loop {
+            progress("waiting for the leader to upload a snapshot");
+            if let Some(name) = store.list(Folder::Snapshots, index + 1..u64::MAX)?.pop() {
+                return Ok(name);
+            }
+            if started.elapsed() >= timeout {
+                return Err(ClientError::Refused(format!(
+                    "no snapshot arrived within {timeout:?}. The request remains pending; check \
+                 with `wallaby status` that a cluster archives to timeline {}",
+                    timeline.id()
+                )));
+            }
+            sleep(Duration::from_millis(500));
+        }
+    })?;
+    say(format_args!(
+        "Uploaded the snapshot {}.",
+        store.key_of(name)
+    ));
+    Ok(())
+}

@@ -1,0 +1,134 @@
+//! Decides whether a leader continues an existing timeline or starts a new one.
+
+use archive::{Branch, Catalog, Reason, Record, State, TagKind, TimelineId, timestamp};
+
+use super::history::{self, Common, Match};
+use super::session::Session;
+use super::{ArchiveError, Context};
+use crate::node::{ImageReader, NodeCounter};
+
+/// What happened to this leader's previous session.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub(super) enum Previous {
+    /// The node has just become the leader.
+    #[default]
+    None,
+    /// The session on this timeline could not continue.
+    Detached(TimelineId),
+    /// The timeline disappeared from the store.
+    Deleted,
+}
+
+/// Starts a session. For a new timeline, also returns the frozen database of its first state.
+pub(super) fn attach(
+    context: &Context,
+    catalog: &Catalog,
+    previous: Previous,
+) -> Result<(Session, Option<ImageReader>), ArchiveError> {
+    let written = match previous {
+        Previous::Detached(timeline) => Some(timeline),
+        Previous::None | Previous::Deleted => None,
+    };
+    let mut common = None;
+    for is_confirmed in [false, true] {
+        if is_confirmed {
+            // A deposed leader would mistake its successor's entries for a divergence.
+            context.barrier()?;
+        }
+        common = history::closest(context, catalog, written)?;
+        if let Some(Common {
+            timeline,
+            state,
+            certainty: Match::Yes,
+        }) = common
+            && let Some(head) = timeline.head.filter(|head| head.intact() == Some(state))
+            && previous != Previous::Deleted
+            && state.cluster == context.node.applied_state()?.cluster
+            && history::can_continue(context, &state)?
+        {
+            tracing::info!(timeline = %timeline.id(), index = state.index, "archiving resumed");
+            return Ok((Session::resume(timeline, state, head.next)?, None));
+        }
+    }
+    start_timeline(context, catalog, common, previous)
+}
+
+fn start_timeline(
+    context: &Context,
+    catalog: &Catalog,
+    common: Option<Common<'_>>,
+    previous: Previous,
+) -> Result<(Session, Option<ImageReader>), ArchiveError> {
+    let (image, state) = context.freeze()?;
+    let (.., started_empty) = context.node.provenance()?;
+    let (mut reason, parent, starts_ahead) = match (common, restored_from(catalog, &state)) {
+        (Some(common), _) => branch(context, &common, &state, previous)?,
+        // The tag precedes the load, which may have failed.
+        (None, Some(parent)) if !started_empty => {
+            let is_unchanged = state
+                .data()
+                .is_some_and(|it| context.node.is_first_commit(it));
+            (Reason::Restore, Some(parent), !is_unchanged)
+        }
+        (None, _) => (Reason::New, None, image.page_count() > 1),
+    };
+    if previous == Previous::Deleted {
+        reason = Reason::Gap;
+    }
+    let store = catalog.create(&Record {
+        reason,
+        parent,
+        start_index: state.index,
+        starts_ahead,
+        retention_seconds: context.options.retention.keep.as_secs(),
+        created_by: context.node.status().raft_addr,
+        created_at: timestamp::text(timestamp::now()),
+    })?;
+    if reason == Reason::Gap {
+        context.node.counters().count(NodeCounter::ArchiveHoles);
+        let after = parent.map_or(0, |branch| branch.index);
+        context
+            .node
+            .note_archive(|status| status.hole_after = Some(after));
+    }
+    let timeline = store.timeline();
+    tracing::info!(%timeline, ?reason, index = state.index, "started a new archive timeline");
+    Ok((Session::start(store, state), Some(image)))
+}
+
+/// Returns the reason for a new timeline, its branch point, and whether it starts ahead of that.
+fn branch(
+    context: &Context,
+    common: &Common<'_>,
+    own: &State,
+    previous: Previous,
+) -> Result<(Reason, Option<Branch>, bool), ArchiveError> {
+    let (timeline, shared) = (common.timeline.id(), common.state);
+    let head = common
+        .timeline
+        .head
+        .filter(|head| head.state == Some(shared));
+    let has_new_commits = own.data() != shared.data();
+    let is_purged = context.node.applied_state()?.purged > shared.index;
+    let reason = match head {
+        Some(head) if head.intact().is_none() => Reason::Gap,
+        _ if shared.cluster != own.cluster => Reason::Recovery,
+        Some(_) if is_purged && has_new_commits => Reason::Gap,
+        _ => Reason::Divergence,
+    };
+    // Corrupt objects at the end of the parent do not count as commits of another cluster.
+    let index = head.map_or(shared.data_index(), |head| head.data_index());
+    // Another cluster has extended the timeline that this one was writing. Either could be the
+    // copy, so the archive must show a conflict even if this cluster is idle.
+    let is_displaced = head.is_none() && previous == Previous::Detached(timeline);
+    let starts_ahead = has_new_commits || is_displaced || reason == Reason::Gap;
+    Ok((reason, Some(Branch { timeline, index }), starts_ahead))
+}
+
+fn restored_from(catalog: &Catalog, own: &State) -> Option<Branch> {
+    catalog.timelines().rev().find_map(|timeline| {
+        let index = timeline.tagged(TagKind::Restored(own.cluster))?;
+        let timeline = timeline.id();
+        Some(Branch { timeline, index })
+    })
+}

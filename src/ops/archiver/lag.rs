@@ -1,0 +1,75 @@
+//! Tracks the age of the oldest unarchived commit. This thread never contacts the store, so the
+//! measurement continues while the store hangs.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use archive::timestamp;
+
+use super::Context;
+use crate::node::{AppliedState, Check, Problem};
+use crate::ops::background::Pauses;
+
+pub(super) fn run(context: &Context, pauses: &Pauses) {
+    let Context {
+        node,
+        store,
+        progress,
+        ..
+    } = context;
+    // Unarchived commit indexes, each with the time at which it was first seen.
+    let mut samples = VecDeque::<(u64, Instant)>::new();
+    let mut pause = Duration::ZERO;
+    while pauses.wait(std::mem::replace(&mut pause, SAMPLE_INTERVAL)) {
+        let applied = node.applied_state().ok();
+        let progress = *progress.lock();
+        let skew = progress.map_or(Duration::ZERO, |progress| progress.clock_skew);
+        node.report(
+            Check::Clock,
+            applied.and_then(|it| clock_problem(&it, skew)),
+        );
+        match applied
+            .and_then(|it| it.data)
+            .filter(|_| context.is_active())
+        {
+            Some(commit)
+                if samples
+                    .back()
+                    .is_some_and(|(last, _)| *last >= commit.index) => {}
+            Some(commit) if samples.len() < SAMPLES_MAX => {
+                samples.push_back((commit.index, Instant::now()));
+            }
+            Some(commit) => samples[SAMPLES_MAX - 1].0 = commit.index,
+            None => samples.clear(),
+        }
+        let archived = progress.map(|progress| progress.state);
+        samples.retain(|(index, _)| archived.is_none_or(|state| *index > state.index));
+        node.note_archive(|status| {
+            store.url().clone_into(&mut status.url);
+            status.unarchived_since = samples.front().map(|(_, seen_at)| *seen_at);
+            if let (Some((_, end)), Some(state)) = (&mut status.recovery_window, archived) {
+                *end = timestamp::system_time(state.time);
+            }
+        });
+    }
+}
+
+fn clock_problem(applied: &AppliedState, store_skew: Duration) -> Option<Problem> {
+    let cause = if applied.is_clock_skewed {
+        let time = timestamp::text(applied.time);
+        format!("the leader's timestamp of the last commit, {time}, is ahead of this node's clock")
+    } else if store_skew > STORE_SKEW_MAX {
+        let seconds = store_skew.as_secs();
+        format!("the clocks of the leader and the archive's store differ by {seconds} s")
+    } else {
+        return None;
+    };
+    let remedy = "Synchronize the clocks. Timestamps and this check recover with the next write.";
+    Some(Problem::warning(cause, remedy))
+}
+
+/// Allows for the duration of an upload.
+const STORE_SKEW_MAX: Duration = Duration::from_secs(120);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
+/// In a long outage, the last sample stands for all later commits.
+const SAMPLES_MAX: usize = 1024;

@@ -1,0 +1,210 @@
+//! Uploads page files on a separate thread, one at a time, so that the log does not wait for them.
+//!
+//! Pages are read from a frozen state of the database, which prevents checkpoints. If the WAL grows
+//! too large meanwhile, the node revokes the frozen state. The next attempt then stages a copy of
+//! the database on local disk, and uploads a snapshot from there.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt as _;
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use archive::{Name, PageFile, State, Tag, TagKind};
+
+use super::session::Session;
+use super::{ArchiveError, Context};
+use crate::node::files::Manifest;
+use crate::node::{ImageReader, NodeCounter, Scratch, Watchdog};
+
+/// The page file upload in progress, and the outcome of the previous one. Outlives sessions.
+#[derive(Default)]
+pub(super) struct PageUploads {
+    running: Option<JoinHandle<Outcome>>,
+    /// Whether the session that started the running upload has ended.
+    pub(super) is_orphaned: bool,
+    needs_staging: bool,
+    /// The error of the last upload, and when it was noticed.
+    pub(super) failure: Option<(String, Instant)>,
+}
+
+enum Outcome {
+    Stored(Name),
+    Revoked,
+    Failed(archive::Error),
+}
+
+/// The source of a page file's pages.
+pub(super) enum Source {
+    Frozen(ImageReader),
+    Staged {
+        file: File,
+        manifest: Manifest,
+        _scratch: Scratch,
+    },
+}
+
+impl PageUploads {
+    /// Collects a finished upload, and starts the next one if it is due. `requested` is an index
+    /// that the newest snapshot must exceed.
+    pub(super) fn poll(
+        &mut self,
+        context: &Context,
+        session: &mut Session,
+        requested: Option<u64>,
+        watchdog: &Watchdog,
+    ) -> Result<(), ArchiveError> {
+        self.collect(context, session)?;
+        let is_backing_off = self
+            .failure
+            .as_ref()
+            .is_some_and(|(_, at)| at.elapsed() < RETRY_DELAY);
+        if self.running.is_some() || is_backing_off {
+            return Ok(());
+        }
+        let is_snapshot =
+            self.needs_staging || session.is_snapshot_due(&context.options, requested);
+        let interval = match self.failure {
+            Some(_) => Duration::ZERO,
+            None => context.options.incremental_interval,
+        };
+        if !is_snapshot && !session.is_incremental_due(interval) {
+            self.failure = None;
+            return Ok(());
+        }
+        // Objects are never overwritten, so an idle database needs a new index for a new snapshot.
+        if is_snapshot && Some(session.state.index) <= requested.max(session.snapshot) {
+            context.barrier()?;
+        }
+        let (source, state) = if std::mem::take(&mut self.needs_staging) {
+            let failed =
+                |error: &ArchiveError| self.failure = Some((error.to_string(), Instant::now()));
+            stage(context).inspect_err(failed)?
+        } else {
+            let (image, state) = context.freeze()?;
+            (Source::Frozen(image), state)
+        };
+        session.append(context, Some(state.index), watchdog)?;
+        // The archived log ends within a chunked transaction. The page file waits for its end.
+        if state.index != session.state.index {
+            return Ok(());
+        }
+        if state.hash != session.state.hash {
+            return Err(ArchiveError::Detached);
+        }
+        self.start(context, session, source, is_snapshot)
+    }
+
+    /// Forgets finished uploads, on a node that no longer leads.
+    pub(super) fn discard(&mut self) {
+        self.running.take_if(|thread| thread.is_finished());
+        (self.failure, self.needs_staging) = (None, false);
+    }
+
+    /// Waits for the running upload, at shutdown.
+    pub(super) fn wait(self) {
+        drop(self.running.map(JoinHandle::join));
+    }
+
+    fn collect(&mut self, context: &Context, session: &mut Session) -> Result<(), ArchiveError> {
+        let Some(thread) = self.running.take_if(|thread| thread.is_finished()) else {
+            return Ok(());
+        };
+        match thread.join().expect("the upload thread does not panic") {
+            // A new session reads from the archive which pages are still to be uploaded.
+            Outcome::Stored(_) if self.is_orphaned => return Err(ArchiveError::Detached),
+            Outcome::Stored(name) => {
+                self.failure = None;
+                session.finish_page_file(name);
+            }
+            Outcome::Revoked => self.needs_staging = true,
+            Outcome::Failed(error) => {
+                context.node.counters().count(NodeCounter::ArchiveFailures);
+                self.failure = Some((error.to_string(), Instant::now()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Uploads a page file at the session's index, unless an upload is running.
+    pub(super) fn start(
+        &mut self,
+        context: &Context,
+        session: &mut Session,
+        source: Source,
+        is_snapshot: bool,
+    ) -> Result<(), ArchiveError> {
+        if self.running.is_some() {
+            return Ok(());
+        }
+        let (name, changed) = session.begin_page_file(context, is_snapshot)?;
+        let (page_size, page_count) = match &source {
+            Source::Frozen(image) => (image.manifest().page_size, image.manifest().page_count),
+            Source::Staged { manifest, .. } => (manifest.page_size, manifest.page_count),
+        };
+        let file = PageFile {
+            name,
+            page_size,
+            page_count,
+            time: session.state.time,
+        };
+        let (store, is_first) = (session.store.clone(), session.is_new);
+        let directory = context.node.options().data_dir.clone();
+        let upload = move || {
+            let mut result =
+                file.upload(
+                    &store,
+                    changed.as_ref(),
+                    &directory,
+                    |page, into| match &source {
+                        Source::Frozen(image) => image.read(page, into),
+                        Source::Staged { file, .. } => {
+                            file.read_exact_at(into, page.offset(page_size))
+                        }
+                    },
+                );
+            if is_first {
+                result =
+                    result.and_then(|()| Tag::create(&store, name.end(), TagKind::WindowStart));
+            }
+            match (result, source) {
+                (Ok(()), _) => Outcome::Stored(name),
+                (Err(_), Source::Frozen(image)) if image.is_revoked() => Outcome::Revoked,
+                (Err(error), _) => Outcome::Failed(error),
+            }
+        };
+        let thread = thread::Builder::new()
+            .name("archive-pages".to_owned())
+            .spawn(upload);
+        self.running = Some(thread.expect("the process can start threads"));
+        self.is_orphaned = false;
+        Ok(())
+    }
+}
+
+/// Copies the database to a scratch file. After a revocation, the next pass copies what changed.
+fn stage(context: &Context) -> Result<(Source, State), ArchiveError> {
+    let no_space = |error| ArchiveError::Staging(io::Error::other(error));
+    let scratch = context.node.scratch().map_err(no_space)?;
+    let file = scratch.create().map_err(ArchiveError::Staging)?;
+    loop {
+        let (image, state) = context.freeze()?;
+        match image.copy_to(&file) {
+            Err(error) if !image.is_revoked() => return Err(ArchiveError::Staging(error)),
+            Err(_) => {}
+            Ok(()) => {
+                let manifest = image.manifest().clone();
+                return Ok((
+                    Source::Staged {
+                        file,
+                        manifest,
+                        _scratch: scratch,
+                    },
+                    state,
+                ));
+            }
+        }
+    }
+}
+
+const RETRY_DELAY: Duration = Duration::from_secs(10);

@@ -1,0 +1,264 @@
+//! The archiver's main loop. A leader writes its timeline and watches for other writers. A follower
+//! tracks the end of the archive, and retains its log from there in case it becomes the leader.
+
+use std::time::{Duration, Instant, SystemTime};
+
+use archive::{Catalog, TagKind, Timeline};
+
+use super::attach::{Previous, attach};
+use super::page_upload::{PageUploads, Source};
+use super::session::Session;
+use super::{ArchiveError, Context, Progress, history};
+use crate::node::{Check, NodeCounter, Problem, Watchdog};
+use crate::ops::background::Pauses;
+
+pub(super) fn run(context: &Context, pauses: &Pauses) {
+    let url = context.store.url();
+    let cause = format!("archiving to {url} has made no progress for {HANG_TIMEOUT:?}");
+    let hang = Problem::critical(cause, STORE_REMEDY);
+    let mut writer = Writer {
+        context,
+        watchdog: context.node.watchdog(Check::Archive, HANG_TIMEOUT, hang),
+        catalog: None,
+        probed_at: None,
+        session: None,
+        previous: Previous::None,
+        pages: PageUploads::default(),
+    };
+    let mut pause = ELECTION_POLL;
+    while pauses.wait(pause) {
+        let is_leader = context.is_active();
+        let result = if is_leader {
+            writer.lead()
+        } else {
+            writer.follow()
+        };
+        writer.watchdog.reset();
+        pause = match (&result, is_leader) {
+            (Err(_), _) => RETRY_DELAY,
+            (Ok(()), true) => UPLOAD_INTERVAL,
+            (Ok(()), false) => ELECTION_POLL,
+        };
+        writer.report(result.err());
+    }
+    // No other leader may follow to upload the commits of the last second.
+    if context.is_active() {
+        let flushed = writer.lead();
+        writer.pages.wait();
+        if let Err(error) = flushed {
+            tracing::warn!(%error, "the last commits were not archived before shutdown");
+        }
+    }
+}
+
+struct Writer<'a> {
+    context: &'a Context,
+    watchdog: Watchdog,
+    catalog: Option<Catalog>,
+    /// When the catalog was last refreshed.
+    probed_at: Option<Instant>,
+    session: Option<Session>,
+    previous: Previous,
+    pages: PageUploads,
+}
+
+impl Writer<'_> {
+    fn lead(&mut self) -> Result<(), ArchiveError> {
+        let result = self.write();
+        if self.detach_after(&result) {
+            // Routine after a leader change, so only a second failure is reported.
+            let result = self.write();
+            self.detach_after(&result);
+            return result;
+        }
+        result
+    }
+
+    /// Ends the session if the result shows that its view of the timeline is out of date.
+    fn detach_after(&mut self, result: &Result<(), ArchiveError>) -> bool {
+        self.previous = match result {
+            Err(ArchiveError::Deleted) => Previous::Deleted,
+            Err(ArchiveError::Detached | ArchiveError::Store(archive::Error::Exists(_))) => {
+                let timeline = self.session.as_ref().map(|it| it.store.timeline());
+                timeline.map_or(self.previous, Previous::Detached)
+            }
+            _ => return false,
+        };
+        self.session = None;
+        true
+    }
+
+    fn write(&mut self) -> Result<(), ArchiveError> {
+        let context = self.context;
+        let (session, catalog) = match (&mut self.session, &mut self.catalog) {
+            (Some(session), Some(catalog)) => (session, catalog),
+            (session, catalog) => {
+                let catalog = catalog.insert(Catalog::load(&context.store)?);
+                let (attached, first_state) = attach(context, catalog, self.previous)?;
+                let session = session.insert(attached);
+                (self.probed_at, self.pages.is_orphaned) = (None, true);
+                if let Some(image) = first_state {
+                    self.pages
+                        .start(context, session, Source::Frozen(image), true)?;
+                }
+                (session, catalog)
+            }
+        };
+        session.append(context, None, &self.watchdog)?;
+        let id = session.store.timeline();
+        let interval = context
+            .options
+            .incremental_interval
+            .min(LEADER_PROBE_INTERVAL);
+        if self.probed_at.is_none_or(|at| at.elapsed() >= interval) {
+            probe(catalog, session)?;
+            self.probed_at = Some(Instant::now());
+            let problem = timeline_problem(catalog, catalog.choose(Some(id))?);
+            context.node.report(Check::ArchiveTimeline, problem);
+        }
+        let timeline = catalog.choose(Some(id))?;
+        let requested = timeline.tagged(TagKind::SnapshotRequest);
+        self.pages
+            .poll(context, session, requested, &self.watchdog)?;
+        *context.progress.lock() = session.snapshot.map(|snapshot| Progress {
+            timeline: id,
+            state: session.state,
+            clock_skew: session.clock_skew,
+            snapshot,
+            acknowledged: catalog
+                .timelines()
+                .flat_map(|it| it.indexes(TagKind::Acknowledged))
+                .count(),
+        });
+        context.node.note_archive(|status| {
+            (status.timeline, status.index) = (Some(id.0), session.state.index);
+            status.complete_at = session.snapshot.map(|_| SystemTime::now());
+        });
+        Ok(())
+    }
+
+    fn follow(&mut self) -> Result<(), ArchiveError> {
+        let Context {
+            node,
+            store,
+            progress,
+            ..
+        } = self.context;
+        (self.session, self.previous) = (None, Previous::None);
+        self.pages.discard();
+        *progress.lock() = None;
+        node.report(Check::ArchiveTimeline, None);
+        node.note_archive(|status| (status.timeline, status.complete_at) = (None, None));
+        if self
+            .probed_at
+            .is_some_and(|at| at.elapsed() < FOLLOWER_PROBE_INTERVAL)
+        {
+            return Ok(());
+        }
+        let catalog = match &mut self.catalog {
+            Some(catalog) => catalog.refresh().map(|()| catalog)?,
+            none => none.insert(Catalog::load(store)?),
+        };
+        self.probed_at = Some(Instant::now());
+        let heads = catalog.timelines().filter_map(|it| it.head?.state);
+        let own = heads.filter(|state| history::can_continue(self.context, state).unwrap_or(false));
+        if let Some(index) = own.map(|state| state.index).max() {
+            node.note_archive(|status| status.index = index);
+        }
+        Ok(())
+    }
+
+    fn report(&self, error: Option<ArchiveError>) {
+        let Context { node, store, .. } = self.context;
+        let is_leader = self.context.is_active();
+        // Losing the leadership in mid-attempt is not a failure of the archive.
+        let error = error.filter(|it| is_leader || !matches!(it, ArchiveError::Node(_)));
+        if error.is_some() {
+            node.counters().count(NodeCounter::ArchiveFailures);
+        }
+        let remedy = match error {
+            Some(ArchiveError::Store(archive::Error::Key { .. })) => KEY_REMEDY,
+            Some(ArchiveError::Node(_) | ArchiveError::Staging(_)) => NODE_REMEDY,
+            _ => STORE_REMEDY,
+        };
+        let failure = (error.map(|error| error.to_string()))
+            .or_else(|| self.pages.failure.clone().map(|(text, _)| text))
+            .or_else(|| store.upload_failure());
+        let url = store.url();
+        let problem = failure.as_ref().map(|failure| {
+            if is_leader {
+                Problem::critical(format!("archiving to {url} fails: {failure}"), remedy)
+            } else {
+                Problem::warning(format!("this node cannot read {url}: {failure}"), remedy)
+            }
+        });
+        node.report(Check::Archive, problem);
+        node.note_archive(|status| status.failure = failure);
+    }
+}
+
+/// Refreshes the catalog, and checks that the timeline still ends where the session left it. On an
+/// idle cluster this is also what detects an outage of the store.
+fn probe(catalog: &mut Catalog, session: &mut Session) -> Result<(), ArchiveError> {
+    let id = session.store.timeline();
+    let is_listed =
+        |it: &Timeline| it.record.is_some() || it.tagged(TagKind::WindowStart).is_some();
+    let was_listed = catalog.choose(Some(id)).is_ok_and(is_listed);
+    let is_stored = session.check_stored()?;
+    catalog.set_head(id, session.head());
+    catalog.refresh()?;
+    match catalog.choose(Some(id)) {
+        Ok(timeline) if timeline.is_expired() => Err(ArchiveError::Deleted),
+        Ok(timeline) if is_listed(timeline) || !was_listed => {
+            let is_at_end = timeline
+                .head
+                .is_none_or(|head| head.index == session.state.index);
+            (is_stored && is_at_end)
+                .then_some(())
+                .ok_or(ArchiveError::Detached)
+        }
+        _ => Err(ArchiveError::Deleted),
+    }
+}
+
+/// Reports a problem unless a restore without `--timeline` returns this cluster's data.
+fn timeline_problem(catalog: &Catalog, own: &Timeline) -> Option<Problem> {
+    let (id, url, tips) = (own.id(), own.store.url(), catalog.tips());
+    let is_same = |other: &Timeline| {
+        other.head.is_some() && catalog.contains(own, other) && catalog.contains(other, own)
+    };
+    let cause = match &*tips {
+        [] => return None,
+        [only] if only.id() == id || is_same(only) => return None,
+        [only] => format!("a restore would return another cluster's data ({only})"),
+        _ => {
+            let tips: Vec<String> = tips.iter().map(ToString::to_string).collect();
+            format!(
+                "a restore needs --timeline because timelines diverge ({})",
+                tips.join("; ")
+            )
+        }
+    };
+    Some(Problem::critical(
+        format!("this cluster archives to timeline {id}, but {cause}"),
+        format!(
+            "Give each cluster its own -archive URL. If this cluster has the right data, run \
+             `wallaby archive select '{url}' --timeline {id}`. Otherwise select the right \
+             timeline, and restart this cluster with empty data directories and -auto-restore."
+        ),
+    ))
+}
+
+/// One second between a commit and its arrival in the store, less the time for the upload.
+const UPLOAD_INTERVAL: Duration = Duration::from_millis(850);
+const ELECTION_POLL: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// Together with the client's retries, a failure becomes visible within ten seconds.
+const LEADER_PROBE_INTERVAL: Duration = Duration::from_secs(4);
+const FOLLOWER_PROBE_INTERVAL: Duration = Duration::from_secs(10);
+const HANG_TIMEOUT: Duration = Duration::from_secs(40);
+const STORE_REMEDY: &str = "Check the archive URL, the credentials, the bucket's permissions and \
+                            the network. Archiving resumes automatically.";
+const KEY_REMEDY: &str = "Start the node with the archive's -archive-key. Turning encryption on or \
+                          off requires a new -archive URL.";
+const NODE_REMEDY: &str = "Check the cluster's quorum and this node's disk space.";

@@ -1,0 +1,69 @@
+//! An S3 server that others wrote (moto), with one bucket named `bucket`.
+
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::installed::{NO_PROXIES, Setup, sources};
+use crate::ports;
+
+/// Credentials for the server. Litestream fails if a CA bundle is set without TLS.
+pub const KEYS: [(&str, &str); 3] = [
+    ("AWS_ACCESS_KEY_ID", "a"),
+    ("AWS_SECRET_ACCESS_KEY", "b"),
+    ("AWS_CA_BUNDLE", ""),
+];
+
+/// Installs and starts the server, and returns its port. `None` means that the test is skipped.
+///
+/// # Panics
+///
+/// If the server does not start.
+#[must_use]
+pub fn serve_s3(setup: &Setup) -> Option<(Server, u16)> {
+    let python = setup.python(&sources("s3").join("requirements.txt"))?;
+    let port = ports::reserve(1)[0];
+    let mut command = Command::new(python);
+    command.args([
+        "-m",
+        "moto.server",
+        "-H",
+        "127.0.0.1",
+        "-p",
+        &port.to_string(),
+    ]);
+    let child = command.envs(NO_PROXIES).stderr(Stdio::null()).spawn();
+    let server = Server(child.expect("Python was just installed"));
+    let agent: ureq::Agent = ureq::Agent::config_builder().proxy(None).build().into();
+    let started = Instant::now();
+    while let Err(error) = agent
+        .put(format!("http://127.0.0.1:{port}/bucket"))
+        .send_empty()
+    {
+        assert!(started.elapsed() < Duration::from_secs(120), "{error}");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    Some((server, port))
+}
+
+/// A server process that is killed when this is dropped.
+pub struct Server(pub Child);
+
+impl Server {
+    /// Sends a signal.
+    ///
+    /// # Panics
+    ///
+    /// If the process has been reaped.
+    pub fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.0), signal).expect("the child exists");
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        drop(self.0.kill());
+        drop(self.0.wait());
+    }
+}
