@@ -98,8 +98,11 @@ impl Inner {
             if member.raft_id == cluster.membership.raft_id() {
                 peer.report = Some(self.health_report());
             }
-            let report = peer.report.unwrap_or_default();
             let progress = cluster.progress_of(member.raft_id);
+            if member.leader && progress.is_some() && cluster.archive.is_some() {
+                peer.report.get_or_insert_with(observed::outdated_leader);
+            }
+            let report = peer.report.unwrap_or_default();
             backups.push(report.backups);
             if peer.is_unreachable {
                 // The member's last report is out of date.
