@@ -2,6 +2,12 @@
 #
 #     wallaby keygen cluster.key
 #     kubectl create secret generic wallaby --from-file=cluster.key
+#
+# Then name the archive. A new cluster restores from it, or starts empty if it is empty:
+#
+#     kubectl create secret generic wallaby-archive --from-literal=ARCHIVE=s3://bucket/path \
+#         --from-literal=AWS_ACCESS_KEY_ID=... --from-literal=AWS_SECRET_ACCESS_KEY=... \
+#         --from-literal=AWS_REGION=...
 #     kubectl apply -f kubernetes.yml
 #
 # Clients in the cluster then use http://wallaby:4001. To have five nodes, scale the StatefulSet up. Who
@@ -80,6 +86,11 @@ spec:
             - name: NAME
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
+            - name: ARCHIVE
+              valueFrom:
+                secretKeyRef: {name: wallaby-archive, key: ARCHIVE}
+          envFrom:
+            - secretRef: {name: wallaby-archive}
           args:
             - -node-id=$(NAME)
             - -http-addr=0.0.0.0:4001
@@ -89,6 +100,8 @@ spec:
             - -join=wallaby-0.wallaby-nodes:4002,wallaby-1.wallaby-nodes:4002,wallaby-2.wallaby-nodes:4002
             - -bootstrap-expect=3
             - -cluster-key=/etc/wallaby/cluster.key
+            - -archive=$(ARCHIVE)
+            - -auto-restore=$(ARCHIVE)
             - /data
           ports:
             - {name: http, containerPort: 4001}

@@ -36,6 +36,7 @@ fn start(containers: &[Container]) {
     };
     let dir = scratch::on_disk();
     let key = dir.path().join("cluster.key").display().to_string();
+    let archive = format!("file://{}", dir.path().join("archive").display());
     let made = process::run(&["keygen", &key]);
     assert!(made.status.success(), "{made:?}");
     let mut cluster = ProcessCluster::prepare(containers.len(), &Formation::Found, &[]);
@@ -50,6 +51,7 @@ fn start(containers: &[Container]) {
             .collect();
         // Last: these paths may have such names in them.
         names.extend([("/etc/wallaby/cluster.key", key.clone()), ("/data", data)]);
+        names.push(("$(ARCHIVE)", archive.clone()));
         let here = |argument: &String| {
             let replace = |text: String, (name, here): &(&str, String)| text.replace(name, here);
             names.iter().fold(argument.clone(), replace)
@@ -70,6 +72,28 @@ fn start(containers: &[Container]) {
         cluster.wait_all_ready();
     }
     let _ = cluster.assert_identical();
+    if cluster
+        .arguments(0)
+        .contains(&format!("-auto-restore={archive}"))
+    {
+        cluster.wait("a snapshot", |_| {
+            let output = process::run(&["archive", "snapshot", &archive]);
+            output
+                .status
+                .success()
+                .then_some(())
+                .ok_or(format!("{output:?}"))
+        });
+        for node in 0..cluster.size() {
+            cluster.kill(node);
+            std::fs::remove_dir_all(cluster.data_dir(node)).unwrap();
+        }
+        cluster.start_all(&Formation::Found);
+        let rows = cluster
+            .client()
+            .query(cluster.address(0), "none", "SELECT * FROM t");
+        assert_eq!(rows, Ok(Vec::new()));
+    }
     cluster.assert_healthy_logs();
 }
 
