@@ -58,6 +58,7 @@ mod queue;
 mod readme;
 mod reads;
 mod rebuild;
+mod recovery;
 mod repair;
 mod rolling_restart;
 mod runbook;

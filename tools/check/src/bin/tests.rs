@@ -238,7 +238,7 @@ const TIMED: [&str; 2] = [
     "replay every_target_survives",
 ];
 /// How much the tests do in a night, unless the variable is set; each says in its file what it means.
-const SIZES: [(&str, &str); 19] = [
+const SIZES: [(&str, &str); 20] = [
     ("FUZZ_SECONDS", "600"),
     ("WAL_ATTEMPTS", "20"),
     ("WAL_CHECKPOINT_KILLS", "100"),
@@ -256,6 +256,7 @@ const SIZES: [(&str, &str); 19] = [
     ("WAL_RESTORES", "1000"),
     ("WAL_SECONDS", "3600"),
     ("WAL_SEEDS", "2000"),
+    ("WAL_SEQUENCES", "200"),
     ("WAL_SIMULATIONS", "2000"),
     ("WAL_SMALL_MIB", "1024"),
 ];
@@ -270,7 +271,10 @@ const AT_NIGHT: [&str; 5] = [
     "process clients::the_rust_client_works",
 ];
 /// Begun first, so that none of them is alone at the end.
-const SLOW: [&str; 8] = [
+const SLOW: [&str; 11] = [
+    "recovery::runbook",
+    "recovery::random",
+    "a_store_that_hangs",
     "the_rust_client_works",
     "a_receiver_that_is_killed_at_any_step",
     "hostile::whatever_is_sent",

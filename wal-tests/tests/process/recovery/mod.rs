@@ -1,0 +1,10 @@
+//! Disaster recovery after operator mistakes, tested with real processes and the command line.
+
+mod clock;
+mod defects;
+mod fixture;
+mod formats;
+mod random;
+mod runbook;
+mod store_failures;
+mod timelines;

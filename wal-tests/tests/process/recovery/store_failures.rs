@@ -1,0 +1,116 @@
+//! A store that is unreachable or hangs shows in the health checks, without its credentials.
+
+use std::net::TcpListener;
+
+use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::installed::NO_PROXIES;
+use wal_tests::ports;
+use wal_tests::process::run;
+
+use super::fixture::{Archive, assert_contains, insert, now, printed, wait_healthy, wait_problem};
+
+fn url(port: u16) -> String {
+    format!("s3://key:hunter2@bucket/a?endpoint=http://user:hunter2@127.0.0.1:{port}&region=r")
+}
+
+/// One node that only archives, and one that also awaits a restore.
+fn start_nodes(url: &str) -> [ProcessCluster; 2] {
+    [
+        &["-archive", url][..],
+        &["-archive", url, "-auto-restore", url],
+    ]
+    .map(|flags| {
+        let mut cluster = ProcessCluster::prepare(1, &Formation::Join, flags);
+        for (name, value) in NO_PROXIES {
+            cluster.set_variable(name, value);
+        }
+        cluster.start_node(0);
+        cluster
+    })
+}
+
+#[test]
+fn an_unreachable_store_is_reported_without_its_password() {
+    let url = url(ports::reserve(1)[0]);
+    let [mut archiving, mut restoring] = start_nodes(&url);
+    insert(&mut archiving, 1);
+    wait_problem(&mut archiving, "archive", "archiving to s3://bucket/a");
+    wait_problem(&mut restoring, "auto_restore", "failed");
+    assert_eq!(
+        restoring
+            .client()
+            .get(restoring.address(0), "/readyz")
+            .unwrap()
+            .status,
+        503
+    );
+    let mut visible = printed(&run(&["verify", &url])).unwrap_err();
+    for cluster in [&archiving, &restoring] {
+        visible += &cluster.log_text(0);
+        for path in ["/status", "/debug/vars", "/metrics", "/nodes"] {
+            visible += &cluster.client().get(cluster.address(0), path).unwrap().body;
+        }
+    }
+    assert!(!visible.contains("hunter2"), "{visible}");
+}
+
+#[test]
+fn a_store_that_hangs_from_the_start_is_reported() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let [mut archiving, mut restoring] = start_nodes(&url(listener.local_addr().unwrap().port()));
+    insert(&mut archiving, 1);
+    wait_problem(&mut archiving, "archive_lag", "");
+    wait_problem(&mut archiving, "archive", "no progress");
+    wait_problem(&mut restoring, "auto_restore", "no progress");
+}
+
+#[test]
+fn an_outage_that_outlasts_the_log_leaves_a_reported_gap() {
+    let archive = Archive::new();
+    let flags = [
+        "-archive-verify=1s",
+        "-log-segment=1048576",
+        "-log-tail=0",
+        "-log-catch-up=0",
+    ];
+    let mut cluster = archive.start(1, &flags);
+    let (client, address) = (cluster.client().clone(), cluster.address(0).to_owned());
+    archive.extend(&mut cluster, 1);
+    let before = now();
+    archive.extend(&mut cluster, 2);
+    archive.toggle_outage();
+    wait_problem(&mut cluster, "archive", "fails");
+    insert(&mut cluster, 3);
+    let (during, index) = (now(), client.image(&address).unwrap().data_index);
+    for table in 0..6 {
+        let sql = format!("CREATE TABLE filler{table} AS SELECT randomblob(1500000)");
+        let _ = client.execute_sql(&address, &sql).expect_success();
+    }
+    assert!(client.post(&address, "/snapshot", "", b"").unwrap().status < 300);
+    cluster.wait_purged_beyond(0, index);
+    archive.toggle_outage();
+    archive.extend(&mut cluster, 4);
+    wait_problem(&mut cluster, "archive_integrity", "gap before");
+    assert_eq!(archive.restore(&["--at", &before]).unwrap().0, [1]);
+    assert_contains(&archive.restore(&["--at", &during]).unwrap_err(), "gap");
+    archive.run(&["archive", "acknowledge"]).unwrap();
+    cluster.wait("a verification to pass", |_| {
+        let metrics = client.get(&address, "/metrics").unwrap().body;
+        assert_contains(&metrics, "wallaby_archive_holes_total 1\n");
+        metrics
+            .contains("wallaby_archive_proof_failed 0.0\n")
+            .then_some(())
+            .ok_or(metrics)
+    });
+    wait_healthy(&mut cluster);
+}
+
+#[test]
+fn a_missing_mount_is_not_an_empty_archive() {
+    let mut archive = Archive::new();
+    archive.url += "/wallaby/production";
+    let mut cluster = archive.prepare(1, &[]);
+    cluster.start_node(0);
+    assert!(!cluster.wait_end(0).success());
+    assert_contains(&cluster.log_text(0), "mount or create");
+}

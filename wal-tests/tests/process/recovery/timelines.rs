@@ -1,0 +1,260 @@
+//! Restores, `peers.json` recoveries and clones each get a timeline, and never mix their data.
+
+use std::fs;
+
+use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::process::run;
+use wallaby::archive::{Store, Tag, TagKind};
+use wallaby::wal::ClusterId;
+
+use super::fixture::{
+    Archive, assert_contains, insert, kill_all, now, printed, rows, start, timeline, wait_healthy,
+    wait_problem, wipe_all, write_peers_file,
+};
+
+const FAST: &[&str] = &["-archive-pages-int=1s"];
+
+#[test]
+fn one_configuration_survives_repeated_loss_of_the_cluster() {
+    let archive = Archive::new();
+    let mut cluster = archive.start(3, &["-archive-keep=30d"]);
+    let mut times = Vec::new();
+    for row in 1..=3 {
+        archive.extend(&mut cluster, row);
+        wait_healthy(&mut cluster);
+        assert_eq!(timeline(&mut cluster), row.to_string());
+        times.push(now());
+        wipe_all(&mut cluster);
+        start(&mut cluster);
+        assert_eq!(rows(&mut cluster), Vec::from_iter(1..=row));
+    }
+    wait_healthy(&mut cluster);
+    for (row, time) in (1..).zip(&times) {
+        let (restored, _) = archive.restore(&["--at", time]).unwrap();
+        assert_eq!(restored, Vec::from_iter(1..=row));
+    }
+    assert_contains(
+        &archive.run(&["verify"]).unwrap(),
+        "branched from timeline 3",
+    );
+}
+
+#[test]
+fn archiving_continues_after_peers_json_recovery() {
+    let archive = Archive::new();
+    let mut cluster = archive.start(3, &[]);
+    archive.extend(&mut cluster, 1);
+    let before = now();
+    archive.extend(&mut cluster, 2);
+    cluster.wait_converged();
+    kill_all(&mut cluster);
+    write_peers_file(&cluster);
+    cluster.start_node(0);
+    wait_healthy(&mut cluster);
+    archive.extend(&mut cluster, 3);
+    assert_contains(
+        &archive.run(&["verify"]).unwrap(),
+        "after peers.json recovery",
+    );
+    assert_eq!(archive.restore(&["--at", &before]).unwrap().0, [1]);
+
+    // The parent substitutes for the new timeline's only snapshot.
+    kill_all(&mut cluster);
+    fs::write(&archive.objects("timelines/2/ltx/9")[0], "corrupt").unwrap();
+    assert_eq!(archive.restore(&[]).unwrap().0, [1, 2, 3]);
+}
+
+/// A running node with row 1, and a stopped copy of it.
+fn production_and_clone(archive: &Archive) -> (ProcessCluster, ProcessCluster) {
+    let mut production = archive.start(1, FAST);
+    archive.extend(&mut production, 1);
+    production.pause(0);
+    let clone = archive.clone_of(&production, FAST);
+    production.resume(0);
+    (production, clone)
+}
+
+#[test]
+fn a_stale_clone_gets_its_own_timeline_and_both_clusters_report_the_conflict() {
+    let archive = Archive::new();
+    let (mut production, mut staging) = production_and_clone(&archive);
+    archive.extend(&mut production, 2);
+    start(&mut staging);
+    wait_problem(&mut staging, "archive_timeline", "another cluster's data");
+    archive.extend(&mut production, 3);
+
+    insert(&mut staging, 100);
+    wait_problem(&mut staging, "archive_timeline", "diverge");
+    wait_problem(&mut production, "archive_timeline", "diverge");
+    assert_contains(&archive.restore(&[]).unwrap_err(), "--timeline N");
+    assert_contains(&archive.run(&["verify"]).unwrap_err(), "timeline 2");
+    archive.wait_rows(&mut staging, &["--timeline=2"], &[1, 100]);
+
+    wipe_all(&mut production);
+    production.start_node(0);
+    wait_problem(&mut production, "auto_restore", "diverging timelines");
+    archive.run(&["archive", "select", "--timeline=1"]).unwrap();
+    insert(&mut staging, 101);
+    archive.extend(&mut production, 4);
+    wait_healthy(&mut production);
+    wait_problem(&mut staging, "archive_timeline", "another cluster's data");
+}
+
+#[test]
+fn a_clone_that_writes_first_does_not_silently_replace_idle_production() {
+    let archive = Archive::new();
+    let (mut production, mut staging) = production_and_clone(&archive);
+    start(&mut staging);
+    insert(&mut staging, 100);
+    wait_problem(&mut production, "archive_timeline", "diverge");
+    assert_contains(&archive.restore(&[]).unwrap_err(), "--timeline N");
+    let own = timeline(&mut production);
+    archive
+        .run(&["archive", "select", "--timeline", &own])
+        .unwrap();
+    archive.extend(&mut production, 2);
+    production.kill(0);
+    start(&mut production);
+    archive.extend(&mut production, 3);
+    assert_eq!(timeline(&mut production), own);
+}
+
+#[test]
+fn new_clusters_started_together_each_get_a_timeline() {
+    let archive = Archive::new();
+    let flags = ["-archive", &archive.url];
+    let mut clusters = [(); 3].map(|()| ProcessCluster::prepare(1, &Formation::Join, &flags));
+    clusters
+        .iter_mut()
+        .for_each(|cluster| cluster.start_node(0));
+    (1..)
+        .zip(&mut clusters)
+        .for_each(|(row, cluster)| insert(cluster, row));
+    for (row, cluster) in (1..).zip(&mut clusters) {
+        wait_problem(cluster, "archive_timeline", "diverge");
+        let own = timeline(cluster);
+        archive.wait_rows(cluster, &["--timeline", &own], &[row]);
+    }
+}
+
+#[test]
+fn an_empty_cluster_never_becomes_the_default() {
+    let archive = Archive::new();
+    archive.extend(&mut archive.start(1, &[]), 1);
+    let flags = [
+        "-archive",
+        &archive.url,
+        "-archive-keep=1s",
+        FAST[0],
+        "-archive-copy-int=1s",
+    ];
+    let mut empty = ProcessCluster::start(1, &Formation::Join, &flags);
+    wait_problem(&mut empty, "archive_timeline", "another cluster's data");
+    assert_eq!(archive.restore(&[]).unwrap().0, [1]);
+    insert(&mut empty, 100);
+    wait_problem(&mut empty, "archive_timeline", "diverge");
+    assert_contains(&archive.restore(&[]).unwrap_err(), "--timeline N");
+    assert_eq!(archive.restore(&["--timeline=1"]).unwrap().0, [1]);
+}
+
+#[test]
+fn retention_expires_ancestors_and_leaves_a_sound_window() {
+    let archive = Archive::new();
+    let mut cluster = archive.start(1, &["-archive-keep=1s", FAST[0], "-archive-copy-int=1s"]);
+    archive.extend(&mut cluster, 1);
+    wipe_all(&mut cluster);
+    start(&mut cluster);
+    let mut row = 1;
+    while !archive.objects("wallaby").is_empty() {
+        row += 1;
+        assert!(row < 60, "timeline 1 does not expire");
+        archive.extend(&mut cluster, row);
+    }
+    wait_healthy(&mut cluster);
+    wipe_all(&mut cluster);
+    archive.run(&["verify"]).unwrap();
+    start(&mut cluster);
+    archive.extend(&mut cluster, row + 1);
+}
+
+#[test]
+fn peers_json_recovery_with_unarchived_commits_finds_its_parent() {
+    let archive = Archive::new();
+    let mut cluster = archive.start(3, &[]);
+    move_leader(&mut cluster, "node2");
+    archive.extend(&mut cluster, 1);
+    archive.toggle_outage();
+    insert(&mut cluster, 2);
+    cluster.wait_converged();
+    // The survivor checkpoints, so its recovered log starts after the end of the archive.
+    assert!(cluster.stop(0).success());
+    kill_all(&mut cluster);
+    archive.toggle_outage();
+    write_peers_file(&cluster);
+    cluster.start_node(0);
+    archive.extend(&mut cluster, 3);
+    wait_healthy(&mut cluster);
+}
+
+#[test]
+fn a_replacement_node_in_an_idle_cluster_continues_the_timeline() {
+    let archive = Archive::new();
+    let mut cluster = archive.start(3, &["-log-tail=0", "-log-catch-up=0"]);
+    archive.extend(&mut cluster, 1);
+    move_leader(&mut cluster, "node2");
+    move_leader(&mut cluster, "node1");
+    cluster.kill(2);
+    fs::remove_dir_all(cluster.data_dir(2)).unwrap();
+    let index = cluster
+        .client()
+        .image(cluster.address(0))
+        .unwrap()
+        .data_index;
+    cluster
+        .client()
+        .post(cluster.address(0), "/snapshot", "", b"")
+        .unwrap();
+    cluster.wait_purged_beyond(0, index);
+    cluster.start_node(2);
+    cluster.wait_ready(2);
+    move_leader(&mut cluster, "node3");
+    archive.extend(&mut cluster, 2);
+    wait_healthy(&mut cluster);
+    assert_eq!(timeline(&mut cluster), "1");
+}
+
+#[test]
+fn an_abandoned_auto_restore_does_not_make_an_empty_cluster_the_default() {
+    let archive = Archive::new();
+    archive.extend(&mut archive.start(1, &[]), 1);
+    let mut empty = ProcessCluster::start(1, &Formation::Join, &[]);
+    let id = empty
+        .client()
+        .json(empty.address(0), "/status?key=wallaby.cluster_id")
+        .unwrap();
+    let id = ClusterId(u128::from_str_radix(id.as_str().unwrap(), 16).unwrap());
+    // What -auto-restore leaves behind if the node is killed before the load commits.
+    Tag::create(
+        &Store::open(&archive.url).unwrap(),
+        100,
+        TagKind::Restored(id),
+    )
+    .unwrap();
+    empty.kill(0);
+    empty
+        .arguments(0)
+        .insert(0, format!("-archive={}", archive.url));
+    start(&mut empty);
+    wait_problem(&mut empty, "archive_timeline", "another cluster's data");
+    assert_eq!(archive.restore(&[]).unwrap().0, [1]);
+}
+
+fn move_leader(cluster: &mut ProcessCluster, name: &str) {
+    cluster.wait("a leadership transfer", |cluster| {
+        let output = printed(&run(&["leader", "move", name, "-host", cluster.address(0)]));
+        let leader = cluster.leader().map(|node| cluster.flag(node, "-node-id"));
+        (leader == Some(name))
+            .then_some(())
+            .ok_or(format!("{output:?}"))
+    });
+}
