@@ -122,7 +122,7 @@ fn wiped_node_leaves_the_backup_intact() {
     wait_health(cluster, "[]");
     // An operator puts the old backup back in order to restore it.
     restart(cluster, |_| {
-        fs::rename(dir.join("moved"), dir.join("db")).unwrap()
+        fs::rename(dir.join("moved"), dir.join("db")).unwrap();
     });
     back_up(cluster, dir, "db", 5);
     assert_eq!(values(dir, "before-"), [1]);
@@ -192,7 +192,7 @@ fn restored_volume_does_not_destroy_a_newer_backup() {
                 .status()
                 .unwrap()
                 .success()
-        )
+        );
     });
     advance(cluster, 10);
     back_up(cluster, dir, "db", 2);
