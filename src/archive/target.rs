@@ -51,10 +51,23 @@ pub(crate) fn resolve<'a>(
                 }
                 owner = parent;
             }
-            Ok((owner, index))
+            Ok((owner, earliest_equivalent(owner, index)?))
         }
         Target::Time(time) => resolve_time(&runs(catalog, timeline, end), time, warnings),
     }
+}
+
+/// Maps an index before a timeline's oldest snapshot to that snapshot, if no commit lies between
+/// them. Entries such as membership changes advance the index without changing the database.
+fn earliest_equivalent(timeline: &Timeline, index: u64) -> Result<u64, Error> {
+    let snapshots = timeline.store.list(Folder::Snapshots, 0..u64::MAX)?;
+    let oldest = snapshots.first().map(|name| name.end());
+    let Some(oldest) = oldest.filter(|oldest| *oldest > index) else {
+        return Ok(index);
+    };
+    let state = catch_defect(log::state_at(&timeline.store, oldest))?;
+    let is_unchanged = state.is_ok_and(|state| state.data_index() <= index);
+    Ok(if is_unchanged { oldest } else { index })
 }
 
 fn resolve_time<'a>(

@@ -27,18 +27,24 @@ struct History {
 
 impl History {
     fn new() -> Self {
+        Self::with_first_snapshot(1, 1)
+    }
+
+    /// An archive that starts at `index`, of a database that last changed at `data_index`.
+    fn with_first_snapshot(data_index: u64, index: u64) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let store = format!("file://{}", dir.path().join("archive").display());
         let store = Store::create(&store).unwrap();
         let pages = [vec![1; SIZE.len()], vec![2; SIZE.len()]];
-        let data = Some(position(1));
-        let state = State::at(ClusterId(7), 1, data, hash(&pages), CommitTime(1_000_000));
+        let data = Some(position(data_index));
+        let time = CommitTime(1_000_000);
+        let state = State::at(ClusterId(7), index, data, hash(&pages), time);
         let history = Self {
             dir,
             store,
             pages,
             state,
-            index: 1,
+            index,
         };
         history.copy_all();
         history
@@ -206,6 +212,16 @@ fn a_transaction_in_parts_comes_back_whole_and_not_in_part() {
     ] {
         assert!(history.restored(target).unwrap() == *expected, "{target:?}");
     }
+}
+
+#[test]
+fn last_commit_before_the_first_snapshot_is_restorable() {
+    let history = History::with_first_snapshot(3, 5);
+    for index in 3..=5 {
+        assert!(history.restored(Target::Index(index)).unwrap() == history.pages.concat());
+    }
+    let earlier = history.restored(Target::Index(2));
+    assert!(matches!(earlier, Err(Error::OutOfReach(_))));
 }
 
 #[test]
