@@ -1,4 +1,6 @@
-//! The `wallaby` program: everything it does is in the library and in `cli`.
+//! The `wallaby` program. It parses the command line in `cli` and calls the other crates.
+//!
+#![doc = include_str!("manual/architecture.md")]
 
 mod cli;
 

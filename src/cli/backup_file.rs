@@ -17,9 +17,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use archive::PlaceAddress;
+use ops::AutoBackupOptions;
 use serde_json::Value;
-use wallaby::archive::PlaceAddress;
-use wallaby::ops::AutoBackupOptions;
 
 use crate::cli::flag_values::{ConfigError, span};
 

@@ -2,8 +2,8 @@
 
 use std::ffi::OsString;
 
-use wallaby::archive::redact;
-use wallaby::node::{BackupSetting, BackupSettings};
+use archive::redact;
+use node::{BackupSetting, BackupSettings};
 
 /// The value of `-archive` and `-auto-backup` that disables the backup deliberately.
 pub(crate) const OFF: &str = "off";

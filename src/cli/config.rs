@@ -5,9 +5,9 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use wallaby::http::QueueOptions;
-use wallaby::node::NodeOptions;
-use wallaby::ops::{DiscoveryOptions, UpkeepOptions};
+use node::NodeOptions;
+use ops::{DiscoveryOptions, UpkeepOptions};
+use wallaby_http::QueueOptions;
 
 use super::flag_values::ConfigError;
 use crate::cli::address::{has_protocol, host_and_port};

@@ -1,7 +1,7 @@
 //! The flags of discovery, rqlited's.
 
-use wallaby::node::NodeOptions;
-use wallaby::ops::DiscoveryOptions;
+use node::NodeOptions;
+use ops::DiscoveryOptions;
 
 use crate::cli::flag_values::ConfigError;
 

@@ -7,7 +7,7 @@ use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
-use wallaby::node::{ExtensionError, Extensions};
+use node::{ExtensionError, Extensions};
 
 /// All archives together may unpack to so many bytes; the largest known collections have a tenth.
 const UNPACKED_BYTES_MAX: u64 = 1 << 30;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use wallaby::http::duration;
+use wallaby_http::encoding::duration;
 
 /// Why the flags make no configuration. The process ends with exit code 2.
 #[derive(Debug, Eq, PartialEq, thiserror::Error)]

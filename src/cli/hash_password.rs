@@ -2,7 +2,7 @@
 
 use std::io::{BufRead as _, IsTerminal as _, Read as _, Write as _};
 
-use wallaby::http::password::{self, PasswordError};
+use wallaby_http::auth::password::{self, PasswordError};
 
 /// Why there is no hash.
 #[derive(Debug, thiserror::Error)]

@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use wallaby::http::users::{self, Users, UsersError};
-use wallaby::http::{HttpOptions, Tls, TlsError, TlsOptions};
-use wallaby::node::{Authority as _, Credentials, Permission};
+use node::{Authority as _, Credentials, Permission};
+use wallaby_http::auth::users::{self, Users, UsersError};
+use wallaby_http::{HttpOptions, Tls, TlsError, TlsOptions};
 
 use crate::cli::flag_values::ConfigError;
 use crate::cli::http_flags::HttpFlags;
@@ -252,7 +252,7 @@ const TIMEOUT_LIMIT: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 const PASSWORD_BYTES_MAX: u64 = 4096;
 
 /// The users, as the node asks them.
-pub(crate) fn authority(options: &HttpOptions) -> Option<Arc<dyn wallaby::node::Authority>> {
+pub(crate) fn authority(options: &HttpOptions) -> Option<Arc<dyn node::Authority>> {
     let users = options.users.clone()?;
     Some(users)
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use wallaby::node::Credentials;
+use node::Credentials;
 
 /// Why a target could not be turned into a Raft address.
 #[derive(Debug, thiserror::Error)]

@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::path::Path;
 
-use wallaby::transport::{ClusterKey, TransportError};
+use transport::{ClusterKey, TransportError};
 
 /// Writes a new key to `file`, readable by its owner only, and says what to do with it.
 ///

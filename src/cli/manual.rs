@@ -2,7 +2,7 @@
 
 use std::io::Write as _;
 
-use wallaby::http::MANUAL;
+use wallaby_http::MANUAL;
 
 /// There is no such page.
 #[derive(Debug, thiserror::Error)]

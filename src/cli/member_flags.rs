@@ -4,7 +4,7 @@
 use client::switch;
 use std::time::Duration;
 
-use wallaby::node::NodeOptions;
+use node::NodeOptions;
 
 use crate::cli::flag_values::span;
 

@@ -4,7 +4,7 @@
 use client::switch;
 use std::path::PathBuf;
 
-use wallaby::transport::CertificateOptions;
+use transport::CertificateOptions;
 
 use crate::cli::flag_values::ConfigError;
 

@@ -5,7 +5,7 @@ use client::switch;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use wallaby::http::{OtlpOptions, OtlpTls};
+use wallaby_http::{OtlpOptions, OtlpTls};
 
 use crate::cli::address::host_and_port;
 use crate::cli::flag_values::ConfigError;

@@ -4,8 +4,8 @@
 use client::switch;
 use std::time::Duration;
 
+use ops::UpkeepOptions;
 use tracing::level_filters::LevelFilter;
-use wallaby::ops::UpkeepOptions;
 
 use crate::cli::flag_values::ConfigError;
 use crate::cli::flag_values::span;

@@ -9,11 +9,11 @@ use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout_at;
 
-use wallaby::http::{HttpOptions, Report};
-use wallaby::node::{Node, STACK_BYTES, take_data_dir};
-use wallaby::ops::{
+use node::{Node, STACK_BYTES, take_data_dir};
+use ops::{
     Discovery, DiscoveryError, PeersFileError, Reporter, Upkeep, note_restore_pending, peers_file,
 };
+use wallaby_http::{HttpOptions, Report};
 
 use crate::cli::config::ServeConfig;
 use crate::cli::extensions::{self, ExtensionsError};
@@ -28,7 +28,7 @@ use crate::cli::stores::Stores;
 pub(crate) enum ServeError {
     /// A store outside the cluster is none, or lacks the backup to begin with.
     #[error(transparent)]
-    Store(#[from] wallaby::archive::Error),
+    Store(#[from] archive::Error),
     /// The configuration of discovery is of no use.
     #[error(transparent)]
     Discovery(#[from] DiscoveryError),
@@ -51,7 +51,7 @@ pub(crate) enum ServeError {
     },
     /// The node cannot open or close.
     #[error(transparent)]
-    Node(#[from] wallaby::node::Error),
+    Node(#[from] node::Error),
     /// The node went out of service for good while it ran.
     #[error("out of service: {0}")]
     OutOfService(String),
@@ -190,7 +190,7 @@ async fn serve(
     // The port is bound, so who is started after this node can connect. It may still look for its
     // cluster: whoever waited for that could not start three nodes one after the other.
     tell_systemd(NotifyState::Ready);
-    let served = wallaby::http::serve(node.clone(), listener, options, stop).await;
+    let served = wallaby_http::serve(node.clone(), listener, options, stop).await;
     drop((upkeep, reporter, background));
     // Also when HTTP failed: what the node has in flight is finished, not cut off. A disk that
     // hangs must not keep the process from being replaced.

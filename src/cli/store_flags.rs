@@ -4,8 +4,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use wallaby::archive::{Retention, redact};
-use wallaby::ops::{ArchiveOptions, AutoBackupOptions};
+use archive::{Retention, redact};
+use ops::{ArchiveOptions, AutoBackupOptions};
 
 use crate::cli::backup_file::{self, RestoreFrom};
 use crate::cli::backup_settings::OFF;

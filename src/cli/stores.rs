@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
+use archive::{self, ArchiveKey, Place, Store};
+use node::Node;
+use ops::{self, ArchiveOptions, AutoBackupOptions, Background, RestoreSource};
 use pages::StartLock;
-use wallaby::archive::{self, ArchiveKey, Place, Store};
-use wallaby::node::Node;
-use wallaby::ops::{self, ArchiveOptions, AutoBackupOptions, Background, RestoreSource};
 
 use crate::cli::backup_file::RestoreFrom;
 use crate::cli::store_flags::StoreConfig;

@@ -2,8 +2,6 @@
 
 use std::io::Write;
 
-use wallaby::{raft, transport, wal};
-
 /// Prints a line for each: Wallaby, the commit it was made of, SQLite, openraft, and the formats.
 ///
 /// # Errors

@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use super::background::Background;
-use crate::node::{ImageReader, Node, Refusal};
+use node::{ImageReader, Node, Refusal};
 
 /// The archiver's schedule.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

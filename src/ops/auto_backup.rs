@@ -13,9 +13,7 @@ use archive::{Place, PlaceAddress, StoredBackup};
 use tokio::runtime::Handle;
 
 use super::background::{Background, Pauses};
-use crate::node::{
-    BackupForm, BackupRequest, Check, Node, NodeCounter, Problem, Refusal, Watchdog,
-};
+use node::{BackupForm, BackupRequest, Check, Node, NodeCounter, Problem, Refusal, Watchdog};
 use ownership::{Decision, Label};
 
 /// What rqlite's file says.

@@ -9,7 +9,7 @@ use archive::{Catalog, Place, Store, Tag, TagKind, Target};
 use tokio::runtime::Handle;
 
 use super::background::{Background, Pauses};
-use crate::node::{Answer, Check, Content, Node, Problem, Refusal, Watchdog};
+use node::{Answer, Check, Content, Node, Problem, Refusal, Watchdog};
 
 /// Where the database comes from.
 pub enum RestoreSource {

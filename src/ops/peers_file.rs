@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
-use crate::node::{Recovery, RecoveryMember};
+use node::{Recovery, RecoveryMember};
 
 /// Why the file is not obeyed.
 #[derive(Debug, thiserror::Error)]

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
-use crate::node::{Answer, Node, NodeCounter, Request, Served, Shape, Statement, WriteRequest};
+use node::{Answer, Node, NodeCounter, Request, Served, Shape, Statement, WriteRequest};
 
 /// What is done how often; `None`: never.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]

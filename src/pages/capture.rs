@@ -11,7 +11,7 @@ use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use planted::Bug;
+use mutants::Bug;
 use wal::format::{FRAME_HEADER_BYTES, WAL_HEADER_BYTES, frame_bytes, frame_offset};
 use wal::{DatabaseHash, PageCount, PageNumber, PageSize};
 
@@ -332,7 +332,7 @@ impl Frames {
     /// Earlier frames of a page are images that the transaction itself replaced; frames beyond the
     /// page count belong to pages that it added, spilled and cut off again.
     pub(super) fn last_images(&self, commit: CommitFrame) -> LastImages {
-        let count = if planted::is(Bug::RolledBackCaptured) {
+        let count = if mutants::is(Bug::RolledBackCaptured) {
             self.headers.len()
         } else {
             (commit.frame - self.frame_first + 1) as usize

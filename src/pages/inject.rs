@@ -12,7 +12,7 @@ use super::page_order::PageOrder;
 use super::wal_index::{failed, read_header};
 use std::borrow::Cow;
 
-use planted::Bug;
+use mutants::Bug;
 use wal::format::{frame_bytes, frame_offset};
 use wal::index::{self, IndexHeader, region_of_frame};
 use wal::{
@@ -296,7 +296,7 @@ impl Tail {
     fn publish(&mut self, page_count: PageCount) {
         self.header.change = self.header.change.wrapping_add(1);
         self.header.frame_max = self.frame_last;
-        self.header.page_count = if planted::is(Bug::NotShrunk) {
+        self.header.page_count = if mutants::is(Bug::NotShrunk) {
             page_count.max(self.header.page_count)
         } else {
             page_count

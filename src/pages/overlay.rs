@@ -15,8 +15,8 @@ use std::fs::File;
 use std::io::{self, BufReader, Read};
 use std::os::unix::fs::FileExt;
 
+use mutants::Bug;
 use parking_lot::Mutex;
-use planted::Bug;
 use wal::format::{FRAME_HEADER_BYTES, WAL_HEADER_BYTES, frame_bytes};
 use wal::index::IndexHeader;
 use wal::{Checksum, PageNumber, Salts, Stop, WalHeader, Walker};
@@ -59,12 +59,12 @@ impl Standing {
     /// Whether the record counts on the WAL: then it must not start afresh.
     pub(super) fn needs_wal(&self) -> bool {
         let is_needed = self.get().is_some();
-        is_needed && !planted::is(Bug::RestartBeforeRecord)
+        is_needed && !mutants::is(Bug::RestartBeforeRecord)
     }
 
     /// Up to which frame of the WAL with this header pages may be moved.
     pub(super) fn reach(&self, header: &IndexHeader) -> u32 {
-        if planted::is(Bug::PagesBeforeRecord) {
+        if mutants::is(Bug::PagesBeforeRecord) {
             return header.frame_max;
         }
         match self.get() {

@@ -37,7 +37,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use planted::Bug;
+use mutants::Bug;
 use wal::{Checksum, DatabaseHash, PageCount, PageSize, Position, Salts};
 
 use super::error::Error;
@@ -212,7 +212,7 @@ impl Record {
         wal.sync_all()
             .map_err(|e| Error::io("sync", &lock.wal_path(), e))?;
         let record = Self {
-            overlay: (!planted::is(Bug::RecordBeforePages)).then_some(overlay),
+            overlay: (!mutants::is(Bug::RecordBeforePages)).then_some(overlay),
             ..Self::describe(lock, hashes, applied, data, membership)?
         };
         record.write(lock.dir())?;

@@ -18,7 +18,7 @@
 use std::cell::{Cell, OnceCell, RefCell};
 use std::sync::Arc;
 
-use planted::Bug;
+use mutants::Bug;
 use wal::format::{frame_bytes, frame_offset};
 use wal::{PageHash, PageNumber, PageSize, index};
 
@@ -227,7 +227,7 @@ impl Shim {
     /// Makes this connection the only writer and checkpointer of the file, until it is closed.
     pub(super) fn own(&self, owner: Owner) -> Result<(), ResultCode> {
         self.main.region(0)?;
-        let last = if planted::is(Bug::CheckpointerNotExcluded) {
+        let last = if mutants::is(Bug::CheckpointerNotExcluded) {
             index::LOCK_WRITE
         } else {
             index::LOCK_CHECKPOINT
@@ -266,7 +266,7 @@ impl Shim {
     pub(super) fn write_wal(&self, bytes: &[u8], offset: u64) -> Result<(), ResultCode> {
         let mut owner = self.owner.borrow_mut();
         let owner = owner.as_mut().ok_or(ResultCode::READONLY)?;
-        if planted::is(Bug::CaptureAtWrite) {
+        if mutants::is(Bug::CaptureAtWrite) {
             self.wal
                 .get()
                 .map_or(Ok(()), |wal| wal.write(bytes, offset))?;
@@ -347,7 +347,7 @@ impl Shim {
                 Ok(())
             }
             Ok((CommitVerdict::Discard, hashes)) => {
-                if planted::is(Bug::DiscardedHashesLeft) {
+                if mutants::is(Bug::DiscardedHashesLeft) {
                     owner.hashes.resize(commit.page_count);
                     for (page, hash) in last.pages.iter().zip(hashes) {
                         owner.hashes.replace(*page, hash);

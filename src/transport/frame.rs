@@ -21,7 +21,7 @@
 //! authenticates every packet, so what these checksums find is a fault in memory or in a program.
 
 use bytes::{Bytes, BytesMut};
-use planted::Bug;
+use mutants::Bug;
 
 use super::TransportError;
 use super::limits::{FRAME_BYTES_MAX, FRAME_HEADER_BYTES, HELLO_BYTES_MAX, READ_BYTES_MAX};
@@ -284,7 +284,7 @@ impl Decoder {
 
     fn finish(&mut self, header: Header, payload: Bytes) -> Result<Progress, TransportError> {
         let is_sound = crc32fast::hash(&payload) == header.payload_checksum;
-        if !is_sound && !planted::is(Bug::FrameChecksumIgnored) {
+        if !is_sound && !mutants::is(Bug::FrameChecksumIgnored) {
             return Err(TransportError::damaged("frame payload: wrong checksum"));
         }
         self.header = None;

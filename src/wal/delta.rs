@@ -71,7 +71,7 @@ use std::borrow::Cow;
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
-use planted::Bug;
+use mutants::Bug;
 
 use super::delta_pages::{Block, Stored, TableEntry, images};
 use super::hash::DatabaseHash;
@@ -492,7 +492,7 @@ fn check_page(header: &DeltaHeader, page: PageNumber) -> Result<(), &'static str
         return Err("page beyond the page count");
     }
     let is_lock_byte_page = page == header.page_size.lock_byte_page();
-    if is_lock_byte_page && !planted::is(Bug::LockBytePageTaken) {
+    if is_lock_byte_page && !mutants::is(Bug::LockBytePageTaken) {
         return Err("lock-byte page");
     }
     Ok(())

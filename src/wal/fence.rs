@@ -5,7 +5,7 @@
 //! have executed it before a predecessor was refused. Writing them would corrupt the database, so
 //! the entry becomes a no-op on every node. Apply, redo and the archive all ask here.
 
-use planted::Bug;
+use mutants::Bug;
 
 use super::delta::DeltaHeader;
 use super::position::Position;
@@ -84,7 +84,7 @@ impl Fence {
             Some(stage) => part.number == stage.next && part.of == stage.of,
             None => part.number == 1,
         };
-        let based = header.base == self.last_data || planted::is(Bug::FenceIgnored);
+        let based = header.base == self.last_data || mutants::is(Bug::FenceIgnored);
         let verdict = if !based || !in_order {
             DeltaVerdict::Reject
         } else if part.number == part.of {

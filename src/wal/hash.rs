@@ -6,7 +6,7 @@
 
 use std::fmt;
 
-use planted::Bug;
+use mutants::Bug;
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use super::page::PageNumber;
@@ -19,7 +19,7 @@ impl PageHash {
     /// The hash of a page image.
     #[must_use]
     pub fn of(page: PageNumber, image: &[u8]) -> Self {
-        if planted::is(Bug::HashOfChecksums) {
+        if mutants::is(Bug::HashOfChecksums) {
             return Self(crc32fast::hash(image).into());
         }
         Self(xxh3_128_with_seed(image, u64::from(page.number())))
@@ -34,7 +34,7 @@ impl DatabaseHash {
     /// This hash with a page added.
     #[must_use]
     pub fn with(self, page: PageHash) -> Self {
-        if planted::is(Bug::HashOfChecksums) {
+        if mutants::is(Bug::HashOfChecksums) {
             return Self(self.0 ^ page.0);
         }
         Self(self.0.wrapping_add(page.0))
@@ -43,7 +43,7 @@ impl DatabaseHash {
     /// This hash with a page taken away.
     #[must_use]
     pub fn without(self, page: PageHash) -> Self {
-        if planted::is(Bug::HashOfChecksums) {
+        if mutants::is(Bug::HashOfChecksums) {
             return Self(self.0 ^ page.0);
         }
         Self(self.0.wrapping_sub(page.0))

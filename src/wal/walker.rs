@@ -4,7 +4,7 @@
 //! would recover from a file is exactly the transactions yielded here ("The Checkpoint Algorithm"
 //! and "Reader Algorithm" in the file format document; `walIndexRecover`).
 
-use planted::Bug;
+use mutants::Bug;
 
 use super::format::{
     ByteOrder, Checksum, FRAME_HEADER_BYTES, FrameHeader, WAL_HEADER_BYTES, WalError, WalHeader,
@@ -211,7 +211,7 @@ fn check_frame(header: &WalHeader, before: Checksum, bytes: &[u8]) -> Result<Fra
         return Err(Stop::ShortFrame);
     }
     let (head, image) = bytes.split_at(FRAME_HEADER_BYTES);
-    if head[8..16] != header.salts.0 && !planted::is(Bug::SaltIgnored) {
+    if head[8..16] != header.salts.0 && !mutants::is(Bug::SaltIgnored) {
         return Err(Stop::SaltMismatch);
     }
     let frame = FrameHeader::parse(head).map_err(|_| Stop::ZeroPage)?;

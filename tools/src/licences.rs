@@ -91,7 +91,7 @@ fn linked() -> Result<BTreeSet<(String, String)>, String> {
     let tree = cargo(&[
         "tree",
         "--package",
-        "cli",
+        "wallaby",
         "--edges",
         "normal,no-proc-macro",
         "--target",

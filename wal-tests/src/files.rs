@@ -17,7 +17,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use wallaby::raft::log::{File, Files};
+use raft::log::{File, Files};
 
 use crate::seed::Random;
 

@@ -169,6 +169,7 @@ pub fn binary() -> &'static Path {
         // Of all that is built by default, because a package by itself is built with fewer features
         // of what they share, and all of that would be compiled once more.
         let mut build = programs::cargo(&["build", "--quiet", "--bin", "wallaby"]);
+        build.args(["--workspace"]);
         build.args(release.then_some("--release"));
         // Asked even if the file is there: it may be older than the sources.
         let status = build.status().expect("cargo can be run");

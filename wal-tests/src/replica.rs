@@ -6,12 +6,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use rusqlite::Connection;
-use wallaby::pages::{
+use pages::{
     AutoVacuum, Backfill, Captured, Change, Checkpoint, CommitVerdict, Database, DatabaseOptions,
     Error, Gate, PageHashes, Record, RecordDraft, Redo, StartLock, create, genesis_page,
 };
-use wallaby::wal::{
+use rusqlite::Connection;
+use wal::{
     ClusterId, CommitTime, Delta, DeltaHeader, DeltaWriter, Encoding, PageNumber, PageSize, Part,
     Position,
 };

@@ -16,11 +16,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::watch;
-use wallaby::transport::{
+use transport::{
     BoxFuture, Endpoint, EndpointOptions, FrameReader, FrameWriter, Handler, Peer, PeerIdentity,
     Priority, Security, TransportError,
 };
-use wallaby::wal::ClusterId;
+use wal::ClusterId;
 
 /// Which way a frame goes.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

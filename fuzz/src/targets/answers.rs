@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
+use node::{Answer, Outcome, Reply, Rows, Shape, Value};
 use serde_json::Value as Json;
-use wallaby::http::response::{Envelope, Form, Pieces, render, render_within};
-use wallaby::node::{Answer, Outcome, Reply, Rows, Shape, Value};
+use wallaby_http::encoding::response::{Envelope, Form, Pieces, render, render_within};
 
 use crate::script::Script;
 use crate::{Reached, Sample};

@@ -1,9 +1,9 @@
 //! Bodies of requests, in every form that rqlite's API has for statements and parameters: what was
 //! accepted can be said again in JSON, and is then understood the same.
 
+use node::{Parameter, Statement, Value};
 use serde_json::{Value as Json, json};
-use wallaby::http::request::{parse_statements, plain_statement};
-use wallaby::node::{Parameter, Statement, Value};
+use wallaby_http::encoding::request::{parse_statements, plain_statement};
 
 use crate::memory::{Bound, bounded};
 use crate::{Reached, Sample};

@@ -4,9 +4,9 @@
 //! what lies behind them is reached; the first byte says which.
 
 use bytes::Bytes;
-use wallaby::wal::delta::IMAGE_BYTES_MAX;
-use wallaby::wal::patch::PAGES_MAX;
-use wallaby::wal::{
+use wal::delta::IMAGE_BYTES_MAX;
+use wal::patch::PAGES_MAX;
+use wal::{
     ClusterId, CommitTime, DatabaseHash, Delta, DeltaError, DeltaHeader, DeltaWriter, Encoding,
     PageCount, PageNumber, PageSize, Part, Position,
 };

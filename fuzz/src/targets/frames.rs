@@ -5,7 +5,7 @@
 //! spoils some; the first byte says which.
 
 use bytes::Bytes;
-use wallaby::transport::{
+use transport::{
     Decoder, FRAME_HEADER_BYTES, Frame, Header, Priority, Progress, Role, encode_header,
 };
 

@@ -7,7 +7,7 @@ use std::fs;
 use std::time::Duration;
 
 use rusqlite::Connection;
-use wallaby::sql::{Extensions, SqlCommit, Writer, WriterOptions, vet};
+use sql::{Extensions, SqlCommit, Writer, WriterOptions, vet};
 
 use crate::{Reached, Sample, place};
 

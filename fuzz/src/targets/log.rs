@@ -10,12 +10,12 @@ use std::sync::{Arc, OnceLock};
 use openraft::EntryPayload;
 use openraft::storage::{IOFlushed, RaftLogReader as _, RaftLogStorage as _};
 use openraft::type_config::TypeConfigExt as _;
+use raft::codec;
+use raft::log::{Files as _, Log, LogError, LogIdentity, LogOptions};
+use raft::{Entry, LeaderId, LogId, Payload, TypeConfig, Vote, position_of};
 use tokio::runtime::{Builder, Runtime};
+use wal::ClusterId;
 use wal_tests::files::FaultyFiles;
-use wallaby::raft::codec;
-use wallaby::raft::log::{Files as _, Log, LogError, LogIdentity, LogOptions};
-use wallaby::raft::{Entry, LeaderId, LogId, Payload, TypeConfig, Vote, position_of};
-use wallaby::wal::ClusterId;
 
 use crate::memory::{Bound, bounded};
 use crate::script::Script;

@@ -1,9 +1,9 @@
 //! What nodes say to each other inside of frames, and the entries of the log: whatever is accepted
 //! can be written again, and reads again as the same.
 
-use wallaby::node::decoders;
-use wallaby::raft::codec;
-use wallaby::transport::{Hello, HelloReply};
+use node::decoders;
+use raft::codec;
+use transport::{Hello, HelloReply};
 
 use crate::memory::{Bound, bounded};
 use crate::{Reached, Sample};
@@ -105,8 +105,8 @@ pub(crate) fn samples() -> Vec<Sample> {
         .encode()
         .to_vec(),
         HelloReply {
-            verdict: wallaby::transport::HelloVerdict::Accepted,
-            cluster: Some(wallaby::wal::ClusterId(3)),
+            verdict: transport::HelloVerdict::Accepted,
+            cluster: Some(wal::ClusterId(3)),
             node: 9,
         }
         .encode()
@@ -212,7 +212,7 @@ const HEALTH: &[u8] = b"\x01\x01\x02\x03\x04\x00\x09\x01\x08\
     \x01\x01u\x01\x01\x01\x05\x06\x00";
 
 fn membership() -> Vec<u8> {
-    use wallaby::raft::{Member, Membership, Role, StoredMembership};
+    use raft::{Member, Membership, Role, StoredMembership};
     let member = |name: &str, role| Member {
         name: name.to_owned(),
         raft_addr: "127.0.0.1:4002".to_owned(),

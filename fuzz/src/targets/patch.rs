@@ -2,7 +2,7 @@
 //!
 //! An input is how many pages there are, then the patches; what the pages were before is made up.
 
-use wallaby::wal::patch;
+use wal::patch;
 
 use crate::memory::{Bound, bounded};
 use crate::{Reached, Sample};

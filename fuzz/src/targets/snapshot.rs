@@ -4,9 +4,9 @@
 //! The first byte says how large pages are, and whether checksums are made right first.
 
 use bytes::Bytes;
-use wallaby::node::decoders;
-use wallaby::raft::{StoredMembership, codec};
-use wallaby::wal::PageSize;
+use node::decoders;
+use raft::{StoredMembership, codec};
+use wal::PageSize;
 
 use crate::memory::{Bound, bounded};
 use crate::{Reached, Sample};

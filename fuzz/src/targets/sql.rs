@@ -11,11 +11,11 @@ use std::sync::{Once, OnceLock};
 use std::time::Duration;
 
 use rusqlite::Connection;
-use wal_tests::scratch;
-use wallaby::sql::{
+use sql::{
     Answer, Limits, Request, Shape, Statement, Value, Writer, WriterOptions,
     keep_temporary_files_in,
 };
+use wal_tests::scratch;
 
 use super::sql_grammar::Grammar;
 use crate::script::Script;

@@ -5,8 +5,8 @@
 
 use std::fs;
 
-use wallaby::node::decoders;
-use wallaby::pages::Record;
+use node::decoders;
+use pages::Record;
 
 use super::snapshot;
 use crate::memory::{Bound, bounded};

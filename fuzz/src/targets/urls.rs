@@ -2,8 +2,8 @@
 
 use std::fmt::Write as _;
 
-use wallaby::http::parameters::{Parameters, unescape};
-use wallaby::http::{date, duration};
+use wallaby_http::server::parameters::{Parameters, unescape};
+use wallaby_http::{encoding::date, encoding::duration};
 
 use crate::memory::{Bound, bounded};
 use crate::{Reached, Sample};

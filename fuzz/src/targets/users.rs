@@ -2,9 +2,9 @@
 
 use std::fs;
 
+use node::{Authority as _, Credentials, Permission};
 use serde_json::Value as Json;
-use wallaby::http::users::Users;
-use wallaby::node::{Authority as _, Credentials, Permission};
+use wallaby_http::auth::users::Users;
 
 use crate::memory::{Bound, bounded};
 use crate::{Reached, Sample, place};

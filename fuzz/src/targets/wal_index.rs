@@ -1,11 +1,11 @@
 //! The WAL-index: headers and regions of any content, and regions filled by calls in any order,
 //! compared with a plain list of frames.
 
-use wallaby::wal::index::{
+use wal::index::{
     INDEX_HEADER_BYTES, REGION_BYTES, Region, append, clean_up, entries_in, frames_before,
     is_occupied, lookup, region_of_frame,
 };
-use wallaby::wal::{IndexHeader, PageNumber};
+use wal::{IndexHeader, PageNumber};
 
 use crate::memory::{Bound, bounded};
 use crate::script::Script;
@@ -103,12 +103,12 @@ fn length(model: &[u32]) -> u32 {
 pub(crate) fn samples() -> Vec<Sample> {
     let header = IndexHeader {
         change: 5,
-        order: wallaby::wal::ByteOrder::Little,
-        page_size: wallaby::wal::PageSize::new(4096),
+        order: wal::ByteOrder::Little,
+        page_size: wal::PageSize::new(4096),
         frame_max: 9,
-        page_count: wallaby::wal::PageCount(4),
-        frame_checksum: wallaby::wal::Checksum { s0: 1, s1: 2 },
-        salts: wallaby::wal::Salts([3; 8]),
+        page_count: wal::PageCount(4),
+        frame_checksum: wal::Checksum { s0: 1, s1: 2 },
+        salts: wal::Salts([3; 8]),
     };
     let copy = header.encode();
     let mut torn = [copy, copy].concat();

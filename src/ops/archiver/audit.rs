@@ -10,8 +10,8 @@ use archive::{
 };
 
 use super::{ArchiveError, Context, Progress};
-use crate::node::{ArchiveProof, Check, NodeCounter, Problem};
-use crate::ops::background::Pauses;
+use crate::background::Pauses;
+use node::{ArchiveProof, Check, NodeCounter, Problem};
 
 pub(super) fn run(context: &Context, pauses: &Pauses) {
     let Context { node, options, .. } = context;

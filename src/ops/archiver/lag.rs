@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use archive::timestamp;
 
 use super::Context;
-use crate::node::{AppliedState, Check, Problem};
-use crate::ops::background::Pauses;
+use crate::background::Pauses;
+use node::{AppliedState, Check, Problem};
 
 pub(super) fn run(context: &Context, pauses: &Pauses) {
     let Context {

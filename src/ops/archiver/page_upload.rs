@@ -14,8 +14,8 @@ use archive::{Name, PageFile, State, Tag, TagKind};
 
 use super::session::Session;
 use super::{ArchiveError, Context};
-use crate::node::files::Manifest;
-use crate::node::{ImageReader, NodeCounter, Scratch, Watchdog};
+use node::files::Manifest;
+use node::{ImageReader, NodeCounter, Scratch, Watchdog};
 
 /// The page file upload in progress, and the outcome of the previous one. Outlives sessions.
 #[derive(Default)]

@@ -9,8 +9,8 @@ use super::attach::{Previous, attach};
 use super::page_upload::{PageUploads, Source};
 use super::session::Session;
 use super::{ArchiveError, Context, Progress, history};
-use crate::node::{Check, NodeCounter, Problem, Watchdog};
-use crate::ops::background::Pauses;
+use crate::background::Pauses;
+use node::{Check, NodeCounter, Problem, Watchdog};
 
 pub(super) fn run(context: &Context, pauses: &Pauses) {
     let url = context.store.url();

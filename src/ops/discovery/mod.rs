@@ -23,9 +23,9 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
-use crate::node::{self, Found};
 pub use config::DiscoveryError;
 use dns::{Directory, Records};
+use node::{self, Found};
 use registry::{Registry, Store};
 pub use report::Reporter;
 

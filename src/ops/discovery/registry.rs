@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::DiscoveryOptions;
-use crate::node::Found;
-use crate::node::blocking;
+use node::Found;
+use node::blocking;
 
 /// What the key says.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]

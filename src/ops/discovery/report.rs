@@ -8,8 +8,8 @@ use tokio::task::JoinHandle;
 
 use super::Discovery;
 use super::registry::{RETRY, Registry};
-use crate::node::Node;
-use crate::node::blocking;
+use node::Node;
+use node::blocking;
 
 /// Keeps the key up to date as long as it exists.
 #[derive(Debug)]

@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use planted::Bug;
+use mutants::Bug;
 
 use super::files::Files;
 use super::format::{Frontier, SegmentHeader};
@@ -116,7 +116,7 @@ const TABLE: [DecisionRow; 8] = [
 
 /// The first line that applies. A batch is asked for first: its lines say nothing of later ones.
 pub(super) fn verdict(here: Here, later: Later, next: Next) -> BatchVerdict {
-    if planted::is(Bug::CutAtFirstDamage) && here == Here::Damage {
+    if mutants::is(Bug::CutAtFirstDamage) && here == Here::Damage {
         return BatchVerdict::Cut;
     }
     let applies = |line: &&DecisionRow| {

@@ -9,7 +9,7 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use planted::Bug;
+use mutants::Bug;
 
 use super::files::{File, Files};
 use super::format::{HEADER_BYTES, RECORD_HEAD_BYTES, RawRecord, RecordPlace, SegmentHeader};
@@ -165,7 +165,7 @@ impl Segment {
         files
             .rename(TEMPORARY_NAME, &name.text())
             .map_err(|source| io("create", source))?;
-        if !planted::is(Bug::DirectoryNotSynced) {
+        if !mutants::is(Bug::DirectoryNotSynced) {
             files
                 .sync_dir()
                 .map_err(|source| io("sync the directory of", source))?;
@@ -205,7 +205,7 @@ impl Segment {
         let file = &self.shared.file;
         file.write_all_at(batch, self.end)
             .map_err(|source| self.shared.io("write", source))?;
-        if !planted::is(Bug::AckBeforeSync) {
+        if !mutants::is(Bug::AckBeforeSync) {
             file.sync_data()
                 .map_err(|source| self.shared.io("sync", source))?;
         }

@@ -6,9 +6,9 @@ use std::ops::{Bound, RangeBounds, RangeInclusive};
 use std::sync::atomic::Ordering;
 
 use futures_util::{Stream, StreamExt, stream};
+use mutants::Bug;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
-use planted::Bug;
 use tokio::sync::oneshot;
 
 use super::format::Record;
@@ -82,7 +82,7 @@ fn append(
         state.submit(None, done);
         return Ok(());
     }
-    if planted::is(Bug::AckBeforeWrite) {
+    if mutants::is(Bug::AckBeforeWrite) {
         std::mem::replace(&mut done, Done::Nobody).tell(None);
     }
     for (entry, encoded) in entries {
@@ -194,7 +194,7 @@ impl RaftLogStorage<TypeConfig> for Log {
             state.submit(Some(Record::Vote(*vote)), Done::Caller(answer));
             Ok(())
         })?;
-        if planted::is(Bug::VoteNotSynced) {
+        if mutants::is(Bug::VoteNotSynced) {
             return Ok(());
         }
         let saved = answered.await.unwrap_or(Err(LogError::Closed));

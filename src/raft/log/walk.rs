@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use planted::Bug;
+use mutants::Bug;
 
 use super::files::Files;
 use super::format::{
@@ -71,7 +71,7 @@ impl Found {
             });
         }
         let belongs = header.number == name.number && header.first_index == name.first_index;
-        if !belongs && !planted::is(Bug::SegmentNameTrusted) {
+        if !belongs && !mutants::is(Bug::SegmentNameTrusted) {
             let what = "a segment whose header does not go with its name";
             return Err(LogError::Corrupt {
                 what,

@@ -10,8 +10,8 @@ use std::sync::atomic::Ordering;
 use std::thread::{self, JoinHandle};
 use std::time::Instant;
 
+use mutants::Bug;
 use parking_lot::Mutex;
-use planted::Bug;
 
 use super::files::Files;
 use super::format::{BatchWriter, Frontier, HEADER_BYTES, Record, SegmentHeader};
@@ -81,7 +81,7 @@ impl Writer {
             let mut waiting = Vec::new();
             let committed = batch.committed;
             if let Err(error) = self.write(batch, &mut waiting) {
-                if planted::is(Bug::FailureForgotten) {
+                if mutants::is(Bug::FailureForgotten) {
                     self.written.committed = committed.or(self.written.committed);
                     self.shared.lock().durable_committed = self.written.committed;
                     self.shared.publish();

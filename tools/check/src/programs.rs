@@ -38,31 +38,24 @@ impl Program {
     }
 }
 
-/// The server and all test programs, built.
+/// Builds the server and all test programs, with the injected bugs compiled in if requested.
 ///
 /// # Errors
 ///
-/// As [`build`].
-pub fn build_all() -> Result<(PathBuf, Vec<Program>), String> {
-    // First the server, which the first tests would otherwise wait for.
-    let server = messages(&["build", "--bin", "wallaby"])?;
-    let server = server.iter().find_map(|it| it["executable"].as_str());
-    let server = server.ok_or("cargo does not say where the server is")?;
-    let programs = build(&[
-        "test", "--no-run", "--lib", "--bin", "wallaby", "--test", "*",
-    ]);
-    Ok((server.into(), programs?))
-}
-
-/// Has cargo build something, and returns the test programs among it.
-///
-/// # Errors
-///
-/// What cargo said is on stderr.
-pub fn build(arguments: &[&str]) -> Result<Vec<Program>, String> {
-    let messages = messages(arguments)?;
+/// If the build fails; the compiler's messages are on stderr.
+pub fn build_all(with_mutants: bool) -> Result<(PathBuf, Vec<Program>), String> {
+    // `--test *` adds the test programs that `cargo test` skips.
+    let mut arguments = vec!["build", "--bin", "wallaby", "--tests", "--test", "*"];
+    arguments.push("--workspace");
+    arguments.extend(with_mutants.then_some("--features=wallaby-mutants/enabled"));
+    let messages = messages(&arguments)?;
+    let is_server =
+        |it: &&Value| it["target"]["name"] == "wallaby" && it["profile"]["test"] == false;
+    let server = messages.iter().find(is_server);
+    let server = server.and_then(|it| it["executable"].as_str());
+    let server = server.ok_or("cargo did not report the path of the server")?;
     let programs = messages.iter().filter_map(|it| program(it).transpose());
-    programs.collect()
+    Ok((server.into(), programs.collect::<Result<_, _>>()?))
 }
 
 /// What cargo says while it builds something.

@@ -1,6 +1,6 @@
 //! A SQLite database shown: what it says about itself, and what each page is used for.
 
-use wallaby::wal::PageNumber;
+use wal::PageNumber;
 
 use super::Shown;
 use super::image::Image;

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use wallaby::wal::{DatabaseHash, PageHash, PageNumber, PageSize};
+use wal::{DatabaseHash, PageHash, PageNumber, PageSize};
 
 use super::Shown;
 use super::directory::Directory;

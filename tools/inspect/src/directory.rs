@@ -2,10 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use wallaby::node::files::{IDENTITY, INCOMING, INSTALLING, Identity, Incoming, Manifest};
-use wallaby::pages::{PageHashes, Record, StartLock};
-use wallaby::raft::log::LogIdentity;
-use wallaby::wal::{DatabaseHash, PageCount, PageNumber, PageSize, Position};
+use node::files::{IDENTITY, INCOMING, INSTALLING, Identity, Incoming, Manifest};
+use pages::{PageHashes, Record, StartLock};
+use raft::log::LogIdentity;
+use wal::{DatabaseHash, PageCount, PageNumber, PageSize, Position};
 
 use super::image::{Image, beside};
 use super::log::{Log, state_of};

@@ -1,9 +1,9 @@
 //! The log shown: segments, records, entries.
 
 use bytes::Bytes;
-use wallaby::raft::Vote;
-use wallaby::raft::log::{BatchVerdict, Finding, LogIdentity, LogRecord, Soundness};
-use wallaby::wal::{Delta, DeltaVerdict as Effect, PageHash, PageNumber};
+use raft::Vote;
+use raft::log::{BatchVerdict, Finding, LogIdentity, LogRecord, Soundness};
+use wal::{Delta, DeltaVerdict as Effect, PageHash, PageNumber};
 
 use super::Shown;
 use super::directory::Directory;

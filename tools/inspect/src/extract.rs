@@ -7,7 +7,7 @@ use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
-use wallaby::wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize};
+use wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize};
 
 use super::Shown;
 use super::directory::Directory;

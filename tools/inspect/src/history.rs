@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 
-use wallaby::pages::PageHashes;
-use wallaby::wal::{Delta, DeltaError, PageCount, PageHash, PageNumber, PageSize};
+use pages::PageHashes;
+use wal::{Delta, DeltaError, PageCount, PageHash, PageNumber, PageSize};
 
 use super::directory::{Base, Directory, Installing};
 use super::image::Image;

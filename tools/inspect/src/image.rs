@@ -3,10 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use wallaby::wal::format::FRAME_HEADER_BYTES;
-use wallaby::wal::{
-    DatabaseHash, End, PageCount, PageHash, PageNumber, PageSize, Transaction, WalHeader,
-};
+use wal::format::FRAME_HEADER_BYTES;
+use wal::{DatabaseHash, End, PageCount, PageHash, PageNumber, PageSize, Transaction, WalHeader};
 
 use super::directory::holder;
 use super::source::{Failure, Source};
@@ -115,7 +113,7 @@ impl Image {
     pub(super) fn frame_of(&self, page: PageNumber) -> Option<u32> {
         let overlay = self.overlay.as_ref()?;
         let offset = overlay.frames.get(&page)?;
-        let frame = wallaby::wal::format::frame_bytes(overlay.page_size);
+        let frame = wal::format::frame_bytes(overlay.page_size);
         u32::try_from((offset - 32) / frame + 1).ok()
     }
 

@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use wallaby::raft::log::{LogIdentity, SegmentName};
-use wallaby::wal::{WalError, WalHeader};
+use raft::log::{LogIdentity, SegmentName};
+use wal::{WalError, WalHeader};
 
 use super::directory::{Directory, LOG_DIR};
 use super::image::Image;
@@ -150,7 +150,7 @@ fn recognise(source: &Source) -> Result<Kind, Failure> {
 }
 
 const MAGICS: [(&[u8], Kind); 8] = [
-    (wallaby::sql::MAGIC, Kind::Database),
+    (sql::MAGIC, Kind::Database),
     (b"\x89WALLOG\n", Kind::Segment),
     (b"\x89WALLD\n\x1a", Kind::Delta),
     (b"WBCK", Kind::Checkpoint),

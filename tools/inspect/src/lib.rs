@@ -40,7 +40,7 @@ use clap::Parser as _;
 use kind::Subject;
 use output::{Form, Printer};
 use source::Failure;
-use wallaby::wal::PageNumber;
+use wal::PageNumber;
 
 use crate::pages::Pages as _;
 

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use wallaby::pages::Record;
-use wallaby::raft::Vote;
-use wallaby::raft::log::{
+use pages::Record;
+use raft::Vote;
+use raft::log::{
     BatchVerdict, Finding, HeaderFault, LogIdentity, LogRecord, SegmentFacts, SegmentName,
     Soundness, Survey,
 };
-use wallaby::wal::{DatabaseHash, Delta, DeltaError, DeltaHeader, PageCount, PageNumber, Position};
-use wallaby::wal::{DeltaVerdict as Effect, Fence};
+use wal::{DatabaseHash, Delta, DeltaError, DeltaHeader, PageCount, PageNumber, Position};
+use wal::{DeltaVerdict as Effect, Fence};
 
 use super::source::{Failure, Source};
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value as Json, json};
-use wallaby::wal::{PageHash, PageNumber};
+use wal::{PageHash, PageNumber};
 
 use super::Shown;
 use super::output::{Printer, Row, Tone, Value, hex, hex128};

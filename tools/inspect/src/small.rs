@@ -4,12 +4,12 @@ use std::borrow::Cow;
 use std::path::Path;
 
 use bytes::Bytes;
-use wallaby::http::date;
-use wallaby::node::files::{Identity, Incoming, Manifest};
-use wallaby::pages::{PageHashes, Record};
-use wallaby::raft::StoredMembership;
-use wallaby::raft::codec::decode_membership;
-use wallaby::wal::{CommitTime, Delta, PageHash, PageNumber, Position, Stored};
+use node::files::{Identity, Incoming, Manifest};
+use pages::{PageHashes, Record};
+use raft::StoredMembership;
+use raft::codec::decode_membership;
+use wal::{CommitTime, Delta, PageHash, PageNumber, Position, Stored};
+use wallaby_http::encoding::date;
 
 use super::Shown;
 use super::directory::read_hashes;

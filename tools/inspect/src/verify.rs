@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use wallaby::pages::PageHashes;
-use wallaby::raft::codec::decode_membership;
-use wallaby::wal::{PageHash, PageNumber};
+use pages::PageHashes;
+use raft::codec::decode_membership;
+use wal::{PageHash, PageNumber};
 
 use super::Shown;
 use super::diff::entry_of;

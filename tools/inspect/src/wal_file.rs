@@ -1,7 +1,7 @@
 //! SQLite's WAL: header, frames, transactions, and where and why it ends.
 
-use wallaby::wal::format::{FRAME_HEADER_BYTES, WAL_HEADER_BYTES, frame_bytes, frame_offset};
-use wallaby::wal::{
+use wal::format::{FRAME_HEADER_BYTES, WAL_HEADER_BYTES, frame_bytes, frame_offset};
+use wal::{
     ByteOrder, Checksum, End, FrameHeader, PageHash, Salts, Stop, Transaction, WalError, WalHeader,
     Walker,
 };

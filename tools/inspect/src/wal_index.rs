@@ -1,11 +1,11 @@
 //! SQLite's WAL-index: its header, how far readers and checkpoints are, and which frame has which
 //! page.
 
-use wallaby::wal::index::{
+use wal::index::{
     BACKFILL_ATTEMPTED_OFFSET, BACKFILL_OFFSET, INDEX_HEADER_BYTES, READ_MARK_UNUSED, READ_MARKS,
     READ_MARKS_OFFSET, REGION_BYTES, Region, lookup, region_of_frame,
 };
-use wallaby::wal::{IndexHeader, PageNumber, PageSize, WalHeader};
+use wal::{IndexHeader, PageNumber, PageSize, WalHeader};
 
 use super::Shown;
 use super::output::{Printer, Row, Tone, Value};
@@ -196,6 +196,6 @@ impl WalIndex {
     }
 }
 
-fn verdict(error: Option<wallaby::wal::WalError>) -> String {
+fn verdict(error: Option<wal::WalError>) -> String {
     error.map_or_else(|| "sound".to_owned(), |error| error.to_string())
 }

@@ -1,5 +1,5 @@
 # When to look at a cluster, and when to wake somebody. What to do for each is in the manual:
-# `wallaby help watch`.
+# `wallaby help monitoring`.
 groups:
   - name: wallaby
     rules:

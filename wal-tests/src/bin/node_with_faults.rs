@@ -17,14 +17,14 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use node::{Node, NodeOptions};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use wal_tests::{faulty_vfs, halt, recorder};
-use wallaby::http::HttpOptions;
-use wallaby::node::{Node, NodeOptions};
+use wallaby_http::HttpOptions;
 
 fn main() -> std::process::ExitCode {
     faulty_vfs::register();
@@ -72,7 +72,7 @@ async fn serve() -> Result<(), Box<dyn std::error::Error>> {
     let stop = async move {
         terminate.recv().await;
     };
-    wallaby::http::serve(node.clone(), listener, HttpOptions::default(), stop).await?;
+    wallaby_http::serve(node.clone(), listener, HttpOptions::default(), stop).await?;
     node.close().await;
     Ok(())
 }
@@ -167,5 +167,5 @@ fn span(text: &str) -> Result<Duration, std::num::ParseIntError> {
 
 /// Every step of a transfer of the database is a line, so that tests can halt there.
 const LOGGED: &str = "info,openraft=off,quinn=warn,quinn_proto=warn,rustls=warn,\
-    wallaby::peers::image_receiver=trace,wallaby::peers::image_sender=trace,\
-    wallaby::replica::owner=debug,wallaby::replica::recovery=debug,wallaby::replica::spool=trace";
+    wallaby_node::peers::image_receiver=trace,wallaby_node::peers::image_sender=trace,\
+    wallaby_node::store::owner=debug,wallaby_node::store::recovery=debug,wallaby_node::store::spool=trace";

@@ -9,8 +9,8 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use node::{Error, Level, Node, NodeOptions, NodeStatus};
 use tokio::runtime::Runtime;
-use wallaby::node::{Error, Level, Node, NodeOptions, NodeStatus};
 
 use crate::links::{Links, Rule};
 use crate::ports;

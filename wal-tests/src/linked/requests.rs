@@ -3,11 +3,9 @@
 use std::sync::PoisonError;
 use std::time::Duration;
 
+use node::{Level, Node, ReadRequest, Refusal, Request, Served, Shape, Statement, WriteRequest};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
-use wallaby::node::{
-    Level, Node, ReadRequest, Refusal, Request, Served, Shape, Statement, WriteRequest,
-};
 
 use super::{LinkedCluster, PATIENCE, SharedNode};
 
@@ -59,7 +57,7 @@ impl LinkedCluster {
         let served = served.unwrap_or_else(|refusal| panic!("{sql:?} was refused: {refusal}"));
         assert_eq!(served.reply.error, None);
         for outcome in &served.reply.outcomes {
-            if let wallaby::node::Answer::Failed(why) = &outcome.answer {
+            if let node::Answer::Failed(why) = &outcome.answer {
                 panic!("{sql:?} failed: {why}");
             }
         }

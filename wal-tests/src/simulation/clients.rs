@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use wallaby::node::{
+use node::{
     Answer, Level, Parameter, ReadRequest, Refusal, Request, Served, Shape, Statement, Value,
     WriteKey, WriteRequest,
 };

@@ -4,11 +4,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use tokio::sync::{mpsc, oneshot};
-use wallaby::node::{
+use node::{
     ClusterKey, Node, NodeCounter, NodeOptions, NodeStatus, ReadRequest, Refusal, Served,
     WriteRequest,
 };
+use tokio::sync::{mpsc, oneshot};
 
 use super::disk::Disk;
 use super::events::Events;
@@ -74,7 +74,7 @@ impl Counts {
         };
         let counters = node.counters().all();
         let installs = NodeCounter::ImagesInstalled;
-        self.installs += counters[wallaby::node::Counted::place(installs)].value;
+        self.installs += counters[node::Counted::place(installs)].value;
         self.cut_off += status.log_cut_off;
         self.discarded += stage("Executed").saturating_sub(stage("Applied"));
     }

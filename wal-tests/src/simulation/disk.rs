@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use wallaby::raft::log::{File, Files};
+use raft::log::{File, Files};
 
 use super::threads;
 use crate::files::{FaultyFiles, Keep};

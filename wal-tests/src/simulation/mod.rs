@@ -18,7 +18,7 @@
 //!
 //! Not covered: threads change only where one waits, so races between instructions are not found;
 //! only the log loses what was not synced, all other files are found as they were written; HTTP is
-//! left out, requests go to [`Node`](wallaby::node::Node) directly; and nothing takes processor
+//! left out, requests go to [`Node`](node::Node) directly; and nothing takes processor
 //! time.
 
 pub mod clients;

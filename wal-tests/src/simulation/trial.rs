@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use wallaby::node::{Level, ReadRequest, Refusal, Served, Shape, WriteRequest};
+use node::{Level, ReadRequest, Refusal, Served, Shape, WriteRequest};
 
 use super::clients::{Book, Client, Counters, MARKS};
 use super::cluster::{Cluster, Counts};

@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use node::{Authority, Credentials, Level, Permission, Refusal, Shape, Value};
 use wal_tests::apart::simulated;
 use wal_tests::linked::{LinkedCluster, request};
-use wallaby::node::{Authority, Credentials, Level, Permission, Refusal, Shape, Value};
 
 const PATIENCE: Duration = Duration::from_secs(20);
 
@@ -128,7 +128,7 @@ fn each_write_of_a_batch_stands_for_itself_and_they_keep_their_order() {
             let served = cluster
                 .query(leader, Level::Strong, select, PATIENCE)
                 .unwrap();
-            let wallaby::node::Answer::Rows(rows) = &served.reply.outcomes[0].answer else {
+            let node::Answer::Rows(rows) = &served.reply.outcomes[0].answer else {
                 panic!("{served:?}");
             };
             assert_eq!(rows.values, [[Value::Text(b"abd".to_vec())]]);

@@ -9,19 +9,19 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use node::{Level, NodeOptions};
 use openraft::EntryPayload;
 use openraft::storage::{IOFlushed, RaftLogStorage};
+use raft::log::{Log, LogIdentity, LogOptions, RealFiles};
+use raft::{Entry, Member, Payload, log_id_of, position_of};
+use wal::{
+    ClusterId, CommitTime, DatabaseHash, Delta, DeltaHeader, DeltaWriter, Encoding, PageCount,
+    PageNumber, PageSize, Part, Position,
+};
 use wal_tests::apart::simulated;
 use wal_tests::linked::{LinkedCluster, PATIENCE};
 use wal_tests::links::Rule;
 use wal_tests::seed::{Random, seed};
-use wallaby::node::{Level, NodeOptions};
-use wallaby::raft::log::{Log, LogIdentity, LogOptions, RealFiles};
-use wallaby::raft::{Entry, Member, Payload, log_id_of, position_of};
-use wallaby::wal::{
-    ClusterId, CommitTime, DatabaseHash, Delta, DeltaHeader, DeltaWriter, Encoding, PageCount,
-    PageNumber, PageSize, Part, Position,
-};
 
 /// What an entry carries.
 type Content = EntryPayload<Payload, u64, Member>;

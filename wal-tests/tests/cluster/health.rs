@@ -3,10 +3,10 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
+use node::{Check, Problem, Severity};
 use wal_tests::apart::simulated;
 use wal_tests::linked::LinkedCluster;
 use wal_tests::links::Rule;
-use wallaby::node::{Check, Problem, Severity};
 
 /// The simulated time within which every node knows of a change.
 const PROPAGATION: Duration = Duration::from_secs(3);

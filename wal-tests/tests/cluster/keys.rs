@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use node::{Refusal, Served, Shape, WriteKey, WriteRequest};
 use wal_tests::apart::simulated;
 use wal_tests::linked::{LinkedCluster, PATIENCE, Pending, request};
 use wal_tests::seed::{Random, seed};
-use wallaby::node::{Refusal, Served, Shape, WriteKey, WriteRequest};
 
 const INSERT: &str = "INSERT INTO t VALUES(1) RETURNING rowid";
 
@@ -200,7 +200,7 @@ fn leaders_that_die_lose_nothing_and_have_nothing_done_twice() {
 #[test]
 fn a_node_that_received_the_database_knows_the_answers() {
     simulated(|| {
-        let tune = |options: &mut wallaby::node::NodeOptions| {
+        let tune = |options: &mut node::NodeOptions| {
             options.log_tail_bytes = 0;
             options.log_segment_bytes = 64 << 10;
             options.checkpoint_wal_bytes = 64 << 10;

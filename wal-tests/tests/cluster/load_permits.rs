@@ -4,11 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use node::{Authority, BackupForm, BackupRequest, Credentials, Node, Permission, Refusal, Served};
 use wal_tests::apart::simulated;
 use wal_tests::linked::LinkedCluster;
-use wallaby::node::{
-    Authority, BackupForm, BackupRequest, Credentials, Node, Permission, Refusal, Served,
-};
 
 /// Lets one user copy and load, until told otherwise.
 #[derive(Debug)]

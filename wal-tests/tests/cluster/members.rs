@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use node::{Level, MemberRole, Refusal};
 use wal_tests::apart::simulated;
 use wal_tests::linked::{LinkedCluster, PATIENCE};
 use wal_tests::links::Rule;
-use wallaby::node::{Level, MemberRole, Refusal};
 
 /// Waits until these nodes agree on the members; the leader counts as a voter.
 #[track_caller]

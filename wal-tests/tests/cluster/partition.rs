@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use node::{Level, MemberRole, NodeOptions, Refusal};
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use wal_tests::apart::simulated;
 use wal_tests::linked::{LinkedCluster, PATIENCE};
 use wal_tests::links::Rule;
 use wal_tests::seed::{Random, seed};
-use wallaby::node::{Level, MemberRole, NodeOptions, Refusal};
 
 use crate::writers::Writers;
 

@@ -4,10 +4,10 @@
 
 use std::time::Duration;
 
+use node::{NodeOptions, Refusal, Served};
 use wal_tests::apart::simulated;
 use wal_tests::linked::{LinkedCluster, PATIENCE, Pending};
 use wal_tests::seed::{Random, seed};
-use wallaby::node::{NodeOptions, Refusal, Served};
 
 /// Rows of a transaction, of 10 KiB each.
 const ROWS: i64 = 600;

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use node::{Answer, Level, ReadRequest, Refusal, Served, Shape, Value as Cell};
 use wal_tests::apart::simulated;
 use wal_tests::linked::{LinkedCluster, PATIENCE};
 use wal_tests::links::Rule;
-use wallaby::node::{Answer, Level, ReadRequest, Refusal, Served, Shape, Value as Cell};
 
 const READ: &str = "SELECT n FROM counter";
 

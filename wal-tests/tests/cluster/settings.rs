@@ -1,8 +1,8 @@
 //! What a client sets for the whole cluster.
 
+use node::Answer;
 use wal_tests::apart::simulated;
 use wal_tests::linked::{LinkedCluster, PATIENCE};
-use wallaby::node::Answer;
 
 /// Whether whoever leads refuses a row without a parent.
 fn is_enforced(cluster: &LinkedCluster) -> bool {

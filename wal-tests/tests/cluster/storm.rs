@@ -4,11 +4,11 @@
 
 use std::time::Duration;
 
+use node::NodeOptions;
 use wal_tests::apart::simulated;
 use wal_tests::linked::LinkedCluster;
 use wal_tests::links::Rule;
 use wal_tests::seed::{Random, seed};
-use wallaby::node::NodeOptions;
 
 use crate::writers::Writers;
 

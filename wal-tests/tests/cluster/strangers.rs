@@ -9,13 +9,13 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
+use node::files::Manifest;
+use raft::{Member, Membership, StoredMembership, log_id_of};
+use transport::{Endpoint, EndpointOptions, Priority, Security};
+use wal::{ClusterId, DatabaseHash, PageCount, PageSize, Position};
 use wal_tests::apart::simulated;
 use wal_tests::linked::LinkedCluster;
 use wal_tests::seed::{Random, seed};
-use wallaby::node::files::Manifest;
-use wallaby::raft::{Member, Membership, StoredMembership, log_id_of};
-use wallaby::transport::{Endpoint, EndpointOptions, Priority, Security};
-use wallaby::wal::{ClusterId, DatabaseHash, PageCount, PageSize, Position};
 
 /// The kinds of requests and streams; see `peers/wire.rs`.
 const VOTE: u8 = 1;

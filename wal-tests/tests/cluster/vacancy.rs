@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+use node::{Level, Refusal};
 use wal_tests::apart::simulated;
 use wal_tests::linked::{LinkedCluster, PATIENCE};
-use wallaby::node::{Level, Refusal};
 
 /// A cluster with a table, its leader and a node that does not lead.
 fn cluster() -> (LinkedCluster, usize, usize) {

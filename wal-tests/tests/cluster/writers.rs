@@ -4,12 +4,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use node::{Parameter, Refusal, Request, Served, Shape, Statement, Value, WriteRequest};
 use tokio::task::JoinHandle;
 use wal_tests::checker;
 use wal_tests::linked::{LinkedCluster, SharedNode, current};
 use wal_tests::seed::Random;
 use wal_tests::workload::{Attempt, Fate, History, TABLE};
-use wallaby::node::{Parameter, Refusal, Request, Served, Shape, Statement, Value, WriteRequest};
 
 /// Some writers, who write through all nodes until [`Self::finish`].
 pub(crate) struct Writers {

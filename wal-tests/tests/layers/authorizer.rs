@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use rusqlite::Connection;
+use sql::{Answer, Reply, Request, Shape, Statement, Writer, WriterOptions};
 use wal_tests::scratch;
-use wallaby::sql::{Answer, Reply, Request, Shape, Statement, Writer, WriterOptions};
 
 fn request(shape: Shape, sql: &str) -> Request {
     Request {
@@ -93,7 +93,7 @@ fn nothing_of_a_request_with_a_disallowed_pragma_runs() {
     let Answer::Rows(rows) = only(&replies[1]) else {
         panic!("rows expected");
     };
-    assert_eq!(rows.values, [[wallaby::sql::Value::Integer(0)]]);
+    assert_eq!(rows.values, [[sql::Value::Integer(0)]]);
 }
 
 #[test]
@@ -442,7 +442,7 @@ fn shadow_tables_are_written_by_their_modules_only() {
 
 #[test]
 fn the_list_of_databases_does_not_say_where_they_are() {
-    use wallaby::sql::Value;
+    use sql::Value;
 
     let texts = [
         "PRAGMA database_list",

@@ -6,14 +6,14 @@ use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use pages::{
+    AutoVacuum, Captured, Checkpoint, CommitVerdict, Database, DatabaseOptions, Gate, StartLock,
+};
 use rusqlite::{Connection, ErrorCode};
+use wal::{Delta, PageSize};
 use wal_tests::apart::end_of;
 use wal_tests::replica::{Replica, reader, redo};
 use wal_tests::scratch;
-use wallaby::pages::{
-    AutoVacuum, Captured, Checkpoint, CommitVerdict, Database, DatabaseOptions, Gate, StartLock,
-};
-use wallaby::wal::{Delta, PageSize};
 
 fn create(dir: &Path, options: DatabaseOptions) -> Replica {
     Replica::create(dir, PageSize::DEFAULT, AutoVacuum::None, options)
@@ -203,8 +203,8 @@ fn a_database_may_move_to_its_thread_and_an_image_to_many() {
     const fn sent<T: Send>() {}
     const fn shared<T: Sync>() {}
     sent::<Database>();
-    sent::<wallaby::pages::Image>();
-    shared::<wallaby::pages::Image>();
+    sent::<pages::Image>();
+    shared::<pages::Image>();
     let dir = scratch::in_memory();
     let mut node = create(dir.path(), DatabaseOptions::default());
     std::thread::spawn(move || {

@@ -4,9 +4,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use rusqlite::Connection;
+use sql::{Extensions, Script, build, dump};
 use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
-use wallaby::sql::{Extensions, Script, build, dump};
 
 /// A schema each, and how a row `{n}` gets in. What has no rows of its own comes after what it needs.
 const KINDS: [(&str, &str); 12] = [

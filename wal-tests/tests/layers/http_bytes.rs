@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use wallaby::http::nodes;
-use wallaby::http::response::{Envelope, Form, render};
-use wallaby::node::{Answer, MemberRole, MemberStatus, Outcome, Reply, Rows, Shape, Value};
+use node::{Answer, MemberRole, MemberStatus, Outcome, Reply, Rows, Shape, Value};
+use wallaby_http::encoding::response::{Envelope, Form, render};
+use wallaby_http::handlers::nodes;
 
 fn text(text: &str) -> Value {
     Value::Text(text.as_bytes().to_vec())

@@ -3,11 +3,13 @@
 
 use std::time::Duration;
 
+use node::{Level, Parameter, Statement, Value};
 use wal_tests::seed::{Random, seed};
-use wallaby::http::duration;
-use wallaby::http::parameters::{LevelAsked, ParameterError, Parameters};
-use wallaby::http::request::{RequestError, is_plain_text, parse_statements, plain_statement};
-use wallaby::node::{Level, Parameter, Statement, Value};
+use wallaby_http::encoding::duration;
+use wallaby_http::encoding::request::{
+    RequestError, is_plain_text, parse_statements, plain_statement,
+};
+use wallaby_http::server::parameters::{LevelAsked, ParameterError, Parameters};
 
 fn text(text: &str) -> Value {
     Value::Text(text.as_bytes().to_vec())

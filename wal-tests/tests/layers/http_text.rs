@@ -1,7 +1,7 @@
 //! Numbers, strings and dates as Go writes them, which is what rqlite's clients read.
 
 use wal_tests::seed::{Random, seed};
-use wallaby::http::{date, json};
+use wallaby_http::{encoding::date, encoding::json};
 
 fn number(value: f64) -> String {
     let mut out = Vec::new();

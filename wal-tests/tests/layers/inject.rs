@@ -7,12 +7,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use pages::{AutoVacuum, Change, Checkpoint, DatabaseOptions, Error};
 use rusqlite::Connection;
+use wal::{DatabaseHash, Delta, PageCount, PageSize, WalHeader, index};
 use wal_tests::replica::{Replica, both, reader, run, with_change};
 use wal_tests::scratch;
 use wal_tests::seed::Random;
-use wallaby::pages::{AutoVacuum, Change, Checkpoint, DatabaseOptions, Error};
-use wallaby::wal::{DatabaseHash, Delta, PageCount, PageSize, WalHeader, index};
 
 const WAIT: Duration = Duration::from_millis(2);
 
@@ -321,10 +321,10 @@ fn leave_half_written_tail(replica: &Replica, frames: u32) {
     let shm = format!("{}-shm", replica.path().display());
     // Again in other processes: closing the file in this one would drop SQLite's locks.
     let bytes = Command::new("cat").arg(&shm).output().unwrap().stdout;
-    let header = wallaby::wal::IndexHeader::parse_copies(&bytes).unwrap();
+    let header = wal::IndexHeader::parse_copies(&bytes).unwrap();
     let mut region: Box<index::Region> = Box::new(bytes[..index::REGION_BYTES].try_into().unwrap());
     for frame in header.frame_max + 1..=header.frame_max + frames {
-        let page = wallaby::wal::PageNumber::new(frame % 7 + 1).unwrap();
+        let page = wal::PageNumber::new(frame % 7 + 1).unwrap();
         index::append(&mut region, index::region_of_frame(frame), page).unwrap();
     }
     let of = format!("of={shm}");
@@ -440,7 +440,7 @@ fn an_image_stays_as_it_was_and_keeps_checkpoints_away() {
                 let mut page = vec![0; 1024];
                 (1..=image.page_count().0)
                     .map(|number| {
-                        let number = wallaby::wal::PageNumber::new(number).unwrap();
+                        let number = wal::PageNumber::new(number).unwrap();
                         image.read(number, &mut page).unwrap();
                         page.clone()
                     })
@@ -449,7 +449,7 @@ fn an_image_stays_as_it_was_and_keeps_checkpoints_away() {
             read.join().unwrap()
         });
         assert!(frozen == before);
-        let beyond = wallaby::wal::PageNumber::new(image.page_count().0 + 1).unwrap();
+        let beyond = wal::PageNumber::new(image.page_count().0 + 1).unwrap();
         assert!(image.read(beyond, &mut [0; 1024]).is_err());
         drop(image);
         assert!(node.checkpoint(Checkpoint::Passive).unwrap().complete);

@@ -5,16 +5,16 @@ use std::sync::Arc;
 use std::sync::mpsc;
 use std::time::Duration;
 
+use pages::limit_heap;
 use rusqlite::Connection;
-use wal_tests::apart::alone;
-use wal_tests::scratch;
-use wallaby::http::request::{RequestError, parse_statements};
-use wallaby::http::response::{Envelope, Form, Pieces, TooLong, render, render_within};
-use wallaby::pages::limit_heap;
-use wallaby::sql::{
+use sql::{
     Answer, Extensions, Interest, Limits, Outcome, Readers, ReadersOptions, Reply, Request, Rows,
     Shape, Statement, Value, Writer, WriterOptions,
 };
+use wal_tests::apart::alone;
+use wal_tests::scratch;
+use wallaby_http::encoding::request::{RequestError, parse_statements};
+use wallaby_http::encoding::response::{Envelope, Form, Pieces, TooLong, render, render_within};
 
 /// SQLite's memory in this test.
 const HEAP_BYTES: u64 = 96 << 20;

@@ -8,12 +8,12 @@ use super::log_model::{IDENTITY, Model, Op, SMALL, Session, entry, log_id, scrip
 use futures_util::TryStreamExt;
 use openraft::RaftLogReader;
 use openraft::storage::RaftLogStorage;
+use raft::log::{Files as _, Log, LogError, LogIdentity, LogOptions, RealFiles};
+use raft::{LogId, position_of};
+use wal::ClusterId;
 use wal_tests::files::{FaultyFiles, Keep};
 use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
-use wallaby::raft::log::{Files as _, Log, LogError, LogIdentity, LogOptions, RealFiles};
-use wallaby::raft::{LogId, position_of};
-use wallaby::wal::ClusterId;
 
 #[test]
 fn a_closed_log_is_found_as_it_was_left_on_a_real_disk() {

@@ -7,9 +7,9 @@
 
 use super::log_model::{Model, Op, SMALL, Session, entry, log_id, models, script};
 use openraft::storage::RaftLogStorage;
+use raft::log::LogOptions;
 use wal_tests::files::{Fault, FaultyFiles, Keep};
 use wal_tests::seed::{Random, seed};
-use wallaby::raft::log::LogOptions;
 
 /// Runs a script until its end or the first failing call. `pipelined` = acknowledgements are
 /// waited for only now and then, so that batches hold many records.

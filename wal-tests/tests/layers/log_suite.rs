@@ -9,9 +9,9 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, StorageError};
+use raft::log::{Log, RealFiles};
+use raft::{Applied, LogId, StoredMembership, TypeConfig};
 use wal_tests::scratch;
-use wallaby::raft::log::{Log, RealFiles};
-use wallaby::raft::{Applied, LogId, StoredMembership, TypeConfig};
 
 /// The least that openraft accepts as a state machine.
 #[derive(Clone, Default)]

@@ -7,14 +7,14 @@ use std::path::Path;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
+use pages::{AutoVacuum, Checkpoint, DatabaseOptions, Error, PageCheck, PagePlace};
+use sql::{
+    Extensions, Interest, Limits, Readers, ReadersOptions, Reply, Request, Shape, Statement, Unread,
+};
+use wal::{PageNumber, PageSize, Stored};
 use wal_tests::replica::{Replica, both, run};
 use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
-use wallaby::pages::{AutoVacuum, Checkpoint, DatabaseOptions, Error, PageCheck, PagePlace};
-use wallaby::sql::{
-    Extensions, Interest, Limits, Readers, ReadersOptions, Reply, Request, Shape, Statement, Unread,
-};
-use wallaby::wal::{PageNumber, PageSize, Stored};
 
 const ALL: &str = "SELECT sum(length(v)), sum(instr(v, 'z')) FROM t";
 

@@ -10,24 +10,22 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use node::{
+    Answer, Level, Node, NodeOptions, ReadRequest, Request, Shape, Statement, Value, WriteRequest,
+};
 use openraft::EntryPayload;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
+use pages::Record;
+use raft::codec::decode_membership;
+use raft::log::{Log, LogIdentity, LogOptions, RealFiles};
+use raft::{Entry, LeaderId, LogId, Member, Membership, Payload, TypeConfig, Vote, position_of};
 use tokio::runtime::Runtime;
-use wal_tests::scratch;
-use wallaby::node::{
-    Answer, Level, Node, NodeOptions, ReadRequest, Request, Shape, Statement, Value, WriteRequest,
-};
-use wallaby::pages::Record;
-use wallaby::raft::codec::decode_membership;
-use wallaby::raft::log::{Log, LogIdentity, LogOptions, RealFiles};
-use wallaby::raft::{
-    Entry, LeaderId, LogId, Member, Membership, Payload, TypeConfig, Vote, position_of,
-};
-use wallaby::wal::{
+use wal::{
     ClusterId, DatabaseHash, Delta, DeltaError, DeltaHeader, DeltaWriter, Encoding, PageHash,
     PageNumber, Part,
 };
+use wal_tests::scratch;
 
 /// The longest that anything may take.
 const PATIENCE: Duration = Duration::from_secs(60);

@@ -6,16 +6,16 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use pages::{
+    AutoVacuum, Change, Checkpoint, DatabaseOptions, Error, Installation, Record, Redo, StartLock,
+    genesis_page,
+};
 use rusqlite::{Connection, ErrorCode};
+use wal::{Delta, PageSize};
 use wal_tests::replica::{Replica, position, redo, with_change};
 use wal_tests::scratch;
 use wal_tests::seed::Random;
 use wal_tests::sql_workload::{Step, Workload};
-use wallaby::pages::{
-    AutoVacuum, Change, Checkpoint, DatabaseOptions, Error, Installation, Record, Redo, StartLock,
-    genesis_page,
-};
-use wallaby::wal::{Delta, PageSize};
 
 const PAGE_BYTES: usize = 1024;
 

@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::time::Duration;
 
+use pages::{AutoVacuum, Checkpoint, DatabaseOptions};
+use wal::PageSize;
 use wal_tests::replica::{Replica, both};
 use wal_tests::scratch;
-use wallaby::pages::{AutoVacuum, Checkpoint, DatabaseOptions};
-use wallaby::wal::PageSize;
 
 const WAIT: Duration = Duration::from_millis(2);
 

@@ -9,13 +9,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::sleep;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
+use archive::{ArchiveKey, Catalog, Store, Target};
+use wal::CommitTime;
 use wal_tests::client::{Client, Image, Outcome};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process::run;
 use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
-use wallaby::archive::{ArchiveKey, Catalog, Store, Target};
-use wallaby::wal::CommitTime;
 
 /// Tables, rows, everything anew, much at once.
 const HISTORY: [&str; 11] = [
@@ -138,7 +138,7 @@ fn every_state_comes_back_when_the_cluster_is_gone() {
     let store = store.with_key(Some(ArchiveKey::read(&key).unwrap()));
     let catalog = Catalog::load(&store).unwrap();
     let expect = |target: Target, then: &Then| {
-        let restored = wallaby::archive::restore(&catalog, None, target, &file, &mut |_| {});
+        let restored = archive::restore(&catalog, None, target, &file, &mut |_| {});
         let restored = restored.unwrap_or_else(|error| panic!("{target:?}: {error}"));
         assert!(fs::read(&file).unwrap() == then.image.bytes, "{target:?}");
         assert_eq!(restored.hash.to_string(), then.image.hash);

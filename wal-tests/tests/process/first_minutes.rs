@@ -59,7 +59,7 @@ fn settled(text: &str) -> Vec<String> {
 
 #[test]
 fn the_first_minutes_are_as_the_manual_says() {
-    let steps = steps(include_str!("../../../src/manual/start.md"));
+    let steps = steps(include_str!("../../../src/manual/quickstart.md"));
     assert!(steps.len() > 10, "the steps were found");
     let started = Started(scratch::on_disk());
     let dir = started.0.path();

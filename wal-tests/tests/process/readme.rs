@@ -26,17 +26,23 @@ impl Drop for Group {
     }
 }
 
-/// With a second package that names a program to be run, cargo asks which one is meant.
+/// `cargo run` and `cargo install --path .` need the root package to have exactly one program.
 #[test]
-fn cargo_run_is_the_server() {
-    let readme = readme();
-    assert!(readme.contains("\ncargo run --release -- demo\n"));
-    let output = programs::cargo(&["run", "--locked", "--quiet", "--", "version"]).output();
-    let output = output.unwrap();
-    let text = String::from_utf8_lossy(&output.stdout);
-    let errors = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{errors}");
-    assert!(text.to_lowercase().contains("wallaby"), "{text}");
+fn root_package_is_the_server() {
+    assert!(readme().contains("\ncargo run --release -- demo\n"));
+    let output = programs::cargo(&["metadata", "--no-deps", "--format-version=1"]).output();
+    let metadata: serde_json::Value = serde_json::from_slice(&output.unwrap().stdout).unwrap();
+    let packages = metadata["packages"].as_array().unwrap();
+    let root = packages.iter().find(|it| it["name"] == "wallaby").unwrap();
+    assert_eq!(
+        metadata["workspace_default_members"],
+        serde_json::json!([root["id"]])
+    );
+    let [target] = &root["targets"].as_array().unwrap()[..] else {
+        panic!("expected one target: {}", root["targets"]);
+    };
+    assert_eq!(target["name"], "wallaby");
+    assert_eq!(target["kind"], serde_json::json!(["bin"]));
 }
 
 #[test]

@@ -7,13 +7,13 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use pages::{Record, Redo, StartLock};
 use serde_json::Value;
+use wal::{PageHash, PageNumber};
 use wal_tests::client::Outcome;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::damage::{flip, log_file};
 use wal_tests::seed::{Random, seed};
-use wallaby::pages::{Record, Redo, StartLock};
-use wallaby::wal::{PageHash, PageNumber};
 
 const SAYS_SO: &str = "comes back under a fresh Raft id";
 

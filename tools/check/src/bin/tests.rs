@@ -3,7 +3,7 @@
 //! `cargo test-all kill reads::` runs those whose names contain one of these words; the name of a
 //! test is its program and its path, as in `process
 //! kill::a_log_keeps_what_its_record_does_not_cover`. `--sample` has the night's too, in short;
-//! `--night` everything at length, for `cargo night`.
+//! `--nightly` everything at length, for `cargo nightly`.
 //!
 //! Most tests wait for elections, time-outs and killed nodes and leave the processor idle: there
 //! are twice as many at once as the machine has processors, or `WAL_TESTS_AT_ONCE`. Those to which
@@ -26,18 +26,20 @@ use check::scratch::Scratch;
 use check::test::{Ended, Test};
 
 fn main() -> ExitCode {
-    let (flags, words): (Vec<String>, Vec<String>) =
+    let (mut flags, words): (Vec<String>, Vec<String>) =
         env::args().skip(1).partition(|word| word.starts_with('-'));
+    let with_mutants = flags.iter().any(|flag| flag == "--with-mutants");
+    flags.retain(|flag| flag != "--with-mutants");
     let length = match flags.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         [] => Length::Day,
         ["--sample"] => Length::Sample,
-        ["--night"] => Length::Night,
+        ["--nightly"] => Length::Night,
         _ => {
-            eprintln!("usage: cargo test-all [--sample | --night] [WORD ...]");
+            eprintln!("usage: cargo test-all [--sample | --nightly] [--with-mutants] [WORD ...]");
             return ExitCode::from(2);
         }
     };
-    match run_all(&words, length) {
+    match run_all(&words, length, with_mutants) {
         Ok(ended) => report(&ended.0, ended.1),
         Err(why) => {
             eprintln!("tests: {why}");
@@ -58,12 +60,16 @@ enum Length {
 }
 
 /// Builds and runs; what ended, and how long the tests took.
-fn run_all(words: &[String], length: Length) -> Result<(Vec<Ended>, f64), String> {
+fn run_all(
+    words: &[String],
+    length: Length,
+    with_mutants: bool,
+) -> Result<(Vec<Ended>, f64), String> {
     let is_root = fs::metadata("/proc/self").is_ok_and(|own| own.uid() == 0);
     if length == Length::Night && words.is_empty() && !is_root {
         return Err(
             "a whole night takes root, for its power cuts; name the tests to run \
-                    without: cargo test-all --night WORD"
+                    without: cargo test-all --nightly WORD"
                 .to_owned(),
         );
     }
@@ -75,7 +81,7 @@ fn run_all(words: &[String], length: Length) -> Result<(Vec<Ended>, f64), String
         }
         words.iter().any(|word| title.contains(word))
     };
-    let (server, programs) = programs::build_all()?;
+    let (server, programs) = programs::build_all(with_mutants)?;
     let mut tests = Vec::new();
     for program in programs {
         if length != Length::Day || program.name != NIGHT {
@@ -220,7 +226,7 @@ const TIMES: &str = "target/tests.tsv";
 const PATIENCE: Duration = Duration::from_secs(600);
 const PATIENCE_AT_NIGHT: Duration = Duration::from_secs(8 * 3600);
 /// The program of tests that take long.
-const NIGHT: &str = "night";
+const NIGHT: &str = "nightly";
 /// Tests that compute much, on simulated time or without threads that wait for each other, by the
 /// beginning of their titles. No other may run behind: a thread stands still for seconds there.
 const CLOCKLESS: [&str; 5] = [
@@ -264,10 +270,10 @@ const SIZES: [(&str, &str); 20] = [
 /// installed, which takes longer than any test. The clients of three other languages are in every
 /// run.
 const AT_NIGHT: [&str; 5] = [
-    "night applications::",
-    "night archive::litestream",
-    "night archive_faults::",
-    "night clouds::",
+    "nightly applications::",
+    "nightly archive::litestream",
+    "nightly archive_faults::",
+    "nightly clouds::",
     "process clients::the_rust_client_works",
 ];
 /// Begun first, so that none of them is alone at the end.

@@ -18,7 +18,7 @@
 use std::fmt;
 use std::ops::Range;
 
-use wallaby::wal::PageNumber;
+use wal::PageNumber;
 
 use super::header::HEADER_BYTES;
 use super::{u16_at, u32_at, varint};

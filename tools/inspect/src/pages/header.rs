@@ -1,7 +1,7 @@
 //! The first 100 bytes of a database ("The Database Header").
 
-use wallaby::sql::MAGIC;
-use wallaby::wal::{PageCount, PageNumber, PageSize};
+use sql::MAGIC;
+use wal::{PageCount, PageNumber, PageSize};
 
 use super::{u16_at, u32_at};
 

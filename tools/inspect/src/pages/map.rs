@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use wallaby::wal::PageNumber;
+use wal::PageNumber;
 
 use super::{
     BtreeKind, BtreePage, Cell, Column, DatabaseHeader, Encoding, Pages, columns, u32_at,

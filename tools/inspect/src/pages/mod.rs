@@ -9,7 +9,7 @@ mod header;
 mod map;
 mod payload;
 
-use wallaby::wal::{PageCount, PageNumber, PageSize};
+use wal::{PageCount, PageNumber, PageSize};
 
 pub use btree::{BtreeKind, BtreePage, Cell, PageFault};
 pub use header::{DatabaseHeader, Encoding};

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use wallaby::wal::PageNumber;
+use wal::PageNumber;
 
 use super::{BtreePage, Cell, Encoding, Pages, u32_at, varint};
 

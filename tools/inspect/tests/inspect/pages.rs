@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use inspect::pages::{BtreePage, Column, Map, Pages, Role, columns, map, whole_payload};
 use rusqlite::Connection;
 use rusqlite::types::Value;
+use wal::{PageCount, PageNumber, PageSize};
 use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
-use wallaby::wal::{PageCount, PageNumber, PageSize};
 
 /// A database in memory, as bytes.
 struct Bytes(Vec<u8>, PageSize);

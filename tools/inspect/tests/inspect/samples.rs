@@ -3,13 +3,13 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use node::files::Manifest;
+use raft::StoredMembership;
 use rusqlite::Connection;
 use serde_json::json;
+use wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize, Position};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::scratch;
-use wallaby::node::files::Manifest;
-use wallaby::raft::StoredMembership;
-use wallaby::wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize, Position};
 
 /// Where the samples are, from the directory in which cargo runs tests.
 pub(crate) const SAMPLES: &str = "tests/inspect/samples";

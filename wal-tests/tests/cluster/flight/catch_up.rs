@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use node::{NodeOptions, Shape, WriteRequest};
 use wal_tests::apart::simulated;
 use wal_tests::linked::{LinkedCluster, PATIENCE, request};
 use wal_tests::links::Rule;
-use wallaby::node::{NodeOptions, Shape, WriteRequest};
 
 use crate::flight::fixture::{count, others, three, unhurried};
 

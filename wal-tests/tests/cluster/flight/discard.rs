@@ -3,13 +3,13 @@
 use std::ffi::{c_char, c_int};
 use std::time::Duration;
 
+use node::{Refusal, Served};
 use rusqlite::auto_extension::{init_auto_extension, register_auto_extension};
 use rusqlite::ffi;
 use rusqlite::functions::FunctionFlags;
 use wal_tests::apart::simulated;
 use wal_tests::linked::{LinkedCluster, PATIENCE};
 use wal_tests::links::Rule;
-use wallaby::node::{Refusal, Served};
 
 use crate::flight::fixture::{assert_unknown, count, others, three, unhurried};
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use node::{Answer, Level, NodeOptions, Refusal, Served, Value};
 use wal_tests::linked::{LinkedCluster, PATIENCE};
-use wallaby::node::{Answer, Level, NodeOptions, Refusal, Served, Value};
 
 /// An election time-out, and with it a lease, that is long enough to execute a group after the
 /// links were cut even if the machine is busy: without its lease a leader appends nothing.

@@ -1,9 +1,9 @@
 //! Entries of the same term that come between a group and its fate, and must leave it alone.
 
+use node::Level;
 use wal_tests::apart::simulated;
 use wal_tests::linked::{LinkedCluster, PATIENCE};
 use wal_tests::links::Rule;
-use wallaby::node::Level;
 
 use crate::flight::fixture::{count, others, stable, texts};
 

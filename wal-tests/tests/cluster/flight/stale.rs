@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use node::{Answer, Level, Refusal, Served};
 use wal_tests::apart::simulated;
 use wal_tests::linked::{LinkedCluster, PATIENCE, Pending};
 use wal_tests::links::Rule;
-use wallaby::node::{Answer, Level, Refusal, Served};
 
 use crate::flight::fixture::{assert_unknown, others, read, texts, three, unhurried};
 

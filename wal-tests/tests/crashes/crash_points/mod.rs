@@ -139,11 +139,8 @@ impl Bench {
         let dir = self.write(image);
         let recording = recorder::watch(&dir, fault);
         let options = tale.options(dir.clone());
-        let recover = || {
-            self.runtime
-                .block_on(wallaby::node::recover_offline(&options))
-        };
-        let close = |offline: Option<wallaby::node::Offline>| {
+        let recover = || self.runtime.block_on(node::recover_offline(&options));
+        let close = |offline: Option<node::Offline>| {
             offline.iter().for_each(|offline| offline.log.close());
         };
         let recovered = catch_unwind(AssertUnwindSafe(|| recover().map(close)));

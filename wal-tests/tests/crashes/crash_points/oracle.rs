@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use node::{NodeOptions, Offline, recover_offline};
 use openraft::EntryPayload;
+use pages::Record;
+use raft::codec::decode_membership;
+use raft::{Membership, position_of};
 use rusqlite::{Connection, OpenFlags};
-use wallaby::node::{NodeOptions, Offline, recover_offline};
-use wallaby::pages::Record;
-use wallaby::raft::codec::decode_membership;
-use wallaby::raft::{Membership, position_of};
-use wallaby::wal::{DatabaseHash, Delta, DeltaError, PageHash, PageNumber, PageSize, Position};
+use wal::{DatabaseHash, Delta, DeltaError, PageHash, PageNumber, PageSize, Position};
 
 /// What a node may and must have at some moment of a story.
 #[derive(Clone, Debug, Default)]

@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use node::NodeOptions;
 use rusqlite::Connection;
+use wal::DatabaseHash;
 use wal_tests::client::{Client, Outcome};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::raw;
 use wal_tests::scratch;
 use wal_tests::trace::{self, Event};
-use wallaby::node::NodeOptions;
-use wallaby::wal::DatabaseHash;
 
 use crate::crash_points::oracle::{Expectation, Hashes};
 

@@ -5,11 +5,11 @@ use std::fs;
 use std::path::Path;
 
 use bytes::Bytes;
-use wal_tests::seed::{Random, seed};
-use wallaby::wal::{
+use wal::{
     ClusterId, CommitTime, DatabaseHash, Delta, DeltaError, DeltaHeader, DeltaWriter, Encoding,
     PageCount, PageNumber, Part, Position,
 };
+use wal_tests::seed::{Random, seed};
 
 use super::{page_sizes, size};
 

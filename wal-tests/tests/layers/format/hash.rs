@@ -1,6 +1,6 @@
 //! The database hash tells apart what sums of checksums confuse.
 
-use wallaby::wal::{DatabaseHash, PageHash, PageNumber};
+use wal::{DatabaseHash, PageHash, PageNumber};
 
 fn page(number: u32) -> PageNumber {
     PageNumber::new(number).unwrap()

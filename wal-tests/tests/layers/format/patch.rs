@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use rusqlite::Connection;
+use wal::patch::{self, PAGES_MAX};
+use wal::{PageNumber, PageSize, Transactions};
 use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
-use wallaby::wal::patch::{self, PAGES_MAX};
-use wallaby::wal::{PageNumber, PageSize, Transactions};
 
 /// Stores and applies; the bytes that it took.
 fn round_trip(pages: &[(Vec<u8>, Vec<u8>)]) -> usize {

@@ -7,8 +7,8 @@ use std::sync::OnceLock;
 
 use rusqlite::ffi::{self, sqlite3_file, sqlite3_int64, sqlite3_io_methods, sqlite3_vfs};
 use rusqlite::{Connection, OpenFlags};
+use sql::{Answer, Reply, Request, Shape, SqlCommit, Statement, Writer};
 use wal_tests::scratch;
-use wallaby::sql::{Answer, Reply, Request, Shape, SqlCommit, Statement, Writer};
 
 thread_local! {
     /// The syncs of a WAL that still succeed; below zero: all of them.

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rusqlite::Connection;
-use wal_tests::scratch;
-use wallaby::sql::{
+use sql::{
     Answer, Reply, Request, Rows, Shape, SqlCommit, Statement, Value, Writer, WriterOptions,
 };
+use wal_tests::scratch;
 
 /// A writer on a database of its own. The order matters: statements go before their connection.
 pub(crate) struct Fixture {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use rusqlite::Connection;
-use wallaby::sql::{Interest, Request, Shape};
+use sql::{Interest, Request, Shape};
 
 use crate::group::fixture::{FOO, Fixture, answers, execute, statement, transaction, written};
 

@@ -1,7 +1,7 @@
 //! What one request leaves to the next: its rows, and the counters of the node.
 
 use super::fixture::patient;
-use wallaby::sql::{Reply, Request, Shape, Value, WriterOptions};
+use sql::{Reply, Request, Shape, Value, WriterOptions};
 
 use crate::group::fixture::{
     FOO, Fixture, answers, execute, failed, killable, only, transaction, written,

@@ -4,7 +4,7 @@ use super::fixture::patient;
 use std::sync::Arc;
 use std::time::Duration;
 
-use wallaby::sql::{Answer, Limits, Request, Shape, Writer, WriterOptions};
+use sql::{Answer, Limits, Request, Shape, Writer, WriterOptions};
 
 use crate::group::fixture::{
     FOO, Fixture, answers, execute, failed, killable, only, statement, transaction, written,

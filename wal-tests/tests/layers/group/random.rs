@@ -3,9 +3,9 @@
 use super::fixture::patient;
 use rusqlite::Connection;
 use rusqlite::types::ValueRef;
+use sql::{Answer, Request, Shape, SqlCommit, Statement, Value, Writer, WriterOptions};
 use wal_tests::scratch;
 use wal_tests::seed::Random;
-use wallaby::sql::{Answer, Request, Shape, SqlCommit, Statement, Value, Writer, WriterOptions};
 
 const SCHEMA: &str = "
     CREATE TABLE t (id INTEGER PRIMARY KEY, u INTEGER UNIQUE, v TEXT CHECK (v <> 'bad'));
@@ -302,7 +302,7 @@ impl Oracle {
             }
             answer = Some(if wants_rows {
                 let columns = statement.column_names().map(str::to_owned).collect();
-                Answer::Rows(wallaby::sql::Rows {
+                Answer::Rows(sql::Rows {
                     columns,
                     types: Vec::new(),
                     declared: Vec::new(),

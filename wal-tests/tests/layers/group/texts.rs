@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use wallaby::sql::{Answer, Parameter, Reply, Request, Rows, Shape, Statement, Value};
+use sql::{Answer, Parameter, Reply, Request, Rows, Shape, Statement, Value};
 
 use crate::group::fixture::{
     FOO, Fixture, answers, execute, failed, only, text, transaction, written,

@@ -6,7 +6,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use rusqlite::functions::FunctionFlags;
-use wallaby::sql::{Interest, Request};
+use sql::{Interest, Request};
 
 use crate::group::fixture::{FOO, Fixture, answers, execute, written};
 

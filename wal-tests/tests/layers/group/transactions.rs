@@ -1,7 +1,7 @@
 //! Transactions that clients open themselves: in one text, over the texts of a request, and never
 //! beyond it.
 
-use wallaby::sql::{Answer, Reply, Request, Value};
+use sql::{Answer, Reply, Request, Value};
 
 use crate::group::fixture::{
     FOO, Fixture, answers, execute, failed, killable, only, transaction, written,

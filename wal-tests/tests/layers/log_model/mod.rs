@@ -9,14 +9,12 @@ use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 use openraft::type_config::alias::OneshotReceiverOf;
 use openraft::{EntryPayload, RaftLogReader};
+use raft::log::{Files, Log, LogError, LogIdentity, LogOptions};
+use raft::{Entry, LeaderId, LogId, Member, Membership, Payload, TypeConfig, Vote, position_of};
 use tokio::runtime::{Builder, Runtime};
+use wal::ClusterId;
 use wal_tests::files::FaultyFiles;
 use wal_tests::seed::Random;
-use wallaby::raft::log::{Files, Log, LogError, LogIdentity, LogOptions};
-use wallaby::raft::{
-    Entry, LeaderId, LogId, Member, Membership, Payload, TypeConfig, Vote, position_of,
-};
-use wallaby::wal::ClusterId;
 
 pub(crate) const IDENTITY: LogIdentity = LogIdentity {
     cluster: ClusterId(0xc1),

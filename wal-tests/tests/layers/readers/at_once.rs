@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use rusqlite::Connection;
-use wallaby::sql::{Interest, Value};
+use sql::{Interest, Value};
 
 use super::{counting, fixture, single};
 

@@ -7,7 +7,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use rusqlite::Connection;
-use wallaby::sql::{
+use sql::{
     Answer, Extensions, Full, Interest, Limits, Parameter, Readers, ReadersOptions, Reply, Request,
     Shape, Statement, Value,
 };

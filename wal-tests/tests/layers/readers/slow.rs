@@ -3,7 +3,7 @@
 use std::sync::mpsc;
 use std::time::Duration;
 
-use wallaby::sql::{Full, Interest, Reply, Value};
+use sql::{Full, Interest, Reply, Value};
 
 use super::{ENDLESS, Fixture, counting, failed, fixture, query, single};
 

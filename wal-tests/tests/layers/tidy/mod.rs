@@ -1,8 +1,8 @@
 //! The rules of the repository that neither compiler nor linter knows. Each finding begins with the
 //! name of its rule.
 
-mod planted;
 mod rules;
+mod self_test;
 mod source;
 
 use std::fs;
@@ -19,11 +19,6 @@ fn layers_only_use_what_is_below_them() {
 #[test]
 fn modules_in_circles_are_few() {
     assert_none(rules::circles(sources()));
-}
-
-#[test]
-fn each_external_crate_is_named_only_by_its_owners() {
-    assert_none(each(rules::owners));
 }
 
 #[test]

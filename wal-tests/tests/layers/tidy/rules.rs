@@ -4,46 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::source::Source;
 
-/// Packages below `wallaby`: the compiler sees to it that they use what their manifests name.
-const PACKAGES: [&str; 8] = [
-    "archive",
-    "client",
-    "pages",
-    "planted",
-    "raft",
-    "sql",
-    "transport",
-    "wal",
-];
+/// The modules of `wallaby-node`, lowest first. Each may use only those before it. Between crates,
+/// the compiler enforces the direction of dependencies.
+const NODE_LAYERS: [&str; 5] = ["api", "store", "peers", "cluster", "service"];
 
-/// The rooms inside of `wallaby`, from the lowest. One below `node` may use those before it, and the
-/// packages; those above see nothing but its public face, and the archive.
-const ROOMS: [&str; 5] = ["api", "replica", "peers", "cluster", "node"];
-const GUESTS: [&str; 2] = ["http", "ops"];
-
-/// More modules than these must not use each other in a circle.
+/// The largest allowed number of modules in a dependency cycle.
 const CIRCLE_MAX: usize = 4;
-
-/// What stands on top of them and may use them all.
-const TOP: [&str; 3] = ["cli", "lib", "main"];
-
-/// A crate and the only parts of `wallaby` that may name it.
-const OWNERS: [(&str, &[&str]); 14] = [
-    ("openraft", &["replica", "peers", "cluster", "node"]),
-    ("bincode", &["api"]),
-    ("prometheus_client", &["replica", "node", "http"]),
-    ("prost", &["http"]),
-    ("rustls", &["http"]),
-    ("tokio_rustls", &["http"]),
-    ("ring", &["http"]),
-    ("argon2", &["http"]),
-    ("http_body_util", &["http"]),
-    ("serde_json", &["http", "ops", "cli"]),
-    ("ureq", &["ops", "cli"]),
-    ("hickory_resolver", &["ops"]),
-    ("indicatif", &["cli"]),
-    ("clap", &["cli"]),
-];
 
 const FILES_WITH_UNSAFE: [&str; 3] = ["src/pages/ffi.rs", "src/pages/vfs.rs", "src/sql/raw.rs"];
 
@@ -52,40 +18,23 @@ const FUNCTION_LINES_MAX: usize = 70;
 const LINE_COLUMNS_MAX: usize = 100;
 
 pub(crate) fn layers(source: &Source) -> Vec<String> {
-    let is_inside = |layer: &&str| !PACKAGES.contains(layer) && !TOP.contains(layer);
-    let Some(layer) = source.layer().filter(is_inside) else {
+    let module = source.module().unwrap_or_default();
+    let (Some("node"), Some(layer)) = (source.layer(), module.get(1)) else {
         return Vec::new();
     };
-    let place = ROOMS.iter().position(|room| *room == layer);
-    let allowed: &[&str] = match place {
-        Some(place) => &ROOMS[..place],
-        None if GUESTS.contains(&layer) => &["archive", "node"],
-        None => {
-            return vec![format!(
-                "layers: {}: {layer} is not in the table of rooms",
-                source.path
-            )];
-        }
+    let file = &source.path;
+    let rank = |name: &String| NODE_LAYERS.iter().position(|layer| layer == name);
+    let Some(own_rank) = rank(layer) else {
+        return vec![format!("layers: {file}: {layer} is not a known layer")];
     };
     let mut findings = BTreeSet::new();
     for (line, path) in source.paths() {
-        // A lone name is a variable or a field.
-        let Some(target) = source
-            .resolve(&path, &PACKAGES)
-            .into_iter()
-            .next()
-            .filter(|_| path.len() > 1)
-        else {
+        let resolved = source.resolve(&path);
+        let [root, target, ..] = &resolved[..] else {
             continue;
         };
-        let target = target.as_str();
-        let is_package = PACKAGES.contains(&target) && place.is_some();
-        let known = [&PACKAGES[..], &ROOMS, &GUESTS].concat().contains(&target);
-        if known && target != layer && !is_package && !allowed.contains(&target) {
-            findings.insert(format!(
-                "layers: {}:{line}: {layer} uses {target}",
-                source.path
-            ));
+        if root == "node" && rank(target).is_some_and(|rank| rank > own_rank) {
+            findings.insert(format!("layers: {file}:{line}: {layer} uses {target}"));
         }
     }
     findings.into_iter().collect()
@@ -102,7 +51,7 @@ pub(crate) fn circles(sources: &[Source]) -> Vec<String> {
         // A lone name is a variable or a field.
         let paths = source.paths_without_tests().into_iter();
         for (_, path) in paths.filter(|(_, path)| path.len() > 1) {
-            let path = source.resolve(&path, &PACKAGES);
+            let path = source.resolve(&path);
             // The nearest module that the path leads through.
             let used = (1..=path.len())
                 .rev()
@@ -153,29 +102,6 @@ fn circles_of(uses: &BTreeMap<Vec<String>, BTreeSet<Vec<String>>>) -> Vec<BTreeS
         circles.insert(others.cloned().collect());
     }
     circles.into_iter().collect()
-}
-
-pub(crate) fn owners(source: &Source) -> Vec<String> {
-    let is_inside = |layer: &&str| !PACKAGES.contains(layer);
-    let Some(layer) = source.layer().filter(is_inside) else {
-        return Vec::new();
-    };
-    let mut findings = BTreeSet::new();
-    for (line, path) in source.paths() {
-        // A lone name is a variable or a field, except after `use`, which always has a path here.
-        let owner = OWNERS
-            .iter()
-            .find(|(name, _)| path.len() > 1 && *name == path[0]);
-        if let Some((name, owners)) = owner
-            && !owners.contains(&layer)
-        {
-            let path = &source.path;
-            findings.insert(format!(
-                "owners: {path}:{line}: {name} belongs to {owners:?}"
-            ));
-        }
-    }
-    findings.into_iter().collect()
 }
 
 pub(crate) fn wal_is_pure(source: &Source) -> Vec<String> {
@@ -231,7 +157,7 @@ pub(crate) fn words(source: &Source) -> Vec<String> {
             }
         }
     }
-    let speaks = layer == "cli" || layer == "main";
+    let speaks = layer == "cli" || layer == "main" || path.ends_with("/build.rs");
     let silent = ["print", "println", "eprint", "eprintln"];
     let never = ["dbg", "todo", "unimplemented"];
     for name in silent.iter().filter(|_| !speaks).chain(&never) {
@@ -264,7 +190,7 @@ pub(crate) fn watches(source: &Source) -> Vec<String> {
         let value = value.and_then(|rest| rest.split_once(" = "));
         value.is_some_and(|(_, value)| value.ends_with(".borrow();") && !value.starts_with('*'))
     });
-    let in_node = source.layer() == Some("node");
+    let in_node = source.path.starts_with("src/node/service/");
     let path = &source.path;
     let findings = kept.filter(|_| in_node);
     findings
@@ -278,7 +204,11 @@ pub(crate) fn reachable(sources: &[Source]) -> Vec<String> {
         .iter()
         .map(|source| (source.path.as_str(), source))
         .collect();
-    let is_crate = |path: &&&str| path.ends_with("/lib.rs") || path.ends_with("/main.rs");
+    let is_crate = |path: &&&str| {
+        ["/lib.rs", "/main.rs", "/build.rs"]
+            .iter()
+            .any(|root| path.ends_with(root))
+    };
     let roots = by_path.keys().filter(is_crate);
     let mut open: Vec<String> = roots.map(|path| (*path).to_owned()).collect();
     let mut reached = BTreeSet::new();

@@ -41,15 +41,12 @@ impl Source {
         Some(names)
     }
 
-    /// A path of this file from `src` on, as far as it says itself where it begins. `packages` are
-    /// crates of their own.
-    pub(crate) fn resolve(&self, path: &[String], packages: &[&str]) -> Vec<String> {
+    /// Makes a path that starts with `crate`, `self` or `super` relative to `src`.
+    pub(crate) fn resolve(&self, path: &[String]) -> Vec<String> {
         let own = self.module().unwrap_or_default();
-        let root = own.iter().take(1);
-        let root: Vec<String> = root
-            .filter(|name| packages.contains(&name.as_str()))
-            .cloned()
-            .collect();
+        // `cli` is a module of the root crate; every other directory is a crate.
+        let root = own.iter().take(1).filter(|name| *name != "cli");
+        let root: Vec<String> = root.cloned().collect();
         let (around, rest) = match path.first().map(String::as_str) {
             Some("crate") => (root, &path[1..]),
             Some("self") => (own, &path[1..]),

@@ -2,8 +2,8 @@
 
 use std::os::unix::fs::PermissionsExt;
 
+use transport::{ClusterKey, Security, TransportError};
 use wal_tests::scratch;
-use wallaby::transport::{ClusterKey, Security, TransportError};
 
 #[test]
 fn the_text_of_a_key_round_trips_and_every_change_of_a_character_is_refused() {

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use wallaby::transport::{FRAME_BYTES_MAX, PeerIdentity, Priority, Security, TransportError};
+use transport::{FRAME_BYTES_MAX, PeerIdentity, Priority, Security, TransportError};
 
 use crate::transport::probe::{
     ALICE, BOB, BREAK_OFF, CLUSTER, ECHO, ECHO_STREAM, HANG, PATIENCE, UNREAD_STREAM, echo, key,

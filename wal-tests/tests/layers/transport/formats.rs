@@ -1,12 +1,12 @@
 //! What travels: frames and the hello. Golden bytes, and every damage.
 
 use bytes::Bytes;
-use wal_tests::seed::{Random, seed};
-use wallaby::transport::{
+use transport::{
     Decoder, FRAME_HEADER_BYTES, Frame, Header, Hello, HelloReply, HelloVerdict, Priority,
     Progress, Role, TransportError, encode_header,
 };
-use wallaby::wal::ClusterId;
+use wal::ClusterId;
+use wal_tests::seed::{Random, seed};
 
 fn frame_bytes(role: Role, kind: u8, priority: Priority, payload: &[u8], number: u64) -> Vec<u8> {
     let header = Header {

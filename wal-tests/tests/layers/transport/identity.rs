@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 
 use bytes::Bytes;
-use wallaby::transport::{Endpoint, EndpointOptions, Peer, Priority, Security, TransportError};
+use transport::{Endpoint, EndpointOptions, Peer, Priority, Security, TransportError};
 
 use crate::transport::probe::{
     ALICE, BOB, CLUSTER, ECHO_STREAM, OTHER_CLUSTER, echo, key, options, serving,

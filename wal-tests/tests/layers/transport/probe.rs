@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::Semaphore;
-use wallaby::transport::{
+use transport::{
     BoxFuture, ClusterKey, Endpoint, EndpointOptions, FrameReader, FrameWriter, Handler, Peer,
     PeerIdentity, Priority, Security, TransportError,
 };
-use wallaby::wal::ClusterId;
+use wal::ClusterId;
 
 pub(crate) const ALICE: u64 = 0xa11ce;
 pub(crate) const BOB: u64 = 0xb0b;

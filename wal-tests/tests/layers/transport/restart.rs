@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use transport::{Endpoint, EndpointOptions, Priority, Security, TransportError};
 use wal_tests::links::{Links, Rule};
-use wallaby::transport::{Endpoint, EndpointOptions, Priority, Security, TransportError};
 
 use crate::transport::probe::{
     ALICE, BOB, ECHO, ECHO_STREAM, HANG, PATIENCE, Probe, Witness, echo, key, options, serving,

@@ -3,11 +3,11 @@
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 
+use pages::{AutoVacuum, Checkpoint, Database, DatabaseOptions, PagePlace};
+use wal::PageSize;
 use wal_tests::replica::Replica;
 use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
-use wallaby::pages::{AutoVacuum, Checkpoint, Database, DatabaseOptions, PagePlace};
-use wallaby::wal::PageSize;
 
 const FRAME_BYTES: u64 = 24 + 4096;
 const PIECE: u32 = 32;

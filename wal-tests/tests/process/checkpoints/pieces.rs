@@ -6,14 +6,14 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use pages::{AutoVacuum, Checkpoint, DatabaseOptions, Error, Record, RecordDraft};
 use rusqlite::Connection;
 use rusqlite::types::Value;
+use wal::{Delta, PageSize};
 use wal_tests::replica::{Replica, position, reader, redo};
 use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
 use wal_tests::sql_workload::{Step, Workload};
-use wallaby::pages::{AutoVacuum, Checkpoint, DatabaseOptions, Error, Record, RecordDraft};
-use wallaby::wal::{Delta, PageSize};
 
 const STEPS: usize = 60;
 const SEEDS: u64 = 4;

@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
+use archive::timestamp;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde_json::json;
 use wal_tests::client::Outcome;
@@ -11,7 +12,6 @@ use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::installed::copy;
 use wal_tests::process::run;
 use wal_tests::scratch;
-use wallaby::archive::timestamp;
 
 pub(super) struct Archive {
     dir: scratch::Dir,

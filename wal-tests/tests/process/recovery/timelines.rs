@@ -2,10 +2,10 @@
 
 use std::fs;
 
+use archive::{Store, Tag, TagKind};
+use wal::ClusterId;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process::run;
-use wallaby::archive::{Store, Tag, TagKind};
-use wallaby::wal::ClusterId;
 
 use super::fixture::{
     Archive, assert_contains, insert, kill_all, now, printed, rows, start, timeline, wait_healthy,

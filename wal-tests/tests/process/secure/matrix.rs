@@ -3,10 +3,10 @@
 
 use std::collections::BTreeSet;
 
+use node::Permission;
 use serde_json::{Value, json};
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wallaby::http::routes::{ROUTES, Route};
-use wallaby::node::Permission;
+use wallaby_http::server::routes::{ROUTES, Route};
 
 use crate::secure::raw::{Raw, basic, call};
 use crate::secure::users::{UsersFile, as_user, user};

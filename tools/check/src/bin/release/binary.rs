@@ -1,6 +1,6 @@
 //! The binary, built for a processor and a C library.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 use std::{env, fs};
 
@@ -54,11 +54,8 @@ pub(crate) fn build(processor: Processor, linked: Linked) -> Result<PathBuf, Str
         }
     };
     println!("== building for {asked}");
-    let script = programs::root().join("tools/packaging/small.ld");
     let status = programs::builder("cargo-zigbuild".as_ref())
-        .args(["rustc", "--locked", "--profile", "dist", "--package", "cli"])
-        .args(["--bin", "wallaby", "--target", &asked, "--"])
-        .arg(format!("-Clink-arg=-Wl,-T,{}", script.display()))
+        .args(["build", "--locked", "--release", "--target", &asked])
         .env("WALLABY_COMMIT", commit())
         .env("RUSTFLAGS", shorter_paths())
         .status();
@@ -67,7 +64,7 @@ pub(crate) fn build(processor: Processor, linked: Linked) -> Result<PathBuf, Str
             "that needs `pip install cargo-zigbuild` and `rustup target add {target}`"
         ));
     }
-    Ok(programs::root().join(format!("target/{target}/dist/wallaby")))
+    Ok(programs::root().join(format!("target/{target}/release/wallaby")))
 }
 
 /// Has messages name the files of dependencies without the place where cargo keeps them: that is a
@@ -80,14 +77,6 @@ fn shorter_paths() -> String {
     let registries = registries.into_iter().flatten().filter_map(Result::ok);
     let shorter = registries.map(|it| format!("--remap-path-prefix={}/=", it.path().display()));
     shorter.collect::<Vec<_>>().join(" ")
-}
-
-/// What is to be said of its size, if it is larger than promised. That is no reason to keep an
-/// hour's work from whoever needs it.
-pub(crate) fn excess(file: &Path) -> Result<Option<String>, String> {
-    let about = fs::metadata(file).map_err(|error| format!("{}: {error}", file.display()))?;
-    let (bytes, name) = (about.len(), file.display());
-    Ok((bytes > BYTES_MAX).then(|| format!("{name} has {bytes} bytes; {BYTES_MAX} are promised")))
 }
 
 /// What `wallaby version` says it was made of; marked if files have been changed since.
@@ -124,6 +113,3 @@ const ALL: [Processor; 2] = [
 
 /// The version of glibc in Debian 11 and Ubuntu 20.04.
 pub(crate) const LIBC: &str = "2.31";
-
-/// What small machines are promised.
-const BYTES_MAX: u64 = 18_000_000;

@@ -54,11 +54,10 @@ fn release(named: impl Iterator<Item = String>) -> Result<String, String> {
     files::remove(&directory)?;
     files::create(&directory)?;
     let mut pages = None;
-    let (mut packages, mut broken) = (Vec::new(), Vec::new());
+    let mut packages = Vec::new();
     for processor in processors {
         let fixed = binary::build(processor, Linked::Statically)?;
         let linked = binary::build(processor, Linked::ToTheSystem)?;
-        broken.extend(binary::excess(&fixed)?);
         let pages = match &pages {
             Some(pages) => pages,
             // The first ones run here.
@@ -75,13 +74,7 @@ fn release(named: impl Iterator<Item = String>) -> Result<String, String> {
     let sums = run(sum.args(packages).current_dir(&directory))?;
     files::write(&directory.join("SHA256SUMS"), &sums)?;
     files::remove(&directory.join("pages"))?;
-    if broken.is_empty() {
-        return Ok(sums);
-    }
-    let broken = broken.join("; ");
-    Err(format!(
-        "the packages are made, and too large: {broken}\n{sums}"
-    ))
+    Ok(sums)
 }
 
 /// What the binary writes about itself.

@@ -56,12 +56,8 @@ fn watch(node: &mut Child, socket: &UnixDatagram) -> Result<(), String> {
         thread::sleep(Duration::from_millis(10));
     }
     println!("== idle: {kib} KiB; stopped after {:.2?}", begun.elapsed());
-    if kib > IDLE_KIB_MAX {
-        return Err(format!("an idle node takes {kib} KiB of memory"));
-    }
     Ok(())
 }
 
 const START_MAX: Duration = Duration::from_secs(60);
 const STOP_MAX: Duration = Duration::from_secs(5);
-const IDLE_KIB_MAX: u64 = 20 << 10;

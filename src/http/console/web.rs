@@ -1,0 +1,141 @@
+//! What is there to be looked at: `/`, the console, the licences, and why there are no profiles.
+//!
+//! The console is one page with its style and scripts, all compiled in. Its
+//! `Content-Security-Policy` lets it load nothing but these, talk to nobody but this node, and be
+//! shown in no other page.
+
+use http::header::{CACHE_CONTROL, CONTENT_TYPE, LOCATION, X_CONTENT_TYPE_OPTIONS};
+use http::{HeaderName, HeaderValue, Method, Response, StatusCode};
+
+use crate::console::manual;
+use crate::server::body::{self, Body};
+use crate::server::refusal::{self, PLAIN};
+
+/// `/`: leads to the console.
+pub(crate) fn root(method: &Method) -> Response<Body> {
+    redirect(StatusCode::FOUND, method)
+}
+
+/// `/console...`: the page and its files.
+pub(crate) fn console(path: &str, method: &Method) -> Response<Body> {
+    let Some(name) = path.strip_prefix("/console/") else {
+        return if path == "/console" {
+            redirect(StatusCode::MOVED_PERMANENTLY, method)
+        } else {
+            refusal::empty(StatusCode::NOT_FOUND)
+        };
+    };
+    let (content_type, content) = if let Some(page) = name.strip_prefix("manual/") {
+        (HTML, manual::page(page).map(body::whole))
+    } else {
+        let file = FILES.iter().find(|file| file.name == name);
+        let content_type = file.map_or("", |file| file.content_type);
+        let content = file.map(|file| body::whole(file.content));
+        (HeaderValue::from_static(content_type), content)
+    };
+    let Some(content) = content else {
+        return refusal::empty(StatusCode::NOT_FOUND);
+    };
+    let mut response = Response::new(content);
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, content_type);
+    for (name, value) in [
+        (CONTENT_SECURITY_POLICY, POLICY),
+        (X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (REFERRER_POLICY, "no-referrer"),
+        // The next version of the node has other scripts.
+        (CACHE_CONTROL, "no-cache"),
+    ] {
+        headers.insert(name, HeaderValue::from_static(value));
+    }
+    response
+}
+
+/// `/licenses`: the licences of this program and of everything linked into it.
+pub(crate) fn licences() -> Response<Body> {
+    let mut response = Response::new(body::whole(LICENCES));
+    response.headers_mut().insert(CONTENT_TYPE, PLAIN);
+    response
+}
+
+/// `/debug/pprof`: nothing of the kind.
+pub(crate) fn profile() -> Response<Body> {
+    refusal::text(
+        StatusCode::NOT_IMPLEMENTED,
+        "there is no Go runtime here to be profiled; use perf on the process instead",
+    )
+}
+
+/// A redirect to the console, as Go's `http.Redirect` makes it, except that it is relative: a proxy
+/// may serve this node below a path of its own.
+fn redirect(status: StatusCode, method: &Method) -> Response<Body> {
+    let mut response = refusal::empty(status);
+    let headers = response.headers_mut();
+    headers.insert(LOCATION, HeaderValue::from_static("console/"));
+    if method == Method::GET || method == Method::HEAD {
+        headers.insert(CONTENT_TYPE, HTML);
+    }
+    if method == Method::GET {
+        let reason = status.canonical_reason().unwrap_or_default();
+        let page = format!("<a href=\"console/\">{reason}</a>.\n\n");
+        *response.body_mut() = body::whole(page);
+    }
+    response
+}
+
+/// A file of the console.
+struct File {
+    name: &'static str,
+    content_type: &'static str,
+    content: &'static str,
+}
+
+const FILES: [File; 21] = [
+    File {
+        name: "",
+        content_type: "text/html; charset=utf-8",
+        content: include_str!("assets/index.html"),
+    },
+    File {
+        name: "style.css",
+        content_type: "text/css; charset=utf-8",
+        content: include_str!("assets/style.css"),
+    },
+    script("api.js", include_str!("assets/api.js")),
+    script("catalog.js", include_str!("assets/catalog.js")),
+    script("chart.js", include_str!("assets/chart.js")),
+    script("elements.js", include_str!("assets/elements.js")),
+    script("export.js", include_str!("assets/export.js")),
+    script("health.js", include_str!("assets/health.js")),
+    script("history.js", include_str!("assets/history.js")),
+    script("json.js", include_str!("assets/json.js")),
+    script("main.js", include_str!("assets/main.js")),
+    script("members.js", include_str!("assets/members.js")),
+    script("query.js", include_str!("assets/query.js")),
+    script("question.js", include_str!("assets/question.js")),
+    script("result.js", include_str!("assets/result.js")),
+    script("running.js", include_str!("assets/running.js")),
+    script("schema.js", include_str!("assets/schema.js")),
+    script("statements.js", include_str!("assets/statements.js")),
+    script("status.js", include_str!("assets/status.js")),
+    script("transfer.js", include_str!("assets/transfer.js")),
+    script("units.js", include_str!("assets/units.js")),
+];
+
+const fn script(name: &'static str, content: &'static str) -> File {
+    File {
+        name,
+        content_type: "text/javascript; charset=utf-8",
+        content,
+    }
+}
+
+/// Made by `cargo run -p tools --bin licences`.
+const LICENCES: &str = include_str!("assets/licences.txt");
+
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; \
+     connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
+
+const HTML: HeaderValue = HeaderValue::from_static("text/html; charset=utf-8");
+const CONTENT_SECURITY_POLICY: HeaderName = HeaderName::from_static("content-security-policy");
+const REFERRER_POLICY: HeaderName = HeaderName::from_static("referrer-policy");

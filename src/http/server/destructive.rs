@@ -1,0 +1,74 @@
+//! Strict URL validation for requests that replace data or change the cluster.
+//!
+//! Other endpoints ignore unknown parameters, as rqlite does. Here a typo can widen the effect of
+//! a request: `/db/load?table=p` would replace the whole database.
+
+use http::Method;
+
+use crate::server::parameters::Parameters;
+use crate::server::routes::{Endpoint, Route};
+
+/// Why the URL of a destructive request was rejected.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum UrlError {
+    #[error("unknown parameter {0:?}; this endpoint uses: {1}")]
+    Unknown(String, &'static str),
+    #[error("unexpected text after {0}; parameters follow a single `?`")]
+    PathSuffix(&'static str),
+    #[error("the value of {0:?} contains another parameter; separate parameters with `&`")]
+    Separator(String),
+    #[error("this endpoint does not support `tables`; to load single tables, use /db/load")]
+    TablesUnsupported,
+    #[error("`tables` is given more than once; list all tables as tables=a,b")]
+    TablesRepeated,
+}
+
+/// Rejects a destructive request if a part of its URL would be ignored by mistake.
+pub(crate) fn validate(
+    route: &Route,
+    method: &Method,
+    path: &str,
+    parameters: &Parameters,
+) -> Result<(), UrlError> {
+    let used = match route.endpoint {
+        Endpoint::Load => "tables, replace, timeout, redirect, pretty, timings",
+        Endpoint::Boot | Endpoint::Promote => "timeout",
+        Endpoint::Remove => "timeout, redirect",
+        Endpoint::Snapshot => "trailing_logs",
+        Endpoint::Reap => "no parameters",
+        Endpoint::Leader if method != Method::GET => "wait, timeout",
+        Endpoint::UnderWay if method != Method::GET => "timeout",
+        _ => return Ok(()),
+    };
+    // Routes match by prefix, which would accept `/db/load&tables=p`.
+    if route.endpoint != Endpoint::UnderWay && path.trim_end_matches('/') != route.path {
+        return Err(UrlError::PathSuffix(route.path));
+    }
+    let mut has_tables = false;
+    for (name, value) in parameters.all() {
+        match name.as_str() {
+            "tables" if route.endpoint != Endpoint::Load => {
+                return Err(UrlError::TablesUnsupported);
+            }
+            "tables" if has_tables => return Err(UrlError::TablesRepeated),
+            "tables" => has_tables = true,
+            name if !RQLITE.contains(&name) && !used.split(", ").any(|it| it == name) => {
+                return Err(UrlError::Unknown(name.to_owned(), used));
+            }
+            _ if value.contains('=') => return Err(UrlError::Separator(name.clone())),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// The parameters that rqlite defines for any endpoint. Client libraries add some of them to every
+/// request.
+#[rustfmt::skip]
+const RQLITE: [&str; 31] = [
+    "associative", "blob_array", "bypass", "compress", "db_timeout", "fmt", "freshness",
+    "freshness_strict", "key", "level", "linearizable_timeout", "noleader", "nonvoters", "noparse",
+    "norwrandom", "norwtime", "pretty", "q", "qualify_columns", "queue", "raft_index", "redirect",
+    "retries", "sync", "timeout", "timings", "trailing_logs", "transaction", "vacuum", "ver",
+    "wait",
+];

@@ -1,0 +1,17 @@
+//! The HTTP server: listener, connections, TLS, routing and request limits.
+
+pub(crate) mod activity;
+pub(crate) mod body;
+pub(crate) mod budget;
+pub(crate) mod connection;
+pub(crate) mod delivery;
+pub(crate) mod destructive;
+pub(crate) mod options;
+pub mod parameters;
+pub(crate) mod redirect;
+pub(crate) mod refusal;
+pub(crate) mod router;
+pub mod routes;
+pub(crate) mod serve;
+pub(crate) mod state;
+pub(crate) mod tls;

@@ -1,0 +1,87 @@
+//! Renders the cluster's health for `/status` and `/metrics`.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
+use prometheus_client::registry::Registry;
+use serde_json::{Value, json};
+
+use crate::encoding::date::moment;
+use node::{ArchiveSummary, ClusterHealth, Severity};
+
+#[derive(Clone, Debug, EncodeLabelSet, Eq, Hash, PartialEq)]
+struct Labels {
+    check: String,
+    /// Not `node`, which Kubernetes service discovery commonly sets.
+    member: String,
+    severity: &'static str,
+}
+
+/// The `health` section of `/status`.
+pub(crate) fn section(health: &ClusterHealth) -> Value {
+    let problems = health.findings.iter().map(|finding| {
+        json!({
+            "check": finding.check,
+            "node": finding.node,
+            "severity": finding.problem.severity.name(),
+            "cause": finding.problem.cause,
+            "remedy": finding.problem.remedy,
+        })
+    });
+    json!({
+        "status": health.severity().map_or("ok", Severity::name),
+        "problems": problems.collect::<Vec<_>>(),
+        "archive": health.archive.as_ref().map(archive),
+        "backup_flags": health.backup_arguments,
+    })
+}
+
+fn archive(archive: &ArchiveSummary) -> Value {
+    let time = |micros| moment(UNIX_EPOCH + Duration::from_micros(micros));
+    let window = archive.recovery_window_us;
+    json!({
+        "url": archive.url,
+        "timeline": archive.timeline,
+        "recovery_window": window.map(|(from, to)| json!({ "from": time(from), "to": time(to) })),
+        "oldest_unarchived_seconds": archive.unarchived_ms.map(|ms| ms as f64 / 1e3),
+    })
+}
+
+/// Adds the health metrics.
+pub(crate) fn register(registry: &mut Registry, health: &ClusterHealth) {
+    let status: i64 = match health.severity() {
+        None => 0,
+        Some(Severity::Warning) => 1,
+        Some(Severity::Critical) => 2,
+    };
+    let help = "Health of the cluster as seen by this node: 0 ok, 1 warning, 2 critical";
+    registry.register("health_status", help, ConstGauge::new(status));
+    let problems = Family::<Labels, Gauge>::default();
+    for finding in &health.findings {
+        let labels = Labels {
+            check: finding.check.clone(),
+            member: finding.node.clone(),
+            severity: finding.problem.severity.name(),
+        };
+        problems.get_or_create(&labels).set(1);
+    }
+    let help = "1 for each health check that is failing on a member";
+    registry.register("health_problem", help, problems);
+    let Some(archive) = &health.archive else {
+        return;
+    };
+    let lag = archive.unarchived_ms.unwrap_or(0) as f64 / 1e3;
+    let help = "Age of the oldest commit that is not archived yet, or 0 if there is none";
+    registry.register("archive_lag_seconds", help, ConstGauge::new(lag));
+    if let Some((from, to)) = archive.recovery_window_us {
+        for (edge, micros) in [("start", from), ("end", to)] {
+            registry.register(
+                format!("archive_recovery_window_{edge}_timestamp_seconds"),
+                format!("Unix time of the {edge} of the period that the archive can restore"),
+                ConstGauge::new(micros as f64 / 1e6),
+            );
+        }
+    }
+}

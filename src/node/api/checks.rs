@@ -1,0 +1,120 @@
+//! The named health checks, and what a failing check reports.
+
+use serde::{Deserialize, Serialize};
+
+/// Defines [`Check`] and its names from one list.
+macro_rules! checks {
+    ($($(#[$doc:meta])+ $variant:ident = $name:literal,)+) => {
+        /// A health check. `manual/monitoring.md` describes each one for operators.
+        #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+        pub enum Check {
+            $($(#[$doc])+ $variant,)+
+        }
+
+        impl Check {
+            /// Every check.
+            pub const ALL: &[Self] = &[$(Self::$variant,)+];
+
+            /// The stable name used in `/status`, metrics and logs.
+            #[must_use]
+            pub fn name(self) -> &'static str {
+                match self {
+                    $(Self::$variant => $name,)+
+                }
+            }
+        }
+    };
+}
+
+checks! {
+    /// The node has not joined a cluster, was removed from it, or has stopped serving.
+    Service = "service",
+    /// The node knows no leader.
+    Leader = "leader",
+    /// A member does not respond.
+    Unreachable = "unreachable",
+    /// A member is far behind the log, or has stopped applying it.
+    ReplicationLag = "replication_lag",
+    /// A member's database differs from the leader's at the same index.
+    Divergence = "divergence",
+    /// Database pages are corrupt and not repaired yet.
+    Corruption = "corruption",
+    /// The disk is almost full.
+    DiskSpace = "disk_space",
+    /// Checkpoints are blocked.
+    Checkpoint = "checkpoint",
+    /// A voter's `-archive` is missing or differs from the cluster's.
+    ArchiveConfig = "archive_config",
+    /// A commit has waited too long to be archived.
+    ArchiveLag = "archive_lag",
+    /// A voter's `-auto-backup` is missing.
+    AutoBackupConfig = "auto_backup_config",
+    /// Uploads to the archive fail or hang.
+    Archive = "archive",
+    /// The archive belongs to another cluster, or its timelines conflict.
+    ArchiveTimeline = "archive_timeline",
+    /// The recovery window has a gap or a corrupt object.
+    ArchiveIntegrity = "archive_integrity",
+    /// The last test restore from the archive failed.
+    ArchiveVerification = "archive_verification",
+    /// `-auto-restore` is pending, fails or hangs.
+    AutoRestore = "auto_restore",
+    /// `-auto-backup` fails or hangs.
+    AutoBackup = "auto_backup",
+    /// The wall clock is wrong.
+    Clock = "clock",
+    /// Foreign key enforcement contradicts `-fk`.
+    ForeignKeys = "foreign_keys",
+}
+
+/// How urgent a problem is.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
+pub enum Severity {
+    /// The cluster works, but needs attention.
+    Warning,
+    /// Availability, data or backups are affected now.
+    Critical,
+}
+
+impl Severity {
+    /// The name used in `/status`, metrics and logs.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Warning => "warning",
+            Self::Critical => "critical",
+        }
+    }
+}
+
+/// Why a check fails. The texts are shown to operators and must not contain secrets.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub struct Problem {
+    /// How urgent the problem is.
+    pub severity: Severity,
+    /// What is wrong.
+    pub cause: String,
+    /// What the operator should do.
+    pub remedy: String,
+}
+
+impl Problem {
+    /// A problem that affects availability, data or backups now.
+    #[must_use]
+    pub fn critical(cause: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self {
+            severity: Severity::Critical,
+            cause: cause.into(),
+            remedy: remedy.into(),
+        }
+    }
+
+    /// A problem that needs attention, although the cluster works.
+    #[must_use]
+    pub fn warning(cause: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self {
+            severity: Severity::Warning,
+            ..Self::critical(cause, remedy)
+        }
+    }
+}

@@ -1,0 +1,224 @@
+//! The checks that a node evaluates on itself and reports to its peers.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use crate::api::blocking::blocking;
+use crate::api::checks::{Check, Problem};
+use crate::api::health_report::{ArchiveSummary, HealthReport};
+use crate::api::{ArchiveStatus, MemberRole};
+use crate::service::running::Inner;
+
+/// Evaluates the checks that need file access or several samples. It also makes sure that changes
+/// are logged when no client or peer asks.
+pub(crate) async fn monitor(inner: Arc<Inner>) {
+    let cluster = &inner.cluster;
+    let reported = &cluster.health.reported;
+    let (mut blocked_samples, mut stalled_samples, mut applied) = (0_u64, 0_u64, 0);
+    while cluster.health.failure().is_none() {
+        let is_blocked = cluster.watches.blocked.borrow().is_some();
+        blocked_samples = if is_blocked { blocked_samples + 1 } else { 0 };
+        let mut blocker = None;
+        if blocked_samples > BLOCKED_SAMPLES_MAX {
+            let inner = Arc::clone(&inner);
+            blocker = blocking(move || inner.checkpoint_blocked()).await;
+        }
+        reported.set(Check::Checkpoint, blocker.as_deref().map(checkpoint));
+
+        if let Some(progress) = cluster.progress_of(cluster.membership.raft_id()) {
+            let is_behind = progress.lag_entries > 0 && cluster.transfers.catch_up().is_none();
+            let is_stalled = is_behind && progress.applied_index == applied;
+            stalled_samples = if is_stalled { stalled_samples + 1 } else { 0 };
+            applied = progress.applied_index;
+            let problem = (stalled_samples > STALLED_SAMPLES_MAX).then(|| stalled(applied));
+            reported.set(Check::ReplicationLag, problem);
+        }
+
+        inner.check_backup_flags();
+        let leader = cluster.leader();
+        let leader = leader.and_then(|leader| cluster.progress.health(leader.raft_id).report);
+        let leader = leader.map(|report| report.backups);
+        for flag in &inner.backup_flags {
+            flag.remember(&cluster.options.backups, leader.as_ref())
+                .await;
+        }
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
+    }
+}
+
+impl Inner {
+    /// This node's current health. Reads memory only, so it works while the disk hangs.
+    pub(crate) fn health_report(&self) -> HealthReport {
+        let cluster = &self.cluster;
+        self.check_backup_flags();
+        let archive = cluster
+            .archive
+            .as_ref()
+            .filter(|_| self.role() == MemberRole::Leader);
+        let archive = archive.map(|archive| summary(&archive.lock()));
+        let unarchived_ms = archive.as_ref().and_then(|archive| archive.unarchived_ms);
+        let corrupt = cluster.repairs.status(&cluster.options).damaged;
+        let snapshot = cluster.transfers.catch_up().map(|it| snapshot(it.percent));
+        // Peers take `auto_restore` to mean that this node can perform the restore.
+        let restores = self.awaits_restore.load(Ordering::Acquire);
+        let awaits_peer = !restores && self.cluster_awaits_restore();
+        // These conditions are logged where they arise.
+        let derived = [
+            (Check::ArchiveLag, unarchived_ms.and_then(archive_lag)),
+            (Check::AutoRestore, restores.then(restore_pending)),
+            (Check::Service, awaits_peer.then(peer_restore_pending)),
+            (Check::Corruption, corruption(&corrupt)),
+            (
+                Check::DiskSpace,
+                cluster.room.shortage().as_deref().map(disk_space),
+            ),
+            (Check::ReplicationLag, snapshot),
+        ];
+        let mut problems = cluster.health.reported.evaluate();
+        for (check, problem) in derived {
+            if let Some(problem) = problem {
+                problems.entry(check).or_insert(problem);
+            }
+        }
+        let problems = problems.into_iter();
+        HealthReport {
+            problems: problems
+                .map(|(check, it)| (check.name().to_owned(), it))
+                .collect(),
+            backups: cluster.options.backups.clone(),
+            archive,
+        }
+    }
+
+    fn role(&self) -> MemberRole {
+        let role = self.cluster.role_of(self.cluster.membership.raft_id());
+        role.unwrap_or(MemberRole::Removed)
+    }
+
+    fn check_backup_flags(&self) {
+        let cluster = &self.cluster;
+        let peers = cluster.known_members().into_iter().filter_map(|member| {
+            let report = cluster.progress.health(member.raft_id).report?;
+            Some((member.name, report.backups))
+        });
+        let (peers, role) = (peers.collect::<Vec<_>>(), self.role());
+        for flag in &self.backup_flags {
+            let problem = flag.problem(role, &cluster.options.backups, &peers);
+            cluster.health.reported.set(flag.check, problem);
+        }
+    }
+}
+
+fn summary(archive: &ArchiveStatus) -> ArchiveSummary {
+    let clamp = |number: u128| u64::try_from(number).unwrap_or(u64::MAX);
+    let micros = |at: SystemTime| {
+        clamp(
+            at.duration_since(UNIX_EPOCH)
+                .unwrap_or_default()
+                .as_micros(),
+        )
+    };
+    ArchiveSummary {
+        url: archive.url.clone(),
+        timeline: archive.timeline,
+        recovery_window_us: archive
+            .recovery_window
+            .map(|(from, to)| (micros(from), micros(to))),
+        unarchived_ms: archive
+            .unarchived_since
+            .map(|since| clamp(since.elapsed().as_millis())),
+    }
+}
+
+fn archive_lag(unarchived_ms: u64) -> Option<Problem> {
+    let seconds = unarchived_ms / 1000;
+    let cause = format!(
+        "The oldest unarchived commit is {seconds} s old. Losing all nodes now would lose every \
+         commit since then."
+    );
+    let remedy = "Check the object store, the network path to it, and -archive-rate.";
+    if seconds >= ARCHIVE_LAG_CRITICAL_SECONDS {
+        return Some(Problem::critical(cause, remedy));
+    }
+    (seconds >= ARCHIVE_LAG_WARNING_SECONDS).then(|| Problem::warning(cause, remedy))
+}
+
+fn peer_restore_pending() -> Problem {
+    Problem::critical(
+        "The node is not serving until a voter with -auto-restore has restored the database.",
+        "Make sure that this voter is running, or load a backup with `wallaby restore -yes`. To \
+         start with an empty database, run all voters without -auto-restore.",
+    )
+}
+
+fn restore_pending() -> Problem {
+    Problem::critical(
+        "The restore requested by -auto-restore has not finished, so the node is not serving.",
+        "Wait for the restore. If it makes no progress, check the leader's log and the source \
+         named by -auto-restore.",
+    )
+}
+
+fn corruption(pages: &[String]) -> Option<Problem> {
+    Some(Problem::critical(
+        format!(
+            "The database has corrupt pages that are not repaired yet: {}.",
+            pages.first()?
+        ),
+        "Keep the other nodes running, so that they can supply the pages. If the problem \
+         persists, replace the node's disk or restore a backup.",
+    ))
+}
+
+pub(super) fn disk_space(shortage: &str) -> Problem {
+    Problem::critical(
+        format!("The disk is almost full: {shortage}."),
+        "Free disk space or enlarge the disk. The node resumes without a restart.",
+    )
+}
+
+fn checkpoint(blocker: &str) -> Problem {
+    Problem::warning(
+        format!("Checkpoints are blocked, so the WAL grows: {blocker}."),
+        "End the process or query that keeps a read transaction open, or wait for the running \
+         backup or snapshot transfer to finish.",
+    )
+}
+
+fn snapshot(percent: u8) -> Problem {
+    Problem::warning(
+        format!("The node is behind the log and is receiving a snapshot ({percent} %)."),
+        "Wait for the transfer to finish before stopping another node.",
+    )
+}
+
+fn stalled(applied: u64) -> Problem {
+    Problem::warning(
+        format!("The node has stopped applying committed entries at index {applied}."),
+        "Check the node's log, its disk, and its connection to the leader.",
+    )
+}
+
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Ordinary queries delay checkpoints briefly.
+const BLOCKED_SAMPLES_MAX: u64 = 5;
+/// Applying one large transaction can take many seconds.
+const STALLED_SAMPLES_MAX: u64 = 30;
+/// A commit normally reaches the archive within two seconds.
+const ARCHIVE_LAG_WARNING_SECONDS: u64 = 30;
+const ARCHIVE_LAG_CRITICAL_SECONDS: u64 = 300;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::checks::Severity;
+
+    #[test]
+    fn archive_lag_escalates_with_the_age_of_the_oldest_unarchived_commit() {
+        let severity = |ms| archive_lag(ms).map(|problem| problem.severity);
+        assert_eq!(severity(29_999), None);
+        assert_eq!(severity(30_000), Some(Severity::Warning));
+        assert_eq!(severity(300_000), Some(Severity::Critical));
+    }
+}

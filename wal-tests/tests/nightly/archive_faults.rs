@@ -1,0 +1,173 @@
+//! An archive in a store that throttles, loses answers, cuts them short and lists in disorder.
+//!
+//! `WAL_FAULTS=10000` goes on until there were so many, instead of 300.
+
+use std::io::Write as _;
+use std::path::Path;
+use std::process::Command;
+use std::thread::sleep;
+use std::time::{Duration, SystemTime};
+
+use archive::{Catalog, Error, Folder, Name, Store, Target, Upload, restore};
+use wal_tests::apart::alone_with;
+use wal_tests::certificates::Authority;
+use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::installed::{NO_PROXIES, Setup, sources};
+use wal_tests::ports;
+use wal_tests::s3::{KEYS, Server};
+use wal_tests::scratch;
+use wal_tests::seed::seed;
+
+#[test]
+fn whatever_a_store_does_an_archive_comes_back() {
+    let trusted = scratch::on_disk();
+    let trusted = ("SSL_CERT_DIR", trusted.path().to_str().unwrap());
+    let variables: Vec<_> = KEYS
+        .into_iter()
+        .chain(NO_PROXIES)
+        .chain([trusted])
+        .collect();
+    alone_with(&variables, || {
+        let setup = Setup::new("a store with faults");
+        let Some(python) = setup.python(&sources("s3").join("requirements.txt")) else {
+            return;
+        };
+        let authority = Authority::new("store");
+        let trusted = std::env::var("SSL_CERT_DIR").unwrap();
+        authority.write(&Path::new(&trusted).join("store.pem"));
+        let pair = authority.issue("store");
+        let [certificate, key, count] = ["cert.pem", "key.pem", "count"].map(|it| setup.path(it));
+        std::fs::write(&certificate, pair.certificate).unwrap();
+        std::fs::write(&key, pair.key).unwrap();
+        let port = ports::reserve(1)[0];
+        let mut server = Command::new(&python);
+        server.arg(sources("s3").join("faults.py"));
+        server.args([&port.to_string(), &seed().to_string(), "40"]);
+        server.args([&count, &certificate, &key]);
+        let _server = Server(server.spawn().unwrap());
+        let (objects, expected) = history(&setup.path("history"));
+        let wanted = std::env::var("WAL_FAULTS").map_or(300, |number| number.parse().unwrap());
+        let is_enough = || {
+            let made = std::fs::read_to_string(&count).unwrap_or_default();
+            made.parse::<u32>().is_ok_and(|made| made >= wanted)
+        };
+        let at = &format!("endpoint=https://127.0.0.1:{port}&region=here");
+        std::thread::scope(|scope| {
+            scope.spawn(|| outlast(&Store::open(&format!("s3://bucket/away?{at}")).unwrap()));
+            for thread in 0..THREADS {
+                let (setup, objects, expected, is_enough) =
+                    (&setup, &objects, &expected, &is_enough);
+                scope.spawn(move || {
+                    let file = setup.path(&format!("{thread}.db"));
+                    for round in 0.. {
+                        let url = format!("s3://bucket/{thread}/{round}?{at}");
+                        there_and_back(&Store::open(&url).unwrap(), objects, expected, &file);
+                        if is_enough() {
+                            return;
+                        }
+                    }
+                });
+            }
+        });
+    });
+}
+
+/// One upload, although the store is away in its middle for longer than a request is repeated.
+fn outlast(store: &Store) {
+    let name = Name::Snapshot(1);
+    let bytes: Vec<u8> = (0..5_000_000_u32).flat_map(u32::to_le_bytes).collect();
+    let mut upload = insist(|| Upload::start(store, name, bytes.len() as u64, SystemTime::now()));
+    upload.write_all(&bytes).unwrap();
+    upload.finish().unwrap();
+    assert!(store.get(name).unwrap() == bytes);
+}
+
+/// What the archive of a node has, and the database that comes back from it.
+fn history(dir: &Path) -> (Vec<(Name, Vec<u8>)>, Vec<u8>) {
+    let url = format!("file://{}", dir.display());
+    let flags = [
+        "-archive",
+        &url,
+        "-archive-pages-int=1s",
+        "-archive-copy-int=3s",
+    ];
+    let mut cluster = ProcessCluster::start(1, &Formation::Join, &flags);
+    let (leader, client) = (cluster.wait_leader(), cluster.client().clone());
+    let write = |sql: &str| {
+        let _ = client
+            .execute_sql(cluster.address(leader), sql)
+            .expect_success();
+    };
+    write("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
+    // More than an answer has at once.
+    write("INSERT INTO t(v) VALUES (randomblob(1500000))");
+    for _ in 0..40 {
+        write("INSERT INTO t(v) VALUES (hex(randomblob(5000)))");
+        sleep(Duration::from_millis(200));
+    }
+    let expected = client.image(cluster.address(leader)).unwrap().bytes;
+    let (store, file) = (Store::open(&url).unwrap(), dir.with_extension("db"));
+    cluster.wait("the archive to have everything", |_| {
+        let restored = restored(&store, &file).map_err(|error| error.to_string())?;
+        (restored == expected)
+            .then_some(())
+            .ok_or("not yet".to_owned())
+    });
+    drop(cluster);
+    let kinds = [Folder::Snapshots, Folder::Incrementals, Folder::Log].into_iter();
+    let names = kinds.flat_map(|kind| store.list(kind, 0..u64::MAX).unwrap());
+    let objects = names.map(|name| (name, store.get(name).unwrap()));
+    (objects.collect(), expected)
+}
+
+fn there_and_back(store: &Store, objects: &[(Name, Vec<u8>)], expected: &[u8], file: &Path) {
+    let now = SystemTime::now();
+    for (name, bytes) in objects {
+        insist(|| {
+            if name.folder() == Folder::Log {
+                return store.put(*name, bytes);
+            }
+            let mut upload = Upload::start(store, *name, bytes.len() as u64, now)?;
+            let file = |source| Error::File {
+                file: store.key_of(*name).into(),
+                source,
+            };
+            upload.write_all(bytes).map_err(file)?;
+            upload.finish()
+        });
+    }
+    assert!(insist(|| restored(store, file)) == expected);
+    let names: Vec<_> = objects.iter().map(|(name, _)| *name).collect();
+    insist(|| store.remove(&names));
+    let left = insist(|| store.list(Folder::Log, 0..u64::MAX));
+    assert!(left.is_empty(), "{left:?}");
+}
+
+fn restored(store: &Store, file: &Path) -> Result<Vec<u8>, Error> {
+    restore(
+        &Catalog::load(store)?,
+        None,
+        Target::Newest,
+        file,
+        &mut |_| {},
+    )?;
+    let bytes = std::fs::read(file).unwrap();
+    std::fs::remove_file(file).unwrap();
+    Ok(bytes)
+}
+
+/// As a node does: what the store refuses is done again. What it gave wrongly is no such thing.
+#[track_caller]
+fn insist<T>(mut work: impl FnMut() -> Result<T, Error>) -> T {
+    for _ in 0..ATTEMPTS {
+        match work() {
+            Ok(done) => return done,
+            Err(Error::Store { .. } | Error::File { .. }) => {}
+            Err(error) => panic!("{error}"),
+        }
+    }
+    panic!("{ATTEMPTS} times in vain");
+}
+
+const THREADS: u32 = 12;
+const ATTEMPTS: u32 = 20;
