@@ -1,4 +1,4 @@
-//! libFuzzer over [`fuzz::load`].
+//! libFuzzer entry point for [`fuzz::load`].
 #![no_main]
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     _ = fuzz::load(data);

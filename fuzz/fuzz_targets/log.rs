@@ -1,4 +1,4 @@
-//! libFuzzer over [`fuzz::log`].
+//! libFuzzer entry point for [`fuzz::log`].
 #![no_main]
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     _ = fuzz::log(data);

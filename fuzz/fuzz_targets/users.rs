@@ -1,4 +1,4 @@
-//! libFuzzer over [`fuzz::users`].
+//! libFuzzer entry point for [`fuzz::users`].
 #![no_main]
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     _ = fuzz::users(data);

@@ -1,7 +1,7 @@
-//! Runs targets without libFuzzer: the corpus, and then inputs that are changed at random.
+//! Runs targets without libFuzzer: first the corpus, then random mutations of it.
 //!
-//! The input that is being tried is kept; if it makes the target panic, it is written to a file
-//! under `target/fuzz/crashes`, whether panics unwind or end the process.
+//! A panic hook writes the current input to `target/fuzz/crashes`, which works whether panics
+//! unwind or abort.
 
 use std::cell::RefCell;
 use std::fs;
@@ -12,32 +12,32 @@ use std::time::{Duration, Instant};
 use wal_tests::seed::Random;
 
 use crate::mutation::mutated;
-use crate::{Reached, Target, corpus, memory};
+use crate::{Target, Verdict, corpus, memory};
 
-/// What came of running a target.
+/// Statistics from running a target.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Outcome {
-    /// Inputs that were tried.
+    /// The number of inputs run.
     pub executions: u64,
-    /// Those that meant something.
+    /// The number of inputs that the target accepted.
     pub accepted: u64,
-    /// How long it took.
+    /// Wall-clock time of the run.
     pub elapsed: Duration,
-    /// The most that a decoder took from the allocator, in bytes.
+    /// The peak allocation of any decoder call, in bytes.
     pub highest: usize,
 }
 
 thread_local! {
-    /// The target that runs on this thread, and its input.
+    /// The name of the target running on this thread, and its current input.
     static CURRENT: RefCell<(&'static str, Vec<u8>)> = const { RefCell::new(("", Vec::new())) };
 }
 
-/// Tries the corpus of a target and then inputs made from it until the time is up.
+/// Runs the corpus of a target, and then mutated inputs until `time` has elapsed.
 ///
 /// # Panics
-/// If the target does.
+/// If the target panics.
 pub fn run(target: &Target, seed: u64, time: Duration) -> Outcome {
-    keep_what_panics();
+    install_panic_hook();
     memory::take_highest();
     let begin = Instant::now();
     let mut outcome = Outcome::default();
@@ -48,7 +48,7 @@ pub fn run(target: &Target, seed: u64, time: Duration) -> Outcome {
     }
     let mut random = Random::new(seed);
     while begin.elapsed() < time {
-        // Looking at the clock is not free, and some targets take a microsecond.
+        // Read the clock only once per round, because some targets take just a microsecond.
         for _ in 0..ROUNDS {
             let input = mutated(&mut random, &inputs, target.words, target.bytes_max);
             try_one(target, &input, &mut outcome);
@@ -69,11 +69,11 @@ fn try_one(target: &Target, input: &[u8], outcome: &mut Outcome) {
         bytes.extend_from_slice(input);
     });
     outcome.executions += 1;
-    outcome.accepted += u64::from((target.body)(input) == Reached::Accepted);
+    outcome.accepted += u64::from((target.body)(input) == Verdict::Accepted);
 }
 
-/// Has a panic write the input of its thread to a file.
-fn keep_what_panics() {
+/// Installs a panic hook that saves the panicking thread's input to a file.
+fn install_panic_hook() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         let default = std::panic::take_hook();
@@ -81,16 +81,16 @@ fn keep_what_panics() {
             default(info);
             let kept = CURRENT.try_with(|current| {
                 let (name, bytes) = &*current.try_borrow().ok()?;
-                (!name.is_empty()).then(|| keep(name, bytes))
+                (!name.is_empty()).then(|| save_input(name, bytes))
             });
             if let Ok(Some(Some(path))) = kept {
-                eprintln!("the input is in {}", path.display());
+                eprintln!("crashing input saved to {}", path.display());
             }
         }));
     });
 }
 
-fn keep(name: &str, bytes: &[u8]) -> Option<PathBuf> {
+fn save_input(name: &str, bytes: &[u8]) -> Option<PathBuf> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/fuzz/crashes");
     let directory = root.join(name);
     fs::create_dir_all(&directory).ok()?;

@@ -1,13 +1,13 @@
-//! The inputs in `fuzz/corpus/`: samples that a generator makes from real values
-//! (`sample-...`), and inputs that fuzzing has found (`found-...`), past crashes among them.
+//! The committed corpus in `fuzz/corpus/`: seed inputs generated from valid values (`sample-...`),
+//! and inputs found by fuzzing (`found-...`), including past crashes.
 
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::{Target, place};
+use crate::{Target, dirs};
 
-/// Where the inputs of a target are.
+/// Returns the corpus directory of a target.
 #[must_use]
 pub fn directory(target: &Target) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -15,30 +15,30 @@ pub fn directory(target: &Target) -> PathBuf {
         .join(target.name)
 }
 
-/// The inputs of a target with their names.
+/// Returns the file name and content of each input of a target.
 ///
 /// # Panics
-/// If there is no such folder.
+/// If the corpus directory cannot be read.
 #[must_use]
 pub fn inputs(target: &Target) -> Vec<(String, Vec<u8>)> {
     let directory = directory(target);
-    place::names(&directory)
+    dirs::names(&directory)
         .into_iter()
         .map(|name| {
-            let bytes = fs::read(directory.join(&name)).expect("a file of the corpus");
+            let bytes = fs::read(directory.join(&name)).expect("read a corpus file");
             (name, bytes)
         })
         .collect()
 }
 
-/// Writes the samples of a target in place of the old ones; how many there are.
+/// Replaces the samples of a target with newly generated ones, and returns their number.
 ///
 /// # Errors
-/// If the folder cannot be written.
+/// If the corpus directory cannot be written.
 pub fn write_samples(target: &Target) -> io::Result<usize> {
     let directory = directory(target);
     fs::create_dir_all(&directory)?;
-    for name in place::names(&directory) {
+    for name in dirs::names(&directory) {
         if name.starts_with(SAMPLE) {
             fs::remove_file(directory.join(name))?;
         }

@@ -1,31 +1,31 @@
-//! Fuzz targets: what nodes read from peers, clients and disks, given any bytes.
+//! Fuzz targets for the data that a node reads from peers, clients and disk.
 //!
-//! Each target is a plain function of the input. It must neither panic nor take more memory than
-//! its bound allows, and it compares what it finds with somebody who knows: SQLite, a model, or the
-//! encoder. The inputs in `corpus/` are replayed by `cargo test`, which also changes them at random
-//! for some seconds: `FUZZ_SECONDS` per target, `WAL_SEED` to do it again.
+//! Each target is a plain function of its input. It must not panic or exceed its memory bound, and
+//! it checks its result against an oracle: SQLite, a model, or the encoder. `cargo test` replays
+//! the inputs in `corpus/` and then mutates them for `FUZZ_SECONDS` per target. `WAL_SEED`
+//! reproduces a run.
 //!
-//! | Command | What it does |
+//! | Command | Effect |
 //! |---|---|
-//! | `cargo test -p fuzz` | the corpus and a second of random changes for each target |
-//! | `cargo run --release -p fuzz --bin campaign -- all --seconds 10` | the same, counted |
-//! | `cargo run -p tools --bin fuzz -- walker --seconds 60` | libFuzzer, led by coverage |
-//! | `cargo run -p tools --bin fuzz -- all --seconds 60` | each target in turn, with a table |
-//! | `cargo run -p fuzz --bin samples` | writes the samples into the corpus again |
+//! | `cargo test -p fuzz` | runs each corpus, plus one second of mutations per target |
+//! | `cargo run --release -p fuzz --bin campaign -- all --seconds 10` | the same, with statistics |
+//! | `cargo run -p tools --bin fuzz -- wal_reader --seconds 60` | coverage-guided libFuzzer run |
+//! | `cargo run -p tools --bin fuzz -- all --seconds 60` | the same for every target |
+//! | `cargo run -p fuzz --bin samples` | regenerates the samples in the corpus |
 //!
-//! Only `tools --bin fuzz` needs a C++ compiler: libFuzzer is built by `libfuzzer-sys`, behind the
-//! feature `libfuzzer`.
+//! Only `tools --bin fuzz` needs a C++ compiler, because it enables the `libfuzzer` feature, which
+//! builds `libfuzzer-sys`.
 
 pub mod campaign;
 pub mod corpus;
+pub mod dirs;
 pub mod memory;
 pub mod mutation;
-pub mod place;
 pub mod script;
 mod targets;
 
-pub use targets::answers::answers;
 pub use targets::bodies::bodies;
+pub use targets::data_files::data_files;
 pub use targets::delta::delta;
 pub use targets::frames::frames;
 pub use targets::inject::inject;
@@ -33,37 +33,37 @@ pub use targets::load::load;
 pub use targets::log::log;
 pub use targets::messages::messages;
 pub use targets::patch::patch;
+pub use targets::responses::responses;
 pub use targets::snapshot::snapshot;
 pub use targets::sql::sql;
-pub use targets::stored::stored;
 pub use targets::urls::urls;
 pub use targets::users::users;
 pub use targets::wal_index::wal_index;
-pub use targets::walker::walker;
+pub use targets::wal_reader::wal_reader;
 
-/// How far an input came.
+/// Whether the code under test accepted an input.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Reached {
-    /// It meant something, and what it means was checked.
+pub enum Verdict {
+    /// The input was valid, and the result was checked.
     Accepted,
-    /// It was refused in an orderly way.
-    Refused,
+    /// The input was rejected cleanly.
+    Rejected,
 }
 
-impl Reached {
+impl Verdict {
     const fn accepted(is_accepted: bool) -> Self {
         if is_accepted {
             Self::Accepted
         } else {
-            Self::Refused
+            Self::Rejected
         }
     }
 }
 
-/// An input that the corpus begins with.
+/// A generated seed input for the corpus.
 #[derive(Clone, Debug)]
 pub struct Sample {
-    /// What it is, as the name of a file.
+    /// The file name, without the `sample-` prefix.
     pub name: String,
     /// The input.
     pub bytes: Vec<u8>,
@@ -78,23 +78,23 @@ impl Sample {
     }
 }
 
-/// A target and what is known about it.
+/// A fuzz target and its settings.
 pub struct Target {
-    /// Its name: of the function, of the libFuzzer program and of the folder of its corpus.
+    /// The name of the function, the libFuzzer binary and the corpus directory.
     pub name: &'static str,
-    /// Panics if something is wrong.
-    pub body: fn(&[u8]) -> Reached,
-    /// The longest input that is tried.
+    /// Runs one input, and panics on a bug.
+    pub body: fn(&[u8]) -> Verdict,
+    /// The maximum input length.
     pub bytes_max: usize,
-    /// Pieces that the format knows.
+    /// Dictionary of tokens that mutation inserts.
     pub words: &'static [&'static str],
-    /// What the corpus begins with.
+    /// Generates the seed inputs.
     pub samples: fn() -> Vec<Sample>,
 }
 
 const fn target(
     name: &'static str,
-    body: fn(&[u8]) -> Reached,
+    body: fn(&[u8]) -> Verdict,
     samples: fn() -> Vec<Sample>,
 ) -> Target {
     Target {
@@ -106,9 +106,9 @@ const fn target(
     }
 }
 
-/// All of them.
+/// All fuzz targets.
 pub const TARGETS: [Target; 16] = [
-    target("answers", answers, targets::answers::samples),
+    target("responses", responses, targets::responses::samples),
     Target {
         words: &targets::bodies::WORDS,
         ..target("bodies", bodies, targets::bodies::samples)
@@ -129,7 +129,7 @@ pub const TARGETS: [Target; 16] = [
         bytes_max: 200,
         ..target("sql", sql, targets::sql::samples)
     },
-    target("stored", stored, targets::stored::samples),
+    target("data_files", data_files, targets::data_files::samples),
     Target {
         words: &targets::urls::WORDS,
         ..target("urls", urls, targets::urls::samples)
@@ -141,6 +141,6 @@ pub const TARGETS: [Target; 16] = [
     target("wal_index", wal_index, targets::wal_index::samples),
     Target {
         bytes_max: 8 << 10,
-        ..target("walker", walker, targets::walker::samples)
+        ..target("wal_reader", wal_reader, targets::wal_reader::samples)
     },
 ];

@@ -1,29 +1,30 @@
-//! Counts what a thread allocates, so that a decoder can be held to a bound.
+//! A counting allocator that enforces per-thread memory bounds on decoders.
 //!
-//! Counted is what goes through Rust's allocator. SQLite and zstd have their own memory: SQLite's
-//! is bounded by its limits, zstd's by the size of its output, which decoders give it beforehand.
+//! Only Rust allocations are counted. SQLite's memory is bounded by its own limits, and zstd's by
+//! the output size that the decoders pass to it.
 
-#![expect(unsafe_code, reason = "an allocator is unsafe by its interface")]
+#![expect(unsafe_code, reason = "`GlobalAlloc` is an unsafe trait")]
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 
-/// The system's allocator, counting.
+/// Wraps the system allocator and counts bytes.
 struct Counting;
 
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
 
 thread_local! {
-    /// Bytes that this thread has allocated, less those it gave back; others may give back too.
+    /// Bytes allocated minus bytes freed by this thread. Signed, because a thread can free another
+    /// thread's memory.
     static LIVE: Cell<isize> = const { Cell::new(0) };
-    /// The most that `LIVE` was since it was asked to look.
+    /// The maximum of `LIVE` since the current `bounded` call began.
     static PEAK: Cell<isize> = const { Cell::new(0) };
-    /// The most that any bounded piece of work took since this was asked last.
+    /// The largest peak of any `bounded` call since the last `take_highest`.
     static HIGHEST: Cell<usize> = const { Cell::new(0) };
 }
 
-/// At the end of a thread there is nothing to count with any more.
+/// Does nothing once the thread's locals have been destroyed.
 fn count(bytes: isize) {
     let _ = LIVE.try_with(|live| {
         live.set(live.get().wrapping_add(bytes));
@@ -35,58 +36,58 @@ fn signed(bytes: usize) -> isize {
     isize::try_from(bytes).unwrap_or(isize::MAX)
 }
 
-// SAFETY: every call is passed on unchanged, and counting neither allocates nor panics.
+// SAFETY: every call is delegated unchanged, and counting neither allocates nor panics.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count(signed(layout.size()));
-        // SAFETY: the caller keeps the contract.
+        // SAFETY: the caller upholds the `GlobalAlloc` contract.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         count(signed(layout.size()));
-        // SAFETY: the caller keeps the contract.
+        // SAFETY: the caller upholds the `GlobalAlloc` contract.
         unsafe { System.alloc_zeroed(layout) }
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
         count(-signed(layout.size()));
-        // SAFETY: the caller keeps the contract.
+        // SAFETY: the caller upholds the `GlobalAlloc` contract.
         unsafe { System.dealloc(pointer, layout) }
     }
 
     unsafe fn realloc(&self, pointer: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        // While bytes are moved both places may exist.
+        // The old and the new allocation may coexist during the copy.
         count(signed(size));
         count(-signed(layout.size()));
-        // SAFETY: the caller keeps the contract.
+        // SAFETY: the caller upholds the `GlobalAlloc` contract.
         unsafe { System.realloc(pointer, layout, size) }
     }
 }
 
-/// How much a decoder may have allocated at any moment, for so many bytes of input.
+/// A limit on a decoder's peak allocation, as a linear function of its input length.
 #[derive(Clone, Copy, Debug)]
 pub struct Bound {
-    /// Times the length of the input.
+    /// Bytes allowed per input byte.
     pub per_byte: usize,
-    /// And so many bytes more.
+    /// Bytes allowed regardless of the input length.
     pub constant: usize,
 }
 
 impl Bound {
-    /// What a decoder needs that copies its input once and has a few buffers.
+    /// Enough for a decoder that copies its input once and uses a few buffers.
     pub const PLAIN: Self = Self {
         per_byte: 2,
         constant: 64 << 10,
     };
 
-    /// Nothing at all.
+    /// Allows no allocation.
     pub const NOTHING: Self = Self {
         per_byte: 0,
         constant: 0,
     };
 
-    /// The same with so many bytes more.
+    /// Returns this bound with `bytes` added to the constant.
     #[must_use]
     pub const fn and(self, bytes: usize) -> Self {
         Self {
@@ -96,10 +97,10 @@ impl Bound {
     }
 }
 
-/// Does a piece of work on an input of so many bytes.
+/// Runs `work` and checks its peak allocation against `bound` for an input of `input_bytes`.
 ///
 /// # Panics
-/// If the work took more memory than the bound allows.
+/// If the peak allocation exceeds the bound.
 pub fn bounded<T>(bound: Bound, input_bytes: usize, work: impl FnOnce() -> T) -> T {
     let before = LIVE.get();
     PEAK.set(before);
@@ -114,7 +115,7 @@ pub fn bounded<T>(bound: Bound, input_bytes: usize, work: impl FnOnce() -> T) ->
     result
 }
 
-/// The most that a bounded piece of work of this thread took since this was asked last, in bytes.
+/// Returns and resets the largest peak, in bytes, of any [`bounded`] call on this thread.
 pub fn take_highest() -> usize {
     HIGHEST.replace(0)
 }
@@ -124,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn work_within_the_bound_passes_and_is_measured() {
+    fn allocation_within_bound_is_measured() {
         let length = bounded(Bound::PLAIN, 1000, || vec![0_u8; 50_000].len());
         assert_eq!(length, 50_000);
         assert!((50_000..51_000).contains(&take_highest()));
@@ -133,7 +134,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "bytes were allocated for an input of 1000")]
-    fn work_beyond_the_bound_panics_even_if_it_gave_all_back() {
+    fn peak_above_bound_panics() {
         bounded(Bound::PLAIN, 1000, || drop(vec![0_u8; 70_000]));
     }
 }

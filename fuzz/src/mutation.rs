@@ -1,8 +1,8 @@
-//! Changes inputs at random, without looking at what the changed input does.
+//! Random input mutation, without coverage feedback.
 
 use wal_tests::seed::Random;
 
-/// Values at which lengths and counts tend to break.
+/// Boundary values for lengths and counts.
 const NUMBERS: [u64; 12] = [
     0,
     1,
@@ -18,7 +18,8 @@ const NUMBERS: [u64; 12] = [
     u64::MAX,
 ];
 
-/// An input made from others by a few changes. `words` are pieces that the format knows.
+/// Returns a random corpus input with a few mutations, at most `bytes_max` long. `words` is a
+/// dictionary of tokens of the format.
 pub fn mutated(
     random: &mut Random,
     corpus: &[Vec<u8>],
@@ -29,7 +30,7 @@ pub fn mutated(
         0 => Vec::new(),
         inputs => corpus[random.below(inputs)].clone(),
     };
-    // Mostly few changes: each one makes it likelier that the first check refuses all.
+    // Prefer few mutations: each one makes it more likely that the first check rejects the input.
     let rounds = 1 << random.below(5);
     for _ in 0..rounds {
         change(random, &mut bytes, corpus, words);
@@ -52,8 +53,8 @@ fn change(random: &mut Random, bytes: &mut Vec<u8>, corpus: &[Vec<u8>], words: &
         3 => drop(bytes.drain(at..at + length)),
         4 => bytes.truncate(at),
         5 => {
-            let piece = bytes[at..at + length].to_vec();
-            insert(bytes, random, &piece);
+            let chunk = bytes[at..at + length].to_vec();
+            insert(bytes, random, &chunk);
         }
         6 => {
             let width = random.pick(&[1, 2, 4, 8]).min(bytes.len() - at);
@@ -70,24 +71,24 @@ fn change(random: &mut Random, bytes: &mut Vec<u8>, corpus: &[Vec<u8>], words: &
             insert(bytes, random, word.as_bytes());
         }
         8 if !corpus.is_empty() => {
-            // The head of this one and the tail of another.
+            // Splice: the start of this input and the end of another.
             let other = &corpus[random.below(corpus.len())];
             let from = random.below(other.len() + 1);
             bytes.truncate(at);
             bytes.extend_from_slice(&other[from..]);
         }
         _ => {
-            let piece: Vec<u8> = (0..length)
+            let chunk: Vec<u8> = (0..length)
                 .map(|_| random.bits().to_le_bytes()[0])
                 .collect();
-            bytes[at..at + length].copy_from_slice(&piece);
+            bytes[at..at + length].copy_from_slice(&chunk);
         }
     }
 }
 
-fn insert(bytes: &mut Vec<u8>, random: &mut Random, piece: &[u8]) {
+fn insert(bytes: &mut Vec<u8>, random: &mut Random, chunk: &[u8]) {
     let at = random.below(bytes.len() + 1);
-    bytes.splice(at..at, piece.iter().copied());
+    bytes.splice(at..at, chunk.iter().copied());
 }
 
 #[cfg(test)]
@@ -95,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_seed_makes_the_same_inputs_and_none_is_too_long() {
+    fn mutation_is_deterministic_and_bounded() {
         let corpus = [b"one".to_vec(), vec![7; 90]];
         let inputs = |seed| {
             let mut random = Random::new(seed);

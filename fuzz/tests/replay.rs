@@ -1,4 +1,4 @@
-//! The corpus, and some seconds of inputs made from it, for each target.
+//! Replays the corpus of each target, followed by a few seconds of mutated inputs.
 
 use std::path::Path;
 use std::sync::Mutex;
@@ -7,13 +7,13 @@ use std::thread;
 use std::time::Duration;
 
 use fuzz::campaign::run;
-use fuzz::{Reached, TARGETS, corpus};
+use fuzz::{TARGETS, Verdict, corpus};
 
 /// Two targets at a time, as CI has two cores.
 const THREADS: usize = 2;
 
 #[test]
-fn every_target_survives_its_corpus_and_what_is_made_of_it() {
+fn every_target_survives_corpus_and_mutations() {
     let seconds = std::env::var("FUZZ_SECONDS").map_or(1, |seconds| {
         seconds
             .parse()
@@ -29,7 +29,7 @@ fn every_target_survives_its_corpus_and_what_is_made_of_it() {
                     let outcome = run(target, seed, Duration::from_secs(seconds));
                     let inputs = corpus::inputs(target).len();
                     assert!(outcome.executions >= inputs as u64, "{}", target.name);
-                    let mut lines = lines.lock().expect("nothing panics while it is held");
+                    let mut lines = lines.lock().expect("the lock is not poisoned");
                     lines.push(format!("{}: {outcome:?}", target.name));
                 }
             });
@@ -41,22 +41,22 @@ fn every_target_survives_its_corpus_and_what_is_made_of_it() {
 }
 
 #[test]
-fn each_corpus_has_inputs_that_are_accepted_and_some_that_are_not() {
+fn each_corpus_has_accepted_and_rejected_inputs() {
     let mut bytes = 0;
     for target in &TARGETS {
         let inputs = corpus::inputs(target);
         bytes += inputs.iter().map(|(_, input)| input.len()).sum::<usize>();
-        let reached: Vec<Reached> = inputs
+        let verdict: Vec<Verdict> = inputs
             .iter()
             .map(|(name, input)| {
-                assert!(input.len() <= target.bytes_max + 1, "{name} is long");
+                assert!(input.len() <= target.bytes_max + 1, "{name} is too long");
                 (target.body)(input)
             })
             .collect();
-        for wanted in [Reached::Accepted, Reached::Refused] {
+        for wanted in [Verdict::Accepted, Verdict::Rejected] {
             assert!(
-                reached.contains(&wanted),
-                "{}: none {wanted:?}",
+                verdict.contains(&wanted),
+                "{}: no input is {wanted:?}",
                 target.name
             );
         }
@@ -65,11 +65,11 @@ fn each_corpus_has_inputs_that_are_accepted_and_some_that_are_not() {
 }
 
 #[test]
-fn every_target_is_a_program_for_libfuzzer_and_has_a_corpus_of_its_samples() {
+fn every_target_has_binary_and_samples() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let manifest = std::fs::read_to_string(root.join("Cargo.toml")).expect("the manifest");
-    let programs = fuzz::place::names(&root.join("fuzz_targets"));
-    let folders = fuzz::place::names(&root.join("corpus"));
+    let programs = fuzz::dirs::names(&root.join("fuzz_targets"));
+    let folders = fuzz::dirs::names(&root.join("corpus"));
     let mut names: Vec<&str> = TARGETS.iter().map(|target| target.name).collect();
     names.sort_unstable();
     assert_eq!(folders, names);

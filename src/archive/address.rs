@@ -7,9 +7,9 @@ use object_store::path::Path;
 use percent_encoding::percent_decode_str;
 use url::Url;
 
-use crate::clouds;
 use crate::error::Error;
-use crate::objects::Objects;
+use crate::objects::ObjectClient;
+use crate::providers;
 
 /// The kind of store behind an archive URL.
 #[derive(Debug, Eq, PartialEq)]
@@ -21,15 +21,16 @@ pub(crate) enum Backend {
 }
 
 /// Creates the client for a URL, without sending a request. Also returns the archive's key prefix.
-pub(crate) fn connect(address: &str) -> Result<(Backend, Objects, Path), Error> {
-    let invalid = |why: &dyn ToString| Error::Address {
+pub(crate) fn connect(address: &str) -> Result<(Backend, ObjectClient, Path), Error> {
+    let invalid = |reason: &dyn ToString| Error::Address {
         address: redact(address),
-        why: why.to_string(),
+        reason: reason.to_string(),
     };
     let url = Url::parse(address);
     if split_user(address).is_some() && !url.as_ref().is_ok_and(|url| url.password().is_some()) {
-        let why = "credentials have the form KEY:SECRET@, with special characters percent-encoded";
-        return Err(invalid(&why));
+        let reason =
+            "credentials have the form KEY:SECRET@, with special characters percent-encoded";
+        return Err(invalid(&reason));
     }
     let url = url.map_err(|error| invalid(&error))?;
     let bucket = format!("{}://{}", url.scheme(), url.host_str().unwrap_or_default());
@@ -37,20 +38,20 @@ pub(crate) fn connect(address: &str) -> Result<(Backend, Objects, Path), Error> 
         "s3" => {
             let builder = s3(&url).map_err(|error| invalid(&format!("endpoint: {error}")))?;
             let built = builder.with_url(bucket).build();
-            (Backend::S3, built.map(Objects::cloud))
+            (Backend::S3, built.map(ObjectClient::cloud))
         }
         "gs" => {
-            let built = clouds::gcs().with_url(bucket).build();
-            (Backend::Gcs, built.map(Objects::cloud))
+            let built = providers::gcs().with_url(bucket).build();
+            (Backend::Gcs, built.map(ObjectClient::cloud))
         }
         "az" => {
-            let built = clouds::azure().with_url(bucket).build();
-            (Backend::Azure, built.map(Objects::azure))
+            let built = providers::azure().with_url(bucket).build();
+            (Backend::Azure, built.map(ObjectClient::azure))
         }
         "file" => {
-            let why = "a directory needs three slashes and an absolute path";
-            let path = url.to_file_path().map_err(|()| invalid(&why))?;
-            let objects = Objects::directory(&path);
+            let reason = "a directory needs three slashes and an absolute path";
+            let path = url.to_file_path().map_err(|()| invalid(&reason))?;
+            let objects = ObjectClient::directory(&path);
             (Backend::Directory(path), objects)
         }
         other => return Err(invalid(&format!("unsupported scheme {other}://"))),
@@ -65,7 +66,7 @@ pub(crate) fn connect(address: &str) -> Result<(Backend, Objects, Path), Error> 
 fn s3(url: &Url) -> Result<AmazonS3Builder, url::ParseError> {
     let decode = |text| percent_decode_str(text).decode_utf8_lossy();
     let (key, secret) = (decode(url.username()), url.password().map(decode));
-    let mut builder = clouds::s3(secret.as_deref().map(|secret| (&*key, secret)));
+    let mut builder = providers::s3(secret.as_deref().map(|secret| (&*key, secret)));
     for (name, value) in url.query_pairs() {
         builder = match &*name {
             "endpoint" => {

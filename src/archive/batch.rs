@@ -1,39 +1,40 @@
-//! Deltas of the log that were archived together, and the state of the database before them.
+//! The format of a log object: a batch of deltas from the Raft log, and the database state that
+//! precedes them.
 //!
-//! All integers are little-endian. The layout, version 1:
+//! All integers are little-endian. Layout of version 1:
 //!
 //! | Offset | Size | Field | Meaning |
 //! |---|---|---|---|
 //! | 0 | 8 | magic | 89 57 41 4c 41 52 0a 1a |
 //! | 8 | 4 | version | 1 |
 //! | 12 | 4 | reserved | zero |
-//! | 16 | 16 | cluster | whose log it is |
-//! | 32 | 8 | begin | the index after which it begins |
-//! | 40 | 8 | last | the last index in it; as large as `begin`: it only tells the state |
-//! | 48 | 24 | data | term, node and index of the last entry before that changed a page; or zeros |
-//! | 72 | 16 | hash | of the database there |
-//! | 88 | 8 | time | of the last commit there, in microseconds since 1970 |
-//! | 96 | 4 | length | of the entries before compression, in bytes |
-//! | 100 | 4 | checksum | CRC-32 of everything before, and behind |
+//! | 16 | 16 | cluster | the id of the cluster that wrote the log |
+//! | 32 | 8 | begin | the index that precedes the first entry |
+//! | 40 | 8 | last | the last index covered; equal to `begin` in an anchor |
+//! | 48 | 24 | data | term, node and index of the last commit up to `begin`, or zeros |
+//! | 72 | 16 | hash | the database hash at `begin` |
+//! | 88 | 8 | time | the timestamp of that commit, in microseconds since the Unix epoch |
+//! | 96 | 4 | length | the uncompressed size of the entries, in bytes |
+//! | 100 | 4 | checksum | CRC-32 of all other bytes of the object |
 //! | 104 | | entries | one Zstandard frame (RFC 8878) |
 //!
-//! The entries, one after the other: position (term, node, index; 24 bytes), length (4 bytes), and
-//! the [`delta`](wal::delta) as it stands in the log. Entries without a delta are left out.
+//! Each entry consists of its position (term, node, index; 24 bytes), a length (4 bytes), and the
+//! encoded [`delta`](wal::delta) from the Raft log. Entries without a delta are omitted.
 
 use bytes::{Buf as _, Bytes};
-use wal::{ClusterId, CommitTime, DatabaseHash, DeltaHeader, DeltaVerdict, Position};
+use wal::{ClusterId, CommitTime, DatabaseHash, DeltaHeader, FenceDecision, Position};
 
 use crate::error::Error;
 use crate::state::State;
 
-/// What was committed after one entry, up to another.
+/// The deltas in a contiguous range of the Raft log.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Batch {
-    /// The state before.
+    /// The state before the first entry.
     pub begin: State,
-    /// The last index in it.
+    /// The last index covered.
     pub last: u64,
-    /// Encoded deltas.
+    /// The encoded deltas and their positions, in log order.
     pub entries: Vec<(Position, Bytes)>,
 }
 
@@ -42,8 +43,8 @@ impl Batch {
     pub fn commits(&self) -> impl Iterator<Item = State> {
         let mut state = self.begin.mid_log();
         self.entries.iter().filter_map(move |(position, delta)| {
-            let verdict = state.follow(*position, &DeltaHeader::peek(delta)?);
-            (verdict == DeltaVerdict::Accept).then_some(state)
+            let decision = state.follow(*position, &DeltaHeader::peek(delta)?);
+            (decision == FenceDecision::Accept).then_some(state)
         })
     }
 
@@ -68,35 +69,38 @@ impl Batch {
         ))
     }
 
-    /// Its bytes.
+    /// Encodes the batch as a log object.
     ///
     /// # Panics
     ///
-    /// If it has more than [`BATCH_BYTES_MAX`].
+    /// If the entries exceed [`BATCH_BYTES_MAX`].
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut entries = Vec::new();
         for (position, delta) in &self.entries {
             put_position(&mut entries, *position);
-            let length = u32::try_from(delta.len()).expect("an entry is shorter");
+            let length = u32::try_from(delta.len()).expect("a log entry is smaller than 4 GiB");
             entries.extend_from_slice(&length.to_le_bytes());
             entries.extend_from_slice(delta);
         }
-        assert!(entries.len() <= BATCH_BYTES_MAX, "no reader takes that");
-        let mut bytes = Vec::with_capacity(HEAD_BYTES + entries.len() / 2);
+        assert!(
+            entries.len() <= BATCH_BYTES_MAX,
+            "the batch is too large to decode"
+        );
+        let mut bytes = Vec::with_capacity(HEADER_BYTES + entries.len() / 2);
         bytes.extend_from_slice(&MAGIC);
         bytes.extend_from_slice(&VERSION.to_le_bytes());
         bytes.extend_from_slice(&[0; 4]);
         bytes.extend_from_slice(&self.begin.cluster.0.to_le_bytes());
         bytes.extend_from_slice(&self.begin.index.to_le_bytes());
         bytes.extend_from_slice(&self.last.to_le_bytes());
-        put_position(&mut bytes, self.begin.data().unwrap_or(NOWHERE));
+        put_position(&mut bytes, self.begin.data().unwrap_or(NO_POSITION));
         bytes.extend_from_slice(&self.begin.hash.0.to_le_bytes());
         bytes.extend_from_slice(&self.begin.time.0.to_le_bytes());
-        let length = u32::try_from(entries.len()).expect("compared above");
+        let length = u32::try_from(entries.len()).expect("at most BATCH_BYTES_MAX");
         bytes.extend_from_slice(&length.to_le_bytes());
         let frame = zstd::bulk::compress(&entries, ZSTD_LEVEL);
-        let frame = frame.expect("the level is one that zstd has, and there is memory for a copy");
+        let frame = frame.expect("in-memory compression at a valid level does not fail");
         let checksum = checksum(&bytes, &frame);
         bytes.extend_from_slice(&checksum.to_le_bytes());
         bytes.extend_from_slice(&frame);
@@ -107,11 +111,12 @@ impl Batch {
     ///
     /// # Errors
     ///
-    /// `Corrupt`.
+    /// Returns [`Error::Corrupt`] if the object is truncated, fails its checksum or has an
+    /// unsupported version.
     pub fn decode(key: &str, bytes: &[u8]) -> Result<Self, Error> {
         let corrupt = |what: &str| Error::corrupt(key, &what);
         let (head, frame) = bytes
-            .split_at_checked(HEAD_BYTES)
+            .split_at_checked(HEADER_BYTES)
             .filter(|(head, _)| head[..8] == MAGIC)
             .ok_or_else(|| corrupt("invalid or truncated header"))?;
         let mut fields = &head[8..];
@@ -137,7 +142,7 @@ impl Batch {
         let entries = entries.ok().filter(|entries| entries.len() == length);
         let entries = entries.ok_or_else(|| corrupt("the entries cannot be decompressed"))?;
         let entries = split(entries.into()).ok_or_else(|| corrupt("an entry is truncated"))?;
-        let data = (data != NOWHERE).then_some(data);
+        let data = (data != NO_POSITION).then_some(data);
         Ok(Self {
             begin: State::at(cluster, begin, data, hash, time),
             last,
@@ -149,7 +154,7 @@ impl Batch {
 fn split(mut rest: Bytes) -> Option<Vec<(Position, Bytes)>> {
     let mut entries = Vec::new();
     while rest.has_remaining() {
-        if rest.remaining() < ENTRY_HEAD_BYTES {
+        if rest.remaining() < ENTRY_HEADER_BYTES {
             return None;
         }
         let position = take_position(&mut rest);
@@ -185,19 +190,20 @@ fn checksum(head: &[u8], frame: &[u8]) -> u32 {
 
 const MAGIC: [u8; 8] = [0x89, b'W', b'A', b'L', b'A', b'R', 0x0a, 0x1a];
 const VERSION: u32 = 1;
-const HEAD_BYTES: usize = 104;
-const ENTRY_HEAD_BYTES: usize = 28;
-/// In place of a position that there is not: Raft ids are never zero.
-const NOWHERE: Position = Position {
+const HEADER_BYTES: usize = 104;
+const ENTRY_HEADER_BYTES: usize = 28;
+/// Encodes `None`. It cannot be a real position, because Raft ids are never zero.
+const NO_POSITION: Position = Position {
     term: 0,
     node: 0,
     index: 0,
 };
-/// Of the entries of a batch: the largest one has as many, whatever the rest is.
+/// The maximum uncompressed size of a batch's entries. Must fit the largest single log entry.
 pub const BATCH_BYTES_MAX: usize = 512 << 20;
-/// Of the log in a batch: whoever looks for one that began before some entry goes back so far.
+/// The maximum number of indexes that a batch covers. A search for the batch that contains an index
+/// lists this far back.
 pub const BATCH_ENTRIES_MAX: u64 = 10_000;
-/// Patches hardly shrink, and pages were compressed before.
+/// The fastest level, because patches compress poorly and page images are already compressed.
 const ZSTD_LEVEL: i32 = 1;
 
 #[cfg(test)]
@@ -220,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_reads_as_it_was_written() {
+    fn batch_round_trips() {
         let mut batch = batch();
         assert_eq!(Batch::decode("key", &batch.encode()).unwrap(), batch);
         batch.entries.clear();
@@ -229,15 +235,15 @@ mod tests {
     }
 
     #[test]
-    fn every_truncation_and_every_flipped_bit_is_damage() {
+    fn truncation_and_bit_flips_are_detected() {
         let (name, bytes) = ("key", batch().encode());
         for length in 0..bytes.len() {
             assert!(Batch::decode(name, &bytes[..length]).is_err());
         }
         for bit in 0..bytes.len() * 8 {
-            let mut damaged = bytes.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(Batch::decode(name, &damaged).is_err(), "bit {bit}");
+            let mut corrupted = bytes.clone();
+            corrupted[bit / 8] ^= 1 << (bit % 8);
+            assert!(Batch::decode(name, &corrupted).is_err(), "bit {bit}");
         }
     }
 }

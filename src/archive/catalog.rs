@@ -26,7 +26,7 @@ impl Catalog {
     ///
     /// # Errors
     ///
-    /// `Store`, `Key`.
+    /// Fails in the same cases as [`Catalog::refresh`].
     pub fn load(store: &Store) -> Result<Self, Error> {
         let mut catalog = Self {
             store: store.clone(),
@@ -40,7 +40,8 @@ impl Catalog {
     ///
     /// # Errors
     ///
-    /// `Store`, `Key`.
+    /// Returns [`Error::Store`] if a request to the store fails, and [`Error::Key`] if the end of a
+    /// candidate for the default timeline does not match the encryption key.
     pub fn refresh(&mut self) -> Result<(), Error> {
         let files = self.store.list_catalog()?;
         let tags: Vec<Tag> = files.iter().filter_map(|file| Tag::parse(file)).collect();
@@ -114,7 +115,9 @@ impl Catalog {
     ///
     /// # Errors
     ///
-    /// `Ambiguous`, `Empty`, `OutOfReach`.
+    /// Returns [`Error::OutOfReach`] if timeline `id` does not exist. Without an `id`, returns
+    /// [`Error::Empty`] if there is no candidate for the default, and [`Error::Ambiguous`] if there
+    /// are several.
     pub fn choose(&self, id: Option<TimelineId>) -> Result<&Timeline, Error> {
         match (id, &*self.tips()) {
             (Some(id), _) => self.timelines.get(&id).ok_or_else(|| {
@@ -161,12 +164,12 @@ impl Catalog {
     pub fn contains(&self, outer: &Timeline, inner: &Timeline) -> bool {
         let mut lineage = self.lineage(inner).into_iter();
         let newest = lineage.find(|(timeline, index)| timeline.has_grown_at(*index));
-        newest.is_none_or(|(owner, index)| {
+        newest.is_none_or(|(holder, index)| {
             let mut lineage = self.lineage(outer).into_iter();
             lineage.any(|(timeline, end)| {
                 // A first state that is ahead of the parent belongs to every later state.
                 let start = timeline.record.as_ref().map_or(0, |it| it.start_index);
-                timeline.id() == owner.id() && end.max(start) >= index
+                timeline.id() == holder.id() && end.max(start) >= index
             })
         })
     }
@@ -186,7 +189,8 @@ impl Catalog {
     ///
     /// # Errors
     ///
-    /// `Store`, or `Exists` if this catalog is out of date.
+    /// Returns [`Error::Exists`] if another writer has created the timeline since this catalog was
+    /// read, and [`Error::Store`] if the upload fails.
     pub fn create(&self, record: &Record) -> Result<Store, Error> {
         let store = self.store.on(TimelineId(self.newest().0.saturating_add(1)));
         record.create(&store)?;
@@ -197,7 +201,8 @@ impl Catalog {
     ///
     /// # Errors
     ///
-    /// `Store`, `OutOfReach`.
+    /// Returns [`Error::OutOfReach`] if the timeline does not exist or has no data, and
+    /// [`Error::Store`] if the selection cannot be uploaded.
     pub fn select(&self, id: TimelineId) -> Result<(), Error> {
         let timeline = self.choose(Some(id))?;
         let empty = || Error::OutOfReach(format!("timeline {id} has no data to restore"));

@@ -40,7 +40,8 @@ impl ArchiveKey {
     ///
     /// # Errors
     ///
-    /// `File`, also if the file exists.
+    /// Returns [`Error::File`] if the file exists already or cannot be written, or if the system
+    /// provides no random numbers.
     pub fn generate(path: &Path) -> Result<(), Error> {
         let write = || {
             let random = ring::rand::generate(&SystemRandom::new());
@@ -61,13 +62,13 @@ impl ArchiveKey {
     ///
     /// # Errors
     ///
-    /// `File`.
+    /// Returns [`Error::File`] if the file cannot be read or does not contain a valid key.
     pub fn read(path: &Path) -> Result<Self, Error> {
         let bytes = fs::read(path).map_err(Error::file(path))?;
         Self::parse(bytes.trim_ascii()).ok_or_else(|| {
-            let why = "expected an age identity (AGE-SECRET-KEY-...) or a secret of at least 32 \
+            let reason = "expected an age identity (AGE-SECRET-KEY-...) or a secret of at least 32 \
                        characters; create a key with `wallaby archive keygen FILE`";
-            Error::file(path)(io::Error::new(io::ErrorKind::InvalidData, why))
+            Error::file(path)(io::Error::new(io::ErrorKind::InvalidData, reason))
         })
     }
 

@@ -8,14 +8,14 @@ use std::{fmt, io};
 pub enum Error {
     /// The archive URL is invalid.
     #[error(
-        "{address}: {why}; an archive is s3://BUCKET/PATH, gs://BUCKET/PATH, az://CONTAINER/PATH \
-             or file:///DIRECTORY"
+        "{address}: {reason}; an archive is s3://BUCKET/PATH, gs://BUCKET/PATH, \
+         az://CONTAINER/PATH or file:///DIRECTORY"
     )]
     Address {
         /// The redacted URL.
         address: String,
         /// What is wrong with the URL.
-        why: String,
+        reason: String,
     },
     /// Several timelines each have commits that the others lack. Carries their descriptions.
     #[error(
@@ -62,9 +62,9 @@ pub enum Error {
     /// The archive does not contain the requested state.
     #[error("{0}")]
     OutOfReach(String),
-    /// The destination of an automatic backup is invalid.
+    /// The location of an automatic backup is invalid.
     #[error("{0}")]
-    Place(String),
+    BackupStore(String),
     /// A request to the store failed or timed out.
     #[error("{object}: {}", Vec::from_iter(source.to_string().split_whitespace()).join(" "))]
     Store {

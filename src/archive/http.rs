@@ -1,5 +1,5 @@
-//! How stores in the clouds are asked: by the small HTTP client that the rest of the program has,
-//! on threads that wait for it.
+//! The HTTP transport for `object_store`. It runs `ureq`, which the server already depends on, on
+//! Tokio's blocking threads.
 
 use std::io::{self, Read};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,24 +21,29 @@ use tokio::task::spawn_blocking;
 use ureq::Agent;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
-/// Makes the clients of a store.
+/// Creates the HTTP clients of an object store.
 #[derive(Debug)]
-pub(crate) struct Http;
+pub(crate) struct UreqConnector;
 
-impl HttpConnector for Http {
+impl HttpConnector for UreqConnector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        // The address at which a machine of a cloud tells its credentials: elsewhere nobody
-        // answers.
-        let is_near = options.get_config_value(&object_store::ClientConfigKey::ConnectTimeout)
+        // `object_store` sets this timeout for the instance metadata service, which does not
+        // respond outside the cloud.
+        let is_metadata_service = options
+            .get_config_value(&object_store::ClientConfigKey::ConnectTimeout)
             == Some("1s".to_owned());
         let config = Agent::config_builder()
             .http_status_as_error(false)
             .max_redirects(0)
-            .timeout_connect(Some(if is_near { NEAR } else { PATIENCE }))
-            // Of each piece: an object may take hours.
-            .timeout_per_read(Some(PATIENCE))
-            .timeout_per_write(Some(PATIENCE))
-            .tls_config(TlsConfig::builder().root_certs(authorities()).build())
+            .timeout_connect(Some(if is_metadata_service {
+                METADATA_CONNECT_TIMEOUT
+            } else {
+                TIMEOUT
+            }))
+            // There is no overall timeout, because transferring an object can take hours.
+            .timeout_per_read(Some(TIMEOUT))
+            .timeout_per_write(Some(TIMEOUT))
+            .tls_config(TlsConfig::builder().root_certs(root_certificates()).build())
             .build();
         Ok(HttpClient::new(Client {
             agent: config.into(),
@@ -47,8 +52,9 @@ impl HttpConnector for Http {
     }
 }
 
-/// Those that the machine trusts, also the ones of its own; if it has none, those of the web.
-fn authorities() -> RootCerts {
+/// The system's trusted CAs, including private ones, or the bundled Web PKI roots if there are
+/// none.
+fn root_certificates() -> RootCerts {
     let found = rustls_native_certs::load_native_certs().certs;
     if found.is_empty() {
         return RootCerts::WebPki;
@@ -64,8 +70,8 @@ struct Client {
     has_timed_out: AtomicBool,
 }
 
-type Head = oneshot::Sender<Result<response::Parts, HttpError>>;
-type Pieces = mpsc::Sender<Result<Bytes, HttpError>>;
+type HeadSender = oneshot::Sender<Result<response::Parts, HttpError>>;
+type ChunkSender = mpsc::Sender<Result<Bytes, HttpError>>;
 
 #[async_trait]
 impl HttpService for Client {
@@ -73,12 +79,12 @@ impl HttpService for Client {
         let (parts, body) = request.into_parts();
         let body = body.collect().await?.to_bytes();
         let request = http::Request::from_parts(parts, body);
-        let (head, answered) = oneshot::channel();
-        let (pieces, mut arriving) = mpsc::channel(1);
+        let (head, head_receiver) = oneshot::channel();
+        let (chunks, mut chunk_receiver) = mpsc::channel(1);
         let agent = self.agent.clone();
-        spawn_blocking(move || exchange(&agent, request, head, &pieces));
-        let gone = |error| HttpError::new(HttpErrorKind::Interrupted, error);
-        let response = answered.await.map_err(gone)?;
+        spawn_blocking(move || exchange(&agent, request, head, &chunks));
+        let interrupted = |error| HttpError::new(HttpErrorKind::Interrupted, error);
+        let response = head_receiver.await.map_err(interrupted)?;
         let is_timeout = matches!(&response, Err(error) if error.kind() == HttpErrorKind::Timeout);
         let is_hung = self.has_timed_out.swap(is_timeout, Ordering::Relaxed) && is_timeout;
         let parts = match response {
@@ -87,54 +93,55 @@ impl HttpService for Client {
             response => response,
         }?;
         let body = stream::poll_fn(move |context| {
-            let piece = arriving.poll_recv(context);
-            piece.map(|piece| piece.map(|piece| piece.map(Frame::data)))
+            let chunk = chunk_receiver.poll_recv(context);
+            chunk.map(|chunk| chunk.map(|chunk| chunk.map(Frame::data)))
         });
         let body = HttpResponseBody::new(StreamBody::new(body));
         Ok(HttpResponse::from_parts(parts, body))
     }
 }
 
-/// Sends a request and hands on what comes back, as long as somebody wants it.
-fn exchange(agent: &Agent, request: http::Request<Bytes>, head: Head, pieces: &Pieces) {
+/// Sends a request and forwards the response in chunks, until the receiver is dropped.
+fn exchange(agent: &Agent, request: http::Request<Bytes>, head: HeadSender, chunks: &ChunkSender) {
     let has_body = matches!(*request.method(), Method::POST | Method::PUT);
-    let answer = if has_body {
+    let response = if has_body {
         agent.run(request.map(Vec::from))
     } else {
         agent.run(request.map(drop))
     };
-    let (parts, body) = match answer {
-        Ok(answer) => answer.into_parts(),
-        Err(error) => return drop(head.send(Err(failed(error)))),
+    let (parts, body) = match response {
+        Ok(response) => response.into_parts(),
+        Err(error) => return drop(head.send(Err(classify(error)))),
     };
     let mut body = body.into_with_config().limit(u64::MAX).reader();
-    // Whoever asks repeats requests, and no answers that end too early: most are read here first.
-    let mut begin = Vec::new();
-    if let Err(error) = (&mut body).take(BEGIN_BYTES).read_to_end(&mut begin) {
-        return drop(head.send(Err(failed(error.into()))));
+    // `object_store` retries failed requests but not truncated bodies. Prefetching turns the
+    // truncation of a small body into a failed request.
+    let mut prefix = Vec::new();
+    if let Err(error) = (&mut body).take(PREFETCH_BYTES).read_to_end(&mut prefix) {
+        return drop(head.send(Err(classify(error.into()))));
     }
-    if head.send(Ok(parts)).is_err() || pieces.blocking_send(Ok(begin.into())).is_err() {
+    if head.send(Ok(parts)).is_err() || chunks.blocking_send(Ok(prefix.into())).is_err() {
         return;
     }
     loop {
-        let mut piece = vec![0; PIECE_BYTES];
-        let piece = match body.read(&mut piece) {
+        let mut chunk = vec![0; CHUNK_BYTES];
+        let chunk = match body.read(&mut chunk) {
             Ok(0) => return,
             Ok(bytes) => {
-                piece.truncate(bytes);
-                Ok(Bytes::from(piece))
+                chunk.truncate(bytes);
+                Ok(Bytes::from(chunk))
             }
-            Err(error) => Err(failed(error.into())),
+            Err(error) => Err(classify(error.into())),
         };
-        let is_last = piece.is_err();
-        if pieces.blocking_send(piece).is_err() || is_last {
+        let is_last = chunk.is_err();
+        if chunks.blocking_send(chunk).is_err() || is_last {
             return;
         }
     }
 }
 
-/// The kind decides whether it is tried again.
-fn failed(error: ureq::Error) -> HttpError {
+/// Converts an error. Its kind determines whether `object_store` retries the request.
+fn classify(error: ureq::Error) -> HttpError {
     let kind = match &error {
         ureq::Error::ConnectionFailed | ureq::Error::HostNotFound => HttpErrorKind::Connect,
         ureq::Error::Io(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
@@ -147,8 +154,8 @@ fn failed(error: ureq::Error) -> HttpError {
     HttpError::new(kind, error)
 }
 
-const NEAR: Duration = Duration::from_secs(1);
-const PATIENCE: Duration = Duration::from_secs(30);
-/// More than a page of a listing has.
-const BEGIN_BYTES: u64 = 1 << 20;
-const PIECE_BYTES: usize = 64 << 10;
+const METADATA_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// Larger than one page of a listing.
+const PREFETCH_BYTES: u64 = 1 << 20;
+const CHUNK_BYTES: usize = 64 << 10;

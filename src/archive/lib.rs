@@ -22,25 +22,25 @@
 //!   its own. Objects with equal keys therefore describe equal databases.
 //! * Every anchor and delta carries the hash of the whole database, and a restore checks each one.
 //!
-//! This crate knows nothing of a running cluster; the module `ops` of the server feeds it.
+//! This crate does not depend on a running cluster. The `ops` crate supplies the data to archive.
 
 mod address;
+mod backup_store;
 mod batch;
 mod catalog;
-mod clouds;
 mod encryption;
 mod error;
 mod http;
 mod legacy_encryption;
 pub mod log;
 pub mod ltx;
+mod multipart;
 mod name;
 mod objects;
 mod page_file;
 mod page_set;
-mod parts;
-mod place;
-mod rebuilt;
+mod providers;
+mod rebuilt_file;
 mod replay;
 mod restore;
 mod retention;
@@ -57,6 +57,7 @@ mod verify;
 mod window;
 
 pub use address::redact;
+pub use backup_store::{BackupAddress, BackupStore, StoredBackup};
 pub use batch::{BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, Batch};
 pub use catalog::Catalog;
 pub use encryption::ArchiveKey;
@@ -64,7 +65,6 @@ pub use error::Error;
 pub use name::{Folder, Name, TimelineId};
 pub use page_file::PageFile;
 pub use page_set::PageSet;
-pub use place::{Place, PlaceAddress, StoredBackup};
 pub use restore::{Restored, check_leftovers, restore};
 pub use retention::{Retention, expire};
 pub use state::State;

@@ -50,7 +50,8 @@ impl Head {
 ///
 /// # Errors
 ///
-/// `Store`, or a [defect](Error::is_defect).
+/// Returns [`Error::Store`] if the download fails, and a [defect](Error::is_defect) if the object
+/// is missing, is corrupt or does not match the encryption key.
 pub fn read(store: &Store, name: Name) -> Result<Batch, Error> {
     read_dated(store, name).map(|(batch, _)| batch)
 }
@@ -71,7 +72,7 @@ pub(crate) fn read_dated(store: &Store, name: Name) -> Result<(Batch, CommitTime
 ///
 /// # Errors
 ///
-/// `Store`.
+/// Returns [`Error::Store`] if a listing or a download fails.
 pub fn segments(store: &Store, from: u64, to: u64) -> Result<Vec<Segment>, Error> {
     let starts = from.saturating_sub(BATCH_ENTRIES_MAX)..to.saturating_add(1);
     let mut segments = resolve(store, store.list(Folder::Log, starts)?)?;
@@ -106,7 +107,8 @@ fn resolve(store: &Store, names: Vec<Name>) -> Result<Vec<Segment>, Error> {
 ///
 /// # Errors
 ///
-/// `Store`, or the anchor's [defect](Error::is_defect).
+/// Returns [`Error::Store`] if a request to the store fails. Returns the anchor's
+/// [defect](Error::is_defect) if the anchor is unusable and no readable log object covers `index`.
 pub fn state_at(store: &Store, index: u64) -> Result<State, Error> {
     let defect = match catch_defect(read(store, Name::Anchor(index)))? {
         Ok(anchor) => return Ok(anchor.begin),

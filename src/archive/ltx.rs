@@ -1,24 +1,23 @@
-//! Pages in Litestream's format (LTX, as version 0.5 writes it), so that its `restore` finds what
-//! it knows. All integers are big-endian.
+//! Reads and writes page files in the LTX format of Litestream 0.5, so that `litestream restore`
+//! can read an archive. All integers are big-endian.
 //!
 //! | Size | Field | Meaning |
 //! |---|---|---|
 //! | 4 | magic | `LTX1` |
-//! | 4 | flags | 2: no checksums of databases are kept |
-//! | 4, 4 | page size, page count | of the database afterwards |
-//! | 8, 8 | first, last | the ids between which pages changed: indexes of the log |
-//! | 8 | time | milliseconds since 1970 |
-//! | 52 | | zeros here: a checksum before, a place in a WAL, a node, reserved |
-//! | | pages | page number (4), flags 1 (2), length (4), one LZ4 block; ascending |
+//! | 4 | flags | 2: the file has no database checksums |
+//! | 4, 4 | page size, page count | of the database after the file is applied |
+//! | 8, 8 | first, last | the range of transaction ids, which here are Raft log indexes |
+//! | 8 | time | milliseconds since the Unix epoch |
+//! | 52 | unused | zeros: pre-apply checksum, WAL position, node id, reserved |
+//! | | pages | in ascending order: page number (4), flags = 1 (2), length (4), one LZ4 block |
 //! | 6 | end | zeros |
-//! | | index | unsigned varints: number, offset and length of each page; a zero |
-//! | 8 | size | of the index |
-//! | 8 | | zeros: a checksum of the database |
-//! | 8 | checksum | CRC-64 (ISO, as in Go), the top bit set |
+//! | | index | number, offset and length of each page as unsigned varints, then a zero |
+//! | 8 | size | the size of the index in bytes |
+//! | 8 | unused | zeros: post-apply checksum |
+//! | 8 | checksum | CRC-64 (ISO polynomial, as in Go) with the top bit set |
 //!
-//! The last checksum covers the header, then of each page its number, flags and length and the page
-//! as it was before compression, then everything from `end` to the zeros before it. A file with the
-//! first id 1 has all pages but the lock-byte page.
+//! The checksum covers all preceding bytes, with each LZ4 block replaced by its uncompressed page.
+//! A file whose first id is 1 is a snapshot, which contains every page except the lock-byte page.
 
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Seek as _, Write};
@@ -27,23 +26,24 @@ use std::path::Path;
 use crc_fast::{CrcAlgorithm, Digest};
 use wal::{PageCount, PageNumber, PageSize};
 
-/// What a file says about itself.
+/// The header of an LTX file.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct LtxHeader {
-    /// Of the database.
+    /// The database's page size.
     pub page_size: PageSize,
-    /// How many pages it has afterwards.
+    /// The database's size after the file is applied.
     pub page_count: PageCount,
-    /// The first index in which a page may have changed; 1: all pages are there.
+    /// The first log index covered; 1 for a snapshot.
     pub first: u64,
-    /// The last one.
+    /// The last log index covered.
     pub last: u64,
-    /// Not before the last change, in milliseconds since 1970.
+    /// The time of the last commit, rounded up, in milliseconds since the Unix epoch.
     pub time_ms: u64,
 }
 
 impl LtxHeader {
-    /// Reads the beginning of a file; `None`: it is none that we write.
+    /// Decodes a header. Returns `None` if it is invalid or uses fields that Wallaby does not
+    /// write.
     #[must_use]
     pub fn decode(head: &[u8; HEADER_BYTES]) -> Option<Self> {
         let u32_at = |at: usize| u32::from_be_bytes(head[at..at + 4].try_into().expect("four"));
@@ -75,21 +75,21 @@ impl LtxHeader {
     }
 }
 
-/// Writes a file, page by page.
+/// A streaming writer of an LTX file.
 pub struct LtxWriter<W> {
     out: W,
     sum: Digest,
     offset: u64,
-    /// In a file: a large database has many pages.
+    /// Spooled to a temporary file, because the index of a large database is large.
     index: BufWriter<File>,
 }
 
 impl<W: Write> LtxWriter<W> {
-    /// Begins a file. Notes go to a file without a name in `scratch`.
+    /// Writes the header. The page index is buffered in an unnamed file in the directory `scratch`.
     ///
     /// # Errors
     ///
-    /// As `out`.
+    /// Fails if `out` cannot be written or the temporary file cannot be created.
     pub fn new(out: W, header: &LtxHeader, scratch: &Path) -> io::Result<Self> {
         let mut writer = Self {
             out,
@@ -101,16 +101,16 @@ impl<W: Write> LtxWriter<W> {
         Ok(writer)
     }
 
-    /// Adds the next page.
+    /// Appends a page. Pages must be in ascending order.
     ///
     /// # Errors
     ///
-    /// As `out`.
+    /// Fails if `out` or the temporary file cannot be written.
     pub fn push(&mut self, page: PageNumber, image: &[u8]) -> io::Result<()> {
         let begin = self.offset;
         let block = lz4_flex::block::compress(image);
         let length = u32::try_from(block.len()).map_err(io::Error::other)?;
-        self.put(&page_head(page.number(), length))?;
+        self.put(&page_header(page.number(), length))?;
         self.sum.update(image);
         self.out.write_all(&block)?;
         self.offset += block.len() as u64;
@@ -120,26 +120,26 @@ impl<W: Write> LtxWriter<W> {
         Ok(())
     }
 
-    /// Ends the file.
+    /// Writes the page index and the trailer, and returns the output.
     ///
     /// # Errors
     ///
-    /// As `out`.
+    /// Fails if `out` cannot be written or the temporary file cannot be accessed.
     pub fn finish(mut self) -> io::Result<W> {
-        self.put(&[0; PAGE_HEAD_BYTES - 4])?;
+        self.put(&[0; PAGE_HEADER_BYTES - 4])?;
         self.index.write_all(&[0])?;
         let mut index = self.index.into_inner()?;
         let bytes = index.stream_position()?;
         index.rewind()?;
         let mut index = BufReader::new(index);
-        let mut piece = vec![0; 64 << 10];
+        let mut chunk = vec![0; 64 << 10];
         loop {
-            let read = index.read(&mut piece)?;
+            let read = index.read(&mut chunk)?;
             if read == 0 {
                 break;
             }
-            self.sum.update(&piece[..read]);
-            self.out.write_all(&piece[..read])?;
+            self.sum.update(&chunk[..read]);
+            self.out.write_all(&chunk[..read])?;
         }
         let end = [bytes.to_be_bytes(), [0; 8]].concat();
         self.sum.update(&end);
@@ -156,11 +156,13 @@ impl<W: Write> LtxWriter<W> {
     }
 }
 
-/// Reads a file and passes on its pages. They were right only if this ends without an error.
+/// Reads an LTX file and passes each page to `each`. The checksum comes last, so the pages are
+/// valid only if the result is `Ok`.
 ///
 /// # Errors
 ///
-/// `InvalidData` with what is wrong, and whatever `from` and `each` say.
+/// Returns [`io::ErrorKind::InvalidData`] if the file is corrupt, and passes on any error from
+/// `from` or `each`.
 pub fn read(
     from: &mut impl Read,
     mut each: impl FnMut(PageNumber, &[u8]) -> io::Result<()>,
@@ -173,7 +175,7 @@ pub fn read(
     let header = LtxHeader::decode(&head).ok_or_else(|| corrupt("invalid LTX header"))?;
     let mut image = vec![0; header.page_size.len()];
     let mut block = Vec::new();
-    let mut head = [0; PAGE_HEAD_BYTES - 4];
+    let mut head = [0; PAGE_HEADER_BYTES - 4];
     loop {
         from.read_exact(&mut head)?;
         sum.update(&head);
@@ -186,22 +188,22 @@ pub fn read(
         sum.update(&length);
         let length = u32::from_be_bytes(length) as usize;
         if length > 2 * image.len() || !header.page_count.contains(page) {
-            return Err(corrupt("a page has an impossible length or number"));
+            return Err(corrupt("invalid page length or page number"));
         }
         block.resize(length, 0);
         from.read_exact(&mut block)?;
-        let unpacked = lz4_flex::block::decompress_into(&block, &mut image);
-        if unpacked.ok() != Some(image.len()) {
+        let decompressed = lz4_flex::block::decompress_into(&block, &mut image);
+        if decompressed.ok() != Some(image.len()) {
             return Err(corrupt("a page cannot be decompressed"));
         }
         sum.update(&image);
         each(page, &image)?;
     }
     // The index and the trailer, whose last eight bytes are the checksum itself.
-    let (mut rest, mut piece) = (Vec::new(), vec![0; 64 << 10]);
+    let (mut rest, mut chunk) = (Vec::new(), vec![0; 64 << 10]);
     loop {
-        let bytes = from.read(&mut piece)?;
-        rest.extend_from_slice(&piece[..bytes]);
+        let bytes = from.read(&mut chunk)?;
+        rest.extend_from_slice(&chunk[..bytes]);
         let covered = rest.len().saturating_sub(8);
         if bytes == 0 {
             let expected = (sum.finalize() | TOP_BIT).to_be_bytes();
@@ -220,8 +222,8 @@ fn checksum() -> Digest {
     Digest::new(CrcAlgorithm::Crc64GoIso)
 }
 
-fn page_head(number: u32, length: u32) -> [u8; PAGE_HEAD_BYTES] {
-    let mut head = [0; PAGE_HEAD_BYTES];
+fn page_header(number: u32, length: u32) -> [u8; PAGE_HEADER_BYTES] {
+    let mut head = [0; PAGE_HEADER_BYTES];
     head[..4].copy_from_slice(&number.to_be_bytes());
     head[4..6].copy_from_slice(&HAS_LENGTH.to_be_bytes());
     head[6..].copy_from_slice(&length.to_be_bytes());
@@ -236,9 +238,9 @@ fn put_varint(to: &mut impl Write, mut number: u64) -> io::Result<()> {
     to.write_all(&[number.to_le_bytes()[0]])
 }
 
-/// Bytes before the first page.
+/// The size of the file header.
 pub const HEADER_BYTES: usize = 100;
-const PAGE_HEAD_BYTES: usize = 10;
+const PAGE_HEADER_BYTES: usize = 10;
 const MAGIC: &[u8; 4] = b"LTX1";
 const NO_CHECKSUMS: u32 = 2;
 const HAS_LENGTH: u16 = 1;
@@ -286,18 +288,18 @@ mod tests {
     }
 
     #[test]
-    fn a_file_reads_as_it_was_written_and_damage_is_refused() {
+    fn file_round_trips_and_corruption_is_detected() {
         let (header, pages, bytes) = file();
         let expected = (header, pages);
         assert_eq!(read_all(&bytes).unwrap(), expected);
         for length in 0..bytes.len() {
-            assert!(read_all(&bytes[..length]).is_err(), "cut at {length}");
+            assert!(read_all(&bytes[..length]).is_err(), "truncated to {length}");
         }
         for at in 0..bytes.len() {
-            let mut damaged = bytes.clone();
-            damaged[at] ^= 1;
-            // Some bits of a block say nothing: what counts is the page.
-            if let Ok(read) = read_all(&damaged) {
+            let mut corrupted = bytes.clone();
+            corrupted[at] ^= 1;
+            // The checksum covers uncompressed pages, and some bits of a block do not affect them.
+            if let Ok(read) = read_all(&corrupted) {
                 assert_eq!(read, expected, "offset {at}");
             }
         }

@@ -1,4 +1,4 @@
-//! Object names. The [crate documentation](crate) describes the layout.
+//! The keys of archived objects. The [crate documentation](crate) describes the layout.
 
 use std::fmt;
 

@@ -1,8 +1,8 @@
-//! The objects of a store, and uploads that go on where they were when it was away.
+//! An object store client whose multipart uploads resume after an outage.
 //!
-//! `object_store` repeats a request for some seconds, with the signature that it had at first, and
-//! then gives up the whole object. A copy that takes hours would never arrive over a line that
-//! breaks now and then. Here the request is made anew, and the parts that have arrived stay.
+//! `object_store` retries a request for a few seconds with its original signature, and then fails
+//! the whole upload. An upload that takes hours would never finish over an unreliable connection.
+//! This module signs and sends the failed request again, and keeps the completed parts.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -22,41 +22,41 @@ use object_store::{
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
-/// The objects of a store.
-pub(crate) struct Objects {
-    whole: Arc<dyn ObjectStore>,
-    /// The same, where a part can be sent again by its number.
-    in_parts: Option<Arc<dyn MultipartStore>>,
+/// A client for one bucket, container or directory.
+pub(crate) struct ObjectClient {
+    store: Arc<dyn ObjectStore>,
+    /// The same store, if it supports resending a part by its number.
+    multipart: Option<Arc<dyn MultipartStore>>,
     upload_failure: UploadFailure,
 }
 
 /// The last error of a request that an upload is still retrying.
 type UploadFailure = Arc<Mutex<Weak<String>>>;
 
-impl Objects {
+impl ObjectClient {
     pub(crate) fn cloud(store: impl ObjectStore + MultipartStore) -> Self {
         let store = Arc::new(store);
         Self {
-            whole: Arc::clone(&store) as _,
-            in_parts: Some(store),
+            store: Arc::clone(&store) as _,
+            multipart: Some(store),
             upload_failure: Arc::default(),
         }
     }
 
-    /// With numbered parts `object_store` gives an object there no metadata, in which Litestream
-    /// looks for its time.
+    /// Azure uploads do not resume: with numbered parts, `object_store` omits the object metadata
+    /// from which Litestream reads the timestamp.
     pub(crate) fn azure(store: MicrosoftAzure) -> Self {
         Self {
-            whole: Arc::new(store),
-            in_parts: None,
+            store: Arc::new(store),
+            multipart: None,
             upload_failure: Arc::default(),
         }
     }
 
     pub(crate) fn directory(path: &std::path::Path) -> Result<Self> {
         Ok(Self {
-            whole: Arc::new(LocalFileSystem::new_with_prefix(path)?.with_fsync(true)),
-            in_parts: None,
+            store: Arc::new(LocalFileSystem::new_with_prefix(path)?.with_fsync(true)),
+            multipart: None,
             upload_failure: Arc::default(),
         })
     }
@@ -69,97 +69,97 @@ impl Objects {
             .cloned()
     }
 
-    /// Begins an object that is sent in parts.
+    /// Starts a multipart upload.
     pub(crate) async fn begin(
         &self,
         path: &Path,
         attributes: Attributes,
     ) -> Result<Box<dyn MultipartUpload>> {
-        let Some(store) = &self.in_parts else {
-            return self.whole.put_multipart_opts(path, attributes.into()).await;
+        let Some(store) = &self.multipart else {
+            return self.store.put_multipart_opts(path, attributes.into()).await;
         };
-        Ok(Box::new(Resuming {
+        Ok(Box::new(ResumableUpload {
             id: store.create_multipart_opts(path, attributes.into()).await?,
             store: Arc::clone(store),
             path: path.clone(),
             next: 0,
-            arrived: Arc::default(),
+            completed: Arc::default(),
             failure: Arc::clone(&self.upload_failure),
         }))
     }
 }
 
-impl Deref for Objects {
+impl Deref for ObjectClient {
     type Target = dyn ObjectStore;
 
     fn deref(&self) -> &Self::Target {
-        &*self.whole
+        &*self.store
     }
 }
 
-/// An upload that outlasts the absence of its store.
+/// A multipart upload that survives an outage of the store.
 #[derive(Clone)]
-struct Resuming {
+struct ResumableUpload {
     store: Arc<dyn MultipartStore>,
     path: Path,
     id: MultipartId,
     /// The number of the next part.
     next: usize,
-    arrived: Arc<Mutex<BTreeMap<usize, PartId>>>,
+    completed: Arc<Mutex<BTreeMap<usize, PartId>>>,
     failure: UploadFailure,
 }
 
-impl Resuming {
-    /// Asks with growing pauses. What has a name, such as an upload that the store does not know or
-    /// a permission that is missing, does not get better by waiting.
-    async fn insist<T, F: Future<Output = Result<T>>>(
+impl ResumableUpload {
+    /// Retries generic errors with exponential backoff. Specific errors, such as an unknown upload
+    /// or a missing permission, are permanent and are returned immediately.
+    async fn retry<T, F: Future<Output = Result<T>>>(
         &self,
-        patience: Duration,
-        ask: impl Fn() -> F,
+        timeout: Duration,
+        request: impl Fn() -> F,
     ) -> Result<T> {
-        let (begun, mut pause) = (Instant::now(), PAUSE_MIN);
+        let (started, mut backoff) = (Instant::now(), BACKOFF_MIN);
         // The failure stays visible until this request succeeds or is cancelled.
         let mut failure;
         loop {
-            match ask().await {
-                Err(error @ Error::Generic { .. }) if begun.elapsed() < patience => {
+            match request().await {
+                Err(error @ Error::Generic { .. }) if started.elapsed() < timeout => {
                     failure = Arc::new(format!("{}: {error}", self.path));
                     *self.failure.lock().await = Arc::downgrade(&failure);
                 }
-                answer => return answer,
+                result => return result,
             }
-            sleep(pause).await;
-            pause = (pause * 2).min(PAUSE_MAX);
+            sleep(backoff).await;
+            backoff = (backoff * 2).min(BACKOFF_MAX);
         }
     }
 }
 
 #[async_trait]
-impl MultipartUpload for Resuming {
+impl MultipartUpload for ResumableUpload {
     fn put_part(&mut self, data: PutPayload) -> UploadPart {
         let (upload, number) = (self.clone(), self.next);
         self.next += 1;
         Box::pin(async move {
             let (store, path, id) = (&upload.store, &upload.path, &upload.id);
             let put = || store.put_part(path, id, number, data.clone());
-            let part = upload.insist(ABSENCE_MAX, put).await?;
-            upload.arrived.lock().await.insert(number, part);
+            let part = upload.retry(PART_RETRY_TIMEOUT, put).await?;
+            upload.completed.lock().await.insert(number, part);
             Ok(())
         })
     }
 
     async fn complete(&mut self) -> Result<PutResult> {
-        let parts: Vec<_> = self.arrived.lock().await.values().cloned().collect();
-        // A store would make an object of whatever it is told.
+        let parts: Vec<_> = self.completed.lock().await.values().cloned().collect();
+        // The store would accept an incomplete list and create an object with parts missing.
         if parts.len() != self.next {
             return Err(Error::Generic {
                 store: "upload",
-                source: "a part has not arrived".into(),
+                source: "a part of the multipart upload is missing".into(),
             });
         }
         let (store, path, id) = (&self.store, &self.path, &self.id);
         let complete = || store.complete_multipart(path, id, parts.clone());
-        self.insist(COMPLETION_MAX, complete).await
+        self.retry(COMPLETION_RETRY_TIMEOUT, complete).await
     }
 
     async fn abort(&mut self) -> Result<()> {
@@ -167,15 +167,15 @@ impl MultipartUpload for Resuming {
     }
 }
 
-impl fmt::Debug for Resuming {
+impl fmt::Debug for ResumableUpload {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "upload of {}", self.path)
     }
 }
 
-const PAUSE_MIN: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// After that a newer state is worth more than the parts of this one.
-const ABSENCE_MAX: Duration = Duration::from_secs(3600);
-/// Shorter: if only its answer was lost, some stores refuse it ever after.
-const COMPLETION_MAX: Duration = Duration::from_secs(120);
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
+/// After a longer outage, uploading a newer state is more useful than finishing this one.
+const PART_RETRY_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Shorter, because some stores reject every retry of a completion whose response was lost.
+const COMPLETION_RETRY_TIMEOUT: Duration = Duration::from_secs(120);

@@ -32,7 +32,9 @@ impl PageFile {
     ///
     /// # Errors
     ///
-    /// `Store`, or `File` with the error of `read`.
+    /// Returns [`Error::Store`] if the upload cannot be started or completed. Returns
+    /// [`Error::File`] if `read` fails, or if writing to the upload or to the file in `scratch`
+    /// fails.
     pub fn upload(
         &self,
         store: &Store,
@@ -73,7 +75,8 @@ impl PageFile {
     ///
     /// # Errors
     ///
-    /// `Store`, or a [defect](Error::is_defect).
+    /// Returns [`Error::Store`] if the download fails, and a [defect](Error::is_defect) if the page
+    /// file is missing, is corrupt or does not match the encryption key.
     pub fn check(store: &Store, name: Name) -> Result<(), Error> {
         download(store, name, |_, _| Ok(())).map(drop)
     }

@@ -1,22 +1,22 @@
-//! Pages that changed.
+//! The set of pages that changed since the last page file.
 
 use wal::{Delta, PageNumber};
 
 use crate::batch::Batch;
 
-/// Pages, one bit for each: a large database has many.
+/// A set of page numbers, stored as a bitmap to stay small for a large database.
 #[derive(Clone, Debug, Default)]
 pub struct PageSet(Vec<u64>);
 
 impl PageSet {
-    /// Whether there is none.
+    /// Whether the set contains no pages.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.iter().all(|word| *word == 0)
     }
 
     pub(crate) fn has(&self, page: PageNumber) -> bool {
-        let (word, bit) = place(page);
+        let (word, bit) = bit_position(page);
         self.0.get(word).is_some_and(|word| word & bit != 0)
     }
 
@@ -40,7 +40,7 @@ impl PageSet {
 
     fn extend(&mut self, pages: impl IntoIterator<Item = PageNumber>) {
         for page in pages {
-            let (word, bit) = place(page);
+            let (word, bit) = bit_position(page);
             if self.0.len() <= word {
                 self.0.resize(word + 1, 0);
             }
@@ -49,7 +49,7 @@ impl PageSet {
     }
 }
 
-const fn place(page: PageNumber) -> (usize, u64) {
+const fn bit_position(page: PageNumber) -> (usize, u64) {
     let number = page.number();
     ((number / 64) as usize, 1 << (number % 64))
 }

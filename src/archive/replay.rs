@@ -5,14 +5,14 @@
 
 use std::path::Path;
 
-use wal::{Delta, DeltaHeader, DeltaVerdict, Position};
+use wal::{Delta, DeltaHeader, FenceDecision, Position};
 
 use crate::batch::Batch;
 use crate::catalog::Catalog;
 use crate::error::{Error, catch_defect};
 use crate::log;
 use crate::name::{Folder, Name, TimelineId};
-use crate::rebuilt::Rebuilt;
+use crate::rebuilt_file::RebuiltFile;
 use crate::state::State;
 use crate::store::Store;
 use crate::target::SEE_LIST;
@@ -31,7 +31,7 @@ pub(crate) struct Replay<'a> {
 
 /// A database whose hash matches its state.
 pub(crate) struct Database {
-    pub(crate) pages: Rebuilt,
+    pub(crate) pages: RebuiltFile,
     pub(crate) state: State,
     /// The chunks of an incomplete transaction. They may exceed memory, so they are read again.
     staged: Vec<(Name, Position)>,
@@ -52,7 +52,8 @@ impl Replay<'_> {
         let snapshots = store.list(Folder::Snapshots, 0..index + 1)?;
         let mut database = match snapshots.into_iter().rfind(|it| self.is_usable(store, *it)) {
             Some(name) => {
-                let loaded = Database::load(store, name, Rebuilt::new(self.file)?, self.progress);
+                let loaded =
+                    Database::load(store, name, RebuiltFile::new(self.file)?, self.progress);
                 let Some(database) = self.exclude_on_defect(store, name, loaded)? else {
                     return Ok(None);
                 };
@@ -158,7 +159,7 @@ impl Database {
     fn load(
         store: &Store,
         name: Name,
-        mut pages: Rebuilt,
+        mut pages: RebuiltFile,
         progress: &mut dyn FnMut(&str),
     ) -> Result<Self, Error> {
         let state = log::state_at(store, name.end())?;
@@ -188,13 +189,13 @@ impl Database {
             }
             let header = DeltaHeader::peek(bytes);
             let header = header.ok_or_else(|| Error::corrupt(&key, &"invalid delta"))?;
-            if header.part.is_first() {
+            if header.chunk.is_first() {
                 self.staged.clear();
             }
             match self.state.follow(*position, &header) {
-                DeltaVerdict::Reject => self.staged.clear(),
-                DeltaVerdict::Stage => self.staged.push((name, *position)),
-                DeltaVerdict::Accept => {
+                FenceDecision::Reject => self.staged.clear(),
+                FenceDecision::Stage => self.staged.push((name, *position)),
+                FenceDecision::Accept => {
                     self.apply_staged(store)?;
                     self.apply_delta(&key, bytes)?;
                     self.check_hash(&key)?;

@@ -33,7 +33,13 @@ pub struct Restored {
 ///
 /// # Errors
 ///
-/// Any variant. No file is created then.
+/// A failed restore does not create `file`. The error is:
+///
+/// * [`Error::File`] if `file` or a leftover WAL or journal exists, or a local write fails.
+/// * [`Error::Empty`] or [`Error::Ambiguous`] if there is no single default timeline.
+/// * [`Error::OutOfReach`] if the archive does not contain the requested timeline or state.
+/// * A [defect](Error::is_defect) if a required object is unusable and has no substitute.
+/// * [`Error::Store`] if a request to the store fails.
 pub fn restore(
     catalog: &Catalog,
     timeline: Option<TimelineId>,
@@ -42,7 +48,7 @@ pub fn restore(
     progress: &mut dyn FnMut(&str),
 ) -> Result<Restored, Error> {
     // Fail before the download, not after it.
-    let reject = |kind, why| Err(Error::file(file)(io::Error::new(kind, why)));
+    let reject = |kind, reason| Err(Error::file(file)(io::Error::new(kind, reason)));
     if file.exists() {
         return reject(
             io::ErrorKind::AlreadyExists,
@@ -85,14 +91,14 @@ pub fn restore(
 ///
 /// # Errors
 ///
-/// `File`, naming the leftover.
+/// Returns [`Error::File`], with the path of the leftover, if a `-wal` or `-journal` file exists.
 pub fn check_leftovers(file: &Path) -> Result<(), Error> {
     for suffix in ["-wal", "-journal"] {
         let mut leftover = file.as_os_str().to_owned();
         leftover.push(suffix);
         if Path::new(&leftover).exists() {
-            let why = "this file of an earlier database would corrupt the new one; move it away";
-            let error = io::Error::new(io::ErrorKind::AlreadyExists, why);
+            let reason = "this file of an earlier database would corrupt the new one; move it away";
+            let error = io::Error::new(io::ErrorKind::AlreadyExists, reason);
             return Err(Error::file(leftover.as_ref())(error));
         }
     }

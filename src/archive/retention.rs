@@ -25,7 +25,7 @@ use crate::timeline::Timeline;
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Retention {
     /// The minimum length of the recovery window.
-    pub keep: Duration,
+    pub period: Duration,
     /// The time between scheduled snapshots.
     pub snapshot_interval: Duration,
 }
@@ -35,7 +35,7 @@ pub struct Retention {
 ///
 /// # Errors
 ///
-/// `Store`.
+/// Returns [`Error::Store`] if a request to the store fails.
 pub fn expire(catalog: &Catalog, timeline: &Timeline, retention: Retention) -> Result<(), Error> {
     let is_default = catalog
         .choose(None)
@@ -46,20 +46,20 @@ pub fn expire(catalog: &Catalog, timeline: &Timeline, retention: Retention) -> R
     let mut lineage = Vec::from_iter(catalog.lineage(timeline).into_iter().map(|(it, _)| it));
     lineage.retain(|it| catalog.contains(timeline, it));
     let ancestors = lineage.iter().skip(1).filter(|it| !it.is_expired());
-    let keep = (ancestors.filter_map(|it| it.record.as_ref()))
+    let period = (ancestors.filter_map(|it| it.record.as_ref()))
         .map(|record| Duration::from_secs(record.retention_seconds))
-        .fold(retention.keep, Duration::max);
+        .fold(retention.period, Duration::max);
     // The snapshots that are old enough to start the window, newest first.
     let (mut age, mut candidates) = (Age::default(), Vec::new());
-    for owner in &lineage {
-        let snapshots = owner
+    for holder in &lineage {
+        let snapshots = holder
             .store
-            .list(Folder::Snapshots, owner.window_start()..u64::MAX)?;
+            .list(Folder::Snapshots, holder.window_start()..u64::MAX)?;
         for snapshot in snapshots.into_iter().rev() {
-            let anchor = log::read_dated(&owner.store, Name::Anchor(snapshot.end()));
+            let anchor = log::read_dated(&holder.store, Name::Anchor(snapshot.end()));
             if let Ok((anchor, stored_at)) = catch_defect(anchor)? {
                 age.extend([anchor.begin.time, stored_at], retention.snapshot_interval);
-                candidates.extend(age.is_at_least(keep).then_some((owner, snapshot)));
+                candidates.extend(age.is_at_least(period).then_some((holder, snapshot)));
             }
         }
     }
@@ -69,13 +69,13 @@ pub fn expire(catalog: &Catalog, timeline: &Timeline, retention: Retention) -> R
             .saturating_sub(EXPIRED_SNAPSHOTS_MAX)
             .max(1),
     );
-    for (owner, snapshot) in candidates.into_iter().rev() {
+    for (holder, snapshot) in candidates.into_iter().rev() {
         // Older snapshots are the fallback for a corrupt one, so check it before deleting them.
-        if catch_defect(PageFile::check(&owner.store, snapshot))?.is_ok() {
-            for ancestor in lineage.iter().rev().filter(|it| it.id() < owner.id()) {
+        if catch_defect(PageFile::check(&holder.store, snapshot))?.is_ok() {
+            for ancestor in lineage.iter().rev().filter(|it| it.id() < holder.id()) {
                 truncate(ancestor, u64::MAX)?;
             }
-            return truncate(owner, snapshot.end());
+            return truncate(holder, snapshot.end());
         }
     }
     Ok(())
@@ -104,8 +104,8 @@ impl Age {
         self.longest_us = self.longest_us.max(interval_us);
     }
 
-    fn is_at_least(&self, keep: Duration) -> bool {
-        self.sum_us - self.longest_us >= keep.as_micros().cast_signed().max(1)
+    fn is_at_least(&self, period: Duration) -> bool {
+        self.sum_us - self.longest_us >= period.as_micros().cast_signed().max(1)
     }
 }
 

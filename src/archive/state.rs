@@ -1,18 +1,20 @@
-//! The database at one place of the log, as far as the log tells.
+//! Identifies the database state at an index of the Raft log.
 
 use bytes::Bytes;
-use wal::{ClusterId, CommitTime, DatabaseHash, DeltaHeader, DeltaVerdict, Fence, Part, Position};
+use wal::{
+    Chunk, ClusterId, CommitTime, DatabaseHash, DeltaHeader, Fence, FenceDecision, Position,
+};
 
-/// A state of the database. It follows the log by what deltas say of themselves.
+/// A database state, without its pages. It advances by reading delta headers only.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct State {
-    /// Whose log it is.
+    /// The cluster that wrote the log.
     pub cluster: ClusterId,
-    /// The last entry before which everything is in the state.
+    /// The last log index included in the state.
     pub index: u64,
-    /// The hash of all pages.
+    /// The database hash.
     pub hash: DatabaseHash,
-    /// When the last change was committed.
+    /// The timestamp of the last commit.
     pub time: CommitTime,
     fence: Fence,
     /// Whether a chunked transaction may have started before the fence did.
@@ -20,7 +22,7 @@ pub struct State {
 }
 
 impl State {
-    /// The state after some entry; `data` is the last one that changed a page.
+    /// The state after the entry at `index`. `data` is the last entry that changed a page.
     #[must_use]
     pub const fn at(
         cluster: ClusterId,
@@ -58,7 +60,7 @@ impl State {
     #[must_use]
     pub fn is_base_of(&self, delta: &Bytes, is_adjacent: bool) -> bool {
         DeltaHeader::peek(delta).is_some_and(|header| {
-            let fits = if header.part.is_first() {
+            let fits = if header.chunk.is_first() {
                 header.hash_before == self.hash
             } else {
                 is_adjacent
@@ -73,29 +75,30 @@ impl State {
         self.fence.last_data
     }
 
-    /// Whether this entry was the last that changed a page. Its place alone says too little: a node
-    /// that was put back may write other things in the same places.
+    /// Whether this entry is the commit that produced the state. The hash is compared as well as
+    /// the position, because a node that was rolled back can write different data at the same
+    /// position.
     #[must_use]
-    pub fn comes_from(&self, position: Position, delta: &Bytes) -> bool {
+    pub fn is_result_of(&self, position: Position, delta: &Bytes) -> bool {
         let header = DeltaHeader::peek(delta);
         let is_same = header.is_some_and(|header| header.hash_after == self.hash);
         self.data() == Some(position) && is_same
     }
 
-    /// Passes the next delta of the log.
-    pub(crate) fn follow(&mut self, position: Position, header: &DeltaHeader) -> DeltaVerdict {
-        self.is_mid_log &= !header.part.is_first();
+    /// Advances past the next delta of the log, and returns the fence's decision on it.
+    pub(crate) fn follow(&mut self, position: Position, header: &DeltaHeader) -> FenceDecision {
+        self.is_mid_log &= !header.chunk.is_first();
         let mut header = *header;
-        if self.is_mid_log && header.part.is_last() {
+        if self.is_mid_log && header.chunk.is_last() {
             // The fence has not seen the earlier chunks, so only the base can be checked.
-            header.part = Part::WHOLE;
+            header.chunk = Chunk::WHOLE;
         }
-        let verdict = self.fence.judge(&header, position);
+        let decision = self.fence.evaluate(&header, position);
         self.index = position.index;
-        if verdict == DeltaVerdict::Accept {
+        if decision == FenceDecision::Accept {
             self.hash = header.hash_after;
             self.time = header.time;
         }
-        verdict
+        decision
     }
 }

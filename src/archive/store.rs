@@ -22,7 +22,7 @@ use crate::address::{self, Backend, redact};
 use crate::encryption::{ArchiveKey, decrypt};
 use crate::error::Error;
 use crate::name::{Folder, Name, TimelineId};
-use crate::objects::Objects;
+use crate::objects::ObjectClient;
 
 /// A handle to an archive. Names refer to one timeline, initially the first. Cloning is cheap.
 #[derive(Clone)]
@@ -40,8 +40,8 @@ type Cached = ((TimelineId, Name), (Vec<u8>, CommitTime));
 
 /// The connection that all handles to an archive share.
 pub(crate) struct Client {
-    pub(crate) runtime: Waiting,
-    pub(crate) objects: Objects,
+    pub(crate) runtime: StoreRuntime,
+    pub(crate) objects: ObjectClient,
     pub(crate) backend: Backend,
     prefix: Path,
     url: String,
@@ -55,11 +55,12 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// `Address`.
+    /// Returns [`Error::Address`] if the URL is invalid, and [`Error::File`] if the client's
+    /// runtime cannot be started.
     pub fn open(address: &str) -> Result<Self, Error> {
         let (backend, objects, prefix) = address::connect(address)?;
         let url = redact(address);
-        let runtime = Waiting::new().map_err(Error::file(url.as_ref()))?;
+        let runtime = StoreRuntime::new().map_err(Error::file(url.as_ref()))?;
         Ok(Self {
             client: Arc::new(Client {
                 runtime,
@@ -80,16 +81,17 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// `Address`, `File`.
+    /// Returns [`Error::File`] if the directory cannot be created or its parent does not exist.
+    /// Otherwise fails in the same cases as [`Store::open`].
     pub fn create(address: &str) -> Result<Self, Error> {
         let url = Url::parse(address).ok();
         let directory = url.filter(|url| url.scheme() == "file");
         if let Some(path) = directory.and_then(|url| url.to_file_path().ok()) {
             if path.parent().is_some_and(|parent| !parent.exists()) {
-                let why = "the archive's parent directory does not exist; mount or create it";
+                let reason = "the archive's parent directory does not exist; mount or create it";
                 return Err(Error::file(&path)(io::Error::new(
                     io::ErrorKind::NotFound,
-                    why,
+                    reason,
                 )));
             }
             std::fs::create_dir_all(&path).map_err(Error::file(&path))?;
@@ -161,7 +163,7 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// `Store`.
+    /// Returns [`Error::Store`] if the listing fails or times out.
     pub fn list(&self, folder: Folder, starts: Range<u64>) -> Result<Vec<Name>, Error> {
         let (objects, path) = (&self.client.objects, self.folder_path(folder));
         let listed = if starts.start == 0 || folder == Folder::Snapshots {
@@ -192,7 +194,7 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// `Store`.
+    /// Returns [`Error::Store`] if the request fails or times out.
     pub fn size(&self, name: Name) -> Result<Option<u64>, Error> {
         Ok(self.head_at(&self.path(name))?.map(|meta| meta.size))
     }
@@ -201,7 +203,7 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// `Store`.
+    /// Returns [`Error::Store`] if the request fails or times out.
     pub fn stored_at(&self, name: Name) -> Result<Option<SystemTime>, Error> {
         Ok(self
             .head_at(&self.path(name))?
@@ -212,7 +214,8 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// `Store`, or a [defect](Error::is_defect).
+    /// Returns [`Error::Store`] if the download fails, and a [defect](Error::is_defect) if the
+    /// object is missing or cannot be decrypted.
     pub fn get(&self, name: Name) -> Result<Vec<u8>, Error> {
         self.get_dated(name).map(|(bytes, _)| bytes)
     }
@@ -257,7 +260,8 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// `Exists`, `Store`.
+    /// Returns [`Error::Exists`] if the object exists and its content differs or cannot be read,
+    /// [`Error::Store`] if the upload fails, and [`Error::File`] if encryption fails.
     pub fn put(&self, name: Name, bytes: &[u8]) -> Result<(), Error> {
         let stored = self.key.as_ref().map_or_else(
             || Ok(bytes.to_owned()),
@@ -278,7 +282,7 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// `Store`.
+    /// Returns [`Error::Store`] if a deletion fails. Other objects may have been deleted by then.
     pub fn remove(&self, names: &[Name]) -> Result<(), Error> {
         self.remove_at(names.iter().map(|name| self.path(*name)).collect())
     }
@@ -390,23 +394,23 @@ fn optional<T>(result: object_store::Result<T>) -> object_store::Result<Option<T
 /// A blocking reader of an object.
 pub(crate) enum Download<'a> {
     /// A local file.
-    Here(File),
+    File(File),
     /// A response body.
     Stream {
         runtime: &'a Runtime,
         stream: BoxStream<'static, object_store::Result<Bytes>>,
-        piece: Bytes,
+        chunk: Bytes,
     },
 }
 
 impl<'a> Download<'a> {
     pub(crate) fn new(runtime: &'a Runtime, got: GetResult) -> Self {
         match got.payload {
-            GetResultPayload::File(file, _) => Self::Here(file),
+            GetResultPayload::File(file, _) => Self::File(file),
             GetResultPayload::Stream(stream) => Self::Stream {
                 runtime,
                 stream,
-                piece: Bytes::new(),
+                chunk: Bytes::new(),
             },
         }
     }
@@ -414,32 +418,32 @@ impl<'a> Download<'a> {
 
 impl Read for Download<'_> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        let (runtime, stream, piece) = match self {
-            Self::Here(file) => return file.read(into),
+        let (runtime, stream, chunk) = match self {
+            Self::File(file) => return file.read(into),
             Self::Stream {
                 runtime,
                 stream,
-                piece,
-            } => (runtime, stream, piece),
+                chunk,
+            } => (runtime, stream, chunk),
         };
-        while piece.is_empty() {
+        while chunk.is_empty() {
             match runtime.block_on(stream.try_next())? {
-                Some(next) => *piece = next,
+                Some(next) => *chunk = next,
                 None => return Ok(0),
             }
         }
-        let bytes = piece.len().min(into.len());
-        into[..bytes].copy_from_slice(&piece.split_to(bytes));
+        let bytes = chunk.len().min(into.len());
+        into[..bytes].copy_from_slice(&chunk.split_to(bytes));
         Ok(bytes)
     }
 }
 
-/// The runtime of a store, for threads that wait for it.
-pub(crate) struct Waiting(Option<Runtime>);
+/// A store's private Tokio runtime, on which synchronous callers block.
+pub(crate) struct StoreRuntime(Option<Runtime>);
 
-impl Waiting {
+impl StoreRuntime {
     pub(crate) fn new() -> io::Result<Self> {
-        // One worker: parts of an object are sent beside each other, and nothing is computed there.
+        // One worker is enough: it only drives concurrent part uploads, which are I/O-bound.
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("wallaby-archive")
@@ -449,15 +453,15 @@ impl Waiting {
     }
 }
 
-impl Deref for Waiting {
+impl Deref for StoreRuntime {
     type Target = Runtime;
 
     fn deref(&self) -> &Runtime {
-        self.0.as_ref().expect("it is there until the end")
+        self.0.as_ref().expect("the runtime is taken only on drop")
     }
 }
 
-impl Drop for Waiting {
+impl Drop for StoreRuntime {
     /// Does not block, because a failed startup drops the runtime in an asynchronous context.
     fn drop(&mut self) {
         if let Some(runtime) = self.0.take() {

@@ -48,7 +48,7 @@ impl Tag {
     ///
     /// # Errors
     ///
-    /// `Store`.
+    /// Returns [`Error::Store`] if the tag cannot be uploaded.
     pub fn create(store: &Store, index: u64, kind: TagKind) -> Result<(), Error> {
         let timeline = store.timeline();
         let path = store.catalog_path(

@@ -44,14 +44,14 @@ pub(crate) fn resolve<'a>(
             "the archive does not reach index {index}: timeline {id} ends at index {end}"
         ))),
         Target::Index(index) => {
-            let mut owner = timeline;
+            let mut holder = timeline;
             for (parent, branch_index) in catalog.lineage(timeline).into_iter().skip(1) {
-                if owner.reason() == Some(Reason::Restore) || index > branch_index {
+                if holder.reason() == Some(Reason::Restore) || index > branch_index {
                     break;
                 }
-                owner = parent;
+                holder = parent;
             }
-            Ok((owner, earliest_equivalent(owner, index)?))
+            Ok((holder, earliest_equivalent(holder, index)?))
         }
         Target::Time(time) => resolve_time(&runs(catalog, timeline, end), time, warnings),
     }

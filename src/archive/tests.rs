@@ -1,12 +1,12 @@
-//! Archives of a small database: what is in them comes back, and nothing else.
+//! Tests of restore and retention, on archives of a two-page database.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use tempfile::TempDir;
 use wal::{
-    ClusterId, CommitTime, DatabaseHash, Delta, DeltaHeader, DeltaWriter, Encoding, PageCount,
-    PageHash, PageNumber, PageSize, Part, Position,
+    Chunk, ClusterId, CommitTime, DatabaseHash, Delta, DeltaHeader, DeltaWriter, Encoding,
+    PageCount, PageHash, PageNumber, PageSize, Position,
 };
 
 use crate::{
@@ -46,13 +46,13 @@ impl History {
             state,
             index,
         };
-        history.copy_all();
+        history.snapshot();
         history
     }
 
-    /// Archives all pages, and the place where the log goes on.
-    fn copy_all(&self) {
-        let whole = PageFile {
+    /// Uploads a snapshot and its anchor.
+    fn snapshot(&self) {
+        let file = PageFile {
             name: Name::Snapshot(self.index),
             page_size: SIZE,
             page_count: PageCount(2),
@@ -62,24 +62,24 @@ impl History {
             into.copy_from_slice(&self.pages[page.number() as usize - 1]);
             Ok(())
         };
-        whole
-            .upload(&self.store, None, self.dir.path(), read)
+        file.upload(&self.store, None, self.dir.path(), read)
             .unwrap();
         self.archive(self.state, self.index, Vec::new());
     }
 
-    /// Changes both pages in so many parts. Those of a leader that nobody follows take no effect.
-    fn commit(&mut self, parts: u32, time: u64, takes_effect: bool) -> Vec<(Position, Bytes)> {
+    /// Changes both pages in a transaction of `chunks` entries. Unless `is_accepted`, the entries
+    /// have a wrong base, like those of a deposed leader, and the fence rejects them.
+    fn commit(&mut self, chunks: u32, time: u64, is_accepted: bool) -> Vec<(Position, Bytes)> {
         let before = self.pages.clone();
         for page in &mut self.pages {
             page[100] += 1;
         }
-        let whole = DeltaHeader {
+        let base = DeltaHeader {
             cluster: self.state.cluster,
             origin: 1,
-            epoch: u64::from(takes_effect),
+            epoch: u64::from(is_accepted),
             sequence: self.index,
-            base: if takes_effect {
+            base: if is_accepted {
                 self.state.data()
             } else {
                 Some(position(99))
@@ -88,28 +88,28 @@ impl History {
             page_count: PageCount(2),
             hash_before: hash(&before),
             hash_after: hash(&self.pages),
-            part: Part::WHOLE,
+            chunk: Chunk::WHOLE,
             time: CommitTime(time),
         };
         let mut entries = Vec::new();
-        for number in 1..=parts {
-            let part = Part { number, of: parts };
+        for number in 1..=chunks {
+            let chunk = Chunk { number, of: chunks };
             let carried = |hash, it: bool| if it { hash } else { DatabaseHash::default() };
             let header = DeltaHeader {
-                part,
-                hash_before: carried(whole.hash_before, part.is_first()),
-                hash_after: carried(whole.hash_after, part.is_last()),
-                ..whole
+                chunk,
+                hash_before: carried(base.hash_before, chunk.is_first()),
+                hash_after: carried(base.hash_after, chunk.is_last()),
+                ..base
             };
             let mut delta = DeltaWriter::new(header, Encoding::Zstd);
             let pages = (1..).zip(&self.pages);
-            for (page, image) in pages.filter(|(page, _)| parts == 1 || *page == number) {
+            for (page, image) in pages.filter(|(page, _)| chunks == 1 || *page == number) {
                 delta.push(PageNumber::new(page).unwrap(), image);
             }
             self.index += 1;
             entries.push((position(self.index), delta.finish()));
         }
-        if !takes_effect {
+        if !is_accepted {
             self.pages = before;
         }
         entries
@@ -149,10 +149,10 @@ impl History {
             .spans
     }
 
-    fn expire(&self, keep_seconds: u64, interval_seconds: u64) {
+    fn expire(&self, retention_seconds: u64, interval_seconds: u64) {
         let catalog = Catalog::load(&self.store).unwrap();
         let retention = Retention {
-            keep: Duration::from_secs(keep_seconds),
+            period: Duration::from_secs(retention_seconds),
             snapshot_interval: Duration::from_secs(interval_seconds),
         };
         expire(&catalog, catalog.choose(None).unwrap(), retention).unwrap();
@@ -161,7 +161,7 @@ impl History {
     fn commit_and_snapshot(&mut self, second: u64) {
         let entries = self.commit(1, second * 1_000_000, true);
         self.archive_each(entries);
-        self.copy_all();
+        self.snapshot();
     }
 
     fn restored(&self, target: Target) -> Result<Vec<u8>, Error> {
@@ -196,11 +196,11 @@ fn hash(pages: &[Vec<u8>; 2]) -> DatabaseHash {
 }
 
 #[test]
-fn a_transaction_in_parts_comes_back_whole_and_not_in_part() {
+fn chunked_transaction_is_restored_atomically() {
     let mut history = History::new();
     let before = history.pages.concat();
-    let parts = history.commit(2, 2_000_000, true);
-    history.archive_each(parts);
+    let chunks = history.commit(2, 2_000_000, true);
+    history.archive_each(chunks);
     let after = history.pages.concat();
     for (target, expected) in [
         (Target::Index(1), &before),
@@ -225,9 +225,9 @@ fn last_commit_before_the_first_snapshot_is_restorable() {
 }
 
 #[test]
-fn what_took_no_effect_does_not_tell_the_time() {
+fn rejected_delta_timestamp_is_ignored() {
     let mut history = History::new();
-    // A leader with a fast clock, whom nobody follows.
+    // A deposed leader with a fast clock.
     let lost = history.commit(1, 9_000_000, false);
     history.archive_each(lost);
     let next = history.commit(1, 2_000_000, true);
@@ -238,7 +238,7 @@ fn what_took_no_effect_does_not_tell_the_time() {
 }
 
 #[test]
-fn nothing_comes_back_from_behind_a_hole() {
+fn states_after_a_gap_are_not_restorable() {
     let mut history = History::new();
     let first = history.commit(1, 2_000_000, true);
     history.archive_each(first);
@@ -250,8 +250,8 @@ fn nothing_comes_back_from_behind_a_hole() {
     let last = history.commit(1, 4_000_000, true);
     history.archive_each(last);
     for target in [Target::Newest, Target::Time(CommitTime(5_000_000))] {
-        let refused = history.restored(target).unwrap_err().to_string();
-        assert!(refused.contains("a gap after index 2"), "{refused}");
+        let error = history.restored(target).unwrap_err().to_string();
+        assert!(error.contains("a gap after index 2"), "{error}");
     }
     assert!(history.restored(Target::Index(2)).unwrap() == known);
     assert!(history.restored(Target::Index(4)).is_err());
@@ -260,19 +260,19 @@ fn nothing_comes_back_from_behind_a_hole() {
 }
 
 #[test]
-fn entries_of_another_cluster_are_no_continuation() {
+fn entries_of_another_cluster_are_rejected() {
     let mut history = History::new();
     let (cluster, state) = (history.state.cluster, history.state);
     history.state = State::at(ClusterId(8), 1, state.data(), state.hash, state.time);
     let foreign = history.commit(1, 2_000_000, true);
     history.archive_each(foreign);
     assert_ne!(history.state.cluster, cluster);
-    let refused = history.restored(Target::Newest).unwrap_err().to_string();
-    assert!(refused.contains("different history"), "{refused}");
+    let error = history.restored(Target::Newest).unwrap_err().to_string();
+    assert!(error.contains("different history"), "{error}");
 }
 
 #[test]
-fn what_is_too_old_goes_and_every_later_state_stays() {
+fn retention_expires_only_old_states() {
     let mut history = History::new();
     let mut states = Vec::new();
     for second in 2..=9 {
@@ -286,7 +286,7 @@ fn what_is_too_old_goes_and_every_later_state_stays() {
     for (index, expected) in &states {
         let found = history.restored(Target::Index(*index));
         if *index < 5 {
-            assert!(found.is_err(), "entry {index} is still there");
+            assert!(found.is_err(), "entry {index} has not expired");
         } else {
             assert!(found.unwrap() == *expected, "entry {index}");
         }
@@ -294,7 +294,7 @@ fn what_is_too_old_goes_and_every_later_state_stays() {
 }
 
 #[test]
-fn an_entry_without_a_delta_has_the_state_before_it() {
+fn entry_without_delta_restores_previous_state() {
     let mut history = History::new();
     let begin = history.state;
     let mut entries = history.commit(1, 2_000_000, true);
@@ -316,23 +316,23 @@ fn an_entry_without_a_delta_has_the_state_before_it() {
 }
 
 #[test]
-fn what_two_leaders_archived_at_once_is_one_log() {
+fn overlapping_log_objects_are_restorable() {
     let mut history = History::new();
     let (one, two) = (history.state, history.commit(1, 2_000_000, true));
     history.archive_each(two.clone());
-    history.copy_all();
+    history.snapshot();
     let (between, three) = (history.state, history.commit(1, 3_000_000, true));
     let (position, delta) = three[0].clone();
     let header = *Delta::decode(delta).unwrap().header();
     history.state.follow(position, &header);
-    // The other one has begun earlier and ends later, and goes on from there.
+    // The second leader's batch starts earlier and ends later, and the log continues from it.
     history.archive(one, 3, [two, three].concat());
     let last = history.commit(1, 4_000_000, true);
     history.archive_each(last);
     assert!(between.index == 2);
     let expected = history.pages.concat();
     assert!(history.restored(Target::Newest).unwrap() == expected);
-    // Whoever looks from the copy on finds his way into the batch that began before it.
+    // A scan that starts at the snapshot must find the batch that began before the snapshot.
     let spans = history.spans();
     assert_eq!((spans.len(), spans[0].last.index), (1, 4));
 }

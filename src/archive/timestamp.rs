@@ -18,7 +18,7 @@ pub fn system_time(time: CommitTime) -> SystemTime {
     UNIX_EPOCH + Duration::from_micros(time.0)
 }
 
-/// A time as RFC 3339 in UTC.
+/// Formats a timestamp as RFC 3339 in UTC.
 #[must_use]
 pub fn text(time: CommitTime) -> String {
     let microseconds = i64::try_from(time.0).ok();
@@ -59,15 +59,15 @@ mod tests {
 
     #[test]
     fn common_timestamp_forms_are_parsed() {
-        let moment = CommitTime(1_797_793_903_250_000);
-        assert_eq!(text(moment), "2026-12-20T19:11:43.250Z");
+        let expected = CommitTime(1_797_793_903_250_000);
+        assert_eq!(text(expected), "2026-12-20T19:11:43.250Z");
         for same in [
             "2026-12-20T19:11:43.25Z",
             "2026-12-20T20:11:43.25+01:00",
             "2026-12-20 19:11:43.25",
             "2026-12-20T19:11:43.25",
         ] {
-            assert_eq!(parse(same), Some(moment), "{same}");
+            assert_eq!(parse(same), Some(expected), "{same}");
         }
         assert_eq!(
             parse("2026-12-20").map(text).as_deref(),

@@ -11,8 +11,8 @@ use object_store::{Attribute, Attributes};
 
 use crate::address::Backend;
 use crate::error::Error;
+use crate::multipart::MultipartWriter;
 use crate::name::Name;
-use crate::parts::Parts;
 use crate::store::Store;
 
 /// An upload in progress. The object exists only after [`Upload::finish`]; dropping cancels it.
@@ -26,8 +26,8 @@ pub struct Upload<'a> {
 }
 
 enum Output<'a> {
-    Plain(Parts<'a>),
-    Encrypted(Box<StreamWriter<Parts<'a>>>),
+    Plain(MultipartWriter<'a>),
+    Encrypted(Box<StreamWriter<MultipartWriter<'a>>>),
 }
 
 impl<'a> Upload<'a> {
@@ -35,7 +35,8 @@ impl<'a> Upload<'a> {
     ///
     /// # Errors
     ///
-    /// `Store`, `File`.
+    /// Returns [`Error::Store`] if the store cannot start the upload, and [`Error::File`] if the
+    /// encryption header cannot be written.
     pub fn start(
         store: &'a Store,
         name: Name,
@@ -53,11 +54,11 @@ impl<'a> Upload<'a> {
         let begin = client
             .objects
             .begin(&path, Attributes::from_iter(attribute));
-        let parts = Parts::new(&client.runtime, store.request(&path, begin)?, bytes);
+        let multipart = MultipartWriter::new(&client.runtime, store.request(&path, begin)?, bytes);
         let out = match &store.key {
-            None => Output::Plain(parts),
+            None => Output::Plain(multipart),
             Some(key) => {
-                let writer = key.encrypt(parts).map(Box::new);
+                let writer = key.encrypt(multipart).map(Box::new);
                 Output::Encrypted(writer.map_err(Error::file(store.key_of(name).as_ref()))?)
             }
         };
@@ -75,11 +76,13 @@ impl<'a> Upload<'a> {
     ///
     /// # Errors
     ///
-    /// `Store`, `File`.
+    /// Returns [`Error::Store`] if a request to the store fails. Returns [`Error::File`] if the
+    /// last encrypted chunk cannot be written or, in a directory archive, the modification time
+    /// cannot be set.
     pub fn finish(self) -> Result<(), Error> {
         let key = self.store.key_of(self.name);
-        let parts = match self.out {
-            Output::Plain(parts) => parts,
+        let multipart = match self.out {
+            Output::Plain(multipart) => multipart,
             Output::Encrypted(writer) => writer.finish().map_err(Error::file(key.as_ref()))?,
         };
         // `object_store` has no conditional multipart upload. The remaining race is harmless,
@@ -88,7 +91,7 @@ impl<'a> Upload<'a> {
             return Ok(());
         }
         let object = key.clone();
-        parts
+        multipart
             .finish()
             .map_err(|source| Error::Store { object, source })?;
         if matches!(self.store.client.backend, Backend::Directory(_)) {
@@ -103,7 +106,7 @@ impl<'a> Upload<'a> {
 impl Write for Upload<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = match &mut self.out {
-            Output::Plain(parts) => parts.write(bytes),
+            Output::Plain(multipart) => multipart.write(bytes),
             Output::Encrypted(writer) => writer.write(bytes),
         }?;
         if let Some(bytes_per_second) = self.store.bytes_per_second {

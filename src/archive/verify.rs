@@ -24,7 +24,8 @@ pub struct Verified {
 ///
 /// # Errors
 ///
-/// Those of [`restore`], and `Integrity`.
+/// Fails whenever [`restore`] does. Also returns [`Error::Integrity`] if the restored database
+/// fails SQLite's integrity check, and [`Error::File`] if `scratch` cannot be removed.
 pub fn verify(
     catalog: &Catalog,
     timeline: Option<TimelineId>,

@@ -61,7 +61,7 @@ impl Window {
     ///
     /// # Errors
     ///
-    /// `Store`.
+    /// Returns [`Error::Store`] if a request to the store fails.
     pub fn of_lineage(
         catalog: &Catalog,
         timeline: &Timeline,
@@ -77,7 +77,8 @@ impl Window {
     ///
     /// # Errors
     ///
-    /// `Store`.
+    /// Returns [`Error::Store`] if a request to the store fails. Unusable objects are reported in
+    /// the result instead.
     pub fn of(timeline: &Timeline, end: u64, depth: Depth) -> Result<Self, Error> {
         let created_at = timeline.record.as_ref().map_or(0, |it| it.start_index);
         let head = timeline

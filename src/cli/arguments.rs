@@ -1,34 +1,36 @@
-//! rqlited's flag style, translated into the one clap understands: one or two dashes, `-flag value`
-//! or `-flag=value`, switches without a value, and the data directory as the last argument.
+//! Translates rqlited's Go-style command line into the syntax that clap parses.
+//!
+//! Go-style flags have one or two dashes and are written `-flag value` or `-flag=value`. A boolean
+//! flag takes a value only after `=`. The data directory is the last argument.
 
 use std::ffi::OsString;
 
-/// Why the command line cannot be read. The process ends with exit code 2.
+/// A syntax error in the command line. The process exits with status 2.
 #[derive(Debug, Eq, PartialEq, thiserror::Error)]
 pub(crate) enum ArgumentError {
-    /// rqlited's rule, in its words: a flag behind the data directory would silently not apply.
+    /// rqlited's rule and wording. A flag after the data directory would be silently ignored.
     #[error("arguments after data directory ({0}) are not accepted")]
     AfterDataDirectory(String),
     /// A flag that needs a value is the last argument.
     #[error("flag needs an argument: -{0}")]
     NoValue(String),
-    /// The argument is not valid UTF-8 and therefore no flag of ours.
+    /// A flag is not valid UTF-8.
     #[error("flag is not valid UTF-8: {0}")]
     NotUtf8(String),
-    /// No such flag.
+    /// The subcommand has no such flag.
     #[error("unknown flag -{name} for `wallaby {command}`{}", suggestion(nearest))]
     UnknownFlag {
-        /// The sub-command.
+        /// The subcommand.
         command: String,
         /// The flag as given, without dashes.
         name: String,
-        /// The known flag that looks most like it, if any does.
+        /// The most similar known flag, if any is similar enough.
         nearest: Option<String>,
     },
 }
 
-/// Returns the arguments (without the program's name) in clap's style, with `serve` put in front
-/// where no sub-command is named: users of rqlited change the binary and nothing else.
+/// Converts the arguments, without the program name, to clap's syntax. Inserts `serve` if no
+/// subcommand is named, so that an rqlited command line works unchanged.
 pub(crate) fn normalise(
     arguments: Vec<OsString>,
     program: &clap::Command,
@@ -67,7 +69,7 @@ pub(crate) fn normalise(
                 positional.extend(rest);
                 break;
             }
-            // Only rqlited insists on flags first.
+            // Only `serve` requires flags to come first, as rqlited does.
             continue;
         }
         if argument.to_str().is_none() {
@@ -76,19 +78,19 @@ pub(crate) fn normalise(
         normalised.push(flag(&text, command, &mut rest)?);
     }
     if is_serve && positional.len() > 1 {
-        let behind: Vec<_> = positional[1..]
+        let trailing: Vec<_> = positional[1..]
             .iter()
             .map(|each| each.to_string_lossy())
             .collect();
-        return Err(ArgumentError::AfterDataDirectory(behind.join(" ")));
+        return Err(ArgumentError::AfterDataDirectory(trailing.join(" ")));
     }
     normalised.push("--".into());
     normalised.extend(positional);
     Ok(normalised)
 }
 
-/// One flag in the form `--name=value`, or `--name` for a switch without a value. The value, where
-/// it is the next argument, is taken from `rest` even if it starts with a dash.
+/// Converts one flag to `--name=value`, or to `--name` for a boolean flag without a value. A
+/// separate value is taken from `rest`, even if it starts with a dash.
 fn flag(
     text: &str,
     command: &clap::Command,
@@ -105,7 +107,7 @@ fn flag(
     if name == "h" || name == "help" {
         return Ok("--help".into());
     }
-    let Some(known) = command.get_arguments().find(|each| is_called(each, name)) else {
+    let Some(known) = command.get_arguments().find(|each| has_name(each, name)) else {
         return Err(ArgumentError::UnknownFlag {
             command: command.get_name().to_owned(),
             name: name.to_owned(),
@@ -128,8 +130,8 @@ fn flag(
     Ok(normalised)
 }
 
-/// Whether a flag has this name, or had it once.
-fn is_called(flag: &clap::Arg, name: &str) -> bool {
+/// Whether `name` is the flag's name or one of its aliases.
+fn has_name(flag: &clap::Arg, name: &str) -> bool {
     let others = flag.get_all_aliases().unwrap_or_default();
     flag.get_long() == Some(name) || others.contains(&name)
 }
@@ -146,7 +148,7 @@ fn nearest(name: &str, command: &clap::Command) -> Option<String> {
         .map(|(_, known)| known.to_owned())
 }
 
-/// How many characters must be put in, taken out or replaced to turn `from` into `to`.
+/// The Levenshtein distance between two strings.
 fn edit_distance(from: &str, to: &str) -> usize {
     let to: Vec<char> = to.chars().collect();
     let mut row: Vec<usize> = (0..=to.len()).collect();
@@ -162,7 +164,7 @@ fn edit_distance(from: &str, to: &str) -> usize {
     row[to.len()]
 }
 
-/// The half-sentence that names the nearest flag.
+/// The "did you mean" suffix of the error message.
 fn suggestion(nearest: &Option<String>) -> String {
     nearest
         .as_ref()
@@ -190,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn one_dash_and_two_dashes_mean_the_same() {
+    fn accepts_one_or_two_dashes() {
         let expected: &[&str] = &["serve", "--node-id=1", "--", "data"];
         check(&["serve", "-node-id", "1", "data"], Ok(expected));
         check(&["serve", "--node-id", "1", "data"], Ok(expected));
@@ -199,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn serve_is_understood_without_being_named() {
+    fn serve_is_the_default_command() {
         check(
             &["-node-id", "1", "data"],
             Ok(&["serve", "--node-id=1", "--", "data"]),
@@ -208,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_switch_takes_a_value_only_behind_an_equals_sign() {
+    fn boolean_value_requires_equals_sign() {
         check(&["-fk", "data"], Ok(&["serve", "--fk", "--", "data"]));
         check(
             &["-fk=true", "data"],
@@ -218,14 +220,14 @@ mod tests {
             &["--fk=false", "data"],
             Ok(&["serve", "--fk=false", "--", "data"]),
         );
-        let behind = "arguments after data directory (data) are not accepted";
-        check(&["-fk", "false", "data"], Err(behind));
+        let trailing = "arguments after data directory (data) are not accepted";
+        check(&["-fk", "false", "data"], Err(trailing));
     }
 
     #[test]
-    fn the_data_directory_must_be_last() {
-        let behind = "arguments after data directory (-fk more) are not accepted";
-        check(&["data", "-fk", "more"], Err(behind));
+    fn data_directory_must_be_last() {
+        let trailing = "arguments after data directory (-fk more) are not accepted";
+        check(&["data", "-fk", "more"], Err(trailing));
         check(&["--", "-data"], Ok(&["serve", "--", "-data"]));
     }
 
@@ -238,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_flag_is_named_with_its_nearest_neighbour() {
+    fn unknown_flag_gets_a_suggestion() {
         let message = "unknown flag -raft-adr for `wallaby serve`; did you mean -raft-addr?";
         check(&["-raft-adr", "x", "data"], Err(message));
         check(&["-raft-adr=x", "data"], Err(message));
@@ -253,12 +255,12 @@ mod tests {
     }
 
     #[test]
-    fn a_flag_at_the_end_without_its_value_is_refused() {
+    fn rejects_missing_value() {
         check(&["-node-id"], Err("flag needs an argument: -node-id"));
     }
 
     #[test]
-    fn a_value_may_start_with_a_dash() {
+    fn value_may_start_with_a_dash() {
         check(
             &["-node-id", "-1", "data"],
             Ok(&["serve", "--node-id=-1", "--", "data"]),

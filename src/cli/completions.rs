@@ -1,4 +1,4 @@
-//! What a shell offers behind `wallaby`, and the man pages: both are made from the flags.
+//! Generates shell completion scripts and man pages from the flag definitions.
 
 use std::io::{self, Write as _};
 use std::path::Path;
@@ -8,14 +8,14 @@ use clap_complete::Shell;
 
 use super::flags::CommandLine;
 
-/// Prints the file that teaches a shell what there is to complete.
+/// Prints the completion script for `shell`.
 ///
 /// # Errors
 ///
 /// When stdout cannot be written.
 pub(crate) fn run(shell: Shell) -> io::Result<()> {
     let mut text = Vec::new();
-    clap_complete::generate(shell, &mut completed(), "wallaby", &mut text);
+    clap_complete::generate(shell, &mut completion_command(), "wallaby", &mut text);
     io::stdout().write_all(&text)
 }
 
@@ -28,8 +28,9 @@ pub(crate) fn write_man_pages(directory: &Path) -> io::Result<()> {
     clap_mangen::generate_to(CommandLine::command(), directory)
 }
 
-/// The command line with the flags of `serve` also where the word is left out.
-fn completed() -> clap::Command {
+/// The command definition with the flags of `serve` also at the top level, since `serve` is the
+/// default subcommand.
+fn completion_command() -> clap::Command {
     let program = CommandLine::command();
     let serve = program.find_subcommand("serve").expect("serve is declared");
     let flags: Vec<clap::Arg> = serve.get_arguments().cloned().collect();
@@ -41,10 +42,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_shell_is_offered_flags_and_commands() {
+    fn scripts_include_flags_and_commands() {
         for shell in [Shell::Bash, Shell::Fish, Shell::Zsh] {
             let mut text = Vec::new();
-            clap_complete::generate(shell, &mut completed(), "wallaby", &mut text);
+            clap_complete::generate(shell, &mut completion_command(), "wallaby", &mut text);
             let text = String::from_utf8(text).unwrap();
             for word in ["raft-adv-addr", "port-base", "hash-password"] {
                 assert!(text.contains(word), "{shell}: {word}");
@@ -53,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn each_command_has_its_man_page() {
+    fn each_command_has_a_man_page() {
         let directory = tempfile::tempdir().unwrap();
         write_man_pages(directory.path()).unwrap();
         let page = directory.path().join("wallaby-serve.1");

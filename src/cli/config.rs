@@ -1,72 +1,70 @@
-//! From flags to one checked configuration. Whatever is wrong is said at once, with the flag's
-//! name, before anything on disk is touched.
+//! Validates the flags of `wallaby serve` and builds its configuration.
+//!
+//! Errors name the offending flag, and are reported before anything is written to disk.
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use node::NodeOptions;
-use ops::{DiscoveryOptions, UpkeepOptions};
+use ops::{DiscoveryOptions, MaintenanceOptions};
 use wallaby_http::QueueOptions;
 
-use super::flag_values::ConfigError;
-use crate::cli::address::{has_protocol, host_and_port};
-use crate::cli::discovery_flags::Company;
+use crate::cli::address::{check_host_port, has_scheme};
+use crate::cli::config_error::{ConfigError, ValueError, check_duration, check_range};
+use crate::cli::discovery_flags::RelatedFlags;
 use crate::cli::flags::ServeFlags;
 use crate::cli::http_config::HttpConfig;
 use crate::cli::logging::LogOptions;
-use crate::cli::mistaken::explain_file;
-use crate::cli::rqlited::WithoutEffect;
+use crate::cli::rqlited_flags::IgnoredFlag;
 use crate::cli::store_flags::StoreConfig;
+use crate::cli::usage_hint::explain_file;
 
-/// Everything `wallaby serve` needs to know.
+/// The validated configuration of `wallaby serve`.
 #[derive(Clone, Debug)]
 pub(crate) struct ServeConfig {
-    /// Where the node keeps everything.
+    /// The data directory.
     pub(crate) data_dir: PathBuf,
-    /// The node's own options.
+    /// The options of the node itself.
     pub(crate) node: NodeOptions,
-    /// Where to listen for HTTP, `host:port`.
+    /// The HTTP listen address, as `host:port`.
     pub(crate) http_addr: String,
     /// Users, TLS and limits of the HTTP interface.
     pub(crate) http: HttpConfig,
     /// How queued writes are batched.
     pub(crate) queue: QueueOptions,
-    /// Targets of `-join` given as `http://host:port` or `https://host:port`: nodes to be asked for
-    /// their Raft address.
+    /// The `-join` targets given as HTTP or HTTPS URLs. They are resolved to Raft addresses at
+    /// startup.
     pub(crate) join_http: Vec<String>,
-    /// How nodes find each other without that.
+    /// Peer discovery, the alternative to `-join`.
     pub(crate) discovery: Option<DiscoveryOptions>,
-    /// How often each of them is asked.
+    /// The number of attempts to resolve each of `join_http`.
     pub(crate) join_attempts: u32,
-    /// Time for each of these attempts.
+    /// The timeout of each attempt, and the pause between attempts.
     pub(crate) join_interval: Duration,
-    /// Where the database is kept beside the cluster.
+    /// The archive, automatic backups and automatic restore.
     pub(crate) stores: StoreConfig,
     /// Files, directories and archives with SQLite extensions.
     pub(crate) extensions: Vec<PathBuf>,
-    /// What is logged, and how.
+    /// The log level and format.
     pub(crate) log: LogOptions,
-    /// What the leader does from time to time.
-    pub(crate) upkeep: UpkeepOptions,
-    /// Flags that were given and do nothing.
-    pub(crate) without_effect: Vec<WithoutEffect>,
-    /// The parent whose end is to be this process's end too.
+    /// The schedule of automatic `VACUUM` and `PRAGMA optimize`.
+    pub(crate) maintenance: MaintenanceOptions,
+    /// The rqlited flags that were given but have no effect.
+    pub(crate) ignored_flags: Vec<IgnoredFlag>,
+    /// The ID of the parent process, if this process must be killed when that one exits.
     pub(crate) die_with_parent: Option<u32>,
 }
 
 impl ServeConfig {
-    /// Checks the flags.
+    /// Validates the flags.
     ///
     /// # Errors
     ///
-    /// The first thing that is wrong.
+    /// Returns the first invalid value or conflict.
     pub(crate) fn from_flags(mut flags: ServeFlags) -> Result<Self, ConfigError> {
-        forget_empty(&mut flags);
-        let data_dir = flags
-            .data_dir
-            .clone()
-            .ok_or(ConfigError::Together("data directory path is required"))?;
+        unset_empty(&mut flags);
+        let data_dir = flags.data_dir.clone().ok_or(ConfigError::MissingDataDir)?;
         check(&flags)?;
         let log = log(&flags)?;
         let queue = queue(&flags);
@@ -80,15 +78,15 @@ impl ServeConfig {
         let has_tls = flags.http.http_cert.is_some();
         let http = HttpConfig::from_flags(flags.http, &flags.http_addr, flags.http_max_body)?;
         let node_certificates = flags.node_tls.certificates(flags.cluster_key.is_some())?;
-        let pace = &flags.pace;
+        let timing = &flags.timing;
         let mut node = NodeOptions {
             name: flags.node_id,
-            checkpoint_entries: pace.raft_snap,
-            checkpoint_interval: pace.raft_snap_int,
-            hands_over: pace.raft_shutdown_stepdown,
-            settle_time_max: pace.settle_time_max(flags.bootstrap_expect),
-            join_attempts: pace.join_attempts,
-            join_interval: pace.join_interval,
+            checkpoint_entries: timing.raft_snap,
+            checkpoint_interval: timing.raft_snap_int,
+            transfers_leadership_on_close: timing.raft_shutdown_stepdown,
+            bootstrap_timeout: timing.bootstrap_timeout(flags.bootstrap_expect),
+            join_attempts: timing.join_attempts,
+            join_interval: timing.join_interval,
             raft_adv_addr: flags.raft_adv_addr,
             join,
             bootstrap_expect: flags.bootstrap_expect,
@@ -98,7 +96,7 @@ impl ServeConfig {
             insecure_cluster: flags.insecure_cluster,
             readers: readers(flags.db_max_ro_conns),
             heap_bytes_max: flags.db_max_heap,
-            open_wait: flags.db_open_wait,
+            open_timeout: flags.db_open_wait,
             checkpoint_wal_bytes: checkpoint_wal_bytes(flags.raft_snap_wal_size),
             heartbeat: flags.raft_heartbeat_timeout,
             election: flags.raft_election_timeout,
@@ -123,64 +121,62 @@ impl ServeConfig {
             http,
             queue,
             join_http,
-            join_attempts: flags.pace.join_attempts,
-            join_interval: flags.pace.join_interval,
+            join_attempts: flags.timing.join_attempts,
+            join_interval: flags.timing.join_interval,
             stores: flags.stores.config(&flags.join, flags.bootstrap_expect)?,
             extensions: flags.extensions_path,
             log,
-            upkeep: flags.pace.upkeep(),
-            without_effect: flags.rqlited.without_effect(),
+            maintenance: flags.timing.maintenance(),
+            ignored_flags: flags.rqlited.ignored_flags(),
             die_with_parent: flags.die_with_parent,
         })
     }
 }
 
-/// All checks that concern values as they are.
+/// Runs the checks that only inspect the flags.
 fn check(flags: &ServeFlags) -> Result<(), ConfigError> {
-    if let Some(meant) = flags.data_dir.as_deref().and_then(explain_file) {
-        return Err(ConfigError::DataDir(meant));
+    if let Some(hint) = flags.data_dir.as_deref().and_then(explain_file) {
+        return Err(ConfigError::DataDir(hint));
     }
     if cfg!(target_feature = "crt-static") && !flags.extensions_path.is_empty() {
-        return Err(ConfigError::Flag {
-            flag: "extensions-path",
-            problem: "this is the static build, which cannot load any; see `wallaby help install`"
-                .to_owned(),
-        });
+        return Err(ConfigError::invalid(
+            "extensions-path",
+            ValueError::StaticBuild,
+        ));
     }
     check_addresses(flags)?;
     check_limits(flags)?;
-    check_times(flags)?;
-    flags.pace.check()?;
-    let (joins, expects) = (!flags.join.is_empty(), flags.bootstrap_expect > 0);
-    let has_vote = !flags.member.raft_non_voter;
-    flags.discovery.check(&Company {
-        joins,
-        expects,
-        has_vote,
+    check_timeouts(flags)?;
+    flags.timing.check()?;
+    let (has_join, has_bootstrap_expect) = (!flags.join.is_empty(), flags.bootstrap_expect > 0);
+    let is_voter = !flags.member.raft_non_voter;
+    flags.discovery.check(&RelatedFlags {
+        has_join,
+        has_bootstrap_expect,
+        is_voter,
     })?;
-    flags.rqlited.check(expects, has_vote)
+    flags.rqlited.check(has_bootstrap_expect, is_voter)
 }
 
-/// Threads for reads; 0 means as many as allowed.
+/// The number of reader threads; 0 selects the maximum.
 const fn readers(given: usize) -> usize {
     if given == 0 { READERS_MAX } else { given }
 }
 
-/// Bytes of the WAL that start a checkpoint; 0 means that none do.
+/// The WAL size that triggers a checkpoint; 0 disables this trigger.
 const fn checkpoint_wal_bytes(given: u64) -> u64 {
     if given == 0 { u64::MAX } else { given }
 }
 
 fn log(flags: &ServeFlags) -> Result<LogOptions, ConfigError> {
     let name = &flags.log_level;
-    let level = name.parse().map_err(|_| ConfigError::Flag {
-        flag: "log-level",
-        problem: format!("`{name}` is none of error, warn, info, debug, trace"),
+    let level = name.parse().map_err(|_| {
+        ConfigError::not_one_of("log-level", name, "error, warn, info, debug, trace")
     })?;
     Ok(LogOptions {
         format: flags.log_format,
         level,
-        raft: flags.pace.raft_log_level()?,
+        raft: flags.timing.raft_log_level()?,
     })
 }
 
@@ -188,13 +184,13 @@ fn queue(flags: &ServeFlags) -> QueueOptions {
     QueueOptions {
         capacity: flags.write_queue_capacity,
         batch_size: flags.write_queue_batch_size,
-        batch_time_max: flags.write_queue_timeout,
+        batch_timeout: flags.write_queue_timeout,
         transaction: flags.write_queue_tx,
     }
 }
 
-/// An empty text is rqlited's way to say that a flag is not given; scripts pass empty variables.
-fn forget_empty(flags: &mut ServeFlags) {
+/// Treats empty values as unset, as rqlited does. Scripts often pass empty variables.
+fn unset_empty(flags: &mut ServeFlags) {
     for text in [
         &mut flags.node_id,
         &mut flags.http_adv_addr,
@@ -207,8 +203,8 @@ fn forget_empty(flags: &mut ServeFlags) {
         .retain(|path| !path.as_os_str().is_empty());
 }
 
-/// Addresses: well formed, different, reachable for those who are told them, and not open to the
-/// network without a key.
+/// Checks that the addresses are well formed and distinct, that the advertised ones are routable,
+/// and that the Raft port is not exposed without authentication.
 fn check_addresses(flags: &ServeFlags) -> Result<(), ConfigError> {
     let http_adv = flags.http_adv_addr.as_ref().unwrap_or(&flags.http_addr);
     let raft_adv = flags.raft_adv_addr.as_ref().unwrap_or(&flags.raft_addr);
@@ -218,17 +214,17 @@ fn check_addresses(flags: &ServeFlags) -> Result<(), ConfigError> {
         ("raft-addr", &flags.raft_addr),
         ("raft-adv-addr", raft_adv),
     ] {
-        if flag.starts_with("http") && has_protocol(addr) {
-            return Err(ConfigError::Together(
+        if flag.starts_with("http") && has_scheme(addr) {
+            return Err(ConfigError::Conflict(
                 "HTTP options should not include protocol (http:// or https://)",
             ));
         }
-        host_and_port(addr).map_err(|problem| ConfigError::Flag { flag, problem })?;
+        check_host_port(addr).map_err(|source| ConfigError::invalid(flag, source))?;
     }
     if flags.http_addr == flags.raft_addr || http_adv == raft_adv {
-        return Err(ConfigError::Together("HTTP and Raft addresses must differ"));
+        return Err(ConfigError::Conflict("HTTP and Raft addresses must differ"));
     }
-    for (what, addr, flag) in [
+    for (protocol, addr, flag) in [
         ("HTTP", http_adv, "http-addr or -http-adv-addr"),
         ("Raft", raft_adv, "raft-addr or -raft-adv-addr"),
     ] {
@@ -238,75 +234,66 @@ fn check_addresses(flags: &ServeFlags) -> Result<(), ConfigError> {
         let host = host.trim_start_matches('[').trim_end_matches(']');
         if host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified()) {
             return Err(ConfigError::NotRoutable {
-                what,
+                protocol,
                 host: host.to_owned(),
                 flag,
             });
         }
     }
-    // Whoever can speak to the Raft port owns the data, so an open one needs to be asked for.
+    // Access to the Raft port gives full access to the data, so exposing it must be explicit.
     let has_secret = flags.cluster_key.is_some() || flags.node_tls.node_cert.is_some();
     if !has_secret && !flags.insecure_cluster {
         let resolved: Vec<SocketAddr> = flags
             .raft_addr
             .to_socket_addrs()
-            .map_err(|error| ConfigError::Flag {
-                flag: "raft-addr",
-                problem: format!("{} cannot be resolved: {error}", flags.raft_addr),
+            .map_err(|source| {
+                let addr = flags.raft_addr.clone();
+                ConfigError::invalid("raft-addr", ValueError::Unresolvable { addr, source })
             })?
             .collect();
         if !resolved.iter().all(|addr| addr.ip().is_loopback()) {
-            return Err(ConfigError::Together(
-                "a Raft address that is not loopback needs -cluster-key FILE (make one with \
-                 `wallaby keygen`) or -node-cert and its kind, or -insecure-cluster if the network \
-                 is trusted",
+            return Err(ConfigError::Conflict(
+                "a non-loopback Raft address needs -cluster-key FILE (create one with `wallaby \
+                 keygen`), or -node-cert and -node-key, or -insecure-cluster on a trusted network",
             ));
         }
     }
     Ok(())
 }
 
-/// Sizes and counts within what the formats and the machine can bear.
+/// Checks sizes and counts against the limits of the formats and of the machine.
 fn check_limits(flags: &ServeFlags) -> Result<(), ConfigError> {
-    let within = |flag, value: u64, min: u64, max: u64| {
-        if (min..=max).contains(&value) {
-            return Ok(());
-        }
-        Err(ConfigError::Flag {
-            flag,
-            problem: format!("{value} is not within {min} and {max}"),
-        })
-    };
-    within("http-max-body", flags.http_max_body as u64, 1024, 4 << 30)?;
+    check_range("http-max-body", flags.http_max_body as u64, 1024, 4 << 30)?;
     if flags.db_max_heap != 0 {
-        within("db-max-heap", flags.db_max_heap, 16 << 20, 1 << 50)?;
+        check_range("db-max-heap", flags.db_max_heap, 16 << 20, 1 << 50)?;
     }
-    within(
+    check_range(
         "db-max-ro-conns",
         flags.db_max_ro_conns as u64,
         0,
         READERS_MAX as u64,
     )?;
-    // A part holds at least one page, of up to 64 KiB; a record must fit a segment of 64 MiB.
-    within("entry-bytes", flags.entry_bytes as u64, 128 << 10, 16 << 20)?;
-    within(
+    // A chunk holds at least one page of up to 64 KiB, and a log record must fit in a 64 MiB
+    // segment.
+    check_range("entry-bytes", flags.entry_bytes as u64, 128 << 10, 16 << 20)?;
+    check_range(
         "max-transaction-bytes",
         flags.max_transaction_bytes,
         1 << 20,
         1 << 40,
     )?;
-    within("spool-bytes", flags.spool_bytes, 64 << 10, 1 << 40)?;
-    within("log-tail", flags.log_tail, 0, 1 << 40)?;
-    within("log-catch-up", flags.log_catch_up, 0, 1 << 40)?;
-    within("snapshot-wal-max", flags.snapshot_wal_max, 1 << 20, 1 << 40)?;
-    within("scrub-rate", flags.scrub_rate, 0, 1 << 40)?;
-    within("log-segment", flags.log_segment, 1 << 20, 1 << 30)?;
+    check_range("spool-bytes", flags.spool_bytes, 64 << 10, 1 << 40)?;
+    check_range("log-tail", flags.log_tail, 0, 1 << 40)?;
+    check_range("log-catch-up", flags.log_catch_up, 0, 1 << 40)?;
+    check_range("snapshot-wal-max", flags.snapshot_wal_max, 1 << 20, 1 << 40)?;
+    check_range("scrub-rate", flags.scrub_rate, 0, 1 << 40)?;
+    check_range("log-segment", flags.log_segment, 1 << 20, 1 << 30)?;
     let (capacity, batch) = (flags.write_queue_capacity, flags.write_queue_batch_size);
-    within("write-queue-capacity", capacity as u64, 1, 1 << 20)?;
-    within("write-queue-batch-size", batch as u64, 1, 4096)?;
-    within("bootstrap-expect", flags.bootstrap_expect, 0, 99)?;
+    check_range("write-queue-capacity", capacity as u64, 1, 1 << 20)?;
+    check_range("write-queue-batch-size", batch as u64, 1, 4096)?;
+    check_range("bootstrap-expect", flags.bootstrap_expect, 0, 99)?;
     if flags.raft_snap_wal_size != 0 {
-        within(
+        check_range(
             "raft-snap-wal-size",
             flags.raft_snap_wal_size,
             64 << 10,
@@ -315,47 +302,24 @@ fn check_limits(flags: &ServeFlags) -> Result<(), ConfigError> {
     }
     let name_fits = |name: &String| !name.is_empty() && name.len() <= 255 && !has_control(name);
     if !flags.node_id.as_ref().is_none_or(name_fits) {
-        let problem = "must be 1 to 255 bytes without control characters".to_owned();
-        return Err(ConfigError::Flag {
-            flag: "node-id",
-            problem,
-        });
+        return Err(ConfigError::invalid("node-id", ValueError::NodeId));
     }
     Ok(())
 }
 
-/// Heartbeats and elections: a follower that hears two heartbeats late must not call an election.
-fn check_times(flags: &ServeFlags) -> Result<(), ConfigError> {
-    let within = |flag, value: Option<Duration>, min_ms: u64, max_ms: u64| {
-        let bounds = Duration::from_millis(min_ms)..=Duration::from_millis(max_ms);
-        if value.is_none_or(|value| bounds.contains(&value)) {
-            return Ok(());
-        }
-        Err(ConfigError::Flag {
-            flag,
-            problem: format!("must be {min_ms}ms to {max_ms}ms"),
-        })
+/// Checks the ranges of the heartbeat interval and the election timeout.
+fn check_timeouts(flags: &ServeFlags) -> Result<(), ConfigError> {
+    let check = |flag, value: Option<Duration>, min_ms, max_ms| {
+        let range = Duration::from_millis(min_ms)..=Duration::from_millis(max_ms);
+        value.map_or(Ok(()), |value| check_duration(flag, value, range))
     };
-    within(
-        "raft-heartbeat-timeout",
-        flags.raft_heartbeat_timeout,
-        10,
-        60_000,
-    )?;
-    within(
-        "raft-election-timeout",
-        flags.raft_election_timeout,
-        50,
-        600_000,
-    )
+    let (heartbeat, election) = (flags.raft_heartbeat_timeout, flags.raft_election_timeout);
+    check("raft-heartbeat-timeout", heartbeat, 10, 60_000)?;
+    check("raft-election-timeout", election, 50, 600_000)
 }
 
-/// The targets of `-join`: Raft addresses as they are, and HTTP addresses that are yet to be asked.
+/// Splits the `-join` targets into Raft addresses and HTTP URLs.
 fn join_targets(flags: &ServeFlags) -> Result<(Vec<String>, Vec<String>), ConfigError> {
-    let refused = |problem| ConfigError::Flag {
-        flag: "join",
-        problem,
-    };
     let own = flags.raft_adv_addr.as_ref().unwrap_or(&flags.raft_addr);
     let mut raft = Vec::new();
     let mut http = Vec::new();
@@ -369,40 +333,40 @@ fn join_targets(flags: &ServeFlags) -> Result<(Vec<String>, Vec<String>), Config
             Some((scheme @ ("http" | "https"), addr)) => (Some(scheme), addr.trim_end_matches('/')),
             _ => (None, target.trim_end_matches('/')),
         };
-        host_and_port(addr).map_err(|problem| {
-            refused(format!("{target} is an invalid join address: {problem}"))
+        check_host_port(addr).map_err(|source| {
+            let target = target.to_owned();
+            ConfigError::invalid("join", ValueError::JoinAddress { target, source })
         })?;
         match scheme {
             Some(scheme) => http.push(format!("{scheme}://{addr}")),
             None => raft.push(addr.to_owned()),
         }
         if addr == own && flags.bootstrap_expect == 0 {
-            return Err(refused(
-                "node cannot join with itself unless bootstrapping".to_owned(),
-            ));
+            return Err(ConfigError::invalid("join", ValueError::SelfJoin));
         }
     }
-    let nowhere = raft.len() + http.len() == 0 && !flags.discovery.is_on();
-    if flags.bootstrap_expect > 1 && nowhere {
-        return Err(ConfigError::Together(
+    let has_no_peers = raft.len() + http.len() == 0 && !flags.discovery.is_enabled();
+    if flags.bootstrap_expect > 1 && has_no_peers {
+        return Err(ConfigError::Conflict(
             "-bootstrap-expect needs -join with the nodes' addresses, or -disco-mode",
         ));
     }
     if flags.bootstrap_expect > 0 && !http.is_empty() {
-        // Nodes that wait for each other cannot ask each other over HTTP, which opens later.
-        return Err(ConfigError::Together(
+        // Bootstrapping nodes cannot query each other over HTTP, because the HTTP server starts
+        // later.
+        return Err(ConfigError::Conflict(
             "with -bootstrap-expect, -join takes Raft addresses only",
         ));
     }
     Ok((raft, http))
 }
 
-/// Whether the text would garble a log line.
+/// Whether the text has control characters, which would garble log lines.
 fn has_control(text: &str) -> bool {
     text.chars().any(char::is_control)
 }
 
-/// A reader is a thread with a connection and its cache (2 MiB): more than this is a mistake.
+/// Each reader is a thread with its own connection and a 2 MiB page cache.
 const READERS_MAX: usize = 256;
 
 #[cfg(test)]
@@ -416,19 +380,19 @@ mod tests {
         let words = ["wallaby", "serve"].iter().chain(flags);
         let line = CommandLine::try_parse_from(words).map_err(|error| error.to_string())?;
         let Command::Serve(flags) = line.command else {
-            panic!("`serve` was asked for")
+            panic!("expected the serve command")
         };
         ServeConfig::from_flags(*flags).map_err(|error| error.to_string())
     }
 
     #[track_caller]
-    fn refused(flags: &[&str], expected: &str) {
+    fn assert_rejected(flags: &[&str], expected: &str) {
         let error = config(flags).unwrap_err();
         assert!(error.contains(expected), "{flags:?}: {error}");
     }
 
     #[test]
-    fn the_defaults_of_the_flags_are_the_defaults_of_the_node() {
+    fn flag_defaults_match_node_defaults() {
         let config = config(&["data"]).unwrap();
         assert_eq!(config.http_addr, "localhost:4001");
         assert_eq!(config.node.checkpoint_wal_bytes, 4_194_304);
@@ -438,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_text_is_no_text() {
+    fn empty_value_means_unset() {
         let config = config(&[
             "--node-id=",
             "--http-adv-addr=",
@@ -455,38 +419,38 @@ mod tests {
     }
 
     #[test]
-    fn a_data_directory_is_required() {
-        refused(&["--fk"], "data directory path is required");
+    fn requires_data_directory() {
+        assert_rejected(&["--fk"], "data directory path is required");
     }
 
     #[test]
-    fn addresses_that_cannot_work_are_refused() {
-        refused(
+    fn rejects_invalid_addresses() {
+        assert_rejected(
             &["--http-addr=localhost:4002", "data"],
             "HTTP and Raft addresses must differ",
         );
-        refused(
+        assert_rejected(
             &["--http-addr=http://localhost:1", "data"],
             "HTTP options should not include protocol (http:// or https://)",
         );
-        refused(
+        assert_rejected(
             &["--http-addr=localhost", "data"],
             "-http-addr: localhost is not of the form",
         );
-        refused(
+        assert_rejected(
             &["--http-addr=localhost:0", "data"],
             "no port between 1 and 65535",
         );
-        refused(
+        assert_rejected(
             &["--raft-addr=::1:4002", "data"],
             "not of the form host:port",
         );
-        refused(
+        assert_rejected(
             &["--http-addr=0.0.0.0:4001", "data"],
             "advertised HTTP address is not routable (0.0.0.0), specify it via -http-addr or \
              -http-adv-addr",
         );
-        refused(
+        assert_rejected(
             &["--raft-addr=[::]:4002", "data"],
             "advertised Raft address is not routable (::), specify it via -raft-addr or \
              -raft-adv-addr",
@@ -494,9 +458,9 @@ mod tests {
     }
 
     #[test]
-    fn an_open_raft_port_needs_a_key_or_an_explicit_word() {
+    fn exposed_raft_port_requires_key_or_opt_out() {
         let open = "--raft-addr=192.0.2.1:4002";
-        refused(&[open, "data"], "needs -cluster-key FILE");
+        assert_rejected(&[open, "data"], "needs -cluster-key FILE");
         assert!(config(&[open, "--insecure-cluster", "data"]).is_ok());
         assert!(config(&[open, "--cluster-key=key", "data"]).is_ok());
         assert!(config(&[open, "--node-cert=c", "--node-key=k", "data"]).is_ok());
@@ -508,39 +472,39 @@ mod tests {
         let config = config(&[targets, "data"]).unwrap();
         assert_eq!(config.node.join, ["a:4002", "c:4002"]);
         assert_eq!(config.join_http, ["http://b:4001", "https://d:4001"]);
-        refused(&["--join=a", "data"], "a is an invalid join address");
-        refused(
+        assert_rejected(&["--join=a", "data"], "a is an invalid join address");
+        assert_rejected(
             &["--join=localhost:4002", "data"],
             "cannot join with itself",
         );
-        refused(
+        assert_rejected(
             &["--bootstrap-expect=3", "data"],
             "-bootstrap-expect needs -join",
         );
-        refused(
+        assert_rejected(
             &["--bootstrap-expect=3", "--join=http://a:1", "data"],
             "takes Raft addresses only",
         );
     }
 
     #[test]
-    fn what_secures_http_must_be_whole() {
+    fn rejects_incomplete_http_security_flags() {
         let pair = "either both -http-cert and -http-key must be set, or neither";
-        refused(&["--http-cert=c", "data"], pair);
-        refused(&["--http-key=k", "data"], pair);
+        assert_rejected(&["--http-cert=c", "data"], pair);
+        assert_rejected(&["--http-key=k", "data"], pair);
         let both = ["--http-cert=c", "--http-key=k"];
         let with = |more: &'static str| [&both[..], &[more, "data"]].concat();
-        refused(&with("--http-verify-client"), "needs -http-ca-cert");
-        refused(
+        assert_rejected(&with("--http-verify-client"), "needs -http-ca-cert");
+        assert_rejected(
             &with("--http-verify-common-name=n"),
             "needs -http-verify-client",
         );
-        refused(
+        assert_rejected(
             &["--http-verify-client", "--http-ca-cert=a", "data"],
             "needs -http-cert and -http-key",
         );
-        refused(&["--join-as=u", "data"], "needs the password of that user");
-        refused(&["--join-as-password-file=f", "data"], "needs -join-as");
+        assert_rejected(&["--join-as=u", "data"], "needs the password of that user");
+        assert_rejected(&["--join-as-password-file=f", "data"], "needs -join-as");
         for origin in [
             "app.example",
             "https://app.example/",
@@ -548,32 +512,36 @@ mod tests {
             "https://*.a",
         ] {
             let flag = format!("--http-allow-origin={origin}");
-            refused(&[&flag, "data"], "is not an origin");
+            assert_rejected(&[&flag, "data"], "is not an origin");
         }
-        refused(&["--http-max-bodies=5", "data"], "-http-max-bodies: 5");
-        refused(&["--http-header-timeout=1ms", "data"], "must be 100ms to");
+        let range = "-http-max-bodies: must be between 33554432 and 1099511627776, got 5";
+        assert_rejected(&["--http-max-bodies=5", "data"], range);
+        assert_rejected(
+            &["--http-header-timeout=1ms", "data"],
+            "must be between 100ms and",
+        );
         assert!(config(&["--http-allow-origin=*", "data"]).is_ok());
         assert!(config(&["--auth=f", "--join-as=u", "data"]).is_ok());
     }
 
     #[test]
-    fn numbers_outside_their_limits_are_refused_by_name() {
-        refused(
+    fn range_errors_name_the_flag() {
+        assert_rejected(
             &["--entry-bytes=100", "data"],
-            "-entry-bytes: 100 is not within 131072 and",
+            "-entry-bytes: must be between 131072 and 16777216, got 100",
         );
-        refused(
+        assert_rejected(
             &["--db-max-ro-conns=1000", "data"],
-            "-db-max-ro-conns: 1000",
+            "-db-max-ro-conns: must be between 0 and 256, got 1000",
         );
-        refused(
+        assert_rejected(
             &["--raft-heartbeat-timeout=1ms", "data"],
-            "must be 10ms to 60000ms",
+            "must be between 10ms and 60s",
         );
-        refused(&["--raft-heartbeat-timeout=5", "data"], "is not a duration");
-        refused(&["--log-level=loud", "data"], "`loud` is none of");
+        assert_rejected(&["--raft-heartbeat-timeout=5", "data"], "is not a duration");
+        assert_rejected(&["--log-level=loud", "data"], "invalid value `loud`");
         let long = format!("--node-id={}", "x".repeat(256));
-        refused(&[&long, "data"], "-node-id: must be 1 to 255 bytes");
-        refused(&["--fk=maybe", "data"], "expected true or false");
+        assert_rejected(&[&long, "data"], "-node-id: must be 1 to 255 bytes");
+        assert_rejected(&["--fk=maybe", "data"], "expected true or false");
     }
 }

@@ -1,14 +1,14 @@
-//! The flags of discovery, rqlited's.
+//! The peer discovery flags of `wallaby serve`, which are the same as rqlited's.
 
 use node::NodeOptions;
 use ops::DiscoveryOptions;
 
-use crate::cli::flag_values::ConfigError;
+use crate::cli::config_error::{ConfigError, ValueError};
 
-/// How nodes find each other without -join.
+/// Peer discovery, the alternative to -join.
 #[derive(clap::Args)]
 pub(crate) struct DiscoveryFlags {
-    /// How nodes find each other: consul-kv, dns, dns-srv or etcd-kv (default: by -join only).
+    /// Peer discovery mode: consul-kv, dns, dns-srv or etcd-kv (default: no discovery).
     #[arg(
         long,
         value_name = "MODE",
@@ -16,11 +16,12 @@ pub(crate) struct DiscoveryFlags {
         hide_default_value = true
     )]
     pub(crate) disco_mode: String,
-    /// The key in the store is KEY/leader (consul-kv) or /KEY/leader (etcd-kv).
+    /// Key prefix for discovery. The leader is stored at KEY/leader (consul-kv) or /KEY/leader
+    /// (etcd-kv).
     #[arg(long, value_name = "KEY", default_value = "rqlite")]
     pub(crate) disco_key: String,
-    /// JSON, or a file with it, with what the mode needs to know; ${NAME} in it stands for a
-    /// variable of the environment.
+    /// Configuration of the discovery mode, as JSON or the path of a JSON file. ${NAME} expands to
+    /// an environment variable.
     #[arg(
         long,
         value_name = "JSON",
@@ -30,68 +31,63 @@ pub(crate) struct DiscoveryFlags {
     pub(crate) disco_config: String,
 }
 
-/// What other flags say.
-pub(crate) struct Company {
+/// The other flags that discovery must be consistent with.
+pub(crate) struct RelatedFlags {
     /// -join is given.
-    pub(crate) joins: bool,
+    pub(crate) has_join: bool,
     /// -bootstrap-expect is given.
-    pub(crate) expects: bool,
-    /// The node has a vote.
-    pub(crate) has_vote: bool,
+    pub(crate) has_bootstrap_expect: bool,
+    /// The node is a voter.
+    pub(crate) is_voter: bool,
 }
 
 impl DiscoveryFlags {
-    /// Whether there is any discovery.
-    pub(crate) fn is_on(&self) -> bool {
+    /// Whether discovery is enabled.
+    pub(crate) fn is_enabled(&self) -> bool {
         !self.disco_mode.is_empty()
     }
 
-    /// Refuses what makes no sense together, in rqlite's words where it has some.
-    pub(crate) fn check(&self, with: &Company) -> Result<(), ConfigError> {
-        let together = |sentence| Err(ConfigError::Together(sentence));
+    /// Rejects invalid values and combinations, in rqlite's wording where rqlite has the same rule.
+    pub(crate) fn check(&self, related: &RelatedFlags) -> Result<(), ConfigError> {
+        let conflict = |rule| Err(ConfigError::Conflict(rule));
         let mode = self.disco_mode.as_str();
         if !["", "consul-kv", "dns", "dns-srv", "etcd-kv"].contains(&mode) {
-            return Err(ConfigError::Flag {
-                flag: "disco-mode",
-                problem: format!("`{mode}` is none of consul-kv, dns, dns-srv, etcd-kv"),
-            });
+            let expected = "consul-kv, dns, dns-srv, etcd-kv";
+            return Err(ConfigError::not_one_of("disco-mode", mode, expected));
         }
         if self.disco_key.trim_matches('/').is_empty() {
-            return Err(ConfigError::Flag {
-                flag: "disco-key",
-                problem: "must not be empty".to_owned(),
-            });
+            return Err(ConfigError::invalid("disco-key", ValueError::Empty));
         }
-        if self.is_on() && with.joins {
-            return together("disco mode cannot be used when also explicitly joining a cluster");
+        if self.is_enabled() && related.has_join {
+            return conflict("disco mode cannot be used when also explicitly joining a cluster");
         }
         match mode {
-            "consul-kv" if with.expects => {
-                together("bootstrapping not applicable when using consul-kv")
+            "consul-kv" if related.has_bootstrap_expect => {
+                conflict("bootstrapping not applicable when using consul-kv")
             }
-            "etcd-kv" if with.expects => {
-                together("bootstrapping not applicable when using etcd-kv")
+            "etcd-kv" if related.has_bootstrap_expect => {
+                conflict("bootstrapping not applicable when using etcd-kv")
             }
-            "dns" if with.has_vote && !with.expects => {
-                together("bootstrap-expect value required when using dns with a voting node")
+            "dns" if related.is_voter && !related.has_bootstrap_expect => {
+                conflict("bootstrap-expect value required when using dns with a voting node")
             }
-            "dns-srv" if with.has_vote && !with.expects => {
-                together("bootstrap-expect value required when using dns-srv with a voting node")
+            "dns-srv" if related.is_voter && !related.has_bootstrap_expect => {
+                conflict("bootstrap-expect value required when using dns-srv with a voting node")
             }
             _ => Ok(()),
         }
     }
 
-    /// What discovery needs to know, if there is any.
+    /// Returns the discovery options, or `None` if discovery is disabled.
     pub(crate) fn options(
         self,
         node: &NodeOptions,
         has_tls: bool,
-        may_found: bool,
+        may_bootstrap: bool,
     ) -> Option<DiscoveryOptions> {
         let raft_addr = node.advertised_raft_addr();
         let scheme = if has_tls { "https" } else { "http" };
-        self.is_on().then(|| DiscoveryOptions {
+        self.is_enabled().then(|| DiscoveryOptions {
             mode: self.disco_mode,
             key: self.disco_key,
             config: self.disco_config,
@@ -99,7 +95,7 @@ impl DiscoveryFlags {
             raft_addr: raft_addr.to_owned(),
             http_addr: format!("{scheme}://{}", node.http_adv_addr),
             data_dir: node.data_dir.clone(),
-            may_found,
+            may_bootstrap,
         })
     }
 }

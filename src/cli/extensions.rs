@@ -1,7 +1,9 @@
-//! `-extensions-path`: files, directories and archives (.zip, .tar.gz, .tgz) of extensions.
+//! Finds the SQLite extensions in `-extensions-path`: files, directories, and .zip, .tar.gz or .tgz
+//! archives.
 //!
-//! Archives are unpacked flat into `<data directory>/extensions`, which is made anew at every
-//! start: only the last part of an entry's name counts, so no archive can write elsewhere.
+//! Archives are unpacked into `<data directory>/extensions`, which is recreated at every start.
+//! Only the last component of an entry's path is used, so an archive cannot write outside that
+//! directory.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -9,29 +11,29 @@ use std::path::{Path, PathBuf};
 
 use node::{ExtensionError, Extensions};
 
-/// All archives together may unpack to so many bytes; the largest known collections have a tenth.
+/// The limit on the unpacked size of all archives, ten times the largest known collection.
 const UNPACKED_BYTES_MAX: u64 = 1 << 30;
 
-/// Why the node does not start.
+/// The reason the extensions cannot be loaded.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ExtensionsError {
-    /// An archive is larger than anybody needs.
+    /// The archives exceed `UNPACKED_BYTES_MAX`.
     #[error("-extensions-path: the archives unpack to more than {UNPACKED_BYTES_MAX} bytes")]
     TooLarge,
-    /// A file or directory cannot be read, or an archive not unpacked.
+    /// A file or directory cannot be read, or an archive cannot be unpacked.
     #[error("-extensions-path: {}: {source}", path.display())]
     Unreadable {
-        /// Which one.
+        /// The entry of `-extensions-path`.
         path: PathBuf,
-        /// What the system or the archive's reader said.
+        /// The I/O or decoding error.
         source: io::Error,
     },
-    /// A file is not an extension for this SQLite.
+    /// A file is not a loadable SQLite extension.
     #[error("-extensions-path: {0}")]
     NotLoadable(#[from] ExtensionError),
 }
 
-/// Finds the extensions in this list, and tries each.
+/// Finds the extensions in `list`, and checks that each one loads.
 pub(crate) fn open(list: &[PathBuf], data_dir: &Path) -> Result<Extensions, ExtensionsError> {
     let mut files = Vec::new();
     let mut unpacked = Unpacked::new(data_dir.join("extensions"));
@@ -55,8 +57,8 @@ pub(crate) fn open(list: &[PathBuf], data_dir: &Path) -> Result<Extensions, Exte
     Ok(Extensions::check(&files)?)
 }
 
-/// The files of a directory in the order of their names: it decides which of two functions of the
-/// same name is used, and must be the same on every node.
+/// Lists the files of a directory, sorted by name. The load order decides which of two functions
+/// with the same name is used, so it must be the same on every node.
 fn files_in(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir)? {
@@ -102,7 +104,7 @@ impl Unpacked {
         }
     }
 
-    /// Unpacks an archive; returns what it held, in the order of the names.
+    /// Unpacks an archive, and returns the paths of its files, sorted by name.
     fn add(&mut self, path: &Path, kind: Archive) -> io::Result<Vec<PathBuf>> {
         if !self.is_fresh {
             match fs::remove_dir_all(&self.dir) {
@@ -145,7 +147,7 @@ impl Unpacked {
         };
         let path = self.dir.join(name);
         let mut file = File::create(&path)?;
-        // One byte more than allowed tells a file that fits from one that was cut.
+        // Read one byte past the limit, to distinguish a file that fits from a truncated one.
         let left = UNPACKED_BYTES_MAX - self.bytes;
         self.bytes += io::copy(&mut from.take(left + 1), &mut file)?;
         if self.bytes > UNPACKED_BYTES_MAX {

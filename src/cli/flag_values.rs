@@ -1,47 +1,44 @@
-//! Values of flags as Go's programs take them, and what is wrong with others.
+//! Parsers for duration flags, in Go's syntax.
 
 use std::time::Duration;
 
 use wallaby_http::encoding::duration;
 
-/// Why the flags make no configuration. The process ends with exit code 2.
+/// The reason the value of a duration flag is invalid.
 #[derive(Debug, Eq, PartialEq, thiserror::Error)]
-pub(crate) enum ConfigError {
-    /// The data directory is a file.
-    #[error("{0}")]
-    DataDir(String),
-    /// An address that others are told is one nobody can reach.
-    #[error("advertised {what} address is not routable ({host}), specify it via -{flag}")]
-    NotRoutable {
-        /// `HTTP` or `Raft`.
-        what: &'static str,
-        /// The address without its port.
-        host: String,
-        /// The flags that set it.
-        flag: &'static str,
+pub(crate) enum DurationError {
+    #[error("`{text}` is not a duration such as {examples}")]
+    Malformed {
+        text: String,
+        examples: &'static str,
     },
-    /// A flag's value is not acceptable by itself.
-    #[error("-{flag}: {problem}")]
-    Flag {
-        /// The flag.
-        flag: &'static str,
-        /// What is wrong with its value.
-        problem: String,
-    },
-    /// Flags that contradict each other, in a sentence of its own.
-    #[error("{0}")]
-    Together(&'static str),
+    /// The wording is rqlite's.
+    #[error("must be greater than 0 if given")]
+    Negative,
 }
 
-/// A duration as Go writes it.
-pub(crate) fn span(text: &str) -> Result<Duration, String> {
-    let malformed = || format!("`{text}` is not a duration such as 300ms, 1.5s or 2m30s");
-    duration::parse(text).ok_or_else(malformed)
+/// Parses a duration in Go's syntax.
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, DurationError> {
+    duration::parse(text).ok_or_else(|| DurationError::Malformed {
+        text: text.to_owned(),
+        examples: "300ms, 1.5s or 2m30s",
+    })
 }
 
-/// Like [`span`], but also accepts leading weeks and days: `2w`, `30d`, `1d12h`.
-pub(crate) fn long_span(text: &str) -> Result<Duration, String> {
-    let malformed = || format!("`{text}` is not a duration such as 30d, 1d12h or 90m");
+/// Like [`parse_duration`], but rejects a negative value with rqlite's message.
+pub(crate) fn parse_timeout(text: &str) -> Result<Duration, DurationError> {
+    if text.starts_with('-') {
+        return Err(DurationError::Negative);
+    }
+    parse_duration(text)
+}
+
+/// Like [`parse_duration`], but also accepts leading weeks and days: `2w`, `30d`, `1d12h`.
+pub(crate) fn parse_long_duration(text: &str) -> Result<Duration, DurationError> {
+    let malformed = || DurationError::Malformed {
+        text: text.to_owned(),
+        examples: "30d, 1d12h or 90m",
+    };
     let (mut total, mut rest) = (Duration::ZERO, text);
     for (unit, hours) in [('w', 168), ('d', 24)] {
         if let Some((count, after)) = rest.split_once(unit) {

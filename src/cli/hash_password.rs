@@ -1,16 +1,16 @@
-//! `wallaby hash-password`: the hash of a password for the users file.
+//! `wallaby hash-password`: hashes a password for the `-auth` file.
 
 use std::io::{BufRead as _, IsTerminal as _, Read as _, Write as _};
 
 use wallaby_http::auth::password::{self, PasswordError};
 
-/// Why there is no hash.
+/// The reason a password could not be hashed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HashError {
     /// The password cannot be read from stdin.
     #[error("cannot read a password from stdin: {0}")]
     Input(std::io::Error),
-    /// It cannot be hashed.
+    /// The hash function rejected the password or failed.
     #[error(transparent)]
     Password(#[from] PasswordError),
 }
@@ -19,24 +19,24 @@ pub(crate) enum HashError {
 ///
 /// # Errors
 ///
-/// When there is nothing to read, or nothing to hash.
+/// Stdin cannot be read, or the password is empty.
 pub(crate) fn run() -> Result<(), HashError> {
     let stdin = std::io::stdin();
     if stdin.is_terminal() {
-        // To stderr, so that stdout is the hash and nothing else.
+        // Prompt on stderr, so that stdout contains only the hash.
         let _ = write!(
             std::io::stderr(),
-            "Password, which will be visible (or pipe it in): "
+            "Password (input is visible; pipe it in to hide it): "
         );
     }
     let mut line = String::new();
     let mut bounded = stdin.lock().take(PASSWORD_BYTES_MAX);
     bounded.read_line(&mut line).map_err(HashError::Input)?;
     let hash = password::hash(line.trim_end_matches(['\r', '\n']))?;
-    // Nobody is left to be told if stdout is gone.
+    // A closed stdout is not treated as an error.
     let _ = writeln!(std::io::stdout(), "{hash}");
     Ok(())
 }
 
-/// More than any password.
+/// The maximum number of bytes read from stdin.
 const PASSWORD_BYTES_MAX: u64 = 4096;

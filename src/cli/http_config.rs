@@ -1,4 +1,4 @@
-//! From the flags that secure the HTTP interface to what the server is told.
+//! Validates the HTTP flags, and loads the files that they name into the server's options.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -6,37 +6,44 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use node::{Authority as _, Credentials, Permission};
+use node::{CredentialStore as _, Credentials, Permission};
 use wallaby_http::auth::users::{self, Users, UsersError};
 use wallaby_http::{HttpOptions, Tls, TlsError, TlsOptions};
 
-use crate::cli::flag_values::ConfigError;
+use crate::cli::config_error::{ConfigError, ValueError, check_duration, check_range};
 use crate::cli::http_flags::HttpFlags;
 
-/// The flags, checked; nothing is read yet.
+/// The validated HTTP flags. No file has been read yet.
 #[derive(Clone, Debug)]
 pub(crate) struct HttpConfig {
     auth: Option<PathBuf>,
     join_as: Option<String>,
     join_as_password_file: Option<PathBuf>,
     tls: Option<TlsOptions>,
-    /// Authorities of https:// nodes in `-join`.
-    pub(crate) authorities: Option<PathBuf>,
+    /// The CA certificates for verifying HTTPS targets in `-join`.
+    pub(crate) ca_file: Option<PathBuf>,
     options: HttpOptions,
 }
 
-/// What the flags lead to, with all files read.
-pub(crate) struct HttpParts {
+/// The HTTP configuration with all of its files loaded.
+pub(crate) struct LoadedHttpConfig {
     pub(crate) options: HttpOptions,
-    /// As whom to join.
+    /// The credentials for joining a cluster.
     pub(crate) join_as: Option<Credentials>,
 }
 
-/// Why a file that a flag names cannot be used.
+/// The reason a file named by an HTTP flag is unusable.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HttpFileError {
-    #[error("-join-as: {0}")]
-    JoinAs(String),
+    #[error("-join-as: a password is required, from -auth or -join-as-password-file")]
+    NoJoinPassword,
+    #[error("-join-as: {}: {source}", file.display())]
+    PasswordFile {
+        file: PathBuf,
+        source: std::io::Error,
+    },
+    #[error("-join-as: no user {username:?} in {}", file.display())]
+    UnknownJoinUser { username: String, file: PathBuf },
     #[error(transparent)]
     Tls(#[from] TlsError),
     #[error("-auth: {0}")]
@@ -44,7 +51,8 @@ pub(crate) enum HttpFileError {
 }
 
 impl HttpConfig {
-    /// Checks the flags. `http_addr`: where to listen; its name is one that browsers may use.
+    /// Validates the flags. The host name in the listen address `http_addr` becomes an allowed
+    /// host.
     pub(crate) fn from_flags(
         flags: HttpFlags,
         http_addr: &str,
@@ -55,12 +63,12 @@ impl HttpConfig {
         let otlp = flags.otlp.options()?;
         if flags.join_as.is_some() && flags.auth.is_none() && flags.join_as_password_file.is_none()
         {
-            return Err(ConfigError::Together(
+            return Err(ConfigError::Conflict(
                 "-join-as needs the password of that user, from -auth or -join-as-password-file",
             ));
         }
         if flags.join_as.is_none() && flags.join_as_password_file.is_some() {
-            return Err(ConfigError::Together(
+            return Err(ConfigError::Conflict(
                 "-join-as-password-file needs -join-as",
             ));
         }
@@ -74,30 +82,30 @@ impl HttpConfig {
             join_as: flags.join_as,
             join_as_password_file: flags.join_as_password_file,
             tls,
-            authorities: flags.http_ca_cert,
+            ca_file: flags.http_ca_cert,
             options: HttpOptions {
                 allow_hosts,
                 allow_origin: flags.http_allow_origin,
                 body_bytes_max,
                 body_bytes_total_max: flags.http_max_bodies,
                 connections_max: flags.http_max_connections,
-                header_time_max: flags.http_header_timeout,
-                idle_time_max: flags.http_idle_timeout,
+                header_timeout: flags.http_header_timeout,
+                idle_timeout: flags.http_idle_timeout,
                 otlp,
                 response_bytes_max: flags.http_max_response,
-                slow_call: Some(flags.log_slow).filter(|slow| !slow.is_zero()),
+                slow_request_threshold: Some(flags.log_slow).filter(|slow| !slow.is_zero()),
                 timeout_max: flags.http_max_timeout,
                 ..HttpOptions::default()
             },
         })
     }
 
-    /// Reads the files.
+    /// Loads the users file, the certificates and the join password.
     ///
     /// # Errors
     ///
-    /// The first file that cannot be used.
-    pub(crate) fn load(&self) -> Result<HttpParts, HttpFileError> {
+    /// Returns the error for the first unusable file.
+    pub(crate) fn load(&self) -> Result<LoadedHttpConfig, HttpFileError> {
         let users = self.auth.as_deref().map(Users::open).transpose()?;
         let tls = self.tls.clone().map(Tls::open).transpose()?;
         if let Some(otlp) = &self.options.otlp {
@@ -110,7 +118,7 @@ impl HttpConfig {
                 password: self.password(username)?,
             }),
         };
-        Ok(HttpParts {
+        Ok(LoadedHttpConfig {
             options: HttpOptions {
                 tls,
                 users,
@@ -121,32 +129,35 @@ impl HttpConfig {
     }
 
     fn password(&self, username: &str) -> Result<String, HttpFileError> {
-        let failed = |why: String| HttpFileError::JoinAs(why);
         if let Some(file) = &self.join_as_password_file {
             let mut text = String::new();
             let read = File::open(file)
                 .and_then(|open| open.take(PASSWORD_BYTES_MAX).read_to_string(&mut text));
-            read.map_err(|error| failed(format!("{}: {error}", file.display())))?;
+            read.map_err(|source| HttpFileError::PasswordFile {
+                file: file.clone(),
+                source,
+            })?;
             return Ok(text.trim_end_matches(['\r', '\n']).to_owned());
         }
         let Some(auth) = &self.auth else {
-            return Err(failed("no users file".to_owned()));
+            return Err(HttpFileError::NoJoinPassword);
         };
-        users::password_of(auth, username)?
-            .ok_or_else(|| failed(format!("no user {username:?} in {}", auth.display())))
+        users::password_of(auth, username)?.ok_or_else(|| HttpFileError::UnknownJoinUser {
+            username: username.to_owned(),
+            file: auth.clone(),
+        })
     }
 }
 
-impl HttpParts {
-    /// What somebody who can reach the node over the network can do to it, if that is worth a
-    /// warning.
-    pub(crate) fn exposure(&self) -> Option<&'static str> {
+impl LoadedHttpConfig {
+    /// Returns a warning if the HTTP API lacks encryption or authentication.
+    pub(crate) fn security_warning(&self) -> Option<&'static str> {
         let users = self.options.users.as_deref();
-        let everybody_writes = users
-            .is_none_or(|users| users.permits_at_once(None, &[Permission::Execute]) == Some(true));
+        let allows_anonymous_writes = users
+            .is_none_or(|users| users.permits_cached(None, &[Permission::Execute]) == Some(true));
         let tls = self.options.tls.as_deref();
         let is_mutual = tls.is_some_and(Tls::verifies_clients);
-        match (tls.is_some(), everybody_writes && !is_mutual) {
+        match (tls.is_some(), allows_anonymous_writes && !is_mutual) {
             (false, true) => Some(
                 "HTTP is neither encrypted nor authenticated; anyone who can reach this address \
                  can read and change the database",
@@ -156,7 +167,7 @@ impl HttpParts {
                  read and change the database",
             ),
             (false, false) => {
-                Some("HTTP is not encrypted; passwords and data can be read on their way, and used")
+                Some("HTTP is not encrypted; passwords and data can be read in transit")
             }
             (true, false) => None,
         }
@@ -164,33 +175,31 @@ impl HttpParts {
 }
 
 fn tls_options(flags: &HttpFlags) -> Result<Option<TlsOptions>, ConfigError> {
-    let refuse = |what| Err(ConfigError::Together(what));
+    let reject = |rule| Err(ConfigError::Conflict(rule));
     let has_name = !flags.http_verify_common_name.is_empty();
     if flags.http_verify_client && flags.http_ca_cert.is_none() {
-        return refuse(
-            "-http-verify-client needs -http-ca-cert with the authorities to be trusted",
-        );
+        return reject("-http-verify-client needs -http-ca-cert with the CAs to trust");
     }
     if has_name && !flags.http_verify_client {
-        return refuse("-http-verify-common-name needs -http-verify-client");
+        return reject("-http-verify-common-name needs -http-verify-client");
     }
     match (&flags.http_cert, &flags.http_key) {
         (Some(certificate), Some(key)) => Ok(Some(TlsOptions {
             certificate: certificate.clone(),
             key: key.clone(),
-            client_authorities: flags.http_ca_cert.clone(),
+            client_ca: flags.http_ca_cert.clone(),
             verify_client: flags.http_verify_client,
             client_common_name: flags.http_verify_common_name.clone(),
         })),
         (None, None) if flags.http_verify_client => {
-            refuse("-http-verify-client needs -http-cert and -http-key")
+            reject("-http-verify-client needs -http-cert and -http-key")
         }
         (None, None) => Ok(None),
-        _ => refuse("either both -http-cert and -http-key must be set, or neither"),
+        _ => reject("either both -http-cert and -http-key must be set, or neither"),
     }
 }
 
-/// An origin as browsers send it, so that it can match at all.
+/// Checks that `origin` has the form that browsers send. Any other value could never match.
 fn check_origin(origin: &str) -> Result<(), ConfigError> {
     let site = origin
         .split_once("://")
@@ -200,28 +209,23 @@ fn check_origin(origin: &str) -> Result<(), ConfigError> {
     if origin == "*" || site.is_some() {
         return Ok(());
     }
-    Err(ConfigError::Flag {
-        flag: "http-allow-origin",
-        problem: format!(
-            "{origin:?} is not an origin such as https://app.example or http://localhost:3000, \
-             without a path, and not *"
-        ),
-    })
+    let source = ValueError::Origin(origin.to_owned());
+    Err(ConfigError::invalid("http-allow-origin", source))
 }
 
 fn check_limits(flags: &HttpFlags, body_bytes_max: usize) -> Result<(), ConfigError> {
-    let refuse = |flag, problem: String| Err(ConfigError::Flag { flag, problem });
     for (flag, value) in [
         ("http-header-timeout", flags.http_header_timeout),
         ("http-idle-timeout", flags.http_idle_timeout),
     ] {
-        if !(Duration::from_millis(100)..=Duration::from_secs(86_400)).contains(&value) {
-            return refuse(flag, "must be 100ms to 24h".to_owned());
-        }
+        check_duration(
+            flag,
+            value,
+            Duration::from_millis(100)..=Duration::from_secs(86_400),
+        )?;
     }
-    if !(Duration::from_millis(1)..=TIMEOUT_LIMIT).contains(&flags.http_max_timeout) {
-        return refuse("http-max-timeout", "must be 1ms to 8760h".to_owned());
-    }
+    let range = Duration::from_millis(1)..=TIMEOUT_LIMIT;
+    check_duration("http-max-timeout", flags.http_max_timeout, range)?;
     let bounds = [
         (
             "http-max-connections",
@@ -238,21 +242,19 @@ fn check_limits(flags: &HttpFlags, body_bytes_max: usize) -> Result<(), ConfigEr
         ("http-max-response", flags.http_max_response, 1024, 1 << 40),
     ];
     for (flag, value, min, max) in bounds {
-        if !(min..=max).contains(&value) {
-            return refuse(flag, format!("{value} is not within {min} and {max}"));
-        }
+        check_range(flag, value as u64, min as u64, max)?;
     }
     Ok(())
 }
 
-/// A year.
+/// The largest allowed `-http-max-timeout`: one year.
 const TIMEOUT_LIMIT: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
-/// More than any password.
+/// The maximum number of bytes read from `-join-as-password-file`.
 const PASSWORD_BYTES_MAX: u64 = 4096;
 
-/// The users, as the node asks them.
-pub(crate) fn authority(options: &HttpOptions) -> Option<Arc<dyn node::Authority>> {
+/// Returns the users file as the node's credential store.
+pub(crate) fn credential_store(options: &HttpOptions) -> Option<Arc<dyn node::CredentialStore>> {
     let users = options.users.clone()?;
     Some(users)
 }

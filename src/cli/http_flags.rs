@@ -1,39 +1,39 @@
-//! The flags of `wallaby serve` that secure its HTTP interface; rqlited's where rqlited has them.
+//! The HTTP flags of `wallaby serve`. Flags that rqlited also has keep its names and meanings.
 
 use client::switch;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::cli::flag_values::span;
+use crate::cli::flag_values::parse_duration;
 use crate::cli::otlp_flags::OtlpFlags;
 
-/// Users, TLS, browsers, limits, and who is told what happens.
+/// Authentication, TLS, CORS, limits and telemetry.
 #[derive(clap::Args)]
 pub(crate) struct HttpFlags {
-    /// File with users, passwords and permissions, in rqlite's form; without it everybody may do
-    /// everything.
+    /// File with users, passwords and permissions, in rqlite's format. Without it, every client has
+    /// full access.
     #[arg(long, value_name = "FILE")]
     pub(crate) auth: Option<PathBuf>,
-    /// The user, of the file in -auth, as whom this node asks to join a cluster that has users.
+    /// User to authenticate as when joining a cluster that requires authentication.
     #[arg(long, value_name = "USER")]
     pub(crate) join_as: Option<String>,
-    /// File with the password of that user, where -auth has only its hash.
+    /// File with the password of the -join-as user, if -auth has only its hash.
     #[arg(long, value_name = "FILE")]
     pub(crate) join_as_password_file: Option<PathBuf>,
-    /// Certificate (PEM) for HTTPS, with those that lead to its authority.
+    /// Certificate chain (PEM) for HTTPS.
     #[arg(long, value_name = "FILE")]
     pub(crate) http_cert: Option<PathBuf>,
     /// Private key (PEM) of -http-cert.
     #[arg(long, value_name = "FILE")]
     pub(crate) http_key: Option<PathBuf>,
-    /// Authorities (PEM) of the certificates that clients show, and of https:// nodes in -join.
+    /// CA certificates (PEM) for verifying client certificates and https:// nodes in -join.
     #[arg(long, value_name = "FILE")]
     pub(crate) http_ca_cert: Option<PathBuf>,
-    /// Serve only clients with a certificate of -http-ca-cert.
+    /// Require a client certificate signed by a CA in -http-ca-cert (mutual TLS).
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub(crate) http_verify_client: bool,
-    /// The common name that the certificates of clients must have.
+    /// Common name that client certificates must have.
     #[arg(
         long,
         value_name = "NAME",
@@ -41,38 +41,42 @@ pub(crate) struct HttpFlags {
         hide_default_value = true
     )]
     pub(crate) http_verify_common_name: String,
-    /// The origin (https://host) whose web pages may use this node; *: any, without credentials.
+    /// Origin whose web pages may access this node (CORS); * allows any origin, without
+    /// credentials.
     #[arg(long, value_name = "ORIGIN")]
     pub(crate) http_allow_origin: Option<String>,
-    /// Names, besides IP addresses, localhost and the advertised one, by which browsers may reach
-    /// this node (and everybody, if it listens on loopback); *: any.
+    /// Comma-separated host names to accept in addition to IP addresses, localhost and the
+    /// advertised name; * allows any. The check applies to browsers, and to all clients if the node
+    /// listens on loopback.
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     pub(crate) http_allow_host: Vec<String>,
-    /// How long a client may take to send the headers of a request.
-    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = span)]
+    /// Timeout for receiving the headers of a request.
+    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration)]
     pub(crate) http_header_timeout: Duration,
-    /// How long an HTTP connection may be without a request.
-    #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = span)]
+    /// Timeout after which an idle HTTP connection is closed.
+    #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = parse_duration)]
     pub(crate) http_idle_timeout: Duration,
-    /// HTTP connections served at a time; for further ones idle ones end, or reads that take long.
+    /// Maximum number of HTTP connections. At the limit, idle connections or long-running reads are
+    /// closed to admit new ones.
     #[arg(long, value_name = "N", default_value_t = 4096)]
     pub(crate) http_max_connections: usize,
-    /// Bytes of all HTTP bodies held at a time; beyond it some are refused with 503, those of the
-    /// client first that holds the most.
+    /// Maximum total size of the HTTP bodies in memory. Above it, requests are rejected with 503,
+    /// starting with the client that holds the most.
     #[arg(long, value_name = "BYTES", default_value_t = 256 << 20)]
     pub(crate) http_max_bodies: usize,
-    /// Bytes of the rows that one request may return, and of the JSON that they become; beyond it
-    /// the statement fails.
+    /// Maximum size of the rows that one request returns, and of their JSON encoding. Above it, the
+    /// statement fails.
     #[arg(long, value_name = "BYTES", default_value_t = 256 << 20)]
     pub(crate) http_max_response: usize,
-    /// Longest `timeout` that a client is granted; when it has passed, its statements are ended.
-    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = span)]
+    /// Upper limit for the `timeout` parameter of a request. Statements are cancelled when the
+    /// timeout expires.
+    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_duration)]
     pub(crate) http_max_timeout: Duration,
-    /// Log the calls to statements that take longer, with the beginning of their SQL and without
-    /// their parameters; 0s: none.
-    #[arg(long, value_name = "DURATION", default_value = "500ms", value_parser = span)]
+    /// Log SQL requests slower than this, with the start of their SQL but no parameters; 0s
+    /// disables the slow query log.
+    #[arg(long, value_name = "DURATION", default_value = "500ms", value_parser = parse_duration)]
     pub(crate) log_slow: Duration,
-    /// Who is told.
+    /// OpenTelemetry export.
     #[command(flatten)]
     pub(crate) otlp: OtlpFlags,
 }

@@ -1,9 +1,9 @@
-//! `-join http://host:port`, the form of older manuals, or `https://`: the node behind that HTTP
-//! address is asked where its Raft address is, on behalf of the user in `-join-as`.
+//! Resolves `-join` targets given as HTTP or HTTPS URLs, the form in older rqlite manuals, to Raft
+//! addresses.
 //!
-//! The certificate behind `https://` must be one of the authorities in `-http-ca-cert`, or without
-//! that flag of those that the web trusts. A node that demands a certificate of its clients cannot
-//! be asked; its Raft address can be given instead.
+//! The target's `/status` endpoint is queried as the `-join-as` user. An HTTPS certificate is
+//! verified against `-http-ca-cert` or, without that flag, against the public web CAs. A node that
+//! requires client certificates cannot be queried; give its Raft address instead.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -12,84 +12,91 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use node::Credentials;
 
-/// Why a target could not be turned into a Raft address.
+/// A `-join` target could not be resolved to a Raft address.
 #[derive(Debug, thiserror::Error)]
-#[error("-join: {target} does not say what its Raft address is: {reason}")]
+#[error("-join: cannot get the Raft address of {target}: {source}")]
 pub(crate) struct JoinError {
     target: String,
-    reason: String,
+    source: LookupError,
 }
 
-/// On which terms nodes are asked.
-pub(crate) struct JoinTerms {
-    /// On whose behalf.
-    pub(crate) caller: Option<Credentials>,
-    /// How often each target is asked.
+/// The reason one `/status` request failed.
+#[derive(Debug, thiserror::Error)]
+enum LookupError {
+    #[error(transparent)]
+    Http(#[from] Box<ureq::Error>),
+    #[error(transparent)]
+    Tls(#[from] Box<client::ClientError>),
+    #[error("unexpected response {0}")]
+    UnexpectedResponse(Box<serde_json::Value>),
+}
+
+/// Credentials and retry settings for resolving targets.
+pub(crate) struct LookupOptions {
+    /// The credentials of the `-join-as` user.
+    pub(crate) credentials: Option<Credentials>,
+    /// The number of attempts per target.
     pub(crate) attempts: u32,
-    /// Time for each of these attempts.
+    /// The timeout of each attempt, and the pause between attempts.
     pub(crate) interval: Duration,
-    /// The file with the authorities that are trusted.
-    pub(crate) authorities: Option<PathBuf>,
+    /// The file with the trusted CA certificates.
+    pub(crate) ca_file: Option<PathBuf>,
 }
 
-/// The Raft addresses of the nodes behind these HTTP addresses. Blocks; asks each several times.
+/// Resolves HTTP URLs to Raft addresses. Blocks, and retries each target.
 ///
-/// A node that has data already knows its cluster, and must be able to start while the others are
-/// down, so then nobody is asked.
+/// Returns no addresses for a node that already belongs to a cluster, because that node must be
+/// able to start while the others are down.
 pub(crate) fn raft_addresses(
     targets: &[String],
     data_dir: &Path,
-    terms: &JoinTerms,
+    options: &LookupOptions,
 ) -> Result<Vec<String>, JoinError> {
-    // The log is made when the node belongs to a cluster. The directory alone says nothing: a node
-    // that was stopped while it still looked for a cluster would start one of its own.
+    // The log is created when the node becomes a member. The data directory alone proves nothing: a
+    // node that was stopped before it joined would bootstrap its own cluster.
     if data_dir.join("log").exists() {
         return Ok(Vec::new());
     }
-    let address = |target: &String| raft_address(target, terms);
+    let address = |target: &String| raft_address(target, options);
     targets.iter().map(address).collect()
 }
 
-fn raft_address(target: &str, terms: &JoinTerms) -> Result<String, JoinError> {
+fn raft_address(target: &str, options: &LookupOptions) -> Result<String, JoinError> {
     let mut attempt = 1;
     loop {
-        let reason = match ask(target, terms) {
+        let source = match lookup(target, options) {
             Ok(found) => return Ok(found),
-            Err(reason) => reason,
+            Err(source) => source,
         };
-        tracing::warn!(target, attempt, reason, "a node to join does not answer");
-        if attempt >= terms.attempts {
+        tracing::warn!(target, attempt, reason = %source, "cannot query the join target");
+        if attempt >= options.attempts {
             return Err(JoinError {
                 target: target.to_owned(),
-                reason,
+                source,
             });
         }
         attempt += 1;
-        std::thread::sleep(terms.interval);
+        std::thread::sleep(options.interval);
     }
 }
 
-/// One question: `/status` tells the Raft address of the node that answers it.
-fn ask(target: &str, terms: &JoinTerms) -> Result<String, String> {
-    let tls = client::tls_config(terms.authorities.as_deref());
+/// Reads the target's Raft address from its `/status` endpoint.
+fn lookup(target: &str, options: &LookupOptions) -> Result<String, LookupError> {
+    let tls = client::tls_config(options.ca_file.as_deref());
     let config = ureq::Agent::config_builder()
-        .timeout_global(Some(terms.interval))
-        .tls_config(tls.map_err(|error| error.to_string())?)
+        .timeout_global(Some(options.interval))
+        .tls_config(tls.map_err(Box::new)?)
         .build();
     let url = format!("{target}/status?key=cluster");
     let mut request = ureq::Agent::from(config).get(url);
-    if let Some(caller) = &terms.caller {
-        let plain = format!("{}:{}", caller.username, caller.password);
+    if let Some(credentials) = &options.credentials {
+        let plain = format!("{}:{}", credentials.username, credentials.password);
         request = request.header("Authorization", format!("Basic {}", STANDARD.encode(plain)));
     }
-    let answer = request.call();
-    let mut answer = answer.map_err(|error| error.to_string())?;
-    let cluster: serde_json::Value = answer
-        .body_mut()
-        .read_json()
-        .map_err(|error| error.to_string())?;
+    let mut response = request.call().map_err(Box::new)?;
+    let cluster: serde_json::Value = response.body_mut().read_json().map_err(Box::new)?;
     cluster["addr"]
         .as_str()
         .map(str::to_owned)
-        .ok_or_else(|| format!("it answers {cluster}"))
+        .ok_or_else(|| LookupError::UnexpectedResponse(Box::new(cluster)))
 }

@@ -1,23 +1,23 @@
-//! `wallaby keygen`: a new cluster key in a file of its own.
+//! `wallaby keygen`: generates a cluster key file.
 
 use std::io::Write;
 use std::path::Path;
 
 use transport::{ClusterKey, TransportError};
 
-/// Writes a new key to `file`, readable by its owner only, and says what to do with it.
+/// Writes a new key to `file`, readable only by its owner, and prints instructions.
 ///
 /// # Errors
 ///
-/// When there is a file already (it may be the key of a running cluster), or it cannot be written.
+/// The file already exists (it may hold the key of a running cluster), or cannot be written.
 pub(crate) fn run(file: &Path) -> Result<(), TransportError> {
     ClusterKey::generate()?.write_new(file)?;
-    // The key is on disk; whether anybody reads this does not matter.
+    // The key is already on disk, so a failure to print is not an error.
     let _ = writeln!(
         std::io::stdout(),
-        "Wrote {0}. Copy it to every node and start each with -cluster-key {0}. Whoever has it can \
-         join the cluster and read and change everything. For -archive-key, use `wallaby archive \
-         keygen`.",
+        "Wrote {0}. Copy it to every node and start each with -cluster-key {0}. Keep it secret: \
+         anyone who has it can join the cluster and read and change all data. For -archive-key, \
+         use `wallaby archive keygen`.",
         file.display()
     );
     Ok(())

@@ -1,4 +1,4 @@
-//! Logs on stderr, one line per event, and what happens when a thread panics.
+//! Sets up logging to stderr, one line per event, and the panic hook.
 
 use std::io::{self, Write};
 use std::os::fd::AsFd;
@@ -11,46 +11,47 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-/// What a line of the log looks like.
+/// The format of a log line.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, clap::ValueEnum)]
 pub(crate) enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     Text,
-    /// An object with `timestamp`, `level`, `target`, `message` and the fields of the event.
+    /// One JSON object per line, with `timestamp`, `level`, `target`, `message` and the event's
+    /// fields.
     Json,
 }
 
-/// What is logged where the variable `RUST_LOG` is not set, and how.
+/// The log format, and the levels that apply unless `RUST_LOG` is set.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LogOptions {
     pub(crate) format: LogFormat,
     pub(crate) level: LevelFilter,
-    /// For the Raft library.
+    /// The level for openraft.
     pub(crate) raft: LevelFilter,
 }
 
-/// Starts logging. To be called once.
+/// Installs the global subscriber and the panic hook. Call only once.
 pub(crate) fn start(options: LogOptions) {
     let LogOptions {
         format,
         level,
         raft,
     } = options;
-    let echoes = if raft > LevelFilter::ERROR {
+    let noisy_level = if raft > LevelFilter::ERROR {
         raft
     } else {
         LevelFilter::OFF
     };
-    // The libraries report every lost packet at `info`, and every heartbeat, vote and append that a
-    // peer does not answer at `warn`: ten lines a second while a node is down. The node itself says
-    // once that a peer is silent, and who leads.
+    // The libraries log every lost packet at `info`, and every unanswered heartbeat, vote and
+    // append at `warn`: ten lines per second while a node is down. The node itself logs once when a
+    // peer becomes unreachable or the leader changes.
     let default = Targets::new()
         .with_default(level)
         .with_target("openraft", raft)
-        .with_targets(ECHOES.map(|target| (target, echoes)))
+        .with_targets(NOISY_TARGETS.map(|target| (target, noisy_level)))
         .with_targets(["quinn", "quinn_proto", "rustls"].map(|name| (name, LevelFilter::WARN)));
-    let asked = std::env::var("RUST_LOG").ok();
-    let asked = asked.and_then(|targets| targets.parse::<Targets>().ok());
+    let from_env = std::env::var("RUST_LOG").ok();
+    let from_env = from_env.and_then(|targets| targets.parse::<Targets>().ok());
     let lines = tracing_subscriber::fmt::layer()
         .with_writer(|| Stderr)
         .with_ansi(false);
@@ -60,40 +61,40 @@ pub(crate) fn start(options: LogOptions) {
     };
     tracing_subscriber::registry()
         .with(lines)
-        .with(asked.unwrap_or(default))
+        .with(from_env.unwrap_or(default))
         .init();
     std::panic::set_hook(Box::new(|panic| {
         let backtrace = std::backtrace::Backtrace::force_capture();
-        tracing::error!(%panic, %backtrace, "a thread panicked; the process ends");
-        // A node with one dead thread would be half alive: followers keep it as leader while no
-        // group is ever released. Ended as a whole, it is replaced within an election.
+        tracing::error!(%panic, %backtrace, "a thread panicked; aborting the process");
+        // A leader with a dead thread could keep sending heartbeats while committing nothing.
+        // Aborting lets the cluster elect a new leader.
         std::process::abort();
     }));
 }
 
-/// Where the Raft library logs as an error that its core has stopped, once for each call that came
-/// later: a dozen lines at every stop. The core itself logs why it stopped if that is a fault, and
-/// the callers are told.
-const ECHOES: [&str; 3] = [
+/// The openraft modules that log "core stopped" as an error for every later request, a dozen lines
+/// per shutdown. These lines are redundant: the core logs any real fault itself, and the callers
+/// receive the error.
+const NOISY_TARGETS: [&str; 3] = [
     "openraft::core::heartbeat",
     "openraft::core::sm::handle",
     "openraft::raft",
 ];
 
-/// Standard error, as far as it takes what it is given. No line is worth a node: what a full disk
-/// or a closed pipe refuses is lost, and so is what nobody reads, for whoever logs would wait.
+/// A lossy writer for stderr. Logging must never stall or stop the node, so output is dropped if
+/// the disk is full, the pipe is closed, or the reader stops reading.
 pub(crate) struct Stderr;
 
 impl Write for Stderr {
     fn write(&mut self, text: &[u8]) -> io::Result<usize> {
         let mut stderr = io::stderr().lock();
         let gap = if IS_STUCK.load(Ordering::Relaxed) {
-            GAP
+            DROPPED_NOTICE
         } else {
             b""
         };
-        for piece in gap.chunks(PIECE_BYTES).chain(text.chunks(PIECE_BYTES)) {
-            if !takes_more(&stderr) || stderr.write_all(piece).is_err() {
+        for chunk in gap.chunks(CHUNK_BYTES).chain(text.chunks(CHUNK_BYTES)) {
+            if !is_writable(&stderr) || stderr.write_all(chunk).is_err() {
                 break;
             }
         }
@@ -105,28 +106,28 @@ impl Write for Stderr {
     }
 }
 
-/// Whether a piece can be written without waiting for a reader. One that is only slow is given some
-/// time, but not again and again.
-fn takes_more(stderr: &impl AsFd) -> bool {
-    let patience = if IS_STUCK.load(Ordering::Relaxed) {
+/// Whether a chunk can be written without blocking. Waits up to `WRITE_TIMEOUT` for a slow reader,
+/// but does not wait again until that reader has made progress.
+fn is_writable(stderr: &impl AsFd) -> bool {
+    let timeout = if IS_STUCK.load(Ordering::Relaxed) {
         Timespec::default()
     } else {
-        PATIENCE
+        WRITE_TIMEOUT
     };
     let mut watched = [PollFd::new(stderr, PollFlags::OUT)];
-    let ready = rustix::io::retry_on_intr(|| poll(&mut watched, Some(&patience)));
+    let ready = rustix::io::retry_on_intr(|| poll(&mut watched, Some(&timeout)));
     let is_stuck = ready == Ok(0);
     IS_STUCK.store(is_stuck, Ordering::Relaxed);
     !is_stuck
 }
 
-/// Whether the last line was lost because nobody read.
+/// Whether the last write was dropped because stderr was not being read.
 static IS_STUCK: AtomicBool = AtomicBool::new(false);
-/// Said once somebody reads again.
-const GAP: &[u8] = b"\n(lines are missing here: nobody has read them)\n";
-/// A pipe that is ready has room for as much.
-const PIECE_BYTES: usize = 4096;
-const PATIENCE: Timespec = Timespec {
+/// Written when stderr becomes writable again.
+const DROPPED_NOTICE: &[u8] = b"\n(log lines were dropped because stderr was not being read)\n";
+/// A pipe that polls as writable accepts this many bytes without blocking (`PIPE_BUF`).
+const CHUNK_BYTES: usize = 4096;
+const WRITE_TIMEOUT: Timespec = Timespec {
     tv_sec: 0,
     tv_nsec: 200_000_000,
 };

@@ -1,17 +1,17 @@
-//! The manual: the pages of `src/manual`, as they are.
+//! `wallaby help PAGE`: prints a page of the manual in `src/manual`.
 
 use std::io::Write as _;
 
-use wallaby_http::MANUAL;
+use wallaby_http::{MANUAL, Page};
 
-/// There is no such page.
+/// The reason a page could not be printed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ManualError {
-    /// Nothing has this name.
-    #[error("there is no page `{0}`; there are: {names}", names = names())]
+    /// No page has this name.
+    #[error("unknown manual page `{0}`; available pages:\n\n{index}", index = index())]
     NoPage(String),
-    /// It could not be written.
-    #[error("the page cannot be written: {0}")]
+    /// Writing to stdout failed.
+    #[error("cannot print the page: {0}")]
     Output(#[from] std::io::Error),
 }
 
@@ -19,15 +19,21 @@ pub(crate) enum ManualError {
 ///
 /// # Errors
 ///
-/// There is none of this name, or nobody takes it.
+/// The page does not exist, or stdout cannot be written.
 pub(crate) fn run(name: &str) -> Result<(), ManualError> {
-    let page = MANUAL.iter().find(|(known, _)| *known == name);
-    let (_, text) = page.ok_or_else(|| ManualError::NoPage(name.to_owned()))?;
-    std::io::stdout().write_all(text.as_bytes())?;
+    let page = Page::find(name).ok_or_else(|| ManualError::NoPage(name.to_owned()))?;
+    std::io::stdout().write_all(page.text.as_bytes())?;
     Ok(())
 }
 
-/// The names of all pages, in a sentence.
-pub(crate) fn names() -> String {
-    MANUAL.map(|(name, _)| name).join(", ")
+/// The table of contents: the name and title of each page, grouped by section.
+pub(crate) fn index() -> String {
+    let mut lines = Vec::new();
+    for section in MANUAL {
+        lines.push(format!("  {}", section.title));
+        for page in section.pages {
+            lines.push(format!("    {:<14}{}", page.name, page.title()));
+        }
+    }
+    lines.join("\n")
 }

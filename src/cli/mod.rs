@@ -1,14 +1,15 @@
-//! The command line of `wallaby`: `serve` runs a node, the others are for those who run clusters.
+//! The `wallaby` command line. `serve` runs a node; the other commands administer a cluster.
 //!
-//! Exit codes: 0 done, 1 failed while running, 2 the command line makes no sense (nothing was
-//! touched).
+//! Exit status: 0 on success, 1 on a runtime failure, and 2 on a usage error, in which case nothing
+//! was changed.
 
 mod address;
 mod arguments;
-mod backup_file;
+mod backup_config;
 mod backup_settings;
 mod completions;
 mod config;
+mod config_error;
 mod demo;
 mod discovery_flags;
 mod extensions;
@@ -22,14 +23,14 @@ mod keygen;
 mod logging;
 mod manual;
 mod member_flags;
-mod mistaken;
-mod node_flags;
+mod node_tls_flags;
 mod otlp_flags;
-mod pace;
-mod rqlited;
+mod rqlited_flags;
 mod serve;
 mod store_flags;
 mod stores;
+mod timing_flags;
+mod usage_hint;
 mod version;
 
 use std::ffi::OsString;
@@ -41,21 +42,21 @@ use clap::{CommandFactory, Parser};
 use config::ServeConfig;
 use flags::{Command, CommandLine};
 
-/// Reads the arguments (the program's name first) and does what they say.
+/// Parses the arguments, starting with the program name, and runs the command.
 pub(crate) fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     let mut arguments = arguments.into_iter();
     let program = arguments.next().unwrap_or_else(|| "wallaby".into());
     let arguments: Vec<_> = arguments.collect();
-    // It has flags of its own.
+    // `inspect` parses its own flags.
     if arguments.first().is_some_and(|first| first == "inspect") {
         return inspect(arguments);
     }
-    if let Some(meant) = mistaken::explain(&arguments, &CommandLine::command()) {
-        return misused(&meant);
+    if let Some(hint) = usage_hint::explain(&arguments, &CommandLine::command()) {
+        return usage_error(&hint);
     }
     let normalised = match arguments::normalise(arguments, &CommandLine::command()) {
         Ok(normalised) => normalised,
-        Err(error) => return misused(&error),
+        Err(error) => return usage_error(&error),
     };
     let backups = backup_settings::from_arguments(&normalised);
     let line = match CommandLine::try_parse_from(std::iter::once(program).chain(normalised)) {
@@ -63,35 +64,35 @@ pub(crate) fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         Err(error) => error.exit(),
     };
     match line.command {
-        Command::Archive(flags) => finished(client::archive_admin::run(&flags)),
-        Command::Backup(flags) => finished(client::backup::run(&flags)),
-        Command::Completions { shell } => finished(completions::run(shell)),
+        Command::Archive(flags) => exit_status(client::archive_admin::run(&flags)),
+        Command::Backup(flags) => exit_status(client::backup::run(&flags)),
+        Command::Completions { shell } => exit_status(completions::run(shell)),
         Command::Demo(flags) => demo::run(&flags),
-        Command::HashPassword => finished(hash_password::run()),
-        Command::Help { page } => finished(manual::run(&page)),
-        Command::Import(flags) => finished(client::import::run(&flags)),
+        Command::HashPassword => exit_status(hash_password::run()),
+        Command::Help { page } => exit_status(manual::run(&page)),
+        Command::Import(flags) => exit_status(client::import::run(&flags)),
         Command::Inspect { arguments } => inspect(arguments),
-        Command::Keygen { file } => finished(keygen::run(&file)),
-        Command::Leader(flags) => finished(client::leader::run(&flags)),
-        Command::ManPages { directory } => finished(completions::write_man_pages(&directory)),
-        Command::Members(flags) => finished(client::members::run(&flags)),
-        Command::Restore(flags) => finished(client::restore::run(&flags)),
-        Command::Serve(flags) if flags.version => finished(version::run()),
+        Command::Keygen { file } => exit_status(keygen::run(&file)),
+        Command::Leader(flags) => exit_status(client::leader::run(&flags)),
+        Command::ManPages { directory } => exit_status(completions::write_man_pages(&directory)),
+        Command::Members(flags) => exit_status(client::members::run(&flags)),
+        Command::Restore(flags) => exit_status(client::restore::run(&flags)),
+        Command::Serve(flags) if flags.version => exit_status(version::run()),
         Command::Serve(flags) => match ServeConfig::from_flags(*flags) {
             Ok(mut config) => {
                 config.node.backups = backups;
-                finished(serve::run(config))
+                exit_status(serve::run(config))
             }
-            Err(error) => misused(&error),
+            Err(error) => usage_error(&error),
         },
-        Command::Shell(flags) => finished(client::shell::run(&flags)),
-        Command::Status(flags) => finished(client::status::run(&flags)),
-        Command::Verify(flags) => finished(client::verify::run(&flags)),
-        Command::Version => finished(version::run()),
+        Command::Shell(flags) => exit_status(client::shell::run(&flags)),
+        Command::Status(flags) => exit_status(client::status::run(&flags)),
+        Command::Verify(flags) => exit_status(client::verify::run(&flags)),
+        Command::Version => exit_status(version::run()),
     }
 }
 
-/// `wal-inspect`; the first argument is the program's name.
+/// Runs `wal-inspect`, which treats the first argument as the program name.
 fn inspect(arguments: Vec<OsString>) -> ExitCode {
     let stdout = std::io::stdout();
     let is_terminal = stdout.is_terminal();
@@ -100,18 +101,18 @@ fn inspect(arguments: Vec<OsString>) -> ExitCode {
     ExitCode::from(inspect::run(arguments, &mut out, &mut errors, is_terminal))
 }
 
-/// The end of a command that was understood.
-fn finished<E: std::fmt::Display>(result: Result<(), E>) -> ExitCode {
+/// Converts a command's result to an exit status, and prints any error.
+fn exit_status<E: std::fmt::Display>(result: Result<(), E>) -> ExitCode {
     let Err(error) = result else {
         return ExitCode::SUCCESS;
     };
-    // Nobody is left to be told if stderr is gone; the exit code still says it.
+    // If stderr is closed, the exit status still reports the failure.
     let _ = writeln!(logging::Stderr, "wallaby: {error}");
     ExitCode::FAILURE
 }
 
-/// The end of a command that makes no sense.
-fn misused(error: &dyn std::fmt::Display) -> ExitCode {
+/// Prints a usage error, and returns exit status 2.
+fn usage_error(error: &dyn std::fmt::Display) -> ExitCode {
     let _ = writeln!(std::io::stderr(), "wallaby: {error}\nSee `wallaby -help`.");
     ExitCode::from(2)
 }

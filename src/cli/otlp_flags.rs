@@ -1,5 +1,5 @@
-//! The flags of `wallaby serve` that name an OpenTelemetry collector: rqlited's, with rqlited's
-//! meanings and refusals.
+//! The OpenTelemetry flags of `wallaby serve`. The names, meanings and error messages are
+//! rqlited's.
 
 use client::switch;
 use std::path::PathBuf;
@@ -7,31 +7,31 @@ use std::time::Duration;
 
 use wallaby_http::{OtlpOptions, OtlpTls};
 
-use crate::cli::address::host_and_port;
-use crate::cli::flag_values::ConfigError;
-use crate::cli::flag_values::span;
+use crate::cli::address::check_host_port;
+use crate::cli::config_error::ConfigError;
+use crate::cli::flag_values::parse_duration;
 
-/// What is told to an OpenTelemetry collector, and how.
+/// Export of metrics and traces to an OpenTelemetry collector.
 #[derive(clap::Args)]
 pub(crate) struct OtlpFlags {
-    /// OpenTelemetry collector (OTLP over gRPC) that is sent metrics, and traces of writes.
+    /// OpenTelemetry collector (OTLP over gRPC) that receives metrics and traces of writes.
     #[arg(long, value_name = "HOST:PORT")]
     otlp_endpoint: Option<String>,
-    /// How often it is sent the metrics.
-    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = span)]
+    /// Interval between metric exports.
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_duration)]
     otlp_interval: Duration,
-    /// Speak to it without TLS.
+    /// Connect to the collector without TLS.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     otlp_insecure: bool,
-    /// Do not verify its certificate.
+    /// Do not verify the collector's certificate.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     otlp_no_verify: bool,
-    /// Authorities (PEM) of its certificate (default: those that the operating system trusts).
+    /// CA certificates (PEM) for verifying the collector (default: the system's trust store).
     #[arg(long, value_name = "FILE")]
     otlp_ca_cert: Option<PathBuf>,
-    /// Certificate (PEM) that it is shown.
+    /// Client certificate (PEM) to present to the collector.
     #[arg(long, value_name = "FILE")]
     otlp_cert: Option<PathBuf>,
     /// Private key (PEM) of -otlp-cert.
@@ -40,37 +40,37 @@ pub(crate) struct OtlpFlags {
 }
 
 impl OtlpFlags {
-    /// Checks the flags; no file is read yet. `None`: there is no collector.
+    /// Validates the flags without reading any file. Returns `None` if no collector is set.
     ///
     /// # Errors
     ///
-    /// What makes no sense.
+    /// The endpoint or the interval is invalid, or flags conflict.
     pub(crate) fn options(self) -> Result<Option<OtlpOptions>, ConfigError> {
-        let refuse = |what| Err(ConfigError::Together(what));
+        let reject = |rule| Err(ConfigError::Conflict(rule));
         let identity = match (self.otlp_cert, self.otlp_key) {
             (Some(certificate), Some(key)) => Some((certificate, key)),
             (None, None) => None,
-            _ => return refuse("either both -otlp-cert and -otlp-key must be set, or neither"),
+            _ => return reject("either both -otlp-cert and -otlp-key must be set, or neither"),
         };
         let asks_of_tls = self.otlp_no_verify || self.otlp_ca_cert.is_some() || identity.is_some();
         let Some(endpoint) = self.otlp_endpoint.filter(|endpoint| !endpoint.is_empty()) else {
             if self.otlp_insecure || asks_of_tls {
-                return refuse("OTLP options require -otlp-endpoint");
+                return reject("OTLP options require -otlp-endpoint");
             }
             return Ok(None);
         };
-        if endpoint.contains("://") {
-            return refuse("-otlp-endpoint must not include a protocol scheme");
+        if cfg!(not(feature = "otlp")) {
+            return reject("-otlp-endpoint requires a build with the cargo feature otlp");
         }
-        host_and_port(&endpoint).map_err(|problem| ConfigError::Flag {
-            flag: "otlp-endpoint",
-            problem,
-        })?;
+        if endpoint.contains("://") {
+            return reject("-otlp-endpoint must not include a protocol scheme");
+        }
+        check_host_port(&endpoint).map_err(|error| ConfigError::invalid("otlp-endpoint", error))?;
         if self.otlp_interval.is_zero() {
-            return refuse("-otlp-interval must be greater than zero");
+            return reject("-otlp-interval must be greater than zero");
         }
         if self.otlp_insecure && asks_of_tls {
-            return refuse("-otlp-insecure cannot be used with other OTLP TLS options");
+            return reject("-otlp-insecure cannot be used with other OTLP TLS options");
         }
         Ok(Some(OtlpOptions {
             endpoint,

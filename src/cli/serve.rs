@@ -1,4 +1,4 @@
-//! `wallaby serve`: one node, from start to signal.
+//! `wallaby serve`: starts a node and its HTTP server, and shuts them down on a signal.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -11,62 +11,63 @@ use tokio::time::timeout_at;
 
 use node::{Node, STACK_BYTES, take_data_dir};
 use ops::{
-    Discovery, DiscoveryError, PeersFileError, Reporter, Upkeep, note_restore_pending, peers_file,
+    Discovery, DiscoveryError, Maintenance, PeersFileError, Reporter, mark_restore_pending,
+    peers_file,
 };
 use wallaby_http::{HttpOptions, Report};
 
 use crate::cli::config::ServeConfig;
 use crate::cli::extensions::{self, ExtensionsError};
-use crate::cli::http_config::{self, HttpFileError, HttpParts};
-use crate::cli::join::{self, JoinError, JoinTerms};
+use crate::cli::http_config::{self, HttpFileError, LoadedHttpConfig};
+use crate::cli::join::{self, JoinError, LookupOptions};
 use crate::cli::logging;
-use crate::cli::rqlited::WithoutEffect;
+use crate::cli::rqlited_flags::IgnoredFlag;
 use crate::cli::stores::Stores;
 
-/// Why the node did not start or did not stop in order.
+/// The reason a node failed to start or to shut down cleanly.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ServeError {
-    /// A store outside the cluster is none, or lacks the backup to begin with.
+    /// An archive or backup location is invalid, or the backup to restore is missing.
     #[error(transparent)]
     Store(#[from] archive::Error),
-    /// The configuration of discovery is of no use.
+    /// The discovery configuration is invalid.
     #[error(transparent)]
     Discovery(#[from] DiscoveryError),
     /// An extension cannot be loaded.
     #[error(transparent)]
     Extensions(#[from] ExtensionsError),
-    /// A file of the HTTP interface cannot be used.
+    /// A file named by an HTTP flag is unusable.
     #[error(transparent)]
     Http(#[from] HttpFileError),
-    /// A node to join does not say how to.
+    /// A `-join` target cannot be resolved.
     #[error(transparent)]
     Join(#[from] JoinError),
-    /// The HTTP address cannot be listened on.
+    /// The HTTP address cannot be bound.
     #[error("cannot listen for HTTP on {addr}: {source}")]
     Listen {
         /// `-http-addr`.
         addr: String,
-        /// What the system said.
+        /// The I/O error.
         source: std::io::Error,
     },
     /// The node cannot open or close.
     #[error(transparent)]
     Node(#[from] node::Error),
-    /// The node went out of service for good while it ran.
+    /// The node failed permanently while running.
     #[error("out of service: {0}")]
     OutOfService(String),
-    /// The file that names the nodes that go on cannot be obeyed.
+    /// The peers file for quorum recovery is unusable.
     #[error(transparent)]
     PeersFile(#[from] PeersFileError),
-    /// The parent that was to be watched is not the parent, or not any more.
-    #[error("the parent process {0} has ended")]
-    ParentEnded(u32),
-    /// Something the operating system should provide is missing.
+    /// The process in `-die-with-parent` is not, or is no longer, the parent.
+    #[error("the parent process {0} has exited")]
+    ParentExited(u32),
+    /// An operating system call failed.
     #[error("{what}: {source}")]
     System {
-        /// What was asked for.
+        /// The resource or operation that failed.
         what: &'static str,
-        /// What the system said.
+        /// The I/O error.
         source: std::io::Error,
     },
 }
@@ -77,27 +78,26 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
     if let Some(parent) = config.die_with_parent {
         die_with(parent)?;
     }
-    for WithoutEffect { flag, reason } in &config.without_effect {
-        tracing::warn!(flag, reason, "this flag of rqlited has no effect here");
+    for IgnoredFlag { flag, reason } in &config.ignored_flags {
+        tracing::warn!(flag, reason, "ignoring rqlited flag");
     }
     let mut http = config.http.load()?;
-    let bearable = descriptors().saturating_sub(DESCRIPTORS_KEPT);
+    let available = raise_open_file_limit().saturating_sub(RESERVED_DESCRIPTORS);
     let connections_max = &mut http.options.connections_max;
-    if *connections_max > bearable {
+    if *connections_max > available {
         tracing::warn!(
-            connections_max = bearable,
-            "fewer HTTP connections than asked for are \
-            served at a time; raise the limit of open files (ulimit -n)"
+            connections_max = available,
+            "the open file limit is too low for -http-max-connections; raise it with ulimit -n"
         );
-        *connections_max = bearable.max(1);
+        *connections_max = available.max(1);
     }
-    let how = JoinTerms {
-        caller: http.join_as.clone(),
+    let lookup = LookupOptions {
+        credentials: http.join_as.clone(),
         attempts: config.join_attempts,
         interval: config.join_interval,
-        authorities: config.http.authorities.clone(),
+        ca_file: config.http.ca_file.clone(),
     };
-    let joined = join::raft_addresses(&config.join_http, &config.data_dir, &how)?;
+    let joined = join::raft_addresses(&config.join_http, &config.data_dir, &lookup)?;
     config.node.join.extend(joined);
     let discovery = config.discovery.take().map(Discovery::new).transpose()?;
     if let Some(discovery) = discovery.clone() {
@@ -108,17 +108,17 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
     config.node.awaits_restore = stores.restores();
     config.node.recovery = peers_file::read(&config.data_dir)?;
     if !config.extensions.is_empty() || stores.restores() {
-        // Archives of extensions are unpacked there, and a restore is noted.
+        // Unpacking extensions and recording a restore both write to the data directory.
         take_data_dir(&config.node)?;
     }
     if stores.restores() {
-        let what = "the note of -auto-restore in the data directory";
-        let noted = note_restore_pending(&config.data_dir);
+        let what = "cannot record the pending -auto-restore in the data directory";
+        let noted = mark_restore_pending(&config.data_dir);
         noted.map_err(|source| ServeError::System { what, source })?;
     }
     config.node.extensions = extensions::open(&config.extensions, &config.data_dir)?;
     config.node.join_as.clone_from(&http.join_as);
-    config.node.authority = http_config::authority(&http.options);
+    config.node.credential_store = http_config::credential_store(&http.options);
     config.node.traces = http.options.otlp.is_some();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
@@ -126,23 +126,23 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
         .thread_stack_size(STACK_BYTES)
         .build()
         .map_err(|source| ServeError::System {
-            what: "asynchronous runtime",
+            what: "cannot start the async runtime",
             source,
         })?;
     let served = runtime.block_on(serve(config, http, discovery, stores));
-    // A file operation that hangs must not keep the process from ending.
+    // A hung file operation must not prevent the process from exiting.
     runtime.shutdown_background();
     served
 }
 
-/// Opens the node, serves HTTP, and takes both down in the opposite order.
+/// Opens the node, serves HTTP, and shuts both down in reverse order.
 async fn serve(
     config: ServeConfig,
-    http: HttpParts,
+    http: LoadedHttpConfig,
     discovery: Option<Discovery>,
     stores: Stores,
 ) -> Result<(), ServeError> {
-    // Bound first: with the port taken there is nothing to undo.
+    // Bind first, so that there is nothing to undo if the port is in use.
     let listener = TcpListener::bind(&config.http_addr)
         .await
         .map_err(|source| ServeError::Listen {
@@ -152,7 +152,7 @@ async fn serve(
     let is_local = listener
         .local_addr()
         .is_ok_and(|addr| addr.ip().is_loopback());
-    if let Some(warning) = http.exposure().filter(|_| !is_local) {
+    if let Some(warning) = http.security_warning().filter(|_| !is_local) {
         tracing::warn!(http_addr = config.http_addr, "{warning}");
     }
     tracing::info!(
@@ -174,7 +174,7 @@ async fn serve(
             .collect(),
         ..http.options
     };
-    let upkeep = Upkeep::start(&node, config.upkeep);
+    let maintenance = Maintenance::start(&node, config.maintenance);
     let background = stores.start(&node);
     let (signalled, failed) = (stop_signal()?, out_of_service(&node));
     let stopped_at = Arc::new(OnceLock::new());
@@ -185,56 +185,56 @@ async fn serve(
             () = failed => {}
         }
         stopping.get_or_init(Instant::now);
-        tell_systemd(NotifyState::Stopping);
+        notify_systemd(NotifyState::Stopping);
     };
-    // The port is bound, so who is started after this node can connect. It may still look for its
-    // cluster: whoever waited for that could not start three nodes one after the other.
-    tell_systemd(NotifyState::Ready);
+    // The port is bound, so dependent services can connect. Do not wait for the cluster to form:
+    // three nodes that are started one after another would deadlock.
+    notify_systemd(NotifyState::Ready);
     let served = wallaby_http::serve(node.clone(), listener, options, stop).await;
-    drop((upkeep, reporter, background));
-    // Also when HTTP failed: what the node has in flight is finished, not cut off. A disk that
-    // hangs must not keep the process from being replaced.
-    let deadline = *stopped_at.get_or_init(Instant::now) + STOP_TIME;
-    let closed = timeout_at((deadline + DISK_TIME_MAX).into(), node.close_by(deadline));
+    drop((maintenance, reporter, background));
+    // Close the node even if the HTTP server failed, so that in-flight writes finish. The timeout
+    // ensures that a hung disk cannot prevent the process from being replaced.
+    let deadline = *stopped_at.get_or_init(Instant::now) + SHUTDOWN_TIMEOUT;
+    let closed = timeout_at((deadline + CLOSE_TIMEOUT).into(), node.close_by(deadline));
     if closed.await.is_err() {
-        tracing::warn!("the disk is too slow to close the files; the next start takes longer");
-        // Dropped, it would wait for the same disk.
+        tracing::warn!("timed out closing the database files; the next start will take longer");
+        // Dropping the node would block on the same disk.
         std::mem::forget(node.clone());
     }
     served.map_err(|source| ServeError::System {
         what: "HTTP server",
         source,
     })?;
-    if let Some(why) = node.failure().borrow().clone() {
-        return Err(ServeError::OutOfService(why));
+    if let Some(reason) = node.failure().borrow().clone() {
+        return Err(ServeError::OutOfService(reason));
     }
     tracing::info!("stopped");
     Ok(())
 }
 
-/// Does nothing unless systemd, or who acts like it, has started the process and wants to know.
-fn tell_systemd(state: NotifyState<'_>) {
+/// Sends an `sd_notify` message. Does nothing unless a service manager has set `NOTIFY_SOCKET`.
+fn notify_systemd(state: NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(&[state]) {
-        tracing::warn!(%error, "systemd cannot be told what the node does");
+        tracing::warn!(%error, "cannot notify systemd");
     }
 }
 
-/// Ready when the node has gone out of service. Half alive it would only be in the way: whoever
-/// started the process sees it end, and can start it again or call somebody.
+/// Completes when the node has failed permanently. The process then exits, so that its supervisor
+/// can restart it or alert an operator.
 fn out_of_service(node: &Node) -> impl Future<Output = ()> + Send + 'static {
     let mut failure = node.failure();
     async move {
         if failure.wait_for(Option::is_some).await.is_err() {
-            // The node is gone without a failure, so it was closed.
+            // The channel closed without a failure, so the node was closed normally.
             std::future::pending::<()>().await;
         }
     }
 }
 
-/// Ready when the process is asked to stop.
+/// Installs the signal handlers, and returns a future that completes on SIGTERM or SIGINT.
 fn stop_signal() -> Result<impl Future<Output = ()> + Send + 'static, ServeError> {
     let failed = |source| ServeError::System {
-        what: "signal handler",
+        what: "cannot install the signal handlers",
         source,
     };
     let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
@@ -247,8 +247,8 @@ fn stop_signal() -> Result<impl Future<Output = ()> + Send + 'static, ServeError
     })
 }
 
-/// How many files this process may have open, after raising that to what the system allows.
-fn descriptors() -> usize {
+/// Raises the soft limit on open files to the hard limit, and returns the resulting limit.
+fn raise_open_file_limit() -> usize {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit {
         current: limit.maximum,
@@ -258,34 +258,34 @@ fn descriptors() -> usize {
         Ok(()) => raised.current,
         Err(_) => limit.current,
     };
-    // No limit at all is none here either.
+    // `None` means unlimited.
     current.map_or(usize::MAX, |current| {
         usize::try_from(current).unwrap_or(usize::MAX)
     })
 }
 
-/// Has the kernel kill this process when its parent ends, so that a demo or a test that is killed
-/// leaves no nodes behind.
+/// Has the kernel kill this process when its parent exits, so that a killed demo or test leaves no
+/// nodes behind.
 fn die_with(parent: u32) -> Result<(), ServeError> {
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL)).map_err(
         |error| ServeError::System {
-            what: "parent death signal",
+            what: "cannot set the parent death signal",
             source: error.into(),
         },
     )?;
-    // The parent may have ended before the line above; then nobody would ever send the signal.
+    // If the parent exited before the call above, the signal would never be sent.
     if std::os::unix::process::parent_id() != parent {
-        return Err(ServeError::ParentEnded(parent));
+        return Err(ServeError::ParentExited(parent));
     }
     Ok(())
 }
 
-/// From the signal on, for all that calls, queued writes and other nodes have to do: with the
-/// quorum, without it, and however many clients wait.
-const STOP_TIME: Duration = Duration::from_millis(4500);
-/// What a slow disk may take beyond that for the last checkpoint. Whoever runs containers kills
-/// them after ten seconds.
-const DISK_TIME_MAX: Duration = Duration::from_millis(4500);
+/// The time from the signal until active requests, queued writes and peers must be finished with,
+/// regardless of quorum or the number of clients.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(4500);
+/// The additional time allowed for the final checkpoint on a slow disk. The total stays below the
+/// ten seconds after which container runtimes kill a process.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(4500);
 
-/// Files that the log, the database, its readers and the other nodes may need.
-const DESCRIPTORS_KEPT: usize = 512;
+/// File descriptors reserved for the log, the database, its readers and peer connections.
+const RESERVED_DESCRIPTORS: usize = 512;

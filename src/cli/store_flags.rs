@@ -1,5 +1,5 @@
-//! The flags of `wallaby serve` that name stores outside the cluster: the archive, and rqlited's
-//! automatic backups and restores.
+//! The flags of `wallaby serve` for external storage: the archive, and rqlited's automatic backup
+//! and restore.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -7,52 +7,54 @@ use std::time::Duration;
 use archive::{Retention, redact};
 use ops::{ArchiveOptions, AutoBackupOptions};
 
-use crate::cli::backup_file::{self, RestoreFrom};
+use crate::cli::backup_config::{self, RestoreFrom};
 use crate::cli::backup_settings::OFF;
-use crate::cli::flag_values::{ConfigError, long_span};
+use crate::cli::config_error::ConfigError;
+use crate::cli::flag_values::parse_long_duration;
 
-/// Where the database is kept beside the cluster, and where a new one comes from.
+/// The archive, automatic backups and automatic restore.
 #[derive(clap::Args)]
 pub(crate) struct StoreFlags {
-    /// Object store that gets every commit within a second or two, the same for all nodes:
-    /// s3://BUCKET/PATH, gs://BUCKET/PATH, az://CONTAINER/PATH or file:///DIRECTORY.
-    /// `off` stops archiving deliberately.
+    /// Object store for continuous archiving, which receives each commit within about two seconds:
+    /// s3://BUCKET/PATH, gs://BUCKET/PATH, az://CONTAINER/PATH or file:///DIRECTORY. Must be the
+    /// same on every node. `off` explicitly disables archiving.
     #[arg(long, value_name = "URL")]
     archive: Option<String>,
     /// Retention: the minimum length of the recovery window.
-    #[arg(long, value_name = "DURATION", default_value = "30d", value_parser = long_span)]
+    #[arg(long, value_name = "DURATION", default_value = "30d", value_parser = parse_long_duration)]
     archive_keep: Duration,
-    /// How often the archive gets the pages that changed; a restore reads the log of that time
-    /// only.
-    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = long_span)]
+    /// Interval between incremental uploads of changed pages to the archive. A restore replays at
+    /// most this much of the log.
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = parse_long_duration)]
     archive_pages_int: Duration,
-    /// How often the archive gets a copy of all pages.
-    #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = long_span)]
+    /// Interval between full snapshots in the archive.
+    #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = parse_long_duration)]
     archive_copy_int: Duration,
     /// Key file that encrypts the archive with age; `wallaby archive keygen` creates one.
     #[arg(long, value_name = "FILE")]
     archive_key: Option<PathBuf>,
-    /// Bytes of pages that are sent to the archive per second; the log does not wait. 0: no limit.
+    /// Rate limit for uploading pages to the archive, in bytes per second; 0 is unlimited. Log
+    /// uploads are not throttled.
     #[arg(long, value_name = "BYTES", default_value_t = 0)]
     archive_rate: u64,
-    /// How often the leader verifies the archive, as `wallaby verify` does; 0: never.
-    #[arg(long, value_name = "DURATION", default_value = "0", value_parser = long_span)]
+    /// Interval at which the leader verifies the archive, like `wallaby verify`; 0 disables it.
+    #[arg(long, value_name = "DURATION", default_value = "0", value_parser = parse_long_duration)]
     archive_verify: Duration,
-    /// File that says where whole backups are sent, and how often; in rqlite's form.
-    /// `off` stops automatic backups deliberately.
+    /// Configuration file for periodic full backups, in rqlite's format. `off` explicitly disables
+    /// automatic backups.
     #[arg(long, value_name = "FILE")]
     auto_backup: Option<String>,
     /// Initial data of a new cluster: a backup file, rqlite's configuration file, or an archive
     /// URL. With the same URL as -archive, the cluster starts empty if the archive is empty.
     #[arg(long, value_name = "FILE|URL")]
     auto_restore: Option<String>,
-    /// File with the key of the archive in -auto-restore, if that is not -archive-key; empty: it is
-    /// not encrypted.
+    /// Key file for the archive in -auto-restore (default: -archive-key). An empty value means that
+    /// the archive is not encrypted.
     #[arg(long, value_name = "FILE")]
     auto_restore_key: Option<String>,
 }
 
-/// What the flags ask for.
+/// The validated storage flags.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct StoreConfig {
     pub(crate) archive: Option<String>,
@@ -65,11 +67,11 @@ pub(crate) struct StoreConfig {
 }
 
 impl StoreFlags {
-    /// Checks the flags and reads the files that they name.
+    /// Validates the flags, and reads the configuration files that they name.
     ///
     /// # Errors
     ///
-    /// What makes no sense.
+    /// Flags conflict, or a configuration file is invalid.
     pub(crate) fn config(
         &self,
         join: &[String],
@@ -77,8 +79,8 @@ impl StoreFlags {
     ) -> Result<StoreConfig, ConfigError> {
         let shortest = Duration::from_secs(1);
         if self.archive_pages_int < shortest || self.archive_copy_int < self.archive_pages_int {
-            let why = "-archive-pages-int is 1s or more, and -archive-copy-int not shorter";
-            return Err(ConfigError::Together(why));
+            let rule = "-archive-pages-int must be between 1s and -archive-copy-int";
+            return Err(ConfigError::Conflict(rule));
         }
         let is_given = |text: &&String| !text.is_empty();
         let restore = self.auto_restore.as_ref().filter(is_given);
@@ -87,20 +89,20 @@ impl StoreFlags {
         let is_own_archive = restore.map(|url| redact(url)) == archive.map(|url| redact(url));
         // With -bootstrap-expect, -join names the peers of a new cluster.
         if restore.is_some() && !is_own_archive && !join.is_empty() && expected == 0 {
-            let why = "auto-restoring cannot be used when joining a cluster";
-            return Err(ConfigError::Together(why));
+            let rule = "auto-restoring cannot be used when joining a cluster";
+            return Err(ConfigError::Conflict(rule));
         }
         if self.archive_keep.is_zero() {
-            let why =
+            let rule =
                 "-archive-keep must be positive; to keep everything, use a value such as 9999d";
-            return Err(ConfigError::Together(why));
+            return Err(ConfigError::Conflict(rule));
         }
         let backup = self.auto_backup.as_ref().filter(is_enabled);
         Ok(StoreConfig {
             archive: archive.cloned(),
             archive_options: ArchiveOptions {
                 retention: Retention {
-                    keep: self.archive_keep,
+                    period: self.archive_keep,
                     snapshot_interval: self.archive_copy_int,
                 },
                 incremental_interval: self.archive_pages_int,
@@ -109,9 +111,11 @@ impl StoreFlags {
             archive_key: self.archive_key.clone(),
             archive_rate: self.archive_rate,
             backup: backup
-                .map(|path| backup_file::backup(path.as_ref()))
+                .map(|path| backup_config::backup(path.as_ref()))
                 .transpose()?,
-            restore: restore.map(|from| backup_file::restore(from)).transpose()?,
+            restore: restore
+                .map(|from| backup_config::restore(from))
+                .transpose()?,
             restore_key: match &self.auto_restore_key {
                 None => self.archive_key.clone(),
                 Some(file) => Some(file).filter(is_given).map(PathBuf::from),

@@ -1,28 +1,30 @@
-//! The stores outside the cluster: opened before the node, so that a wrong address is said at once.
+//! Opens the archive and the backup locations. This happens before the node starts, so that an
+//! invalid URL is reported immediately.
 
 use std::path::Path;
 
-use archive::{self, ArchiveKey, Place, Store};
+use archive::{self, ArchiveKey, BackupStore, Store};
 use node::Node;
-use ops::{self, ArchiveOptions, AutoBackupOptions, Background, RestoreSource};
+use ops::{self, ArchiveOptions, AutoBackupOptions, BackgroundThread, RestoreSource};
 use pages::StartLock;
 
-use crate::cli::backup_file::RestoreFrom;
+use crate::cli::backup_config::RestoreFrom;
 use crate::cli::store_flags::StoreConfig;
 
-/// What is sent there, and fetched from there.
+/// The external storage of a node: upload destinations and the restore source.
 pub(crate) struct Stores {
     archive: Option<(Store, ArchiveOptions)>,
-    backup: Option<(Place, AutoBackupOptions)>,
+    backup: Option<(BackupStore, AutoBackupOptions)>,
     restore: Option<RestoreSource>,
 }
 
 impl Stores {
-    /// Opens what the flags name. Only a new node restores anything.
+    /// Opens the configured locations. The restore source is used only on a new node, or if a
+    /// restore is still pending.
     ///
     /// # Errors
     ///
-    /// An address is none, or the backup to begin with is not there.
+    /// A URL or a key file is invalid, or the backup to restore is missing.
     pub(crate) fn open(config: StoreConfig, data_dir: &Path) -> Result<Self, archive::Error> {
         let key = config.archive_key.as_deref().map(ArchiveKey::read);
         let key = key.transpose()?;
@@ -30,7 +32,7 @@ impl Stores {
         let archive = archive.map(|store| store.with_key(key).with_limit(config.archive_rate));
         let backup = config
             .backup
-            .map(|it| Place::open(&it.address).map(|place| (place, it)));
+            .map(|it| BackupStore::open(&it.address).map(|backup_store| (backup_store, it)));
         let is_pending = data_dir.join(ops::RESTORE_PENDING).exists();
         let is_new = is_pending || !data_dir.join(StartLock::FILE_NAME).exists();
         let restore = config.restore.filter(|_| is_new);
@@ -44,19 +46,19 @@ impl Stores {
         })
     }
 
-    /// Whether the database is to come from one of them.
+    /// Whether the initial database comes from a restore.
     pub(crate) const fn restores(&self) -> bool {
         self.restore.is_some()
     }
 
-    /// Starts what uses them, until the result is dropped.
-    pub(crate) fn start(self, node: &Node) -> Vec<Background> {
+    /// Starts the background tasks. They run until the returned handles are dropped.
+    pub(crate) fn start(self, node: &Node) -> Vec<BackgroundThread> {
         let archive = self
             .archive
             .map(|(store, options)| ops::archive(node, store, options));
         let backup = self
             .backup
-            .map(|(place, options)| ops::back_up(node, place, options));
+            .map(|(backup_store, options)| ops::back_up(node, backup_store, options));
         let restore = self.restore.map(|from| ops::restore(node, from));
         let started = archive.into_iter().flatten();
         started.chain(backup).chain(restore).collect()
@@ -68,7 +70,7 @@ fn source(
     key: Option<&Path>,
     own: Option<&Store>,
 ) -> Result<Option<RestoreSource>, archive::Error> {
-    let (address, goes_on) = match from {
+    let (address, continue_on_failure) = match from {
         RestoreFrom::Archive(address) => {
             let key = key.map(ArchiveKey::read).transpose()?;
             let store = Store::open(&address)?.with_key(key);
@@ -83,15 +85,15 @@ fn source(
                 Err(source) => Err(archive::Error::File { file, source }),
             };
         }
-        RestoreFrom::Place(address, goes_on) => (address, goes_on),
+        RestoreFrom::BackupStore(address, continue_on_failure) => (address, continue_on_failure),
     };
-    let place = Place::open(&address)?;
-    // Nobody wants an empty cluster in its stead, unless he says so.
-    match place.get().map(drop) {
-        Err(error) if goes_on => {
-            tracing::warn!(%error, "the node starts without the backup");
+    let backup_store = BackupStore::open(&address)?;
+    // Starting an empty cluster instead requires an explicit `continue_on_failure`.
+    match backup_store.get().map(drop) {
+        Err(error) if continue_on_failure => {
+            tracing::warn!(%error, "cannot download the -auto-restore backup; starting without it");
             Ok(None)
         }
-        found => found.map(|()| Some(RestoreSource::Place(place))),
+        found => found.map(|()| Some(RestoreSource::BackupStore(backup_store))),
     }
 }

@@ -1,8 +1,8 @@
-//! `wallaby version`: what this program is, and which formats it writes.
+//! `wallaby version`: prints the versions of the program, its libraries and its formats.
 
 use std::io::Write;
 
-/// Prints a line for each: Wallaby, the commit it was made of, SQLite, openraft, and the formats.
+/// Prints one line each for Wallaby, its Git commit, SQLite, openraft and the format versions.
 ///
 /// # Errors
 ///
@@ -25,5 +25,5 @@ pub(crate) fn run() -> std::io::Result<()> {
     )
 }
 
-/// Cargo.toml pins this version; openraft itself does not tell it at run time.
+/// Must match the version pinned in Cargo.toml, because openraft does not expose it at run time.
 const OPENRAFT_VERSION: &str = "0.10.0-alpha.37";

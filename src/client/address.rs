@@ -1,43 +1,40 @@
-//! Where a node is, as users write it, and texts that stand in URLs.
+//! Parses `-host` addresses and percent-encodes query parameters.
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use ureq::http::Uri;
 
-use crate::ClientError;
+use crate::UsageError;
 
-/// The URL of a node without a slash at its end, and the user that stands in it.
+/// Returns the base URL of a node, without a trailing slash, and any `user:password` in `host`.
 ///
 /// # Errors
-/// It is no address.
-pub(crate) fn node(host: &str) -> Result<(String, Option<String>), ClientError> {
+/// `host` is neither `HOST[:PORT]` nor an HTTP or HTTPS URL.
+pub(crate) fn parse_host(host: &str) -> Result<(String, Option<String>), UsageError> {
     let host = host.trim();
     let (scheme, rest) = host.split_once("://").unwrap_or(("http", host));
     let rest = rest.trim_end_matches('/');
-    let (user, place) = match rest.rsplit_once('@') {
-        Some((user, place)) => (Some(user.to_owned()), place),
+    let (user, address) = match rest.rsplit_once('@') {
+        Some((user, address)) => (Some(user.to_owned()), address),
         None => (None, rest),
     };
-    let is_address = format!("{scheme}://{place}").parse::<Uri>().is_ok();
+    let is_address = format!("{scheme}://{address}").parse::<Uri>().is_ok();
     if !is_address || !["http", "https"].contains(&scheme) {
-        let why = format!("-host {place:?} is not HOST:PORT, nor a URL of http:// or https://");
-        return Err(ClientError::Flag(why));
+        return Err(UsageError::InvalidHost(address.to_owned()));
     }
-    let is_without_port = place.ends_with(']') || !place.contains(':');
-    let is_a_node = is_without_port && scheme == "http" && !place.contains('/');
-    let port = if is_a_node { ":4001" } else { "" };
-    Ok((format!("{scheme}://{place}{port}"), user))
+    let is_without_port = address.ends_with(']') || !address.contains(':');
+    let needs_default_port = is_without_port && scheme == "http" && !address.contains('/');
+    let port = if needs_default_port { ":4001" } else { "" };
+    Ok((format!("{scheme}://{address}{port}"), user))
 }
 
-/// A text as it may stand in a query.
-pub(crate) fn escaped(text: &str) -> String {
-    let mut out = String::new();
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-_.,".contains(&byte) {
-            out.push(char::from(byte));
-        } else {
-            out.push_str(&format!("%{byte:02X}"));
-        }
-    }
-    out
+/// Encodes `text` as the value of a query parameter.
+pub(crate) fn percent_encode(text: &str) -> String {
+    const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
+        .remove(b'-')
+        .remove(b'_')
+        .remove(b'.')
+        .remove(b',');
+    utf8_percent_encode(text, RESERVED).to_string()
 }
 
 #[cfg(test)]
@@ -45,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_may_be_written_in_many_ways() {
+    fn parses_every_host_form() {
         for (host, url, user) in [
             ("localhost", "http://localhost:4001", None),
             ("db1:4011", "http://db1:4011", None),
@@ -59,16 +56,16 @@ mod tests {
             ),
             ("https://proxy/sub/path", "https://proxy/sub/path", None),
         ] {
-            let found = node(host).unwrap();
+            let found = parse_host(host).unwrap();
             assert_eq!(found, (url.to_owned(), user.map(str::to_owned)), "{host}");
         }
         for host in ["", "ftp://x", "http://", "db 1"] {
-            assert!(node(host).is_err(), "{host}");
+            assert!(parse_host(host).is_err(), "{host}");
         }
     }
 
     #[test]
-    fn what_means_something_in_a_query_is_escaped() {
-        assert_eq!(escaped("a,b&c d\u{e4}"), "a,b%26c%20d%C3%A4");
+    fn encodes_reserved_characters() {
+        assert_eq!(percent_encode("a,b&c d\u{e4}"), "a,b%26c%20d%C3%A4");
     }
 }

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 use archive::{ArchiveKey, Catalog, Depth, Folder, Tag, TagKind, Timeline, Window};
 
-use crate::ClientError;
-use crate::archived::{TimelineFlags, with_steps};
-use crate::out::say;
+use crate::archive_flags::{TimelineFlags, with_spinner};
+use crate::output::print_line;
+use crate::{ClientError, UsageError};
 
 /// The flags of `wallaby archive`.
 #[derive(clap::Args)]
@@ -22,7 +22,7 @@ pub struct ArchiveFlags {
     /// How long `snapshot` waits for the upload.
     #[arg(long, value_name = "SECONDS", default_value_t = 600)]
     pub wait: u64,
-    /// What to do.
+    /// Action to perform.
     pub action: Action,
     /// The URL of the archive or, for `keygen` and `identity`, the key file.
     #[arg(value_name = "URL|FILE")]
@@ -58,12 +58,9 @@ pub fn run(flags: &ArchiveFlags) -> Result<(), ClientError> {
             snapshot(source.open(subject)?.choose(source.id())?, timeout)?;
         }
         Action::Select => {
-            let why = "select needs --timeline N; `wallaby restore URL --list` shows the timelines";
-            let id = source
-                .id()
-                .ok_or_else(|| ClientError::Flag(why.to_owned()))?;
+            let id = source.id().ok_or(UsageError::MissingTimeline)?;
             source.open(subject)?.select(id)?;
-            say(format_args!(
+            print_line(format_args!(
                 "Timeline {id} is now the default for restores."
             ));
         }
@@ -73,27 +70,25 @@ pub fn run(flags: &ArchiveFlags) -> Result<(), ClientError> {
         }
         Action::Keygen => {
             ArchiveKey::generate(Path::new(subject))?;
-            say(format_args!(
+            print_line(format_args!(
                 "Wrote {subject}. Start every node with -archive-key {subject}, and keep a copy \
                  outside the cluster: the archive cannot be restored without it."
             ));
         }
         Action::Identity => ArchiveKey::read(Path::new(subject))?
             .identities()
-            .for_each(say),
+            .for_each(print_line),
     }
     Ok(())
 }
 
 fn acknowledge(catalog: &Catalog, timeline: &Timeline) -> Result<(), ClientError> {
-    let windows = with_steps(|progress| {
+    let windows = with_spinner(|progress| {
         progress("checking the recovery window");
         Window::of_lineage(catalog, timeline, Depth::Content)
     })?;
     if windows.last().is_some_and(Window::needs_snapshot) {
-        let why = "the newest state depends on a defective object; run `wallaby archive snapshot \
-                   URL` first";
-        return Err(ClientError::Refused(why.to_owned()));
+        return Err(ClientError::SnapshotRequired);
     }
     // The leader's audit only lists objects, so it can see a gap start later than it does.
     let listed = Window::of_lineage(catalog, timeline, Depth::Listing)?;
@@ -103,12 +98,12 @@ fn acknowledge(catalog: &Catalog, timeline: &Timeline) -> Result<(), ClientError
             .retain(|defect| !window.defects.contains(defect));
         window.defects.extend(listed.defects);
         if window.defects.is_empty() {
-            say(format_args!("Timeline {} has no defects.", window.timeline));
+            print_line(format_args!("Timeline {} has no defects.", window.timeline));
         }
         let store = &catalog.choose(Some(window.timeline))?.store;
         for defect in &window.defects {
             Tag::create(store, defect.index, TagKind::Acknowledged)?;
-            say(format_args!(
+            print_line(format_args!(
                 "Acknowledged on timeline {}: {}",
                 window.timeline, defect.description
             ));
@@ -121,23 +116,20 @@ fn snapshot(timeline: &Timeline, timeout: Duration) -> Result<(), ClientError> {
     let (store, started) = (&timeline.store, Instant::now());
     let index = timeline.head.map_or(0, |head| head.index);
     Tag::create(store, index, TagKind::SnapshotRequest)?;
-    let name = with_steps(|progress| {
+    let name = with_spinner(|progress| {
         loop {
             progress("waiting for the leader to upload a snapshot");
             if let Some(name) = store.list(Folder::Snapshots, index + 1..u64::MAX)?.pop() {
                 return Ok(name);
             }
             if started.elapsed() >= timeout {
-                return Err(ClientError::Refused(format!(
-                    "no snapshot arrived within {timeout:?}. The request remains pending; check \
-                 with `wallaby status` that a cluster archives to timeline {}",
-                    timeline.id()
-                )));
+                let timeline = timeline.id();
+                return Err(ClientError::SnapshotTimeout { timeout, timeline });
             }
             sleep(Duration::from_millis(500));
         }
     })?;
-    say(format_args!(
+    print_line(format_args!(
         "Uploaded the snapshot {}.",
         store.key_of(name)
     ));

@@ -1,6 +1,7 @@
-//! `wallaby backup FILE`: a copy of the database, taken while it is written to.
+//! `wallaby backup FILE`: downloads an online backup of the database.
 //!
-//! The copy gets its name when it is whole and on the disk: what has the name is a backup.
+//! The download goes to `FILE.part`, which is renamed only once it is complete and synced. A file
+//! with the final name is therefore always a complete backup.
 
 use std::fs::{self, File};
 use std::io;
@@ -10,74 +11,75 @@ use indicatif::ProgressBar;
 use ureq::Body;
 use ureq::http::Response;
 
-use crate::address::escaped;
-use crate::out::say;
+use crate::address::percent_encode;
+use crate::output::print_line;
 use crate::switch::switch;
-use crate::{ClientError, Cluster, ClusterFlags, transfer};
+use crate::{ClientError, Cluster, ClusterFlags, UsageError, transfer};
 
 /// The flags of `wallaby backup`.
 #[derive(clap::Args)]
 pub struct BackupFlags {
-    /// Which cluster.
+    /// Connection settings.
     #[command(flatten)]
     pub cluster: ClusterFlags,
-    /// Write SQL text instead of a SQLite file.
+    /// Write an SQL dump instead of a SQLite database file.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub sql: bool,
-    /// Only these tables, as SQL text.
+    /// Back up only these tables (comma-separated). Implies -sql.
     #[arg(long, value_name = "LIST")]
     pub tables: Option<String>,
-    /// Without the room that deleted rows have left.
+    /// Compact the backup with VACUUM, which removes free pages.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub vacuum: bool,
-    /// Compress it with gzip.
+    /// Compress the backup with gzip.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub compress: bool,
-    /// Write over a file that is there.
+    /// Overwrite the output file if it exists.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub replace: bool,
-    /// Where to; `-` is stdout.
+    /// Output file, or `-` for stdout.
     pub file: PathBuf,
 }
 
-/// Takes the copy.
+/// Downloads the backup.
 ///
 /// # Errors
-/// There is no new file then, and one that was there is as it was.
+/// The output file exists, or the download or a write failed. No new file is left behind, and an
+/// existing file is unchanged.
 pub fn run(flags: &BackupFlags) -> Result<(), ClientError> {
     let file = &flags.file;
     let mut path = "/db/backup?".to_owned();
     let is_sql = flags.sql || flags.tables.is_some();
-    let asked = [
+    let options = [
         (is_sql, "fmt=sql&"),
         (flags.vacuum, "vacuum&"),
         (flags.compress, "compress&"),
     ];
     path.extend(
-        asked
+        options
             .iter()
-            .filter(|(is_asked, _)| *is_asked)
+            .filter(|(is_set, _)| *is_set)
             .map(|(_, text)| *text),
     );
     if let Some(tables) = &flags.tables {
-        path = format!("{path}tables={}", escaped(tables));
+        path = format!("{path}tables={}", percent_encode(tables));
     }
     let cluster = Cluster::new(&flags.cluster)?;
     if file == Path::new("-") {
         return transfer::print(&cluster, &path, io::stdout());
     }
-    say(save(&cluster, &path, file, flags.replace)?);
+    print_line(save(&cluster, &path, file, flags.replace)?);
     Ok(())
 }
 
-/// Writes what is at this path to a file, and says what it has.
+/// Downloads the backup at the URL path `path` to `file`, and returns a summary for the user.
 ///
 /// # Errors
-/// As [`run`].
+/// See [`run`].
 pub(crate) fn save(
     cluster: &Cluster,
     path: &str,
@@ -85,35 +87,33 @@ pub(crate) fn save(
     may_replace: bool,
 ) -> Result<String, ClientError> {
     if file.exists() && !may_replace {
-        let file = file.display();
-        let why = format!("{file} is there already; wallaby backup -replace writes over it");
-        return Err(ClientError::Flag(why));
+        return Err(UsageError::FileExists(file.to_owned()).into());
     }
     archive::check_leftovers(file)?;
     let mut partial = file.to_owned().into_os_string();
     partial.push(".part");
     let partial = PathBuf::from(partial);
     let bar = transfer::bar(None);
-    let (to, shown) = (partial.clone(), bar.clone());
-    let answer = cluster.receive(path, move |response| write(&to, &shown, response));
+    let (to, progress) = (partial.clone(), bar.clone());
+    let download = cluster.download(path, move |response| write(&to, &progress, response));
     bar.finish_and_clear();
-    let saved = answer.and_then(|answer| {
-        let bytes = answer.content.map_err(ClientError::file(&partial))?;
+    let saved = download.and_then(|response| {
+        let bytes = response.content.map_err(ClientError::file(&partial))?;
         fs::rename(&partial, file).map_err(ClientError::file(file))?;
         Ok(format!(
-            "{} has the database of {}, {bytes} bytes",
+            "Wrote {}: backup from {}, {bytes} bytes",
             file.display(),
-            answer.node
+            response.node
         ))
     });
     if saved.is_err() {
-        // What failed is said; that half a file could not be removed either is no news.
+        // Best effort: the original error is the one to report.
         let _ = fs::remove_file(&partial);
     }
     saved
 }
 
-/// Writes everything and waits until the disk has it.
+/// Writes the response body to a file and syncs it. The errors are those of `transfer::copy`.
 fn write(
     path: &Path,
     bar: &ProgressBar,

@@ -1,8 +1,8 @@
-//! A cluster as its clients see it: several nodes, any of which answers for all.
+//! An HTTP client for a cluster, with failover between nodes.
 //!
-//! A call goes to the node that answered last. If that one is gone, or knows no leader, the others
-//! are asked, for as long as an election may take. What was sent and not answered is sent again
-//! only if that cannot do it twice.
+//! Any node can serve any request. A request goes to the node that last responded. If that node is
+//! down or has no leader, the client tries the others for as long as an election can take. A
+//! request that was sent but got no response is retried only if it is idempotent.
 
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
@@ -18,14 +18,14 @@ use serde_json::Value;
 use ureq::http::{Method, Response, StatusCode};
 use ureq::{Agent, Body};
 
-use crate::call::{self, Call, Content};
-use crate::line::{Attempt, CONNECT_PATIENCE, Line};
+use crate::connection::{Attempt, CONNECT_TIMEOUT, Connection};
+use crate::request::{self, Content, Request};
 use crate::{ClientError, address, tls};
 
-/// How a cluster is reached: the same flags with every command.
+/// The connection flags that all client commands share.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ClusterFlags {
-    /// Nodes of the cluster, asked in this order until one answers: HOST:PORT, or a URL.
+    /// Comma-separated nodes to try in order, each as HOST:PORT or a URL.
     #[arg(
         long,
         alias = "to",
@@ -36,7 +36,7 @@ pub struct ClusterFlags {
         default_value = "localhost:4001"
     )]
     pub host: Vec<String>,
-    /// Who asks, where the cluster has users.
+    /// Credentials, if the cluster requires authentication.
     #[arg(
         long,
         env = "WALLABY_USER",
@@ -44,237 +44,222 @@ pub struct ClusterFlags {
         value_name = "NAME:PASSWORD"
     )]
     pub user: Option<String>,
-    /// File with the authorities, in PEM, that vouch for nodes behind https:// (default: those that
-    /// the web trusts).
+    /// CA certificates (PEM) for verifying https:// nodes (default: the public web CAs).
     #[arg(long, value_name = "FILE")]
     pub ca_cert: Option<PathBuf>,
 }
 
-/// A cluster, and which of its nodes answers.
+/// A blocking client for one cluster.
 pub struct Cluster {
-    line: Line,
-    /// Their URLs, without a slash at the end. The first is asked first.
+    connection: Connection,
+    /// The base URLs of the nodes, without trailing slashes. The first is tried first.
     nodes: RefCell<Vec<String>>,
 }
 
-/// What a node answered.
-pub(crate) struct Answer<T> {
+/// A successful response, and the node that sent it.
+pub struct NodeResponse<T> {
     /// The URL of the node.
-    pub(crate) node: String,
-    /// What was read of it.
-    pub(crate) content: T,
+    pub node: String,
+    /// The decoded response.
+    pub content: T,
 }
 
 impl Cluster {
-    /// The cluster behind these flags. Nobody is asked yet.
+    /// Creates a client. Does not connect yet.
     ///
     /// # Errors
-    /// An address or a file of certificates that cannot be used.
+    /// An address is malformed, or the CA file is unusable.
     pub fn new(flags: &ClusterFlags) -> Result<Self, ClientError> {
         let config = Agent::config_builder()
             .http_status_as_error(false)
-            .timeout_connect(Some(CONNECT_PATIENCE))
+            .timeout_connect(Some(CONNECT_TIMEOUT))
             .tls_config(tls::config(flags.ca_cert.as_deref())?)
             .build();
         let mut nodes = Vec::new();
         let mut user = flags.user.clone();
         for host in &flags.host {
-            let (url, named) = address::node(host)?;
+            let (url, url_user) = address::parse_host(host)?;
             nodes.push(url);
-            user = user.or(named);
+            user = user.or(url_user);
         }
         let authorization = user.map(|user| format!("Basic {}", STANDARD.encode(user)));
         Ok(Self {
-            line: Line::new(config, authorization),
+            connection: Connection::new(config, authorization),
             nodes: RefCell::new(nodes),
         })
     }
 
-    /// What ends the call that is under way, once it is set.
-    pub(crate) fn stop(&self) -> &Arc<AtomicBool> {
-        self.line.stop()
+    /// The flag that cancels the active request when set.
+    pub(crate) fn cancel_flag(&self) -> &Arc<AtomicBool> {
+        self.connection.cancel_flag()
     }
 
-    /// The URL of the node that is asked first.
+    /// The URL of the node that the next request is sent to first.
     #[must_use]
     pub fn node(&self) -> String {
         self.nodes.borrow()[0].clone()
     }
 
-    /// Remembers the other members, to ask them when this node is gone. Whoever may not know them
-    /// goes on without.
+    /// Adds the other members as failover targets. Does nothing if the node responds with an error,
+    /// for example because the user may not list the members.
     ///
     /// # Errors
-    /// There is nobody to go on with.
+    /// No node is reachable.
     pub(crate) fn learn_members(&self) -> Result<(), ClientError> {
         let members = match self.json("/nodes?ver=2&nonvoters&timeout=1s") {
-            Err(ClientError::Refused(_)) => return Ok(()),
+            Err(error) if error.is_error_response() => return Ok(()),
             members => members?,
         };
-        // Who speaks through TLS shows his password to nobody without.
-        let is_secret = self.node().starts_with("https:");
+        // A client that uses TLS must never send its password over plain HTTP.
+        let uses_tls = self.node().starts_with("https:");
         let mut nodes = self.nodes.borrow_mut();
         let known = members["nodes"].as_array().into_iter().flatten();
         for url in known.filter_map(|member| member["api_addr"].as_str()) {
             let url = url.trim_end_matches('/');
             let is_known = nodes.iter().any(|node| node == url);
-            if !is_known && (!is_secret || url.starts_with("https:")) {
+            if !is_known && (!uses_tls || url.starts_with("https:")) {
                 nodes.push(url.to_owned());
             }
         }
         Ok(())
     }
 
-    /// Reads something that is JSON.
+    /// Sends a GET request for `path`, and parses the response as JSON.
     ///
     /// # Errors
-    /// As all calls; see [`ClientError`].
+    /// Those of [`Self::download`], and [`ClientError::UnexpectedResponse`] for invalid JSON.
     pub fn json(&self, path: &str) -> Result<Value, ClientError> {
-        let call = Call::new(Method::GET, path, Content::Nothing)?;
-        parsed(self.ask(&call, call::text)?).map(|answer| answer.content)
+        parse_json(self.download(path, request::read_text)?).map(|response| response.content)
     }
 
-    /// Has a node do something about the cluster.
+    /// Sends an administrative request with a JSON body, and discards the response.
     ///
     /// # Errors
-    /// As all calls.
-    pub(crate) fn order(
+    /// Those of [`Self::download`], and [`ClientError::OutcomeUnknown`].
+    pub(crate) fn send_json(
         &self,
         method: Method,
         path: &str,
-        what: &Value,
+        body: &Value,
     ) -> Result<(), ClientError> {
-        let call = Call::new(method, path, Content::Json(what.to_string().into()))?;
-        self.ask(&call, call::text).map(drop)
+        let request = Request::new(method, path, Content::Json(body.to_string().into()))?;
+        self.send(&request, request::read_text).map(drop)
     }
 
-    /// Runs statements, in rqlite's JSON, as one request. It is done once, however often it has to
-    /// be sent; one with a VACUUM, for which nodes cannot promise that, is sent once.
+    /// Sends `statements`, in rqlite's JSON format, to `/db/request` with the query string `query`.
+    ///
+    /// An idempotency key makes retries safe. Nodes cannot guarantee that for VACUUM, so a request
+    /// that contains that word has no key and is not retried once it has been sent.
     ///
     /// # Errors
-    /// As all calls; a statement that fails says so in its result.
-    pub(crate) fn request(&self, query: &str, statements: &Value) -> Result<Value, ClientError> {
+    /// Those of [`Self::json`], and [`ClientError::OutcomeUnknown`]. A failed statement is reported
+    /// in the returned JSON instead.
+    pub fn request(&self, query: &str, statements: &Value) -> Result<Value, ClientError> {
         let body = statements.to_string();
         let has_vacuum = body.to_ascii_lowercase().contains("vacuum");
         let path = format!("/db/request?{query}");
-        let call = Call::new(Method::POST, &path, Content::Json(body.into()))?;
-        let call = if has_vacuum { call } else { call.once() };
-        parsed(self.ask(&call, call::text)?).map(|answer| answer.content)
+        let mut request = Request::new(Method::POST, &path, Content::Json(body.into()))?;
+        if !has_vacuum {
+            request = request.with_idempotency_key();
+        }
+        parse_json(self.send(&request, request::read_text)?).map(|response| response.content)
     }
 
-    /// Sends a file to be loaded, once.
+    /// Uploads a file, with an idempotency key.
     ///
     /// # Errors
-    /// As all calls.
-    pub(crate) fn send(
+    /// Those of [`Self::request`].
+    pub(crate) fn upload(
         &self,
         path: &str,
         file: &Path,
         bar: &ProgressBar,
-    ) -> Result<Answer<Value>, ClientError> {
+    ) -> Result<NodeResponse<Value>, ClientError> {
         let content = Content::File(file.to_owned(), bar.clone());
-        let call = Call::new(Method::POST, path, content)?.once();
-        parsed(self.ask(&call, call::text)?)
+        let request = Request::new(Method::POST, path, content)?.with_idempotency_key();
+        parse_json(self.send(&request, request::read_text)?)
     }
 
-    /// Receives something that may be large. It begins anew at another node if one is lost
-    /// meanwhile, so `read` may be called several times.
+    /// Sends a GET request for `path`, and streams the response through `read`. If `read` fails,
+    /// the request restarts on the next node, so `read` may be called several times.
     ///
     /// # Errors
-    /// As all calls.
-    pub(crate) fn receive<T, R>(&self, path: &str, read: R) -> Result<Answer<T>, ClientError>
+    /// [`ClientError::Rejected`] for an error status, [`ClientError::Unreachable`] if no node
+    /// responds, and [`ClientError::Cancelled`] after Ctrl-C in the shell.
+    pub fn download<T, R>(&self, path: &str, read: R) -> Result<NodeResponse<T>, ClientError>
     where
         T: Send + 'static,
         R: Fn(Response<Body>) -> Result<T, ureq::Error> + Clone + Send + 'static,
     {
-        self.ask(&Call::new(Method::GET, path, Content::Nothing)?, read)
+        self.send(&Request::new(Method::GET, path, Content::Empty)?, read)
     }
 
-    fn ask<T, R>(&self, call: &Call, read: R) -> Result<Answer<T>, ClientError>
+    fn send<T, R>(&self, request: &Request, read: R) -> Result<NodeResponse<T>, ClientError>
     where
         T: Send + 'static,
         R: Fn(Response<Body>) -> Result<T, ureq::Error> + Clone + Send + 'static,
     {
-        let begun = Instant::now();
-        // Why it may have been done although nobody has said so.
-        let mut doubt = None;
+        let started = Instant::now();
+        // Set once a write may have taken effect. It takes precedence over later failures.
+        let mut unknown_outcome = None;
         loop {
-            let (mut failures, mut refused, mut is_lost) = (Vec::new(), None, false);
+            let (mut failures, mut unavailable, mut is_interrupted) = (Vec::new(), None, false);
             let count = self.nodes.borrow().len();
             for _ in 0..count {
-                let node = self.node();
-                let attempt = self.line.attempt(&node, call, read.clone());
-                if !matches!(attempt, Ok(Attempt::Answered(_))) {
-                    // Also after Ctrl-C: the user has waited for this node in vain.
+                let url = self.node();
+                let attempt = self.connection.attempt(&url, request, read.clone());
+                if !matches!(attempt, Ok(Attempt::Success(_))) {
+                    // Also rotate after Ctrl-C, because the node may have been hanging.
                     self.nodes.borrow_mut().rotate_left(1);
                 }
-                let why = match attempt? {
-                    Attempt::Answered(content) => return Ok(Answer { node, content }),
-                    Attempt::Refused(status, said) => {
-                        let refusal = refusal(&node, status, &said);
+                match attempt? {
+                    Attempt::Success(content) => return Ok(NodeResponse { node: url, content }),
+                    Attempt::Rejected(status, message) => {
+                        let error = ClientError::Rejected {
+                            url,
+                            status,
+                            message,
+                        };
                         if status != StatusCode::SERVICE_UNAVAILABLE {
-                            return Err(refusal);
+                            return Err(error);
                         }
-                        // Nothing was done. An election may be going on.
-                        refused = Some(refusal);
-                        said
+                        // The request was not executed. An election may be in progress.
+                        unavailable = Some(error);
                     }
-                    Attempt::Unsent(why) => why,
-                    Attempt::Lost(why) => {
-                        is_lost = true;
-                        if call.may_change() {
-                            let (url, why) = (node.clone(), why.clone());
-                            doubt = doubt.or(Some(ClientError::Unknown { url, why }));
+                    Attempt::NotSent(source) => failures.push((url, source)),
+                    Attempt::Interrupted(source) => {
+                        is_interrupted = true;
+                        if request.is_write() {
+                            let error = ClientError::OutcomeUnknown { url, source };
+                            unknown_outcome = unknown_outcome.or(Some(error));
+                        } else {
+                            failures.push((url, source));
                         }
-                        if !call.is_repeatable() {
+                        if !request.is_idempotent() {
                             break;
                         }
-                        why
                     }
-                };
-                failures.push(format!("{node}: {why}"));
+                }
             }
-            let is_hopeless = refused.is_none() && !is_lost;
-            let is_once = is_lost && !call.is_repeatable();
-            if is_hopeless || is_once || begun.elapsed() > ELECTION_PATIENCE {
-                let nobody = || ClientError::Unreachable(failures);
-                return Err(doubt.or(refused).unwrap_or_else(nobody));
+            let are_all_down = unavailable.is_none() && !is_interrupted;
+            let is_retry_unsafe = is_interrupted && !request.is_idempotent();
+            if are_all_down || is_retry_unsafe || started.elapsed() > FAILOVER_TIMEOUT {
+                let error = unknown_outcome.or(unavailable);
+                return Err(error.unwrap_or(ClientError::Unreachable(failures)));
             }
-            thread::sleep(PAUSE);
+            thread::sleep(RETRY_INTERVAL);
         }
     }
 }
 
-/// The JSON of an answer.
-fn parsed(answer: Answer<String>) -> Result<Answer<Value>, ClientError> {
-    let node = answer.node;
-    match serde_json::from_str(&answer.content) {
-        Ok(content) => Ok(Answer { node, content }),
-        Err(_) => Err(ClientError::Refused(format!(
-            "{node} does not answer as Wallaby does"
-        ))),
+fn parse_json(response: NodeResponse<String>) -> Result<NodeResponse<Value>, ClientError> {
+    let node = response.node;
+    match serde_json::from_str(&response.content) {
+        Ok(content) => Ok(NodeResponse { node, content }),
+        Err(_) => Err(ClientError::UnexpectedResponse(node)),
     }
 }
 
-fn refusal(node: &str, status: StatusCode, said: &str) -> ClientError {
-    ClientError::Refused(match said {
-        _ if status == StatusCode::UNAUTHORIZED => format!(
-            "{node} serves its users only, and those who may do this; say who you are: -user \
-             NAME:PASSWORD, WALLABY_USER, or -host http://USER:PASSWORD@HOST:PORT"
-        ),
-        // The error page of a proxy.
-        _ if said.starts_with('<') && status == StatusCode::PAYLOAD_TOO_LARGE => format!(
-            "the proxy at {node} responded with {status}; raise its limit (client_max_body_size \
-             in nginx), or connect to a node directly"
-        ),
-        _ if said.starts_with('<') => format!(
-            "the proxy at {node} responded with {status}; check that the node behind it is running"
-        ),
-        "" => format!("{node} answers {status}"),
-        said => said.to_owned(),
-    })
-}
-
-/// Longer than an election takes.
-const ELECTION_PATIENCE: Duration = Duration::from_secs(10);
-const PAUSE: Duration = Duration::from_millis(200);
+/// How long a request is retried. Longer than an election takes.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);

@@ -1,67 +1,328 @@
-//! Why something could not be done, in words that say what to do.
+//! Errors of the client commands and the shell.
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-/// Why a command failed.
+use archive::TimelineId;
+use ureq::http::StatusCode;
+
+/// The reason a command failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    /// The archive does not have what was asked for, or its store does not answer.
+    /// The archive lacks the requested state, or its object store is unavailable.
     #[error(transparent)]
     Archive(#[from] archive::Error),
     /// The recovery window has a gap or an unusable object; carries the first one.
     #[error("the recovery window has a problem: {0}; see `wallaby help recovery`")]
     ArchiveDefect(String),
-    /// Statements of a shell that is no dialogue failed; each has said why.
-    #[error("{0} of the statements failed")]
-    Failed(usize),
-    /// A file on this machine.
+    /// The user pressed Ctrl-C.
+    #[error("cancelled by Ctrl-C{}", if *is_confirmed { "" } else { MAY_HAVE_COMMITTED })]
+    Cancelled {
+        /// Whether the request is known to have stopped.
+        is_confirmed: bool,
+    },
+    /// A destructive command needs confirmation, and stdin is not a terminal. Carries the warning.
+    #[error("{0} To confirm, add -yes.")]
+    ConfirmationRequired(String),
+    /// The user did not confirm a destructive command.
+    #[error("not confirmed; nothing was changed")]
+    Declined,
+    /// A local file cannot be read or written.
     #[error("{}: {source}", file.display())]
     File {
-        /// Which one.
+        /// The path of the file.
         file: PathBuf,
-        /// What the system said.
+        /// The I/O error.
         source: io::Error,
     },
-    /// A flag has a value that means nothing.
-    #[error("{0}")]
-    Flag(String),
-    /// The command asks before it does this, and nobody agreed.
-    #[error("{0}")]
-    NotAgreed(String),
-    /// A node refused.
-    #[error("{0}")]
-    Refused(String),
-    /// The user has pressed Ctrl-C, and the node has ended what it did for him, or does not say so.
-    #[error("ended by Ctrl-C{}", if *is_certain { "" } else { "; a write may be done" })]
-    Stopped {
-        /// Whether the node says so.
-        is_certain: bool,
+    /// The cluster rejected the content of a loaded file.
+    #[error("{message}{}", if *is_additive { ADDITIVE_LOAD_HINT } else { "" })]
+    Load {
+        /// The error that the node reported.
+        message: String,
+        /// Whether the file was to be added to the existing data.
+        is_additive: bool,
     },
-    /// The connection was lost before the answer, and what was asked may have been done.
-    #[error("{url} was asked, and did not answer: {why}; it may have been done all the same")]
-    Unknown {
-        /// The node.
-        url: String,
-        /// What failed.
-        why: String,
-    },
-    /// No node could be asked; each with the reason.
+    /// The node at this URL is too old to report its health.
+    #[error("{0} runs a version without health checks; name an upgraded node with -host")]
+    NoHealthChecks(String),
+    /// The connection failed after a write was sent and before its response arrived.
     #[error(
-        "no node answers: {}; start a node (wallaby serve data), or say where one is: -host \
-         HOST:PORT, or WALLABY_HOST",
-        .0.join("; ")
+        "no response from {url}: {source}; outcome unknown: check whether the request took effect \
+         before retrying"
     )]
-    Unreachable(Vec<String>),
-    /// Something is wrong with the cluster; what, was printed.
+    OutcomeUnknown {
+        /// The URL of the node.
+        url: String,
+        /// The connection failure.
+        source: ConnectionError,
+    },
+    /// No request ID could be generated.
+    #[error("cannot generate a request ID: {0}")]
+    Random(getrandom::Error),
+    /// A node or a proxy responded with an error status.
+    #[error("{}", describe_rejection(url, *status, message))]
+    Rejected {
+        /// The URL of the node.
+        url: String,
+        /// The HTTP status.
+        status: StatusCode,
+        /// The error message in the response body; may be empty.
+        message: String,
+    },
+    /// A statement or a dot command failed in the shell.
+    #[error(transparent)]
+    Shell(#[from] ShellError),
+    /// Defects cannot be acknowledged while the newest state depends on one of them.
+    #[error(
+        "the newest state depends on a defective object; run `wallaby archive snapshot URL` first"
+    )]
+    SnapshotRequired,
+    /// The leader did not upload the requested snapshot in time.
+    #[error(
+        "no snapshot arrived within {timeout:?}. The request remains pending; check with `wallaby \
+         status` that a cluster archives to timeline {timeline}"
+    )]
+    SnapshotTimeout {
+        /// How long the command waited.
+        timeout: Duration,
+        /// The timeline that the snapshot was requested for.
+        timeline: TimelineId,
+    },
+    /// A response with status 200 has an `error` field; carries the text of that field.
+    #[error("{0}")]
+    Sql(String),
+    /// This many statements of a non-interactive shell failed. Each error was already printed.
+    #[error("{0} of the statements failed")]
+    StatementsFailed(usize),
+    /// The response from this URL is not the expected JSON.
+    #[error("unexpected response from {0}; check that the address is that of a Wallaby node")]
+    UnexpectedResponse(String),
+    /// A health check failed. The problems were already printed.
     #[error("the cluster needs attention")]
-    Unwell,
+    Unhealthy,
+    /// No node responded; carries the URL and the failure of each.
+    #[error(
+        "cannot reach any node: {}; start a node (wallaby serve data), or give its address with \
+         -host HOST:PORT or WALLABY_HOST",
+        describe_failures(.0)
+    )]
+    Unreachable(Vec<(String, ConnectionError)>),
+    /// A flag or an argument is invalid.
+    #[error(transparent)]
+    Usage(#[from] UsageError),
+}
+
+/// The reason a request got no complete response from a node.
+#[derive(Debug, thiserror::Error)]
+pub enum ConnectionError {
+    /// The node's TLS certificate failed verification.
+    #[error("{0}; specify the CA that issued it with -ca-cert FILE")]
+    Certificate(Box<ureq::Error>),
+    /// Connecting, sending or receiving failed.
+    #[error(transparent)]
+    Http(Box<ureq::Error>),
+    /// The thread that sent the request panicked.
+    #[error("the request thread panicked")]
+    Panicked,
+    /// The node did not respond to a liveness probe while the request was pending.
+    #[error("the node stopped responding")]
+    Unresponsive,
+}
+
+/// An invalid flag, argument or input file.
+#[derive(Debug, thiserror::Error)]
+pub enum UsageError {
+    /// Arguments that apply only to an archive were given with this backup file.
+    #[error(
+        "{0} is a backup file; -at, -index, -timeline, -archive-key, -list and an output file \
+         require an archive URL"
+    )]
+    ArchiveOnly(String),
+    /// The file to load is empty.
+    #[error("{}: the file is empty", .0.display())]
+    EmptyFile(PathBuf),
+    /// The destination of a backup already exists.
+    #[error("{} already exists; to overwrite it, use `wallaby backup -replace`", .0.display())]
+    FileExists(PathBuf),
+    /// `--at` is in the future.
+    #[error("{0:?} is in the future; a time without an offset is UTC")]
+    FutureTime(String),
+    /// An entry of `-host` is malformed.
+    #[error("invalid -host {0:?}; expected HOST:PORT, or an http:// or https:// URL")]
+    InvalidHost(String),
+    /// `--at` is malformed.
+    #[error("invalid time {0:?}; use 2026-12-20T14:32 for UTC, or 2026-12-20T14:32+01:00")]
+    InvalidTime(String),
+    /// `members remove` or `members promote` has no node ID.
+    #[error("missing node ID after the action; `wallaby members` lists the IDs")]
+    MissingNode,
+    /// `archive select` has no `--timeline`.
+    #[error("select needs --timeline N; `wallaby restore URL --list` shows the timelines")]
+    MissingTimeline,
+    /// The CA file contains no certificate.
+    #[error("{} contains no PEM certificate", .0.display())]
+    NoCertificate(PathBuf),
+    /// The file to load is a pipe, a device or a directory.
+    #[error("{}: not a regular file; save the data to a file, and load that", .0.display())]
+    NotRegularFile(PathBuf),
+    /// The temporary directory for a restored database cannot be created.
+    #[error("cannot create a temporary directory: {0}; name a writable one with --scratch")]
+    ScratchDir(io::Error),
+    /// The database file to load has a non-empty WAL.
+    #[error(
+        "{path}: some changes are only in {path}-wal; stop the program that uses the database, or \
+         checkpoint it: sqlite3 {path} 'PRAGMA wal_checkpoint(TRUNCATE)'",
+        path = file.display()
+    )]
+    UncheckpointedWal {
+        /// The database file.
+        file: PathBuf,
+    },
+    /// The named node is not in the cluster.
+    #[error("{name:?} is not a member of the cluster; the members are {}", members.join(", "))]
+    UnknownMember {
+        /// The node ID as given.
+        name: String,
+        /// The IDs of all members.
+        members: Vec<String>,
+    },
+    /// An import without `-replace` would overwrite the data described here.
+    #[error(
+        "the import would overwrite {0}; to proceed, take a backup (wallaby backup before.db) and \
+         add -replace"
+    )]
+    WouldOverwrite(String),
+}
+
+/// A failure of a statement or a dot command in the shell.
+#[derive(Debug, thiserror::Error)]
+pub enum ShellError {
+    /// The cluster rejected a row of a CSV file.
+    #[error("{}, line {line}: {message}; {imported} rows were imported", file.display())]
+    CsvRow {
+        /// The CSV file.
+        file: PathBuf,
+        /// The line number of the row, starting at 1.
+        line: u64,
+        /// The error that the node reported.
+        message: String,
+        /// The number of rows that earlier batches committed.
+        imported: usize,
+    },
+    /// `.import` must create the table, and the file has no header line.
+    #[error("{} is empty; cannot create a table without column names", .0.display())]
+    EmptyCsv(PathBuf),
+    /// The leader is too old to set foreign key enforcement per request.
+    #[error("the leader cannot set foreign_keys for one session; upgrade the cluster")]
+    ForeignKeysUnsupported,
+    /// The arguments of `.import` are malformed.
+    #[error("usage: .import [-skip N] FILE TABLE")]
+    ImportUsage,
+    /// An argument is not one of the accepted values.
+    #[error("invalid {name} {value:?}; expected one of {}", expected.join(", "))]
+    InvalidValue {
+        /// The kind of value, such as `mode`.
+        name: &'static str,
+        /// The value as given.
+        value: String,
+        /// The accepted values.
+        expected: Vec<&'static str>,
+    },
+    /// A dot command lacks the named argument.
+    #[error("missing argument: {0}; enter .help for usage")]
+    MissingArgument(&'static str),
+    /// `BEGIN` inside a transaction. The message is SQLite's.
+    #[error("cannot start a transaction within a transaction")]
+    NestedTransaction,
+    /// `commit` or `rollback` outside a transaction. The message is SQLite's.
+    #[error("cannot {0} - no transaction is active")]
+    NoTransaction(&'static str),
+    /// `.read` commands are nested too deeply.
+    #[error("{}: .read is nested more than {limit} levels deep", file.display())]
+    ReadDepth {
+        /// The file that was not read.
+        file: PathBuf,
+        /// The maximum depth.
+        limit: usize,
+    },
+    /// The SIGINT handler cannot be installed.
+    #[error("cannot install the Ctrl-C handler: {0}")]
+    SignalHandler(io::Error),
+    /// A statement failed on the cluster.
+    #[error("{message}{}{excerpt}", if *is_rolled_back { ROLLED_BACK } else { "" })]
+    Statement {
+        /// The error that the node reported.
+        message: String,
+        /// Whether the statement was part of a larger transaction.
+        is_rolled_back: bool,
+        /// Further lines that show where the error is; may be empty.
+        excerpt: String,
+    },
+    /// The line editor failed.
+    #[error("cannot read from the terminal: {0}")]
+    Terminal(rustyline::error::ReadlineError),
+    /// The input ended inside a transaction with this many statements.
+    #[error("missing COMMIT: {0} statements after BEGIN were not executed")]
+    Uncommitted(usize),
+    /// No dot command has this name, or several start with it.
+    #[error("unknown or ambiguous command {0}; enter .help for a list")]
+    UnknownCommand(String),
 }
 
 impl ClientError {
-    /// What to do with an error of the system about this file.
+    /// Returns a function for `map_err` that attaches the path to an I/O error.
     pub(crate) fn file(file: &Path) -> impl FnOnce(io::Error) -> Self {
         let file = file.to_owned();
         move |source| Self::File { file, source }
     }
+
+    /// Whether a node responded, but with an error or an unusable body.
+    pub(crate) const fn is_error_response(&self) -> bool {
+        matches!(
+            self,
+            Self::Rejected { .. } | Self::Sql(_) | Self::UnexpectedResponse(_)
+        )
+    }
 }
+
+fn describe_failures(failures: &[(String, ConnectionError)]) -> String {
+    let failures = failures
+        .iter()
+        .map(|(url, error)| format!("{url}: {error}"));
+    failures.collect::<Vec<_>>().join("; ")
+}
+
+fn describe_rejection(url: &str, status: StatusCode, message: &str) -> String {
+    // Nodes never send errors as HTML, so an HTML body is the error page of a proxy.
+    let is_from_proxy = message.starts_with('<');
+    match status {
+        StatusCode::UNAUTHORIZED => {
+            // Older nodes send no explanation.
+            let reason = if message.is_empty() || is_from_proxy {
+                "authentication required, or permission denied"
+            } else {
+                message
+            };
+            format!(
+                "{url}: {reason}; select the user with -user NAME:PASSWORD, WALLABY_USER, or \
+                 -host http://USER:PASSWORD@HOST:PORT"
+            )
+        }
+        StatusCode::PAYLOAD_TOO_LARGE if is_from_proxy => format!(
+            "the proxy at {url} responded with {status}; raise its limit (client_max_body_size in \
+             nginx), or connect to a node directly"
+        ),
+        _ if is_from_proxy => format!(
+            "the proxy at {url} responded with {status}; check that the node behind it is running"
+        ),
+        _ if message.is_empty() => format!("{url} responded with {status}"),
+        _ => message.to_owned(),
+    }
+}
+
+const ADDITIVE_LOAD_HINT: &str = "\nThe database is unchanged. SQL is added to the existing data; \
+                                  to replace the whole database instead, add -replace.";
+const MAY_HAVE_COMMITTED: &str = "; a write may have committed";
+const ROLLED_BACK: &str = "; the transaction was rolled back";

@@ -1,4 +1,4 @@
-//! `wallaby import FILE`: a SQLite file, or SQL text, into the database of a running cluster.
+//! `wallaby import FILE`: loads a SQLite database file or an SQL dump into a running cluster.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -6,32 +6,34 @@ use std::path::{Path, PathBuf};
 
 use flate2::read::GzDecoder;
 
-use crate::address::escaped;
-use crate::out::say;
+use crate::address::percent_encode;
+use crate::output::print_line;
 use crate::switch::switch;
-use crate::{ClientError, Cluster, ClusterFlags, transfer};
+use crate::{ClientError, Cluster, ClusterFlags, UsageError, transfer};
 
 /// The flags of `wallaby import`.
 #[derive(clap::Args)]
 pub struct ImportFlags {
-    /// Which cluster.
+    /// Connection settings.
     #[command(flatten)]
     pub cluster: ClusterFlags,
-    /// Replace the whole database by the file; with -tables, replace only those tables.
+    /// Replace the whole database with the file; with -tables, replace only those tables.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub replace: bool,
-    /// Load only these tables (comma-separated), and leave the others alone.
+    /// Load only these tables (comma-separated). Other tables are not changed.
     #[arg(long, value_name = "LIST")]
     pub tables: Option<String>,
-    /// What to load.
+    /// SQLite database file or SQL dump to load, optionally compressed with gzip.
     pub file: PathBuf,
 }
 
-/// Sends the file, and says what came of it.
+/// Loads the file, and prints the outcome.
 ///
 /// # Errors
-/// Nothing was changed, except as the text says.
+/// The file is unusable, it would overwrite data without `-replace`, or the load failed. The
+/// database is unchanged unless the error is [`ClientError::OutcomeUnknown`] or the node's message
+/// says otherwise.
 pub fn run(flags: &ImportFlags) -> Result<(), ClientError> {
     let file = &flags.file;
     check(file)?;
@@ -41,10 +43,7 @@ pub fn run(flags: &ImportFlags) -> Result<(), ClientError> {
         && (tables.is_some() || is_sqlite(file)?)
         && let Some(existing) = existing(&cluster, tables)?
     {
-        return Err(ClientError::NotAgreed(format!(
-            "the import would overwrite {existing}; to do that, keep a copy (wallaby backup \
-             before.db) and add -replace"
-        )));
+        return Err(UsageError::WouldOverwrite(existing).into());
     }
     load(&cluster, file, tables, flags.replace)
 }
@@ -55,10 +54,10 @@ pub(crate) fn existing(
     tables: Option<&str>,
 ) -> Result<Option<String>, ClientError> {
     let sql = "SELECT name FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*' AND type != 'trigger'";
-    let response = cluster.json(&format!("/db/query?q={}", escaped(sql)))?;
+    let response = cluster.json(&format!("/db/query?q={}", percent_encode(sql)))?;
     let result = &response["results"][0];
-    if let Some(why) = response["error"].as_str().or(result["error"].as_str()) {
-        return Err(ClientError::Refused(why.to_owned()));
+    if let Some(message) = response["error"].as_str().or(result["error"].as_str()) {
+        return Err(ClientError::Sql(message.to_owned()));
     }
     let rows = result["values"].as_array().into_iter().flatten();
     let mut names: Vec<_> = rows.filter_map(|row| row[0].as_str()).collect();
@@ -79,7 +78,7 @@ pub(crate) fn existing(
     Ok((!names.is_empty()).then_some(description))
 }
 
-/// Sends a file, and prints what the cluster remarks about it.
+/// Uploads a file to `/db/load`, and prints the cluster's notices about it.
 pub(crate) fn load(
     cluster: &Cluster,
     file: &Path,
@@ -89,81 +88,74 @@ pub(crate) fn load(
     // The leader checks again, because tables may be created during the upload.
     let mut query = format!("?replace={replace}");
     if let Some(tables) = tables {
-        query = format!("{query}&tables={}", escaped(tables));
+        query = format!("{query}&tables={}", percent_encode(tables));
     }
     let bytes = fs::metadata(file).map_err(ClientError::file(file))?.len();
     let bar = transfer::bar(Some(bytes));
-    let answer = cluster.send(&format!("/db/load{query}"), file, &bar);
+    let response = cluster.upload(&format!("/db/load{query}"), file, &bar);
     bar.finish_and_clear();
-    let answer = answer?;
-    let results = answer.content["results"].as_array().into_iter().flatten();
-    let mut parts = std::iter::once(&answer.content).chain(results.clone());
-    if let Some(why) = parts.find_map(|part| part["error"].as_str()) {
-        let hint = if replace || tables.is_some() {
-            ""
-        } else {
-            "\nThe database is unchanged. SQL is added to the existing data; to replace the whole \
-             database instead, add -replace."
-        };
-        return Err(ClientError::Refused(format!("{why}{hint}")));
+    let response = response?;
+    let results = response.content["results"].as_array().into_iter().flatten();
+    let mut parts = std::iter::once(&response.content).chain(results.clone());
+    if let Some(message) = parts.find_map(|part| part["error"].as_str()) {
+        return Err(ClientError::Load {
+            message: message.to_owned(),
+            is_additive: !replace && tables.is_none(),
+        });
     }
-    let remarks = results.filter(|result| result["columns"][0] == "remark");
-    let rows = remarks
+    let notices = results.filter(|result| result["columns"][0] == "remark");
+    let rows = notices
         .filter_map(|result| result["values"].as_array())
         .flatten();
-    for remark in rows {
-        say(remark[0].as_str().unwrap_or_default());
+    for notice in rows {
+        print_line(notice[0].as_str().unwrap_or_default());
     }
-    let (file, node) = (file.display(), answer.node);
+    let (file, node) = (file.display(), response.node);
     let loaded = match tables {
-        Some(tables) if tables.contains(',') => format!("tables {tables} are"),
-        Some(table) => format!("table {table} is"),
-        None => format!("{file} is"),
+        Some(tables) if tables.contains(',') => format!("tables {tables}"),
+        Some(table) => format!("table {table}"),
+        None => file.to_string(),
     };
-    say(format!(
-        "{loaded} loaded, on all nodes. Look at it: {node}/console/"
+    print_line(format!(
+        "Loaded {loaded}. Browse the data at {node}/console/"
     ));
     Ok(())
 }
 
-/// Refuses a file that is empty, or whose last changes are in another one.
+/// Rejects a file that is not a regular file, is empty, or has changes that are only in its WAL.
 pub(crate) fn check(file: &Path) -> Result<(), ClientError> {
-    let partial = |why: String| Err(ClientError::Flag(format!("{}: {why}", file.display())));
     let metadata = fs::metadata(file).map_err(ClientError::file(file))?;
     if !metadata.is_file() {
-        return partial("not a regular file; save the data to a file, and load that".to_owned());
+        return Err(UsageError::NotRegularFile(file.to_owned()).into());
     }
     if metadata.len() == 0 {
-        return partial("the file is empty".to_owned());
+        return Err(UsageError::EmptyFile(file.to_owned()).into());
     }
     let mut wal = file.to_owned().into_os_string();
     wal.push("-wal");
     let wal = PathBuf::from(wal);
     if fs::metadata(&wal).is_ok_and(|found| found.len() > 0) {
-        let (file, wal) = (file.display(), wal.display());
-        return partial(format!(
-            "some of its changes are only in {wal}; end the program that uses it, or bring them \
-             into the file: sqlite3 {file} 'PRAGMA wal_checkpoint(TRUNCATE)'"
-        ));
+        let file = file.to_owned();
+        return Err(UsageError::UncheckpointedWal { file }.into());
     }
     Ok(())
 }
 
-/// Whether a file begins as SQLite's do, or would without its compression.
+/// Whether a file starts with the SQLite header, after gzip decompression if necessary.
 ///
 /// # Errors
-/// It cannot be read.
+/// The file cannot be read.
 pub fn is_sqlite(file: &Path) -> Result<bool, ClientError> {
-    let begin = |reader: &mut dyn Read| {
-        let mut begin = Vec::new();
-        let read = reader.take(MAGIC.len() as u64).read_to_end(&mut begin);
-        read.map(|_| begin)
+    let read_header = |reader: &mut dyn Read| {
+        let mut header = Vec::new();
+        let read = reader.take(MAGIC.len() as u64).read_to_end(&mut header);
+        read.map(|_| header)
     };
     let open = || File::open(file).map_err(ClientError::file(file));
-    let found = begin(&mut open()?).map_err(ClientError::file(file))?;
+    let found = read_header(&mut open()?).map_err(ClientError::file(file))?;
     if found.starts_with(GZIP_MAGIC) {
-        // What is no gzip after all is no database either.
-        return Ok(begin(&mut GzDecoder::new(open()?)).is_ok_and(|found| found == MAGIC));
+        // An invalid gzip stream does not count as a database.
+        return Ok(read_header(&mut GzDecoder::new(open()?)).is_ok_and(|found| found == MAGIC));
     }
     Ok(found == MAGIC)
 }

@@ -1,9 +1,9 @@
-//! `wallaby leader`: which node leads, and handing that over.
+//! `wallaby leader`: shows the leader, or transfers leadership.
 
 use serde_json::json;
 use ureq::http::Method;
 
-use crate::out::say;
+use crate::output::print_line;
 use crate::status::text;
 use crate::switch::switch;
 use crate::{ClientError, Cluster, ClusterFlags};
@@ -11,44 +11,44 @@ use crate::{ClientError, Cluster, ClusterFlags};
 /// The flags of `wallaby leader`.
 #[derive(clap::Args)]
 pub struct LeaderFlags {
-    /// Which cluster.
+    /// Connection settings.
     #[command(flatten)]
     pub cluster: ClusterFlags,
-    /// Print JSON, for programs.
+    /// Print JSON.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub json: bool,
-    /// `move`: another node is to lead; without it the leader is shown.
-    pub action: Option<Handover>,
-    /// Which node is to lead (default: one that is up to date).
+    /// Action to perform (default: show the leader).
+    pub action: Option<LeaderAction>,
+    /// ID of the node to transfer leadership to (default: an up-to-date voter).
     pub node: Option<String>,
 }
 
-/// What can be done about the leader.
+/// An action of `wallaby leader`.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, clap::ValueEnum)]
-pub enum Handover {
-    /// Another node is to lead.
+pub enum LeaderAction {
+    /// Transfer leadership to another node.
     Move,
 }
 
-/// Shows the leader, once another one leads if that was asked for.
+/// Transfers leadership if requested, then prints the leader.
 ///
 /// # Errors
-/// Nobody leads, or nobody can take over.
+/// The cluster has no leader, or no node can take over.
 pub fn run(flags: &LeaderFlags) -> Result<(), ClientError> {
     let cluster = Cluster::new(&flags.cluster)?;
-    if flags.action == Some(Handover::Move) {
+    if flags.action == Some(LeaderAction::Move) {
         let successor = flags
             .node
             .as_ref()
             .map_or(json!({}), |name| json!({ "id": name }));
-        cluster.order(Method::POST, "/leader?wait", &successor)?;
+        cluster.send_json(Method::POST, "/leader?wait", &successor)?;
     }
     let leader = cluster.json("/leader")?;
     if flags.json {
-        say(leader);
+        print_line(leader);
     } else {
-        say(format!(
+        print_line(format!(
             "{} at {}",
             text(&leader["id"]),
             text(&leader["api_addr"])

@@ -1,23 +1,23 @@
-//! A running cluster from outside: the commands of an operator, and the shell.
+//! Wallaby's HTTP client, administration commands and SQL shell.
 //!
-//! Everything here speaks HTTP to the nodes, as any client does, and knows nothing of how they
-//! work. [`Cluster`] finds a node that answers; each command is a module with its flags and what it
-//! does.
+//! This crate uses only the public HTTP API and the archive, and does not depend on the internals
+//! of a node. [`Cluster`] sends requests and fails over between nodes. Each command is a module
+//! with its flags and a `run` function.
 
 mod address;
 pub mod archive_admin;
-mod archived;
+mod archive_flags;
 pub mod backup;
-mod call;
 mod cluster;
 mod completeness;
+mod connection;
 mod error;
 pub mod import;
 pub mod leader;
-mod line;
 pub mod members;
-mod out;
+mod output;
 mod prompt;
+mod request;
 pub mod restore;
 pub mod shell;
 pub mod status;
@@ -27,7 +27,7 @@ mod tls;
 mod transfer;
 pub mod verify;
 
-pub use crate::cluster::{Cluster, ClusterFlags};
-pub use crate::error::ClientError;
-pub use crate::switch::switch;
+pub use crate::cluster::{Cluster, ClusterFlags, NodeResponse};
+pub use crate::error::{ClientError, ConnectionError, ShellError, UsageError};
+pub use crate::switch::{InvalidSwitch, switch};
 pub use crate::tls::config as tls_config;

@@ -1,98 +1,98 @@
-//! `wallaby members`: who belongs to the cluster, and changes of that.
+//! `wallaby members`: lists and changes the cluster membership.
 
 use serde_json::{Value, json};
 use ureq::http::Method;
 
-use crate::out::say;
-use crate::prompt::agree;
+use crate::output::print_line;
+use crate::prompt::confirm;
 use crate::status::{self, members, text};
 use crate::switch::switch;
-use crate::{ClientError, Cluster, ClusterFlags};
+use crate::{ClientError, Cluster, ClusterFlags, UsageError};
 
 /// The flags of `wallaby members`.
 #[derive(clap::Args)]
 pub struct MembersFlags {
-    /// Which cluster.
+    /// Connection settings.
     #[command(flatten)]
     pub cluster: ClusterFlags,
-    /// Print JSON, for programs.
+    /// Print JSON.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub json: bool,
-    /// Remove without a question.
+    /// Remove the node without asking for confirmation.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub yes: bool,
-    /// Remove even if too few of the others answer.
+    /// Remove the node even if too few of the remaining voters are reachable.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub force: bool,
-    /// What to do; without it the members are shown.
-    pub action: Option<Change>,
-    /// The name of the node to remove or to promote.
+    /// Action to perform (default: list the members).
+    pub action: Option<MembersAction>,
+    /// ID of the node to remove or promote.
     pub node: Option<String>,
 }
 
-/// A change of who belongs to the cluster.
+/// An action of `wallaby members`.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, clap::ValueEnum)]
-pub enum Change {
-    /// Show how a new node becomes a member.
+pub enum MembersAction {
+    /// Print the command that starts a new node and joins it to the cluster.
     Add,
-    /// Take a node out for good.
+    /// Remove a node from the cluster.
     Remove,
-    /// Give a replica a vote.
+    /// Promote a read replica to a voter.
     Promote,
 }
 
-/// Shows or changes the members.
+/// Lists or changes the members.
 ///
 /// # Errors
-/// As the node says; nothing was changed then, unless the text says so.
+/// The node is not a member, the removal is not confirmed, or the request failed. The membership is
+/// unchanged unless the message says otherwise.
 pub fn run(flags: &MembersFlags) -> Result<(), ClientError> {
     let cluster = Cluster::new(&flags.cluster)?;
     let members = members(&cluster)?;
     let Some(action) = flags.action else {
         if flags.json {
-            say(Value::from(members));
+            print_line(Value::from(members));
         } else {
-            say(status::overview(&members));
+            print_line(status::overview(&members));
         }
         return Ok(());
     };
-    if action == Change::Add {
+    if action == MembersAction::Add {
         let backup_flags = cluster.json("/status?key=health.backup_flags")?;
-        say(invitation(&members, &backup_flags));
+        print_line(join_instructions(&members, &backup_flags));
         return Ok(());
     }
     let Some(name) = &flags.node else {
-        let why = "name the node behind the action; `wallaby members` shows them all";
-        return Err(ClientError::Flag(why.to_owned()));
+        return Err(UsageError::MissingNode.into());
     };
     if !members.iter().any(|member| member["id"] == name.as_str()) {
-        let names: Vec<_> = members.iter().map(|member| text(&member["id"])).collect();
-        let why = format!("{name:?} is no member; there are {}", names.join(", "));
-        return Err(ClientError::Refused(why));
+        let members = members.iter().map(|member| text(&member["id"])).collect();
+        let name = name.clone();
+        return Err(UsageError::UnknownMember { name, members }.into());
     }
-    if action == Change::Promote {
-        cluster.order(Method::POST, "/promote", &json!({ "id": name }))?;
-        say(format!("{name} has a vote"));
+    if action == MembersAction::Promote {
+        cluster.send_json(Method::POST, "/promote", &json!({ "id": name }))?;
+        print_line(format!("Promoted {name} to voter."));
         return Ok(());
     }
-    agree(
+    confirm(
         flags.yes,
         &format!(
-            "{name} will be taken out of the cluster, and serve nobody. Started again with \
-             -join it comes back."
+            "{name} will be removed from the cluster and stop serving requests. It can rejoin if \
+             it is restarted with -join."
         ),
     )?;
     let target = json!({ "id": name, "force": flags.force });
-    cluster.order(Method::DELETE, "/remove", &target)?;
-    say(format!("{name} is no member any more"));
+    cluster.send_json(Method::DELETE, "/remove", &target)?;
+    print_line(format!("Removed {name} from the cluster."));
     Ok(())
 }
 
-/// How a node becomes a member: by being started.
-fn invitation(members: &[Value], backup_flags: &Value) -> String {
+/// Explains how to add a node. A node joins by starting with `-join`, so no request is needed.
+fn join_instructions(members: &[Value], backup_flags: &Value) -> String {
     let addresses = members.iter().map(|member| text(&member["addr"]));
     let addresses: Vec<_> = addresses.filter(|address| !address.is_empty()).collect();
     let mut arguments = vec![addresses.join(",")];
@@ -105,10 +105,10 @@ fn invitation(members: &[Value], backup_flags: &Value) -> String {
         ""
     };
     format!(
-        "A node becomes a member when it starts. On its machine, with its own name and addresses:\
+        "To add a node, run this on its machine, with its own ID and addresses:\
          \n\n  wallaby serve -node-id NAME -http-addr HOST:4001 -raft-addr HOST:4002 -join {} data\
-         \n\nGive it the same -cluster-key and -extensions-path as the others. One that only \
-         reads, and has no vote: add -raft-non-voter{credentials}",
+         \n\nUse the same -cluster-key and -extensions-path as on the other nodes. For a read \
+         replica, add -raft-non-voter.{credentials}",
         arguments.join(" ")
     )
 }

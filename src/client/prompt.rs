@@ -1,25 +1,26 @@
-//! A question before something that cannot be undone.
+//! Confirmation prompts for destructive commands.
 
 use std::io::{self, BufRead as _, IsTerminal as _, Write as _};
 
 use crate::ClientError;
 
-/// Asks, unless the answer was given on the command line. Where nobody can answer, nothing is done.
-pub(crate) fn agree(is_agreed: bool, question: &str) -> Result<(), ClientError> {
-    if is_agreed {
+/// Shows `warning` and asks for confirmation, unless `-yes` was given. Fails if the user declines
+/// or stdin is not a terminal.
+pub(crate) fn confirm(is_confirmed: bool, warning: &str) -> Result<(), ClientError> {
+    if is_confirmed {
         return Ok(());
     }
     if !io::stdin().is_terminal() {
-        return Err(ClientError::NotAgreed(format!("{question} To agree: -yes")));
+        return Err(ClientError::ConfirmationRequired(warning.to_owned()));
     }
-    // If it cannot be shown, what comes back is no answer to it.
+    // Write errors are ignored: only an explicit "yes" confirms.
     let mut out = io::stderr();
-    let _ = write!(out, "{question} Type yes to go on: ");
+    let _ = write!(out, "{warning} Type yes to continue: ");
     let _ = out.flush();
-    let mut answer = String::new();
-    let read = io::stdin().lock().read_line(&mut answer);
-    if read.is_ok() && answer.trim() == "yes" {
+    let mut reply = String::new();
+    let read = io::stdin().lock().read_line(&mut reply);
+    if read.is_ok() && reply.trim() == "yes" {
         return Ok(());
     }
-    Err(ClientError::NotAgreed("nothing was done".to_owned()))
+    Err(ClientError::Declined)
 }

@@ -1,30 +1,30 @@
-//! `wallaby restore`: a backup, or a state from an archive, in the place of the database or in a
-//! new file.
+//! `wallaby restore`: restores a backup or an archived state into the cluster, or an archived state
+//! into a new file.
 
 use std::path::{Path, PathBuf};
 
 use archive::{Catalog, Depth, Target, TimelineId, Window, timestamp};
 
-use crate::archived::{ArchivedFlags, print_windows, with_steps};
+use crate::archive_flags::{RestorePointFlags, print_windows, with_spinner};
 use crate::import;
-use crate::out::{say, warn};
-use crate::prompt::agree;
+use crate::output::{print_line, warn};
+use crate::prompt::confirm;
 use crate::switch::switch;
-use crate::{ClientError, Cluster, ClusterFlags};
+use crate::{ClientError, Cluster, ClusterFlags, UsageError};
 
 /// The flags of `wallaby restore`.
 #[derive(clap::Args)]
 pub struct RestoreFlags {
-    /// Which cluster.
+    /// Connection settings.
     #[command(flatten)]
     pub cluster: ClusterFlags,
-    /// Restore without a question.
+    /// Overwrite existing data without asking for confirmation.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub yes: bool,
-    /// Which state.
+    /// The archived state to restore.
     #[command(flatten)]
-    pub archived: ArchivedFlags,
+    pub point: RestorePointFlags,
     /// List an archive's timelines, recovery windows and gaps instead of restoring.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
@@ -33,64 +33,60 @@ pub struct RestoreFlags {
     /// running cluster. Other tables are not changed.
     #[arg(long, value_name = "LIST", conflicts_with_all = ["to", "list"])]
     pub tables: Option<String>,
-    /// The backup, a SQLite file or a dump; or the URL of an archive, as in -archive.
+    /// Backup file (SQLite database or SQL dump), or archive URL as in -archive.
     pub from: String,
-    /// New file for what comes from an archive, or a directory, where it is called restored.db
-    /// (default: it takes the place of the database).
+    /// Output file for a restore from an archive, or a directory to write restored.db into. Without
+    /// it, restore overwrites the live database after asking for confirmation.
     pub to: Option<PathBuf>,
 }
 
-/// Puts the backup in place, on all nodes, or writes what the archive has to a file.
+/// Restores into the cluster or into a file, or lists the archive.
 ///
 /// # Errors
-/// The database is as it was, unless the text says otherwise.
+/// The source is unusable, the restore is not confirmed, or the load failed. The database is
+/// unchanged unless the message says otherwise.
 pub fn run(flags: &RestoreFlags) -> Result<(), ClientError> {
     if !flags.from.contains("://") {
-        if flags.archived.are_given() || flags.list || flags.to.is_some() {
-            let why = format!(
-                "{} is a backup, which has one state only, and restoring it needs no other file; \
-                 an archive is named by a URL",
-                flags.from
-            );
-            return Err(ClientError::Flag(why));
+        if flags.point.are_given() || flags.list || flags.to.is_some() {
+            return Err(UsageError::ArchiveOnly(flags.from.clone()).into());
         }
-        return put(
+        return load_backup(
             &Cluster::new(&flags.cluster)?,
             Path::new(&flags.from),
             flags.tables.as_deref(),
             flags.yes,
         );
     }
-    let catalog = flags.archived.source.open(&flags.from)?;
-    let timeline = flags.archived.source.id();
+    let catalog = flags.point.source.open(&flags.from)?;
+    let timeline = flags.point.source.id();
     if flags.list {
         return list(&catalog, timeline);
     }
-    let target = flags.archived.target()?;
+    let target = flags.point.target()?;
     if let Some(to) = &flags.to {
         let file = if to.is_dir() {
             &to.join("restored.db")
         } else {
             to
         };
-        return fetch(&catalog, timeline, target, file);
+        return restore_to_file(&catalog, timeline, target, file);
     }
     let cluster = Cluster::new(&flags.cluster)?;
-    let directory = flags.archived.scratch_dir()?;
+    let directory = flags.point.scratch_dir()?;
     let file = directory.path().join("restored.db");
-    fetch(&catalog, timeline, target, &file)?;
-    put(&cluster, &file, flags.tables.as_deref(), flags.yes)
+    restore_to_file(&catalog, timeline, target, &file)?;
+    load_backup(&cluster, &file, flags.tables.as_deref(), flags.yes)
 }
 
-fn fetch(
+fn restore_to_file(
     catalog: &Catalog,
     timeline: Option<TimelineId>,
     target: Target,
     file: &Path,
 ) -> Result<(), ClientError> {
     let restored =
-        with_steps(|progress| archive::restore(catalog, timeline, target, file, progress))?;
-    say(format_args!(
+        with_spinner(|progress| archive::restore(catalog, timeline, target, file, progress))?;
+    print_line(format_args!(
         "{}: timeline {}, index {}, last commit {}, {} bytes, verified hash {}",
         file.display(),
         restored.timeline,
@@ -118,25 +114,25 @@ fn list(catalog: &Catalog, timeline: Option<TimelineId>) -> Result<(), ClientErr
     Ok(())
 }
 
-/// Asks, unless that is agreed or there is nothing to lose, and puts the backup in place.
+/// Loads a backup into the cluster. Asks for confirmation first if that would overwrite data.
 ///
 /// # Errors
-/// As [`run`].
-pub(crate) fn put(
+/// See [`run`].
+pub(crate) fn load_backup(
     cluster: &Cluster,
     file: &Path,
     tables: Option<&str>,
-    is_agreed: bool,
+    is_confirmed: bool,
 ) -> Result<(), ClientError> {
     import::check(file)?;
-    let mut replace = is_agreed;
+    let mut replace = is_confirmed;
     let existing = || match import::existing(cluster, tables) {
         // A cluster that awaits -auto-restore rejects queries, but accepts a load.
-        Err(ClientError::Refused(why)) => Ok(Some(format!("any existing data ({why})"))),
+        Err(error) if error.is_error_response() => Ok(Some(format!("any existing data ({error})"))),
         result => result,
     };
     if !replace && let Some(existing) = existing()? {
-        agree(false, &format!("The restore will overwrite {existing}."))?;
+        confirm(false, &format!("The restore will overwrite {existing}."))?;
         replace = true;
     }
     import::load(cluster, file, tables, replace)

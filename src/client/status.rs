@@ -1,11 +1,11 @@
-//! `wallaby status`: the members, how far each is, what is wrong, and what to do about it.
+//! `wallaby status`: shows the members, their replication lag, and health problems with remedies.
 
 use std::thread;
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::out::say;
+use crate::output::print_line;
 use crate::switch::switch;
 use crate::table::table;
 use crate::{ClientError, Cluster, ClusterFlags};
@@ -13,59 +13,58 @@ use crate::{ClientError, Cluster, ClusterFlags};
 /// The flags of `wallaby status`.
 #[derive(clap::Args)]
 pub struct StatusFlags {
-    /// Which cluster.
+    /// Connection settings.
     #[command(flatten)]
     pub cluster: ClusterFlags,
-    /// Print JSON, for programs.
+    /// Print JSON.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub json: bool,
-    /// Wait until nothing is wrong, and all have what the leader has by now.
+    /// Wait until the cluster is healthy and every node has caught up with the leader.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub wait: bool,
 }
 
-/// Prints how the cluster is.
+/// Prints the status of the cluster.
 ///
 /// # Errors
-/// Nobody answers; or something is wrong, after it was printed.
+/// No node is reachable, or the cluster is unhealthy. In the second case the status is still
+/// printed.
 pub fn run(flags: &StatusFlags) -> Result<(), ClientError> {
     let cluster = Cluster::new(&flags.cluster)?;
-    // Of the leader when it was first seen: under load nobody is ever equal for long.
-    let mut goal = None;
+    // The target is the leader's index when first seen. Under load the leader keeps advancing, so
+    // followers would rarely match its current index.
+    let mut target = None;
     let status = loop {
         let status = Status::fetch(&cluster);
         let is_final = status.as_ref().is_ok_and(|Status { members, health }| {
             let leader = members.iter().find(|member| member["leader"] == true);
-            goal = goal.or_else(|| leader.and_then(index));
-            let has_caught_up = goal.is_some() && members.iter().all(|it| index(it) >= goal);
+            target = target.or_else(|| leader.and_then(index));
+            let has_caught_up = target.is_some() && members.iter().all(|it| index(it) >= target);
             // Waiting does not make an older version report its health.
             health["status"].is_null() || (health["status"] == "ok" && has_caught_up)
         });
         if is_final || !flags.wait {
             break status?;
         }
-        thread::sleep(PAUSE);
+        thread::sleep(POLL_INTERVAL);
     };
     let health = &status.health;
     if flags.json {
-        say(json!({
+        print_line(json!({
             "status": health["status"],
             "problems": health["problems"],
             "archive": health["archive"],
             "members": status.members,
         }));
     } else {
-        say(status.render());
+        print_line(status.render());
     }
     match health["status"].as_str() {
         Some("ok") => Ok(()),
-        Some(_) => Err(ClientError::Unwell),
-        None => Err(ClientError::Refused(format!(
-            "{} runs a version without health checks; name an upgraded node with -host",
-            cluster.node()
-        ))),
+        Some(_) => Err(ClientError::Unhealthy),
+        None => Err(ClientError::NoHealthChecks(cluster.node())),
     }
 }
 
@@ -119,67 +118,64 @@ fn archive(archive: &Value) -> String {
     )
 }
 
-/// What `/nodes` says of all members.
+/// Fetches all members from `/nodes`, including non-voters.
 pub(crate) fn members(cluster: &Cluster) -> Result<Vec<Value>, ClientError> {
     let mut nodes = cluster.json("/nodes?ver=2&nonvoters&timeout=2s")?;
     match nodes["nodes"].take() {
         Value::Array(members) => Ok(members),
-        _ => Err(ClientError::Refused(format!(
-            "{} does not answer as Wallaby does",
-            cluster.node()
-        ))),
+        _ => Err(ClientError::UnexpectedResponse(cluster.node())),
     }
 }
 
-/// A line for each member.
+/// Formats the members as a table.
 pub(crate) fn overview(members: &[Value]) -> String {
-    let titles = ["NODE", "ROLE", "ADDRESS", "VERSION", "BEHIND", "DATABASE"];
+    let headers = ["NODE", "ROLE", "ADDRESS", "VERSION", "BEHIND", "DATABASE"];
     let leader = members.iter().find(|member| member["leader"] == true);
     let rows = members.iter().map(|member| {
-        let own = &member["wallaby"];
-        let is_there = member["reachable"] == true;
-        let behind = match &own["catch_up"]["percent"] {
-            Value::Null if !is_there => "does not answer".to_owned(),
-            Value::Null => match own["lag_entries"].as_u64().unwrap_or(0) {
+        let details = &member["wallaby"];
+        let is_reachable = member["reachable"] == true;
+        let behind = match &details["catch_up"]["percent"] {
+            Value::Null if !is_reachable => "unreachable".to_owned(),
+            Value::Null => match details["lag_entries"].as_u64().unwrap_or(0) {
                 1 => "1 entry".to_owned(),
                 entries => format!("{entries} entries"),
             },
-            percent => format!("receives the database, {percent} %"),
+            percent => format!("receiving snapshot, {percent}%"),
         };
         let database = match leader {
-            _ if !is_there => "",
+            _ if !is_reachable => "",
             Some(leader) if is_equal(leader, member) => "equal",
             Some(leader) if differs(leader, member) => "DIFFERENT",
-            _ => "on its way",
+            _ => "catching up",
         };
         [
             text(&member["id"]),
-            text(&own["role"]),
+            text(&details["role"]),
             text(&member["api_addr"]),
             text(&member["version"]),
             behind,
             database.to_owned(),
         ]
     });
-    table(&titles, rows)
+    table(&headers, rows)
 }
 
-/// Whether both have applied the same, and have the same.
+/// Whether both nodes have the same data index and the same database hash.
 fn is_equal(leader: &Value, member: &Value) -> bool {
-    is_as_far(leader, member) && hash(leader) == hash(member)
+    has_same_index(leader, member) && hash(leader) == hash(member)
 }
 
-/// Whether both have applied the same, and have not the same.
+/// Whether both nodes have the same data index but different hashes, which means divergence.
 fn differs(leader: &Value, member: &Value) -> bool {
-    is_as_far(leader, member) && hash(leader) != hash(member)
+    has_same_index(leader, member) && hash(leader) != hash(member)
 }
 
-fn is_as_far(leader: &Value, member: &Value) -> bool {
-    let is_there = member["reachable"] == true;
-    is_there && index(leader).is_some() && index(leader) == index(member)
+fn has_same_index(leader: &Value, member: &Value) -> bool {
+    let is_reachable = member["reachable"] == true;
+    is_reachable && index(leader).is_some() && index(leader) == index(member)
 }
 
-/// The last entry that has changed its database.
+/// The index of the last log entry that changed the member's database.
 fn index(member: &Value) -> Option<u64> {
     member["wallaby"]["data_index"].as_u64()
 }
@@ -188,7 +184,7 @@ fn hash(member: &Value) -> &Value {
     &member["wallaby"]["database_hash"]
 }
 
-/// A text as it is, anything else as JSON, nothing as nothing.
+/// Formats a string without quotes, null as the empty string, and any other value as JSON.
 pub(crate) fn text(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
@@ -197,5 +193,5 @@ pub(crate) fn text(value: &Value) -> String {
     }
 }
 
-/// From one look to the next.
-const PAUSE: Duration = Duration::from_millis(200);
+/// The polling interval of `-wait`.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -1,14 +1,14 @@
-//! Tables for people: columns below their titles, two spaces apart.
+//! Borderless tables for the output of commands.
 
 use comfy_table::{Table, presets};
 
-/// Draws one.
+/// Formats `rows` below `headers`, with two spaces between columns.
 pub(crate) fn table<const N: usize>(
-    titles: &[&str; N],
+    headers: &[&str; N],
     rows: impl IntoIterator<Item = [String; N]>,
 ) -> String {
     let mut table = Table::new();
-    table.load_style(presets::NOTHING).set_header(titles);
+    table.load_style(presets::NOTHING).set_header(headers);
     table.add_rows(rows);
     for column in table.column_iter_mut() {
         column.set_padding((0, 2));

@@ -1,18 +1,18 @@
-//! Whom to believe behind https://.
+//! TLS configuration for connecting to https:// nodes.
 
 use std::fs;
 use std::path::Path;
 
 use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
 
-use crate::ClientError;
+use crate::{ClientError, UsageError};
 
-/// The authorities in this file; without one, those that the web trusts.
+/// Returns a configuration that trusts the CAs in `ca_file` or, without one, the public web CAs.
 ///
 /// # Errors
-/// The file cannot be read, or has none.
-pub fn config(authorities: Option<&Path>) -> Result<TlsConfig, ClientError> {
-    let Some(file) = authorities else {
+/// The file cannot be read, or contains no PEM certificate.
+pub fn config(ca_file: Option<&Path>) -> Result<TlsConfig, ClientError> {
+    let Some(file) = ca_file else {
         return Ok(TlsConfig::default());
     };
     let pem = fs::read(file).map_err(ClientError::file(file))?;
@@ -23,8 +23,7 @@ pub fn config(authorities: Option<&Path>) -> Result<TlsConfig, ClientError> {
         })
         .collect();
     if certificates.is_empty() {
-        let why = format!("{} has no certificate in PEM", file.display());
-        return Err(ClientError::Flag(why));
+        return Err(UsageError::NoCertificate(file.to_owned()).into());
     }
     let roots = RootCerts::new_with_certs(&certificates);
     Ok(TlsConfig::builder().root_certs(roots).build())

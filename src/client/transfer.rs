@@ -1,4 +1,4 @@
-//! Long transfers, shown where somebody is watching.
+//! Streams backups, and shows progress bars for long transfers.
 
 use std::io::{self, Read, Write};
 use std::path::Path;
@@ -10,9 +10,9 @@ use ureq::http::Response;
 
 use crate::{ClientError, Cluster, completeness};
 
-/// A bar over so many bytes; `None`: nobody knows yet how many will come.
+/// Creates a progress bar for a transfer of `bytes`, or a spinner if the size is unknown.
 pub(crate) fn bar(bytes: Option<u64>) -> ProgressBar {
-    // It is on stderr, and hides itself where that is no terminal.
+    // indicatif hides the bar if stderr is not a terminal.
     let bar = ProgressBar::with_draw_target(bytes, ProgressDrawTarget::stderr());
     bar.with_style(style(bytes.is_some()))
 }
@@ -64,23 +64,23 @@ impl<R: Read, W: Write> Read for Tee<R, W> {
     }
 }
 
-/// Writes what is at this path to somebody who cannot give back what he has.
+/// Downloads the backup at the URL path `path` to a writer that cannot be rewound, such as stdout.
 ///
 /// # Errors
-/// As all calls; a part of it may be written.
+/// The request, the download or a write failed. Part of the backup may have been written.
 pub(crate) fn print(
     cluster: &Cluster,
     path: &str,
     to: impl Write + Send + 'static,
 ) -> Result<(), ClientError> {
     let to = Arc::new(Mutex::new(to));
-    let answer = cluster.receive(path, move |response| {
+    let response = cluster.download(path, move |response| {
         let mut to = to.lock().unwrap_or_else(PoisonError::into_inner);
-        // If it breaks off nothing is begun anew.
+        // Report a broken download as a write error, because a retry would duplicate output.
         let copied = copy(response, &ProgressBar::hidden(), &mut *to);
         Ok(copied.unwrap_or_else(|error| Err(io::Error::other(error))))
     })?;
-    answer
+    response
         .content
         .map(drop)
         .map_err(ClientError::file(Path::new("output")))
@@ -92,5 +92,5 @@ fn style(is_length_known: bool) -> ProgressStyle {
     } else {
         "{spinner} {bytes}, {bytes_per_sec}"
     };
-    ProgressStyle::with_template(text).expect("the templates above are right")
+    ProgressStyle::with_template(text).expect("both templates are valid")
 }

@@ -3,8 +3,8 @@
 use archive::{Depth, Verified, Window, timestamp};
 
 use crate::ClientError;
-use crate::archived::{ArchivedFlags, print_windows, with_steps};
-use crate::out::{say, warn};
+use crate::archive_flags::{RestorePointFlags, print_windows, with_spinner};
+use crate::output::{print_line, warn};
 use crate::switch::switch;
 
 /// The flags of `wallaby verify`.
@@ -12,7 +12,7 @@ use crate::switch::switch;
 pub struct VerifyFlags {
     /// The state for the trial restore.
     #[command(flatten)]
-    pub archived: ArchivedFlags,
+    pub point: RestorePointFlags,
     /// Check the recovery window only for missing objects, instead of downloading every object.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
@@ -26,23 +26,23 @@ pub struct VerifyFlags {
 /// # Errors
 /// The trial restore failed, or the recovery window has a defect.
 pub fn run(flags: &VerifyFlags) -> Result<(), ClientError> {
-    let (target, id) = (flags.archived.target()?, flags.archived.source.id());
-    let catalog = flags.archived.source.open(&flags.archive)?;
-    let directory = flags.archived.scratch_dir()?;
+    let (target, id) = (flags.point.target()?, flags.point.source.id());
+    let catalog = flags.point.source.open(&flags.archive)?;
+    let directory = flags.point.scratch_dir()?;
     let depth = if flags.quick {
         Depth::Listing
     } else {
         Depth::Content
     };
-    let windows = with_steps(|progress| {
+    let windows = with_spinner(|progress| {
         progress("checking the recovery window");
         Window::of_lineage(&catalog, catalog.choose(id)?, depth)
     })?;
     let window_result = print_windows(&catalog, &windows);
     let file = directory.path().join("restored.db");
     let Verified { restored, duration } =
-        with_steps(|progress| archive::verify(&catalog, id, target, &file, progress))?;
-    say(format_args!(
+        with_spinner(|progress| archive::verify(&catalog, id, target, &file, progress))?;
+    print_line(format_args!(
         "Trial restore of timeline {}, index {} (last commit {}): {} bytes in {:.1} s. The hash \
          matches, and SQLite's integrity check found no corruption.",
         restored.timeline,

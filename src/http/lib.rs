@@ -1,14 +1,16 @@
-//! The HTTP interface of rqlite over a node.
+//! Wallaby's HTTP server, which implements rqlite's API on top of a [`node::Node`].
 //!
-//! A call passes `serve` and `connection` (TLS, time-outs), `origin` (browsers) and `router`
-//! (headers, parameters, path, permissions by [`users`]), then for statements `body`, [`request`]
-//! (JSON to statements), the node, [`response`] (results to JSON) and `delivery`. What callers
-//! share, and who has to do without when it is short, is in `budget`. What a node tells about
-//! itself is in `status`, `variables`, `metrics` and [`nodes`], and `otlp` sends it to a collector;
-//! `web` and `manual` have the console.
-//! Everything a client sees as bytes is made in [`response`], [`nodes`] and `status` with the
-//! writers in [`json`], [`date`] and [`duration`], which follow Go's standard library because
-//! rqlite's clients were written against its output.
+//! A request passes through these modules:
+//!
+//! 1. [`server`] accepts the connection, enforces TLS and timeouts, and routes the request. Its
+//!    budgets limit the connections, memory and disk space that clients share.
+//! 2. [`auth`] checks the request's origin and the user's permissions.
+//! 3. [`handlers`] implements the endpoints by calling the node.
+//! 4. [`encoding`] parses statements and renders results. Its JSON, dates and durations follow Go's
+//!    standard library, because rqlite's clients were written against that output.
+//!
+//! `telemetry` provides status, metrics and OpenTelemetry export. `console` serves the web console
+//! and the manual.
 
 pub mod auth;
 mod console;
@@ -17,7 +19,7 @@ pub mod handlers;
 pub mod server;
 mod telemetry;
 
-pub use console::manual::MANUAL;
+pub use console::manual::{MANUAL, Page, Section};
 pub use handlers::queue::QueueOptions;
 pub use server::options::HttpOptions;
 pub use server::serve::serve;

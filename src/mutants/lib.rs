@@ -17,81 +17,82 @@
 #[cfg(all(feature = "enabled", not(debug_assertions)))]
 compile_error!("injected bugs must not be compiled into a release build; remove the feature");
 
-/// A mistake that can be planted.
+/// A bug that can be injected.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Bug {
-    /// The log acknowledges what it has written and not synced.
+    /// The Raft log acknowledges entries that are written but not yet synced.
     AckBeforeSync,
-    /// The log acknowledges what it has queued and not written.
+    /// The Raft log acknowledges entries that are queued but not yet written.
     AckBeforeWrite,
-    /// A vote is given before it is durable.
+    /// A vote is granted before it is durable.
     VoteNotSynced,
-    /// The name of a new segment of the log is not made durable.
+    /// The log directory is not synced after a new segment is created.
     DirectoryNotSynced,
-    /// A damaged record in the middle of the log is taken for its torn end.
-    CutAtFirstDamage,
-    /// The name of a segment is believed, whatever its header says.
+    /// Recovery treats a corrupt record in the middle of the log as a torn tail and truncates
+    /// there.
+    TruncateAtFirstCorruption,
+    /// A segment's file name is not checked against its header.
     SegmentNameTrusted,
-    /// After a failed write the log goes on.
-    FailureForgotten,
-    /// The checkpoint record says that the main file has what is still to be moved.
+    /// The Raft log keeps accepting writes after a write has failed.
+    WriteFailureIgnored,
+    /// The checkpoint record omits its overlay, although the main file still lacks those pages.
     RecordBeforePages,
-    /// Pages reach the main file on which the durable record does not count.
+    /// A checkpoint copies frames that the durable checkpoint record does not cover.
     PagesBeforeRecord,
-    /// The WAL starts afresh while the durable record counts on it.
+    /// The WAL is restarted while the durable checkpoint record still depends on it.
     RestartBeforeRecord,
-    /// The log is purged up to what is applied, and not to what the checkpoint record covers.
+    /// The log is purged up to the applied index instead of the checkpoint record's index.
     PurgedBeforeRecord,
-    /// Other processes may run checkpoints.
+    /// The checkpoint lock is not held, so other processes can run checkpoints.
     CheckpointerNotExcluded,
-    /// Frames go to the WAL file as SQLite writes them, before their commit.
+    /// Frames are written to the WAL file as SQLite produces them, before the commit decision.
     CaptureAtWrite,
-    /// Frames of an earlier life of the WAL are taken for valid.
+    /// Frames from an earlier WAL generation are accepted as valid.
     SaltIgnored,
-    /// The page with the lock bytes is replicated.
-    LockBytePageTaken,
-    /// A follower's database does not shrink.
+    /// The decoder accepts a delta that contains the lock-byte page.
+    LockBytePageAccepted,
+    /// A follower's database does not shrink when the leader's does.
     NotShrunk,
-    /// Frames behind the commit frame, rolled back with their savepoint, are captured.
+    /// Capture includes stale frames after the commit frame, left by a rolled-back savepoint.
     RolledBackCaptured,
-    /// SQLite publishes a transaction that the cluster has refused.
-    RefusedPublished,
-    /// The page hashes of a refused transaction stay.
+    /// SQLite publishes a transaction that the cluster has rejected.
+    RejectedPublished,
+    /// The page hashes of a discarded transaction are kept.
     DiscardedHashesLeft,
-    /// A delta that was executed on another state takes effect.
+    /// A delta that was executed on a different database state is applied.
     FenceIgnored,
-    /// A follower takes its own progress for the leader's read index.
-    ReadIndexOfOneself,
-    /// A leader answers for the read index without asking a quorum.
+    /// A follower uses its own progress instead of the leader's read index.
+    LocalReadIndex,
+    /// The leader returns a read index without confirming its leadership with a quorum.
     ReadIndexUnconfirmed,
-    /// An acknowledgement counts for everything that was sent up to the same log index, also later.
+    /// An acknowledgement confirms every append up to the same log index, even those sent later.
     AcknowledgedByIndex,
-    /// A linearizable read does not wait until the index is applied.
+    /// A linearizable read does not wait until the read index is applied.
     ReadIndexNotAwaited,
-    /// A leader that was cut off believes in its lease for ever.
-    LeaseForEver,
-    /// A node that lost its disk comes back under its old Raft id.
+    /// The lease of a partitioned leader never expires.
+    LeaseNeverExpires,
+    /// A node that lost its disk rejoins under its old Raft id.
     RaftIdReused,
-    /// The database hash is an XOR of checksums.
+    /// The database hash is an XOR of CRCs, in which errors can cancel out.
     HashOfChecksums,
     /// A write whose outcome is unknown is reported as not committed.
-    UnknownReportedAsRefused,
-    /// Groups that wrote nothing are answered without asking whether this node still leads.
-    UnwrittenAnsweredAtOnce,
-    /// The checksum of a frame between nodes is not compared.
+    UnknownReportedAsRejected,
+    /// The leader replies to a batch that changed no pages without confirming its leadership.
+    EmptyBatchUnconfirmed,
+    /// The checksum of a transport frame is not verified.
     FrameChecksumIgnored,
 }
 
 impl Bug {
-    /// All of them.
+    /// Every bug, in declaration order.
     pub const ALL: [Self; 30] = [
         Self::AckBeforeSync,
         Self::AckBeforeWrite,
         Self::VoteNotSynced,
         Self::DirectoryNotSynced,
-        Self::CutAtFirstDamage,
+        Self::TruncateAtFirstCorruption,
         Self::SegmentNameTrusted,
-        Self::FailureForgotten,
+        Self::WriteFailureIgnored,
         Self::RecordBeforePages,
         Self::PagesBeforeRecord,
         Self::RestartBeforeRecord,
@@ -99,63 +100,61 @@ impl Bug {
         Self::CheckpointerNotExcluded,
         Self::CaptureAtWrite,
         Self::SaltIgnored,
-        Self::LockBytePageTaken,
+        Self::LockBytePageAccepted,
         Self::NotShrunk,
         Self::RolledBackCaptured,
-        Self::RefusedPublished,
+        Self::RejectedPublished,
         Self::DiscardedHashesLeft,
         Self::FenceIgnored,
-        Self::ReadIndexOfOneself,
+        Self::LocalReadIndex,
         Self::ReadIndexUnconfirmed,
         Self::AcknowledgedByIndex,
         Self::ReadIndexNotAwaited,
-        Self::LeaseForEver,
+        Self::LeaseNeverExpires,
         Self::RaftIdReused,
         Self::HashOfChecksums,
-        Self::UnknownReportedAsRefused,
-        Self::UnwrittenAnsweredAtOnce,
+        Self::UnknownReportedAsRejected,
+        Self::EmptyBatchUnconfirmed,
         Self::FrameChecksumIgnored,
     ];
 
-    /// The test that fails when this mistake is made: its program, and a part of its name. All
-    /// programs but `process` run with every `cargo test`.
+    /// Returns the test that detects this bug: the test binary and a substring of the test name.
+    /// Every binary except `process` runs in a plain `cargo test`.
     #[must_use]
     pub const fn detected_by(self) -> (&'static str, &'static str) {
         match self {
             Self::AckBeforeSync
             | Self::AckBeforeWrite
             | Self::VoteNotSynced
-            | Self::DirectoryNotSynced => ("layers", "log_crash::a_power_cut_at_any_call"),
-            Self::CutAtFirstDamage => ("layers", "log::a_damaged_interior_is_refused"),
-            Self::SegmentNameTrusted => ("layers", "log::a_segment_under_a_wrong_name"),
-            Self::FailureForgotten => ("layers", "log_crash::any_failing_call_latches"),
+            | Self::DirectoryNotSynced => ("layers", "log_crash::power_loss_at_any_call"),
+            Self::TruncateAtFirstCorruption => ("layers", "log::mid_log_corruption_is_rejected"),
+            Self::SegmentNameTrusted => ("layers", "log::misnamed_segment_is_rejected"),
+            Self::WriteFailureIgnored => ("layers", "log_crash::any_io_error_latches"),
             Self::RecordBeforePages | Self::PagesBeforeRecord | Self::RestartBeforeRecord => {
-                ("crashes", "a_crash_at_any_call")
+                ("crashes", "crash_at_any_call")
             }
-            Self::PurgedBeforeRecord => ("process", "kill::a_log_keeps_what_its_record"),
-            Self::CheckpointerNotExcluded => ("layers", "neither_write_nor_checkpoint"),
-            Self::CaptureAtWrite => ("layers", "until_the_gate_has_released_it"),
-            Self::SaltIgnored => ("layers", "frames_of_an_earlier_generation"),
-            Self::LockBytePageTaken => ("layers", "one_of_the_lock_byte_page_are_refused"),
+            Self::PurgedBeforeRecord => ("process", "kill::log_retains_entries_after"),
+            Self::CheckpointerNotExcluded => ("layers", "not_write_or_checkpoint"),
+            Self::CaptureAtWrite => ("layers", "invisible_until_gate_releases_it"),
+            Self::SaltIgnored => ("layers", "stale_salt_ends_restarted_wal"),
+            Self::LockBytePageAccepted => ("layers", "lock_byte_page_are_rejected"),
             Self::NotShrunk => ("layers", "shrinks_with_its_leader"),
             Self::RolledBackCaptured => ("layers", "differential::"),
-            Self::RefusedPublished => ("cluster", "is_discarded_by_another_leaders_data"),
-            Self::DiscardedHashesLeft => ("layers", "capture::after_a_discard"),
+            Self::RejectedPublished => ("cluster", "discarded_by_new_leader_data"),
+            Self::DiscardedHashesLeft => ("layers", "connection_is_usable_after_discard"),
             Self::FenceIgnored => ("cluster", "fence::"),
-            Self::ReadIndexOfOneself | Self::ReadIndexNotAwaited => {
-                ("cluster", "has_applied_what_takes_long")
+            Self::LocalReadIndex | Self::ReadIndexNotAwaited => {
+                ("cluster", "read_waits_for_slow_apply")
             }
-            Self::ReadIndexUnconfirmed | Self::LeaseForEver => {
-                ("cluster", "a_leader_that_is_cut_off_confirms_no_read")
+            Self::ReadIndexUnconfirmed | Self::LeaseNeverExpires => {
+                ("cluster", "isolated_leader_stops_serving_reads")
             }
-            Self::AcknowledgedByIndex => ("cluster", "acknowledged_before_a_read"),
-            Self::RaftIdReused => ("cluster", "formation::a_node_that_lost_its_directory"),
-            Self::HashOfChecksums => ("layers", "the_database_hash_is_no_sum_of_checksums"),
-            Self::UnknownReportedAsRefused => ("cluster", "discarded_by_a_higher_term_alone"),
-            Self::UnwrittenAnsweredAtOnce => {
-                ("cluster", "not_answered_by_a_leader_that_is_cut_off")
-            }
-            Self::FrameChecksumIgnored => ("layers", "every_flipped_bit_and_every_truncation"),
+            Self::AcknowledgedByIndex => ("cluster", "earlier_ack_does_not_confirm_read"),
+            Self::RaftIdReused => ("cluster", "formation::wiped_node_rejoins"),
+            Self::HashOfChecksums => ("layers", "database_hash_detects_checksum_collisions"),
+            Self::UnknownReportedAsRejected => ("cluster", "discarded_by_higher_term"),
+            Self::EmptyBatchUnconfirmed => ("cluster", "does_not_acknowledge_empty_batch"),
+            Self::FrameChecksumIgnored => ("layers", "flipped_or_truncated_frame_is_detected"),
         }
     }
 
@@ -166,7 +165,7 @@ impl Bug {
     }
 }
 
-/// Whether this bug is active: never, in this build.
+/// Returns whether this bug is active, which is always `false` without the `enabled` feature.
 #[cfg(not(feature = "enabled"))]
 #[inline]
 #[must_use]

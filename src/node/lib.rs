@@ -16,48 +16,54 @@ mod peers;
 mod service;
 mod store;
 
-pub use api::backlog::Backlog;
+pub use api::active_requests::{ActiveRequestReport, ActiveRequests, RequestInfo};
 pub use api::blocking::blocking;
+pub use api::bounded_queue::BoundedQueue;
 pub use api::checks::{Check, Problem, Severity};
 pub use api::counters::{Count, Counted, Counters, NodeCounter};
 pub use api::health_report::{
     ArchiveSummary, BackupSetting, BackupSettings, ClusterHealth, Finding,
 };
+pub use api::idempotency_key::IdempotencyKey;
 pub use api::reported::Watchdog;
-pub use api::under_way::{Asked, CallReport, CallsUnderWay};
-pub use api::write_key::WriteKey;
 pub use api::{
-    ArchiveProof, ArchiveStatus, Authority, CatchUp, Checkpointed, Credentials, Discovery, Error,
-    Footprint, Found, Freshness, Level, LoadOptions, MemberRole, MemberStatus, NodeOptions,
-    NodeStatus, Permission, Progress, ReadRequest, Recovery, RecoveryMember, Refusal, RepairStatus,
-    Served, TransferStatus, WriteBrief, WriteRequest,
+    ArchiveStatus, ArchiveVerification, CatchUp, CheckpointResult, CredentialStore, Credentials,
+    Discovery, DiscoveryResult, DiskUsage, Error, Freshness, Level, LoadOptions, MemberRole,
+    MemberStatus, NodeOptions, NodeStatus, Permission, Progress, ReadRequest, Recovery,
+    RecoveryMember, RepairStatus, RequestError, SqlResponse, TransferStatus, WriteRequest,
+    WriteSummary,
 };
 pub use service::archiving::{AppliedState, Deltas};
-pub use service::backup::{Backup, BackupForm, BackupRequest};
+pub use service::backup::{Backup, BackupFormat, BackupRequest};
 #[doc(hidden)]
 pub use service::decoders;
-pub use service::facts::SqliteFacts;
+pub use service::load::SingleNodeError;
+pub use service::maintenance::MaintenanceError;
+pub use service::node::Node;
 pub use service::offline::{Offline, recover_offline};
-pub use service::running::Node;
+pub use service::sqlite_info::SqliteInfo;
+pub use service::status::LeaderProbeError;
 pub use store::data_dir::take_data_dir;
-pub use store::image::ImageReader;
 pub use store::scratch::Scratch;
+pub use store::snapshot::SnapshotReader;
 pub use store::stages::Stage;
 pub use store::traced::TracedStage;
 pub use store::upload::{Content, Upload};
+pub use store::writer_thread::CheckpointError;
 
-/// The files of a node as they are on disk: for tools that look into a data directory, which may be
-/// in use. What is public of these types does not write.
+/// Read-only access to the files of a data directory, for inspection tools. The directory may be in
+/// use by a running node.
 pub mod files {
     pub use crate::store::identity::{FILE as IDENTITY, Identity};
-    pub use crate::store::manifest::Manifest;
-    pub use crate::store::spool::{INCOMING, INSTALLING, Incoming};
+    pub use crate::store::manifest::{Manifest, ManifestError};
+    pub use crate::store::spool::{INCOMING, INSTALLING, IncomingPages, TrailerError};
 }
 
 pub use sql::{
-    Answer, ExtensionError, Extensions, Outcome, Parameter, Reply, Request, Rows, STACK_BYTES,
-    Shape, Statement, Syntax, Value,
+    ExtensionError, Extensions, Outcome, Parameter, Reply, Request, RequestKind, Rows, STACK_BYTES,
+    Statement, StatementResult, SyntaxChecker, Value,
 };
 pub use transport::{
-    AnyCertificate, CertificateOptions, ClusterKey, NamedClient, Watched, pem, system_authorities,
+    CertificateOptions, ClusterKey, CommonNameClientVerifier, FileWatcher, NoServerVerification,
+    pem, system_root_store,
 };

@@ -24,8 +24,8 @@ use archive::{Retention, State, Store, TimelineId};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use super::background::Background;
-use node::{ImageReader, Node, Refusal};
+use super::background::BackgroundThread;
+use node::{Node, RequestError, SnapshotReader};
 
 /// The archiver's schedule.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -40,7 +40,7 @@ pub struct ArchiveOptions {
 
 /// Archives a node's commits while it leads, until the result is dropped. Requires a Tokio runtime.
 #[must_use]
-pub fn archive(node: &Node, store: Store, options: ArchiveOptions) -> [Background; 3] {
+pub fn archive(node: &Node, store: Store, options: ArchiveOptions) -> [BackgroundThread; 3] {
     let context = Arc::new(Context {
         node: node.clone(),
         store,
@@ -50,12 +50,16 @@ pub fn archive(node: &Node, store: Store, options: ArchiveOptions) -> [Backgroun
     });
     let (for_audit, for_lag) = (Arc::clone(&context), Arc::clone(&context));
     [
-        Background::start("archive", move |pauses| writer::run(&context, pauses))
-            .with_patience(SHUTDOWN_TIMEOUT),
-        Background::start("archive-audit", move |pauses| {
-            audit::run(&for_audit, pauses);
+        BackgroundThread::start("archive", move |stop_signal| {
+            writer::run(&context, stop_signal);
+        })
+        .with_shutdown_timeout(SHUTDOWN_TIMEOUT),
+        BackgroundThread::start("archive-audit", move |stop_signal| {
+            audit::run(&for_audit, stop_signal);
         }),
-        Background::start("archive-lag", move |pauses| lag::run(&for_lag, pauses)),
+        BackgroundThread::start("archive-lag", move |stop_signal| {
+            lag::run(&for_lag, stop_signal);
+        }),
     ]
 }
 
@@ -63,7 +67,7 @@ pub fn archive(node: &Node, store: Store, options: ArchiveOptions) -> [Backgroun
 #[derive(Debug, thiserror::Error)]
 enum ArchiveError {
     #[error(transparent)]
-    Node(#[from] Refusal),
+    Node(#[from] RequestError),
     #[error("the timeline no longer matches this node's log")]
     Detached,
     #[error("the timeline was deleted from the store")]
@@ -100,20 +104,20 @@ struct Progress {
 
 impl Context {
     fn is_active(&self) -> bool {
-        self.node.leads() && self.node.check_restored().is_ok()
+        self.node.is_leader() && self.node.check_restored().is_ok()
     }
 
-    fn barrier(&self) -> Result<(), Refusal> {
+    fn barrier(&self) -> Result<(), RequestError> {
         self.runtime.block_on(self.node.barrier(BARRIER_TIMEOUT))
     }
 
     /// Freezes the database. The state's timestamp may be that of a slightly later commit.
-    fn freeze(&self) -> Result<(ImageReader, State), Refusal> {
-        let image = self.runtime.block_on(self.node.image())?;
-        let (applied, manifest) = (self.node.applied_state()?, image.manifest());
+    fn freeze(&self) -> Result<(SnapshotReader, State), RequestError> {
+        let snapshot = self.runtime.block_on(self.node.snapshot_reader())?;
+        let (applied, manifest) = (self.node.applied_state()?, snapshot.manifest());
         let (index, data, hash) = (manifest.applied.index, manifest.data, manifest.hash);
         Ok((
-            image,
+            snapshot,
             State::at(applied.cluster, index, data, hash, applied.time),
         ))
     }

@@ -1,5 +1,5 @@
-//! `-auto-backup`: a backup of the whole database at intervals, where rqlite's file says. The
-//! leader sends it, if something has changed.
+//! `-auto-backup`: the leader periodically uploads a full backup if the database has changed. The
+//! configuration file has rqlite's format.
 //!
 //! A backup of other data is never destroyed (see `ownership`). Between backups every node probes
 //! the store, so that a failure is reported long before a backup is due.
@@ -9,54 +9,60 @@ mod ownership;
 use std::io::{self, Write};
 use std::time::{Duration, Instant, SystemTime};
 
-use archive::{Place, PlaceAddress, StoredBackup};
+use archive::{BackupAddress, BackupStore, StoredBackup};
 use tokio::runtime::Handle;
 
-use super::background::{Background, Pauses};
-use node::{BackupForm, BackupRequest, Check, Node, NodeCounter, Problem, Refusal, Watchdog};
+use super::background::{BackgroundThread, StopSignal};
+use node::{
+    BackupFormat, BackupRequest, Check, Node, NodeCounter, Problem, RequestError, Watchdog,
+};
 use ownership::{Decision, Label};
 
-/// What rqlite's file says.
+/// The settings of the `-auto-backup` file.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct AutoBackupOptions {
-    /// Where it goes.
-    pub address: PlaceAddress,
-    /// How often.
+    /// The destination.
+    pub address: BackupAddress,
+    /// The time between backups.
     pub interval: Duration,
-    /// Whether it is compressed by gzip.
+    /// Whether to compress backups with gzip.
     pub is_compressed: bool,
-    /// Whether each gets a name of its own, which begins with the time.
-    pub has_stamp: bool,
-    /// Whether it is compacted first.
+    /// Whether to prefix each file name with a timestamp instead of replacing the previous backup.
+    pub is_timestamped: bool,
+    /// Whether to vacuum the copy before the upload.
     pub is_vacuumed: bool,
 }
 
 #[derive(Debug, thiserror::Error)]
 enum AutoBackupError {
     #[error(transparent)]
-    Node(#[from] Refusal),
+    Node(#[from] RequestError),
     #[error(transparent)]
-    Place(#[from] archive::Error),
+    BackupStore(#[from] archive::Error),
 }
 
-/// Backs a node up until this is dropped. To be called on a runtime.
+/// Runs automatic backups until the result is dropped. Requires a Tokio runtime.
 #[must_use]
-pub fn back_up(node: &Node, place: Place, options: AutoBackupOptions) -> Background {
-    let work = Work {
+pub fn back_up(
+    node: &Node,
+    backup_store: BackupStore,
+    options: AutoBackupOptions,
+) -> BackgroundThread {
+    let task = Task {
         node: node.clone(),
-        place,
+        backup_store,
         options,
         runtime: Handle::current(),
         last_hash: None,
         is_writable: false,
         had_conflict: false,
     };
-    Background::start("auto-backup", move |pauses| work.run(pauses))
+    BackgroundThread::start("auto-backup", move |stop_signal| task.run(stop_signal))
 }
 
-struct Work {
+struct Task {
     node: Node,
-    place: Place,
+    backup_store: BackupStore,
     options: AutoBackupOptions,
     runtime: Handle,
     /// The database hash in this leader's last backup.
@@ -67,21 +73,21 @@ struct Work {
     had_conflict: bool,
 }
 
-impl Work {
-    fn run(mut self, pauses: &Pauses) {
+impl Task {
+    fn run(mut self, stop_signal: &StopSignal) {
         let interval = self.options.interval;
         let mut due = Instant::now() + interval;
         // A successful probe does not show that a failed upload would now succeed.
         let mut failed_upload = None;
         loop {
-            let leads = self.node.leads() && self.node.check_restored().is_ok();
-            if !leads {
+            let is_leader = self.node.is_leader() && self.node.check_restored().is_ok();
+            if !is_leader {
                 (self.last_hash, failed_upload) = (None, None);
             }
             let is_due = Instant::now() >= due;
-            let uploads = leads && is_due;
+            let uploads = is_leader && is_due;
             let result = self
-                .round(leads, uploads)
+                .round(is_leader, uploads)
                 .map_err(|error| self.failure(&error));
             self.is_writable &= result.is_ok();
             if uploads {
@@ -96,7 +102,7 @@ impl Work {
             }
             let problem = result.map_or_else(Some, |conflict| failed_upload.clone().or(conflict));
             self.node.report(Check::AutoBackup, problem);
-            if !pauses.wait(
+            if !stop_signal.wait(
                 due.saturating_duration_since(Instant::now())
                     .min(PROBE_INTERVAL),
             ) {
@@ -106,10 +112,14 @@ impl Work {
     }
 
     /// Probes the store, and makes a backup if `uploads`. Returns an ownership conflict.
-    fn round(&mut self, leads: bool, uploads: bool) -> Result<Option<Problem>, AutoBackupError> {
-        let stored = self.probe()?.filter(|_| !self.options.has_stamp);
+    fn round(
+        &mut self,
+        is_leader: bool,
+        uploads: bool,
+    ) -> Result<Option<Problem>, AutoBackupError> {
+        let stored = self.probe()?.filter(|_| !self.options.is_timestamped);
         // After a slow probe, the backup may be the newer one of the next leader.
-        if !leads || !self.node.leads() {
+        if !is_leader || !self.node.is_leader() {
             return Ok(None);
         }
         let (cluster, index, started_empty) = self.node.provenance()?;
@@ -130,7 +140,9 @@ impl Work {
                 let problem = self.conflict(reason, &prefix);
                 (prefix, Some(problem))
             }
-            _ if self.options.has_stamp => (Place::timestamp_prefix(SystemTime::now()), None),
+            _ if self.options.is_timestamped => {
+                (BackupStore::timestamp_prefix(SystemTime::now()), None)
+            }
             _ => (String::new(), None),
         };
         self.had_conflict |= conflict.is_some();
@@ -145,10 +157,10 @@ impl Work {
     fn probe(&mut self) -> Result<Option<StoredBackup>, archive::Error> {
         let _watchdog = self.watchdog();
         if !self.is_writable {
-            self.place.check_writable()?;
+            self.backup_store.check_writable()?;
             self.is_writable = true;
         }
-        self.place.head("")
+        self.backup_store.head("")
     }
 
     fn upload(
@@ -160,15 +172,17 @@ impl Work {
         if self.runtime.block_on(self.node.is_untouched())? {
             return Ok(NodeCounter::UploadsSkipped);
         }
-        let image = self.runtime.block_on(self.node.image())?;
-        let bytes = u64::from(image.page_count()) * u64::from(image.page_size());
-        label.hash = image.database_hash();
-        drop(image);
+        let snapshot = self.runtime.block_on(self.node.snapshot_reader())?;
+        let bytes = u64::from(snapshot.page_count()) * u64::from(snapshot.page_size());
+        label.hash = snapshot.database_hash();
+        drop(snapshot);
         let watchdog = self.watchdog();
-        let stored = self.place.head(prefix)?;
+        let stored = self.backup_store.head(prefix)?;
         let previous = stored.as_ref().and_then(Label::of);
         let is_stored = !takes_over && previous.as_ref().is_some_and(|it| it.hash == label.hash);
-        if self.last_hash.as_ref() == Some(&label.hash) && (is_stored || self.options.has_stamp) {
+        if self.last_hash.as_ref() == Some(&label.hash)
+            && (is_stored || self.options.is_timestamped)
+        {
             return Ok(NodeCounter::UploadsSkipped);
         }
         if is_stored {
@@ -184,10 +198,10 @@ impl Work {
         // Copying and compacting a large database takes long without involving the store.
         drop(watchdog);
         let backup = self.runtime.block_on(self.node.backup(BackupRequest {
-            form: if self.options.is_vacuumed {
-                BackupForm::Vacuumed
+            format: if self.options.is_vacuumed {
+                BackupFormat::Vacuumed
             } else {
-                BackupForm::Delete
+                BackupFormat::Delete
             },
             is_compressed: self.options.is_compressed,
             is_local: false,
@@ -195,10 +209,11 @@ impl Work {
             caller: None,
         }))?;
         let watchdog = &self.watchdog();
-        let text = (!self.options.has_stamp).then(|| label.to_string());
-        self.place.put(prefix, text.as_deref(), bytes, |out| {
-            backup.write_to(&mut WatchedWriter { out, watchdog })
-        })?;
+        let text = (!self.options.is_timestamped).then(|| label.to_string());
+        self.backup_store
+            .put(prefix, text.as_deref(), bytes, |out| {
+                backup.write_to(&mut WatchedWriter { out, watchdog })
+            })?;
         self.last_hash = Some(label.hash);
         Ok(NodeCounter::UploadsDone)
     }
@@ -212,23 +227,23 @@ impl Work {
     ) -> Result<(), archive::Error> {
         let prefix = format!(
             "before-{cluster}-{}",
-            Place::timestamp_prefix(stored.modified)
+            BackupStore::timestamp_prefix(stored.modified)
         );
-        let mut source = self.place.get()?;
-        self.place.put(&prefix, None, stored.bytes, |out| {
+        let mut source = self.backup_store.get()?;
+        self.backup_store.put(&prefix, None, stored.bytes, |out| {
             let copied = io::copy(&mut source, &mut WatchedWriter { out, watchdog })?;
             let changed = || io::Error::other("the backup changed while it was being copied");
             (copied == stored.bytes).then_some(()).ok_or_else(changed)
         })?;
         tracing::warn!(
-            copy = self.place.key(&prefix),
+            copy = self.backup_store.key(&prefix),
             "taking over the -auto-backup path; kept a copy of the existing backup"
         );
         Ok(())
     }
 
     fn conflict(&self, reason: &str, prefix: &str) -> Problem {
-        let (key, fallback) = (self.place.key(""), self.place.key(prefix));
+        let (key, fallback) = (self.backup_store.key(""), self.backup_store.key(prefix));
         Problem::critical(
             format!(
                 "The automatic backup {key} {reason}. It is left intact, and this cluster's \
@@ -243,7 +258,7 @@ impl Work {
         let cause = self.options.address.redact(&error.to_string());
         let remedy = match error {
             AutoBackupError::Node(_) => "Check this node's log and its free disk space.",
-            AutoBackupError::Place(_) => STORE_REMEDY,
+            AutoBackupError::BackupStore(_) => STORE_REMEDY,
         };
         Problem::critical(format!("Automatic backup is failing: {cause}."), remedy)
     }

@@ -5,11 +5,11 @@ use std::io::{self, Read};
 use std::path::Path;
 use std::time::Duration;
 
-use archive::{Catalog, Place, Store, Tag, TagKind, Target};
+use archive::{BackupStore, Catalog, Store, Tag, TagKind, Target};
 use tokio::runtime::Handle;
 
-use super::background::{Background, Pauses};
-use node::{Answer, Check, Content, Node, Problem, Refusal, Watchdog};
+use super::background::{BackgroundThread, StopSignal};
+use node::{Check, Content, Node, Problem, RequestError, StatementResult, Watchdog};
 
 /// Where the database comes from.
 pub enum RestoreSource {
@@ -20,7 +20,7 @@ pub enum RestoreSource {
     /// A local SQLite or SQL file, optionally compressed with gzip.
     File(std::path::PathBuf),
     /// Such a file in an object store.
-    Place(Place),
+    BackupStore(BackupStore),
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -28,7 +28,7 @@ enum AutoRestoreError {
     #[error(transparent)]
     Archive(#[from] archive::Error),
     #[error(transparent)]
-    Node(#[from] Refusal),
+    Node(#[from] RequestError),
     #[error("cannot read the backup: {0}")]
     Read(#[from] io::Error),
     #[error("{0}")]
@@ -43,7 +43,7 @@ enum AutoRestoreError {
 /// # Errors
 ///
 /// The operating system's error.
-pub fn note_pending(dir: &Path) -> io::Result<()> {
+pub fn mark_pending(dir: &Path) -> io::Result<()> {
     File::create(dir.join(PENDING))?;
     File::open(dir)?.sync_all()
 }
@@ -51,7 +51,7 @@ pub fn note_pending(dir: &Path) -> io::Result<()> {
 /// Restores the database once this node leads, unless another leader does so first. Retries until
 /// it succeeds. Requires a Tokio runtime.
 #[must_use]
-pub fn restore(node: &Node, source: RestoreSource) -> Background {
+pub fn restore(node: &Node, source: RestoreSource) -> BackgroundThread {
     let pending = Problem::warning(
         "the node serves no data until the leader has completed -auto-restore",
         "Wait for the restore, or cancel it by restarting the nodes without -auto-restore.",
@@ -62,7 +62,7 @@ pub fn restore(node: &Node, source: RestoreSource) -> Background {
         source,
         runtime: Handle::current(),
     };
-    Background::start("auto-restore", move |pauses| task.run(pauses))
+    BackgroundThread::start("auto-restore", move |stop_signal| task.run(stop_signal))
 }
 
 struct Task {
@@ -72,12 +72,12 @@ struct Task {
 }
 
 impl Task {
-    fn run(self, pauses: &Pauses) {
+    fn run(self, stop_signal: &StopSignal) {
         let mut pause = POLL_INTERVAL;
-        while pauses.wait(pause) {
+        while stop_signal.wait(pause) {
             let result = match self.is_untouched() {
                 Ok(false) => Ok(()),
-                Ok(true) if self.node.leads() => self.attempt(),
+                Ok(true) if self.node.is_leader() => self.attempt(),
                 Ok(true) | Err(_) => continue,
             };
             let Err(error) = result else {
@@ -85,7 +85,7 @@ impl Task {
                     self.node.options().data_dir.join(PENDING),
                 ));
                 self.node.report(Check::AutoRestore, None);
-                self.node.note_restored();
+                self.node.mark_restored();
                 return;
             };
             let problem = Problem::critical(format!("-auto-restore failed: {error}"), REMEDY);
@@ -94,7 +94,7 @@ impl Task {
         }
     }
 
-    fn is_untouched(&self) -> Result<bool, Refusal> {
+    fn is_untouched(&self) -> Result<bool, RequestError> {
         self.runtime.block_on(self.node.is_untouched())
     }
 
@@ -107,7 +107,7 @@ impl Task {
         );
         match &self.source {
             RestoreSource::File(path) => self.load(File::open(path)?, watchdog)?,
-            RestoreSource::Place(place) => self.load(place.get()?, watchdog)?,
+            RestoreSource::BackupStore(backup_store) => self.load(backup_store.get()?, watchdog)?,
             RestoreSource::Archive(store) => {
                 self.load(
                     self.download(&Catalog::load(&store.cached())?, &watchdog)?,
@@ -173,15 +173,15 @@ impl Task {
         // The load itself has a timeout that scales with its size.
         drop((backup, watchdog));
         let upload = self.runtime.block_on(upload.finish())?;
-        if upload.content()? == Content::Nothing {
+        if upload.content()? == Content::Empty {
             return Err(AutoRestoreError::Empty);
         }
         let reply = self
             .runtime
             .block_on(self.node.restore(upload, LOAD_TIMEOUT))?
             .reply;
-        let failed = reply.outcomes.into_iter().find_map(|it| match it.answer {
-            Answer::Failed(error) => Some(error),
+        let failed = reply.outcomes.into_iter().find_map(|it| match it.result {
+            StatementResult::Failed(error) => Some(error),
             _ => None,
         });
         match reply.error.or(failed) {

@@ -1,54 +1,54 @@
-//! Threads that do something from time to time.
+//! Background threads for periodic tasks.
 
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
-/// A thread that is told to end when this is dropped. It is waited for only so long: a store that
-/// does not answer must not keep a process from ending.
+/// A handle that signals its thread to stop when dropped. The wait for the thread is bounded, so
+/// that an unresponsive object store cannot block process exit.
 #[derive(Debug)]
-pub struct Background {
+pub struct BackgroundThread {
     stop: Option<mpsc::Sender<()>>,
-    ended: mpsc::Receiver<()>,
-    patience: Duration,
+    exited: mpsc::Receiver<()>,
+    shutdown_timeout: Duration,
     name: String,
 }
 
-/// How the thread hears of its end.
-pub(super) struct Pauses {
+/// The thread's side of the stop signal.
+pub(super) struct StopSignal {
     stopped: mpsc::Receiver<()>,
-    /// Dropped with the thread.
-    _ended: mpsc::Sender<()>,
+    /// Dropped when the thread exits, which wakes the handle.
+    _exited: mpsc::Sender<()>,
 }
 
-impl Background {
-    pub(super) fn start(name: &str, work: impl FnOnce(&Pauses) + Send + 'static) -> Self {
+impl BackgroundThread {
+    pub(super) fn start(name: &str, work: impl FnOnce(&StopSignal) + Send + 'static) -> Self {
         let (stop, stopped) = mpsc::channel();
-        let (_ended, ended) = mpsc::channel();
-        let pauses = Pauses { stopped, _ended };
+        let (_exited, exited) = mpsc::channel();
+        let stop_signal = StopSignal { stopped, _exited };
         let thread = std::thread::Builder::new().name(name.to_owned());
-        let thread = thread.spawn(move || work(&pauses));
-        drop(thread.expect("a node has started many threads before this one"));
+        let thread = thread.spawn(move || work(&stop_signal));
+        drop(thread.expect("the process can start threads"));
         Self {
             stop: Some(stop),
-            ended,
-            patience: Duration::ZERO,
+            exited,
+            shutdown_timeout: Duration::ZERO,
             name: name.to_owned(),
         }
     }
 
-    /// Gives it so long to finish something when it is to end.
-    pub(super) fn with_patience(mut self, patience: Duration) -> Self {
-        self.patience = patience;
+    /// Sets how long `drop` waits for the thread to exit. By default it does not wait.
+    pub(super) fn with_shutdown_timeout(mut self, shutdown_timeout: Duration) -> Self {
+        self.shutdown_timeout = shutdown_timeout;
         self
     }
 }
 
-impl Drop for Background {
+impl Drop for BackgroundThread {
     fn drop(&mut self) {
         drop(self.stop.take());
         let has_timed_out =
-            self.ended.recv_timeout(self.patience) == Err(RecvTimeoutError::Timeout);
-        if has_timed_out && !self.patience.is_zero() {
+            self.exited.recv_timeout(self.shutdown_timeout) == Err(RecvTimeoutError::Timeout);
+        if has_timed_out && !self.shutdown_timeout.is_zero() {
             tracing::warn!(
                 task = self.name,
                 "stopping before the last uploads have completed"
@@ -57,9 +57,9 @@ impl Drop for Background {
     }
 }
 
-impl Pauses {
-    /// Waits for so long. `false`: it is time to end.
-    pub(super) fn wait(&self, pause: Duration) -> bool {
-        self.stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout)
+impl StopSignal {
+    /// Sleeps for `timeout`. Returns `false` as soon as the thread must stop.
+    pub(super) fn wait(&self, timeout: Duration) -> bool {
+        self.stopped.recv_timeout(timeout) == Err(RecvTimeoutError::Timeout)
     }
 }

@@ -1,20 +1,21 @@
-//! What is done to a database from time to time, how nodes find each other, and what an
-//! operator does to them, on the public interface of a node only.
+//! Operational features that use only a node's public API: archiving, automatic backup and restore,
+//! periodic maintenance, node discovery and `peers.json` recovery.
 
 mod archiver;
 mod auto_backup;
 mod auto_restore;
 mod background;
 mod discovery;
+pub mod env_vars;
+mod maintenance;
 pub mod peers_file;
-mod upkeep;
 
 pub use archiver::{ArchiveOptions, archive};
 pub use auto_backup::{AutoBackupOptions, back_up};
 pub use auto_restore::{
-    PENDING as RESTORE_PENDING, RestoreSource, note_pending as note_restore_pending, restore,
+    PENDING as RESTORE_PENDING, RestoreSource, mark_pending as mark_restore_pending, restore,
 };
-pub use background::Background;
+pub use background::BackgroundThread;
 pub use discovery::{Discovery, DiscoveryError, DiscoveryOptions, Reporter};
+pub use maintenance::{Maintenance, MaintenanceOptions};
 pub use peers_file::PeersFileError;
-pub use upkeep::{Upkeep, UpkeepOptions};

@@ -1,5 +1,5 @@
-//! `raft/peers.json` in the data directory: the nodes that are to go on as a cluster, in the form
-//! of rqlite.
+//! Parses `raft/peers.json` in the data directory, which lists the members of a cluster that is
+//! recovered after a loss of quorum. The format is rqlite's.
 //!
 //! ```json
 //! [
@@ -9,22 +9,42 @@
 //! ```
 
 use std::fs::{self, File};
-use std::io::{ErrorKind, Read as _};
+use std::io::{self, ErrorKind, Read as _};
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
 use node::{Recovery, RecoveryMember};
 
-/// Why the file is not obeyed.
+/// An unreadable or invalid `peers.json`.
 #[derive(Debug, thiserror::Error)]
-#[error("{file}: {problem}. Nothing was changed")]
+#[error("{file}: {kind}. Nothing was changed")]
 pub struct PeersFileError {
     file: PathBuf,
-    problem: String,
+    kind: PeersErrorKind,
 }
 
-/// One node in the file.
+#[derive(Debug, thiserror::Error)]
+enum PeersErrorKind {
+    #[error(transparent)]
+    Read(#[from] io::Error),
+    #[error("the file is larger than {BYTES_MAX} bytes")]
+    TooLarge,
+    #[error("expected a JSON array such as {EXAMPLE}: {0}")]
+    Json(#[from] serde_json::Error),
+    #[error("the file lists no nodes")]
+    NoNodes,
+    #[error("a node has an empty id")]
+    EmptyId,
+    #[error(
+        "the address {address} of node {id:?} should not include a protocol; use the node's Raft \
+         address, as host:port"
+    )]
+    HasProtocol { id: String, address: String },
+    #[error("the address {address:?} of node {id:?} is not of the form host:port")]
+    InvalidAddress { id: String, address: String },
+}
+
 #[derive(Deserialize)]
 struct Peer {
     id: String,
@@ -33,70 +53,59 @@ struct Peer {
     non_voter: bool,
 }
 
-/// What the file in a data directory says; `None` if there is none.
+/// Reads `raft/peers.json` from a data directory. Returns `None` if the file does not exist.
 ///
 /// # Errors
 ///
-/// [`PeersFileError`] says what is wrong with the file.
+/// [`PeersFileError`] if the file is unreadable, exceeds 1 MiB, or is not a valid list of nodes.
 pub fn read(data_dir: &Path) -> Result<Option<Recovery>, PeersFileError> {
     let file = data_dir.join("raft").join("peers.json");
-    let refuse = |problem: String| PeersFileError {
-        file: file.clone(),
-        problem,
-    };
     match fs::metadata(&file) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         _ => {}
     }
-    let mut text = String::new();
-    let opened = File::open(&file).and_then(|opened| {
-        let limited = opened.take(BYTES_MAX + 1).read_to_string(&mut text);
-        limited.map(drop)
-    });
-    opened.map_err(|error| refuse(error.to_string()))?;
-    if text.len() as u64 > BYTES_MAX {
-        return Err(refuse(format!("it has more than {BYTES_MAX} bytes")));
+    match read_members(&file) {
+        Ok(members) => Ok(Some(Recovery { members, file })),
+        Err(kind) => Err(PeersFileError { file, kind }),
     }
-    let members = parse(&text).map_err(refuse)?;
-    Ok(Some(Recovery { members, file }))
 }
 
-fn parse(text: &str) -> Result<Vec<RecoveryMember>, String> {
-    let peers: Vec<Peer> = serde_json::from_str(text).map_err(|error| {
-        format!(
-            "it is not a list like [{{\"id\":\"1\",\"address\":\"host:4002\",\
-             \"non_voter\":false}}]: {error}"
-        )
-    })?;
+fn read_members(file: &Path) -> Result<Vec<RecoveryMember>, PeersErrorKind> {
+    let mut text = String::new();
+    let mut limited = File::open(file)?.take(BYTES_MAX + 1);
+    limited.read_to_string(&mut text)?;
+    if text.len() as u64 > BYTES_MAX {
+        return Err(PeersErrorKind::TooLarge);
+    }
+    parse(&text)
+}
+
+fn parse(text: &str) -> Result<Vec<RecoveryMember>, PeersErrorKind> {
+    let peers: Vec<Peer> = serde_json::from_str(text)?;
     if peers.is_empty() {
-        return Err("it names no node".to_owned());
+        return Err(PeersErrorKind::NoNodes);
     }
     peers.into_iter().map(member).collect()
 }
 
-fn member(peer: Peer) -> Result<RecoveryMember, String> {
+fn member(peer: Peer) -> Result<RecoveryMember, PeersErrorKind> {
     let Peer {
         id,
         address,
         non_voter,
     } = peer;
     if id.is_empty() {
-        return Err("a node in it has no id".to_owned());
+        return Err(PeersErrorKind::EmptyId);
     }
     if address.contains("://") {
-        return Err(format!(
-            "the address {address} of node {id:?} should not include a protocol; write host:port, \
-             the node's Raft address"
-        ));
+        return Err(PeersErrorKind::HasProtocol { id, address });
     }
     let port = address.rsplit_once(':').and_then(|(host, port)| {
         let port = port.parse::<u16>().ok();
         port.filter(|port| *port != 0 && !host.is_empty())
     });
     if port.is_none() {
-        return Err(format!(
-            "the address {address:?} of node {id:?} is not of the form host:port"
-        ));
+        return Err(PeersErrorKind::InvalidAddress { id, address });
     }
     Ok(RecoveryMember {
         name: id,
@@ -105,7 +114,8 @@ fn member(peer: Peer) -> Result<RecoveryMember, String> {
     })
 }
 
-/// A thousand nodes with long names.
+const EXAMPLE: &str = r#"[{"id":"1","address":"host:4002","non_voter":false}]"#;
+/// Enough for a thousand nodes with long names.
 const BYTES_MAX: u64 = 1 << 20;
 
 #[cfg(test)]
@@ -113,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_form_of_rqlite_is_read() {
+    fn rqlite_format_is_parsed() {
         let text = r#"[{"id":"1","address":"[::1]:4002","non_voter":false},
             {"id":"2","address":"b:4002","non_voter":true,"more":1},{"id":"3","address":"c:1"}]"#;
         let read = parse(text).unwrap();
@@ -123,13 +133,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said() {
+    fn invalid_files_are_rejected() {
         for (text, expected) in [
-            ("", "it is not a list like"),
-            ("{}", "it is not a list like"),
-            ("[]", "it names no node"),
+            ("", "expected a JSON array"),
+            ("{}", "expected a JSON array"),
+            ("[]", "lists no nodes"),
             (r#"[{"id":"1"}]"#, "missing field `address`"),
-            (r#"[{"id":"","address":"a:1"}]"#, "has no id"),
+            (r#"[{"id":"","address":"a:1"}]"#, "has an empty id"),
             (
                 r#"[{"id":"1","address":"http://a:1"}]"#,
                 "should not include a protocol",
@@ -144,7 +154,7 @@ mod tests {
                 "not of the form host:port",
             ),
         ] {
-            let error = parse(text).unwrap_err();
+            let error = parse(text).unwrap_err().to_string();
             assert!(error.contains(expected), "{text}: {error}");
         }
     }

@@ -1,22 +1,23 @@
-//! Moves a piece of the WAL into the main file, so that no checkpoint keeps its thread for long.
+//! Incremental checkpoints, which copy a bounded number of WAL frames to the main file per step so
+//! that the writer thread is never blocked for long.
 //!
-//! What SQLite does in `walCheckpoint` when it is PASSIVE, on the same open files and under the
-//! same locks, but for some frames only. SQLite's own sorts all frames of the WAL each time: made
-//! to stop early, a piece would still cost as much as the WAL is long.
+//! A step does what SQLite's `walCheckpoint` does in PASSIVE mode, with the same files and locks,
+//! but for a range of frames. Interrupting SQLite's own checkpoint would not help: it sorts all
+//! frames on every call, so each step would cost time proportional to the length of the WAL.
 //!
-//! That a piece may end in the middle of a transaction harms nobody:
+//! A step can safely end in the middle of a transaction:
 //!
-//! * A reader that begins later sees a commit that is beyond the piece. A page that any frame
-//!   behind the piece has, it finds there; all other pages are complete in the main file.
-//! * A reader from before sees a commit that is not before the end of the piece: its mark, under
-//!   which it holds a lock, says so. It looks into the WAL from where the main file ended when it
-//!   began, so it finds there every page that the piece overwrites. One under mark 0 looks into the
-//!   main file only; its lock keeps pieces away altogether.
-//! * After a crash the durable record counts. It relies on the frames that are moved, which are in
-//!   the WAL, synced, and are moved once more ([`overlay`](super::overlay)). So no frame is moved
-//!   that it does not rely on, and nothing is synced here.
+//! * A reader that starts after the step sees a commit beyond the copied range. It reads a page
+//!   from the WAL if any later frame holds that page. All other pages are current in the main file.
+//! * A reader that started earlier holds the lock on a read mark, and the step never goes past that
+//!   mark. The reader searches the WAL from the backfill position at its start, so it finds every
+//!   page that the step overwrites. A reader on mark 0 uses only the main file, and its lock blocks
+//!   the step entirely.
+//! * After a crash, the durable checkpoint record defines the state. Its
+//!   [`overlay`](super::overlay) covers the copied frames, which are synced in the WAL and are
+//!   copied again. A step therefore copies only frames in the overlay, and needs no sync.
 
-use super::wal_index::{damaged, last_frame_of};
+use super::wal_index::{index_corrupt, last_frame_of};
 use wal::format::{FRAME_HEADER_BYTES, frame_offset};
 use wal::index::{self, IndexHeader, region_of_frame};
 use wal::{PageNumber, PageSize};
@@ -27,11 +28,11 @@ use super::ffi::{self, Lock, ResultCode};
 use super::shim::Shim;
 use super::wal_index::{failed, read_header};
 
-/// Pages that follow each other are written with one call, up to so many bytes.
+/// The maximum size of one write of consecutive pages.
 const RUN_BYTES: usize = 64 * 1024;
 
-/// Moves at most `frames_max` frames, up to frame `upto`. The last frame of the WAL stays for
-/// SQLite's own checkpoint, which also cuts the main file to its size.
+/// Copies at most `frames_max` frames, up to frame `upto`. The last frame of the WAL is left for
+/// SQLite's own checkpoint, which also truncates the main file.
 pub(super) fn run(
     shim: &Shim,
     page_size: PageSize,
@@ -54,17 +55,17 @@ pub(super) fn run(
         match main.lock(index::LOCK_READ_0, 1, Lock::Exclusive) {
             Ok(()) => {
                 region.set_word(index::BACKFILL_ATTEMPTED_OFFSET, last);
-                let ended = move_frames(shim, page_size, &header, (moved + 1, last));
-                if ended.is_ok() {
-                    // From here on readers take these pages from the main file.
+                let result = move_frames(shim, page_size, &header, (moved + 1, last));
+                if result.is_ok() {
+                    // From now on, new readers read these pages from the main file.
                     region.set_word(index::BACKFILL_OFFSET, last);
                 }
                 main.lock(index::LOCK_READ_0, 1, Lock::ReleaseExclusive)
-                    .map_err(failed("let the readers of the main file in again"))?;
-                ended?;
+                    .map_err(failed("release WAL read lock 0"))?;
+                result?;
             }
             Err(ResultCode::BUSY) => is_held_back = true,
-            Err(code) => return Err(failed("lock out the readers of the main file")(code)),
+            Err(code) => return Err(failed("acquire WAL read lock 0")(code)),
         }
     }
     Ok(Backfill {
@@ -73,8 +74,8 @@ pub(super) fn run(
     })
 }
 
-/// The last frame that every reader sees, up to `wanted`. Marks that nobody uses are raised out of
-/// the way, as SQLite does.
+/// Returns the last frame, up to `wanted`, that is visible to every active reader. Like SQLite,
+/// this advances or clears unused read marks.
 fn limit_to_readers(
     main: ffi::File,
     region: ffi::Region,
@@ -84,8 +85,8 @@ fn limit_to_readers(
     let mut last = wanted;
     for (mark, lock) in (1..index::READ_MARKS).zip(index::LOCK_READ_0 + 1..) {
         let offset = index::READ_MARKS_OFFSET + mark * 4;
-        let sees = region.word(offset);
-        if sees >= last {
+        let read_mark = region.word(offset);
+        if read_mark >= last {
             continue;
         }
         match main.lock(lock, 1, Lock::Exclusive) {
@@ -97,16 +98,16 @@ fn limit_to_readers(
                 };
                 region.set_word(offset, unused);
                 main.lock(lock, 1, Lock::ReleaseExclusive)
-                    .map_err(failed("let readers have a mark again"))?;
+                    .map_err(failed("release a WAL read lock"))?;
             }
-            Err(ResultCode::BUSY) => last = sees,
-            Err(code) => return Err(failed("look for readers under a mark")(code)),
+            Err(ResultCode::BUSY) => last = read_mark,
+            Err(code) => return Err(failed("acquire a WAL read lock")(code)),
         }
     }
     Ok(last)
 }
 
-/// Writes the pages of these frames to the main file, in the order in which they lie there.
+/// Writes the pages of an inclusive range of frames to the main file, in page order.
 fn move_frames(
     shim: &Shim,
     page_size: PageSize,
@@ -137,7 +138,7 @@ fn move_frames(
     first.map_or(Ok(()), |first| write(shim, page_size, first, &run))
 }
 
-/// The image in a frame, if it is what was written there.
+/// Reads the page image in a frame and verifies it if its hash is known.
 fn read(
     shim: &Shim,
     wal: ffi::File,
@@ -146,11 +147,11 @@ fn read(
     image: &mut [u8],
 ) -> Result<(), Error> {
     let offset = frame_offset(frame, page_size) + FRAME_HEADER_BYTES as u64;
-    match shim.place(true, offset, image.len()) {
-        Some(place) => shim.read_sound(wal, place, offset, image),
+    match shim.location(true, offset, image.len()) {
+        Some(location) => shim.read_verified(wal, location, offset, image),
         None => wal.read(image, offset),
     }
-    .map_err(failed("read a frame of the WAL"))
+    .map_err(failed("read a WAL frame"))
 }
 
 fn write(shim: &Shim, page_size: PageSize, first: PageNumber, images: &[u8]) -> Result<(), Error> {
@@ -158,9 +159,9 @@ fn write(shim: &Shim, page_size: PageSize, first: PageNumber, images: &[u8]) -> 
         .map_err(failed("write the main file"))
 }
 
-/// The pages that these frames bring to the main file, ascending, with their frames: not those that
-/// the database does not have any more, nor those that a later frame has, wherever that is. Whoever
-/// reads the page before that later frame is moved finds it there.
+/// Returns the pages to copy for a range of frames, in ascending order, each with its frame. Skips
+/// pages beyond the page count, and pages superseded by any later frame in the WAL: readers use
+/// that later frame until it is copied.
 fn pages_of(
     main: ffi::File,
     header: &IndexHeader,
@@ -174,12 +175,12 @@ fn pages_of(
     }
     let mut pages = Vec::new();
     for frame in first..=last {
-        let place = region_of_frame(frame);
-        let here = &regions[(place.region - begin) as usize..];
+        let location = region_of_frame(frame);
+        let here = &regions[(location.region - begin) as usize..];
         let page = here
             .first()
-            .map(|(_, region)| region.word(place.page_offset()));
-        let page = page.and_then(PageNumber::new).ok_or_else(damaged)?;
+            .map(|(_, region)| region.word(location.page_offset()));
+        let page = page.and_then(PageNumber::new).ok_or_else(index_corrupt)?;
         if header.page_count.contains(page)
             && last_frame_of(here, page, header.frame_max)? == Some(frame)
         {

@@ -1,10 +1,11 @@
-//! The frames of the transaction that is being written: kept away from the WAL until it may commit.
+//! Capture: buffers a transaction's WAL frames outside the WAL file until the transaction may
+//! commit.
 //!
-//! SQLite writes its frames here in place of the WAL file, reads them back from here when it
-//! spilled its cache, and overwrites them: with a newer image of the same page, with new checksums,
-//! or after a savepoint was rolled back. What a transaction changed is therefore only known at its
-//! end, when SQLite syncs: the frames up to the first commit frame, and of these the last one of
-//! each page.
+//! SQLite's WAL writes are redirected to this buffer, which moves to a temporary spool file when it
+//! grows large. SQLite reads frames back after a cache spill, and overwrites them to store a newer
+//! page image, to recompute checksums, or after rolling back a savepoint. The changes are therefore
+//! known only when SQLite syncs at commit: they are the last frame of each page, up to the first
+//! commit frame.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -17,19 +18,19 @@ use wal::{DatabaseHash, PageCount, PageNumber, PageSize};
 
 use super::error::Error;
 use super::ffi::{self, ResultCode};
-use super::image::{Image, Source};
 use super::page_hashes::PageHashes;
 use super::published::Published;
-use super::shim::Shim;
+use super::shim::{Shim, SpaceError};
+use super::snapshot::{DatabaseSnapshot, Source};
 
-/// A buffer is given back to the allocator above this size, once its transaction has ended.
+/// The buffer capacity kept between transactions. Any excess is freed.
 const KEPT_BYTES_MAX: usize = 4 * 1024 * 1024;
 const CHUNK_BYTES: usize = 64 * 1024;
 
-/// What the pages of a transaction in flight are, in the order of their numbers.
+/// The pages changed by a transaction that is waiting for its commit decision.
 ///
-/// There is at least one; none lies beyond the page count, none is the lock-byte page, and each has
-/// the image that the transaction left it with.
+/// The pages are in ascending order and have their final images. There is at least one, none
+/// exceeds the page count, and none is the lock-byte page.
 pub struct Captured<'a> {
     pub(super) frames: &'a Frames,
     pub(super) last: &'a LastImages,
@@ -41,49 +42,49 @@ pub struct Captured<'a> {
 }
 
 impl Captured<'_> {
-    /// Freezes the database as it is without the transaction, while that waits for its verdict.
+    /// Takes a snapshot of the database that excludes this pending transaction.
     ///
     /// # Errors
     ///
-    /// `Vfs`.
-    pub fn image(&self) -> Result<Image, Error> {
-        Image::freeze(self.shim.main, self.source, self.hashes_before)
+    /// Returns `Vfs` if the WAL-index cannot be read.
+    pub fn snapshot(&self) -> Result<DatabaseSnapshot, Error> {
+        DatabaseSnapshot::freeze(self.shim.main, self.source, self.hashes_before)
     }
 
-    /// The size of each image.
+    /// Returns the page size.
     #[must_use]
     pub const fn page_size(&self) -> PageSize {
         self.frames.page_size
     }
 
-    /// How many pages the database has after the transaction.
+    /// Returns the database size after the transaction.
     #[must_use]
     pub const fn page_count(&self) -> PageCount {
         self.page_count
     }
 
-    /// The pages as they were before the transaction.
+    /// Returns a reader for the pages as they were before the transaction.
     ///
     /// # Errors
     ///
-    /// `Vfs`.
+    /// Returns `Vfs` if the WAL-index cannot be read.
     pub fn before(&self) -> Result<Published<'_>, Error> {
         Published::now(self.shim, self.page_size(), self.hashes_before.page_count())
     }
 
-    /// The hash of the database before the transaction.
+    /// Returns the database hash before the transaction.
     #[must_use]
     pub const fn hash_before(&self) -> DatabaseHash {
         self.hashes_before.sum()
     }
 
-    /// The hash of the database after the transaction.
+    /// Returns the database hash after the transaction.
     #[must_use]
     pub const fn hash_after(&self) -> DatabaseHash {
         self.hash_after
     }
 
-    /// The numbers of the pages it changed, ascending.
+    /// Returns the numbers of the changed pages in ascending order.
     #[must_use]
     pub fn page_numbers(&self) -> &[PageNumber] {
         &self.last.pages
@@ -93,8 +94,8 @@ impl Captured<'_> {
     ///
     /// # Errors
     ///
-    /// If the spool file cannot be read, if there is no such index, or if `image` does not have the
-    /// page size.
+    /// Fails if the spool file cannot be read, `index` is out of range, or `image` is not one page
+    /// long.
     pub fn read(&self, index: usize, image: &mut [u8]) -> io::Result<()> {
         let frame = self.last.frames.get(index);
         let (Some(frame), true) = (frame, image.len() == self.page_size().len()) else {
@@ -104,28 +105,28 @@ impl Captured<'_> {
     }
 }
 
-/// The pages of a transaction and, for each, the frame with its last image.
+/// The pages of a transaction, each with the frame that holds its final image.
 #[derive(Default)]
 pub(super) struct LastImages {
     pub(super) pages: Vec<PageNumber>,
     pub(super) frames: Vec<u32>,
 }
 
-/// The last frame of a transaction: it says how large the database is afterwards.
+/// The last frame of a transaction, which holds the new database size.
 #[derive(Clone, Copy)]
 pub(super) struct CommitFrame {
     pub(super) frame: u32,
     pub(super) page_count: PageCount,
 }
 
-/// What a frame header says, without its checksum: that is SQLite's business.
+/// The fields of a frame header that capture needs. SQLite maintains the checksum.
 #[derive(Clone, Copy)]
 struct Header {
     page: u32,
     commit: u32,
 }
 
-/// Where to keep frames, and how many bytes of them.
+/// The spool directory and the size limits of the buffer.
 #[derive(Clone, Debug)]
 pub(super) struct Limits {
     pub(super) dir: PathBuf,
@@ -133,31 +134,52 @@ pub(super) struct Limits {
     pub(super) transaction_bytes_max: u64,
 }
 
-/// Bytes that SQLite has written at the end of the WAL, and that are not in the file.
+/// The bytes that SQLite has appended to the WAL but that are not in the WAL file yet.
 pub(super) struct Frames {
     page_size: PageSize,
     limits: Limits,
-    /// Where in the WAL the first byte belongs.
+    /// The WAL offset of the first buffered byte.
     begin: u64,
     end: u64,
     /// The number of the first frame in the buffer.
     pub(super) frame_first: u32,
     headers: Vec<Header>,
     bytes: Vec<u8>,
-    /// In place of `bytes` when these would be too many.
+    /// Replaces `bytes` once the buffer exceeds `spool_bytes_max`.
     spool: Option<File>,
-    /// Why the last `SQLITE_FULL` was returned, for the client: SQLite only says that something is
-    /// full. Outlives the transaction.
-    pub(super) refusal: Option<FullReason>,
+    /// The cause of the last `SQLITE_FULL`, which SQLite's own message omits. Kept after the
+    /// transaction ends so that it can be reported to the client.
+    pub(super) full_reason: Option<FullReason>,
 }
 
-/// Why the VFS failed a transaction with `SQLITE_FULL`, with the message for the client.
-#[derive(Debug)]
+/// Why the VFS failed a transaction with `SQLITE_FULL`. The message is meant for the client.
+///
+/// Every variant except `TooLarge` means that a disk is full, so a retry may succeed.
+#[derive(Debug, thiserror::Error)]
 pub enum FullReason {
-    /// A disk is full. A retry may succeed.
-    NoSpace(String),
     /// The transaction exceeds the size limit.
-    TooLarge(String),
+    #[error(
+        "transaction too large: it changes more than {bytes_max} bytes of pages \
+         (-max-transaction-bytes) and was rolled back; split it into smaller transactions"
+    )]
+    TooLarge {
+        /// The limit, in bytes of WAL frames.
+        bytes_max: u64,
+    },
+    /// A local file cannot grow.
+    #[error(
+        "no space for the {file} on the leader ({cause}): nothing was changed; free disk space \
+         on the leader and retry"
+    )]
+    NoSpace {
+        /// The kind of file: the spool file, the WAL or the WAL-index.
+        file: &'static str,
+        /// The error from the operating system or from SQLite.
+        cause: io::Error,
+    },
+    /// [`Gate::check_space`](super::Gate::check_space) rejected the transaction.
+    #[error("{0}")]
+    Rejected(SpaceError),
 }
 
 impl Frames {
@@ -171,11 +193,11 @@ impl Frames {
             headers: Vec::new(),
             bytes: Vec::new(),
             spool: None,
-            refusal: None,
+            full_reason: None,
         }
     }
 
-    /// Forgets everything: the transaction has ended, or the next one begins.
+    /// Empties the buffer at the start or end of a transaction.
     pub(super) fn clear(&mut self) {
         self.begin = 0;
         self.end = 0;
@@ -186,19 +208,20 @@ impl Frames {
         self.spool = None;
     }
 
-    /// Whether this offset of the WAL is, or will be, in the buffer and not in the file.
+    /// Returns whether this WAL offset is in the buffer rather than in the file.
     pub(super) const fn covers(&self, offset: u64) -> bool {
         self.begin <= offset && offset < self.end
     }
 
-    /// Where the WAL would end with the buffer written to it; 0 if the buffer is empty.
+    /// Returns the WAL offset at which the buffer ends, or 0 if the buffer is empty.
     pub(super) const fn end(&self) -> u64 {
         self.end
     }
 
-    /// Takes a write of SQLite to the WAL.
+    /// Buffers one of SQLite's WAL writes.
     ///
-    /// `SQLITE_FULL`, above the limit for one transaction, makes SQLite roll back.
+    /// Returns `SQLITE_FULL` if the transaction exceeds its size limit or the spool file cannot
+    /// grow, which makes SQLite roll back.
     pub(super) fn write(&mut self, bytes: &[u8], offset: u64) -> Result<(), ResultCode> {
         if self.end == 0 {
             self.begin = offset;
@@ -207,24 +230,21 @@ impl Frames {
         }
         let end = offset + bytes.len() as u64;
         if offset < self.begin || offset > self.end {
-            tracing::error!(offset, self.begin, self.end, "a WAL write out of sequence");
+            tracing::error!(offset, self.begin, self.end, "out-of-sequence WAL write");
             return Err(ResultCode::IOERR_WRITE);
         }
         if end - self.begin > self.limits.transaction_bytes_max {
-            self.refusal = Some(FullReason::TooLarge(format!(
-                "transaction too large: it changes more than {} bytes of pages \
-                 (-max-transaction-bytes) and was rolled back; divide it into smaller ones",
-                self.limits.transaction_bytes_max
-            )));
+            let bytes_max = self.limits.transaction_bytes_max;
+            self.full_reason = Some(FullReason::TooLarge { bytes_max });
             return Err(ResultCode::FULL);
         }
-        self.note(bytes, offset)?;
+        self.track_write(bytes, offset)?;
         self.store(bytes, offset - self.begin).map_err(|error| {
             if matches!(
                 error.kind(),
                 io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
             ) {
-                return self.no_space("spool file", &error.to_string());
+                return self.no_space("spool file", error);
             }
             tracing::error!(%error, "cannot write the spool file");
             ResultCode::IOERR_WRITE
@@ -234,17 +254,15 @@ impl Frames {
     }
 
     /// Rejects the transaction before it is proposed, and records the reason for the client.
-    pub(super) fn no_space(&mut self, what: &str, why: &str) -> ResultCode {
-        tracing::warn!(why, "no space for the {what}");
-        self.refusal = Some(FullReason::NoSpace(format!(
-            "no space for the {what} on the leader ({why}): nothing was changed; free some there"
-        )));
+    pub(super) fn no_space(&mut self, file: &'static str, cause: io::Error) -> ResultCode {
+        tracing::warn!(error = %cause, "no space for the {file}");
+        self.full_reason = Some(FullReason::NoSpace { file, cause });
         ResultCode::FULL
     }
 
-    /// Looks at what is being written; anything that is no header and no page of a WAL is refused,
-    /// because it would be released unread.
-    fn note(&mut self, bytes: &[u8], offset: u64) -> Result<(), ResultCode> {
+    /// Records frame headers as they are written. Rejects any write that is not exactly one header
+    /// or one page, because its bytes would reach the WAL without being inspected.
+    fn track_write(&mut self, bytes: &[u8], offset: u64) -> Result<(), ResultCode> {
         if offset == 0 && bytes.len() == WAL_HEADER_BYTES {
             return Ok(());
         }
@@ -254,7 +272,7 @@ impl Frames {
             return Ok(());
         }
         if within != 0 || bytes.len() != FRAME_HEADER_BYTES {
-            tracing::error!(offset, bytes = bytes.len(), "a WAL write of unknown shape");
+            tracing::error!(offset, bytes = bytes.len(), "unexpected WAL write");
             return Err(ResultCode::IOERR_WRITE);
         }
         let header = Header {
@@ -270,7 +288,7 @@ impl Frames {
         Ok(())
     }
 
-    /// The frame in which an offset of the WAL lies, from 1.
+    /// Returns the number of the frame that contains a WAL offset, counted from 1.
     fn frame_at(&self, offset: u64) -> u32 {
         let frame = offset.saturating_sub(WAL_HEADER_BYTES as u64) / frame_bytes(self.page_size);
         u32::try_from(frame + 1).unwrap_or(u32::MAX)
@@ -297,7 +315,7 @@ impl Frames {
         Ok(())
     }
 
-    /// Reads bytes back. The offset is within the buffer.
+    /// Reads buffered bytes at a WAL offset.
     pub(super) fn read(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
         if offset < self.begin || offset + bytes.len() as u64 > self.end {
             return Err(io::ErrorKind::UnexpectedEof.into());
@@ -311,14 +329,14 @@ impl Frames {
         Ok(())
     }
 
-    /// Reads the page of a frame in the buffer.
+    /// Reads the page image of a buffered frame.
     pub(super) fn read_page(&self, frame: u32, image: &mut [u8]) -> io::Result<()> {
         let offset = frame_offset(frame, self.page_size) + FRAME_HEADER_BYTES as u64;
         self.read(image, offset)
     }
 
-    /// The frame that ends the transaction, if it is written. What follows it is the stale rest of
-    /// a savepoint that was rolled back.
+    /// Returns the commit frame, if it has been written. Any later frames are stale leftovers from
+    /// a rolled-back savepoint.
     pub(super) fn commit_frame(&self) -> Option<CommitFrame> {
         let index = self.headers.iter().position(|header| header.commit != 0)?;
         Some(CommitFrame {
@@ -327,10 +345,10 @@ impl Frames {
         })
     }
 
-    /// The pages of the transaction, ascending, each with its last frame.
+    /// Returns the transaction's pages in ascending order, each with its last frame.
     ///
-    /// Earlier frames of a page are images that the transaction itself replaced; frames beyond the
-    /// page count belong to pages that it added, spilled and cut off again.
+    /// Earlier frames of a page were superseded within the transaction. Pages beyond the page count
+    /// were added, spilled and then truncated away.
     pub(super) fn last_images(&self, commit: CommitFrame) -> LastImages {
         let count = if mutants::is(Bug::RolledBackCaptured) {
             self.headers.len()
@@ -356,7 +374,7 @@ impl Frames {
         last
     }
 
-    /// Writes everything up to the end of a frame into the WAL file.
+    /// Writes the buffer to the WAL file, up to and including `frame`.
     pub(super) fn write_to(&self, wal: ffi::File, frame: u32) -> Result<(), ResultCode> {
         let end = frame_offset(frame, self.page_size) + frame_bytes(self.page_size);
         if self.spool.is_none() {
@@ -376,7 +394,7 @@ impl Frames {
     }
 }
 
-/// A file without a name, so that a crash leaves nothing behind.
+/// Creates a file and unlinks it immediately, so that its space is freed after a crash.
 fn unlinked_file(dir: &Path) -> io::Result<File> {
     let path = dir.join("capture.spool");
     let file = OpenOptions::new()

@@ -1,8 +1,8 @@
-//! Checkpoints: WAL content moves into the main file.
+//! WAL checkpoints, which copy WAL frames to the main file.
 //!
-//! Only the owner runs them, between transactions; with all other checkpointers locked out, what
-//! the main file contains is known. A checkpoint on another thread would hardly ever see the WAL at
-//! rest and could not restart it, so the WAL would grow for ever.
+//! Only the writer thread runs checkpoints, between transactions. All other checkpointers are
+//! locked out, so the content of the main file is always known. A checkpoint on another thread
+//! would rarely find the WAL idle and could not restart it, so the WAL would grow without bound.
 
 use std::time::Duration;
 
@@ -14,50 +14,49 @@ use super::error::Error;
 use super::ffi::{self, ResultCode};
 use super::wal_index::{failed, read_header};
 
-/// How hard a checkpoint tries.
+/// The checkpoint mode, as in `sqlite3_wal_checkpoint_v2`.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Checkpoint {
-    /// Moves what no reader is in the way of, and waits for nobody.
+    /// Copies as many frames as possible without waiting for readers.
     Passive,
-    /// Waits for the readers that are in the way.
+    /// Waits for blocking readers so that all frames can be copied.
     Full {
-        /// For how long at most, for each of them.
+        /// The busy timeout for blocking readers.
         wait: Duration,
     },
-    /// Waits for the readers that are in the way, so that the next transaction can start the WAL
-    /// afresh.
+    /// Like `Full`, and also waits until the next transaction can restart the WAL.
     Restart {
-        /// For how long at most, for each of them.
+        /// The busy timeout for blocking readers.
         wait: Duration,
     },
-    /// The same, and cuts the WAL file down to nothing.
+    /// Like `Restart`, and also truncates the WAL file to zero bytes.
     Truncate {
-        /// For how long at most, for each of them.
+        /// The busy timeout for blocking readers.
         wait: Duration,
     },
 }
 
-/// How far a checkpoint got.
+/// The progress of checkpointing the WAL.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Backfill {
-    /// Whether the main file has everything.
+    /// Whether every frame has been copied to the main file.
     pub complete: bool,
-    /// How many frames the WAL holds.
+    /// The number of frames in the WAL.
     pub wal_frames: u32,
-    /// How many of them the main file has.
+    /// The number of frames copied to the main file.
     pub backfilled: u32,
-    /// Whether a reader was in the way of anything that was to be done.
+    /// Whether a reader or a snapshot blocked some of the requested work.
     pub is_held_back: bool,
 }
 
 impl Backfill {
-    /// How many frames the main file does not have yet.
+    /// Returns the number of frames that remain to be copied.
     #[must_use]
     pub const fn left(&self) -> u32 {
         self.wal_frames.saturating_sub(self.backfilled)
     }
 
-    /// How far the checkpoints before have got.
+    /// Reads the current progress from the WAL-index.
     pub(super) fn now(main: ffi::File) -> Result<Self, Error> {
         let wal_frames = read_header(main)?.frame_max;
         let region = main.region(0).map_err(failed("map the WAL-index"))?;
@@ -72,7 +71,7 @@ impl Backfill {
 }
 
 impl Checkpoint {
-    /// The same, but leaves the WAL where it is.
+    /// Returns the strongest mode up to this one that does not restart the WAL.
     pub(super) const fn without_restart(self) -> Self {
         match self {
             Self::Restart { wait } | Self::Truncate { wait } => Self::Full { wait },
@@ -81,7 +80,7 @@ impl Checkpoint {
     }
 }
 
-/// Runs a checkpoint. That readers were in the way is no error.
+/// Runs a checkpoint. Being blocked by readers is not an error.
 pub(super) fn run(
     connection: &Connection,
     main: ffi::File,
@@ -97,7 +96,7 @@ pub(super) fn run(
     let result = ffi::checkpoint(connection, mode);
     connection.busy_timeout(Duration::ZERO)?;
     match result {
-        // An interrupt that came too late for its statement hits the checkpoint.
+        // An interrupt meant for a statement that has already finished can hit the checkpoint.
         Ok(()) | Err(ResultCode::INTERRUPT) => Backfill::now(main),
         Err(ResultCode::BUSY) => Ok(Backfill {
             is_held_back: true,

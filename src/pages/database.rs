@@ -1,4 +1,4 @@
-//! The database of this node, open for writing: by SQL on one connection, and by injected changes.
+//! The node's open database, written by SQL on a single connection and by injected changes.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::OpenOptionsExt;
@@ -13,34 +13,35 @@ use wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize, Position};
 use super::backfill;
 use super::capture::{Frames, Limits};
 use super::checkpoint::{self, Backfill, Checkpoint};
+use super::checkpoint_record::CheckpointRecord;
+use super::corruption::CorruptPage;
 use super::draft::{Flusher, RecordDraft};
 use super::error::Error;
-use super::facts;
-use super::heap::Exempt;
-use super::image::{Alive, Image, Source};
+use super::heap::HeapLimitExemption;
+use super::info;
 use super::inject::{self, Change};
 use super::overlay::Overlay;
-use super::page_check::{Attached, Damage, PageCheck};
+use super::page_check::{Attached, PageCheck};
 use super::page_hashes::PageHashes;
 use super::published::Published;
-use super::record::Record;
-use super::shim::{Gate, Owner};
+use super::shim::{Gate, WriterState};
+use super::snapshot::{DatabaseSnapshot, SnapshotCounter, Source};
 use super::start_lock::StartLock;
 use super::vfs;
 use super::wal_index::{failed, read_header};
 
-/// The oldest SQLite that will do: older ones have the WAL-reset defect (fixed in 3.51.3), and the
-/// order of calls that the shim relies on was read in this one.
+/// The minimum SQLite version. The order of VFS calls that the shim relies on was verified in this
+/// version's source, and versions before 3.51.3 also have the WAL-reset bug.
 const VERSION_MIN: i32 = 3_054_000;
 
-/// How long opening waits for another process that looks at the file in the same instant.
-const OPEN_WAIT: Duration = Duration::from_secs(5);
+/// The busy timeout while opening, in case another process accesses the file at the same moment.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Checks the version of the SQLite that was linked.
+/// Checks the version of the linked SQLite library.
 ///
 /// # Errors
 ///
-/// [`Error::Version`].
+/// Returns [`Error::Version`] if the library is too old.
 pub fn assert_version() -> Result<(), Error> {
     if rusqlite::version_number() < VERSION_MIN {
         return Err(Error::Version {
@@ -53,9 +54,9 @@ pub fn assert_version() -> Result<(), Error> {
 /// Limits of an open database.
 #[derive(Clone, Copy, Debug)]
 pub struct DatabaseOptions {
-    /// A transaction with more bytes of frames than this goes to a spool file instead of memory.
+    /// A transaction whose frames exceed this size is buffered in a spool file instead of memory.
     pub spool_bytes_max: usize,
-    /// A transaction with more bytes of frames than this fails with `SQLITE_FULL`.
+    /// A transaction whose frames exceed this size fails with `SQLITE_FULL`.
     pub transaction_bytes_max: u64,
 }
 
@@ -68,10 +69,10 @@ impl Default for DatabaseOptions {
     }
 }
 
-/// The database, and the only right to write to it. Used by one thread at a time.
+/// The open database, with exclusive write access. Used by one thread at a time.
 pub struct Database {
-    // Dropped in this order: nothing uses the shim's files after the connection closed them, and
-    // the descriptor in the lock outlives the locks of the connection.
+    // Field order is drop order. The shim's files are not used after the connection closes them,
+    // and the descriptor in `lock` must outlive the connection's file locks.
     connection: Connection,
     shim: vfs::Handle,
     attached: Attached,
@@ -80,18 +81,19 @@ pub struct Database {
 }
 
 impl Database {
-    /// Pragmas of the connection that writes, by name.
+    /// Returns the names and values of the write connection's reported pragmas.
     #[must_use]
     pub fn pragmas(&self) -> Vec<(String, String)> {
-        facts::pragmas(&self.connection)
+        info::pragmas(&self.connection)
     }
 
-    /// Opens the database that [`Redo`](super::Redo), [`Installation`](super::Installation) or
-    /// [`create`](super::create) has put in order, and lets other processes read it.
+    /// Opens a database prepared by [`Redo`](super::Redo), [`Installation`](super::Installation) or
+    /// [`create`](super::create), and allows other processes to read it.
     ///
     /// # Errors
     ///
-    /// `Corrupt` if the file is not the database that the hashes are of; `Sqlite`, `Io`, `Vfs`.
+    /// Returns `Corrupt` if the file is not in WAL mode or its page size or count differs from
+    /// `hashes`, `Version` if SQLite is too old, and `Sqlite`, `Io` or `Vfs` if access fails.
     pub fn open(
         options: DatabaseOptions,
         lock: StartLock,
@@ -99,16 +101,16 @@ impl Database {
         gate: Box<dyn Gate>,
     ) -> Result<Self, Error> {
         let page_check = PageCheck::new(lock.path().to_owned(), &hashes, Box::new(|| ()));
-        Self::open_watched(options, lock, hashes, gate, &Arc::new(page_check))
+        Self::open_with_page_check(options, lock, hashes, gate, &Arc::new(page_check))
     }
 
-    /// The same; the page check of these hashes tells of pages that are damaged, also if opening
-    /// fails because of one.
+    /// Like [`open`](Self::open), with a caller-supplied [`PageCheck`] built from `hashes`. The
+    /// caller can use it to find corrupt pages even if they make this call fail.
     ///
     /// # Errors
     ///
-    /// As [`open`](Self::open).
-    pub fn open_watched(
+    /// As for [`open`](Self::open).
+    pub fn open_with_page_check(
         options: DatabaseOptions,
         lock: StartLock,
         hashes: PageHashes,
@@ -121,22 +123,22 @@ impl Database {
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let connection = Connection::open_with_flags_and_vfs(lock.path(), flags, vfs::NAME)?;
         let shim = vfs::shim_of(&connection)?;
-        shim.trust_only(page_check);
+        shim.enable_verification(page_check);
         let limits = Limits {
             dir: lock.dir().to_owned(),
             spool_bytes_max: options.spool_bytes_max,
             transaction_bytes_max: options.transaction_bytes_max,
         };
         let frames = Frames::new(page_size, limits);
-        // SQLite opens the file at its first read. With the WAL's locks taken before the start lock
-        // is given back, there is no moment in which another process could write.
-        shim.own(Owner::new(frames, hashes, gate))
+        // SQLite opens the WAL on its first read. Taking the WAL locks before releasing the start
+        // lock leaves no window in which another process could write.
+        shim.become_writer(WriterState::new(frames, hashes, gate))
             .map_err(failed("lock the WAL-index"))?;
         lock.release()?;
-        connection.busy_timeout(OPEN_WAIT)?;
+        connection.busy_timeout(OPEN_TIMEOUT)?;
         configure(&connection, &lock)?;
         check_pages(&connection, &lock, page_size, page_count)?;
-        // From here on nobody can be in the way; what is locked stays locked.
+        // This connection keeps its locks from here on, so no other process can block it.
         connection.busy_timeout(Duration::ZERO)?;
         let wal = Arc::new(open_wal(&lock.wal_path())?);
         lock.sync_names()?;
@@ -146,9 +148,9 @@ impl Database {
             wal,
             page_check: Arc::clone(page_check),
             page_size,
-            alive: Alive::default(),
+            snapshots: SnapshotCounter::default(),
         };
-        shim.with_owner(|owner| owner.source = Some(source));
+        shim.with_writer(|writer| writer.source = Some(source));
         Ok(Self {
             connection,
             shim,
@@ -158,79 +160,79 @@ impl Database {
         })
     }
 
-    /// The writing connection. Each of its commits goes through the gate.
+    /// Returns the write connection. Each of its commits goes through the [`Gate`].
     #[must_use]
     pub const fn connection(&self) -> &Connection {
         &self.connection
     }
 
-    /// The same, for SQLite's backup interface, which wants it for itself.
+    /// Returns the write connection mutably, as SQLite's backup API requires.
     #[must_use]
     pub const fn connection_mut(&mut self) -> &mut Connection {
         &mut self.connection
     }
 
-    /// Makes a change that was executed elsewhere. All readers see it at once.
+    /// Applies a change that was executed elsewhere. The change becomes visible atomically.
     ///
-    /// Nothing is published before the hash afterwards is known to be right. Memory grows by a few
-    /// bytes per page.
+    /// Nothing is published until `hash_after` is verified. Memory use is a few bytes per page.
     ///
     /// # Errors
     ///
-    /// `HashMismatch`, `Change` and `Delta` leave the database as it was, and usable; after `Io`
-    /// and `Vfs` it must be closed and redone. `InTransaction` if the writing connection is at
-    /// work.
+    /// Returns `HashMismatch`, `InvalidChange` or `Delta` for a bad change, and `InTransaction` if
+    /// the write connection is busy. These leave the database unchanged and usable. After `Io` or
+    /// `Vfs`, the database must be closed and recovered with [`Redo`](super::Redo).
     pub fn inject(&mut self, change: Change<'_, '_>) -> Result<(), Error> {
-        let _exempt = Exempt::new();
-        self.expect_rest()?;
+        let _exempt = HeapLimitExemption::new();
+        self.ensure_no_transaction()?;
         inject::inject(&self.shim, change)
     }
 
-    /// The pages as they are published now.
+    /// Returns a reader for the pages of the last published commit.
     ///
     /// # Errors
     ///
-    /// `Vfs`.
+    /// Returns `Vfs` if the WAL-index cannot be read.
     pub fn published(&self) -> Result<Published<'_>, Error> {
         Published::now(&self.shim, self.page_size, self.page_count())
     }
 
-    /// The hash of the whole database.
+    /// Returns the database hash.
     #[must_use]
     pub fn hash(&self) -> DatabaseHash {
-        self.shim.with_owner(|owner| owner.hashes.sum())
+        self.shim.with_writer(|writer| writer.hashes.sum())
     }
 
-    /// How many pages the database has.
+    /// Returns the database size in pages.
     #[must_use]
     pub fn page_count(&self) -> PageCount {
-        self.shim.with_owner(|owner| owner.hashes.page_count())
+        self.shim.with_writer(|writer| writer.hashes.page_count())
     }
 
-    /// The size of each page.
+    /// Returns the page size.
     #[must_use]
     pub const fn page_size(&self) -> PageSize {
         self.page_size
     }
 
-    /// A copy of the hashes of all pages: 16 bytes for each.
+    /// Returns a copy of the page hashes, which take 16 bytes per page.
     #[must_use]
     pub fn page_hashes(&self) -> PageHashes {
-        self.shim.with_owner(|owner| owner.hashes.clone())
+        self.shim.with_writer(|writer| writer.hashes.clone())
     }
 
-    /// Reads all pages, and corrects the hashes kept in memory where they are not those of the
-    /// pages. Whether the database hash is the expected one then; if not, nothing is corrected.
+    /// Recomputes every page hash from disk and returns whether the sum equals `expected`. If it
+    /// does, any wrong in-memory hashes are corrected. Otherwise nothing is changed.
     ///
     /// # Errors
     ///
-    /// `Io`, `Vfs`, `InTransaction`.
+    /// Returns `Io` or `Vfs` if a page cannot be read, and `InTransaction` if the write connection
+    /// is busy.
     pub fn rehash(&mut self, expected: DatabaseHash) -> Result<bool, Error> {
-        let image = self.image()?;
+        let image = self.snapshot()?;
         let mut bytes = vec![0; self.page_size.len()];
         let (mut wrong, mut sum) = (Vec::new(), DatabaseHash::default());
         for number in 1..=image.page_count().0 {
-            let page = PageNumber::new(number).expect("from 1 on");
+            let page = PageNumber::new(number).expect("the range starts at 1");
             if page == self.page_size.lock_byte_page() {
                 continue;
             }
@@ -239,7 +241,7 @@ impl Database {
                 .map_err(|error| Error::io("read", self.lock.path(), error))?;
             let hash = PageHash::of(page, &bytes);
             sum = sum.with(hash);
-            if self.shim.with_owner(|owner| owner.hashes.get(page)) != Some(hash) {
+            if self.shim.with_writer(|writer| writer.hashes.get(page)) != Some(hash) {
                 wrong.push((page, hash));
             }
         }
@@ -247,46 +249,52 @@ impl Database {
             return Ok(false);
         }
         for (page, hash) in wrong {
-            tracing::error!(page = page.number(), "its hash in memory was wrong");
+            tracing::error!(
+                page = page.number(),
+                "corrected a wrong in-memory page hash"
+            );
             self.shim
-                .with_owner(|owner| owner.hashes.replace(page, hash));
+                .with_writer(|writer| writer.hashes.replace(page, hash));
         }
-        self.shim.with_owner(|owner| owner.hashes.recompute_sum());
+        self.shim
+            .with_writer(|writer| writer.hashes.recompute_sum());
         Ok(true)
     }
 
-    /// Knows what every page must be.
+    /// Returns the verifier that holds the expected hash of every page.
     #[must_use]
     pub const fn page_check(&self) -> &Arc<PageCheck> {
         self.attached.page_check()
     }
 
-    /// The damage that the writing connection met first since this was asked last. Until it is
-    /// asked, nothing is committed.
+    /// Takes the first corrupt page that the write connection has read since the previous call.
+    /// Every commit fails while such a page is waiting to be taken.
     #[must_use]
-    pub fn take_damage(&self) -> Option<Damage> {
-        self.shim.take_damage()
+    pub fn take_corruption(&self) -> Option<CorruptPage> {
+        self.shim.take_corruption()
     }
 
-    /// Whether damaged pages may be read, for a transaction that replaces all of them.
-    pub fn be_lenient(&self, is_lenient: bool) {
-        self.shim.be_lenient(is_lenient);
+    /// Disables or re-enables page verification, for a transaction that replaces every page.
+    pub fn set_ignore_corruption(&self, ignore_corruption: bool) {
+        self.shim.set_ignore_corruption(ignore_corruption);
     }
 
-    /// Moves WAL content into the main file, all of which a durable record must count on. The WAL
-    /// starts afresh only when one counts on it no more. Does nothing while an [`Image`] lives.
+    /// Copies the WAL to the main file. The durable checkpoint record must cover every frame, and
+    /// the WAL is restarted only once the record no longer depends on it. Does nothing while a
+    /// [`DatabaseSnapshot`] exists.
     ///
     /// # Errors
     ///
-    /// `NotRecorded`; `Sqlite`, `Vfs`; `InTransaction`.
+    /// Returns `NotRecorded` if the record does not cover every frame, `InTransaction` if the write
+    /// connection is busy, and `Sqlite` or `Vfs` if the checkpoint fails.
     pub fn checkpoint(&mut self, kind: Checkpoint) -> Result<Backfill, Error> {
-        let _exempt = Exempt::new();
-        self.expect_rest()?;
+        let _exempt = HeapLimitExemption::new();
+        self.ensure_no_transaction()?;
         if self.is_frozen() {
             return self.held_back();
         }
         let now = self.backfilled()?;
-        if !now.complete && self.reach()? < now.wal_frames {
+        if !now.complete && self.recorded_frames()? < now.wal_frames {
             return Err(Error::NotRecorded);
         }
         let kind = if self.shim.needs_wal() {
@@ -297,31 +305,33 @@ impl Database {
         checkpoint::run(&self.connection, self.shim.main, kind)
     }
 
-    /// Up to which frame of the WAL the durable record counts on it; 0: on none.
+    /// Returns the number of WAL frames that the durable checkpoint record's overlay covers.
     ///
     /// # Errors
     ///
-    /// `Vfs`.
-    pub fn reach(&self) -> Result<u32, Error> {
+    /// Returns `Vfs` if the WAL-index cannot be read.
+    pub fn recorded_frames(&self) -> Result<u32, Error> {
         let header = read_header(self.shim.main)?;
-        let reach = |owner: &mut Owner| owner.standing.reach(&header);
-        Ok(self.shim.with_owner(reach).min(header.frame_max))
+        let frames = |writer: &mut WriterState| writer.durable_overlay.recorded_frames(&header);
+        Ok(self.shim.with_writer(frames).min(header.frame_max))
     }
 
-    /// Moves at most so many frames of the WAL into the main file, none beyond `upto` or beyond the
-    /// [`reach`](Self::reach) of the record, and never the last one: that is left to
-    /// [`checkpoint`](Self::checkpoint). Waits for nobody. Does nothing while an [`Image`] lives.
+    /// Copies at most `frames_max` WAL frames to the main file, without waiting for readers.
+    ///
+    /// Stops at frame `upto` or at [`recorded_frames`](Self::recorded_frames), and always leaves
+    /// the last frame for [`checkpoint`](Self::checkpoint). Does nothing while a
+    /// [`DatabaseSnapshot`] exists.
     ///
     /// # Errors
     ///
-    /// As [`checkpoint`](Self::checkpoint).
+    /// Returns `InTransaction` if the write connection is busy, and `Vfs` if copying fails.
     pub fn backfill(&mut self, upto: u32, frames_max: u32) -> Result<Backfill, Error> {
-        let _exempt = Exempt::new();
-        self.expect_rest()?;
+        let _exempt = HeapLimitExemption::new();
+        self.ensure_no_transaction()?;
         if self.is_frozen() {
             return self.held_back();
         }
-        let upto = upto.min(self.reach()?);
+        let upto = upto.min(self.recorded_frames()?);
         backfill::run(&self.shim, self.page_size, upto, frames_max)
     }
 
@@ -333,12 +343,13 @@ impl Database {
         })
     }
 
-    /// Records durably that the main file contains everything up to `applied`, and that `data` is
-    /// the last data entry. After a complete checkpoint, before any other change.
+    /// Durably records that the main file contains every entry up to `applied`, and that `data` is
+    /// the last data entry. Call this after a complete checkpoint and before any other change.
     ///
     /// # Errors
     ///
-    /// `NotCheckpointed`, `Io`.
+    /// Returns `NotCheckpointed` if frames remain to be copied, and `Io` or `Vfs` if file access
+    /// fails.
     pub fn save_record(
         &mut self,
         applied: Position,
@@ -348,12 +359,13 @@ impl Database {
         self.draft_record(applied, data, membership)?.save()
     }
 
-    /// The same in two steps: the draft is made here, and saved on any thread. Changes and further
-    /// checkpoints need not wait for that.
+    /// Like [`save_record`](Self::save_record), but returns a draft that any thread can save.
+    /// Further changes and checkpoints need not wait for the save.
     ///
     /// # Errors
     ///
-    /// `NotCheckpointed`.
+    /// Returns `NotCheckpointed` if frames remain to be copied, and `Vfs` if the WAL-index cannot
+    /// be read.
     pub fn draft_record(
         &mut self,
         applied: Position,
@@ -366,11 +378,12 @@ impl Database {
         Ok(self.draft(applied, data, membership, None))
     }
 
-    /// A record that counts on all of the WAL as it is now: once it is saved, this may be moved.
+    /// Drafts a checkpoint record whose overlay covers the entire current WAL. Once the draft is
+    /// saved, those frames may be copied to the main file.
     ///
     /// # Errors
     ///
-    /// `Vfs`.
+    /// Returns `Vfs` if the WAL-index cannot be read.
     pub fn draft_overlay(
         &mut self,
         applied: Position,
@@ -392,9 +405,9 @@ impl Database {
         membership: &[u8],
         overlay: Option<(Arc<File>, Overlay)>,
     ) -> RecordDraft {
-        let (hashes, standing) = self.shim.with_owner(|owner| {
-            let standing = Arc::clone(&owner.standing);
-            (owner.hashes.draft(), standing)
+        let (hashes, durable_overlay) = self.shim.with_writer(|writer| {
+            let durable_overlay = Arc::clone(&writer.durable_overlay);
+            (writer.hashes.draft(), durable_overlay)
         });
         RecordDraft {
             lock: self.lock.share(),
@@ -403,36 +416,36 @@ impl Database {
             data,
             membership: membership.to_vec(),
             overlay,
-            standing,
+            durable_overlay,
         }
     }
 
-    /// Something that makes durable what was moved into the main file, on any thread.
+    /// Returns a handle that can sync the main file from any thread.
     #[must_use]
     pub fn flusher(&self) -> Flusher {
         Flusher(self.lock.share())
     }
 
-    /// Whether an [`Image`] lives.
+    /// Returns whether a [`DatabaseSnapshot`] exists, which suspends checkpoints.
     #[must_use]
     pub fn is_frozen(&self) -> bool {
-        self.with_source(|source| source.alive.any())
+        self.with_source(|source| source.snapshots.any())
     }
 
-    /// How far the checkpoints before have got.
+    /// Returns the current checkpoint progress.
     ///
     /// # Errors
     ///
-    /// `Vfs`.
+    /// Returns `Vfs` if the WAL-index cannot be read.
     pub fn backfilled(&self) -> Result<Backfill, Error> {
         Backfill::now(self.shim.main)
     }
 
-    /// How many bytes of the WAL are in use.
+    /// Returns the number of WAL bytes in use.
     ///
     /// # Errors
     ///
-    /// `Vfs`.
+    /// Returns `Vfs` if the WAL-index cannot be read.
     pub fn wal_bytes(&self) -> Result<u64, Error> {
         Ok(match Backfill::now(self.shim.main)?.wal_frames {
             0 => 0,
@@ -440,41 +453,44 @@ impl Database {
         })
     }
 
-    /// How many bytes the file of the WAL has, in use or not.
+    /// Returns the size of the WAL file in bytes, including unused space.
     ///
     /// # Errors
     ///
-    /// `Io`.
+    /// Returns `Io` if the file's metadata cannot be read.
     pub fn wal_file_bytes(&self) -> Result<u64, Error> {
         let metadata = self.with_source(|source| source.wal.metadata());
-        let metadata = metadata.map_err(|e| Error::io("look at", &self.lock.wal_path(), e))?;
+        let metadata = metadata.map_err(|e| Error::io("stat", &self.lock.wal_path(), e))?;
         Ok(metadata.len())
     }
 
-    /// Freezes the current commit.
+    /// Takes a snapshot of the last commit.
     ///
     /// # Errors
     ///
-    /// `Vfs`; `InTransaction`.
-    pub fn image(&self) -> Result<Image, Error> {
-        self.expect_rest()?;
-        self.shim
-            .with_owner(|owner| Image::freeze(self.shim.main, source_of(owner), &owner.hashes))
+    /// Returns `InTransaction` if the write connection is busy, and `Vfs` if the WAL-index cannot
+    /// be read.
+    pub fn snapshot(&self) -> Result<DatabaseSnapshot, Error> {
+        self.ensure_no_transaction()?;
+        self.shim.with_writer(|writer| {
+            DatabaseSnapshot::freeze(self.shim.main, source_of(writer), &writer.hashes)
+        })
     }
 
     fn with_source<T>(&self, f: impl FnOnce(&Source) -> T) -> T {
-        self.shim.with_owner(|owner| f(source_of(owner)))
+        self.shim.with_writer(|writer| f(source_of(writer)))
     }
 
-    /// Closes the writing connection, and notes in the checkpoint record that it did. The WAL
-    /// stays; the next start makes nothing of it.
+    /// Closes the write connection and marks the checkpoint record as cleanly closed. The WAL file
+    /// remains, and the next startup uses only the frames in the record's overlay, if any.
     ///
-    /// Close the readers of this process before, and drop the images: the descriptor of the main
-    /// file that goes with them would take the readers' locks along.
+    /// Close this process's readers and drop all snapshots first. Closing the shared descriptor of
+    /// the main file would release the readers' POSIX locks.
     ///
     /// # Errors
     ///
-    /// `Sqlite`, if a statement is still in use; `Io` and others, if the record cannot be written.
+    /// Returns `Sqlite` if a statement is still in use, and `Io`, `Corrupt` or `Unsupported` if the
+    /// checkpoint record cannot be updated.
     pub fn close(self) -> Result<(), Error> {
         let Self {
             connection,
@@ -484,12 +500,12 @@ impl Database {
         } = self;
         drop(attached);
         connection.close().map_err(|(_, error)| error)?;
-        Record::close(&lock)
+        CheckpointRecord::close(&lock)
     }
 
-    /// The injector and checkpoints work below SQLite, and would pull the WAL away under a
-    /// statement.
-    fn expect_rest(&self) -> Result<(), Error> {
+    /// Injection and checkpoints bypass SQLite, so they must not change the WAL while a statement
+    /// or transaction is using it.
+    fn ensure_no_transaction(&self) -> Result<(), Error> {
         match self.connection.transaction_state(Some(c"main"))? {
             TransactionState::None => Ok(()),
             _ => Err(Error::InTransaction),
@@ -497,12 +513,12 @@ impl Database {
     }
 }
 
-fn source_of(owner: &Owner) -> &Source {
-    let source = owner.source.as_ref();
+fn source_of(writer: &WriterState) -> &Source {
+    let source = writer.source.as_ref();
     source.expect("set when the database was opened")
 }
 
-/// Settings on which the capture depends; the authorizer keeps others from changing them.
+/// Applies the settings that capture depends on. The authorizer stops clients from changing them.
 fn configure(connection: &Connection, lock: &StartLock) -> Result<(), Error> {
     let mode: String = connection.query_row("PRAGMA journal_mode", (), |row| row.get(0))?;
     if mode != "wal" {
@@ -512,13 +528,13 @@ fn configure(connection: &Connection, lock: &StartLock) -> Result<(), Error> {
             18,
         ));
     }
-    // Below FULL, SQLite publishes a commit without xSync: without asking anybody.
+    // Below FULL, SQLite would publish a commit without calling xSync, bypassing the gate.
     connection.execute_batch("PRAGMA synchronous = FULL; PRAGMA temp_store = MEMORY;")?;
     connection.query_row("PRAGMA wal_autocheckpoint = 0", (), |_| Ok(()))?;
     Ok(())
 }
 
-/// Checks that the file has the size of the database that it should be.
+/// Checks that the file has the expected page size and page count.
 fn check_pages(
     connection: &Connection,
     lock: &StartLock,
@@ -528,23 +544,15 @@ fn check_pages(
     let size: u32 = connection.query_row("PRAGMA page_size", (), |row| row.get(0))?;
     let count: u32 = connection.query_row("PRAGMA page_count", (), |row| row.get(0))?;
     if size != page_size.bytes() {
-        return Err(Error::corrupt(
-            "the page size is another one",
-            lock.path(),
-            16,
-        ));
+        return Err(Error::corrupt("unexpected page size", lock.path(), 16));
     }
     if count != page_count.0 {
-        return Err(Error::corrupt(
-            "the number of pages is another one",
-            lock.path(),
-            28,
-        ));
+        return Err(Error::corrupt("unexpected page count", lock.path(), 28));
     }
     Ok(())
 }
 
-/// The WAL a second time, which is harmless: SQLite takes no locks on it.
+/// Opens a second descriptor for the WAL. This is safe because SQLite holds no locks on that file.
 fn open_wal(path: &Path) -> Result<File, Error> {
     OpenOptions::new()
         .create(true)

@@ -1,72 +1,72 @@
-//! What is made durable beside the thread that owns the database.
+//! Handles for saving checkpoint records and syncing the main file off the writer thread.
 //!
-//! Both hold the descriptor of the main file: drop them before the last connection of the process
-//! to the database is closed.
+//! Both types hold the descriptor of the main file. Drop them before the process closes its last
+//! connection to the database.
 
 use std::fs::File;
 use std::sync::Arc;
 
 use wal::Position;
 
+use super::checkpoint_record::CheckpointRecord;
 use super::error::Error;
-use super::overlay::{Overlay, Standing};
+use super::overlay::{DurableOverlay, Overlay};
 use super::page_hashes::PageHashes;
-use super::record::Record;
 use super::start_lock::StartLock;
 
-/// A checkpoint record that is not durable yet, with the page hashes that belong to it.
+/// A checkpoint record that is not yet durable, together with its page hashes.
 ///
-/// While it waits more may be added to the WAL, but nothing of that reaches the main file: the
-/// record that is durable by then does not count on it.
+/// The WAL may grow while the draft is pending. The new frames cannot reach the main file, because
+/// no durable record covers them.
 #[derive(Debug)]
-#[must_use = "until it is saved, start-up begins at an older record"]
+#[must_use = "recovery starts from an older checkpoint record until the draft is saved"]
 pub struct RecordDraft {
     pub(super) lock: StartLock,
     pub(super) hashes: PageHashes,
     pub(super) applied: Position,
     pub(super) data: Option<Position>,
     pub(super) membership: Vec<u8>,
-    /// The frames that the record counts on, and the WAL that has them.
+    /// The WAL file and the frames in it that the record depends on.
     pub(super) overlay: Option<(Arc<File>, Overlay)>,
-    pub(super) standing: Arc<Standing>,
+    pub(super) durable_overlay: Arc<DurableOverlay>,
 }
 
 impl RecordDraft {
-    /// Makes the main file or the WAL, the page hashes and then the record durable. Drafts are
-    /// saved one after the other, in the order in which they were made. Blocks.
+    /// Syncs the main file (or the WAL, for an overlay), then saves the page hashes and the record.
+    /// Drafts must be saved one at a time, in creation order. Blocks on disk I/O.
     ///
     /// # Errors
     ///
-    /// `Io`.
+    /// Returns `Io` if a write or sync fails.
     pub fn save(mut self) -> Result<(), Error> {
         let (applied, data) = (self.applied, self.data);
         let (lock, hashes, membership) = (&self.lock, &mut self.hashes, &self.membership);
         match &self.overlay {
-            None => Record::save(lock, hashes, applied, data, membership)?,
+            None => CheckpointRecord::save(lock, hashes, applied, data, membership)?,
             Some((wal, overlay)) => {
                 let over = (&**wal, *overlay);
-                drop(Record::save_over(
+                drop(CheckpointRecord::save_with_overlay(
                     lock, over, hashes, applied, data, membership,
                 )?);
             }
         }
-        self.standing
+        self.durable_overlay
             .set(self.overlay.as_ref().map(|(_, overlay)| *overlay));
         Ok(())
     }
 }
 
-/// Makes durable what was moved into the main file so far, so that the record has less to wait for.
+/// Syncs the main file during a checkpoint, so that saving the checkpoint record takes less time.
 #[derive(Debug)]
 pub struct Flusher(pub(super) StartLock);
 
 impl Flusher {
-    /// Syncs the main file. After an error nothing may be recorded any more: the kernel reports a
-    /// page that it could not write only once. Blocks.
+    /// Syncs the main file. Blocks on disk I/O.
     ///
     /// # Errors
     ///
-    /// `Io`.
+    /// Returns `Io` if the sync fails. No checkpoint record may be saved after that, because the
+    /// kernel reports a writeback error only once.
     pub fn flush(&self) -> Result<(), Error> {
         let synced = self.0.file().sync_data();
         synced.map_err(|error| Error::io("sync", self.0.path(), error))

@@ -1,4 +1,4 @@
-//! What can go wrong with the database, as situations a caller can act on.
+//! The error type of this crate.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -6,97 +6,96 @@ use std::time::Duration;
 
 use wal::{DatabaseHash, DeltaError, PageNumber};
 
-use super::page_check::Damage;
+use super::corruption::CorruptPage;
 
-/// What can go wrong with the files of a database.
+/// An error from an operation on the database files.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// SQLite refused or failed.
+    /// A SQLite call failed.
     #[error("SQLite: {0}")]
     Sqlite(#[from] rusqlite::Error),
-    /// A file of the database could not be read or written. Fatal for a database that is open.
+    /// A file could not be read or written. Fatal for an open database.
     #[error("cannot {what} {}: {source}", file.display())]
     Io {
-        /// What was tried, as a verb.
+        /// The failed operation, as a verb.
         what: &'static str,
-        /// The file.
+        /// The path of the file.
         file: PathBuf,
-        /// What the operating system said.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// The VFS underneath SQLite failed. Fatal for a database that is open.
+    /// A call to the underlying VFS failed. Fatal for an open database.
     #[error("cannot {what}: {} (SQLite result code {code})", rusqlite::ffi::code_to_str(*code))]
     Vfs {
-        /// What was tried, as a verb.
+        /// The failed operation, as a verb phrase.
         what: &'static str,
         /// The extended result code.
         code: i32,
     },
-    /// A file holds something that no version of this program wrote.
-    #[error("{} is damaged at offset {offset}: {what}", file.display())]
+    /// A file's content is invalid.
+    #[error("{} is corrupt at offset {offset}: {what}", file.display())]
     Corrupt {
-        /// What is wrong there.
+        /// A description of the problem.
         what: &'static str,
-        /// The file.
+        /// The path of the file.
         file: PathBuf,
-        /// Where, in bytes.
+        /// The byte offset of the problem.
         offset: u64,
     },
-    /// A file was written by a newer version of this program.
-    #[error("{} has format version {version}, which this program does not know", file.display())]
+    /// A file was written by a newer version of Wallaby.
+    #[error("{} has unsupported format version {version}", file.display())]
     Unsupported {
-        /// The file.
+        /// The path of the file.
         file: PathBuf,
-        /// The version it names.
+        /// The version in the file.
         version: u32,
     },
-    /// The database is not, or would not become, the one the change is about. Nothing was changed.
-    #[error("the database hash is {found}, expected {expected}")]
+    /// The database hash before or after a change is not the expected one. Nothing was changed.
+    #[error("database hash mismatch: found {found}, expected {expected}")]
     HashMismatch {
-        /// What the change names.
+        /// The hash that the change specifies.
         expected: DatabaseHash,
-        /// What was found here.
+        /// The hash computed locally.
         found: DatabaseHash,
     },
-    /// A change that no transaction can produce. Nothing was changed.
-    #[error("impossible change: {what} (page {page})")]
-    Change {
-        /// What is impossible about it.
+    /// No valid transaction could have produced the change. Nothing was changed.
+    #[error("invalid change: {what} (page {page})")]
+    InvalidChange {
+        /// A description of the problem.
         what: &'static str,
-        /// The page concerned.
+        /// The affected page, or 0 if there is none.
         page: u32,
     },
-    /// A page of the main file does not have the hash that it should have.
-    #[error("page {page} of {} is not as it was written", file.display())]
-    Page {
+    /// A page of the main file does not match its hash during redo.
+    #[error("checksum mismatch on page {page} of {}", file.display())]
+    ChecksumMismatch {
         /// The main file.
         file: PathBuf,
-        /// The first such page.
+        /// The first mismatching page.
         page: u32,
     },
-    /// The version of a page that a change was made from is damaged here; it is being mended.
-    #[error("page {}, which the change needs, is damaged", .0.place.page())]
-    Damaged(Damage),
+    /// The local copy of a change's base page is corrupt. The page has been reported for repair.
+    #[error("page {}, which the change needs, is corrupt", .0.location.page())]
+    CorruptPage(CorruptPage),
     /// The pages of a change could not be read. Nothing was changed.
     #[error(transparent)]
     Delta(#[from] DeltaError),
-    /// A transaction or an unfinished statement is open on the writing connection.
-    #[error("a transaction is open on the writing connection")]
+    /// A transaction or an unfinished statement is open on the write connection.
+    #[error("a transaction is open on the write connection")]
     InTransaction,
-    /// Not everything in the WAL has reached the main file, so there is nothing to record.
+    /// A checkpoint record without an overlay was requested while frames remain to be copied.
     #[error("the checkpoint is not complete")]
     NotCheckpointed,
-    /// The durable record does not count on what is in the WAL, so nothing of it may reach the main
-    /// file yet.
-    #[error("the frames of the WAL are not recorded yet")]
+    /// A checkpoint was requested for frames that the durable checkpoint record does not cover.
+    #[error("the checkpoint record does not cover the WAL frames yet")]
     NotRecorded,
-    /// The WAL on which the checkpoint record counts is not there, or is another one.
-    #[error("{} does not have what the checkpoint record counts on: {what}", file.display())]
-    WalGone {
-        /// The WAL.
+    /// The WAL that the checkpoint record's overlay refers to is missing or has different content.
+    #[error("{} does not match the checkpoint record: {reason}", file.display())]
+    WalMismatch {
+        /// The path of the WAL.
         file: PathBuf,
-        /// What is missing.
-        what: String,
+        /// How the WAL differs from the overlay.
+        reason: OverlayError,
     },
     /// Another process has the database open.
     #[error(
@@ -107,24 +106,24 @@ pub enum Error {
     InUse {
         /// The main file.
         file: PathBuf,
-        /// The process that holds a lock on it, if the system says which.
+        /// The process that holds a lock on the file, if the kernel reports it.
         pid: Option<u32>,
-        /// How long was waited for it.
+        /// The time spent waiting for the lock.
         waited: Duration,
     },
-    /// SQLite refused a setting.
+    /// Setting a connection's limits or loading its extensions failed, with SQLite's message.
     #[error("SQLite: {0}")]
-    Refused(String),
-    /// The SQLite that was linked is too old.
-    #[error("SQLite {found} is too old, 3.54.0 or later is needed")]
+    ConnectionSetup(String),
+    /// The linked SQLite library is too old.
+    #[error("SQLite {found} is too old; version 3.54.0 or later is required")]
     Version {
-        /// Its version.
+        /// The version of the linked library.
         found: String,
     },
 }
 
 impl Error {
-    /// An operation on a file failed, such as "write".
+    /// Creates an `Io` error. `what` is the failed operation as a verb, such as "write".
     pub fn io(what: &'static str, file: &Path, source: io::Error) -> Self {
         Self::Io {
             what,
@@ -142,7 +141,7 @@ impl Error {
     }
 
     pub(super) const fn change(what: &'static str, page: PageNumber) -> Self {
-        Self::Change {
+        Self::InvalidChange {
             what,
             page: page.number(),
         }
@@ -154,4 +153,30 @@ fn process(pid: Option<u32>) -> String {
         || "another process".to_owned(),
         |pid| format!("process {pid}"),
     )
+}
+
+/// Why the WAL does not contain the frames of an [`Overlay`](crate::Overlay).
+#[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
+pub enum OverlayError {
+    /// The WAL file does not exist.
+    #[error("the file does not exist")]
+    Missing,
+    /// The file is shorter than a WAL header.
+    #[error("the file has no WAL header")]
+    NoHeader,
+    /// The WAL header is invalid.
+    #[error(transparent)]
+    InvalidHeader(wal::WalError),
+    /// The salts or the page size differ from those in the checkpoint record.
+    #[error("the WAL was restarted")]
+    Restarted,
+    /// The file ends before this frame is complete.
+    #[error("the WAL ends before frame {0}")]
+    Truncated(u32),
+    /// This frame is invalid, for this reason.
+    #[error("frame {0} is invalid: {1:?}")]
+    InvalidFrame(u32, wal::Stop),
+    /// This frame, the last of the overlay, is not a commit frame with the recorded checksum.
+    #[error("frame {0} is not the recorded commit frame")]
+    WrongCommit(u32),
 }

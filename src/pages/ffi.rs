@@ -1,4 +1,4 @@
-//! Files and shared memory of the VFS underneath SQLite, with lengths and errors that Rust checks.
+//! Safe wrappers for the files and shared memory of SQLite's underlying VFS.
 
 #![allow(unsafe_code)]
 
@@ -10,7 +10,7 @@ use libsqlite3_sys as sqlite;
 use rusqlite::Connection;
 use wal::index;
 
-/// A result code of SQLite other than `SQLITE_OK`, extended.
+/// An extended SQLite result code other than `SQLITE_OK`.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) struct ResultCode(pub(super) c_int);
 
@@ -24,7 +24,7 @@ impl ResultCode {
     pub(super) const IOERR_WRITE: Self = Self(sqlite::SQLITE_IOERR_WRITE);
     pub(super) const READONLY: Self = Self(sqlite::SQLITE_READONLY);
 
-    /// `Err` unless the code is `SQLITE_OK`.
+    /// Converts a raw result code to a `Result`.
     pub(super) const fn check(code: c_int) -> Result<(), Self> {
         if code == sqlite::SQLITE_OK {
             Ok(())
@@ -33,7 +33,7 @@ impl ResultCode {
         }
     }
 
-    /// The code of a result.
+    /// Converts a `Result` to a raw result code.
     pub(super) const fn of(result: Result<(), Self>) -> c_int {
         match result {
             Ok(()) => sqlite::SQLITE_OK,
@@ -42,14 +42,14 @@ impl ResultCode {
     }
 }
 
-/// How a lock on the WAL-index is taken or given back ("xShmLock" in the VFS documentation).
+/// An operation on a WAL-index lock ("xShmLock" in the VFS documentation).
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Lock {
     Exclusive,
     ReleaseExclusive,
 }
 
-/// An open file of the VFS underneath.
+/// An open file of the underlying VFS.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct File(NonNull<sqlite::sqlite3_file>);
 
@@ -62,67 +62,65 @@ impl File {
     ///
     /// # Safety
     ///
-    /// The file is open, has methods of version 2 or later if it is a main file, and stays open for
-    /// as long as any copy of the result is used. All uses are on one thread at a time.
+    /// The file must be open, and must stay open while any copy of the result is in use. A main
+    /// file must have methods of version 2 or later. Only one thread at a time may use the file.
     pub(super) unsafe fn new(file: *mut sqlite::sqlite3_file) -> Option<Self> {
         NonNull::new(file).map(Self)
     }
 
-    /// The pointer that the methods take.
     pub(super) const fn as_ptr(self) -> *mut sqlite::sqlite3_file {
         self.0.as_ptr()
     }
 
-    /// The methods of the VFS underneath.
     pub(super) fn methods(self) -> &'static sqlite::sqlite3_io_methods {
-        // SAFETY: `new` promises an open file; its methods are a static table of the VFS.
+        // SAFETY: `new` requires an open file, whose methods are a static table of the VFS.
         unsafe { &*self.0.as_ref().pMethods }
     }
 
-    /// Reads at an offset. What lies beyond the end of the file is an error.
+    /// Reads at an offset. Reading past the end of the file is an error.
     pub(super) fn read(self, bytes: &mut [u8], offset: u64) -> Result<(), ResultCode> {
         let read = self.methods().xRead.ok_or(ResultCode::IOERR_READ)?;
         let mut offset = position(offset, ResultCode::IOERR_READ)?;
-        for part in bytes.chunks_mut(TRANSFER_BYTES_MAX) {
-            let length = length(part.len());
+        for chunk in bytes.chunks_mut(TRANSFER_BYTES_MAX) {
+            let length = length(chunk.len());
             // SAFETY: the file is open (`new`), and the buffer has `length` bytes.
-            let code = unsafe { read(self.as_ptr(), part.as_mut_ptr().cast(), length, offset) };
+            let code = unsafe { read(self.as_ptr(), chunk.as_mut_ptr().cast(), length, offset) };
             ResultCode::check(code)?;
             offset += i64::from(length);
         }
         Ok(())
     }
 
-    /// Writes at an offset, in parts that the VFS can take.
+    /// Writes at an offset, in chunks of at most `TRANSFER_BYTES_MAX`.
     pub(super) fn write(self, bytes: &[u8], offset: u64) -> Result<(), ResultCode> {
         let write = self.methods().xWrite.ok_or(ResultCode::IOERR_WRITE)?;
         let mut offset = position(offset, ResultCode::IOERR_WRITE)?;
-        for part in bytes.chunks(TRANSFER_BYTES_MAX) {
-            let length = length(part.len());
+        for chunk in bytes.chunks(TRANSFER_BYTES_MAX) {
+            let length = length(chunk.len());
             // SAFETY: the file is open (`new`), and the buffer has `length` bytes.
-            let code = unsafe { write(self.as_ptr(), part.as_ptr().cast(), length, offset) };
+            let code = unsafe { write(self.as_ptr(), chunk.as_ptr().cast(), length, offset) };
             ResultCode::check(code)?;
             offset += i64::from(length);
         }
         Ok(())
     }
 
-    /// The size of the file in bytes.
+    /// Returns the size of the file in bytes.
     pub(super) fn size(self) -> Result<u64, ResultCode> {
         let size = self.methods().xFileSize.ok_or(ResultCode::IOERR_READ)?;
         let mut bytes = 0;
-        // SAFETY: the file is open (`new`), and `bytes` is a place for the answer.
+        // SAFETY: the file is open (`new`), and `bytes` is a valid out-pointer.
         ResultCode::check(unsafe { size(self.as_ptr(), &raw mut bytes) })?;
         u64::try_from(bytes).map_err(|_| ResultCode::IOERR_READ)
     }
 
-    /// Maps a region of the WAL-index, and makes it if it does not exist yet.
+    /// Maps a region of the WAL-index, creating the region if necessary.
     pub(super) fn region(self, number: u32) -> Result<Region, ResultCode> {
         let map = self.methods().xShmMap.ok_or(ResultCode::IOERR_SHM_MAP)?;
         let number = c_int::try_from(number).map_err(|_| ResultCode::IOERR_SHM_MAP)?;
         let bytes = length(index::REGION_BYTES);
         let mut region = ptr::null_mut::<c_void>();
-        // SAFETY: the file is an open main file (`new`), and `region` is a place for the answer.
+        // SAFETY: the file is an open main file (`new`), and `region` is a valid out-pointer.
         let code = unsafe { map(self.as_ptr(), number, bytes, 1, &raw mut region) };
         ResultCode::check(code)?;
         NonNull::new(region)
@@ -130,7 +128,7 @@ impl File {
             .ok_or(ResultCode::IOERR_SHM_MAP)
     }
 
-    /// Takes or gives back `count` locks of the WAL-index from `first` on.
+    /// Acquires or releases `count` consecutive WAL-index locks, starting at `first`.
     pub(super) fn lock(self, first: u8, count: u8, lock: Lock) -> Result<(), ResultCode> {
         let method = self.methods().xShmLock.ok_or(ResultCode::BUSY)?;
         let flags = sqlite::SQLITE_SHM_EXCLUSIVE
@@ -138,11 +136,11 @@ impl File {
                 Lock::Exclusive => sqlite::SQLITE_SHM_LOCK,
                 Lock::ReleaseExclusive => sqlite::SQLITE_SHM_UNLOCK,
             };
-        // SAFETY: the file is an open main file (`new`), and the lock range is within the eight.
+        // SAFETY: the file is an open main file (`new`), and the range is within the eight locks.
         ResultCode::check(unsafe { method(self.as_ptr(), first.into(), count.into(), flags) })
     }
 
-    /// What is written to the WAL-index before is seen before what is written after.
+    /// Issues a memory barrier: earlier WAL-index writes become visible before later ones.
     pub(super) fn barrier(self) {
         if let Some(barrier) = self.methods().xShmBarrier {
             // SAFETY: the file is an open main file (`new`).
@@ -160,55 +158,55 @@ const WORDS: usize = index::REGION_BYTES / WORD_BYTES;
 
 impl Region {
     fn words(&self) -> &[AtomicU32] {
-        // SAFETY: xShmMap maps REGION_BYTES bytes at a page boundary and keeps them mapped for as
-        // long as the main file is open, which outlives every use (`File::new`). Everybody writes
-        // them with single stores of aligned words or parts of words.
+        // SAFETY: xShmMap maps REGION_BYTES page-aligned bytes for as long as the main file is
+        // open, which outlasts every use (`File::new`). All processes write to the region with
+        // single stores of aligned words or parts of words.
         unsafe { std::slice::from_raw_parts(self.0.as_ptr(), WORDS) }
     }
 
-    /// Copies bytes out. The offset and the length are multiples of four.
+    /// Copies bytes out of the region. The offset and the length must be multiples of four.
     pub(super) fn read(self, offset: usize, bytes: &mut [u8]) {
         let words = &self.words()[offset / WORD_BYTES..];
-        let (parts, rest) = bytes.as_chunks_mut::<WORD_BYTES>();
-        assert!(rest.is_empty(), "only whole words are read");
-        for (part, word) in parts.iter_mut().zip(words) {
-            *part = word.load(Ordering::Acquire).to_le_bytes();
+        let (chunks, rest) = bytes.as_chunks_mut::<WORD_BYTES>();
+        assert!(rest.is_empty(), "length must be a multiple of four");
+        for (chunk, word) in chunks.iter_mut().zip(words) {
+            *chunk = word.load(Ordering::Acquire).to_le_bytes();
         }
     }
 
-    /// Copies bytes in, word by word and only the words that differ. The offset and the length are
-    /// multiples of four.
+    /// Copies bytes into the region, storing only the words that differ. The offset and the length
+    /// must be multiples of four.
     ///
-    /// Words that readers are looking at must not change, even for an instant; the hash table is
-    /// full of them.
+    /// Concurrent readers are using most of the hash table, so unchanged words must keep their
+    /// value at every instant.
     pub(super) fn write(self, offset: usize, bytes: &[u8]) {
         let words = &self.words()[offset / WORD_BYTES..];
-        for (part, word) in bytes.as_chunks::<WORD_BYTES>().0.iter().zip(words) {
-            let value = u32::from_le_bytes(*part);
+        for (chunk, word) in bytes.as_chunks::<WORD_BYTES>().0.iter().zip(words) {
+            let value = u32::from_le_bytes(*chunk);
             if word.load(Ordering::Relaxed) != value {
                 word.store(value, Ordering::Release);
             }
         }
     }
 
-    /// One word. The offset is a multiple of four.
+    /// Reads one word. The offset must be a multiple of four.
     pub(super) fn word(self, offset: usize) -> u32 {
         self.words()[offset / WORD_BYTES].load(Ordering::Acquire)
     }
 
-    /// Replaces one word. The offset is a multiple of four.
+    /// Writes one word. The offset must be a multiple of four.
     pub(super) fn set_word(self, offset: usize, value: u32) {
         self.words()[offset / WORD_BYTES].store(value, Ordering::Release);
     }
 }
 
-/// The file that SQLite has open as the main file of a connection.
+/// Returns the VFS file object of a connection's main database.
 pub(super) fn main_file(
     connection: &Connection,
 ) -> Result<NonNull<sqlite::sqlite3_file>, ResultCode> {
     let mut file = ptr::null_mut::<sqlite::sqlite3_file>();
-    // SAFETY: the handle is that of an open connection, used on its own thread, and this opcode
-    // stores one pointer at the place given.
+    // SAFETY: the connection is open and used on its own thread, and this opcode stores one pointer
+    // through the out-pointer.
     let code = unsafe {
         sqlite::sqlite3_file_control(
             connection.handle(),
@@ -223,8 +221,8 @@ pub(super) fn main_file(
 
 /// Runs a checkpoint (`sqlite3_wal_checkpoint_v2`).
 pub(super) fn checkpoint(connection: &Connection, mode: c_int) -> Result<(), ResultCode> {
-    // SAFETY: the handle is that of an open connection, used on its own thread; SQLite accepts null
-    // for the counts, which would be those of this call only.
+    // SAFETY: the connection is open and used on its own thread. SQLite accepts null for the frame
+    // counts, which the caller reads from the WAL-index instead.
     ResultCode::check(unsafe {
         sqlite::sqlite3_wal_checkpoint_v2(
             connection.handle(),
@@ -236,16 +234,16 @@ pub(super) fn checkpoint(connection: &Connection, mode: c_int) -> Result<(), Res
     })
 }
 
-/// Sets the most bytes that SQLite allocates in this process; 0: no limit.
+/// Sets SQLite's process-wide heap limit in bytes. Zero means no limit.
 pub(super) fn set_heap_limit(bytes: i64) {
-    // SAFETY: it takes a number and SQLite's own locks.
+    // SAFETY: the function takes no pointers and does its own locking.
     unsafe { sqlite::sqlite3_hard_heap_limit64(bytes) };
 }
 
-/// Random bytes from SQLite's generator, which it seeds from the operating system.
+/// Returns random bytes from SQLite's generator, which is seeded by the operating system.
 pub(super) fn randomness<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
-    // SAFETY: the buffer has as many bytes as are asked for.
+    // SAFETY: the buffer holds the `N` bytes requested.
     unsafe { sqlite::sqlite3_randomness(length(N), bytes.as_mut_ptr().cast()) };
     bytes
 }

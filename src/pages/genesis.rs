@@ -1,12 +1,12 @@
-//! The empty database that every node of a cluster begins with.
+//! The genesis database: the empty one-page database from which every node of a cluster starts.
 //!
-//! Nodes stay equal byte for byte only if they start equal. So one node makes page 1, in WAL mode
-//! from the start, and proposes it; the others write what it made, because it names the SQLite
-//! version of its maker. It must be in the file before SQLite first opens it: SQLite deletes the
-//! WAL of a file of zero bytes.
+//! Nodes stay byte-identical only if they start identical. Page 1 includes the version of the
+//! SQLite that created it, so one node creates the page, already in WAL mode, and proposes it for
+//! the others to write. The page must be in the file before SQLite first opens it, because SQLite
+//! deletes the WAL of an empty file.
 //!
-//! The fields of page 1 that are not zero (file format document, "The Database Header", and "B-tree
-//! Pages" for the empty schema table), big-endian:
+//! The nonzero fields of page 1, all big-endian (file format document, "The Database Header", and
+//! "B-tree Pages" for the empty schema table):
 //!
 //! | Offset | Size | Field              | Meaning                                         |
 //! |-------:|-----:|--------------------|-------------------------------------------------|
@@ -14,7 +14,7 @@
 //! |     16 |    2 | page size          | bytes; 1 means 65536                            |
 //! |     18 |    2 | versions           | 2, 2: WAL mode                                  |
 //! |     21 |    3 | payload fractions  | 64, 32, 32                                      |
-//! |     24 |    4 | change counter     | how many transactions SQLite needs to get here  |
+//! |     24 |    4 | change counter     | transactions SQLite needs to reach this state   |
 //! |     28 |    4 | page count         | 1                                               |
 //! |     52 |    4 | largest root page  | 1 with auto-vacuum                              |
 //! |     64 |    4 | incremental vacuum | 1 with incremental auto-vacuum                  |
@@ -27,34 +27,34 @@ use std::os::unix::fs::FileExt;
 
 use wal::{PageCount, PageHash, PageNumber, PageSize, Position};
 
+use super::checkpoint_record::CheckpointRecord;
 use super::error::Error;
 use super::page_hashes::PageHashes;
-use super::record::Record;
 use super::start_lock::StartLock;
 
 /// `PRAGMA auto_vacuum`, fixed when the database is created.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub enum AutoVacuum {
-    /// Free pages stay in the file.
+    /// Free pages remain in the file.
     #[default]
     None,
-    /// Each commit cuts free pages off.
+    /// Each commit truncates free pages.
     Full,
-    /// `PRAGMA incremental_vacuum` cuts free pages off.
+    /// `PRAGMA incremental_vacuum` truncates free pages.
     Incremental,
 }
 
-/// Page 1 of an empty database in WAL mode, the same bytes as SQLite would write.
+/// Returns page 1 of an empty database in WAL mode, byte for byte as SQLite would write it.
 #[must_use]
 pub fn genesis_page(page_size: PageSize, auto_vacuum: AutoVacuum) -> Vec<u8> {
     let mut page = vec![0; page_size.len()];
     page[..16].copy_from_slice(b"SQLite format 3\0");
-    // 65536 does not fit in two bytes: the header has 1 for it, the b-tree page 0.
+    // 65536 does not fit in two bytes. The header stores it as 1, and the b-tree page as 0.
     let (size, content) = u16::try_from(page_size.bytes()).map_or((1, 0), |size| (size, size));
     page[16..18].copy_from_slice(&size.to_be_bytes());
     page[18..24].copy_from_slice(&[2, 2, 0, 64, 32, 32]);
     let root_largest = u32::from(auto_vacuum != AutoVacuum::None);
-    // Switching auto-vacuum on is a transaction of its own.
+    // In SQLite, enabling auto-vacuum is a separate transaction.
     let change_counter = 1 + root_largest;
     put(&mut page, 24, change_counter);
     put(&mut page, 28, 1);
@@ -75,13 +75,14 @@ fn put(page: &mut [u8], offset: usize, value: u32) {
     page[offset..offset + 4].copy_from_slice(&value.to_be_bytes());
 }
 
-/// Makes the database of one page in the data directory, durably, with its checkpoint record.
+/// Durably creates a one-page database and its checkpoint record in the data directory.
 ///
-/// What the main file held is lost: see [`is_remnant`].
+/// This overwrites the main file. Check [`is_remnant`] first.
 ///
 /// # Errors
 ///
-/// `Io`, and `Change` if the image has no page size.
+/// Returns `InvalidChange` if the length of `page_1` is not a valid page size, and `Io` if a write
+/// fails.
 pub fn create(
     lock: &StartLock,
     page_1: &[u8],
@@ -93,7 +94,7 @@ pub fn create(
         .ok()
         .and_then(PageSize::new)
         .ok_or(Error::change(
-            "an image that is not one page long",
+            "the image length is not a valid page size",
             PageNumber::FIRST,
         ))?;
     lock.remove_wal()?;
@@ -104,16 +105,16 @@ pub fn create(
     let mut hashes = PageHashes::new(page_size);
     hashes.resize(PageCount(1));
     hashes.replace(PageNumber::FIRST, PageHash::of(PageNumber::FIRST, page_1));
-    Record::save(lock, &mut hashes, applied, data, membership)?;
+    CheckpointRecord::save(lock, &mut hashes, applied, data, membership)?;
     Ok(hashes)
 }
 
-/// Whether the main file holds nothing, or what an interrupted [`create`] leaves of one page: then
-/// nothing is lost when it is made anew. What never reached the disk reads as zeros.
+/// Returns whether the main file is empty or was left by an interrupted [`create`], and can
+/// therefore be overwritten without losing data. Bytes that never reached the disk read as zeros.
 ///
 /// # Errors
 ///
-/// `Io`.
+/// Returns `Io` if the main file cannot be read.
 pub fn is_remnant(lock: &StartLock) -> Result<bool, Error> {
     for suffix in ["-wal", "-journal"] {
         let path = lock.dir().join(format!("{}{suffix}", StartLock::FILE_NAME));
@@ -129,11 +130,11 @@ pub fn is_remnant(lock: &StartLock) -> Result<bool, Error> {
     }
     let mut found = vec![0; usize::try_from(length).unwrap_or(usize::MAX)];
     file.read_exact_at(&mut found, 0).map_err(fail)?;
-    Ok(is_beginning(&found))
+    Ok(is_partial_genesis_page(&found))
 }
 
-/// Whether these bytes begin a page that [`genesis_page`] makes, or are zeros in its place.
-fn is_beginning(found: &[u8]) -> bool {
+/// Returns whether `found` is a prefix of a [`genesis_page`], with any of its bytes possibly zero.
+fn is_partial_genesis_page(found: &[u8]) -> bool {
     let sizes = (9..=16).filter_map(|power| PageSize::new(1 << power));
     sizes.filter(|size| found.len() <= size.len()).any(|size| {
         [AutoVacuum::None, AutoVacuum::Full, AutoVacuum::Incremental]
@@ -141,7 +142,7 @@ fn is_beginning(found: &[u8]) -> bool {
             .any(|auto_vacuum| {
                 let page = genesis_page(size, auto_vacuum);
                 let pairs = found.iter().zip(&page).enumerate();
-                // Another node may have made it, with another version of SQLite.
+                // Skip the version number: a node with a different SQLite may have made the page.
                 let mut pairs = pairs.filter(|(at, _)| !(96..100).contains(at));
                 pairs.all(|(_, (found, made))| found == made || *found == 0)
             })
@@ -153,22 +154,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_an_interrupted_beginning_leaves_is_taken_for_one() {
+    fn recognizes_only_partial_genesis_pages() {
         let size = PageSize::new(4096).expect("a page size");
         let mut page = genesis_page(size, AutoVacuum::None);
         page[99] ^= 1;
         for length in 0..=page.len() {
-            assert!(is_beginning(&page[..length]), "{length} bytes");
+            assert!(is_partial_genesis_page(&page[..length]), "{length} bytes");
             let mut torn = page.clone();
             torn[length..].fill(0);
-            assert!(is_beginning(&torn), "{length} bytes and zeros");
+            assert!(is_partial_genesis_page(&torn), "{length} bytes and zeros");
         }
         for at in (0..page.len()).filter(|at| !(96..100).contains(at)) {
             let mut other = page.clone();
             other[at] ^= 0x55;
-            assert!(!is_beginning(&other), "another byte at {at}");
+            assert!(!is_partial_genesis_page(&other), "changed byte at {at}");
         }
         page.push(0);
-        assert!(!is_beginning(&page), "more than a page");
+        assert!(!is_partial_genesis_page(&page), "more than a page");
     }
 }

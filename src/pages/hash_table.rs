@@ -1,14 +1,16 @@
-//! Hashes of pages in blocks. A copy shares the blocks, and a block is copied when either side
-//! changes it: freezing the table of a large database costs next to nothing.
+//! A copy-on-write array of page hashes.
+//!
+//! Clones share fixed-size blocks, and a block is copied on its first modification. Cloning is
+//! therefore cheap even for a large database.
 
 use std::sync::Arc;
 
 use wal::PageHash;
 
-/// Hashes by index: that of page 1 is at 0.
+/// Page hashes by index. Page 1 is at index 0.
 #[derive(Clone, Debug, Default)]
 pub(super) struct HashTable {
-    /// All but the last one are full.
+    /// Every block except the last is full.
     blocks: Vec<Arc<Vec<PageHash>>>,
     len: usize,
 }
@@ -30,7 +32,7 @@ impl HashTable {
         block.get(index % BLOCK_ENTRIES).copied()
     }
 
-    /// Changes an entry that there is.
+    /// Replaces an entry. Does nothing if `index` is out of range.
     pub(super) fn set(&mut self, index: usize, hash: PageHash) {
         let block = self.blocks.get_mut(index / BLOCK_ENTRIES);
         if let Some(entry) =
@@ -50,7 +52,7 @@ impl HashTable {
         }
     }
 
-    /// Cuts the end off, or adds entries that are zero.
+    /// Truncates the table, or extends it with zero hashes.
     pub(super) fn resize(&mut self, len: usize) {
         if len < self.len {
             self.blocks.truncate(len.div_ceil(BLOCK_ENTRIES));
@@ -65,7 +67,6 @@ impl HashTable {
         }
     }
 
-    /// All entries from this index on.
     pub(super) fn iter_from(&self, index: usize) -> impl Iterator<Item = PageHash> + '_ {
         let (block, skip) = (index / BLOCK_ENTRIES, index % BLOCK_ENTRIES);
         let blocks = self.blocks.get(block..).unwrap_or_default();
@@ -76,7 +77,7 @@ impl HashTable {
     }
 }
 
-/// 64 KiB: copied in some microseconds.
+/// A block is 64 KiB, which takes a few microseconds to copy.
 const BLOCK_ENTRIES: usize = 4096;
 
 #[cfg(test)]
@@ -88,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_holds_what_a_vector_would() {
+    fn behaves_like_a_vector() {
         let (mut table, mut model) = (HashTable::new(), Vec::new());
         for len in [1, 4095, 4096, 4097, 9000, 8192, 8191, 4096, 0, 5000] {
             table.resize(len);
@@ -107,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_stays_as_it_was() {
+    fn clone_is_unaffected_by_changes() {
         let mut table = HashTable::new();
         table.resize(10_000);
         table.set(5000, hash(1));

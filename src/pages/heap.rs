@@ -1,14 +1,14 @@
-//! A bound on the memory that SQLite takes, for the whole process: SQLite knows no other.
+//! SQLite's heap limit, which can only be set for the whole process.
 //!
-//! A statement that needs more fails with "out of memory". What the cluster has decided must not:
-//! publishing it, injecting it and moving it into the main file go on without the bound, so no
-//! client can bring a node down by filling it.
+//! A statement that exceeds the limit fails with "out of memory". A committed transaction must not
+//! fail, so publishing, injection and checkpoints suspend the limit. A client therefore cannot
+//! crash a node by filling the heap.
 
 use parking_lot::{Mutex, MutexGuard};
 
 use super::ffi;
 
-/// The bound, and how many are exempt from it right now.
+/// The configured limit and the number of active exemptions.
 struct Heap {
     bytes_max: i64,
     exempt: usize,
@@ -19,7 +19,7 @@ static HEAP: Mutex<Heap> = Mutex::new(Heap {
     exempt: 0,
 });
 
-/// Bounds SQLite's memory in this process; 0: no bound.
+/// Limits SQLite's memory use in this process. Zero means no limit.
 pub fn limit_heap(bytes_max: u64) {
     let mut heap = lock();
     heap.bytes_max = i64::try_from(bytes_max).unwrap_or(i64::MAX);
@@ -28,16 +28,17 @@ pub fn limit_heap(bytes_max: u64) {
     }
 }
 
-/// While one of these exists there is no bound. For the work of microseconds, or of the owner.
+/// A guard that suspends the heap limit for the whole process. Use it only on the writer thread or
+/// for work that takes microseconds.
 #[derive(Debug)]
-pub struct Exempt(());
+pub struct HeapLimitExemption(());
 
-impl Exempt {
-    /// Lifts the bound until this is dropped.
+impl HeapLimitExemption {
+    /// Suspends the limit until the guard is dropped.
     #[must_use]
     #[expect(
         clippy::new_without_default,
-        reason = "whoever lifts the bound should say so"
+        reason = "suspending the limit should be explicit"
     )]
     pub fn new() -> Self {
         let mut heap = lock();
@@ -49,7 +50,7 @@ impl Exempt {
     }
 }
 
-impl Drop for Exempt {
+impl Drop for HeapLimitExemption {
     fn drop(&mut self) {
         let mut heap = lock();
         heap.exempt -= 1;
@@ -59,7 +60,6 @@ impl Drop for Exempt {
     }
 }
 
-/// Nothing panics under this lock; a poisoned one still holds a good value.
 fn lock() -> MutexGuard<'static, Heap> {
     HEAP.lock()
 }

@@ -1,12 +1,12 @@
-//! Writes the pages of somebody else's transaction into the WAL, as a legitimate WAL writer.
+//! Injection: appends the pages of a transaction executed elsewhere to the local WAL.
 //!
-//! What SQLite does in `walFrames`, `walIndexAppend` and `walIndexWriteHdr`, on the same open files
-//! and under the same locks, but with pages that come from outside. Readers of all processes see
-//! the change from one moment to the next, and the writing connection notices it by the header.
+//! The injector does what SQLite does in `walFrames`, `walIndexAppend` and `walIndexWriteHdr`, with
+//! the same files and locks. The change becomes visible atomically to readers in all processes, and
+//! the write connection detects it from the WAL-index header.
 //!
-//! The order is what makes it safe: frames in the file, then entries in the hash tables, then the
-//! second header copy, a barrier, the first copy. The frame that ends the transaction is written
-//! last and only when all is known to be right, because recovery would believe it.
+//! Safety depends on the write order: frames, hash table entries, the second header copy, a memory
+//! barrier, the first header copy. The commit frame is written last, after the whole change is
+//! verified, because SQLite's WAL recovery would treat it as committed.
 
 use super::page_order::PageOrder;
 use super::wal_index::{failed, read_header};
@@ -25,29 +25,30 @@ use super::ffi::{self, Lock, ResultCode, randomness};
 use super::page_hashes::PageHashes;
 use super::shim::Shim;
 
-/// Frames are gathered up to this many bytes before they are written.
+/// Frames are buffered up to this size before they are written.
 const CHUNK_BYTES: usize = 64 * 1024;
 const WAL_HEADER_BYTES: usize = wal::format::WAL_HEADER_BYTES;
 
-/// Pages, or why they cannot be read.
+/// A fallible iterator over page numbers and images.
 pub type Pages<'a, 'p> = dyn Iterator<Item = Result<(PageNumber, Cow<'p, [u8]>), Error>> + 'a;
 
-/// A change to the whole database: what a transaction did elsewhere.
+/// The effect on the database of a transaction that was executed elsewhere.
 pub struct Change<'a, 'p> {
-    /// How many pages the database has afterwards.
+    /// The database size after the change.
     pub page_count: PageCount,
-    /// The hash of the database it was made on.
+    /// The database hash before the change.
     pub hash_before: DatabaseHash,
-    /// The hash of the database afterwards.
+    /// The database hash after the change.
     pub hash_after: DatabaseHash,
-    /// The pages, ascending, at least one; all those by which the database grows are among them.
+    /// The changed pages in ascending order. There must be at least one, and every page that the
+    /// change adds to the database must be included.
     pub pages: &'a mut Pages<'a, 'p>,
 }
 
-/// Injects a change. On an error nothing is published.
+/// Injects a change. On error, nothing is published.
 pub(super) fn inject(shim: &Shim, change: Change<'_, '_>) -> Result<(), Error> {
-    let (page_size, found, old_count) = shim.with_owner(|owner| {
-        let hashes = &owner.hashes;
+    let (page_size, found, old_count) = shim.with_writer(|writer| {
+        let hashes = &writer.hashes;
         (hashes.page_size(), hashes.sum(), hashes.page_count())
     });
     expect_hash(change.hash_before, found)?;
@@ -61,7 +62,7 @@ pub(super) fn inject(shim: &Shim, change: Change<'_, '_>) -> Result<(), Error> {
     }
     tail.begin()?;
     let first_frame = tail.frame_last.saturating_add(1);
-    shim.cut_frames(first_frame);
+    shim.truncate_frames(first_frame);
     let mut order = PageOrder::new(page_size, old_count, change.page_count);
     let mut hashes = Vec::new();
     let mut held: Option<(PageNumber, Vec<u8>)> = None;
@@ -69,7 +70,7 @@ pub(super) fn inject(shim: &Shim, change: Change<'_, '_>) -> Result<(), Error> {
         let (page, image) = item?;
         order.check(page, &image)?;
         hashes.push((page, PageHash::of(page, &image)));
-        // One page stays behind, until it is known whether it is the last.
+        // Hold back one page, because the last page must become the commit frame.
         let mut next = image.into_owned();
         if let Some((page, image)) = &mut held {
             tail.push(*page, image, None)?;
@@ -81,8 +82,8 @@ pub(super) fn inject(shim: &Shim, change: Change<'_, '_>) -> Result<(), Error> {
     }
     let (page, image) = held.ok_or_else(no_pages)?;
     order.finish(page)?;
-    let after = shim.with_owner(|owner| {
-        owner
+    let after = shim.with_writer(|writer| {
+        writer
             .hashes
             .preview(change.page_count, hashes.iter().copied())
     });
@@ -91,13 +92,13 @@ pub(super) fn inject(shim: &Shim, change: Change<'_, '_>) -> Result<(), Error> {
     tail.flush()?;
     let written = (first_frame..).zip(&hashes);
     shim.frames_written(written.map(|(frame, (page, hash))| (frame, *page, *hash)));
-    tail.enter(&hashes)?;
+    tail.index_frames(&hashes)?;
     tail.publish(change.page_count);
-    shim.with_owner(|owner| replace_all(&mut owner.hashes, change.page_count, &hashes));
+    shim.with_writer(|writer| replace_all(&mut writer.hashes, change.page_count, &hashes));
     Ok(())
 }
 
-/// Whether the hash is the expected one.
+/// Returns `HashMismatch` unless the hashes are equal.
 pub(super) fn expect_hash(expected: DatabaseHash, found: DatabaseHash) -> Result<(), Error> {
     if expected == found {
         Ok(())
@@ -114,18 +115,19 @@ fn replace_all(hashes: &mut PageHashes, count: PageCount, pages: &[(PageNumber, 
 }
 
 const fn no_pages() -> Error {
-    Error::Change {
-        what: "a change without pages",
+    Error::InvalidChange {
+        what: "the change has no pages",
         page: 0,
     }
 }
 
-/// The end of the WAL, where frames are added.
+/// The end of the WAL, where frames are appended.
 struct Tail {
     main: ffi::File,
     wal: ffi::File,
     page_size: PageSize,
-    /// As published, and from `begin` on with the salts and the checksum that the frames continue.
+    /// A copy of the published header. After `begin`, it tracks the salts and the checksum for the
+    /// next frame.
     header: IndexHeader,
     frame_last: u32,
     chunk: Vec<u8>,
@@ -138,7 +140,7 @@ impl Tail {
         let foreign = header.order != ByteOrder::Little || header.page_size != Some(page_size);
         if header.frame_max > 0 && foreign {
             return Err(Error::Vfs {
-                what: "continue a WAL of another kind",
+                what: "append to a WAL with a different page size or byte order",
                 code: libsqlite3_sys::SQLITE_CORRUPT,
             });
         }
@@ -153,10 +155,10 @@ impl Tail {
         })
     }
 
-    /// Goes back to the start of the WAL if the main file has all of it and no reader needs it
-    /// (`walRestartLog`). With readers it just grows.
+    /// Restarts the WAL if it is fully checkpointed and no reader is using it (`walRestartLog`).
+    /// Otherwise the WAL keeps growing.
     ///
-    /// The salts must change: readers and checkpoints compare them to notice.
+    /// The salts must change, because readers and checkpoints detect a restart by comparing them.
     fn restart_if_backfilled(&mut self) -> Result<(), Error> {
         let region = self.main.region(0).map_err(failed("map the WAL-index"))?;
         let all = self.header.frame_max;
@@ -167,7 +169,7 @@ impl Tail {
         match self.main.lock(first, count, Lock::Exclusive) {
             Ok(()) => {}
             Err(ResultCode::BUSY) => return Ok(()),
-            Err(code) => return Err(failed("lock out the readers of the WAL")(code)),
+            Err(code) => return Err(failed("acquire the WAL read locks")(code)),
         }
         self.header.salts = self.header.salts.next(randomness());
         self.header.frame_max = 0;
@@ -185,10 +187,10 @@ impl Tail {
         }
         self.main
             .lock(first, count, Lock::ReleaseExclusive)
-            .map_err(failed("let the readers of the WAL in again"))
+            .map_err(failed("release the WAL read locks"))
     }
 
-    /// Writes a WAL header if the WAL is at its start.
+    /// Positions the tail for appending, and buffers a WAL header if the WAL is empty.
     fn begin(&mut self) -> Result<(), Error> {
         if self.header.frame_max == 0 {
             if self.header.salts == Salts::default() {
@@ -208,7 +210,7 @@ impl Tail {
     }
 
     fn sequence_next(&self) -> Result<u32, Error> {
-        if self.wal.size().map_err(failed("measure the WAL"))? < WAL_HEADER_BYTES as u64 {
+        if self.wal.size().map_err(failed("get the WAL size"))? < WAL_HEADER_BYTES as u64 {
             return Ok(0);
         }
         let mut bytes = [0; WAL_HEADER_BYTES];
@@ -219,14 +221,14 @@ impl Tail {
         Ok(sequence.map_or(0, |sequence| sequence.wrapping_add(1)))
     }
 
-    /// Adds a frame; the last one of a transaction says how many pages the database has.
+    /// Appends a frame. For the commit frame, `commit` is the new database size.
     fn push(
         &mut self,
         page: PageNumber,
         image: &[u8],
         commit: Option<PageCount>,
     ) -> Result<(), Error> {
-        let header = FrameHeader::seal(
+        let header = FrameHeader::new(
             page,
             commit,
             image,
@@ -238,7 +240,7 @@ impl Tail {
         self.frame_last = self
             .frame_last
             .checked_add(1)
-            .ok_or(Error::change("more frames than a WAL can have", page))?;
+            .ok_or(Error::change("too many frames in the WAL", page))?;
         self.chunk.extend_from_slice(&header.encode());
         self.chunk.extend_from_slice(image);
         if self.chunk.len() >= CHUNK_BYTES {
@@ -256,34 +258,34 @@ impl Tail {
         Ok(())
     }
 
-    /// Enters the frames in the hash tables, region by region (`walIndexAppend`).
-    fn enter(&self, pages: &[(PageNumber, PageHash)]) -> Result<(), Error> {
+    /// Adds the new frames to the WAL-index, one region at a time (`walIndexAppend`).
+    fn index_frames(&self, pages: &[(PageNumber, PageHash)]) -> Result<(), Error> {
         let mut copy = Box::new([0; index::REGION_BYTES]);
         let mut frame = self.header.frame_max + 1;
         let mut left = pages;
         while !left.is_empty() {
             let first = region_of_frame(frame);
-            let room = index::entries_in(first.region) - first.entry + 1;
-            let (here, rest) = left.split_at(left.len().min(room.into()));
+            let capacity = index::entries_in(first.region) - first.entry + 1;
+            let (here, rest) = left.split_at(left.len().min(capacity.into()));
             let region = self
                 .main
                 .region(first.region)
                 .map_err(failed("map the WAL-index"))?;
             region.read(0, &mut *copy);
             if !first.is_first() && index::is_occupied(&copy, first) {
-                // A writer died after it entered frames and before it published them.
+                // A writer crashed after indexing frames but before publishing them.
                 index::clean_up(&mut copy, frame - 1);
             }
             for (page, _) in here {
                 index::append(&mut copy, region_of_frame(frame), *page).map_err(|error| {
-                    tracing::error!(%error, "the WAL-index is damaged");
-                    failed("enter a frame in the WAL-index")(ResultCode(
+                    tracing::error!(%error, "the WAL-index is corrupt");
+                    failed("add a frame to the WAL-index")(ResultCode(
                         libsqlite3_sys::SQLITE_CORRUPT,
                     ))
                 })?;
                 frame += 1;
             }
-            // Who follows a hash slot must find the page number there.
+            // Write the page numbers first: a reader that follows a hash slot must find one.
             let begin = index::page_numbers_offset(first.region);
             region.write(begin, &copy[begin..index::HASH_TABLE_OFFSET]);
             region.write(index::HASH_TABLE_OFFSET, &copy[index::HASH_TABLE_OFFSET..]);
@@ -292,7 +294,7 @@ impl Tail {
         Ok(())
     }
 
-    /// Makes the frames visible to everybody.
+    /// Makes the frames visible to all readers.
     fn publish(&mut self, page_count: PageCount) {
         self.header.change = self.header.change.wrapping_add(1);
         self.header.frame_max = self.frame_last;
@@ -301,12 +303,12 @@ impl Tail {
         } else {
             page_count
         };
-        let region = self.main.region(0).expect("region 0 is mapped since open");
+        let region = self.main.region(0).expect("region 0 was mapped at open");
         self.write_header(region);
     }
 
-    /// Second copy, barrier, first copy (`walIndexWriteHdr`): a reader between them sees copies
-    /// that differ, and reads again.
+    /// Writes the second copy, a barrier, then the first copy (`walIndexWriteHdr`). A concurrent
+    /// reader sees differing copies and retries.
     fn write_header(&self, region: ffi::Region) {
         let copy = self.header.encode();
         region.write(index::INDEX_HEADER_BYTES, &copy);

@@ -1,54 +1,56 @@
-//! Start-up, where an image was received: puts the database of another node over the main file,
-//! page by page, before SQLite opens it.
+//! Snapshot installation: overwrites the main file with another node's pages before SQLite opens
+//! it.
 //!
-//! The main file may hold any mixture of the state of the record and of the image, because an
-//! installation may have been interrupted before. All pages in which the two differ come with their
-//! whole image, so writing them gives the exact file, however often it is tried.
+//! An earlier attempt may have been interrupted, so the main file can hold any mixture of the
+//! checkpoint record's state and the snapshot. The snapshot has a full image of every page in which
+//! the two differ, so installation is idempotent.
 //!
-//! In between the main file is no database, and if this process dies there, nobody is left to keep
-//! others away from it. So its header names a format version that no SQLite reads meanwhile (file
-//! format document, "File format version numbers"): whoever opens the file is told that it is none,
-//! until a start has finished.
+//! The main file is inconsistent during installation, and a crash would release the lock that keeps
+//! other processes out. The header is therefore given a format version that SQLite cannot read
+//! (file format document, "File format version numbers"). Opening the file fails with "file is not
+//! a database" until an installation completes.
 
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
 use wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize};
 
+use super::checkpoint_record::CheckpointRecord;
 use super::error::Error;
 use super::inject::{Change, expect_hash};
 use super::overlay;
 use super::page_hashes::PageHashes;
 use super::page_order::PageOrder;
-use super::record::Record;
 use super::start_lock::StartLock;
 
-/// A main file that is being replaced, under the start lock.
+/// A snapshot installation in progress, holding the start lock.
 pub struct Installation {
     lock: StartLock,
     hashes: PageHashes,
     expected: DatabaseHash,
-    /// The format versions in the header once it may be read again.
+    /// The format versions to restore in the header when the installation completes.
     versions: [u8; 2],
 }
 
 impl Installation {
-    /// Starts from the state of the record: pages that the image does not bring are as they were
-    /// there.
+    /// Starts an installation on top of the checkpoint record's state, which supplies every page
+    /// that the snapshot omits.
     ///
     /// # Errors
     ///
-    /// `Io`, `Corrupt`, `Unsupported`.
-    pub fn begin(lock: StartLock, record: &Record) -> Result<Self, Error> {
-        match overlay::absorb(&lock, record) {
-            // Somebody has moved the WAL into the main file: then pages that the image does not
-            // bring may be wrong, which the caller finds out.
-            Err(error @ Error::WalGone { .. }) => tracing::warn!(%error, "going on without it"),
-            absorbed => absorbed?,
+    /// Returns `Io` if a file cannot be read or written.
+    pub fn begin(lock: StartLock, record: &CheckpointRecord) -> Result<Self, Error> {
+        match overlay::replay(&lock, record) {
+            // Another process has checkpointed the WAL. Pages that the snapshot omits may then be
+            // wrong, which the caller detects.
+            Err(error @ Error::WalMismatch { .. }) => {
+                tracing::warn!(%error, "installing the snapshot without the WAL");
+            }
+            replayed => replayed?,
         }
-        hide(&lock)?;
+        mark_unreadable(&lock)?;
         lock.remove_wal()?;
-        // The side file may be newer than the record; only the sum at the end says.
+        // The hash file may be newer than the record. `finish` detects that from the sum.
         let hashes = PageHashes::load_or_new(lock.dir(), record.page_size, record.page_count)?;
         Ok(Self {
             lock,
@@ -58,13 +60,13 @@ impl Installation {
         })
     }
 
-    /// Deletes the WAL and starts from nothing: the next change is to bring every page.
+    /// Deletes the WAL and starts from an empty database. The next change must supply every page.
     ///
     /// # Errors
     ///
-    /// `Io`.
+    /// Returns `Io` if the header cannot be written or the WAL cannot be deleted.
     pub fn replace(lock: StartLock, page_size: PageSize) -> Result<Self, Error> {
-        hide(&lock)?;
+        mark_unreadable(&lock)?;
         lock.remove_wal()?;
         Ok(Self {
             lock,
@@ -74,19 +76,20 @@ impl Installation {
         })
     }
 
-    /// Writes the pages of the image. Its hash before must be the one of the state started from;
-    /// its hash after is taken on trust until [`finish`](Self::finish).
+    /// Writes the snapshot's pages. `hash_before` must match the starting state. `hash_after` is
+    /// not verified until [`finish`](Self::finish).
     ///
     /// # Errors
     ///
-    /// `HashMismatch` if it is made for another state; `Change`; `Delta`; `Io`.
+    /// Returns `HashMismatch` if the change is based on a different state, `InvalidChange` or
+    /// `Delta` if its pages are invalid, and `Io` if a read or write fails.
     pub fn apply(&mut self, change: Change<'_, '_>) -> Result<(), Error> {
         expect_hash(change.hash_before, self.expected)?;
         let page_size = self.hashes.page_size();
         let mut order = PageOrder::new(page_size, self.hashes.page_count(), change.page_count);
         let mut last = None;
         self.hashes.resize(change.page_count);
-        hide(&self.lock)?;
+        mark_unreadable(&self.lock)?;
         self.set_page_count(change.page_count)?;
         for item in change.pages {
             let (page, mut image) = item?;
@@ -110,22 +113,22 @@ impl Installation {
         Ok(())
     }
 
-    /// Checks that the page hashes add up to the image, and makes the file durable.
+    /// Verifies the page hashes against the snapshot's database hash, and syncs the main file.
     ///
     /// # Errors
     ///
-    /// `HashMismatch`, `Io`.
+    /// Returns `HashMismatch` if the result differs from the snapshot, and `Io` if a write fails.
     pub fn finish(mut self) -> Result<(StartLock, PageHashes), Error> {
         self.set_page_count(self.hashes.page_count())?;
-        self.reveal()?;
+        self.mark_readable()?;
         self.hashes.recompute_sum();
         if self.expected != self.hashes.sum() {
             let found = hashes_of(&self.lock, self.hashes.page_size())?;
             if let Err(error) = expect_hash(self.expected, found.sum()) {
-                hide(&self.lock)?;
+                mark_unreadable(&self.lock)?;
                 return Err(error);
             }
-            tracing::warn!("the table of page hashes was damaged and is made anew");
+            tracing::warn!("the page hashes were corrupt and have been rebuilt");
             self.hashes = found;
         }
         self.lock
@@ -135,12 +138,12 @@ impl Installation {
         Ok((self.lock, self.hashes))
     }
 
-    /// Lets SQLite read the file again: all is in place.
-    fn reveal(&self) -> Result<(), Error> {
+    /// Restores the format versions so that SQLite can read the file again.
+    fn mark_readable(&self) -> Result<(), Error> {
         let (file, at) = (self.lock.file(), VERSIONS.start as u64);
         let mut found = [0; 2];
         let read = file.read_exact_at(&mut found, at);
-        // A file that is too short for a header was not hidden.
+        // A file too short to have a header was never marked unreadable.
         let revealed = match read {
             Ok(()) if found == UNREADABLE => file.write_all_at(&self.versions, at),
             _ => Ok(()),
@@ -152,7 +155,7 @@ impl Installation {
         let file = self.lock.file();
         let bytes = count.file_bytes(self.hashes.page_size());
         let found = file.metadata().map(|metadata| metadata.len());
-        // Setting the length it has would still change the modification time.
+        // Setting an unchanged length would still update the modification time.
         found
             .and_then(|found| {
                 if found == bytes {
@@ -165,8 +168,8 @@ impl Installation {
     }
 }
 
-/// Makes SQLite refuse the file, if it has a header.
-fn hide(lock: &StartLock) -> Result<(), Error> {
+/// Sets format versions that make SQLite reject the file. Does nothing if the file has no header.
+fn mark_unreadable(lock: &StartLock) -> Result<(), Error> {
     let file = lock.file();
     let hidden = file.metadata().and_then(|found| {
         if found.len() < VERSIONS.end as u64 {
@@ -177,17 +180,16 @@ fn hide(lock: &StartLock) -> Result<(), Error> {
     hidden.map_err(|e| Error::io("write the header of", lock.path(), e))
 }
 
-/// The hashes of all pages that the main file has, by reading all of it. A page that cannot be read
-/// has none.
+/// Reads the whole main file and hashes every page. An unreadable page gets a zero hash.
 pub(super) fn hashes_of(lock: &StartLock, page_size: PageSize) -> Result<PageHashes, Error> {
     let bytes = lock.file().metadata().map(|metadata| metadata.len());
-    let bytes = bytes.map_err(|e| Error::io("look at", lock.path(), e))?;
+    let bytes = bytes.map_err(|e| Error::io("stat", lock.path(), e))?;
     let pages = u32::try_from(bytes / u64::from(page_size.bytes())).unwrap_or(u32::MAX);
     let mut found = PageHashes::new(page_size);
     found.resize(PageCount(pages));
     let mut image = vec![0; page_size.len()];
     for number in 1..=pages {
-        let page = PageNumber::new(number).expect("from 1 on");
+        let page = PageNumber::new(number).expect("the range starts at 1");
         if page == page_size.lock_byte_page() {
             continue;
         }
@@ -202,9 +204,9 @@ pub(super) fn hashes_of(lock: &StartLock, page_size: PageSize) -> Result<PageHas
     Ok(found)
 }
 
-/// Where the header has the versions of the format, for writing and for reading.
+/// The header bytes that hold the write and read format versions.
 const VERSIONS: Range<usize> = 18..20;
-/// Those of every database of ours between two starts; see `genesis`.
+/// The format versions of every Wallaby database outside an installation. See `genesis`.
 const WAL_MODE: [u8; 2] = [2, 2];
-/// SQLite refuses everything above 2 ("file is not a database").
+/// SQLite rejects a read version above 2 with "file is not a database".
 const UNREADABLE: [u8; 2] = [0xff, 0xff];

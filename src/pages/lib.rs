@@ -1,32 +1,38 @@
-//! The database file, its WAL and WAL-index, the checkpoint record and the page hashes: everything
-//! that knows in which bytes SQLite keeps them.
+//! Page-level storage: the SQLite database file, its WAL and WAL-index, the checkpoint record and
+//! the page hashes.
 //!
-//! * A [`Database`] is open for writing, by SQL and by injected changes, and belongs to one thread.
-//! * Nothing that a transaction wrote leaves memory before its [`Gate`] has released it; afterwards
-//!   nothing may fail, or the process aborts.
-//! * What an injected [`Change`] claims is checked before anybody can see it.
-//! * Nothing reaches the main file on which the durable [`Record`] does not count: a start finds
-//!   exactly the state that the record names.
-//! * Before there is a [`Database`] there is a [`StartLock`]; [`Redo`], [`Installation`] or
-//!   [`create`] puts the files in order under it.
+//! The leader *captures* the pages that a transaction writes before SQLite publishes them, and
+//! followers *inject* those pages into their own WAL. "Main file" means the database file, as
+//! opposed to the WAL.
 //!
-//! What it must never do: decide whether a transaction is committed, or read the log.
+//! * A [`Database`] is written by SQL and by injected changes, and is used by a single writer
+//!   thread.
+//! * A transaction's frames reach the WAL only after its [`Gate`] releases it. Any failure after
+//!   that point aborts the process.
+//! * The hashes of an injected [`Change`] are verified before the change is visible to readers.
+//! * Only frames covered by the durable [`CheckpointRecord`] are copied to the main file, so
+//!   startup always finds exactly the recorded state.
+//! * Startup takes a [`StartLock`] first. [`Redo`], [`Installation`] or [`create`] prepares the
+//!   files under that lock before the [`Database`] is opened.
 //!
-//! Assumptions about the outside: Linux file locks, a little-endian machine, and that nobody writes
-//! to the file past SQLite while it is open.
+//! This crate never decides whether a transaction is committed, and never reads the Raft log.
+//!
+//! It assumes Linux file locks, a little-endian machine, and that no other process writes to the
+//! open database while bypassing SQLite.
 
 mod backfill;
 mod capture;
 mod checkpoint;
+mod checkpoint_record;
+mod corruption;
 mod database;
 mod draft;
 mod error;
-mod facts;
 mod ffi;
 mod genesis;
 mod hash_table;
 mod heap;
-mod image;
+mod info;
 mod inject;
 mod install;
 mod overlay;
@@ -36,31 +42,32 @@ mod page_order;
 mod patched;
 mod published;
 mod reading_processes;
-mod record;
 mod redo;
 mod shim;
+mod snapshot;
 mod start_lock;
 mod vfs;
 mod wal_index;
 
 pub use capture::{Captured, FullReason};
 pub use checkpoint::{Backfill, Checkpoint};
+pub use checkpoint_record::{CheckpointRecord, FileStamp};
+pub use corruption::{CorruptPage, PageLocation, RepairState};
 pub use database::{Database, DatabaseOptions, assert_version};
 pub use draft::{Flusher, RecordDraft};
-pub use error::Error;
-pub use facts::{PRAGMAS_SHOWN, library_version};
+pub use error::{Error, OverlayError};
 pub use genesis::{AutoVacuum, create, genesis_page, is_remnant};
-pub use heap::{Exempt, limit_heap};
-pub use image::Image;
+pub use heap::{HeapLimitExemption, limit_heap};
+pub use info::{PRAGMAS_SHOWN, library_version};
 pub use inject::{Change, Pages};
 pub use install::Installation;
 pub use overlay::Overlay;
-pub use page_check::{Damage, Notice, Outlook, PageCheck, PagePlace, Scrubbed, damaged_text};
+pub use page_check::{CorruptionCallback, PageCheck, ScrubProgress, corruption_message};
 pub use page_hashes::PageHashes;
 pub use published::Published;
 pub use reading_processes::reading_processes;
-pub use record::{Record, Stamp};
 pub use redo::Redo;
-pub use shim::{CommitVerdict, Gate};
+pub use shim::{CommitDecision, Gate, SpaceError};
+pub use snapshot::DatabaseSnapshot;
 pub use start_lock::StartLock;
-pub use vfs::{NAME as VFS, take_damage, take_refusal, trust_only};
+pub use vfs::{NAME as VFS, enable_verification, take_corruption, take_full_reason};

@@ -1,14 +1,14 @@
-//! The frames of the WAL that belong to the state of a checkpoint record.
+//! The overlay: the prefix of the WAL that is part of a checkpoint record's state.
 //!
-//! A checkpoint changes the main file page by page, and a crash in the middle of it leaves a main
-//! file that is no state at all. As long as the WAL is there that harms nobody: each page that a
-//! frame has is taken from there. So before the first page is moved a record is made durable that
-//! counts on the WAL, whose frames are synced before: main file and frames together are the state
-//! that the record names. No later frame is moved before a later record says so, and the WAL does
-//! not start afresh before a plain one does.
+//! A checkpoint updates the main file page by page, so a crash can leave the file inconsistent.
+//! That is harmless as long as the WAL survives, because its frames override the main file. Before
+//! the first page is copied, the WAL is therefore synced and a checkpoint record with an overlay is
+//! saved. The main file and the overlay's frames together form the recorded state. Later frames are
+//! not copied until a newer record covers them, and the WAL is not restarted until a record without
+//! an overlay is durable.
 //!
-//! After a crash the frames are moved once more, all of them, and then the main file is exactly
-//! what the record says. Redo relies on that: a log entry may say of a page only what has changed.
+//! After a crash, all overlay frames are copied again, which makes the main file match the record
+//! exactly. Redo requires that, because log entries may contain patches instead of full pages.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -21,23 +21,23 @@ use wal::format::{FRAME_HEADER_BYTES, WAL_HEADER_BYTES, frame_bytes};
 use wal::index::IndexHeader;
 use wal::{Checksum, PageNumber, Salts, Stop, WalHeader, Walker};
 
-use super::error::Error;
-use super::record::Record;
+use super::checkpoint_record::CheckpointRecord;
+use super::error::{Error, OverlayError};
 use super::start_lock::StartLock;
 
-/// The first frames of a WAL, up to the end of a transaction.
+/// A prefix of a WAL that ends with a commit frame.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Overlay {
-    /// Those of the WAL.
+    /// The salts of the WAL.
     pub salts: Salts,
-    /// How many frames.
+    /// The number of frames.
     pub frames: u32,
-    /// The running checksum up to and including the last of them.
+    /// The cumulative checksum up to and including the last frame.
     pub checksum: Checksum,
 }
 
 impl Overlay {
-    /// All frames that are published.
+    /// Returns the overlay that covers all published frames.
     pub(super) const fn of(header: &IndexHeader) -> Self {
         Self {
             salts: header.salts,
@@ -47,23 +47,24 @@ impl Overlay {
     }
 }
 
-/// What the durable record counts on; the record is saved on another thread than the one that asks.
+/// The overlay of the durable checkpoint record, shared between the writer thread and the thread
+/// that saves records.
 #[derive(Debug, Default)]
-pub(super) struct Standing(Mutex<Option<Overlay>>);
+pub(super) struct DurableOverlay(Mutex<Option<Overlay>>);
 
-impl Standing {
+impl DurableOverlay {
     pub(super) fn set(&self, overlay: Option<Overlay>) {
         *self.0.lock() = overlay;
     }
 
-    /// Whether the record counts on the WAL: then it must not start afresh.
+    /// Returns whether the record depends on the WAL, which then must not be restarted.
     pub(super) fn needs_wal(&self) -> bool {
         let is_needed = self.get().is_some();
         is_needed && !mutants::is(Bug::RestartBeforeRecord)
     }
 
-    /// Up to which frame of the WAL with this header pages may be moved.
-    pub(super) fn reach(&self, header: &IndexHeader) -> u32 {
+    /// Returns how many frames of the WAL with this header may be copied to the main file.
+    pub(super) fn recorded_frames(&self, header: &IndexHeader) -> u32 {
         if mutants::is(Bug::PagesBeforeRecord) {
             return header.frame_max;
         }
@@ -78,27 +79,28 @@ impl Standing {
     }
 }
 
-/// Moves the frames on which a record counts into the main file, and records that durably. Does
-/// nothing with a plain record.
+/// Copies a record's overlay frames to the main file, then saves the record without its overlay.
+/// Does nothing if the record has no overlay.
 ///
-/// Whoever opens the database when this was interrupted finds the WAL as well, and nothing amiss.
-pub(super) fn absorb(lock: &StartLock, record: &Record) -> Result<(), Error> {
+/// The WAL is kept, so a process that opens the database after an interruption sees a consistent
+/// state.
+pub(super) fn replay(lock: &StartLock, record: &CheckpointRecord) -> Result<(), Error> {
     let Some(overlay) = record.overlay else {
         return Ok(());
     };
     let path = lock.wal_path();
-    let gone = |what: String| Error::WalGone {
+    let mismatch = |reason| Error::WalMismatch {
         file: path.clone(),
-        what,
+        reason,
     };
     let wal = match File::open(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Err(gone("it is not there".to_owned()));
+            return Err(mismatch(OverlayError::Missing));
         }
         opened => opened.map_err(|e| Error::io("open", &path, e))?,
     };
     let found = last_frames(&wal, record, overlay).map_err(|e| Error::io("read", &path, e))?;
-    let pages = found.map_err(gone)?;
+    let pages = found.map_err(mismatch)?;
     let mut image = vec![0; record.page_size.len()];
     let main = lock.file();
     for (page, offset) in pages {
@@ -117,17 +119,18 @@ pub(super) fn absorb(lock: &StartLock, record: &Record) -> Result<(), Error> {
     record.save_without_overlay(lock)
 }
 
-/// Where the last frame of each page begins in the WAL; or why these frames are not all there.
+/// Returns the WAL offset of each page's last frame in the overlay. The inner error means that the
+/// WAL does not match the overlay.
 fn last_frames(
     wal: &File,
-    record: &Record,
+    record: &CheckpointRecord,
     overlay: Overlay,
-) -> io::Result<Result<BTreeMap<PageNumber, u64>, String>> {
+) -> io::Result<Result<BTreeMap<PageNumber, u64>, OverlayError>> {
     let mut reader = BufReader::with_capacity(READ_BYTES, wal);
     let mut head = [0; WAL_HEADER_BYTES];
     match reader.read_exact(&mut head) {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-            return Ok(Err("it has no header".to_owned()));
+            return Ok(Err(OverlayError::NoHeader));
         }
         read => read?,
     }
@@ -135,17 +138,17 @@ fn last_frames(
         Ok(header) if header.salts == overlay.salts && header.page_size == record.page_size => {
             header
         }
-        Ok(_) => return Ok(Err("it was started afresh".to_owned())),
-        Err(error) => return Ok(Err(error.to_string())),
+        Ok(_) => return Ok(Err(OverlayError::Restarted)),
+        Err(error) => return Ok(Err(OverlayError::InvalidHeader(error))),
     };
     let mut walker = Walker::new(header);
     let mut pages = BTreeMap::new();
-    let bytes = usize::try_from(frame_bytes(record.page_size)).expect("a frame is small");
+    let bytes = usize::try_from(frame_bytes(record.page_size)).expect("a frame fits in memory");
     let mut frame = vec![0; bytes];
     while walker.frame_next() <= overlay.frames {
         match reader.read_exact(&mut frame) {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                return Ok(Err(format!("it ends before frame {}", walker.frame_next())));
+                return Ok(Err(OverlayError::Truncated(walker.frame_next())));
             }
             read => read?,
         }
@@ -156,7 +159,7 @@ fn last_frames(
                 pages.extend(frames.map(|frame| (frame.page, frame.offset)));
             }
             Err(stop) => {
-                return Ok(Err(format!("frame {}: {stop:?}", walker.frame_next())));
+                return Ok(Err(OverlayError::InvalidFrame(walker.frame_next(), stop)));
             }
         }
     }
@@ -164,8 +167,7 @@ fn last_frames(
     if end.frame_committed == overlay.frames && end.checksum == overlay.checksum {
         Ok(Ok(pages))
     } else {
-        let what = format!("frame {} is another one", overlay.frames);
-        Ok(Err(what))
+        Ok(Err(OverlayError::WrongCommit(overlay.frames)))
     }
 }
 

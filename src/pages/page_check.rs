@@ -1,16 +1,17 @@
-//! What every page must hash to where it lies: in the main file, and in each frame of the WAL.
+//! Page verification: detects corrupt pages in the main file and the WAL, and repairs them.
 //!
-//! SQLite has no checksum on a page of the main file, and looks at those of the WAL only when it
-//! recovers. So every page that our connections read is compared with what was last written to
-//! that very place, before SQLite sees it. What does not match is *damaged*: the read fails, the
-//! place is remembered and reported, and whoever has a good image can [`mend`](PageCheck::mend) it.
+//! SQLite has no checksums for the main file, and verifies WAL checksums only during recovery.
+//! Every page that Wallaby's connections read is therefore compared with the hash of the last write
+//! to that location before SQLite sees it. On a mismatch, the read fails and the location is
+//! recorded and reported as corrupt until a good image is passed to [`repair`](PageCheck::repair).
 //!
-//! Two tables, because a place keeps its content while the database moves on: a page in the main
-//! file is as of the last checkpoint that wrote it, a frame is as of the commit that wrote it. A
-//! reader that SQLite lets read a place never meets a write to it (checkpoints write only pages
-//! that every reader finds in the WAL; the WAL starts afresh only without readers), so the tables
-//! need no versions. Whoever looks outside of a read transaction, as the scrub does, may meet one,
-//! and looks again under the lock that all writes to the main file take.
+//! Hashes are tracked per location, in two tables: a page in the main file is as of the last
+//! checkpoint that wrote it, and a frame is as of the commit that wrote it. The tables need no
+//! versioning, because a read transaction never races with a write to a location that it reads.
+//! Checkpoints write only pages that every reader finds in the WAL, and the WAL restarts only when
+//! it has no readers. Reads outside a transaction, such as the scrub (a background scan of the main
+//! file), can race, so they recheck a mismatch under the lock that all writes to the main file
+//! take.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
@@ -25,73 +26,30 @@ use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use wal::format::{FRAME_HEADER_BYTES, WAL_HEADER_BYTES, frame_bytes, frame_offset};
 use wal::{PageHash, PageNumber, PageSize};
 
+use super::corruption::{CorruptPage, PageLocation, RepairState};
 use super::error::Error;
 use super::hash_table::HashTable;
 use super::page_hashes::PageHashes;
 use super::start_lock::MainFile;
 
-/// Where an image of a page lies.
-#[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
-pub enum PagePlace {
-    /// In a frame of the WAL, from 1.
-    Frame {
-        /// The number of the frame.
-        frame: u32,
-        /// The page in it.
-        page: PageNumber,
-    },
-    /// In the main file.
-    Main(PageNumber),
-}
-
-impl PagePlace {
-    /// The page.
-    #[must_use]
-    pub const fn page(self) -> PageNumber {
-        match self {
-            Self::Frame { page, .. } | Self::Main(page) => page,
-        }
-    }
-}
-
-/// An image that is not what was written to its place.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct Damage {
-    /// Where.
-    pub place: PagePlace,
-    /// What the right image hashes to.
-    pub expected: PageHash,
-}
-
-/// What can be said about a place.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Outlook {
-    /// The last attempt to get a good image failed; there will be others.
-    Bleak,
-    /// A good image is being looked for.
-    Mending,
-    /// It is not known to be damaged.
-    Sound,
-}
-
-/// The expected hashes of one database, and what was found not to match.
+/// The expected page hashes of one database, and the locations known to be corrupt.
 pub struct PageCheck {
     main_path: PathBuf,
     page_size: PageSize,
     expected: RwLock<Expected>,
     files: RwLock<Option<Files>>,
-    /// Held by whoever writes to a place, across the write and the change of the table.
-    writing: Mutex<()>,
-    damaged: Mutex<BTreeMap<PagePlace, Wound>>,
-    notice: Notice,
-    found: AtomicU64,
-    mended: AtomicU64,
+    /// Held across a write to a location and the matching update of `expected`.
+    write_lock: Mutex<()>,
+    corrupt: Mutex<BTreeMap<PageLocation, CorruptState>>,
+    on_corruption: CorruptionCallback,
+    detected: AtomicU64,
+    repaired: AtomicU64,
 }
 
-/// Called for each newly found damage; must not block, nor use the page check.
-pub type Notice = Box<dyn Fn() + Send + Sync>;
+/// Called once for each newly detected corrupt page. Must not block or call into the [`PageCheck`].
+pub type CorruptionCallback = Box<dyn Fn() + Send + Sync>;
 
-/// Zero stands for "not known"; no page is refused for that.
+/// Expected hashes by location. A zero hash means unknown, and any content passes verification.
 struct Expected {
     main: HashTable,
     frames: Vec<(u32, PageHash)>,
@@ -103,25 +61,25 @@ struct Files {
 }
 
 #[derive(Clone, Copy)]
-struct Wound {
+struct CorruptState {
     expected: PageHash,
-    is_bleak: bool,
+    repair_failed: bool,
 }
 
-/// How far a scrub got.
+/// The progress of a scrub.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-pub struct Scrubbed {
-    /// The page to go on with.
+pub struct ScrubProgress {
+    /// The next page to check.
     pub next: u32,
-    /// How many pages the main file has.
+    /// The number of pages in the main file.
     pub pages: u32,
 }
 
 impl PageCheck {
-    /// The page check of the database in a directory whose main file has everything, as when it is
-    /// opened: these are the hashes of its pages.
+    /// Creates the verifier for a fully checkpointed database, such as one about to be opened.
+    /// `hashes` describes the pages of the main file.
     #[must_use]
-    pub fn new(main_path: PathBuf, hashes: &PageHashes, notice: Notice) -> Self {
+    pub fn new(main_path: PathBuf, hashes: &PageHashes, on_corruption: CorruptionCallback) -> Self {
         Self {
             main_path,
             page_size: hashes.page_size(),
@@ -130,85 +88,86 @@ impl PageCheck {
                 frames: Vec::new(),
             }),
             files: RwLock::new(None),
-            writing: Mutex::new(()),
-            damaged: Mutex::default(),
-            notice,
-            found: AtomicU64::new(0),
-            mended: AtomicU64::new(0),
+            write_lock: Mutex::new(()),
+            corrupt: Mutex::default(),
+            on_corruption,
+            detected: AtomicU64::new(0),
+            repaired: AtomicU64::new(0),
         }
     }
 
-    /// The page size of the database.
+    /// Returns the page size of the database.
     #[must_use]
     pub const fn page_size(&self) -> PageSize {
         self.page_size
     }
 
-    /// How many places were found damaged since the database was opened.
+    /// Returns the number of corrupt locations detected since the database was opened.
     #[must_use]
-    pub fn found(&self) -> u64 {
-        self.found.load(Ordering::Relaxed)
+    pub fn detected_count(&self) -> u64 {
+        self.detected.load(Ordering::Relaxed)
     }
 
-    /// How many of them have their right content again.
+    /// Returns the number of corrupt locations that have since been repaired or overwritten.
     #[must_use]
-    pub fn mended(&self) -> u64 {
-        self.mended.load(Ordering::Relaxed)
+    pub fn repaired_count(&self) -> u64 {
+        self.repaired.load(Ordering::Relaxed)
     }
 
-    /// What is damaged now.
+    /// Returns the pages that are currently known to be corrupt.
     #[must_use]
-    pub fn damaged(&self) -> Vec<Damage> {
-        let damaged = self.damaged.lock();
-        damaged
+    pub fn corrupt_pages(&self) -> Vec<CorruptPage> {
+        let corrupt = self.corrupt.lock();
+        corrupt
             .iter()
-            .map(|(&place, wound)| Damage {
-                place,
-                expected: wound.expected,
+            .map(|(&location, state)| CorruptPage {
+                location,
+                expected: state.expected,
             })
             .collect()
     }
 
-    /// What can be said about a place.
+    /// Returns the repair state of a location.
     #[must_use]
-    pub fn outlook(&self, place: PagePlace) -> Outlook {
-        match self.damaged.lock().get(&place) {
-            None => Outlook::Sound,
-            Some(wound) if wound.is_bleak => Outlook::Bleak,
-            Some(_) => Outlook::Mending,
+    pub fn repair_state(&self, location: PageLocation) -> RepairState {
+        match self.corrupt.lock().get(&location) {
+            None => RepairState::Healthy,
+            Some(state) if state.repair_failed => RepairState::Failed,
+            Some(_) => RepairState::InProgress,
         }
     }
 
-    /// Notes that no good image of these could be got; those of them that are sound by now stay so.
-    pub fn despair(&self, of: &[Damage]) {
-        let mut damaged = self.damaged.lock();
-        for damage in of {
-            if let Some(wound) = damaged.get_mut(&damage.place)
-                && wound.expected == damage.expected
+    /// Records that no good image was found for these pages. Skips any that were repaired in the
+    /// meantime.
+    pub fn mark_repair_failed(&self, of: &[CorruptPage]) {
+        let mut corrupt = self.corrupt.lock();
+        for corruption in of {
+            if let Some(state) = corrupt.get_mut(&corruption.location)
+                && state.expected == corruption.expected
             {
-                wound.is_bleak = true;
+                state.repair_failed = true;
             }
         }
     }
 
-    /// Names a place for people: page, file, and offset in it.
+    /// Describes a location for messages: the page number, the file and the offset.
     #[must_use]
-    pub fn describe(&self, place: PagePlace) -> String {
+    pub fn describe(&self, location: PageLocation) -> String {
         let name = self.main_path.display();
-        match place {
-            PagePlace::Main(page) => {
+        match location {
+            PageLocation::Main(page) => {
                 let offset = page.offset(self.page_size);
                 format!("page {page} of {name} (offset {offset})")
             }
-            PagePlace::Frame { frame, page } => {
+            PageLocation::Frame { frame, page } => {
                 let offset = frame_offset(frame, self.page_size) + FRAME_HEADER_BYTES as u64;
                 format!("page {page} in {name}-wal (frame {frame}, offset {offset})")
             }
         }
     }
 
-    /// Whether the WAL holds an image of this page, which the next checkpoint moves to the main
-    /// file.
+    /// Returns whether the WAL holds an image of this page, which the next checkpoint will copy to
+    /// the main file.
     #[must_use]
     pub fn is_in_wal(&self, page: PageNumber) -> bool {
         let expected = self.expected();
@@ -218,24 +177,24 @@ impl PageCheck {
             .any(|(other, _)| *other == page.number())
     }
 
-    /// Which of these pages are to be found nowhere with these hashes.
+    /// Returns the pages for which neither the main file nor the WAL should hold the given hash.
     #[must_use]
-    pub fn lacking(&self, pages: &[(PageNumber, PageHash)]) -> Vec<PageNumber> {
+    pub fn missing(&self, pages: &[(PageNumber, PageHash)]) -> Vec<PageNumber> {
         let expected = self.expected();
         let frames: HashSet<(u32, u128)> = expected
             .frames
             .iter()
             .map(|(page, hash)| (*page, hash.0))
             .collect();
-        let is_lacking = |(page, hash): &&(PageNumber, PageHash)| {
+        let is_missing = |(page, hash): &&(PageNumber, PageHash)| {
             expected.main.get(page.number() as usize - 1) != Some(*hash)
                 && !frames.contains(&(page.number(), hash.0))
         };
-        let lacking = pages.iter().filter(is_lacking);
-        lacking.map(|(page, _)| *page).collect()
+        let missing = pages.iter().filter(is_missing);
+        missing.map(|(page, _)| *page).collect()
     }
 
-    /// The hash of each page as it was committed last.
+    /// Returns the hash of the latest committed version of each page.
     #[must_use]
     pub fn current(&self) -> Vec<(PageNumber, PageHash)> {
         let expected = self.expected();
@@ -250,152 +209,156 @@ impl PageCheck {
             .collect()
     }
 
-    /// An image of this page with this hash, wherever it lies. Blocks.
+    /// Searches the WAL and the main file for an image of a page with this hash. Blocks on disk
+    /// I/O.
     #[must_use]
     pub fn find(&self, page: PageNumber, hash: PageHash) -> Option<Vec<u8>> {
-        let mut places = Vec::new();
+        let mut locations = Vec::new();
         {
             let expected = self.expected();
             if expected.main.get(page.number() as usize - 1) == Some(hash) {
-                places.push(PagePlace::Main(page));
+                locations.push(PageLocation::Main(page));
             }
             for (frame, entry) in (1..).zip(&expected.frames) {
                 if *entry == (page.number(), hash) {
-                    places.push(PagePlace::Frame { frame, page });
+                    locations.push(PageLocation::Frame { frame, page });
                 }
             }
         }
         let mut image = vec![0; self.page_size.len()];
-        places.into_iter().rev().find_map(|place| {
-            self.read(place, &mut image).ok()?;
+        locations.into_iter().rev().find_map(|location| {
+            self.read(location, &mut image).ok()?;
             (PageHash::of(page, &image) == hash).then(|| image.clone())
         })
     }
 
-    /// Compares up to `pages` pages of the main file, from `from` on, with their hashes; what does
-    /// not match is damaged from then on. Blocks.
+    /// Verifies up to `pages` pages of the main file, starting at page `from` (at least 1), and
+    /// reports mismatches as corrupt. Blocks on disk I/O.
     #[must_use]
-    pub fn scrub(&self, from: u32, pages: u32) -> Scrubbed {
+    pub fn scrub(&self, from: u32, pages: u32) -> ScrubProgress {
         let total = u32::try_from(self.expected().main.len()).expect("page numbers are 32 bits");
         let upto = from.saturating_add(pages).min(total.saturating_add(1));
         let mut image = vec![0; self.page_size.len()];
         for number in from..upto {
             let page = PageNumber::new(number).expect("a scrub begins at page 1");
-            let place = PagePlace::Main(page);
-            if page != self.page_size.lock_byte_page() && !self.is_sound(place, &mut image) {
-                // A checkpoint may have been writing it.
-                self.recheck(place);
+            let location = PageLocation::Main(page);
+            if page != self.page_size.lock_byte_page() && !self.is_valid(location, &mut image) {
+                // The read may have raced with a checkpoint.
+                self.recheck(location);
             }
         }
-        Scrubbed {
+        ScrubProgress {
             next: upto.max(from),
             pages: total,
         }
     }
 
-    /// Looks at a place again, while nobody writes: it is damaged from then on, or not any more.
-    /// Blocks.
-    pub fn recheck(&self, place: PagePlace) -> bool {
-        let _writing = self.writing.lock();
+    /// Verifies a location with writes locked out, updates its corruption state, and returns
+    /// whether it is valid. Blocks on disk I/O.
+    pub fn recheck(&self, location: PageLocation) -> bool {
+        let _guard = self.write_lock.lock();
         let mut image = vec![0; self.page_size.len()];
-        let is_sound = self.is_sound(place, &mut image);
-        match self.expectation(place) {
-            Some(expected) if !is_sound => self.blame(Damage { place, expected }),
-            _ => self.heal(|other| *other == place),
+        let is_valid = self.is_valid(location, &mut image);
+        match self.expected_hash(location) {
+            Some(expected) if !is_valid => self.report_corrupt(CorruptPage { location, expected }),
+            _ => self.clear_corrupt(|other| *other == location),
         }
-        is_sound
+        is_valid
     }
 
-    /// Writes a good image to its damaged place, unless something else belongs there by now, and
-    /// makes it durable. Whether it was written. Blocks.
+    /// Overwrites a corrupt location with a good image and syncs the file. Blocks on disk I/O.
+    ///
+    /// Returns `false` without writing if the image has the wrong hash, the location has since been
+    /// reused, or the database is closed.
     ///
     /// # Errors
     ///
-    /// `Io`: the disk cannot be trusted any more.
-    pub fn mend(&self, damage: Damage, image: &[u8]) -> Result<bool, Error> {
-        let Damage { place, expected } = damage;
-        if image.len() != self.page_size.len() || PageHash::of(place.page(), image) != expected {
+    /// Returns `Io` if the write or sync fails. The disk can no longer be trusted after that.
+    pub fn repair(&self, corruption: CorruptPage, image: &[u8]) -> Result<bool, Error> {
+        let CorruptPage { location, expected } = corruption;
+        if image.len() != self.page_size.len() || PageHash::of(location.page(), image) != expected {
             return Ok(false);
         }
-        let _writing = self.writing.lock();
-        if self.expectation(place) != Some(expected) {
+        let _guard = self.write_lock.lock();
+        if self.expected_hash(location) != Some(expected) {
             return Ok(false);
         }
         let files = self.files.read();
         let Some(files) = files.as_ref() else {
             return Ok(false);
         };
-        let offset = self.offset(place);
-        match place {
-            PagePlace::Main(_) => files
+        let offset = self.offset(location);
+        match location {
+            PageLocation::Main(_) => files
                 .main
                 .write_all_at(image, offset)
                 .and_then(|()| files.main.sync_data()),
-            // The checkpoint record may count on it.
-            PagePlace::Frame { .. } => files
+            // The WAL is synced too, because the checkpoint record may depend on this frame.
+            PageLocation::Frame { .. } => files
                 .wal
                 .write_all_at(image, offset)
                 .and_then(|()| files.wal.sync_data()),
         }
-        .map_err(|error| Error::io("mend", &self.main_path, error))?;
-        self.heal(|other| *other == place);
+        .map_err(|error| Error::io("repair", &self.main_path, error))?;
+        self.clear_corrupt(|other| *other == location);
         Ok(true)
     }
 
-    /// Notes a place as damaged; says so, once.
-    pub fn blame(&self, damage: Damage) {
-        let Damage { place, expected } = damage;
-        let wound = Wound {
+    /// Marks a location as corrupt. The first report is logged and invokes the callback.
+    pub fn report_corrupt(&self, corruption: CorruptPage) {
+        let CorruptPage { location, expected } = corruption;
+        let state = CorruptState {
             expected,
-            is_bleak: false,
+            repair_failed: false,
         };
         let is_new = {
-            let mut damaged = self.damaged.lock();
-            match damaged.get_mut(&place) {
+            let mut corrupt = self.corrupt.lock();
+            match corrupt.get_mut(&location) {
                 Some(known) if known.expected == expected => false,
                 Some(known) => {
-                    *known = wound;
+                    *known = state;
                     false
                 }
-                None => damaged.insert(place, wound).is_none(),
+                None => corrupt.insert(location, state).is_none(),
             }
         };
         if is_new {
-            self.found.fetch_add(1, Ordering::Relaxed);
+            self.detected.fetch_add(1, Ordering::Relaxed);
             tracing::error!(
-                page = place.page().number(),
-                "damaged: {} is not what was written there; it is not served",
-                self.describe(place)
+                page = location.page().number(),
+                "checksum mismatch on {}; the page is corrupt and will not be served",
+                self.describe(location)
             );
-            (self.notice)();
+            (self.on_corruption)();
         }
     }
 
-    /// The files from now on; until then nothing can be found or mended.
+    /// Supplies the open files. Pages cannot be searched or repaired before this call.
     pub(super) fn attach(self: &Arc<Self>, main: Arc<MainFile>, wal: Arc<File>) -> Attached {
         let mut files = self.files.write();
         *files = Some(Files { main, wal });
         Attached(Arc::clone(self))
     }
 
-    /// The place that a read of SQLite in the main file asks for, if its content is known.
+    /// Returns the location that a read of the main file addresses, if its hash is known.
     ///
-    /// Of the first page SQLite also reads the header alone, outside of any transaction; it takes
-    /// only the page size from there. Parts of other pages are the ends of long values.
-    pub(super) fn place_in_main(&self, offset: u64, bytes: usize) -> Option<PagePlace> {
+    /// Partial reads of page 1 are not verified: SQLite reads the header outside any transaction,
+    /// and only to get the page size. Partial reads of other pages fetch the overflow of large
+    /// values.
+    pub(super) fn location_in_main(&self, offset: u64, bytes: usize) -> Option<PageLocation> {
         let size = self.page_size.len() as u64;
         let (number, within) = (offset / size, offset % size);
         let page = PageNumber::new(u32::try_from(number).ok()?.checked_add(1)?)?;
-        let is_part = bytes as u64 != size;
-        if within + bytes as u64 > size || (is_part && page == PageNumber::FIRST) {
+        let is_partial = bytes as u64 != size;
+        if within + bytes as u64 > size || (is_partial && page == PageNumber::FIRST) {
             return None;
         }
-        let place = PagePlace::Main(page);
-        self.expectation(place).map(|_| place)
+        let location = PageLocation::Main(page);
+        self.expected_hash(location).map(|_| location)
     }
 
-    /// The same for the WAL.
-    pub(super) fn place_in_wal(&self, offset: u64, bytes: usize) -> Option<PagePlace> {
+    /// Returns the location that a WAL read addresses, if it reads the whole page of a known frame.
+    pub(super) fn location_in_wal(&self, offset: u64, bytes: usize) -> Option<PageLocation> {
         let frame = offset.checked_sub(WAL_HEADER_BYTES as u64)? / frame_bytes(self.page_size);
         let frame = u32::try_from(frame).ok()?.checked_add(1)?;
         let begin = frame_offset(frame, self.page_size) + FRAME_HEADER_BYTES as u64;
@@ -404,36 +367,41 @@ impl PageCheck {
         }
         let (page, _) = *self.expected().frames.get(frame as usize - 1)?;
         let page = PageNumber::new(page)?;
-        Some(PagePlace::Frame { frame, page })
+        Some(PageLocation::Frame { frame, page })
     }
 
-    /// `Err` if this is not the image that belongs to a place; `None`: it could not be read.
-    pub(super) fn examine(&self, place: PagePlace, image: Option<&[u8]>) -> Result<(), Damage> {
-        match self.expectation(place) {
+    /// Verifies an image against a location's expected hash, if that is known. `None` stands for a
+    /// failed read and counts as a mismatch.
+    pub(super) fn verify(
+        &self,
+        location: PageLocation,
+        image: Option<&[u8]>,
+    ) -> Result<(), CorruptPage> {
+        match self.expected_hash(location) {
             Some(expected)
-                if image.map(|image| PageHash::of(place.page(), image)) != Some(expected) =>
+                if image.map(|image| PageHash::of(location.page(), image)) != Some(expected) =>
             {
-                Err(Damage { place, expected })
+                Err(CorruptPage { location, expected })
             }
             _ => Ok(()),
         }
     }
 
-    /// Has a checkpoint write to the main file.
+    /// Performs a checkpoint's write to the main file and updates the expected hashes.
     pub(super) fn write_main<T>(
         &self,
         offset: u64,
         bytes: &[u8],
         write: impl FnOnce() -> Result<(), T>,
     ) -> Result<(), T> {
-        let _writing = self.writing.lock();
+        let _guard = self.write_lock.lock();
         write()?;
         let size = self.page_size.len();
         let first = offset / size as u64;
         for (index, image) in (first..).zip(bytes.chunks(size)) {
             let page = u32::try_from(index + 1).ok().and_then(PageNumber::new);
             let Some(page) = page else { return Ok(()) };
-            // What is no whole page is not known any more.
+            // After a partial write, the page's hash is unknown.
             let is_whole = image.len() == size && offset.is_multiple_of(size as u64);
             let hash = if is_whole {
                 PageHash::of(page, image)
@@ -447,13 +415,13 @@ impl PageCheck {
             }
             expected.main.set(index, hash);
             drop(expected);
-            self.heal(|place| *place == PagePlace::Main(page));
+            self.clear_corrupt(|location| *location == PageLocation::Main(page));
         }
         Ok(())
     }
 
-    /// Has a checkpoint cut the main file down.
-    pub(super) fn cut_main(&self, bytes: u64) {
+    /// Records that a checkpoint truncates the main file to this size.
+    pub(super) fn truncate_main(&self, bytes: u64) {
         let pages = usize::try_from(bytes / self.page_size.len() as u64).unwrap_or(usize::MAX);
         let mut expected = self.expected_mut();
         if pages < expected.main.len() {
@@ -461,19 +429,23 @@ impl PageCheck {
         }
         drop(expected);
         let is_cut = |page: PageNumber| page.number() as usize > pages;
-        self.heal(|place| matches!(place, PagePlace::Main(page) if is_cut(*page)));
+        self.clear_corrupt(
+            |location| matches!(location, PageLocation::Main(page) if is_cut(*page)),
+        );
     }
 
-    /// The WAL is about to be written from this frame on; what was there is of no use to anybody.
-    pub(super) fn cut_frames(&self, first: u32) {
-        let _writing = self.writing.lock();
+    /// Forgets the frames from `first` onward, which are about to be overwritten.
+    pub(super) fn truncate_frames(&self, first: u32) {
+        let _guard = self.write_lock.lock();
         self.expected_mut()
             .frames
             .truncate((first as usize).saturating_sub(1));
-        self.heal(|place| matches!(place, PagePlace::Frame { frame, .. } if *frame >= first));
+        self.clear_corrupt(
+            |location| matches!(location, PageLocation::Frame { frame, .. } if *frame >= first),
+        );
     }
 
-    /// What was written to frames, before anybody is told of them.
+    /// Records the hashes of new frames. Must be called before the frames are published.
     pub(super) fn frames_written(
         &self,
         written: impl Iterator<Item = (u32, PageNumber, PageHash)>,
@@ -488,38 +460,38 @@ impl PageCheck {
         }
     }
 
-    fn is_sound(&self, place: PagePlace, image: &mut [u8]) -> bool {
-        match self.read(place, image) {
-            Ok(()) => self.examine(place, Some(image)).is_ok(),
+    fn is_valid(&self, location: PageLocation, image: &mut [u8]) -> bool {
+        match self.read(location, image) {
+            Ok(()) => self.verify(location, Some(image)).is_ok(),
             Err(error) if error.kind() == io::ErrorKind::NotConnected => true,
-            Err(_) => self.examine(place, None).is_ok(),
+            Err(_) => self.verify(location, None).is_ok(),
         }
     }
 
-    fn read(&self, place: PagePlace, image: &mut [u8]) -> io::Result<()> {
+    fn read(&self, location: PageLocation, image: &mut [u8]) -> io::Result<()> {
         let files = self.files.read();
         let files = files.as_ref().ok_or(io::ErrorKind::NotConnected)?;
-        match place {
-            PagePlace::Main(_) => files.main.read_exact_at(image, self.offset(place)),
-            PagePlace::Frame { .. } => files.wal.read_exact_at(image, self.offset(place)),
+        match location {
+            PageLocation::Main(_) => files.main.read_exact_at(image, self.offset(location)),
+            PageLocation::Frame { .. } => files.wal.read_exact_at(image, self.offset(location)),
         }
     }
 
-    fn offset(&self, place: PagePlace) -> u64 {
-        match place {
-            PagePlace::Main(page) => page.offset(self.page_size),
-            PagePlace::Frame { frame, .. } => {
+    fn offset(&self, location: PageLocation) -> u64 {
+        match location {
+            PageLocation::Main(page) => page.offset(self.page_size),
+            PageLocation::Frame { frame, .. } => {
                 frame_offset(frame, self.page_size) + FRAME_HEADER_BYTES as u64
             }
         }
     }
 
-    /// What belongs to a place; `None` if that is not known.
-    fn expectation(&self, place: PagePlace) -> Option<PageHash> {
+    /// Returns the expected hash of a location, or `None` if it is unknown.
+    fn expected_hash(&self, location: PageLocation) -> Option<PageHash> {
         let expected = self.expected();
-        let hash = match place {
-            PagePlace::Main(page) => expected.main.get(page.number() as usize - 1)?,
-            PagePlace::Frame { frame, page } => {
+        let hash = match location {
+            PageLocation::Main(page) => expected.main.get(page.number() as usize - 1)?,
+            PageLocation::Frame { frame, page } => {
                 let (number, hash) = *expected.frames.get(frame as usize - 1)?;
                 if number != page.number() {
                     return None;
@@ -530,21 +502,21 @@ impl PageCheck {
         (hash != PageHash::default()).then_some(hash)
     }
 
-    /// Takes places off the list of the damaged.
-    fn heal(&self, is_healed: impl Fn(&PagePlace) -> bool) {
-        let mut damaged = self.damaged.lock();
-        if damaged.is_empty() {
+    /// Removes matching locations from the corrupt set and counts them as repaired.
+    fn clear_corrupt(&self, is_repaired: impl Fn(&PageLocation) -> bool) {
+        let mut corrupt = self.corrupt.lock();
+        if corrupt.is_empty() {
             return;
         }
-        let before = damaged.len();
-        damaged.retain(|place, _| {
-            if is_healed(place) {
-                tracing::info!("mended: {} is as it should be again", self.describe(*place));
+        let before = corrupt.len();
+        corrupt.retain(|location, _| {
+            if is_repaired(location) {
+                tracing::info!("repaired {}", self.describe(*location));
             }
-            !is_healed(place)
+            !is_repaired(location)
         });
-        let healed = (before - damaged.len()) as u64;
-        self.mended.fetch_add(healed, Ordering::Relaxed);
+        let repaired = (before - corrupt.len()) as u64;
+        self.repaired.fetch_add(repaired, Ordering::Relaxed);
     }
 
     fn expected(&self) -> RwLockReadGuard<'_, Expected> {
@@ -565,8 +537,8 @@ impl fmt::Debug for PageCheck {
     }
 }
 
-/// Takes the files away when the database is closed: the descriptor of the main file must not
-/// outlive it.
+/// Detaches the files when dropped, because the descriptor of the main file must not outlive the
+/// database.
 pub(super) struct Attached(Arc<PageCheck>);
 
 impl Attached {
@@ -582,9 +554,9 @@ impl Drop for Attached {
     }
 }
 
-/// The text for a client whose statement needs a page that is damaged.
+/// Returns the error message for a client whose request needs a corrupt page.
 #[must_use]
-pub fn damaged_text(page_check: &PageCheck, damage: Damage) -> String {
-    let what = page_check.describe(damage.place);
-    format!("{what} is damaged on this node and is not served")
+pub fn corruption_message(page_check: &PageCheck, corruption: CorruptPage) -> String {
+    let what = page_check.describe(corruption.location);
+    format!("{what} is corrupt on this node and cannot be served")
 }

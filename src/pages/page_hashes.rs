@@ -1,10 +1,10 @@
-//! The hash of every page, in memory and in a side file.
+//! The hash of every page, kept in memory and persisted in the hash file.
 //!
-//! With them a change costs the pages it names, never the size of the database: the database hash
-//! is kept up to date by taking the old hash of a page away and adding the new one. The side file
-//! is updated in place, so a checkpoint writes only the entries that changed since the last one.
+//! The database hash is updated by subtracting a page's old hash and adding its new one, so the
+//! cost of a change does not depend on the database size. The hash file is updated in place, so a
+//! checkpoint writes only the entries that changed since the previous one.
 //!
-//! The side file, `pages.hash` (little-endian):
+//! The hash file, `pages.hash` (little-endian):
 //!
 //! | Offset | Size | Field     | Meaning                                        |
 //! |-------:|-----:|-----------|------------------------------------------------|
@@ -14,8 +14,8 @@
 //! |     12 |    4 | reserved  | zero                                           |
 //! |   16 n |   16 | hash      | of page n; zero for the lock-byte page         |
 //!
-//! It has no checksum of its own: after a crash it may be newer than the checkpoint record, page by
-//! page. Redo makes those entries anew, and what then proves the whole table is its sum.
+//! The file has no checksum, because after a crash any of its entries may be newer than the
+//! checkpoint record. Redo recomputes those entries and then verifies the whole table by its sum.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read};
@@ -33,7 +33,7 @@ const FILE_NAME: &str = "pages.hash";
 const MAGIC: [u8; 4] = *b"WBPH";
 const VERSION: u32 = 1;
 const ENTRY_BYTES: usize = 16;
-/// How many entries are written with one system call at most.
+/// The maximum number of entries read or written at once.
 const RUN_ENTRIES_MAX: usize = 65_536;
 
 /// The hashes of all pages of one database.
@@ -41,20 +41,20 @@ const RUN_ENTRIES_MAX: usize = 65_536;
 pub struct PageHashes {
     page_size: PageSize,
     hashes: HashTable,
-    /// One bit per page: the side file does not have this hash yet.
+    /// A dirty bitmap: one bit per page whose hash is not in the hash file yet.
     changed: Vec<u64>,
-    /// The bits that went into the last draft, which has them still to save, perhaps.
+    /// The dirty bits handed to the last draft, which may not be saved yet.
     drafted: Vec<u64>,
-    /// Whether that draft is saved; in a draft, whether it is.
+    /// Whether the last draft has been saved. Shared with that draft.
     is_saved: Arc<AtomicBool>,
     sum: DatabaseHash,
 }
 
 impl PageHashes {
-    /// The name of the side file in the data directory.
+    /// The name of the hash file in the data directory.
     pub const FILE_NAME: &'static str = FILE_NAME;
 
-    /// The table of a database without pages.
+    /// Creates an empty table.
     #[must_use]
     pub fn new(page_size: PageSize) -> Self {
         Self {
@@ -67,38 +67,39 @@ impl PageHashes {
         }
     }
 
-    /// The page size of the database.
+    /// Returns the page size of the database.
     #[must_use]
     pub const fn page_size(&self) -> PageSize {
         self.page_size
     }
 
-    /// How many pages the database has.
+    /// Returns the database size in pages.
     #[must_use]
     pub fn page_count(&self) -> PageCount {
         PageCount(u32::try_from(self.hashes.len()).expect("resized by a PageCount"))
     }
 
-    /// The hash of the whole database.
+    /// Returns the database hash, which is the sum of all page hashes.
     #[must_use]
     pub const fn sum(&self) -> DatabaseHash {
         self.sum
     }
 
-    /// The hash of one page; `None` beyond the page count.
+    /// Returns the hash of a page, or `None` beyond the page count.
     #[must_use]
     pub fn get(&self, page: PageNumber) -> Option<PageHash> {
         self.hashes.get(index_of(page))
     }
 
-    /// The hashes as they are now; what changes later does not show there.
+    /// Returns a copy-on-write snapshot of the hashes.
     pub(super) fn freeze(&self) -> HashTable {
         self.hashes.clone()
     }
 
-    /// The database hash there would be with this page count and these pages replaced.
+    /// Computes the database hash after resizing to `page_count` and replacing `pages`, without
+    /// modifying the table.
     ///
-    /// The pages are ascending and within the page count.
+    /// The pages must be ascending and within the page count.
     pub(super) fn preview(
         &self,
         page_count: PageCount,
@@ -114,7 +115,7 @@ impl PageHashes {
         sum
     }
 
-    /// Cuts off the pages beyond the page count, or adds pages whose hash is still zero.
+    /// Truncates the table to the page count, or extends it with zero hashes.
     pub fn resize(&mut self, page_count: PageCount) {
         let pages = page_count.0 as usize;
         for cut in self.hashes.iter_from(pages) {
@@ -128,7 +129,7 @@ impl PageHashes {
         }
     }
 
-    /// Replaces the hash of a page within the page count.
+    /// Replaces the hash of a page. Does nothing if the page exceeds the page count.
     pub fn replace(&mut self, page: PageNumber, hash: PageHash) {
         let index = index_of(page);
         if let Some(old) = self.hashes.get(index) {
@@ -138,7 +139,7 @@ impl PageHashes {
         }
     }
 
-    /// Adds all entries up again.
+    /// Recomputes the database hash from all entries.
     pub fn recompute_sum(&mut self) {
         self.sum = self
             .hashes
@@ -146,7 +147,7 @@ impl PageHashes {
             .fold(DatabaseHash(0), DatabaseHash::with);
     }
 
-    /// Reads the side file of a data directory. Entries it does not have are zero; extra ones are
+    /// Reads the hash file in a data directory. Missing entries are zero and extra ones are
     /// ignored.
     pub(super) fn load(
         dir: &Path,
@@ -156,8 +157,9 @@ impl PageHashes {
         Self::read(&path_in(dir), Some(page_size), page_count)
     }
 
-    /// The same; a table of zeros where the side file is damaged or gone, and not just out of
-    /// reach: it can be made anew, and whatever it is, the record's hash proves the table.
+    /// Like `load`, but returns all zeros if the file is missing, corrupt or of an unknown version.
+    /// The table can be rebuilt, and is always verified against the checkpoint record's hash. Other
+    /// I/O errors are returned.
     pub(super) fn load_or_new(
         dir: &Path,
         page_size: PageSize,
@@ -170,18 +172,19 @@ impl PageHashes {
             }
             loaded => return loaded,
         };
-        tracing::error!(%error, "the table of page hashes cannot be read");
+        tracing::error!(%error, "cannot read the page hashes");
         let mut hashes = Self::new(page_size);
         hashes.resize(page_count);
         Ok(hashes)
     }
 
-    /// Reads a side file. Entries it does not have are zero; extra ones are ignored. Without a page
-    /// size, the one that the file names is taken.
+    /// Reads a hash file. Missing entries are zero and extra ones are ignored. If `page_size` is
+    /// `None`, the file's own page size is used.
     ///
     /// # Errors
     ///
-    /// `Corrupt`, `Unsupported`, `Io`.
+    /// Returns `Corrupt` for an invalid header or a different page size, `Unsupported` for an
+    /// unknown version, and `Io` if the file cannot be read.
     pub fn read(
         path: &Path,
         page_size: Option<PageSize>,
@@ -194,18 +197,18 @@ impl PageHashes {
         let mut left = u64::from(page_count.0) * ENTRY_BYTES as u64;
         while left > 0 {
             bytes.clear();
-            let part = left.min((RUN_ENTRIES_MAX * ENTRY_BYTES) as u64);
+            let chunk = left.min((RUN_ENTRIES_MAX * ENTRY_BYTES) as u64);
             let read = (&mut file)
-                .take(part)
+                .take(chunk)
                 .read_to_end(&mut bytes)
                 .map_err(|e| Error::io("read", path, e))?;
             for bytes in bytes.as_chunks::<ENTRY_BYTES>().0 {
                 hashes.push(entry(bytes));
             }
-            if (read as u64) < part {
+            if (read as u64) < chunk {
                 break;
             }
-            left -= part;
+            left -= chunk;
         }
         let mut table = Self {
             hashes,
@@ -217,8 +220,8 @@ impl PageHashes {
         Ok(table)
     }
 
-    /// The table as it is now, to be saved on another thread while this one goes on. Drafts are
-    /// saved in the order in which they were made; what one leaves unsaved is in the next one.
+    /// Returns a copy that another thread can save while this table keeps changing. Drafts must be
+    /// saved in creation order. The dirty entries of an unsaved draft carry over to the next one.
     pub(super) fn draft(&mut self) -> Self {
         if !self.is_saved.load(Ordering::Acquire) {
             for (changed, drafted) in self.changed.iter_mut().zip(&self.drafted) {
@@ -232,7 +235,7 @@ impl PageHashes {
         draft
     }
 
-    /// Writes the entries that changed into the side file and makes them durable.
+    /// Writes the dirty entries to the hash file and syncs it.
     pub(super) fn save(&mut self, dir: &Path) -> Result<(), Error> {
         let path = path_in(dir);
         self.write(&path)
@@ -311,7 +314,7 @@ fn header(page_size: PageSize) -> [u8; ENTRY_BYTES] {
     header
 }
 
-/// The page size that the header names, which must be the one `expected`.
+/// Validates the header and returns its page size, which must equal `expected` if that is given.
 fn check_header(
     file: &mut File,
     path: &Path,
@@ -319,13 +322,13 @@ fn check_header(
 ) -> Result<PageSize, Error> {
     let mut found = [0; ENTRY_BYTES];
     file.read_exact(&mut found)
-        .map_err(|_| Error::corrupt("the header is cut short", path, 0))?;
+        .map_err(|_| Error::corrupt("truncated header", path, 0))?;
     let word = |offset: usize| {
         let [a, b, c, d] = [0, 1, 2, 3].map(|byte| found[offset + byte]);
         u32::from_le_bytes([a, b, c, d])
     };
     if found[0..4] != MAGIC {
-        return Err(Error::corrupt("not a table of page hashes", path, 0));
+        return Err(Error::corrupt("not a page hash file", path, 0));
     }
     let version = word(4);
     if version != VERSION {
@@ -334,10 +337,10 @@ fn check_header(
             version,
         });
     }
-    let another = || Error::corrupt("the page size is another one", path, 8);
-    let named = PageSize::new(word(8)).ok_or_else(another)?;
+    let mismatch = || Error::corrupt("unexpected page size", path, 8);
+    let named = PageSize::new(word(8)).ok_or_else(mismatch)?;
     if found != header(expected.unwrap_or(named)) {
-        return Err(another());
+        return Err(mismatch());
     }
     Ok(named)
 }
@@ -351,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_sum_of_what_is_left_remains_after_a_shrink() {
+    fn shrink_removes_truncated_pages_from_sum() {
         let mut hashes = PageHashes::new(PageSize::DEFAULT);
         hashes.resize(PageCount(200));
         for number in 1..=200 {

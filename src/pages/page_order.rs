@@ -1,18 +1,18 @@
-//! In which order, and how many, the pages of a transaction come.
+//! Validation of the order and completeness of a transaction's pages.
 
 use wal::{PageCount, PageNumber, PageSize};
 
 use super::error::Error;
 
-/// How many pages a transaction must bring when the database grows: all the new ones, but for the
-/// lock-byte page, which SQLite never writes.
+/// Returns how many new pages a transaction must contain when the database grows. The lock-byte
+/// page is excluded, because SQLite never writes it.
 pub(super) fn pages_added(old: PageCount, new: PageCount, page_size: PageSize) -> usize {
     let lock_byte = page_size.lock_byte_page();
     let unwritten = u32::from(new.contains(lock_byte) && !old.contains(lock_byte));
     new.0.saturating_sub(old.0).saturating_sub(unwritten) as usize
 }
 
-/// Checks that pages come as a transaction leaves them.
+/// Checks that a stream of pages is ascending, in range, and includes every new page.
 pub(super) struct PageOrder {
     page_size: PageSize,
     old: PageCount,
@@ -37,13 +37,13 @@ impl PageOrder {
             return Err(Error::change("the pages are not in ascending order", page));
         }
         if !self.new.contains(page) {
-            return Err(Error::change("a page beyond the page count", page));
+            return Err(Error::change("the page exceeds the page count", page));
         }
         if page == self.page_size.lock_byte_page() {
-            return Err(Error::change("the lock-byte page", page));
+            return Err(Error::change("the lock-byte page cannot be written", page));
         }
         if image.len() != self.page_size.len() {
-            return Err(Error::change("an image that is not one page long", page));
+            return Err(Error::change("the image is not one page long", page));
         }
         self.last = page.number();
         self.added += usize::from(!self.old.contains(page));
@@ -55,7 +55,7 @@ impl PageOrder {
             Ok(())
         } else {
             Err(Error::change(
-                "the database grows by pages that are missing",
+                "the database grows but some new pages are missing",
                 last,
             ))
         }

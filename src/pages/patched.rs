@@ -1,4 +1,4 @@
-//! A transaction as what it changed in its pages, for a delta.
+//! Encoding of a captured transaction as a delta of page patches.
 
 use std::io;
 
@@ -9,21 +9,23 @@ use wal::{DeltaHeader, DeltaWriter, Encoding, PageNumber};
 use super::capture::Captured;
 
 impl Captured<'_> {
-    /// The delta of all of it, in patches, with a note of the layer above. A page whose version
-    /// before is damaged here is stored whole: so the damage goes no further, and ends here.
+    /// Encodes the whole transaction as one delta of patches, with metadata from the layer above.
+    ///
+    /// A page whose base version is corrupt on this node is stored as a full image, so the
+    /// corruption does not spread and the new image supersedes it.
     ///
     /// # Errors
     ///
-    /// As [`read`](Self::read).
+    /// Fails if the WAL-index or the spool file cannot be read.
     ///
     /// # Panics
     ///
-    /// If the header is not that of a delta which is a whole group.
-    pub fn patches(&self, header: DeltaHeader, note: &[u8]) -> io::Result<Bytes> {
+    /// If the header is invalid or belongs to a multi-chunk batch.
+    pub fn patches(&self, header: DeltaHeader, metadata: &[u8]) -> io::Result<Bytes> {
         let before = self.before().map_err(io::Error::other)?;
         let size = self.page_size().len();
         let mut writer = DeltaWriter::new(header, Encoding::Zstd);
-        writer.annotate(note);
+        writer.set_metadata(metadata);
         let (mut small, mut large) = (Block::default(), Block::default());
         for (index, page) in self.page_numbers().iter().enumerate() {
             let (mut old, mut new) = (vec![0; size], vec![0; size]);
@@ -32,7 +34,7 @@ impl Captured<'_> {
                 Ok(()) if patch::is_small(&old, &new) => &mut small,
                 Ok(()) => &mut large,
                 Err(error) => {
-                    tracing::warn!(%error, "it is stored whole");
+                    tracing::warn!(%error, "cannot read the base page; storing a full page image");
                     writer.push(*page, &new);
                     continue;
                 }
@@ -45,7 +47,7 @@ impl Captured<'_> {
     }
 }
 
-/// Pages with the version before and the one after.
+/// Pages with their old and new images.
 #[derive(Default)]
 struct Block(Vec<(PageNumber, Vec<u8>, Vec<u8>)>);
 

@@ -1,4 +1,4 @@
-//! Pages as they are published now: what a transaction that is not published yet was made from.
+//! Read access to the last published commit, which is the base state of the next transaction.
 
 use wal::format::{FRAME_HEADER_BYTES, frame_offset};
 use wal::index::{IndexHeader, region_of_frame};
@@ -10,8 +10,8 @@ use super::shim::Shim;
 use super::wal_index::last_frame_of;
 use super::wal_index::{failed, read_header};
 
-/// Reads pages of the last published commit, on the thread that owns the database, until it
-/// publishes the next one. A page that is not as it was written is an error.
+/// Reads and verifies pages of the last published commit. Valid only on the writer thread, and only
+/// until the next commit is published.
 pub struct Published<'a> {
     shim: &'a Shim,
     page_size: PageSize,
@@ -43,11 +43,12 @@ impl<'a> Published<'a> {
         })
     }
 
-    /// Reads a page; one that the commit does not have is all zeros.
+    /// Reads a page. A page beyond the page count reads as zeros.
     ///
     /// # Errors
     ///
-    /// `Damaged`, `Vfs`.
+    /// Returns `CorruptPage` if the page fails verification, and `Vfs` if the WAL-index or an
+    /// unverified page cannot be read.
     pub fn read(&self, page: PageNumber, image: &mut [u8]) -> Result<(), Error> {
         if !self.page_count.contains(page) {
             image.fill(0);
@@ -61,15 +62,15 @@ impl<'a> Published<'a> {
             }
             _ => (false, self.shim.main, page.offset(self.page_size)),
         };
-        let unread = failed("read the version of a page before");
-        let Some(place) = self.shim.known_place(is_wal, offset, image.len()) else {
-            return file.read(image, offset).map_err(unread);
+        let read_failed = failed("read a base page");
+        let Some(location) = self.shim.known_location(is_wal, offset, image.len()) else {
+            return file.read(image, offset).map_err(read_failed);
         };
-        let read = self.shim.read_sound(file, place, offset, image);
-        // Whoever reads knows of the damage now; the commit that is being made does not need it.
-        read.map_err(|code| match self.shim.take_damage() {
-            Some(damage) => Error::Damaged(damage),
-            None => unread(code),
+        let read = self.shim.read_verified(file, location, offset, image);
+        // Hand the corruption to the caller. Left in the shim, it would fail the current commit.
+        read.map_err(|code| match self.shim.take_corruption() {
+            Some(corruption) => Error::CorruptPage(corruption),
+            None => read_failed(code),
         })
     }
 }

@@ -1,8 +1,8 @@
-//! Which other processes read the database: they keep the WAL from being moved or cut.
+//! Detection of other processes that are reading the database and so block WAL checkpoints.
 //!
-//! A reader holds a lock on its mark in the WAL-index. Asking for the holder of a lock needs a
-//! descriptor of that file, and closing one would drop all locks that this process has on it. So
-//! the kernel's own list is read. It names no process of another container.
+//! A reader holds a lock on its read mark in the WAL-index. Querying a lock with `fcntl` needs a
+//! descriptor for that file, and closing the descriptor would release all of this process's locks
+//! on it. This module reads `/proc/locks` instead, which omits processes in other PID namespaces.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -13,7 +13,7 @@ use wal::index::{LOCK_READ_0, READ_MARKS};
 
 use super::start_lock::StartLock;
 
-/// The ids of the other processes that read the database in this directory now.
+/// Returns the ids of the other processes that are currently reading the database in `dir`.
 #[must_use]
 pub fn reading_processes(dir: &Path) -> BTreeSet<u32> {
     let index = dir.join(format!("{}-shm", StartLock::FILE_NAME));
@@ -25,7 +25,7 @@ pub fn reading_processes(dir: &Path) -> BTreeSet<u32> {
     readers
 }
 
-/// Who holds a lock on a read mark of the WAL-index with this inode number.
+/// Returns the processes that hold a read mark lock on the WAL-index with this inode number.
 fn holders(locks: &str, inode: u64) -> BTreeSet<u32> {
     let holder = |line: &str| {
         // 5: POSIX  ADVISORY  READ 4711 08:01:131080 124 124
@@ -43,7 +43,7 @@ fn holders(locks: &str, inode: u64) -> BTreeSet<u32> {
     locks.lines().filter_map(holder).collect()
 }
 
-/// Where the locks of the read marks are: behind `UNIX_SHM_BASE` in SQLite's `os_unix.c`.
+/// The file offset of the first read mark lock, based on `UNIX_SHM_BASE` in SQLite's `os_unix.c`.
 const MARKS_OFFSET: u64 = 120 + LOCK_READ_0 as u64;
 
 #[cfg(test)]
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_locks_on_read_marks_of_this_file_count() {
+    fn counts_only_read_mark_locks_on_given_inode() {
         let locks = "\
             1: POSIX  ADVISORY  READ 11 08:01:77 124 124\n\
             2: POSIX  ADVISORY  WRITE 12 08:01:77 120 121\n\

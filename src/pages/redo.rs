@@ -1,10 +1,9 @@
-//! Start-up: brings the main file from the state of the record to a later state of the log, before
-//! SQLite opens it.
+//! Redo recovery: rolls the main file forward from the checkpoint record before SQLite opens it.
 //!
-//! The main file is exactly what the record says, and stays so until everything is redone: pages
-//! that entries change are kept beside it, in a file without a name. Then they become a WAL, as a
-//! checkpoint would find it, with a record that counts on it, and only then are they moved into the
-//! main file. A crash at any moment leaves one of the two records, and all that it counts on.
+//! The main file stays in the recorded state until all entries are replayed, and changed pages are
+//! kept in an unlinked spool file. At the end, they are written as a WAL, a record with that WAL as
+//! its overlay is saved, and only then are the pages copied to the main file. A crash at any point
+//! leaves either the old or the new record, together with all the data that it depends on.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -16,6 +15,7 @@ use wal::{
     WalHeader,
 };
 
+use super::checkpoint_record::CheckpointRecord;
 use super::error::Error;
 use super::ffi::randomness;
 use super::inject::{Change, expect_hash};
@@ -23,83 +23,84 @@ use super::install::hashes_of;
 use super::overlay::{self, Overlay};
 use super::page_hashes::PageHashes;
 use super::page_order::PageOrder;
-use super::record::Record;
 use super::start_lock::StartLock;
 
-/// A database that is being brought up to date, under the start lock.
+/// A redo recovery in progress, holding the start lock.
 pub struct Redo {
     lock: StartLock,
     hashes: PageHashes,
-    /// The hash of the state reached.
-    reached: DatabaseHash,
-    /// How many pages of the main file belong to the state reached, unless they were changed.
+    /// The database hash after the changes applied so far.
+    current_hash: DatabaseHash,
+    /// The number of main file pages that are still valid, unless overridden by `changed`.
     main: PageCount,
-    changed: Changed,
+    changed: ChangedPages,
 }
 
 impl Redo {
-    /// Starts from the state of the record: moves what it counts on into the main file, and deletes
+    /// Starts from the checkpoint record's state: copies its overlay to the main file and deletes
     /// the WAL.
     ///
     /// # Errors
     ///
-    /// `WalGone`, `Io`, `Corrupt`, `Unsupported`.
-    pub fn begin(lock: StartLock, record: &Record) -> Result<Self, Error> {
-        overlay::absorb(&lock, record)?;
+    /// Returns `WalMismatch` if the WAL lacks the overlay's frames, and `Io` if file access fails.
+    pub fn begin(lock: StartLock, record: &CheckpointRecord) -> Result<Self, Error> {
+        overlay::replay(&lock, record)?;
         lock.remove_wal()?;
         let hashes = PageHashes::load_or_new(lock.dir(), record.page_size, record.page_count)?;
         Ok(Self {
-            reached: record.hash,
+            current_hash: record.hash,
             main: record.page_count,
-            changed: Changed::new(record.page_size),
+            changed: ChangedPages::new(record.page_size),
             hashes,
             lock,
         })
     }
 
-    /// Starts from the main file as it is, whatever the record says: somebody has moved the WAL
-    /// into it. Reads all of it. The WAL, if there is one, is deleted by
-    /// [`finish`](Self::finish).
+    /// Starts from the main file's actual content and ignores the record, for use after another
+    /// process has checkpointed the WAL. Reads the whole file. [`finish`](Self::finish) deletes any
+    /// remaining WAL.
     ///
     /// # Errors
     ///
-    /// `Io`.
+    /// Returns `Io` if the size of the main file cannot be read.
     pub fn adopt(lock: StartLock, page_size: PageSize) -> Result<Self, Error> {
         let hashes = hashes_of(&lock, page_size)?;
         Ok(Self {
-            reached: hashes.sum(),
+            current_hash: hashes.sum(),
             main: hashes.page_count(),
-            changed: Changed::new(page_size),
+            changed: ChangedPages::new(page_size),
             hashes,
             lock,
         })
     }
 
-    /// Gives the files back as they are.
+    /// Abandons the recovery and returns the start lock.
     #[must_use]
     pub fn into_lock(self) -> StartLock {
         self.lock
     }
 
-    /// The hash of the state reached.
+    /// Returns the database hash after the changes applied so far.
     #[must_use]
     pub const fn hash(&self) -> DatabaseHash {
-        self.reached
+        self.current_hash
     }
 
-    /// Makes the hashes of these pages anew where the table does not add up to the state of the
-    /// record: a crash between the table and the record leaves it newer. Those are pages that
-    /// entries after the record name; if it is not them, all pages are read. Before any
-    /// [`apply`](Self::apply), which does it without a hint.
+    /// Recomputes page hashes if their sum differs from the expected database hash.
+    ///
+    /// A crash between saving the hashes and saving the record leaves some hashes too new. `pages`
+    /// should list the pages changed by entries after the record, which are rehashed first. If that
+    /// does not fix the sum, all pages are read. Call this before the first [`apply`](Self::apply),
+    /// which otherwise does the repair without a hint.
     ///
     /// # Errors
     ///
-    /// `HashMismatch` if the pages are not those of the record; `Io`.
-    pub fn mend_hashes(
+    /// Returns `HashMismatch` if the main file does not match the record, and `Io` if a read fails.
+    pub fn repair_hashes(
         &mut self,
         pages: impl IntoIterator<Item = PageNumber>,
     ) -> Result<(), Error> {
-        if self.is_in_order() {
+        if self.hashes_match() {
             return Ok(());
         }
         let mut image = vec![0; self.hashes.page_size().len()];
@@ -109,7 +110,7 @@ impl Redo {
                 self.hashes.replace(page, PageHash::of(page, &image));
             }
         }
-        if self.is_in_order() {
+        if self.hashes_match() {
             return Ok(());
         }
         tracing::error!(
@@ -117,26 +118,24 @@ impl Redo {
             "the page hashes do not add up to the database hash; reading all pages"
         );
         let found = hashes_of(&self.lock, self.hashes.page_size())?;
-        expect_hash(self.reached, found.sum())?;
-        tracing::warn!(
-            "all pages are right; the table of page hashes was damaged and is made anew"
-        );
+        expect_hash(self.current_hash, found.sum())?;
+        tracing::warn!("all pages are intact; the page hashes were corrupt and have been rebuilt");
         self.hashes = found;
         Ok(())
     }
 
-    /// Whether the table of hashes is that of the state reached.
+    /// Returns whether the page hashes add up to the expected database hash.
     #[must_use]
-    pub fn is_in_order(&self) -> bool {
-        self.hashes.sum() == self.reached
+    pub fn hashes_match(&self) -> bool {
+        self.hashes.sum() == self.current_hash
     }
 
-    /// Reads all pages of the main file and compares each with its hash, before anything is redone.
-    /// Returns those that differ or cannot be read.
+    /// Verifies every page of the main file and returns those that are corrupt or unreadable. Call
+    /// this before applying any change.
     ///
     /// # Errors
     ///
-    /// `Io`.
+    /// Returns `Io` if the size of the main file cannot be read.
     pub fn verify(&self) -> Result<Vec<PageNumber>, Error> {
         let found = hashes_of(&self.lock, self.hashes.page_size())?;
         let pages = (1..=self.hashes.page_count().0).filter_map(PageNumber::new);
@@ -144,17 +143,17 @@ impl Redo {
         Ok(pages.filter(differs).collect())
     }
 
-    /// Whether an entry has changed the page.
+    /// Returns whether an applied change has modified the page.
     #[must_use]
     pub fn has_changed(&self, page: PageNumber) -> bool {
         self.changed.pages.contains_key(&page)
     }
 
-    /// Reads a page of the state reached; one that it does not have is all zeros.
+    /// Reads the current version of a page. A page beyond the page count reads as zeros.
     ///
     /// # Errors
     ///
-    /// `Io`.
+    /// Returns `Io` if the read fails.
     pub fn read(&self, page: PageNumber, image: &mut [u8]) -> Result<(), Error> {
         let file = self.lock.path();
         if self
@@ -173,18 +172,18 @@ impl Redo {
         read.map_err(|e| Error::io("read", file, e))
     }
 
-    /// Reads a page of the state reached as [`read`](Self::read) does, and compares it with its
-    /// hash. The table of these has to be in order: see [`expect`](Self::expect).
+    /// Like [`read`](Self::read), and also verifies the page against its hash. The page hashes must
+    /// be valid, which [`expect_hash`](Self::expect_hash) ensures.
     ///
     /// # Errors
     ///
-    /// `Page` if it is another one; `Io`.
-    pub fn read_sound(&self, page: PageNumber, image: &mut [u8]) -> Result<(), Error> {
+    /// Returns `ChecksumMismatch` if the page is corrupt, and `Io` if the read fails.
+    pub fn read_verified(&self, page: PageNumber, image: &mut [u8]) -> Result<(), Error> {
         self.read(page, image)?;
         if self.hashes.page_count().contains(page)
             && Some(PageHash::of(page, image)) != self.hashes.get(page)
         {
-            return Err(Error::Page {
+            return Err(Error::ChecksumMismatch {
                 file: self.lock.path().to_owned(),
                 page: page.number(),
             });
@@ -192,25 +191,26 @@ impl Redo {
         Ok(())
     }
 
-    /// Compares the state reached with the one that a change was made on, and has the table of
-    /// hashes put in order.
+    /// Checks that the current state is the base of the next change, and repairs the page hashes if
+    /// necessary.
     ///
     /// # Errors
     ///
-    /// `HashMismatch`, `Io`.
-    pub fn expect(&mut self, hash_before: DatabaseHash) -> Result<(), Error> {
-        expect_hash(hash_before, self.reached)?;
-        self.mend_hashes([])
+    /// Returns `HashMismatch` if the database hash is not `hash_before`, or an error from
+    /// [`repair_hashes`](Self::repair_hashes).
+    pub fn expect_hash(&mut self, hash_before: DatabaseHash) -> Result<(), Error> {
+        expect_hash(hash_before, self.current_hash)?;
+        self.repair_hashes([])
     }
 
-    /// Makes the next change.
+    /// Applies the next change.
     ///
     /// # Errors
     ///
-    /// `HashMismatch` if it does not continue the state reached, or does not lead where it says;
-    /// `Change`; `Delta`; `Io`.
+    /// Returns `HashMismatch` if `hash_before` or `hash_after` does not match, `InvalidChange` or
+    /// `Delta` if the pages are invalid, and `Io` if file access fails.
     pub fn apply(&mut self, change: Change<'_, '_>) -> Result<(), Error> {
-        self.expect(change.hash_before)?;
+        self.expect_hash(change.hash_before)?;
         let page_size = self.hashes.page_size();
         let mut order = PageOrder::new(page_size, self.hashes.page_count(), change.page_count);
         let mut last = None;
@@ -227,31 +227,32 @@ impl Redo {
         if let Some(page) = last {
             order.finish(page)?;
         }
-        self.reached = change.hash_after;
+        self.current_hash = change.hash_after;
         expect_hash(change.hash_after, self.hashes.sum())
     }
 
-    /// Moves everything into the main file and records it.
+    /// Writes all changes to the main file and saves a new checkpoint record.
     ///
     /// # Errors
     ///
-    /// `HashMismatch`, `Io`.
+    /// Returns `HashMismatch` if the pages do not match the database hash, and `Io` if file access
+    /// fails.
     pub fn finish(
         mut self,
         applied: Position,
         data: Option<Position>,
         membership: &[u8],
     ) -> Result<(StartLock, PageHashes), Error> {
-        self.mend_hashes([])?;
+        self.repair_hashes([])?;
         if self.changed.pages.is_empty() && self.main == self.hashes.page_count() {
-            Record::save(&self.lock, &mut self.hashes, applied, data, membership)?;
+            CheckpointRecord::save(&self.lock, &mut self.hashes, applied, data, membership)?;
             self.lock.remove_wal()?;
             return Ok((self.lock, self.hashes));
         }
         self.lock.remove_wal()?;
         let (wal, overlay) = self.write_wal()?;
         let over = (&wal, overlay);
-        let record = Record::save_over(
+        let record = CheckpointRecord::save_with_overlay(
             &self.lock,
             over,
             &mut self.hashes,
@@ -259,12 +260,12 @@ impl Redo {
             data,
             membership,
         )?;
-        overlay::absorb(&self.lock, &record)?;
+        overlay::replay(&self.lock, &record)?;
         self.lock.remove_wal()?;
         Ok((self.lock, self.hashes))
     }
 
-    /// Writes a WAL of one transaction with all pages that were changed.
+    /// Writes a WAL that holds all changed pages as one transaction.
     fn write_wal(&mut self) -> Result<(File, Overlay), Error> {
         let path = self.lock.wal_path();
         let failed = |e| Error::io("write", &path, e);
@@ -280,7 +281,7 @@ impl Redo {
             .map_err(failed)?;
         let mut writer = BufWriter::with_capacity(WRITE_BYTES, &wal);
         writer.write_all(&header.encode()).map_err(failed)?;
-        // A transaction has a page: this one if the changed ones were all cut off.
+        // A transaction needs at least one frame. Use page 1 if truncation removed every change.
         let mut pages: Vec<PageNumber> = self.changed.pages.keys().copied().collect();
         if pages.is_empty() {
             pages.push(PageNumber::FIRST);
@@ -290,7 +291,7 @@ impl Redo {
             self.read(*page, &mut image)?;
             let commit = (at + 1 == pages.len()).then_some(self.hashes.page_count());
             let frame =
-                FrameHeader::seal(*page, commit, &image, header.order, header.salts, checksum);
+                FrameHeader::new(*page, commit, &image, header.order, header.salts, checksum);
             checksum = frame.checksum;
             writer.write_all(&frame.encode()).map_err(failed)?;
             writer.write_all(&image).map_err(failed)?;
@@ -308,31 +309,31 @@ impl Redo {
     }
 }
 
-/// The pages that were changed, each as it is now.
-struct Changed {
+/// The latest version of each changed page, stored in a spool file.
+struct ChangedPages {
     page_size: PageSize,
-    /// The place of each in the file, counted in pages.
+    /// The offset of each page in the spool file, in pages.
     pages: BTreeMap<PageNumber, u64>,
-    places: u64,
+    slots: u64,
     file: Option<File>,
 }
 
-impl Changed {
+impl ChangedPages {
     const fn new(page_size: PageSize) -> Self {
         Self {
             page_size,
             pages: BTreeMap::new(),
-            places: 0,
+            slots: 0,
             file: None,
         }
     }
 
-    /// Whether the page is there.
+    /// Reads a page, or returns `false` if the page has not been changed.
     fn read(&self, page: PageNumber, image: &mut [u8]) -> std::io::Result<bool> {
-        let (Some(place), Some(file)) = (self.pages.get(&page), &self.file) else {
+        let (Some(slot), Some(file)) = (self.pages.get(&page), &self.file) else {
             return Ok(false);
         };
-        file.read_exact_at(image, place * u64::from(self.page_size.bytes()))?;
+        file.read_exact_at(image, slot * u64::from(self.page_size.bytes()))?;
         Ok(true)
     }
 
@@ -351,21 +352,21 @@ impl Changed {
             std::fs::remove_file(&path).map_err(failed)?;
             self.file = Some(file);
         }
-        let place = *self.pages.entry(page).or_insert_with(|| {
-            self.places += 1;
-            self.places - 1
+        let slot = *self.pages.entry(page).or_insert_with(|| {
+            self.slots += 1;
+            self.slots - 1
         });
         let file = self.file.as_ref().expect("opened above");
-        let offset = place * u64::from(self.page_size.bytes());
+        let offset = slot * u64::from(self.page_size.bytes());
         file.write_all_at(image, offset).map_err(failed)
     }
 
-    /// Forgets the pages beyond the end: they are new if they come back.
+    /// Drops the pages beyond `count`. If the database grows again, they count as new pages.
     fn cut(&mut self, count: PageCount) {
         self.pages.retain(|page, _| count.contains(*page));
     }
 }
 
-/// The name that the file beside the main file has for a moment.
+/// The name of the spool file, which is unlinked right after it is created.
 const SPOOL_NAME: &str = "redo.spool";
 const WRITE_BYTES: usize = 1 << 20;

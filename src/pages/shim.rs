@@ -1,21 +1,24 @@
-//! What the writing connection's VFS does at each step of a transaction.
+//! The VFS shim logic, which captures transactions and verifies page reads.
 //!
-//! The order at COMMIT, all on the owner's thread (`walFrames` in SQLite):
+//! A commit makes these calls, all on the writer thread (`walFrames` in SQLite):
 //!
-//! 1. `xShmLock(WRITE)`: the buffer is emptied. The real lock is held for the life of the process.
-//! 2. `xWrite` to the WAL: into the buffer, see [`Frames`].
-//! 3. `xSync` of the WAL: the transaction is captured, the gate decides. Release: the buffer goes
-//!    to the WAL file. Discard: the buffer is dropped, SQLite gets `SQLITE_IOERR_FSYNC` and rolls
-//!    back. Never `SQLITE_BUSY`: SQLite would keep the transaction open, and the next COMMIT would
-//!    write frames that recovery cannot read.
-//! 4. SQLite enters the frames in the WAL-index and publishes its header (`xShmBarrier`).
-//! 5. `xShmUnlock(WRITE)`.
+//! 1. `xShmLock(WRITE)` empties the capture buffer. The real lock is held for the life of the
+//!    connection.
+//! 2. `xWrite` on the WAL appends to the buffer (see [`Frames`]).
+//! 3. `xSync` on the WAL captures the transaction and waits for the [`Gate`]. On release, the
+//!    buffer is written to the WAL file. On discard, the buffer is dropped and SQLite gets
+//!    `SQLITE_IOERR_FSYNC`, so it rolls back. `SQLITE_BUSY` would be wrong: SQLite would keep the
+//!    transaction open, and the next COMMIT would write frames that recovery cannot read.
+//! 4. SQLite adds the frames to the WAL-index and publishes the header (`xShmBarrier`).
+//! 5. `xShmUnlock(WRITE)` ends the transaction.
 //!
-//! Everything before the end of step 3 is undone by a crash; nothing after it may fail. So what
-//! could still fail is done before the gate is asked, and if something fails nevertheless the
-//! process aborts: SQLite would roll back what the cluster has committed.
+//! Until the gate releases the transaction, a crash leaves no trace of it in the database files.
+//! After the release, nothing may fail, so fallible work is done before the gate is called. If a
+//! later step fails anyway, the process aborts, because SQLite would otherwise roll back a
+//! transaction that the cluster has committed.
 
 use std::cell::{Cell, OnceCell, RefCell};
+use std::io;
 use std::sync::Arc;
 
 use mutants::Bug;
@@ -23,80 +26,88 @@ use wal::format::{frame_bytes, frame_offset};
 use wal::{PageHash, PageNumber, PageSize, index};
 
 use super::capture::{Captured, CommitFrame, Frames, FullReason, LastImages};
+use super::corruption::{CorruptPage, PageLocation};
 use super::ffi::{self, Lock, ResultCode};
-use super::heap::Exempt;
-use super::image::Source;
-use super::overlay::Standing;
-use super::page_check::{Damage, PageCheck, PagePlace};
+use super::heap::HeapLimitExemption;
+use super::overlay::DurableOverlay;
+use super::page_check::PageCheck;
 use super::page_hashes::PageHashes;
 use super::page_order::pages_added;
+use super::snapshot::Source;
 
-/// WAL space is reserved in steps of this many bytes.
+/// The minimum amount of WAL space that is preallocated at once.
 const RESERVE_BYTES: u64 = 1024 * 1024;
 
-/// Decides about a transaction inside xSync: the only place where a commit waits.
+/// A [`Gate`]'s reason for rejecting a transaction for lack of disk space. The layer that
+/// implements the gate defines the concrete type, and the client receives its message.
+pub type SpaceError = Box<dyn std::error::Error + Send + Sync>;
+
+/// The commit gate: a hook inside xSync that blocks a commit until the quorum has decided on it.
 ///
-/// It runs on the thread of the writing connection, in the middle of its COMMIT. It must not use
-/// that [`Database`](super::Database), and a panic in it aborts the process.
+/// The gate runs on the writer thread in the middle of COMMIT. It must not use the
+/// [`Database`](super::Database) that called it, and a panic in the gate aborts the process.
 pub trait Gate: Send {
-    /// The message for the client if there is no disk space for a transaction of this size.
-    /// Called before [`Self::commit`].
-    fn refusal(&mut self, _pages: usize, _page_size: PageSize) -> Option<String> {
-        None
+    /// Checks that there is disk space for a transaction with this many pages. Called before
+    /// [`Self::commit`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if space is insufficient. The transaction then rolls back with `SQLITE_FULL`.
+    fn check_space(&mut self, _pages: usize, _page_size: PageSize) -> Result<(), SpaceError> {
+        Ok(())
     }
 
-    /// Blocks until it is certain whether the transaction is committed.
-    fn commit(&mut self, transaction: &Captured<'_>) -> CommitVerdict;
+    /// Blocks until the transaction can be either published or rolled back.
+    fn commit(&mut self, transaction: &Captured<'_>) -> CommitDecision;
 }
 
-/// What becomes of a transaction in flight.
+/// The gate's decision on a captured transaction.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum CommitVerdict {
-    /// It is committed by the quorum: publish it.
+pub enum CommitDecision {
+    /// The quorum has committed the transaction. Publish it.
     Release,
-    /// It never will be, or only as a change of somebody else: roll it back.
+    /// Roll the transaction back. If it does commit later, it is applied by injection.
     Discard,
 }
 
-/// The state behind the main file and the WAL of one writing connection.
+/// The state shared by the main file and the WAL of one connection.
 pub(super) struct Shim {
-    /// The real main file. Open as long as the connection is.
+    /// The underlying main file, open for as long as the connection.
     pub(super) main: ffi::File,
-    /// The real WAL, from SQLite's first read until it closes the connection.
+    /// The underlying WAL, open from SQLite's first read until the connection closes.
     pub(super) wal: Cell<Option<ffi::File>>,
-    /// Released by the gate, not yet published to readers.
+    /// Set from the gate's release of a transaction until SQLite publishes it.
     released: Cell<bool>,
-    /// Meanwhile SQLite must not run out of memory.
-    exempt: Cell<Option<Exempt>>,
-    owner: RefCell<Option<Owner>>,
-    /// Knows what every page must be.
+    /// Held while `released` is set, because SQLite must not run out of memory then.
+    exempt: Cell<Option<HeapLimitExemption>>,
+    writer: RefCell<Option<WriterState>>,
     page_check: OnceCell<Arc<PageCheck>>,
-    /// The first damage that this connection met and nobody has asked for yet.
-    damage: Cell<Option<Damage>>,
-    /// Everything is about to be replaced, so what is read does not matter.
-    is_lenient: Cell<bool>,
+    /// The first corrupt page that this connection has read since `take_corruption` was last
+    /// called.
+    corruption: Cell<Option<CorruptPage>>,
+    /// Skips verification, because every page is about to be replaced.
+    ignore_corruption: Cell<bool>,
 }
 
-/// What only the writing connection of an open database has.
-pub(super) struct Owner {
+/// The state that only the write connection has.
+pub(super) struct WriterState {
     pub(super) frames: Frames,
     pub(super) hashes: PageHashes,
     pub(super) gate: Box<dyn Gate>,
-    /// The files again: to reserve space in the WAL, and to freeze images.
+    /// Separate file handles for preallocating WAL space and taking snapshots.
     pub(super) source: Option<Source>,
-    /// What the durable checkpoint record counts on.
-    pub(super) standing: Arc<Standing>,
+    pub(super) durable_overlay: Arc<DurableOverlay>,
     reserved: u64,
 }
 
-impl Owner {
+impl WriterState {
     pub(super) fn new(frames: Frames, hashes: PageHashes, gate: Box<dyn Gate>) -> Self {
         Self {
             frames,
             hashes,
             gate,
             source: None,
-            standing: Arc::default(),
+            durable_overlay: Arc::default(),
             reserved: 0,
         }
     }
@@ -109,89 +120,96 @@ impl Shim {
             wal: Cell::new(None),
             released: Cell::new(false),
             exempt: Cell::new(None),
-            owner: RefCell::new(None),
+            writer: RefCell::new(None),
             page_check: OnceCell::new(),
-            damage: Cell::new(None),
-            is_lenient: Cell::new(false),
+            corruption: Cell::new(None),
+            ignore_corruption: Cell::new(false),
         }
     }
 
-    /// From now on every page is compared with what the page check knows.
-    pub(super) fn trust_only(&self, page_check: &Arc<PageCheck>) {
-        // A connection has one database, and that has one page check.
+    /// Enables verification of every page that this connection reads.
+    pub(super) fn enable_verification(&self, page_check: &Arc<PageCheck>) {
+        // A connection has one database and thus one page check, so a repeated call is a no-op.
         let _ = self.page_check.set(Arc::clone(page_check));
     }
 
-    /// The damage that was met first since this was asked last.
-    pub(super) fn take_damage(&self) -> Option<Damage> {
-        self.damage.take()
+    /// Takes the first corrupt page read since the previous call.
+    pub(super) fn take_corruption(&self) -> Option<CorruptPage> {
+        self.corruption.take()
     }
 
-    /// Lets damaged pages be read: all of them are about to be replaced.
-    pub(super) fn be_lenient(&self, is_lenient: bool) {
-        self.is_lenient.set(is_lenient);
+    pub(super) fn set_ignore_corruption(&self, ignore_corruption: bool) {
+        self.ignore_corruption.set(ignore_corruption);
     }
 
-    /// The place that a read of SQLite asks for, if it is known what belongs there, and matters.
-    pub(super) fn place(&self, is_wal: bool, offset: u64, bytes: usize) -> Option<PagePlace> {
-        self.known_place(is_wal, offset, bytes)
-            .filter(|_| !self.is_lenient.get())
+    /// Returns the location to verify for a read, or `None` if its hash is unknown or verification
+    /// is disabled.
+    pub(super) fn location(&self, is_wal: bool, offset: u64, bytes: usize) -> Option<PageLocation> {
+        self.known_location(is_wal, offset, bytes)
+            .filter(|_| !self.ignore_corruption.get())
     }
 
-    /// The place that a read asks for, if it is known what belongs there.
-    pub(super) fn known_place(&self, is_wal: bool, offset: u64, bytes: usize) -> Option<PagePlace> {
+    /// Returns the location that a read addresses, if its hash is known.
+    pub(super) fn known_location(
+        &self,
+        is_wal: bool,
+        offset: u64,
+        bytes: usize,
+    ) -> Option<PageLocation> {
         let page_check = self.page_check.get()?;
         if is_wal {
-            page_check.place_in_wal(offset, bytes)
+            page_check.location_in_wal(offset, bytes)
         } else {
-            page_check.place_in_main(offset, bytes)
+            page_check.location_in_main(offset, bytes)
         }
     }
 
-    /// Reads what is at a place, or a part of it, if it is what belongs there. Looks twice.
-    pub(super) fn read_sound(
+    /// Reads all or part of a page and verifies the whole page. Retries once before reporting the
+    /// page as corrupt.
+    pub(super) fn read_verified(
         &self,
         file: ffi::File,
-        place: PagePlace,
+        location: PageLocation,
         offset: u64,
         bytes: &mut [u8],
     ) -> Result<(), ResultCode> {
         let page_check = self.page_check.get().ok_or(ResultCode::IOERR_READ)?;
         let size = page_check.page_size().len();
-        let mut damage = None;
+        let mut corruption = None;
         for _ in 0..2 {
-            let examined = if bytes.len() == size {
+            let verified = if bytes.len() == size {
                 let read = file.read(bytes, offset);
-                page_check.examine(place, read.is_ok().then_some(&*bytes))
+                page_check.verify(location, read.is_ok().then_some(&*bytes))
             } else {
                 let within = usize::try_from(offset % size as u64).expect("less than a page");
                 let mut image = vec![0; size];
                 let read = file.read(&mut image, offset - within as u64);
                 let part = &image[within..within + bytes.len()];
                 bytes.copy_from_slice(part);
-                page_check.examine(place, read.is_ok().then_some(&image))
+                page_check.verify(location, read.is_ok().then_some(&image))
             };
-            match examined {
+            match verified {
                 Ok(()) => return Ok(()),
-                Err(found) => damage = Some(found),
+                Err(found) => corruption = Some(found),
             }
         }
-        if let Some(damage) = damage {
-            page_check.blame(damage);
-            self.damage.set(self.damage.get().or(Some(damage)));
+        if let Some(corruption) = corruption {
+            page_check.report_corrupt(corruption);
+            self.corruption
+                .set(self.corruption.get().or(Some(corruption)));
         }
         Err(ResultCode::IOERR_READ)
     }
 
-    /// Whether the WAL must not start afresh: the durable record counts on it.
+    /// Returns whether the durable checkpoint record depends on the WAL, which forbids a restart.
     pub(super) fn needs_wal(&self) -> bool {
-        let owner = self.owner.borrow();
-        owner
+        let writer = self.writer.borrow();
+        writer
             .as_ref()
-            .is_some_and(|owner| owner.standing.needs_wal())
+            .is_some_and(|writer| writer.durable_overlay.needs_wal())
     }
 
-    /// xWrite of the main file: a checkpoint.
+    /// Handles xWrite on the main file, which only checkpoints call.
     pub(super) fn write_main(&self, bytes: &[u8], offset: u64) -> Result<(), ResultCode> {
         let write = || self.main.write(bytes, offset);
         match self.page_check.get() {
@@ -200,21 +218,21 @@ impl Shim {
         }
     }
 
-    /// xTruncate of the main file.
+    /// Handles xTruncate on the main file.
     pub(super) fn main_truncated(&self, bytes: u64) {
         if let Some(page_check) = self.page_check.get() {
-            page_check.cut_main(bytes);
+            page_check.truncate_main(bytes);
         }
     }
 
-    /// The WAL is written from this frame on.
-    pub(super) fn cut_frames(&self, first: u32) {
+    /// Forgets the hashes of the frames from `first` onward, which are about to be overwritten.
+    pub(super) fn truncate_frames(&self, first: u32) {
         if let Some(page_check) = self.page_check.get() {
-            page_check.cut_frames(first);
+            page_check.truncate_frames(first);
         }
     }
 
-    /// What was written to frames of the WAL.
+    /// Records the hashes of newly written frames.
     pub(super) fn frames_written(
         &self,
         written: impl Iterator<Item = (u32, PageNumber, PageHash)>,
@@ -225,7 +243,7 @@ impl Shim {
     }
 
     /// Makes this connection the only writer and checkpointer of the file, until it is closed.
-    pub(super) fn own(&self, owner: Owner) -> Result<(), ResultCode> {
+    pub(super) fn become_writer(&self, writer: WriterState) -> Result<(), ResultCode> {
         self.main.region(0)?;
         let last = if mutants::is(Bug::CheckpointerNotExcluded) {
             index::LOCK_WRITE
@@ -234,27 +252,27 @@ impl Shim {
         };
         let (first, count) = (index::LOCK_WRITE, last + 1);
         self.main.lock(first, count, Lock::Exclusive)?;
-        *self.owner.borrow_mut() = Some(owner);
+        *self.writer.borrow_mut() = Some(writer);
         Ok(())
     }
 
-    /// Runs `f` on what an owning connection has.
-    pub(super) fn with_owner<T>(&self, f: impl FnOnce(&mut Owner) -> T) -> T {
+    /// Runs `f` on the writer state. Panics unless this is the write connection.
+    pub(super) fn with_writer<T>(&self, f: impl FnOnce(&mut WriterState) -> T) -> T {
         f(self
-            .owner
+            .writer
             .borrow_mut()
             .as_mut()
-            .expect("Database::open has called own"))
+            .expect("Database::open called become_writer"))
     }
 
-    pub(super) fn is_owned(&self) -> bool {
-        self.owner.borrow().is_some()
+    pub(super) fn is_writer(&self) -> bool {
+        self.writer.borrow().is_some()
     }
 
-    /// xRead of the WAL.
+    /// Handles xRead on the WAL. Returns `None` if the offset is not in the capture buffer.
     pub(super) fn read_wal(&self, bytes: &mut [u8], offset: u64) -> Option<Result<(), ResultCode>> {
-        let owner = self.owner.borrow();
-        let frames = &owner.as_ref()?.frames;
+        let writer = self.writer.borrow();
+        let frames = &writer.as_ref()?.frames;
         frames.covers(offset).then(|| {
             frames
                 .read(bytes, offset)
@@ -262,132 +280,133 @@ impl Shim {
         })
     }
 
-    /// xWrite of the WAL. Without an owner there is nobody who could commit.
+    /// Handles xWrite on the WAL. Only the write connection may write.
     pub(super) fn write_wal(&self, bytes: &[u8], offset: u64) -> Result<(), ResultCode> {
-        let mut owner = self.owner.borrow_mut();
-        let owner = owner.as_mut().ok_or(ResultCode::READONLY)?;
+        let mut writer = self.writer.borrow_mut();
+        let writer = writer.as_mut().ok_or(ResultCode::READONLY)?;
         if mutants::is(Bug::CaptureAtWrite) {
             self.wal
                 .get()
                 .map_or(Ok(()), |wal| wal.write(bytes, offset))?;
         }
-        owner.frames.write(bytes, offset)
+        writer.frames.write(bytes, offset)
     }
 
-    /// xFileSize of the WAL, given the size of the real one.
+    /// Handles xFileSize on the WAL, given the size of the underlying file.
     pub(super) fn wal_size(&self, real: u64) -> u64 {
-        let owner = self.owner.borrow();
-        owner
+        let writer = self.writer.borrow();
+        writer
             .as_ref()
-            .map_or(real, |owner| owner.frames.end().max(real))
+            .map_or(real, |writer| writer.frames.end().max(real))
     }
 
-    /// xTruncate of the WAL: its frames are gone, and what was reserved in it.
+    /// Handles xTruncate on the WAL, which discards frames and preallocated space.
     pub(super) fn wal_truncated(&self, bytes: u64) {
         if bytes == 0 {
-            self.cut_frames(1);
+            self.truncate_frames(1);
         }
-        if let Some(owner) = self.owner.borrow_mut().as_mut() {
-            owner.reserved = owner.reserved.min(bytes);
+        if let Some(writer) = self.writer.borrow_mut().as_mut() {
+            writer.reserved = writer.reserved.min(bytes);
         }
     }
 
-    /// xSync of the WAL: the end of a transaction if a commit frame is in the buffer.
+    /// Handles xSync on the WAL, which ends a transaction if the buffer holds a commit frame.
     ///
-    /// Other syncs, as by a checkpoint, have nothing to do. Nobody relies on the WAL after a power
-    /// loss: the log has all of it.
+    /// Other syncs, such as those of a checkpoint, do nothing. The Raft log provides durability,
+    /// and frames in an overlay are synced when the checkpoint record is saved.
     pub(super) fn sync_wal(&self) -> Result<(), ResultCode> {
-        let mut owner = self.owner.borrow_mut();
-        let Some(owner) = owner.as_mut() else {
+        let mut writer = self.writer.borrow_mut();
+        let Some(writer) = writer.as_mut() else {
             return Ok(());
         };
-        let Some(commit) = owner.frames.commit_frame() else {
+        let Some(commit) = writer.frames.commit_frame() else {
             return Ok(());
         };
-        // Whatever was left out because of it, nothing that met damage is ever proposed.
-        if self.damage.get().is_some() {
-            owner.frames.clear();
+        // Never propose a transaction that read a corrupt page, because its result may be
+        // incomplete.
+        if self.corruption.get().is_some() {
+            writer.frames.clear();
             return Err(ResultCode::IOERR_FSYNC);
         }
         let wal = self.wal.get().ok_or(ResultCode::IOERR_FSYNC)?;
-        let last = owner.frames.last_images(commit);
-        let prepared = self.prepare(owner, commit, &last);
-        let source = owner.source.as_ref().ok_or(ResultCode::IOERR_FSYNC)?;
-        let verdict = prepared.map(|hashes| {
+        let last = writer.frames.last_images(commit);
+        let prepared = self.prepare(writer, commit, &last);
+        let source = writer.source.as_ref().ok_or(ResultCode::IOERR_FSYNC)?;
+        let decision = prepared.map(|hashes| {
             let captured = Captured {
-                frames: &owner.frames,
+                frames: &writer.frames,
                 last: &last,
                 page_count: commit.page_count,
-                hashes_before: &owner.hashes,
-                hash_after: owner.hashes.preview(
+                hashes_before: &writer.hashes,
+                hash_after: writer.hashes.preview(
                     commit.page_count,
                     last.pages.iter().copied().zip(hashes.iter().copied()),
                 ),
                 shim: self,
                 source,
             };
-            (owner.gate.commit(&captured), hashes)
+            (writer.gate.commit(&captured), hashes)
         });
-        match verdict {
-            Ok((CommitVerdict::Release, hashes)) => {
-                self.cut_frames(owner.frames.frame_first);
-                if let Err(code) = owner.frames.write_to(wal, commit.frame) {
-                    abort("the WAL cannot be written after the commit", code.0);
+        match decision {
+            Ok((CommitDecision::Release, hashes)) => {
+                self.truncate_frames(writer.frames.frame_first);
+                if let Err(code) = writer.frames.write_to(wal, commit.frame) {
+                    abort("cannot write a committed transaction to the WAL", code.0);
                 }
                 let pages = last.pages.iter().zip(&hashes);
                 let written = last.frames.iter().zip(pages);
                 self.frames_written(written.map(|(frame, (page, hash))| (*frame, *page, *hash)));
-                owner.frames.clear();
-                owner.hashes.resize(commit.page_count);
+                writer.frames.clear();
+                writer.hashes.resize(commit.page_count);
                 for (page, hash) in last.pages.iter().zip(hashes) {
-                    owner.hashes.replace(*page, hash);
+                    writer.hashes.replace(*page, hash);
                 }
-                self.exempt.set(Some(Exempt::new()));
+                self.exempt.set(Some(HeapLimitExemption::new()));
                 self.released.set(true);
                 Ok(())
             }
-            Ok((CommitVerdict::Discard, hashes)) => {
+            Ok((CommitDecision::Discard, hashes)) => {
                 if mutants::is(Bug::DiscardedHashesLeft) {
-                    owner.hashes.resize(commit.page_count);
+                    writer.hashes.resize(commit.page_count);
                     for (page, hash) in last.pages.iter().zip(hashes) {
-                        owner.hashes.replace(*page, hash);
+                        writer.hashes.replace(*page, hash);
                     }
                 }
-                owner.frames.clear();
+                writer.frames.clear();
                 Err(ResultCode::IOERR_FSYNC)
             }
             Err(code) => {
-                owner.frames.clear();
+                writer.frames.clear();
                 Err(code)
             }
         }
     }
 
-    /// Everything that can fail, done before the gate is asked. Returns the hashes of the pages.
+    /// Does all fallible work before the gate is called, and returns the hashes of the pages.
     fn prepare(
         &self,
-        owner: &mut Owner,
+        writer: &mut WriterState,
         commit: CommitFrame,
         last: &LastImages,
     ) -> Result<Vec<PageHash>, ResultCode> {
-        let page_size = owner.hashes.page_size();
-        check_pages(&owner.hashes, commit, last, page_size)?;
-        if let Some(why) = owner.gate.refusal(last.pages.len(), page_size) {
-            owner.frames.refusal = Some(FullReason::NoSpace(why));
+        let page_size = writer.hashes.page_size();
+        check_pages(&writer.hashes, commit, last, page_size)?;
+        if let Err(error) = writer.gate.check_space(last.pages.len(), page_size) {
+            writer.frames.full_reason = Some(FullReason::Rejected(error));
             return Err(ResultCode::FULL);
         }
         let wal_bytes = frame_offset(commit.frame, page_size) + frame_bytes(page_size);
-        reserve(owner, wal_bytes)?;
+        reserve(writer, wal_bytes)?;
         for region in 0..=index::region_of_frame(commit.frame).region {
             if let Err(code) = self.main.region(region) {
-                let why = format!("SQLite result code {}", code.0);
-                return Err(owner.frames.no_space("WAL-index", &why));
+                let cause = io::Error::other(format!("SQLite result code {}", code.0));
+                return Err(writer.frames.no_space("WAL-index", cause));
             }
         }
         let mut image = vec![0; page_size.len()];
         let mut hashes = Vec::with_capacity(last.pages.len());
         for (page, frame) in last.pages.iter().zip(&last.frames) {
-            owner
+            writer
                 .frames
                 .read_page(*frame, &mut image)
                 .map_err(|_| ResultCode::IOERR_READ)?;
@@ -396,28 +415,29 @@ impl Shim {
         Ok(hashes)
     }
 
-    /// Why this connection got its last `SQLITE_FULL`, once, if it came from here.
-    pub(super) fn take_refusal(&self) -> Option<FullReason> {
-        self.owner.borrow_mut().as_mut()?.frames.refusal.take()
+    /// Takes the cause of the last `SQLITE_FULL`, if this shim returned it.
+    pub(super) fn take_full_reason(&self) -> Option<FullReason> {
+        self.writer.borrow_mut().as_mut()?.frames.full_reason.take()
     }
 
-    /// xShmLock of WRITE, both ways: no transaction is being written.
+    /// Handles acquisition and release of the WRITE lock. No transaction is being written at either
+    /// point.
     pub(super) fn write_lock_changed(&self) {
         if self.released.get() {
-            abort("SQLite gave a committed transaction up", 0);
+            abort("SQLite rolled back a committed transaction", 0);
         }
-        if let Some(owner) = self.owner.borrow_mut().as_mut() {
-            owner.frames.clear();
+        if let Some(writer) = self.writer.borrow_mut().as_mut() {
+            writer.frames.clear();
         }
     }
 
-    /// xShmBarrier: SQLite publishes, or a reader of this connection looks at the header.
+    /// Handles xShmBarrier, which SQLite calls when it publishes or reads the WAL-index header.
     pub(super) fn barrier(&self) {
-        if let Some(owner) = self.owner.borrow().as_ref()
-            && owner.frames.commit_frame().is_some()
+        if let Some(writer) = self.writer.borrow().as_ref()
+            && writer.frames.commit_frame().is_some()
         {
             abort(
-                "SQLite published a transaction without asking for its commit",
+                "SQLite published a transaction that bypassed the commit gate",
                 0,
             );
         }
@@ -426,7 +446,7 @@ impl Shim {
     }
 }
 
-/// A transaction whose pages do not add up cannot be replicated.
+/// Rejects a transaction that has no pages or omits a new page, because it cannot be replicated.
 fn check_pages(
     hashes: &PageHashes,
     commit: CommitFrame,
@@ -444,37 +464,37 @@ fn check_pages(
             before = old.0,
             after = commit.page_count.0,
             added,
-            "SQLite left out pages by which the database grows"
+            "the database grew but SQLite did not write all new pages"
         );
         return Err(ResultCode::IOERR_FSYNC);
     }
     Ok(())
 }
 
-/// Reserves space in the WAL, so that writing it after the commit cannot fail for want of it.
-fn reserve(owner: &mut Owner, wal_bytes: u64) -> Result<(), ResultCode> {
+/// Preallocates WAL space, so that the write after the commit cannot fail on a full disk.
+fn reserve(writer: &mut WriterState, wal_bytes: u64) -> Result<(), ResultCode> {
     use rustix::fs::{FallocateFlags, fallocate};
     use rustix::io::Errno;
 
-    if wal_bytes <= owner.reserved {
+    if wal_bytes <= writer.reserved {
         return Ok(());
     }
-    let Some(Source { wal, .. }) = &owner.source else {
+    let Some(Source { wal, .. }) = &writer.source else {
         return Err(ResultCode::FULL);
     };
-    let length = (wal_bytes - owner.reserved).max(RESERVE_BYTES);
-    match fallocate(wal, FallocateFlags::KEEP_SIZE, owner.reserved, length) {
-        // A file system that cannot reserve: then only the abort is left if space runs out.
+    let length = (wal_bytes - writer.reserved).max(RESERVE_BYTES);
+    match fallocate(wal, FallocateFlags::KEEP_SIZE, writer.reserved, length) {
+        // Without fallocate support, running out of space after the commit aborts the process.
         Ok(()) | Err(Errno::OPNOTSUPP) => {
-            owner.reserved += length;
+            writer.reserved += length;
             Ok(())
         }
-        Err(error) => Err(owner.frames.no_space("WAL", &error.to_string())),
+        Err(error) => Err(writer.frames.no_space("WAL", error.into())),
     }
 }
 
-/// Ends the process: what it did in memory no longer is what the cluster has committed. The next
-/// start redoes it from the log.
+/// Aborts the process because its state has diverged from what the cluster committed. The next
+/// startup recovers from the Raft log.
 fn abort(what: &str, code: i32) -> ! {
     tracing::error!(code, "{what}; aborting");
     std::process::abort();

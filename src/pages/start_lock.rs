@@ -1,12 +1,12 @@
-//! The lock that keeps all other processes away from the main file while it is put in order.
+//! The start lock, which excludes all other processes from the main file during recovery.
 //!
-//! It covers every byte on which SQLite ever takes a lock (PENDING, RESERVED, SHARED: `os.h`, "file
-//! locking constants"), so getting it proves that nobody has the database open, and holding it
-//! keeps everybody out.
+//! The lock covers every byte that SQLite locks (PENDING, RESERVED, SHARED; see "file locking
+//! constants" in `os.h`). Acquiring it proves that no other process has the database open, and
+//! holding it keeps them out.
 //!
-//! Closing any descriptor of the main file drops all locks that this process holds on it, SQLite's
-//! too (POSIX record locks). So there is one descriptor for everything that is not SQLite: redo,
-//! images, syncs. It lives as long as the database.
+//! Closing any descriptor of a file releases all of the process's POSIX record locks on that file,
+//! including SQLite's. Everything outside SQLite (redo, snapshots, syncs) therefore shares one
+//! descriptor, which lives as long as the database.
 
 use std::collections::BTreeSet;
 use std::fs::{File, OpenOptions};
@@ -28,8 +28,8 @@ use super::error::Error;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The main file, and the exclusive lock on it until [`Database::open`](super::Database::open) has
-/// locks of its own.
+/// The open main file and an exclusive lock on it. The lock is held until
+/// [`Database::open`](super::Database::open) has acquired its own locks.
 #[derive(Debug)]
 pub struct StartLock {
     dir: PathBuf,
@@ -37,19 +37,19 @@ pub struct StartLock {
     file: Arc<MainFile>,
 }
 
-/// The one descriptor of a main file in this process, outside of SQLite.
+/// This process's only descriptor of a main file, apart from SQLite's own.
 #[derive(Debug)]
 pub(super) struct MainFile {
     file: Option<File>,
     real_path: PathBuf,
 }
 
-/// The main files that are open now.
+/// The canonical paths of the main files that this process has open.
 static OPEN: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
 impl MainFile {
-    /// Opens the file, unless this process has it open already: one of the two would be closed
-    /// first, and take the locks of the other with it.
+    /// Opens the file, or fails if this process already has it open. Closing either of two
+    /// descriptors would release the locks taken through the other.
     fn open(path: &Path) -> Result<Self, Error> {
         let fail = |source| Error::io("open", path, source);
         let dir = path.parent().unwrap_or(path).canonicalize().map_err(fail)?;
@@ -72,7 +72,7 @@ impl MainFile {
             .open(path)
             .map_err(fail)?;
         if is_new {
-            // Its name is durable before anything relies on it.
+            // Make the directory entry durable before anything depends on the file.
             let synced = File::open(&dir).and_then(|dir| dir.sync_all());
             synced.map_err(|source| Error::io("sync", &dir, source))?;
         }
@@ -104,17 +104,17 @@ impl StartLock {
     /// The name of the main file in the data directory.
     pub const FILE_NAME: &'static str = "db.sqlite";
 
-    /// Opens the main file in `dir`, creating it empty if there is none, and locks it.
+    /// Opens and locks the main file in `dir`, creating an empty file if there is none.
     ///
     /// # Errors
     ///
-    /// [`Error::InUse`] if another process still has it open after `wait`, and at once if this one
-    /// has; `Io`.
+    /// Returns [`Error::InUse`] if another process still has the file open after `wait`, or
+    /// immediately if this process has it open. Returns `Io` if opening or locking fails.
     pub fn acquire(dir: &Path, wait: Duration) -> Result<Self, Error> {
         let path = dir.join(Self::FILE_NAME);
         let file = MainFile::open(&path)?;
         let begin = Instant::now();
-        let mut told = false;
+        let mut has_warned = false;
         loop {
             match fcntl_lock(&*file, FlockOperation::NonBlockingLockExclusive) {
                 Ok(()) => break,
@@ -129,9 +129,9 @@ impl StartLock {
                     waited: wait,
                 });
             }
-            if !told {
-                tracing::warn!(pid, "another process has the database open, waiting for it");
-                told = true;
+            if !has_warned {
+                tracing::warn!(pid, "waiting for another process to close the database");
+                has_warned = true;
             }
             thread::sleep(POLL_INTERVAL);
         }
@@ -142,24 +142,23 @@ impl StartLock {
         })
     }
 
-    /// The data directory.
+    /// Returns the data directory.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// The main file.
+    /// Returns the path of the main file.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The one descriptor of the main file.
     pub(super) const fn file(&self) -> &Arc<MainFile> {
         &self.file
     }
 
-    /// The same files, for another thread. They are open until both are gone.
+    /// Returns a handle for another thread. The file stays open until all handles are dropped.
     pub(super) fn share(&self) -> Self {
         Self {
             dir: self.dir.clone(),
@@ -168,19 +167,18 @@ impl StartLock {
         }
     }
 
-    /// The path of the WAL.
     pub(super) fn wal_path(&self) -> PathBuf {
         self.dir.join(format!("{}-wal", Self::FILE_NAME))
     }
 
-    /// Makes the names in the data directory durable. A record may count on the WAL only once its
-    /// name is: names are durable in any order, and the record's could be first.
+    /// Syncs the data directory. The WAL's directory entry must be durable before a checkpoint
+    /// record depends on it, because directory entries can reach the disk in any order.
     pub(super) fn sync_names(&self) -> Result<(), Error> {
         let synced = File::open(&self.dir).and_then(|dir| dir.sync_all());
         synced.map_err(|error| Error::io("sync", &self.dir, error))
     }
 
-    /// Deletes the WAL and the WAL-index, while the lock is held.
+    /// Deletes the WAL and the WAL-index. The lock must still be held.
     pub(super) fn remove_wal(&self) -> Result<(), Error> {
         for suffix in ["-wal", "-shm"] {
             let path = self.dir.join(format!("{}{suffix}", Self::FILE_NAME));
@@ -194,26 +192,27 @@ impl StartLock {
         Ok(())
     }
 
-    /// Writes a page of the main file, durably, while the lock is held.
+    /// Overwrites a page of the main file and syncs it. The lock must still be held.
     ///
     /// # Errors
     ///
-    /// `Io`.
-    pub fn mend(&self, size: PageSize, page: PageNumber, image: &[u8]) -> Result<(), Error> {
+    /// Returns `Io` if the write or sync fails.
+    pub fn repair_page(&self, size: PageSize, page: PageNumber, image: &[u8]) -> Result<(), Error> {
         let written = self.file.write_all_at(image, page.offset(size));
         written
             .and_then(|()| self.file.sync_data())
-            .map_err(|error| Error::io("mend", &self.path, error))
+            .map_err(|error| Error::io("repair", &self.path, error))
     }
 
-    /// Lets others in. No SQLite connection of this process has a lock on the main file yet.
+    /// Releases the lock. No SQLite connection in this process may hold a lock on the main file
+    /// yet, because that lock would be released too.
     pub(super) fn release(&self) -> Result<(), Error> {
         fcntl_lock(&**self.file, FlockOperation::NonBlockingUnlock)
             .map_err(|error| Error::io("unlock", &self.path, error.into()))
     }
 }
 
-/// The process that keeps us from locking the file.
+/// Returns the id of the process that holds a conflicting lock.
 fn holder(file: &File) -> Option<u32> {
     let lock = fcntl_getlk(file, &Flock::from(FlockType::WriteLock)).ok()??;
     u32::try_from(lock.pid?.as_raw_nonzero().get()).ok()

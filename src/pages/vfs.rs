@@ -1,11 +1,9 @@
-//! The VFS named `wallaby`: SQLite's default VFS with our [`Shim`] around the main file and the
-//! WAL.
+//! The `wallaby` VFS: SQLite's default VFS with a [`Shim`] around the main file and the WAL.
 //!
-//! The writing connection uses it, and the readers, whose pages are compared with what a
-//! [`PageCheck`] knows; a shim that owns nothing refuses all writes. All other files (temporary
-//! ones, and whatever a rollback journal would be) go to the VFS underneath untouched. What is
-//! decided at each call is in `shim`; this file only translates ("The OS Backend (VFS) To SQLite",
-//! sqlite3_io_methods).
+//! Both the write connection and the read connections use it. Page reads are verified by a
+//! [`PageCheck`], and the shim of a read connection rejects WAL writes. All other files (temporary
+//! files and rollback journals) pass through to the underlying VFS. The logic is in `shim`; this
+//! module only adapts it to the C interface ("The OS Backend (VFS) To SQLite", sqlite3_io_methods).
 
 #![allow(unsafe_code)]
 
@@ -21,15 +19,16 @@ use rusqlite::Connection;
 use wal::index;
 
 use super::capture::FullReason;
+use super::corruption::CorruptPage;
 use super::error::Error;
 use super::ffi::{self, ResultCode};
-use super::page_check::{Damage, PageCheck};
+use super::page_check::PageCheck;
 use super::shim::Shim;
 
-/// The name under which connections ask for it.
+/// The name under which the VFS is registered.
 pub const NAME: &str = "wallaby";
 
-/// What SQLite allocates for each file; the file of the VFS underneath follows it.
+/// The object that SQLite allocates for each file. The underlying VFS's file object follows it.
 #[repr(C)]
 struct ShimFile {
     base: sqlite::sqlite3_file,
@@ -68,7 +67,7 @@ static METHODS: sqlite::sqlite3_io_methods = sqlite::sqlite3_io_methods {
     xUnfetch: None,
 };
 
-/// Registers the VFS over the one that is the default now, once per process.
+/// Registers the VFS on top of the current default VFS, once per process.
 pub(super) fn register() -> Result<(), Error> {
     static REGISTERED: OnceLock<c_int> = OnceLock::new();
     ResultCode::check(*REGISTERED.get_or_init(register_once)).map_err(|code| Error::Vfs {
@@ -79,40 +78,39 @@ pub(super) fn register() -> Result<(), Error> {
 
 fn register_once() -> c_int {
     // SAFETY: no arguments; the default VFS is never unregistered while connections may use it.
-    let Some(under) = NonNull::new(unsafe { sqlite::sqlite3_vfs_find(ptr::null()) }) else {
+    let Some(base) = NonNull::new(unsafe { sqlite::sqlite3_vfs_find(ptr::null()) }) else {
         return sqlite::SQLITE_ERROR;
     };
     // SAFETY: a registered VFS is a valid object.
-    let mut ours = unsafe { *under.as_ref() };
+    let mut ours = unsafe { *base.as_ref() };
     let Ok(own_bytes) = c_int::try_from(size_of::<ShimFile>()) else {
         return sqlite::SQLITE_ERROR;
     };
     ours.szOsFile += own_bytes;
     ours.pNext = ptr::null_mut();
     ours.zName = c"wallaby".as_ptr();
-    // The methods other than xOpen are inherited: they get our object in place of theirs, which for
-    // the Unix VFS differs in nothing they look at but pAppData, and that is copied.
+    // All methods except xOpen are inherited and receive this object instead of their own. The only
+    // field that the Unix VFS reads from it is pAppData, which is copied.
     ours.xOpen = Some(open);
-    UNDER.get_or_init(|| Under(under));
-    // SAFETY: the object lives for ever, as a registered VFS must.
+    BASE_VFS.get_or_init(|| BaseVfs(base));
+    // SAFETY: the object is leaked, so it outlives its registration.
     unsafe { sqlite::sqlite3_vfs_register(Box::leak(Box::new(ours)), 0) }
 }
 
-struct Under(NonNull<sqlite::sqlite3_vfs>);
+struct BaseVfs(NonNull<sqlite::sqlite3_vfs>);
 
-// SAFETY: a registered VFS may be used from every thread; that is SQLite's contract for it.
-unsafe impl Send for Under {}
+// SAFETY: SQLite's contract allows any thread to use a registered VFS.
+unsafe impl Send for BaseVfs {}
 // SAFETY: as above.
-unsafe impl Sync for Under {}
+unsafe impl Sync for BaseVfs {}
 
-static UNDER: OnceLock<Under> = OnceLock::new();
+static BASE_VFS: OnceLock<BaseVfs> = OnceLock::new();
 
-/// The shim of a connection that was opened on this VFS, while the connection is open.
+/// A handle to the shim of a connection that uses this VFS. Valid while the connection is open.
 pub(super) struct Handle(Rc<Shim>);
 
-// SAFETY: the other counted references are in the files of the connection, which moves together
-// with the handle (both are fields of `Database`), so the count is only touched by one thread at a
-// time.
+// SAFETY: the other `Rc` references are in the connection's files. The connection moves together
+// with the handle (both are fields of `Database`), so only one thread at a time touches the count.
 unsafe impl Send for Handle {}
 
 impl std::ops::Deref for Handle {
@@ -140,52 +138,56 @@ pub(super) fn shim_of(connection: &Connection) -> Result<Handle, Error> {
     Ok(Handle(Rc::clone(shim)))
 }
 
-/// Has every page that a connection reads from now on compared with what the page check knows.
+/// Enables verification of every page that the connection reads from now on.
 ///
 /// # Errors
-/// The connection does not use this VFS.
-pub fn trust_only(connection: &Connection, page_check: &Arc<PageCheck>) -> Result<(), Error> {
-    shim_of(connection)?.trust_only(page_check);
+///
+/// Returns `Vfs` if the connection does not use this VFS.
+pub fn enable_verification(
+    connection: &Connection,
+    page_check: &Arc<PageCheck>,
+) -> Result<(), Error> {
+    shim_of(connection)?.enable_verification(page_check);
     Ok(())
 }
 
-/// The damage that a connection met first since this was asked last.
-pub fn take_damage(connection: &Connection) -> Option<Damage> {
-    shim_of(connection).ok()?.take_damage()
+/// Takes the first corrupt page that the connection has read since the previous call.
+pub fn take_corruption(connection: &Connection) -> Option<CorruptPage> {
+    shim_of(connection).ok()?.take_corruption()
 }
 
-/// Why a connection got its last `SQLITE_FULL`, once; `None` if not from this VFS.
-pub fn take_refusal(connection: &Connection) -> Option<FullReason> {
-    shim_of(connection).ok()?.take_refusal()
+/// Takes the cause of the connection's last `SQLITE_FULL`, or `None` if this VFS did not cause it.
+pub fn take_full_reason(connection: &Connection) -> Option<FullReason> {
+    shim_of(connection).ok()?.take_full_reason()
 }
 
-/// Whether a file was opened by this VFS.
+/// Returns whether a file was opened by this VFS.
 ///
 /// # Safety
 ///
-/// The file is null or open.
+/// The file must be null or open.
 unsafe fn is_ours(file: *mut sqlite::sqlite3_file) -> bool {
-    // SAFETY: the caller promises an open file.
+    // SAFETY: the caller guarantees that a non-null file is open.
     !file.is_null() && ptr::eq(unsafe { (*file).pMethods }, &raw const METHODS)
 }
 
-/// The parts of one of our files: its kind, its shim, and the file underneath.
+/// Returns the kind, the shim and the underlying file of a `ShimFile`.
 ///
 /// # Safety
 ///
-/// The file was opened by this VFS and is open.
+/// The file must have been opened by this VFS and must still be open.
 unsafe fn parts<'a>(file: *mut sqlite::sqlite3_file) -> (Kind, &'a Rc<Shim>, ffi::File) {
-    // SAFETY: the caller promises a ShimFile; `open` has filled it before it set the methods.
+    // SAFETY: the caller guarantees a ShimFile, which `open` fully initialized.
     let ours = unsafe { &*file.cast::<ShimFile>() };
-    // SAFETY: initialised together with the methods.
+    // SAFETY: `open` initializes the shim together with the methods.
     let shim = unsafe { ours.shim.assume_init_ref() };
-    // SAFETY: `open` has opened the file underneath, and it stays open until `close`.
-    let real = unsafe { ffi::File::new(under(file)) }.expect("an address within an allocation");
+    // SAFETY: `open` opened the underlying file, which stays open until `close`.
+    let real = unsafe { ffi::File::new(base_file(file)) }.expect("the pointer is not null");
     (ours.kind, shim, real)
 }
 
-/// Where the file of the VFS underneath stands.
-fn under(file: *mut sqlite::sqlite3_file) -> *mut sqlite::sqlite3_file {
+/// Returns the address of the underlying VFS's file object.
+fn base_file(file: *mut sqlite::sqlite3_file) -> *mut sqlite::sqlite3_file {
     file.wrapping_byte_add(size_of::<ShimFile>())
 }
 
@@ -196,7 +198,7 @@ unsafe extern "C" fn open(
     flags: c_int,
     flags_out: *mut c_int,
 ) -> c_int {
-    let Some(Under(vfs)) = UNDER.get() else {
+    let Some(BaseVfs(vfs)) = BASE_VFS.get() else {
         return sqlite::SQLITE_CANTOPEN;
     };
     let kind = if flags & sqlite::SQLITE_OPEN_MAIN_DB != 0 {
@@ -206,10 +208,14 @@ unsafe extern "C" fn open(
     } else {
         None
     };
-    let real = if kind.is_some() { under(file) } else { file };
-    // SAFETY: the VFS underneath is registered; `file` has room for ours and, behind it, for its
-    // own (szOsFile is the sum), and the other arguments are handed on as they came. Methods must
-    // be null if opening fails.
+    let real = if kind.is_some() {
+        base_file(file)
+    } else {
+        file
+    };
+    // SAFETY: the underlying VFS is registered. `file` has space for a ShimFile followed by the
+    // underlying file (szOsFile is their sum), and the other arguments are forwarded unchanged.
+    // pMethods must be null if opening fails.
     let code = unsafe {
         (*file).pMethods = ptr::null();
         match vfs.as_ref().xOpen {
@@ -220,9 +226,9 @@ unsafe extern "C" fn open(
     let (Some(kind), sqlite::SQLITE_OK) = (kind, code) else {
         return code;
     };
-    // SAFETY: just opened; it stays open until `close`, and SQLite uses a connection's files on one
-    // thread at a time.
-    let real = unsafe { ffi::File::new(real) }.expect("an address within an allocation");
+    // SAFETY: the file was just opened and stays open until `close`. SQLite uses a connection's
+    // files on one thread at a time.
+    let real = unsafe { ffi::File::new(real) }.expect("the pointer is not null");
     let shim = match kind {
         Kind::Main => Rc::new(Shim::new(real)),
         // SAFETY: SQLite passes the name of a WAL of an open main file.
@@ -234,7 +240,7 @@ unsafe extern "C" fn open(
             None => return close_real(real, sqlite::SQLITE_CANTOPEN),
         },
     };
-    // SAFETY: `file` has room for a ShimFile, and nobody else knows it yet.
+    // SAFETY: `file` has space for a ShimFile, and there are no other references to it yet.
     unsafe {
         file.cast::<ShimFile>().write(ShimFile {
             base: sqlite::sqlite3_file {
@@ -247,13 +253,13 @@ unsafe extern "C" fn open(
     sqlite::SQLITE_OK
 }
 
-/// The shim of the main file to which a WAL belongs.
+/// Returns the shim of the main file that a WAL belongs to.
 ///
 /// # Safety
 ///
-/// The name is one that SQLite has passed to xOpen for a WAL.
+/// `name` must be a name that SQLite passed to xOpen for a WAL.
 unsafe fn shim_of_wal(name: sqlite::sqlite3_filename) -> Option<Rc<Shim>> {
-    // SAFETY: that is what the function is for, says the caller's promise.
+    // SAFETY: the caller guarantees the kind of name that this function requires.
     let main = unsafe { sqlite::sqlite3_database_file_object(name) };
     // SAFETY: SQLite opens the main file first and closes it last.
     if !unsafe { is_ours(main) } {
@@ -273,7 +279,7 @@ fn close_real(real: ffi::File, code: c_int) -> c_int {
 }
 
 unsafe extern "C" fn close(file: *mut sqlite::sqlite3_file) -> c_int {
-    // SAFETY: SQLite calls the methods with one of our open files.
+    // SAFETY: SQLite passes an open file of this VFS.
     let (kind, shim, real) = unsafe { parts(file) };
     if kind == Kind::Wal {
         shim.wal.set(None);
@@ -297,14 +303,14 @@ unsafe extern "C" fn read(
     count: c_int,
     offset: i64,
 ) -> c_int {
-    // SAFETY: SQLite calls the methods with one of our open files.
+    // SAFETY: SQLite passes an open file of this VFS.
     let (kind, shim, real) = unsafe { parts(file) };
     let is_wal = kind == Kind::Wal;
     if let (Ok(length), Ok(position)) = (usize::try_from(count), u64::try_from(offset)) {
-        let place = shim.place(is_wal, position, length);
-        if is_wal || place.is_some() {
-            // SAFETY: SQLite gives a buffer of `count` bytes; zeros are written before it is
-            // borrowed, as it may be uninitialised.
+        let location = shim.location(is_wal, position, length);
+        if is_wal || location.is_some() {
+            // SAFETY: SQLite provides a buffer of `count` bytes. It may be uninitialized, so it is
+            // zeroed before it is borrowed.
             let buffer = unsafe {
                 ptr::write_bytes(bytes.cast::<u8>(), 0, length);
                 slice::from_raw_parts_mut(bytes.cast::<u8>(), length)
@@ -312,13 +318,13 @@ unsafe extern "C" fn read(
             if is_wal && let Some(result) = shim.read_wal(buffer, position) {
                 return ResultCode::of(result);
             }
-            if let Some(place) = place {
-                return ResultCode::of(shim.read_sound(real, place, position, buffer));
+            if let Some(location) = location {
+                return ResultCode::of(shim.read_verified(real, location, position, buffer));
             }
         }
     }
     match real.methods().xRead {
-        // SAFETY: the arguments are SQLite's, for the same file underneath.
+        // SAFETY: SQLite's arguments are forwarded unchanged to the underlying file.
         Some(read) => unsafe { read(real.as_ptr(), bytes, count, offset) },
         None => sqlite::SQLITE_IOERR_READ,
     }
@@ -330,12 +336,12 @@ unsafe extern "C" fn write(
     count: c_int,
     offset: i64,
 ) -> c_int {
-    // SAFETY: SQLite calls the methods with one of our open files.
+    // SAFETY: SQLite passes an open file of this VFS.
     let (kind, shim, _) = unsafe { parts(file) };
     let (Ok(length), Ok(position)) = (usize::try_from(count), u64::try_from(offset)) else {
         return sqlite::SQLITE_IOERR_WRITE;
     };
-    // SAFETY: SQLite gives `count` bytes.
+    // SAFETY: SQLite provides `count` readable bytes.
     let buffer = unsafe { slice::from_raw_parts(bytes.cast::<u8>(), length) };
     ResultCode::of(match kind {
         Kind::Main => shim.write_main(buffer, position),
@@ -344,7 +350,7 @@ unsafe extern "C" fn write(
 }
 
 unsafe extern "C" fn truncate(file: *mut sqlite::sqlite3_file, size: i64) -> c_int {
-    // SAFETY: SQLite calls the methods with one of our open files.
+    // SAFETY: SQLite passes an open file of this VFS.
     let (kind, shim, real) = unsafe { parts(file) };
     let bytes = u64::try_from(size).unwrap_or(0);
     match kind {
@@ -352,16 +358,17 @@ unsafe extern "C" fn truncate(file: *mut sqlite::sqlite3_file, size: i64) -> c_i
         Kind::Wal => shim.wal_truncated(bytes),
     }
     match real.methods().xTruncate {
-        // SAFETY: the arguments are SQLite's, for the same file underneath.
+        // SAFETY: SQLite's arguments are forwarded unchanged to the underlying file.
         Some(truncate) => unsafe { truncate(real.as_ptr(), size) },
         None => sqlite::SQLITE_IOERR_TRUNCATE,
     }
 }
 
-/// Of the main file nothing: a checkpoint counts from its record on, and who writes that syncs the
-/// file before, on a descriptor of its own. The writing connection must not wait for the disk.
+/// Syncing the main file is a no-op, so that the writer thread does not wait for the disk. A
+/// checkpoint takes effect only with its record, and saving the record syncs the file first through
+/// a separate descriptor.
 unsafe extern "C" fn sync(file: *mut sqlite::sqlite3_file, _flags: c_int) -> c_int {
-    // SAFETY: SQLite calls the methods with one of our open files.
+    // SAFETY: SQLite passes an open file of this VFS.
     let (kind, shim, _) = unsafe { parts(file) };
     ResultCode::of(match kind {
         Kind::Main => Ok(()),
@@ -370,37 +377,38 @@ unsafe extern "C" fn sync(file: *mut sqlite::sqlite3_file, _flags: c_int) -> c_i
 }
 
 unsafe extern "C" fn file_size(file: *mut sqlite::sqlite3_file, size: *mut i64) -> c_int {
-    // SAFETY: SQLite calls the methods with one of our open files.
+    // SAFETY: SQLite passes an open file of this VFS.
     let (kind, shim, real) = unsafe { parts(file) };
     let bytes = match real.size() {
         Ok(bytes) if kind == Kind::Wal => shim.wal_size(bytes),
         Ok(bytes) => bytes,
         Err(code) => return code.0,
     };
-    // SAFETY: SQLite gives a place for the answer.
+    // SAFETY: SQLite provides a valid out-pointer.
     unsafe { *size = i64::try_from(bytes).unwrap_or(i64::MAX) };
     sqlite::SQLITE_OK
 }
 
-/// Above SHARED the connection would leave WAL mode, or checkpoint and delete the WAL on close.
+/// Denies locks above SHARED, which would let the connection leave WAL mode, or checkpoint and
+/// delete the WAL on close.
 unsafe extern "C" fn lock(file: *mut sqlite::sqlite3_file, level: c_int) -> c_int {
-    // SAFETY: SQLite calls the methods with one of our open files.
+    // SAFETY: SQLite passes an open file of this VFS.
     let (kind, _, real) = unsafe { parts(file) };
     if kind == Kind::Main && level > sqlite::SQLITE_LOCK_SHARED {
         return sqlite::SQLITE_BUSY;
     }
     match real.methods().xLock {
-        // SAFETY: the arguments are SQLite's, for the same file underneath.
+        // SAFETY: SQLite's arguments are forwarded unchanged to the underlying file.
         Some(lock) => unsafe { lock(real.as_ptr(), level) },
         None => sqlite::SQLITE_IOERR_LOCK,
     }
 }
 
 unsafe extern "C" fn unlock(file: *mut sqlite::sqlite3_file, level: c_int) -> c_int {
-    // SAFETY: SQLite calls the methods with one of our open files.
+    // SAFETY: SQLite passes an open file of this VFS.
     let (_, _, real) = unsafe { parts(file) };
     match real.methods().xUnlock {
-        // SAFETY: the arguments are SQLite's, for the same file underneath.
+        // SAFETY: SQLite's arguments are forwarded unchanged to the underlying file.
         Some(unlock) => unsafe { unlock(real.as_ptr(), level) },
         None => sqlite::SQLITE_IOERR_UNLOCK,
     }
@@ -410,10 +418,10 @@ unsafe extern "C" fn check_reserved_lock(
     file: *mut sqlite::sqlite3_file,
     reserved: *mut c_int,
 ) -> c_int {
-    // SAFETY: SQLite calls the methods with one of our open files.
+    // SAFETY: SQLite passes an open file of this VFS.
     let (_, _, real) = unsafe { parts(file) };
     match real.methods().xCheckReservedLock {
-        // SAFETY: the arguments are SQLite's, for the same file underneath.
+        // SAFETY: SQLite's arguments are forwarded unchanged to the underlying file.
         Some(check) => unsafe { check(real.as_ptr(), reserved) },
         None => sqlite::SQLITE_IOERR_CHECKRESERVEDLOCK,
     }
@@ -424,37 +432,38 @@ unsafe extern "C" fn file_control(
     operation: c_int,
     argument: *mut c_void,
 ) -> c_int {
-    // SAFETY: SQLite calls the methods with one of our open files.
+    // SAFETY: SQLite passes an open file of this VFS.
     let (_, _, real) = unsafe { parts(file) };
     match real.methods().xFileControl {
-        // SAFETY: the arguments are SQLite's, for the same file underneath.
+        // SAFETY: SQLite's arguments are forwarded unchanged to the underlying file.
         Some(control) => unsafe { control(real.as_ptr(), operation, argument) },
         None => sqlite::SQLITE_NOTFOUND,
     }
 }
 
 unsafe extern "C" fn sector_size(file: *mut sqlite::sqlite3_file) -> c_int {
-    // SAFETY: SQLite calls the methods with one of our open files.
+    // SAFETY: SQLite passes an open file of this VFS.
     let (_, _, real) = unsafe { parts(file) };
     match real.methods().xSectorSize {
-        // SAFETY: the file underneath is open.
+        // SAFETY: the underlying file is open.
         Some(size) => unsafe { size(real.as_ptr()) },
         None => 0,
     }
 }
 
-/// Without POWERSAFE_OVERWRITE SQLite repeats the commit frame up to the end of a sector and syncs
-/// in the middle of a frame; without SEQUENTIAL it syncs the WAL header alone. Neither matters to
-/// us, because nothing is recovered from a WAL.
+/// Adds two capabilities so that xSync on the WAL occurs only at a commit. Without
+/// POWERSAFE_OVERWRITE, SQLite repeats the commit frame up to a sector boundary and syncs in the
+/// middle of a frame. Without SEQUENTIAL, it syncs the WAL header separately. Neither safeguard is
+/// needed, because recovery relies on the Raft log and the checkpoint record.
 unsafe extern "C" fn device_characteristics(file: *mut sqlite::sqlite3_file) -> c_int {
-    // SAFETY: SQLite calls the methods with one of our open files.
+    // SAFETY: SQLite passes an open file of this VFS.
     let (_, _, real) = unsafe { parts(file) };
-    let under = match real.methods().xDeviceCharacteristics {
-        // SAFETY: the file underneath is open.
+    let base = match real.methods().xDeviceCharacteristics {
+        // SAFETY: the underlying file is open.
         Some(characteristics) => unsafe { characteristics(real.as_ptr()) },
         None => 0,
     };
-    under | sqlite::SQLITE_IOCAP_POWERSAFE_OVERWRITE | sqlite::SQLITE_IOCAP_SEQUENTIAL
+    base | sqlite::SQLITE_IOCAP_POWERSAFE_OVERWRITE | sqlite::SQLITE_IOCAP_SEQUENTIAL
 }
 
 unsafe extern "C" fn shm_map(
@@ -464,27 +473,27 @@ unsafe extern "C" fn shm_map(
     extend: c_int,
     address: *mut *mut c_void,
 ) -> c_int {
-    // SAFETY: SQLite calls the methods with one of our open files.
+    // SAFETY: SQLite passes an open file of this VFS.
     let (_, _, real) = unsafe { parts(file) };
     match real.methods().xShmMap {
-        // SAFETY: the arguments are SQLite's, for the same file underneath.
+        // SAFETY: SQLite's arguments are forwarded unchanged to the underlying file.
         Some(map) => unsafe { map(real.as_ptr(), region, bytes, extend, address) },
         None => sqlite::SQLITE_IOERR_SHMMAP,
     }
 }
 
-/// WRITE and CHECKPOINT are held for the life of the connection, so taking and giving them back is
-/// nothing; a range of locks is cut down to the others.
+/// The write connection holds WRITE and CHECKPOINT for its lifetime, so those two locks are removed
+/// from the requested range.
 unsafe extern "C" fn shm_lock(
     file: *mut sqlite::sqlite3_file,
     first: c_int,
     count: c_int,
     flags: c_int,
 ) -> c_int {
-    // SAFETY: SQLite calls the methods with one of our open files.
+    // SAFETY: SQLite passes an open file of this VFS.
     let (_, shim, real) = unsafe { parts(file) };
     let (mut first, mut count) = (first, count);
-    if shim.is_owned() {
+    if shim.is_writer() {
         if first <= c_int::from(index::LOCK_WRITE) {
             shim.write_lock_changed();
         }
@@ -492,8 +501,8 @@ unsafe extern "C" fn shm_lock(
         first += held;
         count -= held;
     }
-    // Whoever locks out all readers of the WAL is about to start it afresh (`walRestartLog`), and
-    // goes on with it as it is if he cannot.
+    // Locking out all WAL readers precedes a restart (`walRestartLog`). On SQLITE_BUSY, SQLite
+    // keeps appending to the current WAL instead.
     let is_exclusive = flags == sqlite::SQLITE_SHM_LOCK | sqlite::SQLITE_SHM_EXCLUSIVE;
     let is_restart = first == c_int::from(index::LOCK_READ_0) + 1 && count == 4;
     if is_exclusive && is_restart && shim.needs_wal() {
@@ -503,25 +512,25 @@ unsafe extern "C" fn shm_lock(
         return sqlite::SQLITE_OK;
     }
     match real.methods().xShmLock {
-        // SAFETY: the range is SQLite's or a part of it, for the same file underneath.
+        // SAFETY: the range is SQLite's or a subrange of it, applied to the underlying file.
         Some(lock) => unsafe { lock(real.as_ptr(), first, count, flags) },
         None => sqlite::SQLITE_IOERR_SHMLOCK,
     }
 }
 
 unsafe extern "C" fn shm_barrier(file: *mut sqlite::sqlite3_file) {
-    // SAFETY: SQLite calls the methods with one of our open files.
+    // SAFETY: SQLite passes an open file of this VFS.
     let (_, shim, real) = unsafe { parts(file) };
     shim.barrier();
     real.barrier();
 }
 
-/// The WAL-index is never deleted with the connection: the WAL stays behind too.
+/// Never deletes the WAL-index on close, because the WAL is kept too.
 unsafe extern "C" fn shm_unmap(file: *mut sqlite::sqlite3_file, _delete: c_int) -> c_int {
-    // SAFETY: SQLite calls the methods with one of our open files.
+    // SAFETY: SQLite passes an open file of this VFS.
     let (_, _, real) = unsafe { parts(file) };
     match real.methods().xShmUnmap {
-        // SAFETY: the file underneath is open.
+        // SAFETY: the underlying file is open.
         Some(unmap) => unsafe { unmap(real.as_ptr(), 0) },
         None => sqlite::SQLITE_OK,
     }

@@ -1,4 +1,4 @@
-//! What is read of SQLite's WAL-index, which all processes share.
+//! Read access to the shared-memory WAL-index.
 
 use wal::PageNumber;
 use wal::index::{self, IndexHeader};
@@ -6,26 +6,26 @@ use wal::index::{self, IndexHeader};
 use super::error::Error;
 use super::ffi::{self, ResultCode};
 
-/// The header of the WAL-index, both copies of which must agree: nobody else writes it.
+/// Reads the WAL-index header. The copies must agree, because only the writer thread updates them.
 pub(super) fn read_header(main: ffi::File) -> Result<IndexHeader, Error> {
     let region = main.region(0).map_err(failed("map the WAL-index"))?;
     let mut copies = [0; 2 * index::INDEX_HEADER_BYTES];
     region.read(0, &mut copies);
     IndexHeader::parse_copies(&copies).map_err(|error| {
-        tracing::error!(%error, "the WAL-index is damaged");
+        tracing::error!(%error, "the WAL-index is corrupt");
         Error::Vfs {
-            what: "read the header of the WAL-index",
+            what: "read the WAL-index header",
             code: libsqlite3_sys::SQLITE_CORRUPT,
         }
     })
 }
 
-/// The error of a failed call of the VFS.
+/// Returns a function that converts the result code of a failed VFS call to an [`Error`].
 pub(super) fn failed(what: &'static str) -> impl Fn(ResultCode) -> Error {
     move |code| Error::Vfs { what, code: code.0 }
 }
 
-/// The last frame of a page that is entered in these regions.
+/// Returns the last frame, up to `frame_max`, that holds the page in these regions.
 pub(super) fn last_frame_of(
     regions: &[(u32, ffi::Region)],
     page: PageNumber,
@@ -33,16 +33,16 @@ pub(super) fn last_frame_of(
 ) -> Result<Option<u32>, Error> {
     for &(number, region) in regions.iter().rev() {
         let found = index::lookup_words(|offset| region.word(offset), number, page, frame_max);
-        if let Some(frame) = found.map_err(|_| damaged())? {
+        if let Some(frame) = found.map_err(|_| index_corrupt())? {
             return Ok(Some(frame));
         }
     }
     Ok(None)
 }
 
-/// What cannot be found where SQLite keeps it.
-pub(super) fn damaged() -> Error {
-    tracing::error!("the WAL-index is damaged");
+/// Logs and returns the error for a failed lookup in a corrupt WAL-index.
+pub(super) fn index_corrupt() -> Error {
+    tracing::error!("the WAL-index is corrupt");
     Error::Vfs {
         what: "find a frame in the WAL-index",
         code: libsqlite3_sys::SQLITE_CORRUPT,

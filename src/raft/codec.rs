@@ -1,8 +1,8 @@
-//! Durable encodings of openraft's values: log id, vote, membership, entry.
+//! Stable binary encodings of openraft's log id, vote, membership and entry.
 //!
-//! They stand in log records, in the checkpoint record, in snapshot manifests and on the wire. All
-//! numbers are little-endian; reserved bytes are zero and checked. openraft's own serialisation is
-//! never used: its layout moves with its versions.
+//! These encodings are used in log records, the checkpoint record, snapshot manifests and on the
+//! wire. Integers are little-endian. Reserved bytes must be zero, and decoders check them.
+//! openraft's own serialization is not used because its layout changes between versions.
 //!
 //! Log id, 24 bytes:
 //!
@@ -12,7 +12,7 @@
 //! | 8 | 8 | node | the leader's Raft id |
 //! | 16 | 8 | index | index in the log |
 //!
-//! Optional log id, 32 bytes: a byte 0 or 1, seven zeros, then the log id (zeros if 0).
+//! Optional log id, 32 bytes: a presence byte (0 or 1), 7 zeros, then the log id (zeros if absent).
 //!
 //! Vote, 24 bytes:
 //!
@@ -23,49 +23,50 @@
 //! | 16 | 1 | committed | 1 = a quorum has granted it |
 //! | 17 | 7 | reserved | zero |
 //!
-//! Entry, 32 bytes and its payload:
+//! Entry, a 32-byte header followed by the payload:
 //!
 //! | Offset | Size | Field | Meaning |
 //! |---|---|---|---|
 //! | 0 | 24 | log id | as above |
 //! | 24 | 1 | kind | 0 blank, 1 payload, 2 membership |
 //! | 25 | 3 | reserved | zero |
-//! | 28 | 4 | length | bytes of the payload; 0 for blank |
-//! | 32 | length | payload | the bytes, or a membership as below without log id |
+//! | 28 | 4 | length | payload length in bytes; 0 for blank |
+//! | 32 | length | payload | opaque bytes, or a membership (see below) with no log id |
 //!
-//! Membership, 48 bytes and two lists:
+//! Membership, a 48-byte header followed by two lists:
 //!
 //! | Offset | Size | Field | Meaning |
 //! |---|---|---|---|
-//! | 0 | 2 | version | 1, or 2 if a member has another role than that of a voter |
+//! | 0 | 2 | version | 1, or 2 if any member's role is not voter |
 //! | 2 | 6 | reserved | zero |
-//! | 8 | 32 | log id | optional log id of the entry that brought it |
-//! | 40 | 4 | sets | voter sets: 1, or 2 while a change is under way |
-//! | 44 | 4 | members | nodes known, voters and learners |
+//! | 8 | 32 | log id | optional log id of the entry that contains the membership |
+//! | 40 | 4 | sets | number of voter sets: 1, or 2 during joint consensus |
+//! | 44 | 4 | members | number of nodes, both voters and learners |
 //! | 48 | | per set | u32 count, then that many ids of 8 bytes, ascending |
-//! | | | per member | id u64; lengths of name, Raft and HTTP address, u32 each; the three texts |
-//! | | 1 | role | only in version 2, after each member: 0 voter, 1 replica, 2 leaving |
+//! | | | per member | id u64; lengths of name, Raft and HTTP address, u32 each; the 3 strings |
+//! | | 1 | role | only in version 2, after each member: 0 voter, 1 read replica, 2 leaving |
 //!
-//! So a cluster without replicas can be read by programs that know nothing of them.
+//! Version 1 is written whenever possible, so that releases that predate roles can still read the
+//! membership of a cluster that has only voters.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use openraft::EntryPayload;
 
-use super::fields::Fields;
+use super::fields::FieldReader;
 use super::types::{
     Entry, LeaderId, LogId, Member, Membership, Payload, Role, StoredMembership, Vote,
 };
 
-/// Bytes of an encoded log id.
+/// Size of an encoded log id.
 pub const LOG_ID_BYTES: usize = 24;
-/// Bytes of an encoded optional log id.
+/// Size of an encoded optional log id.
 pub const LOG_ID_OPTION_BYTES: usize = 32;
-/// Bytes of an encoded vote.
+/// Size of an encoded vote.
 pub const VOTE_BYTES: usize = 24;
-/// Bytes of an encoded entry before its payload.
-pub const ENTRY_HEAD_BYTES: usize = 32;
+/// Size of the entry header that precedes the payload.
+pub const ENTRY_HEADER_BYTES: usize = 32;
 
 const MEMBERSHIP_VERSION: u16 = 1;
 const MEMBERSHIP_VERSION_ROLES: u16 = 2;
@@ -77,57 +78,57 @@ const KIND_BLANK: u8 = 0;
 const KIND_PAYLOAD: u8 = 1;
 const KIND_MEMBERSHIP: u8 = 2;
 
-/// Why bytes are not what they should be.
+/// An encoding or decoding error.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum CodecError {
-    /// The bytes end before the field at `offset` does.
-    #[error("{what}: ends within the field at offset {offset}")]
+    /// The input ends inside the field at `offset`.
+    #[error("{what}: truncated in the field at offset {offset}")]
     Truncated {
-        /// The format.
+        /// Name of the format.
         what: &'static str,
-        /// Where the field begins.
+        /// Byte offset of the field.
         offset: usize,
     },
-    /// The field at `offset` holds a value that is never written.
-    #[error("{what}: impossible value at offset {offset}")]
+    /// The field at `offset` has a value that the encoder never writes.
+    #[error("{what}: invalid value at offset {offset}")]
     Invalid {
-        /// The format.
+        /// Name of the format.
         what: &'static str,
-        /// Where the field begins.
+        /// Byte offset of the field.
         offset: usize,
     },
-    /// Written by a newer version of Wallaby.
+    /// The input was written by a newer version of Wallaby.
     #[error("{what}: version {version} is not supported by this program")]
     Unsupported {
-        /// The format.
+        /// Name of the format.
         what: &'static str,
         /// The version found.
         version: u32,
     },
-    /// A payload of 4 GiB or more cannot be an entry.
+    /// The entry exceeds the 32-bit length field or the log's entry size limit.
     #[error("an entry of {bytes} bytes is too large")]
     TooLarge {
-        /// Its size.
+        /// Size in bytes.
         bytes: usize,
     },
 }
 
-/// Appends a log id.
+/// Appends an encoded log id to `out`.
 pub fn encode_log_id(log_id: &LogId, out: &mut Vec<u8>) {
     out.extend_from_slice(&log_id.leader_id.term.to_le_bytes());
     out.extend_from_slice(&log_id.leader_id.node_id.to_le_bytes());
     out.extend_from_slice(&log_id.index.to_le_bytes());
 }
 
-/// Reads a log id; `bytes` must be exactly that.
+/// Decodes a log id. Fails if `bytes` is truncated or has trailing bytes.
 pub fn decode_log_id(bytes: &[u8]) -> Result<LogId, CodecError> {
-    let mut fields = Fields::new("log id", bytes);
+    let mut fields = FieldReader::new("log id", bytes);
     let log_id = log_id(&mut fields)?;
     fields.end()?;
     Ok(log_id)
 }
 
-/// Appends an optional log id.
+/// Appends an encoded optional log id to `out`.
 pub fn encode_log_id_option(log_id: Option<&LogId>, out: &mut Vec<u8>) {
     out.extend_from_slice(&[u8::from(log_id.is_some()), 0, 0, 0, 0, 0, 0, 0]);
     match log_id {
@@ -136,46 +137,47 @@ pub fn encode_log_id_option(log_id: Option<&LogId>, out: &mut Vec<u8>) {
     }
 }
 
-/// Reads an optional log id; `bytes` must be exactly that.
+/// Decodes an optional log id. Fails if `bytes` is truncated, invalid or has trailing bytes.
 pub fn decode_log_id_option(bytes: &[u8]) -> Result<Option<LogId>, CodecError> {
-    let mut fields = Fields::new("log id", bytes);
+    let mut fields = FieldReader::new("log id", bytes);
     let log_id = log_id_option(&mut fields)?;
     fields.end()?;
     Ok(log_id)
 }
 
-/// Appends a vote.
+/// Appends an encoded vote to `out`.
 pub fn encode_vote(vote: &Vote, out: &mut Vec<u8>) {
     out.extend_from_slice(&vote.leader_id.term.to_le_bytes());
     out.extend_from_slice(&vote.leader_id.node_id.to_le_bytes());
     out.extend_from_slice(&[u8::from(vote.committed), 0, 0, 0, 0, 0, 0, 0]);
 }
 
-/// Reads a vote; `bytes` must be exactly that.
+/// Decodes a vote. Fails if `bytes` is truncated, invalid or has trailing bytes.
 pub fn decode_vote(bytes: &[u8]) -> Result<Vote, CodecError> {
-    let mut fields = Fields::new("vote", bytes);
+    let mut fields = FieldReader::new("vote", bytes);
     let vote = vote(&mut fields)?;
     fields.end()?;
     Ok(vote)
 }
 
-/// An encoded entry in two pieces, so that the payload is never copied to be encoded.
+/// An encoded entry. Header and payload are separate so that encoding does not copy the payload.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct EncodedEntry {
     /// Log id, kind and length of the payload.
-    pub head: [u8; ENTRY_HEAD_BYTES],
-    /// What follows the head.
+    pub header: [u8; ENTRY_HEADER_BYTES],
+    /// The bytes that follow the header.
     pub payload: Bytes,
 }
 
 impl EncodedEntry {
-    /// Bytes of head and payload together.
+    /// Total size of header and payload in bytes.
     pub fn bytes(&self) -> usize {
-        ENTRY_HEAD_BYTES + self.payload.len()
+        ENTRY_HEADER_BYTES + self.payload.len()
     }
 }
 
-/// Encodes an entry; its payload is shared with it.
+/// Encodes an entry without copying its payload. Fails with [`CodecError::TooLarge`] if the payload
+/// is 4 GiB or larger.
 pub fn encode_entry_parts(entry: &Entry) -> Result<EncodedEntry, CodecError> {
     let (kind, payload) = match &entry.payload {
         EntryPayload::Blank => (KIND_BLANK, Bytes::new()),
@@ -190,28 +192,29 @@ pub fn encode_entry_parts(entry: &Entry) -> Result<EncodedEntry, CodecError> {
             bytes: payload.len(),
         });
     };
-    let mut head = [0; ENTRY_HEAD_BYTES];
-    head[0..8].copy_from_slice(&entry.log_id.leader_id.term.to_le_bytes());
-    head[8..16].copy_from_slice(&entry.log_id.leader_id.node_id.to_le_bytes());
-    head[16..24].copy_from_slice(&entry.log_id.index.to_le_bytes());
-    head[24] = kind;
-    head[28..32].copy_from_slice(&length.to_le_bytes());
-    Ok(EncodedEntry { head, payload })
+    let mut header = [0; ENTRY_HEADER_BYTES];
+    header[0..8].copy_from_slice(&entry.log_id.leader_id.term.to_le_bytes());
+    header[8..16].copy_from_slice(&entry.log_id.leader_id.node_id.to_le_bytes());
+    header[16..24].copy_from_slice(&entry.log_id.index.to_le_bytes());
+    header[24] = kind;
+    header[28..32].copy_from_slice(&length.to_le_bytes());
+    Ok(EncodedEntry { header, payload })
 }
 
-/// Appends an entry, head and payload.
+/// Appends an encoded entry to `out`. Fails like [`encode_entry_parts`].
 pub fn encode_entry(entry: &Entry, out: &mut Vec<u8>) -> Result<(), CodecError> {
     let parts = encode_entry_parts(entry)?;
-    out.extend_from_slice(&parts.head);
+    out.extend_from_slice(&parts.header);
     out.extend_from_slice(&parts.payload);
     Ok(())
 }
 
-/// Reads an entry; `bytes` must be exactly that. The payload is a slice of `bytes`, not a copy.
-// By value on purpose: the payload keeps sharing the buffer.
+/// Decodes an entry, whose payload is a zero-copy slice of `bytes`. Fails if `bytes` is truncated,
+/// invalid or has trailing bytes.
+// Taken by value because the payload keeps a reference to the buffer.
 #[allow(clippy::needless_pass_by_value)]
 pub fn decode_entry(bytes: Bytes) -> Result<Entry, CodecError> {
-    let mut fields = Fields::new("entry", &bytes);
+    let mut fields = FieldReader::new("entry", &bytes);
     let log_id = log_id(&mut fields)?;
     let kind = fields.u8()?;
     fields.zeros(3)?;
@@ -225,7 +228,7 @@ pub fn decode_entry(bytes: Bytes) -> Result<Entry, CodecError> {
             if stored.log_id().is_some() {
                 return Err(CodecError::Invalid {
                     what: "entry",
-                    offset: ENTRY_HEAD_BYTES,
+                    offset: ENTRY_HEADER_BYTES,
                 });
             }
             EntryPayload::Membership(stored.membership().clone())
@@ -241,12 +244,12 @@ pub fn decode_entry(bytes: Bytes) -> Result<Entry, CodecError> {
     Ok(Entry { log_id, payload })
 }
 
-/// Reads only the log id off an encoded entry.
+/// Decodes only the log id of an encoded entry.
 pub(super) fn decode_entry_log_id(bytes: &[u8]) -> Result<LogId, CodecError> {
-    log_id(&mut Fields::new("entry", bytes))
+    log_id(&mut FieldReader::new("entry", bytes))
 }
 
-/// A membership as bytes.
+/// Encodes a membership in the lowest version that can represent it.
 pub fn encode_membership(stored: &StoredMembership) -> Vec<u8> {
     let mut out = Vec::new();
     let sets = stored.get_joint_config();
@@ -292,9 +295,10 @@ fn has_roles(membership: &Membership) -> bool {
     nodes.any(|(_, member)| member.role != Role::Voter)
 }
 
-/// Reads a membership; `bytes` must be exactly that.
+/// Decodes a membership. Fails if the version is unsupported, or if `bytes` is truncated, invalid
+/// or has trailing bytes.
 pub fn decode_membership(bytes: &[u8]) -> Result<StoredMembership, CodecError> {
-    let mut fields = Fields::new("membership", bytes);
+    let mut fields = FieldReader::new("membership", bytes);
     let version = fields.u16()?;
     if ![MEMBERSHIP_VERSION, MEMBERSHIP_VERSION_ROLES].contains(&version) {
         let version = u32::from(version);
@@ -341,16 +345,16 @@ pub fn decode_membership(bytes: &[u8]) -> Result<StoredMembership, CodecError> {
         what: "membership",
         offset,
     };
-    // openraft's own check: no empty voter set, and every voter is a node.
+    // openraft checks that no voter set is empty and that every voter is a known node.
     let membership = Membership::new(configs, nodes).map_err(|_| invalid(offset))?;
-    // One membership has one encoding.
+    // The encoding is canonical: version 2 is valid only if version 1 cannot represent the roles.
     if has_roles(&membership) != (version == MEMBERSHIP_VERSION_ROLES) {
         return Err(invalid(0));
     }
     Ok(StoredMembership::new(log_id, membership))
 }
 
-fn role(fields: &mut Fields<'_>) -> Result<Role, CodecError> {
+fn role(fields: &mut FieldReader<'_>) -> Result<Role, CodecError> {
     match fields.u8()? {
         ROLE_VOTER => Ok(Role::Voter),
         ROLE_REPLICA => Ok(Role::Replica),
@@ -359,7 +363,7 @@ fn role(fields: &mut Fields<'_>) -> Result<Role, CodecError> {
     }
 }
 
-fn voter_set(fields: &mut Fields<'_>) -> Result<BTreeSet<u64>, CodecError> {
+fn voter_set(fields: &mut FieldReader<'_>) -> Result<BTreeSet<u64>, CodecError> {
     let mut set = BTreeSet::new();
     for _ in 0..fields.count(8)? {
         let id = fields.u64()?;
@@ -371,7 +375,7 @@ fn voter_set(fields: &mut Fields<'_>) -> Result<BTreeSet<u64>, CodecError> {
     Ok(set)
 }
 
-pub(super) fn log_id(fields: &mut Fields<'_>) -> Result<LogId, CodecError> {
+pub(super) fn log_id(fields: &mut FieldReader<'_>) -> Result<LogId, CodecError> {
     let leader_id = LeaderId {
         term: fields.u64()?,
         node_id: fields.u64()?,
@@ -382,7 +386,7 @@ pub(super) fn log_id(fields: &mut Fields<'_>) -> Result<LogId, CodecError> {
     })
 }
 
-pub(super) fn log_id_option(fields: &mut Fields<'_>) -> Result<Option<LogId>, CodecError> {
+pub(super) fn log_id_option(fields: &mut FieldReader<'_>) -> Result<Option<LogId>, CodecError> {
     let present = fields.flag()?;
     fields.zeros(7)?;
     if present {
@@ -392,7 +396,7 @@ pub(super) fn log_id_option(fields: &mut Fields<'_>) -> Result<Option<LogId>, Co
     Ok(None)
 }
 
-pub(super) fn vote(fields: &mut Fields<'_>) -> Result<Vote, CodecError> {
+pub(super) fn vote(fields: &mut FieldReader<'_>) -> Result<Vote, CodecError> {
     let leader_id = LeaderId {
         term: fields.u64()?,
         node_id: fields.u64()?,
@@ -406,7 +410,7 @@ pub(super) fn vote(fields: &mut Fields<'_>) -> Result<Vote, CodecError> {
 }
 
 fn push_count(count: usize, out: &mut Vec<u8>) {
-    let count = u32::try_from(count).expect("a cluster has no four billion nodes or letters");
+    let count = u32::try_from(count).expect("node counts and string lengths fit in a u32");
     out.extend_from_slice(&count.to_le_bytes());
 }
 

@@ -1,15 +1,15 @@
-//! Taking fixed-width fields off a slice, every length checked first.
+//! A bounds-checked reader of little-endian fields.
 
 use super::codec::CodecError;
 
-/// A slice and how far it has been read.
-pub(super) struct Fields<'a> {
+/// A cursor over a byte slice.
+pub(super) struct FieldReader<'a> {
     what: &'static str,
     bytes: &'a [u8],
     offset: usize,
 }
 
-impl<'a> Fields<'a> {
+impl<'a> FieldReader<'a> {
     /// Starts at the beginning of `bytes`; `what` names the format in errors.
     pub(super) fn new(what: &'static str, bytes: &'a [u8]) -> Self {
         Self {
@@ -23,7 +23,7 @@ impl<'a> Fields<'a> {
         self.bytes.len() - self.offset
     }
 
-    /// The error "this field cannot be": `length` bytes ago stood something that is not allowed.
+    /// Returns an error for an invalid field of `length` bytes that has just been read.
     pub(super) fn invalid(&self, length: usize) -> CodecError {
         CodecError::Invalid {
             what: self.what,
@@ -69,7 +69,7 @@ impl<'a> Fields<'a> {
         Ok(u128::from_le_bytes(self.array()?))
     }
 
-    /// A byte that is 0 or 1; anything else is an error, so that no bit of a format is ignored.
+    /// Reads a boolean. Values other than 0 and 1 are rejected so that no bit is ignored.
     pub(super) fn flag(&mut self) -> Result<bool, CodecError> {
         match self.u8()? {
             0 => Ok(false),
@@ -78,7 +78,7 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// Reserved bytes: zero, or written by a version we do not know.
+    /// Reads reserved bytes, which must be zero. A newer format version may give them a meaning.
     pub(super) fn zeros(&mut self, length: usize) -> Result<(), CodecError> {
         if self.slice(length)?.iter().any(|byte| *byte != 0) {
             return Err(self.invalid(length));
@@ -86,8 +86,8 @@ impl<'a> Fields<'a> {
         Ok(())
     }
 
-    /// A count of things of at least `each_bytes_min` bytes, refused if they cannot be there:
-    /// no memory is set aside on the word of a damaged length.
+    /// Reads a count of items that each take at least `each_bytes_min` bytes. Rejects a count that
+    /// cannot fit in the remaining input, so a corrupt length never causes a large allocation.
     pub(super) fn count(&mut self, each_bytes_min: usize) -> Result<usize, CodecError> {
         let count = self.u32()? as usize;
         if count > self.remaining() / each_bytes_min {
@@ -104,7 +104,7 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// Nothing may follow the last field.
+    /// Fails if there are trailing bytes.
     pub(super) fn end(self) -> Result<(), CodecError> {
         if self.remaining() > 0 {
             Err(self.invalid(0))

@@ -1,15 +1,15 @@
-//! Raft: the types openraft is configured with, their durable encodings, and the log on disk.
+//! Raft storage: openraft's type configuration, stable encodings of its types, and the on-disk log.
 //!
-//! This layer knows openraft and files. It knows nothing of SQLite or of the network: an entry's
-//! payload is opaque bytes here.
+//! This crate depends on openraft and the file system, but not on SQLite or the network. It treats
+//! entry payloads as opaque bytes.
 
 pub mod codec;
 mod fields;
 pub mod log;
-mod outcome;
+mod responder;
 mod types;
 
-pub use outcome::Outcome;
+pub use responder::ProposalResponder;
 pub use types::{
     Applied, Entry, LeaderId, LogId, Member, Membership, Payload, Role, Snapshot, SnapshotMeta,
     StoredMembership, TypeConfig, Vote, log_id_of, position_of,

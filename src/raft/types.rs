@@ -1,18 +1,18 @@
-//! openraft's type configuration, and the names the rest of Wallaby uses for its parts.
+//! openraft's type configuration and the type aliases that the rest of Wallaby uses.
 
 use std::fmt;
 
 use bytes::Bytes;
 use wal::Position;
 
-use super::Outcome;
+use super::ProposalResponder;
 
-/// What openraft is instantiated with: `u64` node ids, opaque payloads, and leader ids of term and
-/// node (`leader_id_adv`), so that a log id names its entry even if two leaders share a term.
+/// Type parameters for openraft: `u64` node ids, opaque payloads, and leader ids made of term and
+/// node (`leader_id_adv`), so a log id identifies its entry even if two leaders share a term.
 #[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
 pub struct TypeConfig {}
 
-// openraft's own macro takes every type but the responder.
+// Implemented by hand because openraft's macro cannot set the responder type.
 impl openraft::RaftTypeConfig for TypeConfig {
     type D = Payload;
     type R = Applied;
@@ -25,7 +25,7 @@ impl openraft::RaftTypeConfig for TypeConfig {
     type Entry =
         openraft::Entry<<Self::LeaderId as openraft::vote::RaftLeaderId>::Committed, Self::Payload>;
     type Responder<T>
-        = Outcome<T>
+        = ProposalResponder<T>
     where
         T: openraft::OptionalSend + 'static;
     type Batch<T>
@@ -40,40 +40,40 @@ impl openraft::RaftTypeConfig for TypeConfig {
 pub type LogId = openraft::alias::LogIdOf<TypeConfig>;
 /// A leader: term and node.
 pub type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, u64>;
-/// A vote: a leader, and whether a quorum has granted it. No alias by way of `TypeConfig`: other
-/// packages could not write conversions for it.
+/// A vote: a leader id and whether a quorum has granted it. Not defined through `TypeConfig`,
+/// because other crates could not implement conversions for such an alias.
 pub type Vote = openraft::impls::Vote<LeaderId>;
 /// A log entry.
 pub type Entry = openraft::alias::EntryOf<TypeConfig>;
-/// The voter sets (two while a change is under way) and the nodes known.
+/// The voter sets (two during joint consensus) and all known nodes.
 pub type Membership = openraft::Membership<u64, Member>;
-/// A membership and the id of the entry that brought it.
+/// A membership and the id of the log entry that contains it.
 pub type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
-/// Up to where a snapshot goes, and the membership there.
+/// The last log id included in a snapshot and the membership at that point.
 pub type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 /// A snapshot with content of type `S`.
 pub type Snapshot<S> = openraft::alias::SnapshotOf<TypeConfig, S>;
 
-/// What the application puts into an entry: an encoded delta, or nothing.
+/// The application data of a log entry: an encoded delta, or empty.
 ///
-/// Empty = a mark: an entry without effect, written by strong reads. The bytes are shared, never
-/// copied, on their way through log, network and apply.
+/// An empty payload is a no-op entry, which strong reads append. The log, the network and the state
+/// machine share the bytes by reference.
 #[derive(Clone, Default, Eq, PartialEq)]
 pub struct Payload(pub Bytes);
 
 impl Payload {
-    /// A payload without effect, for strong reads.
-    pub fn mark() -> Self {
+    /// Returns a no-op payload.
+    pub fn noop() -> Self {
         Self(Bytes::new())
     }
 
-    /// Whether this is a mark.
-    pub fn is_mark(&self) -> bool {
+    /// Whether this is a no-op payload.
+    pub fn is_noop(&self) -> bool {
         self.0.is_empty()
     }
 }
 
-// Page images are somebody's data: what gets into a log line is their length only.
+// Payloads contain user data, so only their length may appear in log messages.
 impl fmt::Debug for Payload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Payload({} bytes)", self.0.len())
@@ -86,17 +86,18 @@ impl fmt::Display for Payload {
     }
 }
 
-/// What apply made of an entry; the answer that a proposer gets.
+/// The result of applying an entry, returned to the proposer.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub enum Applied {
-    /// The entry carries no data: blank, membership or mark.
+    /// The entry carries no data: it is a blank, membership or no-op entry.
     #[default]
     Nothing,
-    /// Its pages are now in the database.
+    /// The entry's pages were written to the database.
     Data,
-    /// The fence voided it: it was executed on another base. Nothing changed; retry.
+    /// The fence rejected the delta because it was executed on a different database state. Nothing
+    /// changed, and the write can be retried.
     Rejected,
-    /// A part of a large transaction: kept aside until the last part arrives.
+    /// The entry is a chunk of a large transaction and is staged until the last chunk arrives.
     Staged,
 }
 
@@ -111,37 +112,37 @@ impl fmt::Display for Applied {
     }
 }
 
-/// What the cluster knows of a node beside its Raft id.
+/// Information about a cluster member, stored in the membership under its Raft id.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct Member {
     /// The name given with `-node-id`.
     pub name: String,
-    /// Where the other nodes reach it, `host:port`.
+    /// The `host:port` that other nodes connect to.
     pub raft_addr: String,
-    /// Where clients reach it, `host:port`.
+    /// The `host:port` that clients connect to.
     pub http_addr: String,
-    /// What it is a member for.
+    /// The member's role.
     pub role: Role,
 }
 
 impl Member {
-    /// Whether both are the same node at the same place, whatever its role.
-    pub fn is_at_the_place_of(&self, other: &Self) -> bool {
+    /// Whether both members have the same name and addresses, ignoring their roles.
+    pub fn has_same_name_and_addrs(&self, other: &Self) -> bool {
         self.name == other.name
             && self.raft_addr == other.raft_addr
             && self.http_addr == other.http_addr
     }
 }
 
-/// What a member is one for. A voter that has no vote (yet) is on its way in, which is something
-/// else than a replica: only the one is ever given a vote.
+/// The intended role of a member. Raft treats both a voter that is still catching up and a read
+/// replica as learners, but only the former is ever promoted.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, PartialEq)]
 pub enum Role {
-    /// It is being removed: it has no vote any more, and whoever leads removes it altogether.
+    /// The member is being removed. It no longer votes, and any leader completes the removal.
     Leaving,
-    /// It holds a copy, and never votes.
+    /// A read replica: the member holds a copy of the database and never votes.
     Replica,
-    /// It votes as soon as it has caught up.
+    /// The member votes once it has caught up.
     #[default]
     Voter,
 }
@@ -152,7 +153,7 @@ impl fmt::Display for Member {
     }
 }
 
-/// The position that a log id names.
+/// Converts a log id to a [`Position`].
 pub fn position_of(log_id: &LogId) -> Position {
     Position {
         term: log_id.leader_id.term,
@@ -161,7 +162,7 @@ pub fn position_of(log_id: &LogId) -> Position {
     }
 }
 
-/// The log id that a position names.
+/// Converts a [`Position`] to a log id.
 pub fn log_id_of(position: Position) -> LogId {
     let leader_id = LeaderId {
         term: position.term,
@@ -178,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_position_survives_the_way_to_a_log_id_and_back() {
+    fn position_round_trips_through_log_id() {
         let position = Position {
             term: 3,
             node: 77,
@@ -188,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_payload_never_shows_its_bytes() {
+    fn payload_formatting_hides_contents() {
         let payload = Payload(Bytes::from_static(b"secret"));
         assert_eq!(
             format!("{payload:?} {payload}"),

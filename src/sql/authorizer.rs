@@ -1,9 +1,10 @@
-//! What a client's statement may do, and for how long. One guard per connection, installed once
-//! (setting an authorizer expires every prepared statement); its mode is switched by a flag.
+//! The SQLite authorizer and progress handler, which restrict what a client statement may do and
+//! enforce its timeout and cancellation.
 //!
-//! Statements are compiled again after a change of the schema and come past the authorizer again,
-//! so the mode has to be right when a statement *runs*, not only when it is prepared. That
-//! holds for our own control statements too.
+//! Each connection has one [`Guard`]. It is installed once, because setting an authorizer expires
+//! all prepared statements, and a flag switches its mode. SQLite recompiles and reauthorizes
+//! statements after a schema change, so the mode must be correct when a statement *runs*, not only
+//! when it is prepared. This also applies to the server's own control statements.
 
 use std::collections::BTreeSet;
 use std::ffi::c_int;
@@ -14,24 +15,18 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use rusqlite::ffi;
 
+use super::cancellation::CancelToken;
+use super::denial::Denial;
 use super::functions;
-use super::interest::Interest;
 use super::pragmas::{self, ForeignKeysPragma, Treatment};
 
-/// Why a COMMIT or ROLLBACK without a BEGIN in the same request is refused.
-pub(crate) const SPANNING: &str = "explicit transactions cannot span requests: send BEGIN and \
-     COMMIT within one request, or use the `transaction` parameter";
-
-/// The answer to a write on a connection that only reads, in rqlite's words.
-pub(crate) const WRITE_IN_QUERY: &str = "attempt to change database via query operation";
-
-/// On whose behalf the connection is working.
+/// The privileges with which the connection currently runs statements.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 #[repr(u8)]
 pub(crate) enum Mode {
-    /// Our own statements: everything is allowed.
+    /// The server's own statements, which are unrestricted.
     Server = 0,
-    /// A client's VACUUM, which attaches a nameless database to copy into.
+    /// A client's VACUUM, which attaches an unnamed temporary database.
     Vacuum = 1,
     /// A client that may write.
     Write = 2,
@@ -39,7 +34,7 @@ pub(crate) enum Mode {
     Read = 3,
 }
 
-/// One thing that a statement wants to do, as SQLite asks about it (`sqlite3_set_authorizer`).
+/// The arguments of an authorizer callback (`sqlite3_set_authorizer`).
 pub(crate) struct Action<'a> {
     /// The action code.
     pub(crate) code: c_int,
@@ -51,18 +46,18 @@ pub(crate) struct Action<'a> {
     pub(crate) database: Option<&'a [u8]>,
 }
 
-/// What the authorizer answers.
+/// The result of an authorizer callback.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum Permit {
-    /// The statement may do it.
+pub(crate) enum Decision {
+    /// The action is allowed.
     Allow,
-    /// The statement does not compile.
+    /// The statement fails to compile.
     Deny,
-    /// The statement compiles, and leaves this out.
+    /// The statement compiles without the action.
     Ignore,
 }
 
-/// What SAVEPOINT, RELEASE and ROLLBACK TO are about, with the name of the savepoint.
+/// A savepoint statement with the name of its savepoint.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) enum SavepointAction {
     /// SAVEPOINT.
@@ -73,80 +68,81 @@ pub(crate) enum SavepointAction {
     RollBackTo(String),
 }
 
-/// The times of the statement that runs.
+/// The start time and deadline of the running statement.
 #[derive(Clone, Copy, Debug, Default)]
 struct Clock {
     started: Option<Instant>,
     deadline: Option<Instant>,
 }
 
-/// Judges every action of a connection, and ends statements that run too long.
+/// Authorizes the actions of one connection, and interrupts statements that time out or are
+/// cancelled.
 #[derive(Debug)]
 pub(crate) struct Guard {
     mode: AtomicU8,
-    refusal: Mutex<Option<String>>,
+    denial: Mutex<Option<Denial>>,
     savepoint: Mutex<Option<SavepointAction>>,
-    foreign_keys_asked: Mutex<Option<ForeignKeysPragma>>,
-    /// What takes back the pragmas that hold to the end of the request.
-    lasting: Mutex<Vec<&'static str>>,
-    /// Whether a statement is running, and not only being compiled.
+    foreign_keys_pragma: Mutex<Option<ForeignKeysPragma>>,
+    /// The statements that reset request-scoped pragmas.
+    pragma_resets: Mutex<Vec<&'static str>>,
+    /// Whether a statement is running, as opposed to being compiled.
     is_running: AtomicBool,
-    databases_asked: AtomicBool,
+    ignored_database_list: AtomicBool,
     compares_polygons: AtomicBool,
     calls_functions: AtomicBool,
     is_change: AtomicBool,
     clock: Mutex<Clock>,
     expired: AtomicBool,
-    cancelled: Arc<AtomicBool>,
-    /// Of the request that runs; without one, somebody always waits.
-    interest: Mutex<Option<Interest>>,
-    /// After this time a statement lowers the priority of its thread.
-    give_way_after: Mutex<Option<Duration>>,
-    has_given_way: AtomicBool,
-    /// From then on statements are given up.
-    give_up_at: Mutex<Option<Instant>>,
-    has_given_up: AtomicBool,
+    shutdown: Arc<AtomicBool>,
+    /// The token of the running request, or `None` if it cannot be cancelled.
+    cancel_token: Mutex<Option<CancelToken>>,
+    /// The running time after which a statement lowers the priority of its thread.
+    deprioritize_after: Mutex<Option<Duration>>,
+    is_deprioritized: AtomicBool,
+    /// The time at which statements are preempted: interrupted, to be rerun later.
+    preempt_at: Mutex<Option<Instant>>,
+    was_preempted: AtomicBool,
     /// During a load: the tables that its statements write, in lower case.
     written_tables: Mutex<Option<BTreeSet<String>>>,
 }
 
 impl Guard {
-    /// Setting `cancelled` ends whatever runs.
-    pub(crate) fn new(cancelled: Arc<AtomicBool>) -> Arc<Self> {
+    /// Creates a guard. Setting `shutdown` interrupts any running client statement.
+    pub(crate) fn new(shutdown: Arc<AtomicBool>) -> Arc<Self> {
         Arc::new(Self {
             mode: AtomicU8::new(Mode::Server as u8),
-            refusal: Mutex::new(None),
+            denial: Mutex::new(None),
             savepoint: Mutex::new(None),
-            foreign_keys_asked: Mutex::new(None),
-            lasting: Mutex::default(),
+            foreign_keys_pragma: Mutex::new(None),
+            pragma_resets: Mutex::default(),
             is_running: AtomicBool::new(false),
-            databases_asked: AtomicBool::new(false),
+            ignored_database_list: AtomicBool::new(false),
             compares_polygons: AtomicBool::new(false),
             calls_functions: AtomicBool::new(false),
             is_change: AtomicBool::new(false),
             clock: Mutex::default(),
             expired: AtomicBool::new(false),
-            cancelled,
-            interest: Mutex::new(None),
-            give_way_after: Mutex::new(None),
-            has_given_way: AtomicBool::new(false),
-            give_up_at: Mutex::new(None),
-            has_given_up: AtomicBool::new(false),
+            shutdown,
+            cancel_token: Mutex::new(None),
+            deprioritize_after: Mutex::new(None),
+            is_deprioritized: AtomicBool::new(false),
+            preempt_at: Mutex::new(None),
+            was_preempted: AtomicBool::new(false),
             written_tables: Mutex::new(None),
         })
     }
 
-    /// Sets on whose behalf the next statements are prepared.
+    /// Sets the mode for compiling the next statements, and clears the flags of the previous one.
     pub(crate) fn set_mode(&self, mode: Mode) {
         self.mode.store(mode as u8, Ordering::Relaxed);
         self.is_running.store(false, Ordering::Relaxed);
-        self.databases_asked.store(false, Ordering::Relaxed);
+        self.ignored_database_list.store(false, Ordering::Relaxed);
         self.compares_polygons.store(false, Ordering::Relaxed);
         self.calls_functions.store(false, Ordering::Relaxed);
         self.is_change.store(false, Ordering::Relaxed);
     }
 
-    /// Sets on whose behalf the next statement runs.
+    /// Sets the mode for running the next statement.
     pub(crate) fn set_running(&self, mode: Mode) {
         self.set_mode(mode);
         self.is_running.store(true, Ordering::Relaxed);
@@ -161,82 +157,86 @@ impl Guard {
         }
     }
 
-    /// Sets whose interest keeps the next statements running; `None`: they run whoever waits.
-    pub(crate) fn watch(&self, interest: Option<&Interest>) {
-        if let Some(interest) = interest {
-            interest.begin();
+    /// Sets the token that cancels the next statements, and marks its request as started.
+    pub(crate) fn set_cancel_token(&self, cancel_token: Option<&CancelToken>) {
+        if let Some(cancel_token) = cancel_token {
+            cancel_token.mark_started();
         }
-        *self.interest.lock() = interest.cloned();
+        *self.cancel_token.lock() = cancel_token.cloned();
     }
 
-    /// Whether nobody waits any more for the request that runs.
-    pub(crate) fn is_abandoned(&self) -> bool {
-        self.interest.lock().as_ref().is_some_and(Interest::is_lost)
+    /// Returns whether the running request was cancelled.
+    pub(crate) fn is_cancelled(&self) -> bool {
+        self.cancel_token
+            .lock()
+            .as_ref()
+            .is_some_and(CancelToken::is_cancelled)
     }
 
-    /// Starts the clock for one statement and forgets what was refused before.
-    pub(crate) fn start(&self, time_max: Option<Duration>) {
+    /// Starts the timeout for one text, and clears any earlier denial.
+    pub(crate) fn start(&self, timeout: Option<Duration>) {
         let now = Instant::now();
         *self.clock.lock() = Clock {
             started: Some(now),
-            deadline: time_max.and_then(|time_max| now.checked_add(time_max)),
+            deadline: timeout.and_then(|timeout| now.checked_add(timeout)),
         };
         self.expired.store(false, Ordering::Relaxed);
-        *self.refusal.lock() = None;
-        *self.foreign_keys_asked.lock() = None;
+        *self.denial.lock() = None;
+        *self.foreign_keys_pragma.lock() = None;
     }
 
-    /// Stops the clock, so that our own statements are not interrupted.
+    /// Stops the timeout, so that the server's own statements are not interrupted.
     pub(crate) fn stop(&self) {
         *self.clock.lock() = Clock::default();
     }
 
-    /// Whether the clock ran out since [`Self::start`].
-    pub(crate) fn has_expired(&self) -> bool {
+    /// Returns whether the timeout has expired since [`Self::start`].
+    pub(crate) fn has_timed_out(&self) -> bool {
         self.expired.load(Ordering::Relaxed)
     }
 
-    /// Why something was refused since [`Self::start`], if it was.
-    pub(crate) fn take_refusal(&self) -> Option<String> {
-        self.refusal.lock().take()
+    /// Takes the first denial since [`Self::start`], if any.
+    pub(crate) fn take_denial(&self) -> Option<Denial> {
+        self.denial.lock().take()
     }
 
-    /// Which savepoint the statement is about that was compiled last, if it is about one.
+    /// Takes the savepoint action of the last compiled statement, if any.
     pub(crate) fn take_savepoint(&self) -> Option<SavepointAction> {
         self.savepoint.lock().take()
     }
 
-    /// What the statement that was compiled last sets `PRAGMA foreign_keys` to, if it does.
-    pub(crate) fn take_foreign_keys_asked(&self) -> Option<ForeignKeysPragma> {
-        self.foreign_keys_asked.lock().take()
+    /// Takes the foreign key setting that the last compiled statement assigns, if any.
+    pub(crate) fn take_foreign_keys_pragma(&self) -> Option<ForeignKeysPragma> {
+        self.foreign_keys_pragma.lock().take()
     }
 
-    /// What takes back the pragmas that were compiled since this was asked last.
-    pub(crate) fn take_lasting(&self) -> Vec<&'static str> {
-        std::mem::take(&mut self.lasting.lock())
+    /// Takes the statements that reset the request-scoped pragmas compiled since the last call.
+    pub(crate) fn take_pragma_resets(&self) -> Vec<&'static str> {
+        std::mem::take(&mut self.pragma_resets.lock())
     }
 
-    /// Whether the statement that was compiled last is a `PRAGMA database_list`, which is left out.
-    pub(crate) fn has_left_out_databases(&self) -> bool {
-        self.databases_asked.load(Ordering::Relaxed)
+    /// Returns whether the last compiled statement is an ignored `PRAGMA database_list`.
+    pub(crate) fn has_ignored_database_list(&self) -> bool {
+        self.ignored_database_list.load(Ordering::Relaxed)
     }
 
-    /// Whether the statement that was compiled last calls a function that compares polygons.
+    /// Returns whether the last compiled statement calls a function that compares polygons.
     pub(crate) fn compares_polygons(&self) -> bool {
         self.compares_polygons.load(Ordering::Relaxed)
     }
 
-    /// Whether it is a pragma that changes the database.
+    /// Returns whether the last compiled statement is a pragma that changes the database.
     pub(crate) fn is_change(&self) -> bool {
         self.is_change.load(Ordering::Relaxed)
     }
 
-    /// Whether it calls functions whose time grows with the length of a value.
+    /// Returns whether the last compiled statement calls a function whose cost grows with value
+    /// size.
     pub(crate) fn calls_functions(&self) -> bool {
         self.calls_functions.load(Ordering::Relaxed)
     }
 
-    /// The progress handler: whether to end the running statement.
+    /// The progress handler. Returns whether to interrupt the running statement.
     pub(crate) fn interrupts(&self) -> bool {
         let mode = self.mode();
         if mode == Mode::Server {
@@ -244,54 +244,54 @@ impl Guard {
         }
         let clock = *self.clock.lock();
         let now = Instant::now();
-        match *self.give_up_at.lock() {
-            // Its thread has other work soon, maybe of others, and would be slow for good.
+        match *self.preempt_at.lock() {
+            // Do not lower the priority: that is permanent, and the thread will soon serve other
+            // requests.
             Some(at) => {
                 if now >= at {
-                    self.has_given_up.store(true, Ordering::Relaxed);
+                    self.was_preempted.store(true, Ordering::Relaxed);
                 }
             }
-            None => self.give_way_if_slow(clock.started, now),
+            None => self.deprioritize_if_slow(clock.started, now),
         }
         let expired = clock.deadline.is_some_and(|deadline| now >= deadline);
         if expired {
             self.expired.store(true, Ordering::Relaxed);
         }
         expired
-            || self.has_given_up.load(Ordering::Relaxed)
-            || self.cancelled.load(Ordering::Relaxed)
-            || self.is_abandoned()
+            || self.was_preempted.load(Ordering::Relaxed)
+            || self.shutdown.load(Ordering::Relaxed)
+            || self.is_cancelled()
     }
 
-    /// Has statements given up that run at this time or later; says whether one was, of those
-    /// before this call.
-    pub(crate) fn give_up_at(&self, time: Option<Instant>) -> bool {
-        *self.give_up_at.lock() = time;
-        self.has_given_up.swap(false, Ordering::Relaxed)
+    /// Sets or clears the time at which statements are preempted. Returns whether a statement was
+    /// preempted since the previous call.
+    pub(crate) fn preempt_at(&self, time: Option<Instant>) -> bool {
+        *self.preempt_at.lock() = time;
+        self.was_preempted.swap(false, Ordering::Relaxed)
     }
 
-    /// Has a statement that runs for longer than this, and is not given up at some time, lower the
-    /// priority of its thread.
-    pub(crate) fn give_way_after(&self, time: Duration) {
-        *self.give_way_after.lock() = Some(time);
+    /// Makes a statement that runs for longer than `time` lower the priority of its thread, unless
+    /// a preemption time is set.
+    pub(crate) fn deprioritize_after(&self, time: Duration) {
+        *self.deprioritize_after.lock() = Some(time);
     }
 
-    /// Whether one did. The thread then should not go on to other statements.
-    pub(crate) fn has_given_way(&self) -> bool {
-        self.has_given_way.load(Ordering::Relaxed)
+    /// Returns whether the thread's priority was lowered. Such a thread should not take new work.
+    pub(crate) fn is_deprioritized(&self) -> bool {
+        self.is_deprioritized.load(Ordering::Relaxed)
     }
 
-    fn give_way_if_slow(&self, started: Option<Instant>, now: Instant) {
-        if self.has_given_way() {
+    fn deprioritize_if_slow(&self, started: Option<Instant>, now: Instant) {
+        if self.is_deprioritized() {
             return;
         }
-        let (Some(after), Some(started)) = (*self.give_way_after.lock(), started) else {
+        let (Some(after), Some(started)) = (*self.deprioritize_after.lock(), started) else {
             return;
         };
         if now.duration_since(started) >= after {
-            self.has_given_way.store(true, Ordering::Relaxed);
-            // On Linux this is about the calling thread. If it is refused, nothing is lost but
-            // a courtesy.
+            self.is_deprioritized.store(true, Ordering::Relaxed);
+            // On Linux this affects only the calling thread. A failure only affects fairness.
             let _ = rustix::process::setpriority_process(None, SLOW_PRIORITY);
         }
     }
@@ -320,8 +320,8 @@ impl Guard {
         }
     }
 
-    /// The authorizer: whether the action is allowed. A refusal's reason is kept.
-    pub(crate) fn verdict(&self, action: &Action<'_>) -> Permit {
+    /// The authorizer callback. Records the reason for a denial.
+    pub(crate) fn authorize(&self, action: &Action<'_>) -> Decision {
         self.record_write(action);
         if action.code == ffi::SQLITE_SAVEPOINT {
             *self.savepoint.lock() = savepoint_action(action);
@@ -330,92 +330,89 @@ impl Guard {
             if functions::compares_polygons(action.second) {
                 self.compares_polygons.store(true, Ordering::Relaxed);
             }
-            if !QUICK.iter().any(|name| is(action.second, name)) {
+            if !CHEAP_FUNCTIONS.iter().any(|name| is(action.second, name)) {
                 self.calls_functions.store(true, Ordering::Relaxed);
             }
         }
-        match self.judge(action) {
-            Ok(()) if self.mode() != Mode::Server && self.leaves_out(action) => Permit::Ignore,
-            Ok(()) => Permit::Allow,
+        match self.check(action) {
+            Ok(()) if self.mode() != Mode::Server && self.ignores(action) => Decision::Ignore,
+            Ok(()) => Decision::Allow,
             Err(reason) => {
-                self.refusal.lock().get_or_insert(reason);
-                Permit::Deny
+                self.denial.lock().get_or_insert(reason);
+                Decision::Deny
             }
         }
     }
 
-    /// Settings of the connection, which all clients share. And the path of the database on this
-    /// server: of the pragma as a table only the column, for which SQLite runs the pragma itself.
-    fn leaves_out(&self, action: &Action<'_>) -> bool {
+    /// Returns whether to ignore an action: a setting of the shared connection, or access to the
+    /// database's file path. For the table-valued `pragma_database_list`, only the `file` column is
+    /// hidden, because SQLite runs the pragma internally to produce the table.
+    fn ignores(&self, action: &Action<'_>) -> bool {
         match action.code {
             ffi::SQLITE_READ => {
                 is(action.first, "pragma_database_list") && is(action.second, "file")
             }
             ffi::SQLITE_PRAGMA if is(action.first, "database_list") => {
-                let is_asked = !self.is_running.load(Ordering::Relaxed);
-                self.databases_asked.store(is_asked, Ordering::Relaxed);
-                is_asked
+                let is_preparing = !self.is_running.load(Ordering::Relaxed);
+                self.ignored_database_list
+                    .store(is_preparing, Ordering::Relaxed);
+                is_preparing
             }
             ffi::SQLITE_PRAGMA => match treatment(self.mode(), action) {
                 Treatment::RunUntil(end) => {
-                    self.lasting.lock().push(end);
+                    self.pragma_resets.lock().push(end);
                     false
                 }
                 Treatment::ForeignKeys(pragma) => {
-                    *self.foreign_keys_asked.lock() = Some(pragma);
+                    *self.foreign_keys_pragma.lock() = Some(pragma);
                     true
                 }
-                Treatment::LeaveOut => true,
+                Treatment::Ignore => true,
                 Treatment::Change => {
                     self.is_change.store(true, Ordering::Relaxed);
                     false
                 }
-                Treatment::Run | Treatment::Refuse(_) => false,
+                Treatment::Run | Treatment::Reject(_) => false,
             },
             _ => false,
         }
     }
 
-    fn judge(&self, action: &Action<'_>) -> Result<(), String> {
+    fn check(&self, action: &Action<'_>) -> Result<(), Denial> {
         let mode = self.mode();
         match mode {
             Mode::Server => return Ok(()),
             Mode::Vacuum if action.code != ffi::SQLITE_ATTACH => return Ok(()),
             Mode::Vacuum => {
                 let is_nameless = action.first.is_none_or(<[u8]>::is_empty);
-                return refuse_unless(is_nameless, "VACUUM INTO would write a file on the server");
+                return is_nameless.then_some(()).ok_or(Denial::VacuumInto);
             }
             Mode::Write | Mode::Read => {}
         }
         match action.code {
-            ffi::SQLITE_ATTACH | ffi::SQLITE_DETACH => refuse_unless(
-                false,
-                "a cluster keeps one database; ATTACH and DETACH are not served",
-            ),
-            ffi::SQLITE_TRANSACTION | ffi::SQLITE_SAVEPOINT => Err(SPANNING.to_owned()),
+            ffi::SQLITE_ATTACH | ffi::SQLITE_DETACH => Err(Denial::Attach),
+            ffi::SQLITE_TRANSACTION | ffi::SQLITE_SAVEPOINT => Err(Denial::SpanningTransaction),
             ffi::SQLITE_FUNCTION if is(action.second, "load_extension") => {
-                // SQLite's own words when extensions are switched off.
-                Err("not authorized".to_owned())
+                Err(Denial::LoadExtension)
             }
             ffi::SQLITE_PRAGMA => match treatment(mode, action) {
-                Treatment::Refuse(why) => Err(why),
+                Treatment::Reject(denial) => Err(denial),
                 _ => Ok(()),
             },
             ffi::SQLITE_READ | ffi::SQLITE_SELECT | ffi::SQLITE_RECURSIVE => Ok(()),
-            // ALTER TABLE looks for references in the temporary schema as well. A client cannot
-            // update a schema table by itself.
+            // ALTER TABLE also updates references in the temporary schema. A client cannot update a
+            // schema table directly.
             ffi::SQLITE_UPDATE if is_schema_table(action.first) => Ok(()),
-            code => refuse_unless(
-                !is(action.database, "temp") && !TEMPORARY.contains(&code),
-                "temporary objects would be shared by all clients of this node, \
-                 and are not replicated",
-            ),
+            code if is(action.database, "temp") || TEMPORARY.contains(&code) => {
+                Err(Denial::TemporaryObject)
+            }
+            _ => Ok(()),
         }
     }
 }
 
-/// Functions that do not look at the whole of a value.
-const QUICK: [&str; 6] = [
+/// Functions whose cost does not depend significantly on the size of their arguments.
+const CHEAP_FUNCTIONS: [&str; 6] = [
     "coalesce",
     "count",
     "ifnull",
@@ -424,7 +421,7 @@ const QUICK: [&str; 6] = [
     "typeof",
 ];
 
-/// The actions on temporary objects that have codes of their own.
+/// The action codes for creating and dropping temporary objects.
 const TEMPORARY: [c_int; 8] = [
     ffi::SQLITE_CREATE_TEMP_INDEX,
     ffi::SQLITE_CREATE_TEMP_TABLE,
@@ -445,20 +442,13 @@ fn savepoint_action(action: &Action<'_>) -> Option<SavepointAction> {
         _ => None,
     }
 }
-/// The nice value of a thread with a slow query: about a tenth of the usual share.
+
+/// The nice value of a thread that runs a slow query: about a tenth of the normal CPU share.
 const SLOW_PRIORITY: i32 = 10;
 
 fn treatment(mode: Mode, action: &Action<'_>) -> Treatment {
     let value = action.second.map(|value| text(Some(value)));
     pragmas::treat(&text(action.first), value.as_deref(), mode == Mode::Read)
-}
-
-fn refuse_unless(allowed: bool, reason: &str) -> Result<(), String> {
-    if allowed {
-        Ok(())
-    } else {
-        Err(format!("not authorized: {reason}"))
-    }
 }
 
 fn is(name: Option<&[u8]>, expected: &str) -> bool {

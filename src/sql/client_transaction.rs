@@ -1,19 +1,19 @@
-//! The transactions that clients open themselves, with BEGIN or SAVEPOINT, within one request. Each
-//! level is run as a savepoint of ours, because a group has only one transaction of SQLite's.
+//! Explicit transactions that a client opens with BEGIN or SAVEPOINT within one request.
 //!
-//! One may begin in one text of a request and end in another, and lives no longer than the request:
-//! all requests share one connection, so whatever came next would become part of it.
+//! Each level is emulated with a server savepoint, because the whole batch is a single SQLite
+//! transaction. An explicit transaction can span several texts, but cannot outlive its request: all
+//! requests share one connection, so the next request would become part of it.
 
-use super::authorizer::SPANNING;
 use rusqlite::{Connection, ffi};
 
 use super::authorizer::SavepointAction;
 use super::control::Control;
 use super::counters::{ChangeCounters, CounterTracker};
+use super::denial::Denial;
 use super::failure::Failure;
-use super::values::{Answer, Outcome};
+use super::values::{Outcome, StatementResult};
 
-/// What the statements of a transaction that nobody ended are answered.
+/// The error for each statement of a transaction that its request left open.
 const LEFT_OPEN: &str = "rolled back, because the request left its transaction open: explicit \
      transactions cannot span requests; send BEGIN and COMMIT within one request, or use the \
      `transaction` parameter";
@@ -21,35 +21,35 @@ const LEFT_OPEN: &str = "rolled back, because the request left its transaction o
 /// One BEGIN or SAVEPOINT.
 #[derive(Debug)]
 struct Level {
-    /// The name of the savepoint; BEGIN has none.
+    /// The savepoint name, or `None` for BEGIN.
     name: Option<String>,
-    /// What the counters go back to if it is rolled back.
+    /// The change counters to restore if the level is rolled back.
     before: ChangeCounters,
 }
 
-/// What of a transaction is open at this moment, outermost level first.
+/// The open levels of a client's explicit transaction, outermost first.
 #[derive(Debug, Default)]
 pub(crate) struct ClientTransaction {
     levels: Vec<Level>,
-    /// How many of them were opened by earlier texts.
+    /// The number of levels opened by earlier texts.
     inherited: usize,
-    /// How many outcomes of the request belong to it.
+    /// The number of trailing outcomes of the request that belong to the transaction.
     outcomes: usize,
 }
 
 impl ClientTransaction {
-    /// Whether there is one.
+    /// Returns whether a transaction is open.
     pub(crate) fn is_open(&self) -> bool {
         !self.levels.is_empty()
     }
 
-    /// Notes that another text begins.
+    /// Records the start of a text.
     pub(crate) fn begin_text(&mut self) {
         self.inherited = self.levels.len();
     }
 
-    /// Notes that a text has an outcome. `was_closed`: whether there was a moment during the text
-    /// at which no transaction was open; what came before it is not part of one that is open now.
+    /// Records the end of a text. `was_closed` is set if no transaction was open at some point
+    /// during the text, in which case earlier outcomes do not belong to the open transaction.
     pub(crate) fn end_text(&mut self, was_closed: bool) {
         if was_closed {
             self.outcomes = 0;
@@ -57,7 +57,7 @@ impl ClientTransaction {
         self.outcomes = if self.is_open() { self.outcomes + 1 } else { 0 };
     }
 
-    /// BEGIN.
+    /// Emulates BEGIN.
     pub(crate) fn begin(
         &mut self,
         control: &mut Control,
@@ -72,13 +72,13 @@ impl ClientTransaction {
         self.open(control, None, counters)
     }
 
-    /// COMMIT or END, after it was found that nothing stands against it.
+    /// Emulates COMMIT or END. The caller has already checked deferred foreign keys.
     pub(crate) fn commit(&mut self, control: &mut Control) -> Result<(), Failure> {
         self.require_open()?;
-        self.keep(control, 0)
+        self.release(control, 0)
     }
 
-    /// ROLLBACK.
+    /// Emulates ROLLBACK.
     pub(crate) fn rollback(
         &mut self,
         control: &mut Control,
@@ -88,7 +88,7 @@ impl ClientTransaction {
         self.undo(control, counters, 0)
     }
 
-    /// The level that RELEASE or ROLLBACK TO speaks of; `None` for SAVEPOINT, which makes one.
+    /// Returns the level that RELEASE or ROLLBACK TO refers to, or `None` for SAVEPOINT.
     pub(crate) fn find(&self, action: &SavepointAction) -> Result<Option<usize>, Failure> {
         let name = match action {
             SavepointAction::Open(_) => return Ok(None),
@@ -104,7 +104,7 @@ impl ClientTransaction {
             .ok_or_else(|| Failure::new(ffi::SQLITE_ERROR, format!("no such savepoint: {name}")))
     }
 
-    /// SAVEPOINT.
+    /// Emulates SAVEPOINT.
     pub(crate) fn open(
         &mut self,
         control: &mut Control,
@@ -112,36 +112,37 @@ impl ClientTransaction {
         counters: &CounterTracker,
     ) -> Result<(), Failure> {
         control.open_savepoint()?;
-        let before = counters.now();
+        let before = counters.current();
         self.levels.push(Level { name, before });
         Ok(())
     }
 
-    /// RELEASE: keeps what this level and those inside it did, and ends them.
-    pub(crate) fn keep(&mut self, control: &mut Control, level: usize) -> Result<(), Failure> {
+    /// Emulates RELEASE: ends `level` and its inner levels, and keeps their changes.
+    pub(crate) fn release(&mut self, control: &mut Control, level: usize) -> Result<(), Failure> {
         while self.levels.len() > level {
-            control.keep_savepoint()?;
+            control.release_savepoint()?;
             self.pop();
         }
         Ok(())
     }
 
-    /// ROLLBACK TO: takes back what this level and those inside it did; it stays open.
-    pub(crate) fn return_to(
+    /// Emulates ROLLBACK TO: undoes the changes of `level` and its inner levels. `level` stays
+    /// open.
+    pub(crate) fn rollback_to(
         &mut self,
         control: &mut Control,
         counters: &mut CounterTracker,
         level: usize,
     ) -> Result<(), Failure> {
         self.undo(control, counters, level + 1)?;
-        control.return_to_savepoint()?;
+        control.rollback_to_savepoint()?;
         if let Some(level) = self.levels.last() {
             counters.restore(level.before);
         }
         Ok(())
     }
 
-    /// Rolls back what a text opened that has failed.
+    /// Rolls back the levels that a failed text opened.
     pub(crate) fn abandon_text(
         &mut self,
         connection: &Connection,
@@ -151,7 +152,7 @@ impl ClientTransaction {
         self.abandon(connection, control, counters, self.inherited)
     }
 
-    /// Rolls back what a request left open, and says so in the outcomes that belong to it.
+    /// Rolls back the levels that a request left open, and marks their outcomes as failed.
     pub(crate) fn abandon_request(
         &mut self,
         connection: &Connection,
@@ -165,14 +166,14 @@ impl ClientTransaction {
             return Ok(());
         }
         for outcome in &mut outcomes[from..] {
-            if !matches!(outcome.answer, Answer::Failed(_)) {
-                outcome.answer = Answer::Failed(LEFT_OPEN.to_owned());
+            if !matches!(outcome.result, StatementResult::Failed(_)) {
+                outcome.result = StatementResult::Failed(LEFT_OPEN.to_owned());
             }
         }
         self.abandon(connection, control, counters, 0)
     }
 
-    /// SQLite has rolled back everything.
+    /// Clears the state after SQLite has rolled back the whole transaction.
     pub(crate) fn forget(&mut self) {
         *self = Self::default();
     }
@@ -219,7 +220,8 @@ impl ClientTransaction {
         if self.is_open() {
             Ok(())
         } else {
-            Err(Failure::new(ffi::SQLITE_ERROR, SPANNING))
+            let message = Denial::SpanningTransaction.to_string();
+            Err(Failure::new(ffi::SQLITE_ERROR, message))
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Our own BEGIN, COMMIT and savepoints around the statements of clients.
+//! The server's own BEGIN, COMMIT and savepoint statements, which wrap client statements.
 
 use std::ffi::CStr;
 use std::sync::Arc;
@@ -8,10 +8,10 @@ use rusqlite::Connection;
 use super::authorizer::{Guard, Mode};
 use super::failure::Failure;
 use super::raw::Prepared;
-use pages::Exempt;
+use pages::HeapLimitExemption;
 
-/// The statements that open and close transactions. Prepared once; SQLite compiles them again after
-/// some changes of the schema, and then asks the authorizer, hence the switch of mode for each.
+/// Prepared transaction control statements. SQLite recompiles them after some schema changes and
+/// then calls the authorizer, so each execution switches to [`Mode::Server`].
 #[derive(Debug)]
 pub(crate) struct Control {
     guard: Arc<Guard>,
@@ -22,13 +22,14 @@ pub(crate) struct Control {
     savepoint: Prepared,
     release: Prepared,
     rollback_to: Prepared,
-    look: Prepared,
+    read_schema: Prepared,
 }
 
 impl Control {
     /// Prepares the statements.
     ///
     /// # Errors
+    ///
     /// SQLite is out of memory.
     pub(crate) fn new(connection: &Connection, guard: &Arc<Guard>) -> Result<Self, Failure> {
         let prepare = |sql: &CStr| {
@@ -44,32 +45,33 @@ impl Control {
             savepoint: prepare(c"SAVEPOINT wallaby")?,
             release: prepare(c"RELEASE wallaby")?,
             rollback_to: prepare(c"ROLLBACK TO wallaby")?,
-            look: prepare(c"SELECT 0 FROM sqlite_schema LIMIT 0")?,
+            read_schema: prepare(c"SELECT 0 FROM sqlite_schema LIMIT 0")?,
         })
     }
 
-    /// Has SQLite notice what others have changed in the schema. A pragma about a table that the
-    /// connection does not know yet would answer that there is nothing.
-    pub(crate) fn look_at_schema(&mut self) -> Result<(), Failure> {
-        run(&self.guard, &mut self.look)
+    /// Makes SQLite reload the schema if another connection changed it. Otherwise a pragma about a
+    /// new table would return no rows.
+    pub(crate) fn refresh_schema(&mut self) -> Result<(), Failure> {
+        run(&self.guard, &mut self.read_schema)
     }
 
-    /// Opens the transaction of a group.
+    /// Begins the transaction of a batch.
     pub(crate) fn begin_immediate(&mut self) -> Result<(), Failure> {
         run(&self.guard, &mut self.begin_immediate)
     }
 
-    /// Opens a transaction that only reads.
+    /// Begins a read transaction.
     pub(crate) fn begin_deferred(&mut self) -> Result<(), Failure> {
         run(&self.guard, &mut self.begin_deferred)
     }
 
-    /// Commits; on the writer's connection this is where the cluster decides.
+    /// Commits. On the write connection, this blocks until Raft has decided the outcome.
     pub(crate) fn commit(&mut self) -> Result<(), Failure> {
         run(&self.guard, &mut self.commit)
     }
 
-    /// Writes something into the open transaction that is there already, so that it is committed.
+    /// Rewrites `user_version` with its current value, so that the open transaction has a page to
+    /// commit.
     pub(crate) fn touch(&self, connection: &Connection) -> Result<(), Failure> {
         self.guard.set_mode(Mode::Server);
         let version =
@@ -77,30 +79,30 @@ impl Control {
         Ok(connection.execute_batch(&format!("PRAGMA user_version={version}"))?)
     }
 
-    /// Rolls back everything.
+    /// Rolls back the whole transaction.
     pub(crate) fn rollback(&mut self) -> Result<(), Failure> {
-        let _exempt = Exempt::new();
+        let _exempt = HeapLimitExemption::new();
         run(&self.guard, &mut self.rollback)
     }
 
-    /// Opens a savepoint. They nest: the two calls below end the innermost one.
+    /// Opens a savepoint. Savepoints nest, and the methods below act on the innermost one.
     pub(crate) fn open_savepoint(&mut self) -> Result<(), Failure> {
         run(&self.guard, &mut self.savepoint)
     }
 
-    /// Ends the innermost savepoint and keeps what was done in it.
-    pub(crate) fn keep_savepoint(&mut self) -> Result<(), Failure> {
+    /// Releases the innermost savepoint and keeps its changes.
+    pub(crate) fn release_savepoint(&mut self) -> Result<(), Failure> {
         run(&self.guard, &mut self.release)
     }
 
-    /// Takes back what was done in the innermost savepoint, which stays open.
-    pub(crate) fn return_to_savepoint(&mut self) -> Result<(), Failure> {
+    /// Rolls back to the innermost savepoint, which stays open.
+    pub(crate) fn rollback_to_savepoint(&mut self) -> Result<(), Failure> {
         run(&self.guard, &mut self.rollback_to)
     }
 
-    /// Ends the innermost savepoint and takes back what was done in it.
+    /// Rolls back to the innermost savepoint and releases it.
     pub(crate) fn undo_savepoint(&mut self) -> Result<(), Failure> {
-        let _exempt = Exempt::new();
+        let _exempt = HeapLimitExemption::new();
         run(&self.guard, &mut self.rollback_to)?;
         run(&self.guard, &mut self.release)
     }

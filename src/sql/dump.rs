@@ -1,4 +1,4 @@
-//! A database as SQL text in rqlite's format, which Wallaby and the sqlite3 program can load.
+//! Dumps a database as SQL text in rqlite's format, which Wallaby and the sqlite3 shell can load.
 
 mod export;
 mod literal;
@@ -21,19 +21,19 @@ use pages::Error;
 pub(super) use export::{Sink, export};
 pub(super) use object::Object;
 
-/// The reader sets the pace.
-const TIME_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+/// Effectively unlimited, because the consumer of the dump determines its speed.
+const TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Why a dump ended early.
+/// Why a dump failed.
 #[derive(Debug, thiserror::Error)]
 pub enum DumpError {
     /// The database could not be opened.
     #[error(transparent)]
     Database(#[from] Error),
-    /// It could not be read.
+    /// The database could not be read. Holds SQLite's message.
     #[error("SQLite: {0}")]
     Sqlite(String),
-    /// Nobody took what was written.
+    /// The output could not be written.
     #[error(transparent)]
     Write(#[from] io::Error),
 }
@@ -44,12 +44,13 @@ impl From<Failure> for DumpError {
     }
 }
 
-/// Writes a database in rollback mode that nobody else uses as SQL; of these tables, if there are
-/// any. Blocks as long as `out` does. Memory is bounded by the longest row.
+/// Dumps `tables`, or the whole database if `tables` is empty, as SQL. The database must be in
+/// rollback journal mode and not in use. Blocks while `out` blocks. Memory use is bounded by the
+/// largest row.
 ///
 /// # Errors
 ///
-/// See [`DumpError`]. What was written by then is no whole dump: it lacks its COMMIT.
+/// See [`DumpError`]. After an error, the output lacks its final COMMIT.
 pub fn dump(
     path: &Path,
     tables: &[String],
@@ -65,7 +66,8 @@ pub fn dump(
     sink.statement(b"COMMIT")
 }
 
-/// The first of `tables` that is neither a table nor a view. [`dump`] would silently omit it.
+/// Returns the first of `tables` that is neither a table nor a view. [`dump`] would silently omit
+/// it.
 ///
 /// # Errors
 ///
@@ -86,7 +88,7 @@ pub fn missing_table<'a>(
 
 /// Opens the source of an export.
 pub(super) fn open(path: &Path, extensions: &Extensions) -> Result<Connection, Error> {
-    private::open(path, Origin::Copied, extensions, TIME_MAX)
+    private::open(path, Origin::Copied, extensions, TIMEOUT)
 }
 
 /// Writes each statement with a single write.

@@ -1,11 +1,11 @@
-//! The SQLite extensions that the operator chose (SQLite documentation, "Run-Time Loadable
+//! Loads the SQLite extensions that the operator configured (SQLite: "Run-Time Loadable
 //! Extensions").
 //!
-//! Every connection that serves clients loads them. Clients cannot load any: `load_extension()` is
-//! refused, and only SQLite's C interface is switched on, for the moment of loading.
+//! Every connection that serves clients loads them. Clients cannot load extensions: the authorizer
+//! denies `load_extension()`, and only SQLite's C API is enabled, for the duration of the load.
 //!
-//! Only the leader executes writes, so an extension cannot make replicas differ. All nodes should
-//! have the same ones nevertheless: each reads for itself, and each may become the leader.
+//! Only the leader executes writes, so an extension cannot make nodes diverge. All nodes should
+//! still have the same extensions, because each serves reads and may become the leader.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,25 +14,26 @@ use rusqlite::Connection;
 
 use super::{failure::Failure, raw};
 
-/// A list of extensions, each of which could be loaded.
+/// A list of extension files that are known to load.
 #[derive(Clone, Debug, Default)]
 pub struct Extensions {
     files: Arc<[PathBuf]>,
 }
 
-/// A file that is no extension, or one that does not work with this SQLite.
+/// A file is not a SQLite extension, or is incompatible with the bundled SQLite.
 #[derive(Debug, thiserror::Error)]
-#[error("{} cannot be loaded as an SQLite extension: {what}", path.display())]
+#[error("{} cannot be loaded as an SQLite extension: {reason}", path.display())]
 pub struct ExtensionError {
     /// The file.
     pub path: PathBuf,
-    /// What SQLite said.
-    pub what: String,
+    /// The error message from SQLite or the operating system.
+    pub reason: String,
 }
 
 impl Extensions {
-    /// Tries each file on a connection of its own, so that a bad one is known before the database
-    /// is opened. SQLite is given absolute paths, because the system looks for others elsewhere.
+    /// Loads each file into a temporary connection, to detect a bad file before the database is
+    /// opened. Paths are made absolute, because the dynamic loader looks up relative ones in its
+    /// search path.
     ///
     /// # Errors
     ///
@@ -40,9 +41,9 @@ impl Extensions {
     pub fn check(files: &[PathBuf]) -> Result<Self, ExtensionError> {
         let mut absolute = Vec::with_capacity(files.len());
         for path in files {
-            let failed = |what: String| ExtensionError {
+            let failed = |reason: String| ExtensionError {
                 path: path.clone(),
-                what,
+                reason,
             };
             let found = path
                 .canonicalize()
@@ -57,7 +58,7 @@ impl Extensions {
         })
     }
 
-    /// The names of the files, without directories.
+    /// Returns the file names without their directories.
     #[must_use]
     pub fn names(&self) -> Vec<String> {
         let name = |path: &PathBuf| {
@@ -67,7 +68,7 @@ impl Extensions {
         self.files.iter().map(name).collect()
     }
 
-    /// Loads all of them into a connection that has no authorizer yet.
+    /// Loads all extensions into a connection that has no authorizer yet.
     pub(crate) fn load(&self, connection: &Connection) -> Result<(), Failure> {
         self.files
             .iter()

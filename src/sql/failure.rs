@@ -1,22 +1,22 @@
-//! Why a statement failed.
+//! The error type of statement execution.
 
 use std::ffi::c_int;
 
 use pages::FullReason;
 use rusqlite::{Connection, ffi};
 
-/// An error of SQLite (or of a rule of ours, with the code that SQLite would have used).
+/// A SQLite error, or a Wallaby error with the result code that SQLite would have used.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
 pub(crate) struct Failure {
     /// The extended result code.
     pub(crate) code: c_int,
-    /// SQLite's text, undecorated.
+    /// The error message, without a prefix.
     pub(crate) message: String,
 }
 
 impl Failure {
-    /// An error that SQLite did not report itself.
+    /// Creates an error from a result code and a message.
     pub(crate) fn new(code: c_int, message: impl Into<String>) -> Self {
         Self {
             code,
@@ -42,21 +42,27 @@ impl From<rusqlite::Error> for Failure {
     }
 }
 
-/// Replaces SQLite's generic `SQLITE_FULL` with the reason that our VFS recorded, if there is one.
+/// Replaces SQLite's generic `SQLITE_FULL` with the reason that the VFS shim recorded, if any.
 pub(crate) fn explain_full(connection: &Connection, failure: Failure) -> Failure {
     let is_full = failure.code == ffi::SQLITE_FULL;
-    match is_full.then(|| pages::take_refusal(connection)).flatten() {
-        Some(FullReason::NoSpace(message)) => Failure::new(NO_SPACE, message),
-        Some(FullReason::TooLarge(message)) => Failure::new(failure.code, message),
+    match is_full
+        .then(|| pages::take_full_reason(connection))
+        .flatten()
+    {
+        Some(reason @ FullReason::TooLarge { .. }) => {
+            Failure::new(failure.code, reason.to_string())
+        }
+        Some(reason) => Failure::new(NO_SPACE, reason.to_string()),
         None => failure,
     }
 }
 
-/// A full disk fails the whole request rather than one statement, so that a retry is safe.
+/// Returns `failure` as an error if the disk is full. A full disk fails the whole request rather
+/// than one statement, so that a retry is safe.
 pub(crate) fn check_space(failure: Option<&Failure>) -> Result<(), Failure> {
     let no_space = failure.filter(|failure| failure.code == NO_SPACE);
     no_space.cloned().map_or(Ok(()), Err)
 }
 
-/// Our extended result code of `SQLITE_FULL` for a full disk, as opposed to a size limit.
+/// Wallaby's extended result code of `SQLITE_FULL` for a full disk, as opposed to a size limit.
 pub(crate) const NO_SPACE: c_int = ffi::SQLITE_FULL | (1 << 8);

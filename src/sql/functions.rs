@@ -1,9 +1,10 @@
-//! A few of SQLite's functions take as long as the product of two of their arguments, within one
-//! instruction of its virtual machine, which nothing can interrupt: `instr` of two texts of 32 MiB
-//! takes hours. They are replaced by ones that refuse what would take longer than about a second,
-//! and have the rest computed by SQLite's own, on a connection without a database. SQLite looks at
-//! the clock only where a statement can go round in circles, so these look for themselves: a
-//! statement may call them thousands of times in a row.
+//! Replacements for SQLite functions whose running time is quadratic in their arguments.
+//!
+//! A function call is a single VDBE instruction and cannot be interrupted: `instr` on two 32 MiB
+//! strings takes hours. The replacements reject calls that would take more than about a second, and
+//! delegate the others to SQLite's implementation on a separate in-memory connection. SQLite calls
+//! the progress handler only in loops, and a statement can make thousands of calls without looping,
+//! so the replacements also check for timeout and cancellation.
 
 use std::ffi::{CStr, CString};
 use std::sync::Arc;
@@ -16,30 +17,30 @@ use super::failure::Failure;
 use super::limits::Limits;
 use super::raw::{self, Prepared};
 
-/// One such function.
+/// The cost model of a replaced function.
 #[derive(Debug)]
-struct Slow {
+struct SlowFunction {
     name: &'static CStr,
     arguments: u8,
     growth: Growth,
-    /// The most that it may be: about a second's work, as measured.
+    /// The maximum cost of a call: about one second, by measurement.
     work_max: u64,
-    /// Its texts nest in other functions' results as JSON.
+    /// Whether text results carry the JSON subtype, so that other functions nest them as JSON.
     is_json: bool,
 }
 
-/// The longest polygon that may be compared with another one.
+/// The maximum size of a polygon in a comparison.
 const POLYGON_BYTES_MAX: i32 = 128 << 10;
 
-/// What the time that a function takes grows with, of its first two arguments' lengths in bytes.
+/// How the cost of a call depends on the byte lengths of its first two arguments.
 #[derive(Clone, Copy, Debug)]
 enum Growth {
     Product,
     SquareOfSum,
 }
 
-const fn slow(name: &'static CStr, arguments: u8, work_max: u64) -> Slow {
-    Slow {
+const fn slow(name: &'static CStr, arguments: u8, work_max: u64) -> SlowFunction {
+    SlowFunction {
         name,
         arguments,
         growth: Growth::Product,
@@ -48,16 +49,17 @@ const fn slow(name: &'static CStr, arguments: u8, work_max: u64) -> Slow {
     }
 }
 
-/// Two polygons are compared by all of their edges at once; twice [`POLYGON_BYTES_MAX`], squared.
-const fn geometric(name: &'static CStr) -> Slow {
-    Slow {
+/// A polygon comparison examines all edges of both polygons together. The maximum cost is the
+/// square of twice [`POLYGON_BYTES_MAX`].
+const fn geometric(name: &'static CStr) -> SlowFunction {
+    SlowFunction {
         growth: Growth::SquareOfSum,
         ..slow(name, 2, 1 << 36)
     }
 }
 
-/// `LIKE` and `GLOB` are not among them: see [`super::patterns`].
-const SLOW: [Slow; 10] = [
+/// `LIKE` and `GLOB` are limited separately: see [`super::patterns`].
+const SLOW_FUNCTIONS: [SlowFunction; 10] = [
     geometric(c"geopoly_overlap"),
     geometric(c"geopoly_within"),
     slow(c"instr", 2, 1 << 36),
@@ -67,25 +69,26 @@ const SLOW: [Slow; 10] = [
     slow(c"rtrim", 2, 1 << 28),
     slow(c"unhex", 2, 1 << 28),
     slow(c"jsonb_patch", 2, 1 << 34),
-    Slow {
+    SlowFunction {
         is_json: true,
         ..slow(c"json_patch", 2, 1 << 34)
     },
 ];
 
-/// A function as the connection knows it.
+/// The per-connection state of a replaced function.
 #[derive(Debug)]
 pub(crate) struct Delegate {
-    slow: &'static Slow,
+    slow: &'static SlowFunction,
     guard: Arc<Guard>,
     value_bytes_max: i32,
-    /// Made at the first call; most connections never need it.
-    calculator: Option<Calculator>,
+    /// Created on the first call, because most connections never need it.
+    evaluator: Option<Evaluator>,
 }
 
-/// SQLite's own function on a connection of its own. The order matters: statements go first.
+/// SQLite's built-in function on a separate connection. The statement is declared first so that it
+/// is dropped before the connection.
 #[derive(Debug)]
-struct Calculator {
+struct Evaluator {
     statement: Prepared,
     _connection: Connection,
 }
@@ -103,62 +106,69 @@ impl Delegate {
         self.slow.is_json
     }
 
-    /// Why a call with arguments of these lengths in bytes is refused, if it is.
-    pub(crate) fn refuses(&self, first: u64, second: u64) -> Option<Failure> {
+    /// Returns the error for a call with arguments of these byte lengths, if the call is too
+    /// expensive or the statement must be interrupted.
+    pub(crate) fn check_cost(&self, first: u64, second: u64) -> Option<Failure> {
         let work = match self.slow.growth {
             Growth::Product => first.saturating_mul(second),
             Growth::SquareOfSum => first.saturating_add(second).saturating_pow(2),
         };
         if work > self.slow.work_max {
             let name = self.slow.name.to_string_lossy();
-            let why = format!(
-                "{name}() of values as long as these would take too long: \
-                 use shorter ones, or compute it before you send the statement"
+            let message = format!(
+                "{name}() would take too long on values of this size: \
+                use shorter values, or compute the result in the application"
             );
-            return Some(Failure::new(ffi::SQLITE_TOOBIG, why));
+            return Some(Failure::new(ffi::SQLITE_TOOBIG, message));
         }
-        // What is quick is not worth a look at the clock.
+        // Skip the interrupt check for cheap calls.
         let is_over = work > self.slow.work_max >> 10 && self.guard.interrupts();
         is_over.then(|| Failure::new(ffi::SQLITE_INTERRUPT, "interrupted"))
     }
 
-    /// `SELECT function(?1, ...)`.
+    /// Returns the prepared statement `SELECT function(?1, ...)`.
     ///
     /// # Errors
+    ///
     /// SQLite is out of memory.
     pub(crate) fn statement(&mut self) -> Result<&mut Prepared, Failure> {
-        if self.calculator.is_none() {
-            self.calculator = Some(Calculator::new(self.slow, self.value_bytes_max)?);
+        if self.evaluator.is_none() {
+            self.evaluator = Some(Evaluator::new(self.slow, self.value_bytes_max)?);
         }
-        let calculator = self.calculator.as_mut();
-        Ok(&mut calculator.expect("it was just made").statement)
+        let evaluator = self.evaluator.as_mut();
+        Ok(&mut evaluator
+            .expect("the evaluator was created above")
+            .statement)
     }
 }
 
-impl Calculator {
-    fn new(slow: &Slow, value_bytes_max: i32) -> Result<Self, Failure> {
+impl Evaluator {
+    fn new(slow: &SlowFunction, value_bytes_max: i32) -> Result<Self, Failure> {
         let connection = Connection::open_in_memory()?;
         connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, value_bytes_max)?;
         let marks = vec!["?"; usize::from(slow.arguments)].join(",");
         let sql = format!("SELECT {}({marks})", slow.name.to_string_lossy());
-        let sql = CString::new(sql).expect("a name without NUL");
+        let sql = CString::new(sql).expect("function names contain no NUL");
         let (statement, _) = Prepared::new(&connection, &sql, 0)?;
         Ok(Self {
-            statement: statement.expect("it is not blank"),
+            statement: statement.expect("the SQL is not blank"),
             _connection: connection,
         })
     }
 }
 
-/// Whether a function compares two polygons.
+/// Returns whether the named function compares two polygons.
 pub(crate) fn compares_polygons(name: Option<&[u8]>) -> bool {
-    let is_square = |slow: &&Slow| matches!(slow.growth, Growth::SquareOfSum);
-    let mut names = SLOW.iter().filter(is_square).map(|slow| slow.name);
+    let is_square = |slow: &&SlowFunction| matches!(slow.growth, Growth::SquareOfSum);
+    let mut names = SLOW_FUNCTIONS
+        .iter()
+        .filter(is_square)
+        .map(|slow| slow.name);
     names.any(|slow| Some(slow.to_bytes()) == name)
 }
 
-/// Does something with no longer values than polygons may be that are compared. For a column of a
-/// geopoly table SQLite calls functions of that table, whatever replaces those of the connection.
+/// Runs `work` with the value size limited to [`POLYGON_BYTES_MAX`]. For a column of a geopoly
+/// table, SQLite calls the table's own overloads and bypasses the replacements.
 pub(crate) fn with_polygons<T>(
     connection: &Connection,
     work: impl FnOnce() -> Result<T, Failure>,
@@ -169,32 +179,33 @@ pub(crate) fn with_polygons<T>(
     connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, before)?;
     done.map_err(|failure| match failure.code & 0xff {
         ffi::SQLITE_TOOBIG if failure.message == "string or blob too big" => {
-            let why = format!(
+            let message = format!(
                 "a statement that compares polygons may not use values of more than \
-                 {POLYGON_BYTES_MAX} bytes: give the polygons fewer corners, and select long \
-                 values with another statement"
+                 {POLYGON_BYTES_MAX} bytes: use polygons with fewer vertices, and select large \
+                 values in a separate statement"
             );
-            Failure::new(failure.code, why)
+            Failure::new(failure.code, message)
         }
         _ => failure,
     })
 }
 
-/// Replaces the functions on this connection.
+/// Installs the replacement functions on a connection.
 ///
 /// # Errors
+///
 /// SQLite is out of memory.
 pub(crate) fn install(
     connection: &Connection,
     limits: &Limits,
     guard: &Arc<Guard>,
 ) -> Result<(), Failure> {
-    for slow in &SLOW {
+    for slow in &SLOW_FUNCTIONS {
         let delegate = Delegate {
             slow,
             guard: Arc::clone(guard),
             value_bytes_max: limits.value_bytes_max,
-            calculator: None,
+            evaluator: None,
         };
         raw::install_function(connection, Box::new(delegate))?;
     }

@@ -84,7 +84,7 @@ pub(super) struct Report {
     pub(super) inconsistencies: Vec<String>,
     /// The number of pages that are neither in use nor on the freelist.
     pub(super) unused_pages: usize,
-    /// What could not be checked, and why.
+    /// The objects that could not be checked, each with the reason.
     pub(super) unchecked: Vec<String>,
 }
 
@@ -140,7 +140,7 @@ impl Report {
     ) -> Result<(), Failure> {
         each_row(connection, pragma, |row| {
             let finding = text_of(row, 0);
-            // Findings have no codes. Those about pages come as one row with a heading.
+            // Findings have no error codes. Page-level findings arrive as one row with a heading.
             if finding.starts_with("***") {
                 let pages = || finding.lines().skip(1);
                 if let Some(line) = pages().find(|line| !line.ends_with(": never used")) {
@@ -158,7 +158,7 @@ impl Report {
         })
     }
 
-    /// Checks all pages, and the entries of `indexes`. Neither depends on what placeholders return.
+    /// Checks all pages and the entries of `indexes`. Neither depends on the placeholders' results.
     fn run_with_placeholders(
         &mut self,
         connection: &Connection,
@@ -186,7 +186,7 @@ fn unsupported(result: Result<(), Failure>) -> Result<Option<String>, Failure> {
     }
 }
 
-/// The indexes of a table that need nothing from the application.
+/// Returns the indexes of a table that need no application-defined function or collation.
 fn computable_indexes(connection: &Connection, table: &str) -> Result<Vec<String>, Failure> {
     let sql = "SELECT name FROM sqlite_schema WHERE type = 'index' AND tbl_name = ?1";
     let mut indexes = strings(connection, sql, &[table])?;

@@ -1,39 +1,43 @@
-//! Clients' statements on a connection.
+//! Executes client SQL on SQLite connections.
 //!
-//! * The [`Writer`] runs a group of requests as one transaction, each as if it were alone.
-//! * The [`Readers`] answer queries, and nothing that they run can write.
-//! * What a client may ask for is bounded in time, in memory and in what it reaches ([`Limits`]),
-//!   and ends when nobody waits for it any more ([`Interest`]).
+//! * The [`Writer`] runs a batch of write requests as one SQLite transaction (group commit). Each
+//!   request behaves as if it ran alone.
+//! * The [`Readers`] pool runs queries on read-only connections.
+//! * [`Limits`] bound the size of statements, values and results, and an authorizer restricts what
+//!   statements can access. A request can have a timeout and can be cancelled ([`CancelToken`]).
 //!
-//! | file | what |
+//! | Modules | Purpose |
 //! |---|---|
-//! | `pragmas`, `settings` | which clients may send, and how long they hold |
-//! | `authorizer`, `limits`, `functions`, `patterns` | what else they may do, and how much |
-//! | `writer`, `client_transaction`, `interest` | groups of writes |
-//! | `readers`, `reader`, `prompt` | queries |
-//! | `statement`, `raw`, `values`, `result_rows` | one statement, and what it answers |
-//! | `load`, `vet`, `integrity`, `dump`, `rebuild`, `private` | whole databases |
-//! | `script`, `splitter`, `tables`, `violations`, `schema` | loads of SQL and of tables |
+//! | `pragmas`, `settings` | permitted pragmas and their scope |
+//! | `authorizer`, `denial`, `limits`, `functions`, `patterns` | access control and limits |
+//! | `writer`, `client_transaction`, `cancellation` | write batches |
+//! | `readers`, `reader`, `fast_path` | queries |
+//! | `statement`, `raw`, `values`, `result_rows` | statement execution and results |
+//! | `tokens`, `syntax` | the SQL lexer and syntax checks |
+//! | `load`, `validate`, `integrity`, `dump`, `rebuild`, `private` | whole databases |
+//! | `script`, `splitter`, `tables`, `violations`, `schema` | loading SQL scripts and tables |
 //!
-//! What it must never do: touch a file of the database past SQLite, or know of other nodes.
+//! This crate accesses the live database's files only through SQLite, and has no knowledge of other
+//! nodes.
 
 mod authorizer;
+mod cancellation;
 mod client_transaction;
 mod control;
 mod counters;
+mod denial;
 mod dump;
 mod extensions;
 mod failure;
+mod fast_path;
 mod functions;
 mod integrity;
-mod interest;
 mod limits;
 mod load;
 mod parameters;
 mod patterns;
 mod pragmas;
 mod private;
-mod prompt;
 mod raw;
 mod reader;
 mod readers;
@@ -49,23 +53,29 @@ mod syntax;
 mod tables;
 mod temporary;
 mod tokens;
+mod validate;
 mod values;
-mod vet;
 mod violations;
 mod writer;
 
+pub use cancellation::{CancelOnDrop, CancelToken};
 pub use dump::{DumpError, dump, missing_table};
 pub use extensions::{ExtensionError, Extensions};
 pub use integrity::{IntegrityError, check_integrity};
-pub use interest::{Interest, Waiting};
 pub use limits::Limits;
 pub use private::{JournalMode, compact, set_journal_mode};
-pub use readers::{Done, Full, Readers, ReadersLoad, ReadersOptions, STACK_BYTES, Unread};
+pub use readers::{
+    CorruptRead, QueueFull, ReadCallback, Readers, ReadersLoad, ReadersOptions, STACK_BYTES,
+};
 pub use rebuild::build;
 pub use script::Script;
-pub use syntax::Syntax;
+pub use syntax::{SyntaxChecker, SyntaxError};
 pub use tables::Tables;
-pub use temporary::keep_temporary_files_in;
-pub use values::{Answer, Outcome, Parameter, Reply, Request, Rows, Shape, Statement, Value};
-pub use vet::{Fit, MAGIC, Unfit, vet};
-pub use writer::{GroupEnd, Import, SetupError, SqlCommit, Writer, WriterOptions};
+pub use temporary::set_temp_directory;
+pub use tokens::{Token, Tokens, split_at_semicolons};
+pub use validate::{HeaderError, MAGIC, ValidatedFile, ValidationError, validate};
+pub use values::{
+    Outcome, Parameter, Reply, Request, RequestKind, Rows, Statement, StatementResult, Value,
+};
+pub use violations::ForeignKeyError;
+pub use writer::{BatchResult, Import, SetupError, SqlCommit, Writer, WriterOptions};

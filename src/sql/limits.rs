@@ -1,4 +1,4 @@
-//! Bounds on what one statement or request may take (SQLite: "Implementation Limits For SQLite").
+//! Resource limits for statements and requests (SQLite: "Implementation Limits For SQLite").
 
 use rusqlite::Connection;
 use rusqlite::limits::Limit;
@@ -6,20 +6,20 @@ use rusqlite::limits::Limit;
 use super::failure::Failure;
 use super::patterns;
 
-/// Bounds on what a client may ask for; the defaults fit a server with a few GiB of memory.
+/// Resource limits for client SQL. The defaults suit a server with a few GiB of memory.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Limits {
-    /// The longest SQL statement in bytes.
+    /// The maximum length of a SQL statement in bytes.
     pub sql_bytes_max: i32,
-    /// The longest text, BLOB or row in bytes. One instruction of SQLite's virtual machine can work
-    /// on such a value for its whole length, and cannot be interrupted.
+    /// The maximum size of a string, BLOB or row in bytes. A single VDBE instruction can process a
+    /// whole value and cannot be interrupted.
     pub value_bytes_max: i32,
-    /// The longest pattern of LIKE and GLOB in bytes. Beside long values it is shorter, because
-    /// matching takes up to the product of both.
+    /// The maximum length of a LIKE or GLOB pattern in bytes. The effective limit is lower with
+    /// long values, because matching takes time up to the product of both lengths.
     pub pattern_bytes_max: i32,
-    /// The deepest nesting of an expression, which SQLite compiles recursively.
+    /// The maximum depth of an expression, which SQLite compiles recursively.
     pub expression_depth_max: i32,
-    /// The most bytes of result rows for one request, as they are held in memory.
+    /// The maximum in-memory size of the result rows of one request, in bytes.
     pub result_bytes_max: usize,
 }
 
@@ -36,15 +36,16 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// Whether a statement does not compile for a reason that [`Self::for_many_arguments`] removes.
-    pub(crate) fn is_for_arguments(failure: &Failure) -> bool {
+    /// Returns whether a compile error is one that [`Self::for_many_arguments`] can resolve. SQLite
+    /// has no result code for this error.
+    pub(crate) fn is_too_many_arguments(failure: &Failure) -> bool {
         failure
             .message
             .starts_with("too many arguments on function")
     }
 
-    /// Allows functions as many arguments as SQLite does, beside shorter values. Returns the limits
-    /// that hold then.
+    /// Raises the function argument limit to SQLite's maximum, and lowers the value limit in
+    /// proportion. Returns the new limits.
     pub(crate) fn for_many_arguments(self, connection: &Connection) -> Result<Self, Failure> {
         let value_bytes_max = self.value_bytes_max / (MANY_ARGUMENTS_MAX / ARGUMENTS_MAX);
         let limits = Self {
@@ -58,14 +59,14 @@ impl Limits {
         Ok(limits)
     }
 
-    /// Sets them for a connection that serves clients.
+    /// Applies all limits to a connection that serves clients.
     pub(crate) fn set_all(&self, connection: &Connection) -> Result<(), Failure> {
         self.set(connection)?;
         patterns::prefer_long_values(connection, self)
     }
 
-    /// Sets those that SQLite enforces itself. `SQLITE_LIMIT_ATTACHED` stays as it is: VACUUM needs
-    /// it, and the authorizer refuses ATTACH.
+    /// Applies the limits that SQLite enforces itself. `SQLITE_LIMIT_ATTACHED` is unchanged,
+    /// because VACUUM needs it and the authorizer denies ATTACH.
     pub(crate) fn set(&self, connection: &Connection) -> Result<(), Failure> {
         for (limit, value) in [
             (Limit::SQLITE_LIMIT_SQL_LENGTH, self.sql_bytes_max),
@@ -85,10 +86,10 @@ impl Limits {
     }
 }
 
-/// Each argument of a function may be worth a pass over a long value, so with more than these the
-/// values are shorter.
+/// The default limit on function arguments. Each argument can cost a pass over a long value, so
+/// more arguments require a lower value limit.
 const ARGUMENTS_MAX: i32 = 127;
-/// SQLite's own limit.
+/// SQLite's built-in limit on function arguments.
 const MANY_ARGUMENTS_MAX: i32 = 1000;
-/// Triggers that fire triggers are run recursively.
+/// SQLite runs nested triggers recursively.
 const TRIGGER_DEPTH_MAX: i32 = 200;

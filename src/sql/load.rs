@@ -1,4 +1,4 @@
-//! Loads: a whole database in place of a group of requests.
+//! Replaces the whole live database with an uploaded one.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,29 +12,29 @@ use super::failure::{Failure, explain_full};
 use super::private::{self, Origin};
 use super::schema::strings;
 use super::values::Reply;
-use super::writer::{GroupEnd, SqlCommit, Writer};
+use super::writer::{BatchResult, SqlCommit, Writer};
 
-/// Copying pages takes as long as the disk needs, and nothing in it runs the SQL of the file.
-const COPY_TIME_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+/// Effectively unlimited: the copy is bound by disk speed, and runs none of the file's SQL.
+const COPY_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
 impl Writer {
-    /// Replaces the whole database by the one at `source`, which was found fit (see
-    /// [`vet`](super::vet())), as one transaction of its own: all readers see the old one or the
-    /// new one. Memory does not grow with it but for a few bytes per page. The counters begin at
-    /// zero again. With `only_if_empty`, a database that has a schema is left unchanged.
+    /// Atomically replaces the whole database with the one at `source`, which must have passed
+    /// [`validate`](super::validate()). Readers see either the old or the new database. Memory use
+    /// is a few bytes per page. The change counters are reset to zero. With `only_if_empty`, the
+    /// load fails if the database has a schema.
     pub fn replace(
         &mut self,
         connection: &mut Connection,
         source: &Path,
         only_if_empty: bool,
-    ) -> GroupEnd {
+    ) -> BatchResult {
         let (reply, sql_commit) = match copy(source, connection, only_if_empty) {
             Ok(()) => {
                 self.executor.counters = CounterTracker::new();
                 (Reply::default(), SqlCommit::Done)
             }
             Err(failure) if failure.code == ffi::SQLITE_IOERR_FSYNC => {
-                (Reply::default(), SqlCommit::Refused { partial: false })
+                (Reply::default(), SqlCommit::Rejected { partial: false })
             }
             Err(failure) => {
                 let reason = explain_full(connection, failure).message;
@@ -45,24 +45,25 @@ impl Writer {
                 (reply, SqlCommit::Done)
             }
         };
-        GroupEnd {
+        BatchResult {
             replies: vec![reply],
             sql_commit,
         }
     }
 }
 
-/// The pages go through the writing connection's pager, so that the shim captures them like those
-/// of any transaction.
+/// Copies pages through the write connection's pager, so that the VFS shim captures them like the
+/// pages of any other transaction.
 fn copy(source: &Path, connection: &mut Connection, only_if_empty: bool) -> Result<(), Failure> {
     let objects = "SELECT name FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*' LIMIT 1";
     if only_if_empty && let [name] = &strings(connection, objects, &[])?[..] {
-        let why = format!("the database is no longer empty (it has {name}); nothing was loaded");
-        return Err(Failure::new(ffi::SQLITE_ERROR, why));
+        let message =
+            format!("the database is no longer empty (it has {name}); nothing was loaded");
+        return Err(Failure::new(ffi::SQLITE_ERROR, message));
     }
-    // Only its pages are read: none of its SQL runs.
+    // No extensions are needed, because only pages are read.
     let extensions = Extensions::default();
-    let source = private::open(source, Origin::Received, &extensions, COPY_TIME_MAX)
+    let source = private::open(source, Origin::Received, &extensions, COPY_TIMEOUT)
         .map_err(|error| Failure::new(ffi::SQLITE_ERROR, error.to_string()))?;
     let backup = Backup::new(&source, connection)?;
     match backup.step(-1)? {

@@ -1,4 +1,4 @@
-//! Binding the parameters of a request to a statement, by rqlite's rules.
+//! Binds request parameters to a statement, following rqlite's rules.
 
 use std::ffi::CString;
 
@@ -8,15 +8,16 @@ use super::failure::Failure;
 use super::raw::Prepared;
 use super::values::Parameter;
 
-/// The prefixes a named parameter can have in SQL; the client's name has none.
+/// The prefixes of a named parameter in SQL. Clients send names without a prefix.
 const PREFIXES: [char; 3] = [':', '$', '@'];
 
 /// Binds the parameters of one statement of a text. `first` is the number of parameters that the
-/// statements before it have consumed: parameters are consumed left to right, one for each number
-/// up to the statement's highest. Named ones bind to their name wherever they stand in the list.
+/// preceding statements consumed. Each statement consumes as many as its highest parameter index,
+/// left to right. Named parameters bind by name, regardless of their position in the list.
 ///
 /// # Errors
-/// A parameter of the statement is left without a value, or a value is too large.
+///
+/// A parameter of the statement has no value, or a value is too large.
 pub(crate) fn bind(
     prepared: &mut Prepared,
     parameters: &[Parameter],
@@ -37,7 +38,7 @@ pub(crate) fn bind(
             continue;
         };
         for prefix in PREFIXES {
-            // A name with a NUL in it is the name of no parameter.
+            // A name that contains a NUL cannot match any parameter.
             let Ok(name) = CString::new(format!("{prefix}{name}")) else {
                 continue;
             };

@@ -1,9 +1,11 @@
-//! LIKE and GLOB take up to the product of the lengths of their pattern and their text, within one
-//! instruction of SQLite's virtual machine, which nothing can interrupt. They cannot be replaced as
-//! other slow functions are (see [`super::functions`]): SQLite would no longer use an index for
-//! them. So SQLite's own limits bound them: a connection allows values of any length and short
-//! patterns. A statement that meets a longer pattern runs again with more room for patterns, and
-//! less for values.
+//! Bounds the cost of LIKE and GLOB by trading pattern length against value length.
+//!
+//! A match takes time up to the product of the pattern and value lengths, in a single VDBE
+//! instruction that cannot be interrupted. Unlike other slow functions (see [`super::functions`]),
+//! LIKE and GLOB cannot be replaced, because SQLite would stop using indexes for them. SQLite's own
+//! limits bound them instead: by default, a connection allows long values and short patterns. A
+//! statement that fails on a longer pattern is retried with a higher pattern limit and a lower
+//! value limit.
 
 use rusqlite::limits::Limit;
 use rusqlite::{Connection, ffi};
@@ -11,18 +13,19 @@ use rusqlite::{Connection, ffi};
 use super::failure::Failure;
 use super::limits::Limits;
 
-/// Allows values of any length, and short patterns.
+/// Sets the default limits: full-length values and short patterns.
 pub(crate) fn prefer_long_values(connection: &Connection, limits: &Limits) -> Result<(), Failure> {
     set(connection, limits.value_bytes_max, short(limits))
 }
 
-/// Whether a statement failed at a pattern that [`with_longer_patterns`] may allow.
+/// Returns whether a statement failed on a pattern that [`with_longer_patterns`] may allow. SQLite
+/// has no result code for this error.
 pub(crate) fn is_too_long(failure: &Failure) -> bool {
     failure.message == "LIKE or GLOB pattern too complex"
 }
 
-/// Runs a statement until there is room for its patterns. What has failed has changed nothing.
-/// `blob_bytes` is the size of its longest BLOB literal.
+/// Retries a statement, doubling the pattern limit until its patterns fit. A failed attempt changes
+/// nothing. `blob_bytes` is the size of the statement's longest BLOB literal.
 pub(crate) fn with_longer_patterns<T>(
     connection: &Connection,
     limits: &Limits,
@@ -32,7 +35,7 @@ pub(crate) fn with_longer_patterns<T>(
     let mut pattern = short(limits);
     loop {
         pattern = pattern.saturating_mul(2).min(limits.pattern_bytes_max);
-        let value = limits.value_bytes_max.min(beside(pattern));
+        let value = limits.value_bytes_max.min(complementary_limit(pattern));
         set(connection, value, pattern)?;
         // SQLite silently reads a BLOB literal above the value limit as NULL.
         let done = if blob_bytes > value {
@@ -46,25 +49,25 @@ pub(crate) fn with_longer_patterns<T>(
         prefer_long_values(connection, limits)?;
         return done.map_err(|failure| match failure.code & 0xff {
             ffi::SQLITE_TOOBIG if value < limits.value_bytes_max => {
-                let why = format!(
+                let message = format!(
                     "LIKE or GLOB would take too long: use a pattern of at most {} bytes, \
                      or no value of more than {value} bytes in the same statement",
                     pattern / 2
                 );
-                Failure::new(failure.code, why)
+                Failure::new(failure.code, message)
             }
             _ => failure,
         });
     }
 }
 
-/// Whether a statement failed at a value that [`with_longer_values`] may allow.
-pub(crate) fn is_for_values(failure: &Failure) -> bool {
+/// Returns whether a statement failed on a value that [`with_longer_values`] may allow.
+pub(crate) fn is_value_too_big(failure: &Failure) -> bool {
     failure.message == "string or blob too big"
 }
 
-/// Runs a statement that calls no function with values as long as a whole answer may be: it only
-/// moves them, which takes no longer than reading them does.
+/// Runs a statement that calls no function, with the value limit raised to the result limit. Such a
+/// statement only copies values, which takes linear time.
 pub(crate) fn with_longer_values<T>(
     connection: &Connection,
     limits: &Limits,
@@ -77,9 +80,11 @@ pub(crate) fn with_longer_values<T>(
     done
 }
 
-/// The longest pattern beside the longest value.
+/// The pattern limit that goes with the full value limit.
 fn short(limits: &Limits) -> i32 {
-    limits.pattern_bytes_max.min(beside(limits.value_bytes_max))
+    limits
+        .pattern_bytes_max
+        .min(complementary_limit(limits.value_bytes_max))
 }
 
 fn set(connection: &Connection, value: i32, pattern: i32) -> Result<(), Failure> {
@@ -88,14 +93,14 @@ fn set(connection: &Connection, value: i32, pattern: i32) -> Result<(), Failure>
     Ok(())
 }
 
-/// How long the one may be if the other has so many bytes.
-fn beside(bytes: i32) -> i32 {
+/// The pattern limit for a value limit of `bytes`, or vice versa.
+fn complementary_limit(bytes: i32) -> i32 {
     i32::try_from(PRODUCT_MAX / i64::from(bytes.max(1))).unwrap_or(i32::MAX)
 }
 
-/// SQLite's own limit.
+/// SQLite's built-in limit on the size of a value.
 pub(crate) const VALUE_BYTES_MAX: i32 = 1_000_000_000;
-/// The most that the product of both lengths may be: at 5 ns for each comparison, as measured,
-/// twelve seconds' work, and only for texts that are made for it. With less, the longest pattern
-/// that SQLite allows could not be a value itself.
+/// The maximum product of pattern and value length. At a measured 5 ns per comparison, an
+/// adversarial input takes about twelve seconds. With a lower bound, the longest pattern that
+/// SQLite allows would itself exceed the value limit.
 const PRODUCT_MAX: i64 = 50_000 * 50_000;

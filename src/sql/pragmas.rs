@@ -1,36 +1,39 @@
-//! Which pragmas clients may send, and how far their effect reaches. All clients share the
-//! connections of a node, so what SQLite keeps for a connection is kept for a request here.
+//! The pragmas that clients may use, and the scope of their effect.
 //!
-//! | kind | what becomes of it |
+//! All clients share the connections of a node, so a setting that SQLite keeps per connection is
+//! kept per request here.
+//!
+//! | Pragmas | Treatment |
 //! |---|---|
-//! | [`ANSWERING`], [`WITH_ARGUMENT`] | it answers |
-//! | [`CHANGING`], [`STORED`] | it changes the database, on all nodes |
-//! | [`LASTING`] | it holds to the end of the request |
-//! | `foreign_keys` | on the writer it changes the cluster's setting |
-//! | `request_foreign_keys` | our own: overrides that setting until the end of the request |
-//! | [`REFUSED`] | refused: it would reach beyond the database, or harm others |
-//! | any other | accepted and left out: it tunes a connection, or SQLite does not know it |
+//! | [`READ_ONLY`], [`READ_ONLY_WITH_ARGUMENT`] | returns a result |
+//! | [`WRITING`], [`STORED`] | changes the database on all nodes |
+//! | [`REQUEST_SCOPED`] | applies until the end of the request |
+//! | `foreign_keys` | on the writer, changes the cluster-wide setting |
+//! | `request_foreign_keys` | Wallaby only: overrides that setting until the end of the request |
+//! | [`REJECTED`] | rejected: has effects outside the database, or on other clients |
+//! | any other | ignored: tunes a connection, or is unknown to SQLite |
 //!
-//! Five more are refused together with their request, as rqlite does it: see
+//! As in rqlite, five more pragmas cause the whole request to be rejected: see
 //! [`has_disallowed_pragma`](super::tokens::has_disallowed_pragma).
 
-use super::authorizer::WRITE_IN_QUERY;
+use super::denial::Denial;
 
-/// What is done about a pragma.
+/// How a pragma is handled.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) enum Treatment {
-    /// SQLite runs it.
+    /// SQLite runs the pragma.
     Run,
-    /// The same, and it changes the database, whatever SQLite says of the statement.
+    /// SQLite runs the pragma, which counts as a write even if SQLite reports it as read-only.
     Change,
-    /// SQLite runs it, and at the end of the request this, which takes it back.
+    /// SQLite runs the pragma, and the given statement resets it at the end of the request.
     RunUntil(&'static str),
-    /// The enforcement of foreign keys, which SQLite would not change inside a transaction.
+    /// Wallaby switches foreign key enforcement itself, because SQLite ignores the pragma inside a
+    /// transaction.
     ForeignKeys(ForeignKeysPragma),
-    /// Nothing, and no error.
-    LeaveOut,
-    /// Refused, for this reason.
-    Refuse(String),
+    /// The pragma has no effect and returns no error.
+    Ignore,
+    /// The pragma is rejected.
+    Reject(Denial),
 }
 
 /// A pragma that turns foreign key enforcement on or off.
@@ -42,25 +45,25 @@ pub(crate) enum ForeignKeysPragma {
     Request(bool),
 }
 
-/// What to do about `PRAGMA name=value`, for a client that only reads or for any other.
-pub(crate) fn treat(name: &str, value: Option<&str>, only_reads: bool) -> Treatment {
+/// Returns the treatment of `PRAGMA name=value`. `is_read_only` is set for query requests.
+pub(crate) fn treat(name: &str, value: Option<&str>, is_read_only: bool) -> Treatment {
     let name = name.to_ascii_lowercase();
     let name = name.as_str();
-    let is_writing = CHANGING.contains(&name) || (value.is_some() && STORED.contains(&name));
-    if is_writing && only_reads {
-        return Treatment::Refuse(WRITE_IN_QUERY.to_owned());
+    let is_writing = WRITING.contains(&name) || (value.is_some() && STORED.contains(&name));
+    if is_writing && is_read_only {
+        return Treatment::Reject(Denial::WriteInQuery);
     }
     if is_writing {
         return Treatment::Change;
     }
-    if WITH_ARGUMENT.contains(&name) {
+    if READ_ONLY_WITH_ARGUMENT.contains(&name) {
         return Treatment::Run;
     }
     let Some(value) = value else {
-        return if ANSWERING.contains(&name) || STORED.contains(&name) {
+        return if READ_ONLY.contains(&name) || STORED.contains(&name) {
             Treatment::Run
         } else {
-            Treatment::LeaveOut
+            Treatment::Ignore
         };
     };
     if name == "foreign_keys" {
@@ -69,11 +72,16 @@ pub(crate) fn treat(name: &str, value: Option<&str>, only_reads: bool) -> Treatm
     if name == "request_foreign_keys" {
         return Treatment::ForeignKeys(ForeignKeysPragma::Request(is_on(value)));
     }
-    if let Some((_, why)) = REFUSED.iter().find(|(refused, _)| *refused == name) {
-        return Treatment::Refuse(format!("not authorized: PRAGMA {name}={value}: {why}"));
+    if let Some(&(name, reason)) = REJECTED.iter().find(|(rejected, _)| *rejected == name) {
+        let value = value.to_owned();
+        return Treatment::Reject(Denial::Pragma {
+            name,
+            value,
+            reason,
+        });
     }
-    let lasting = LASTING.iter().find(|(lasting, _)| *lasting == name);
-    lasting.map_or(Treatment::LeaveOut, |(_, end)| Treatment::RunUntil(end))
+    let lasting = REQUEST_SCOPED.iter().find(|(lasting, _)| *lasting == name);
+    lasting.map_or(Treatment::Ignore, |(_, end)| Treatment::RunUntil(end))
 }
 
 /// Parses a boolean as SQLite does: the low byte of a leading unsigned integer, or a keyword.
@@ -89,8 +97,8 @@ pub(crate) fn is_on(value: &str) -> bool {
     }
 }
 
-/// They only answer, when they are not given a value. (They come from FTS and R-Tree, too.)
-const ANSWERING: [&str; 47] = [
+/// Pragmas that only return a result when given no value. FTS and R-Tree also use some of them.
+const READ_ONLY: [&str; 47] = [
     "analysis_limit",
     "automatic_index",
     "busy_timeout",
@@ -140,8 +148,8 @@ const ANSWERING: [&str; 47] = [
     "writable_schema",
 ];
 
-/// They only answer, with or without an argument.
-const WITH_ARGUMENT: [&str; 10] = [
+/// Pragmas that only return a result, with or without an argument.
+const READ_ONLY_WITH_ARGUMENT: [&str; 10] = [
     "foreign_key_check",
     "foreign_key_list",
     "index_info",
@@ -154,14 +162,14 @@ const WITH_ARGUMENT: [&str; 10] = [
     "table_xinfo",
 ];
 
-/// They change the database, with or without an argument.
-const CHANGING: [&str; 2] = ["incremental_vacuum", "optimize"];
+/// Pragmas that change the database, with or without an argument.
+const WRITING: [&str; 2] = ["incremental_vacuum", "optimize"];
 
-/// Their value is stored in the database file. That of `auto_vacuum` may need a `VACUUM`.
+/// Pragmas whose value is stored in the database file. `auto_vacuum` may need a `VACUUM` to apply.
 const STORED: [&str; 3] = ["application_id", "auto_vacuum", "user_version"];
 
-/// They change what the connection does, and what takes them back.
-const LASTING: [(&str, &str); 11] = [
+/// Pragmas that change the behavior of the connection, each with the statement that resets it.
+const REQUEST_SCOPED: [(&str, &str); 11] = [
     ("case_sensitive_like", "PRAGMA case_sensitive_like=OFF"),
     ("count_changes", "PRAGMA count_changes=OFF"),
     ("defer_foreign_keys", "PRAGMA defer_foreign_keys=OFF"),
@@ -184,36 +192,36 @@ const LASTING: [(&str, &str); 11] = [
     ("trusted_schema", "PRAGMA trusted_schema=ON"),
 ];
 
-/// They are refused a value, with the reason.
-const REFUSED: [(&str, &str); 7] = [
-    ("data_store_directory", ELSEWHERE),
-    ("hard_heap_limit", EVERYBODY),
-    ("lock_proxy_file", ELSEWHERE),
-    ("max_page_count", EVERYBODY),
-    ("soft_heap_limit", EVERYBODY),
-    ("temp_store_directory", ELSEWHERE),
+/// Pragmas that clients may not set, each with the reason.
+const REJECTED: [(&str, &str); 7] = [
+    ("data_store_directory", OUTSIDE_DATABASE),
+    ("hard_heap_limit", SHARED_LIMIT),
+    ("lock_proxy_file", OUTSIDE_DATABASE),
+    ("max_page_count", SHARED_LIMIT),
+    ("soft_heap_limit", SHARED_LIMIT),
+    ("temp_store_directory", OUTSIDE_DATABASE),
     (
         "writable_schema",
-        "a slip would make the database unreadable; a dump that needs it goes to /db/load",
+        "a mistake could make the database unreadable; use /db/load for a dump that needs it",
     ),
 ];
-const ELSEWHERE: &str = "this would have the server write elsewhere";
-const EVERYBODY: &str = "this would be the limit of all clients";
+const OUTSIDE_DATABASE: &str = "this would let the server write files outside the database";
+const SHARED_LIMIT: &str = "this limit would apply to all clients";
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn what_lasts_is_what_a_connection_begins_with() {
+    fn reset_statements_restore_connection_defaults() {
         let connection = rusqlite::Connection::open_in_memory().unwrap();
-        for (name, end) in LASTING {
-            let ask = format!("PRAGMA {name}");
+        for (name, end) in REQUEST_SCOPED {
+            let query = format!("PRAGMA {name}");
             let value = |sql: &str| connection.query_row(sql, (), |row| row.get::<_, i64>(0));
-            // Some have no answer.
-            let before = value(&ask).ok();
+            // Some pragmas return no row.
+            let before = value(&query).ok();
             connection.execute_batch(end).unwrap();
-            assert_eq!(value(&ask).ok(), before, "{end}");
+            assert_eq!(value(&query).ok(), before, "{end}");
         }
     }
 }

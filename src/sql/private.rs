@@ -1,5 +1,5 @@
-//! Databases that nobody else uses: received ones that are being looked at, and copies that are
-//! being converted. They are opened with a plain connection, without the shim.
+//! Opens private databases: files that are not in use elsewhere, such as uploads under validation
+//! and copies under conversion. They use SQLite's default VFS, not the replication shim.
 
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
@@ -15,19 +15,19 @@ use super::limits::Limits;
 use super::patterns::VALUE_BYTES_MAX;
 use pages::Error;
 
-/// SQLite's progress handler is asked after about this many instructions.
+/// The approximate number of VDBE instructions between calls of the progress handler.
 const PROGRESS_INSTRUCTIONS: std::ffi::c_int = 10_000;
 
 /// "File format write version" and "read version" in SQLite's header (SQLite: "Database File
 /// Format", section 1.3).
 const VERSIONS_OFFSET: u64 = 18;
 
-/// How a database says that it is to be opened.
+/// The journal mode recorded in a database header.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum JournalMode {
-    /// With a rollback journal (`PRAGMA journal_mode=DELETE`).
+    /// Rollback journal (`PRAGMA journal_mode=DELETE`).
     Delete = 1,
-    /// With a WAL.
+    /// Write-ahead log.
     Wal = 2,
 }
 
@@ -35,7 +35,7 @@ pub enum JournalMode {
 ///
 /// # Errors
 ///
-/// `Io`.
+/// `Io` if the file cannot be opened or written.
 pub fn set_journal_mode(path: &Path, mode: JournalMode) -> Result<(), Error> {
     let fail = |source| Error::io("write", path, source);
     let file = OpenOptions::new().write(true).open(path).map_err(fail)?;
@@ -43,22 +43,23 @@ pub fn set_journal_mode(path: &Path, mode: JournalMode) -> Result<(), Error> {
         .map_err(fail)
 }
 
-/// Where a private database comes from.
+/// The origin of a private database, which determines whether its schema is trusted.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Origin {
-    /// It is a copy of ours, whose schema the writer runs every day.
+    /// A copy of the live database, whose schema the writer already executes.
     Copied,
-    /// A client sent it: what its schema calls may do no harm.
+    /// A client's upload. Its schema may call only innocuous functions.
     Received,
 }
 
-/// Opens a database in rollback mode that nobody else uses. What takes longer than `time_max`
-/// fails as interrupted. No journal is kept: whoever owns the file throws it away after a failure.
+/// Opens a private database that is in rollback journal mode. Statements are interrupted once
+/// `timeout` has elapsed. There is no journal file, so the caller must discard the database after a
+/// failure.
 pub(super) fn open(
     path: &Path,
     origin: Origin,
     extensions: &Extensions,
-    time_max: Duration,
+    timeout: Duration,
 ) -> Result<Connection, Error> {
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let mut connection = Connection::open_with_flags(path, flags)?;
@@ -68,7 +69,7 @@ pub(super) fn open(
             DbConfig::SQLITE_DBCONFIG_TRUSTED_SCHEMA,
             origin == Origin::Copied,
         ),
-        // Schemas that the writer accepts must not be refused here.
+        // Accept every schema that the writer accepts.
         (DbConfig::SQLITE_DBCONFIG_DQS_DDL, true),
         (DbConfig::SQLITE_DBCONFIG_DQS_DML, true),
     ] {
@@ -76,31 +77,31 @@ pub(super) fn open(
     }
     let limited = Limits::default().set(&connection);
     let ready = limited.and_then(|()| extensions.load(&connection));
-    ready.map_err(|failure| Error::Refused(failure.message))?;
-    // Nobody waits behind it.
+    ready.map_err(|failure| Error::ConnectionSetup(failure.message))?;
+    // Allow values of any size, because no other request waits for this connection.
     connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, VALUE_BYTES_MAX)?;
-    let deadline = Instant::now() + time_max;
-    let is_late = move || Instant::now() >= deadline;
-    connection.progress_handler(PROGRESS_INSTRUCTIONS, Some(is_late))?;
+    let deadline = Instant::now() + timeout;
+    let has_timed_out = move || Instant::now() >= deadline;
+    connection.progress_handler(PROGRESS_INSTRUCTIONS, Some(has_timed_out))?;
     connection.execute_batch("PRAGMA cell_size_check = ON; PRAGMA mmap_size = 0;")?;
     connection.execute_batch("PRAGMA locking_mode = EXCLUSIVE; PRAGMA journal_mode = MEMORY;")?;
     connection.execute_batch("PRAGMA synchronous = OFF;")?;
     Ok(connection)
 }
 
-/// Copies a database in rollback mode into a new file, compacted and with pages of `page_bytes`.
+/// Writes a compacted copy of a database in rollback journal mode, with pages of `page_bytes`.
 ///
 /// # Errors
 ///
-/// `Sqlite`.
+/// The source cannot be read, the copy cannot be written, or `timeout` elapses.
 pub fn compact(
     from: &Path,
     into: &Path,
     page_bytes: u32,
     extensions: &Extensions,
-    time_max: Duration,
+    timeout: Duration,
 ) -> Result<(), Error> {
-    let connection = open(from, Origin::Copied, extensions, time_max)?;
+    let connection = open(from, Origin::Copied, extensions, timeout)?;
     vacuum_into(&connection, into, page_bytes)
 }
 

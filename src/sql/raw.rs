@@ -1,6 +1,8 @@
-//! The few calls of SQLite's C interface that rusqlite lacks: prepared statements whose names and
-//! texts need not be UTF-8 (rusqlite panics on those, and a loaded database can hold them), one
-//! authorizer shared between threads, extensions, and two counters of the connection.
+//! Bindings to the parts of SQLite's C API that rusqlite does not cover adequately.
+//!
+//! These are prepared statements whose names and text need not be UTF-8 (rusqlite panics on them,
+//! and a loaded database can contain them), an authorizer shared between threads, function
+//! replacement, extension loading, and two connection counters.
 #![allow(unsafe_code)]
 
 use super::failure::Failure;
@@ -12,23 +14,24 @@ use std::sync::Arc;
 
 use rusqlite::{Connection, ffi};
 
-use super::authorizer::{Action, Guard, Permit};
+use super::authorizer::{Action, Decision, Guard};
 use super::functions::Delegate;
 use super::values::Value;
 
-/// The progress handler is asked after about this many instructions of SQLite's virtual machine:
-/// a fraction of a millisecond.
+/// The approximate number of VDBE instructions between calls of the progress handler: a fraction of
+/// a millisecond.
 const PROGRESS_INSTRUCTIONS: c_int = 1000;
 
 /// The key under which the connection keeps the guard alive.
 const GUARD_KEY: &CStr = c"wallaby-guard";
 
-/// Reads the error that the last call on `database` left behind.
+/// Returns the error of the last call on `database`.
 ///
 /// # Safety
 /// `database` is open, and no other thread is using it.
 unsafe fn last_failure(database: *mut ffi::sqlite3, code: c_int) -> Failure {
-    // SAFETY: by the caller; the text is NUL-terminated and valid until the next call.
+    // SAFETY: guaranteed by the caller. The message is NUL-terminated and valid until the next
+    // call.
     let message = unsafe { CStr::from_ptr(ffi::sqlite3_errmsg(database)) };
     Failure {
         code,
@@ -36,21 +39,21 @@ unsafe fn last_failure(database: *mut ffi::sqlite3, code: c_int) -> Failure {
     }
 }
 
-/// A compiled statement. SQLite refuses to close a connection that still has some, so whoever
-/// keeps them drops them before the connection (otherwise its handle leaks, nothing worse).
+/// A prepared statement. It must be dropped before its connection. Otherwise SQLite cannot close
+/// the connection, and the handle leaks.
 #[derive(Debug)]
 pub(crate) struct Prepared {
     statement: NonNull<ffi::sqlite3_stmt>,
 }
 
-// SAFETY: SQLite lets any thread use a statement as long as no other one uses it or its
-// connection meanwhile (multi-thread mode). An executor keeps its statements beside their
-// connection (`Reader`, the owner's `Open`), and whoever has the one has the other.
+// SAFETY: in multi-thread mode, any thread may use a statement while no other thread uses it or its
+// connection. An executor's statements are always owned together with their connection, by a
+// `Reader` or by the writer thread.
 unsafe impl Send for Prepared {}
 
 impl Prepared {
-    /// Compiles the first statement of `sql` after `offset` bytes. Returns it, or `None` if there
-    /// is only white space and comments, and the offset at which the next one begins.
+    /// Compiles the first statement of `sql` after `offset` bytes. Returns the statement, or `None`
+    /// if there are only whitespace and comments, and the offset of the next statement.
     pub(crate) fn new(
         connection: &Connection,
         sql: &CStr,
@@ -59,9 +62,9 @@ impl Prepared {
         let rest = sql.to_bytes_with_nul().get(offset..).unwrap_or(b"\0");
         let mut statement = ptr::null_mut();
         let mut tail = ptr::null();
-        // SAFETY: `rest` ends with a NUL, so length -1 (which spares SQLite a copy of the whole
-        // rest of a long script for each statement of it) reads nothing beyond it. A connection
-        // that is borrowed here is used by this thread alone, since rusqlite's is not `Sync`.
+        // SAFETY: `rest` ends with a NUL, so SQLite does not read past it. Length -1 avoids copying
+        // the remainder of a long script for each statement. Only this thread uses the borrowed
+        // connection, because `Connection` is not `Sync`.
         unsafe {
             let database = connection.handle();
             let code = ffi::sqlite3_prepare_v3(
@@ -88,14 +91,14 @@ impl Prepared {
         unsafe { last_failure(ffi::sqlite3_db_handle(self.statement.as_ptr()), code) }
     }
 
-    /// The number of the highest parameter.
+    /// Returns the highest parameter index.
     pub(crate) fn parameter_count(&self) -> usize {
         // SAFETY: the statement is live.
         let count = unsafe { ffi::sqlite3_bind_parameter_count(self.statement.as_ptr()) };
         usize::try_from(count).unwrap_or(0)
     }
 
-    /// The number of the parameter with this name, its prefix included.
+    /// Returns the index of the parameter with this name, which includes its prefix.
     pub(crate) fn parameter_index(&self, name: &CStr) -> Option<usize> {
         // SAFETY: the statement is live and the name is NUL-terminated.
         let index =
@@ -103,7 +106,7 @@ impl Prepared {
         usize::try_from(index).ok().filter(|&index| index > 0)
     }
 
-    /// Binds a copy of `value` to the parameter with this number, counted from 1.
+    /// Binds a copy of `value` to the parameter at the 1-based `index`.
     pub(crate) fn bind(&mut self, index: usize, value: &Value) -> Result<(), Failure> {
         let statement = self.statement.as_ptr();
         let index = c_int::try_from(index).unwrap_or(c_int::MAX);
@@ -139,7 +142,7 @@ impl Prepared {
         }
     }
 
-    /// Runs the statement to its next row: `true` if there is one, `false` at the end.
+    /// Advances to the next row. Returns `false` when the statement has completed.
     pub(crate) fn step(&mut self) -> Result<bool, Failure> {
         // SAFETY: the statement is live.
         match unsafe { ffi::sqlite3_step(self.statement.as_ptr()) } {
@@ -149,39 +152,39 @@ impl Prepared {
         }
     }
 
-    /// Ends the execution and forgets the parameters; the statement can then run again.
+    /// Resets the statement and clears its bindings, so that it can run again.
     pub(crate) fn reset(&mut self) {
-        // SAFETY: the statement is live. The code returned repeats that of the last step.
+        // SAFETY: the statement is live. The result code only repeats that of the last step.
         unsafe {
             ffi::sqlite3_reset(self.statement.as_ptr());
             ffi::sqlite3_clear_bindings(self.statement.as_ptr());
         }
     }
 
-    /// Whether running it leaves the database file as it is (`sqlite3_stmt_readonly`). An EXPLAIN
-    /// is reported like the statement that it explains; see [`Self::is_explain`].
+    /// Returns whether the statement leaves the database file unchanged (`sqlite3_stmt_readonly`).
+    /// An EXPLAIN is reported like the statement that it explains; see [`Self::is_explain`].
     pub(crate) fn is_read_only(&self) -> bool {
         // SAFETY: the statement is live.
         unsafe { ffi::sqlite3_stmt_readonly(self.statement.as_ptr()) != 0 }
     }
 
-    /// Whether it is EXPLAIN or EXPLAIN QUERY PLAN.
+    /// Returns whether the statement is EXPLAIN or EXPLAIN QUERY PLAN.
     pub(crate) fn is_explain(&self) -> bool {
         // SAFETY: the statement is live.
         unsafe { ffi::sqlite3_stmt_isexplain(self.statement.as_ptr()) != 0 }
     }
 
-    /// How many columns a row has. May change at the first step, where SQLite compiles a statement
-    /// anew if the schema has changed.
+    /// Returns the number of result columns. It can change at the first step, where SQLite
+    /// recompiles the statement if the schema has changed.
     pub(crate) fn column_count(&self) -> usize {
         // SAFETY: the statement is live.
         let count = unsafe { ffi::sqlite3_column_count(self.statement.as_ptr()) };
         usize::try_from(count).unwrap_or(0)
     }
 
-    /// The name of a column, counted from 0.
+    /// Returns the name of the result column at the 0-based index.
     pub(crate) fn column_name(&self, column: usize) -> String {
-        // SAFETY: the statement is live; SQLite answers NULL for a column that does not exist.
+        // SAFETY: the statement is live. SQLite returns NULL for a column that does not exist.
         unsafe {
             text_of(ffi::sqlite3_column_name(
                 self.statement.as_ptr(),
@@ -191,7 +194,7 @@ impl Prepared {
         .unwrap_or_default()
     }
 
-    /// The declared type of the table's column that a result column comes from, if any.
+    /// Returns the declared type of the table column behind a result column, if any.
     pub(crate) fn column_declared_type(&self, column: usize) -> Option<String> {
         // SAFETY: as above.
         unsafe {
@@ -202,8 +205,8 @@ impl Prepared {
         }
     }
 
-    /// The table and the column in it that a result column comes straight from, if it does: not
-    /// through an expression. Behind a view it is the table's.
+    /// Returns the table and column that a result column refers to directly, or `None` for an
+    /// expression. Views are resolved to the underlying table.
     pub(crate) fn column_origin(&self, column: usize) -> Option<(String, String)> {
         let (statement, column) = (self.statement.as_ptr(), index_of(column));
         // SAFETY: as above.
@@ -215,10 +218,10 @@ impl Prepared {
         }
     }
 
-    /// The size of a value of the current row in bytes, before anything is copied.
+    /// Returns the size in bytes of a value of the current row, without copying it.
     pub(crate) fn value_bytes(&self, column: usize) -> usize {
         let (statement, column) = (self.statement.as_ptr(), index_of(column));
-        // SAFETY: the statement is live; without a row SQLite answers as for NULL.
+        // SAFETY: the statement is live. Without a current row, SQLite reports NULL.
         let bytes = unsafe {
             match ffi::sqlite3_column_type(statement, column) {
                 ffi::SQLITE_TEXT | ffi::SQLITE_BLOB => ffi::sqlite3_column_bytes(statement, column),
@@ -228,11 +231,11 @@ impl Prepared {
         usize::try_from(bytes).unwrap_or(0)
     }
 
-    /// A value of the current row.
+    /// Returns a copy of a value of the current row.
     pub(crate) fn value(&self, column: usize) -> Value {
         let (statement, column) = (self.statement.as_ptr(), index_of(column));
-        // SAFETY: the statement is live; without a row SQLite answers as for NULL. The pointer is
-        // asked for before the length, as SQLite demands, and both hold until the next call.
+        // SAFETY: the statement is live. Without a current row, SQLite reports NULL. The pointer is
+        // read before the length, as SQLite requires, and both are valid until the next call.
         unsafe {
             match ffi::sqlite3_column_type(statement, column) {
                 ffi::SQLITE_INTEGER => Value::Integer(ffi::sqlite3_column_int64(statement, column)),
@@ -259,7 +262,7 @@ impl Prepared {
 
 impl Drop for Prepared {
     fn drop(&mut self) {
-        // SAFETY: the statement is live and nobody else has its pointer.
+        // SAFETY: the statement is live, and `self` holds the only pointer to it.
         unsafe { ffi::sqlite3_finalize(self.statement.as_ptr()) };
     }
 }
@@ -277,7 +280,7 @@ unsafe fn text_of(text: *const c_char) -> Option<String> {
     if text.is_null() {
         return None;
     }
-    // SAFETY: by the caller.
+    // SAFETY: guaranteed by the caller.
     Some(
         unsafe { CStr::from_ptr(text) }
             .to_string_lossy()
@@ -292,11 +295,11 @@ unsafe fn bytes_of(start: *const u8, length: c_int) -> Vec<u8> {
     if start.is_null() {
         return Vec::new();
     }
-    // SAFETY: by the caller.
+    // SAFETY: guaranteed by the caller.
     unsafe { std::slice::from_raw_parts(start, length) }.to_vec()
 }
 
-/// Sets what `last_insert_rowid()` answers.
+/// Sets the value that `last_insert_rowid()` returns.
 pub(crate) fn set_last_insert_id(connection: &Connection, id: i64) {
     // SAFETY: the connection is open and borrowed by this thread.
     unsafe { ffi::sqlite3_set_last_insert_rowid(connection.handle(), id) };
@@ -323,15 +326,16 @@ pub(crate) fn drop_modules(connection: &Connection) {
     unsafe { ffi::sqlite3_drop_modules(connection.handle(), ptr::null_mut()) };
 }
 
-/// Loads an extension into a connection. SQL cannot do so before or after.
+/// Loads an extension into a connection. Loading is enabled only during this call, and never for
+/// SQL.
 pub(crate) fn load_extension(connection: &Connection, path: &Path) -> Result<(), Failure> {
     let failed = |message: String| Failure::new(ffi::SQLITE_ERROR, message);
     let path = CString::new(path.as_os_str().as_bytes())
-        .map_err(|_| failed("its path has a NUL byte".to_owned()))?;
-    let mut what = ptr::null_mut();
-    // SAFETY: the connection is open and borrowed by this thread, the path outlives the call, and
-    // the message, if there is one, was allocated by SQLite for us to free. What the extension
-    // itself does is the operator's choice.
+        .map_err(|_| failed("the path contains a NUL byte".to_owned()))?;
+    let mut error_text = ptr::null_mut();
+    // SAFETY: the connection is open and borrowed by this thread, and the path outlives the call.
+    // SQLite allocates the error message, if any, for the caller to free. The operator is
+    // responsible for the extension's own code.
     unsafe {
         let database = connection.handle();
         let enable = ffi::SQLITE_DBCONFIG_ENABLE_LOAD_EXTENSION;
@@ -341,9 +345,9 @@ pub(crate) fn load_extension(connection: &Connection, path: &Path) -> Result<(),
             return Err(last_failure(database, code));
         }
         let loaded =
-            ffi::sqlite3_load_extension(database, path.as_ptr(), ptr::null(), &raw mut what);
-        let message = text_of(what);
-        ffi::sqlite3_free(what.cast());
+            ffi::sqlite3_load_extension(database, path.as_ptr(), ptr::null(), &raw mut error_text);
+        let message = text_of(error_text);
+        ffi::sqlite3_free(error_text.cast());
         let disabled = ffi::sqlite3_db_config(database, enable, 0 as c_int, nowhere);
         match (loaded, disabled) {
             (ffi::SQLITE_OK, ffi::SQLITE_OK) => Ok(()),
@@ -356,11 +360,12 @@ pub(crate) fn load_extension(connection: &Connection, path: &Path) -> Result<(),
     }
 }
 
-/// Whether the open transaction violates a deferred foreign key (`SQLITE_DBSTATUS_DEFERRED_FKS`).
-/// RELEASE of an inner savepoint does not look; COMMIT would fail for everybody.
+/// Returns whether the open transaction violates a deferred foreign key
+/// (`SQLITE_DBSTATUS_DEFERRED_FKS`). Releasing an inner savepoint does not check this, and the
+/// COMMIT would fail for the whole batch.
 pub(crate) fn deferred_foreign_keys_open(connection: &Connection) -> bool {
     let (mut current, mut highest) = (0, 0);
-    // SAFETY: the connection is open and borrowed by this thread; both results are ours.
+    // SAFETY: the connection is open and borrowed by this thread. Both outputs point to locals.
     let code = unsafe {
         ffi::sqlite3_db_status(
             connection.handle(),
@@ -373,8 +378,8 @@ pub(crate) fn deferred_foreign_keys_open(connection: &Connection) -> bool {
     code == ffi::SQLITE_OK && current != 0
 }
 
-/// Replaces one of SQLite's functions on this connection. (rusqlite's way to define one panics
-/// when SQLite is out of memory for an argument.)
+/// Replaces a built-in function on this connection. rusqlite's equivalent panics if SQLite runs out
+/// of memory while reading an argument.
 pub(crate) fn install_function(
     connection: &Connection,
     delegate: Box<Delegate>,
@@ -417,17 +422,17 @@ unsafe extern "C" fn delegated(
     count: c_int,
     arguments: *mut *mut ffi::sqlite3_value,
 ) {
-    // SAFETY: SQLite passes the delegate that was registered, on the thread of its connection and
-    // not again before this call has ended (its statement runs on another connection), and `count`
-    // arguments.
+    // SAFETY: SQLite passes the registered delegate and `count` arguments, on the connection's
+    // thread. The call is not reentrant, because the delegate's statement runs on another
+    // connection.
     let (delegate, arguments) = unsafe {
         (
             &mut *ffi::sqlite3_user_data(context).cast::<Delegate>(),
             std::slice::from_raw_parts(arguments, usize::try_from(count).unwrap_or(0)),
         )
     };
-    // SAFETY: the values are valid during this call. The length of a text or BLOB is there without
-    // a conversion, which would change the value.
+    // SAFETY: the values are valid during this call. Only the length of TEXT and BLOB values is
+    // read, which needs no type conversion that would modify the value.
     let length = |number: usize| unsafe {
         let Some(&value) = arguments.get(number) else {
             return 0;
@@ -440,7 +445,7 @@ unsafe extern "C" fn delegated(
         }
     };
     let is_json = delegate.is_json();
-    let result = match delegate.refuses(length(0), length(1)) {
+    let result = match delegate.check_cost(length(0), length(1)) {
         Some(failure) => Err(failure),
         None => delegate.statement().and_then(|prepared| {
             // SAFETY: as above; the statement is live.
@@ -459,10 +464,10 @@ unsafe extern "C" fn delegated(
     }
 }
 
-/// Hands the arguments to a statement, and its only value to the caller of a function.
+/// Binds `arguments` to a statement, and makes its single result value the function's result.
 ///
 /// # Safety
-/// `context` and `arguments` are those of a function call that has not ended.
+/// `context` and `arguments` belong to a function call that is still in progress.
 unsafe fn compute(
     context: *mut ffi::sqlite3_context,
     prepared: &mut Prepared,
@@ -471,7 +476,7 @@ unsafe fn compute(
 ) -> Result<(), Failure> {
     let statement = prepared.statement.as_ptr();
     for (number, &value) in (1..).zip(arguments) {
-        // SAFETY: the statement is live; the value by the caller.
+        // SAFETY: the statement is live, and the caller guarantees that the value is valid.
         let code = unsafe { ffi::sqlite3_bind_value(statement, number, value) };
         if code != ffi::SQLITE_OK {
             return Err(prepared.failure(code));
@@ -489,16 +494,16 @@ unsafe fn compute(
     Ok(())
 }
 
-/// What SQLite marks texts with that are JSON.
+/// The subtype with which SQLite marks JSON text.
 const JSON_SUBTYPE: u32 = b'J' as u32;
 
-/// Makes `guard` the connection's authorizer and progress handler. Once per connection: setting an
-/// authorizer expires all prepared statements.
+/// Installs `guard` as the connection's authorizer and progress handler. Call this once per
+/// connection, because setting an authorizer expires all prepared statements.
 pub(crate) fn install(connection: &Connection, guard: &Arc<Guard>) -> Result<(), Failure> {
     let context = Arc::into_raw(Arc::clone(guard)).cast_mut().cast::<c_void>();
-    // SAFETY: the connection is open and borrowed by this thread. It owns the reference count made
-    // above until it is closed (SQLite calls `release` then, and also if storing it fails),
-    // so both callbacks find a live guard for as long as they can be called.
+    // SAFETY: the connection is open and borrowed by this thread. It owns the reference created
+    // above, and calls `release_guard` when it closes or if storing the pointer fails. The guard
+    // therefore outlives both callbacks.
     unsafe {
         let database = connection.handle();
         let code =
@@ -535,15 +540,15 @@ unsafe extern "C" fn authorize(
             name(database),
         )
     };
-    match guard.verdict(&Action {
+    match guard.authorize(&Action {
         code,
         first,
         second,
         database,
     }) {
-        Permit::Allow => ffi::SQLITE_OK,
-        Permit::Deny => ffi::SQLITE_DENY,
-        Permit::Ignore => ffi::SQLITE_IGNORE,
+        Decision::Allow => ffi::SQLITE_OK,
+        Decision::Deny => ffi::SQLITE_DENY,
+        Decision::Ignore => ffi::SQLITE_IGNORE,
     }
 }
 
@@ -553,7 +558,7 @@ unsafe fn name<'t>(text: *const c_char) -> Option<&'t [u8]> {
     if text.is_null() {
         return None;
     }
-    // SAFETY: by the caller.
+    // SAFETY: guaranteed by the caller.
     Some(unsafe { CStr::from_ptr(text) }.to_bytes())
 }
 

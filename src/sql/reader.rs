@@ -1,4 +1,4 @@
-//! One read-only connection, and what clients run on it.
+//! A read-only connection that runs client queries.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -7,14 +7,15 @@ use std::time::{Duration, Instant};
 use rusqlite::{Connection, OpenFlags};
 
 use super::authorizer::Guard;
-use super::interest::Interest;
-use super::readers::{ReadersOptions, Unread};
+use super::cancellation::CancelToken;
+use super::readers::{CorruptRead, ReadersOptions};
 use super::statement::Executor;
-use super::values::{Reply, Request, Shape};
-use super::writer::{SetupError, refused_as_a_whole, scope_of, set_up};
-use pages::{Damage, PageCheck};
+use super::values::{Reply, Request, RequestKind};
+use super::writer::{SetupError, reject_request, scope_of, set_up};
+use pages::{CorruptPage, PageCheck};
 
-/// One connection with what runs on it. The order matters: prepared statements go first.
+/// A connection and its executor. The executor is declared first so that its prepared statements
+/// are dropped before the connection.
 pub(crate) struct Reader {
     executor: Executor,
     connection: Connection,
@@ -22,35 +23,36 @@ pub(crate) struct Reader {
 }
 
 impl Reader {
-    /// Opens one that ends what runs when `cancelled` is set. Queries see no page that is not as
-    /// the page check knows it.
+    /// Opens a connection. Setting `shutdown` interrupts the running statement. With `page_check`,
+    /// every page that is read is verified against its hash.
     ///
     /// # Errors
-    /// There is no database, or it cannot be read.
+    ///
+    /// The database does not exist or cannot be read.
     pub(crate) fn open(
         options: &ReadersOptions,
         page_check: Option<&Arc<PageCheck>>,
-        cancelled: &Arc<AtomicBool>,
+        shutdown: &Arc<AtomicBool>,
     ) -> Result<Self, SetupError> {
         let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let connection = match page_check {
             Some(page_check) => {
                 let opened = Connection::open_with_flags_and_vfs(&options.path, flags, pages::VFS)?;
-                pages::trust_only(&opened, page_check)
+                pages::enable_verification(&opened, page_check)
                     .map_err(|error| SetupError::Sqlite(error.to_string()))?;
                 opened
             }
             None => Connection::open_with_flags(&options.path, flags)?,
         };
-        let guard = Guard::new(Arc::clone(cancelled));
+        let guard = Guard::new(Arc::clone(shutdown));
         set_up(&connection, &guard, &options.limits)?;
         options.extensions.load(&connection)?;
-        // What a query sorts or materialises stays in memory, where it is bounded: files would lie
-        // outside of the data directory, and could fill a disk.
+        // Keep sorts and materialized subqueries in memory, which is bounded. Temporary files would
+        // be outside the data directory and could fill a disk.
         connection.execute_batch(
             "PRAGMA query_only=ON; PRAGMA wal_autocheckpoint=0; PRAGMA temp_store=MEMORY;",
         )?;
-        guard.give_way_after(GIVE_WAY);
+        guard.deprioritize_after(DEPRIORITIZE_AFTER);
         Ok(Self {
             executor: Executor::new(&connection, guard, &options.foreign_keys, options.limits)?,
             connection,
@@ -58,85 +60,91 @@ impl Reader {
         })
     }
 
-    /// Runs a request for as long as there is interest in it, and returns it with the reply.
+    /// Runs a request until it completes or is cancelled, and returns it with the reply.
     ///
     /// # Errors
-    /// It met a page that is damaged.
+    ///
+    /// The request read a corrupt page.
     pub(crate) fn read(
         &mut self,
         request: Request,
-        interest: &Interest,
-    ) -> Result<(Request, Reply), Unread> {
-        self.executor.watch(Some(interest));
-        let _ = pages::take_damage(&self.connection);
+        cancel_token: &CancelToken,
+    ) -> Result<(Request, Reply), CorruptRead> {
+        self.executor.set_cancel_token(Some(cancel_token));
+        let _ = pages::take_corruption(&self.connection);
         let reply = self.run(&request);
-        self.executor.watch(None);
-        // Whatever came of it, it may come from a page that could not be read.
-        match pages::take_damage(&self.connection) {
-            Some(damage) => Err(Unread { damage, request }),
+        self.executor.set_cancel_token(None);
+        // Discard the reply, even a successful one, if a page failed verification.
+        match pages::take_corruption(&self.connection) {
+            Some(corruption) => Err(CorruptRead {
+                corruption,
+                request,
+            }),
             None => Ok((request, reply)),
         }
     }
 
-    /// The same, within this time. `None`: it takes longer, and was given up.
+    /// Like [`Self::read`], but returns `None` if the request is preempted after `time`.
     pub(crate) fn read_within(
         &mut self,
         request: &Request,
-        interest: &Interest,
+        cancel_token: &CancelToken,
         time: Duration,
-    ) -> Option<Result<Reply, Damage>> {
-        self.executor.watch(Some(interest));
-        let _ = pages::take_damage(&self.connection);
-        self.executor.give_up_at(Some(Instant::now() + time));
+    ) -> Option<Result<Reply, CorruptPage>> {
+        self.executor.set_cancel_token(Some(cancel_token));
+        let _ = pages::take_corruption(&self.connection);
+        self.executor.preempt_at(Some(Instant::now() + time));
         let reply = self.run(request);
-        let is_given_up = self.executor.give_up_at(None);
-        self.executor.watch(None);
-        match pages::take_damage(&self.connection) {
-            Some(damage) => Some(Err(damage)),
-            None if is_given_up => None,
+        let was_preempted = self.executor.preempt_at(None);
+        self.executor.set_cancel_token(None);
+        match pages::take_corruption(&self.connection) {
+            Some(corruption) => Some(Err(corruption)),
+            None if was_preempted => None,
             None => Some(Ok(reply)),
         }
     }
 
-    /// Whether all statements of a request certainly only read (`sqlite3_stmt_readonly`).
-    pub(crate) fn is_read_only(&self, request: &Request, interest: &Interest) -> bool {
-        self.executor.watch(Some(interest));
+    /// Returns whether all statements of a request are known to be read-only
+    /// (`sqlite3_stmt_readonly`).
+    pub(crate) fn is_read_only(&self, request: &Request, cancel_token: &CancelToken) -> bool {
+        self.executor.set_cancel_token(Some(cancel_token));
         let mut statements = request.statements.iter();
         let is_read_only =
             statements.all(|statement| self.executor.is_read_only(&self.connection, statement));
-        self.executor.watch(None);
+        self.executor.set_cancel_token(None);
         is_read_only
     }
 
-    /// Whether no transaction is open: one that is would show an old state to all later queries.
-    pub(crate) fn is_at_rest(&self) -> bool {
+    /// Returns whether no transaction is open. An open transaction would show a stale snapshot to
+    /// all later queries.
+    pub(crate) fn is_autocommit(&self) -> bool {
         self.connection.is_autocommit()
     }
 
-    /// Whether the thread that ran a query has a low priority now.
-    pub(crate) fn has_given_way(&self) -> bool {
-        self.executor.has_given_way()
+    /// Returns whether a slow query has lowered the priority of the current thread.
+    pub(crate) fn is_deprioritized(&self) -> bool {
+        self.executor.is_deprioritized()
     }
 
-    /// Runs the statements of a request: with `transaction` on one state of the database and up to
-    /// the first failure, else each by itself.
+    /// Runs the statements of a request. With `transaction`, they share one snapshot and stop at
+    /// the first failure. Otherwise each runs independently.
     fn run(&mut self, request: &Request) -> Reply {
-        if let Some(reply) = refused_as_a_whole(&self.executor, request) {
+        if let Some(reply) = reject_request(&self.executor, request) {
             return reply;
         }
-        let begun = self.executor.forget_request(&self.connection);
-        let begun = begun.and_then(|()| match request.transaction {
+        let begin_result = self.executor.reset_request(&self.connection);
+        let begin_result = begin_result.and_then(|()| match request.transaction {
             true => self.executor.control.begin_deferred(),
             false => Ok(()),
         });
-        if let Err(failure) = begun {
+        if let Err(failure) = begin_result {
             return Reply {
                 outcomes: Vec::new(),
                 error: Some(failure.message),
             };
         }
         let mut scope = scope_of(request);
-        scope.shape = Shape::Query;
+        scope.kind = RequestKind::Query;
         let mut reply = Reply::default();
         let mut bytes_left = self.result_bytes_max;
         for statement in request
@@ -148,7 +156,7 @@ impl Reader {
                 self.executor
                     .run(&self.connection, statement, scope, &mut bytes_left);
             reply.outcomes.push(outcome);
-            if (request.transaction && failure.is_some()) || self.executor.is_abandoned() {
+            if (request.transaction && failure.is_some()) || self.executor.is_cancelled() {
                 break;
             }
         }
@@ -157,15 +165,15 @@ impl Reader {
         } else {
             reply.outcomes.as_mut_slice()
         };
-        // Should it fail, the next line or the next connection makes up for it.
+        // On failure, the rollback below or a new connection cleans up.
         let _ = self.executor.end_request(&self.connection, outcomes);
         if !self.connection.is_autocommit() {
-            // Should it fail, the connection is opened anew: see `Readers`.
+            // On failure, `Readers` reopens the connection.
             let _ = self.executor.control.rollback();
         }
         reply
     }
 }
 
-/// A query that has run for so long gives way to others.
-const GIVE_WAY: Duration = Duration::from_secs(1);
+/// A query that runs for this long lowers the priority of its thread.
+const DEPRIORITIZE_AFTER: Duration = Duration::from_secs(1);

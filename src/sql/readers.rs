@@ -1,19 +1,19 @@
-//! A pool of threads that answer queries, each with its own read-only connection on SQLite's own
-//! VFS. Connections are opened when first needed: the database does not exist before the cluster
-//! has created it.
+//! The reader pool: threads that run queries, each on its own read-only connection.
 //!
-//! A few threads are enough for short queries, and more would only add switches. But a query can
-//! take minutes, and as many of those as there are threads would keep everybody else out. So
-//! whenever nothing was taken from the queue for a moment another thread is started, up to a bound,
-//! and a query that has run for a while gives way to others: its thread asks the scheduler for a
-//! lower priority, and ends with it.
+//! Connections are opened lazily, because the database does not exist until the cluster creates it.
 //!
-//! Queries without an end could still take all threads that there may be. So some threads give a
-//! query only a moment once the others are taken: most need less, and one that needs more is put
-//! aside until one of the others is free. Whoever asks short questions never waits for long ones.
+//! A few threads suffice for short queries, and more would only add context switches. However,
+//! queries that take minutes could occupy all of them. A supervisor therefore starts another
+//! thread, up to a limit, whenever the queue stalls. A long-running query also lowers the
+//! scheduling priority of its thread, and that thread exits when the query completes.
 //!
-//! SQLite alone opens and closes the file here. Doing so by other means would drop the process's
-//! locks on it (POSIX), and another process could then delete the WAL under us.
+//! Unbounded queries could still occupy the maximum number of threads, so some threads are
+//! reserved. Once the others are busy, a reserved thread runs each query for one time slice. Most
+//! queries complete within it. A longer query is preempted and waits for an unreserved thread.
+//! Short queries therefore never wait for long ones to finish.
+//!
+//! Only SQLite may open and close the database file. Closing any other descriptor for it would
+//! release the process's POSIX locks, and another process could then delete the WAL.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -24,42 +24,42 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use super::cancellation::CancelToken;
 use super::extensions::Extensions;
-use super::interest::Interest;
+use super::fast_path::FastPath;
 use super::limits::Limits;
-use super::prompt::Prompt;
 use super::reader::Reader;
 use super::tokens::{self, Keyword};
 use super::values::{Reply, Request};
 use super::writer::SetupError;
-use pages::{Damage, PageCheck};
+use pages::{CorruptPage, PageCheck};
 use parking_lot::{Condvar, Mutex};
 
-/// How the readers are set up.
+/// The configuration of the reader pool.
 #[derive(Clone, Debug)]
 pub struct ReadersOptions {
     /// The database file.
     pub path: PathBuf,
-    /// How many threads there may be, each with a connection; most of them only while slow
+    /// The maximum number of threads, each with one connection. Most of them exist only while slow
     /// queries occupy the others.
     pub threads: usize,
-    /// How many requests may wait for a thread.
+    /// The maximum number of queued requests.
     pub queue_max: usize,
-    /// Whether foreign keys are enforced (only for `PRAGMA foreign_keys` to say so).
+    /// Whether foreign keys are enforced. Readers use this only to report `PRAGMA foreign_keys`.
     pub foreign_keys: Arc<AtomicBool>,
-    /// Bounds on what clients may ask for.
+    /// The resource limits for client SQL.
     pub limits: Limits,
-    /// What each connection loads.
+    /// The extensions that each connection loads.
     pub extensions: Extensions,
 }
 
-/// A request was not taken: as many as may wait are waiting, or the readers are closing. What was
-/// to be called with its reply has been dropped.
+/// A request was rejected because the queue is full or the pool is closed. Its callback was
+/// dropped.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 #[error("too many reads are waiting")]
-pub struct Full;
+pub struct QueueFull;
 
-/// A handle on the pool; clones share it.
+/// A handle to the reader pool. Clones share the pool.
 #[derive(Clone)]
 pub struct Readers {
     shared: Arc<Shared>,
@@ -68,119 +68,120 @@ pub struct Readers {
 
 struct Shared {
     options: ReadersOptions,
-    /// Every page is compared with what it knows.
+    /// Verifies every page that is read against its hash.
     page_check: Option<Arc<PageCheck>>,
     queue: Mutex<Queue>,
-    /// Something is waiting in the queue, or the pool is closed.
+    /// Signaled when a job is queued or the pool closes.
     arrived: Condvar,
-    /// Something is waiting and no thread is idle, or the pool is closed.
+    /// Signaled when queued jobs outnumber idle threads or the pool closes.
     crowded: Condvar,
-    /// Ends running statements once the pool is closing.
-    cancelled: Arc<AtomicBool>,
-    /// What needs no thread of its own.
-    prompt: Prompt,
+    /// Interrupts running statements when the pool closes.
+    shutdown: Arc<AtomicBool>,
+    fast_path: FastPath,
 }
 
 #[derive(Default)]
 struct Queue {
     jobs: VecDeque<Job>,
-    /// Queries that have shown that they take long.
+    /// Queries that were preempted after their time slice.
     long: VecDeque<Job>,
-    /// How many threads have a job with all the time that it needs.
-    unhurried: usize,
+    /// The number of threads that are running a job without a time slice.
+    unlimited: usize,
     is_closed: bool,
-    /// How many threads there are, and how many of them wait for a job.
+    /// The total number of threads, and the number of idle ones.
     threads: usize,
     idle: usize,
-    /// How many jobs were taken so far.
+    /// The number of jobs dequeued so far, which the supervisor uses to detect a stall.
     taken: u64,
 }
 
-/// How much time a job has.
+/// How long a job may run.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-enum Haste {
-    /// [`TRIAL`]; then it is put aside.
-    Hurried,
-    /// As much as it needs.
-    Unhurried,
+enum TimeLimit {
+    /// For [`TIME_SLICE`], after which the job is preempted and requeued.
+    TimeSlice,
+    /// Until the job completes.
+    Unlimited,
 }
 
 enum Job {
     Read {
         request: Request,
-        interest: Interest,
-        done: Done,
+        cancel_token: CancelToken,
+        done: ReadCallback,
     },
     Classify {
         request: Request,
-        interest: Interest,
+        cancel_token: CancelToken,
         done: Box<dyn FnOnce(Request, bool) + Send>,
     },
 }
 
-/// Takes the reply to a query, or says why there is none.
-pub type Done = Box<dyn FnOnce(Result<Reply, Unread>) + Send>;
+/// A callback that receives the result of a query.
+pub type ReadCallback = Box<dyn FnOnce(Result<Reply, CorruptRead>) + Send>;
 
-/// How busy the readers are.
+/// The utilization of the reader pool.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct ReadersLoad {
-    /// Threads.
+    /// The number of threads.
     pub threads: usize,
-    /// Those that have something to do.
+    /// The number of threads that are running a job.
     pub busy: usize,
-    /// Queries that wait for one.
+    /// The number of queued jobs.
     pub waiting: usize,
 }
 
-/// A query that met damage; it can be tried again once that is mended.
+/// A query that read a corrupt page. It can be retried after the page is repaired.
 #[derive(Debug)]
-pub struct Unread {
-    /// What it met first.
-    pub damage: Damage,
+pub struct CorruptRead {
+    /// The first corrupt page that the query read.
+    pub corruption: CorruptPage,
     /// The query.
     pub request: Request,
 }
 
 impl Readers {
-    /// Starts the threads.
+    /// Starts the pool without page verification.
     ///
     /// # Errors
-    /// The operating system gives no thread.
+    ///
+    /// A thread could not be spawned.
     pub fn open(options: ReadersOptions) -> io::Result<Self> {
-        Self::open_watched(options, None)
+        Self::open_verified(options, None)
     }
 
-    /// The same; queries see no page that is not as the page check of the database knows it.
+    /// Starts the pool. With `page_check`, every page that is read is verified against its hash.
     ///
     /// # Errors
-    /// The operating system gives no thread.
-    pub fn open_watched(
+    ///
+    /// A thread could not be spawned.
+    pub fn open_verified(
         options: ReadersOptions,
         page_check: Option<Arc<PageCheck>>,
     ) -> io::Result<Self> {
-        let count = options.threads.clamp(1, THREADS_KEPT);
+        let count = options.threads.clamp(1, THREADS_MIN);
         let shared = Arc::new(Shared {
             options,
             page_check,
             queue: Mutex::default(),
             arrived: Condvar::new(),
             crowded: Condvar::new(),
-            cancelled: Arc::default(),
-            prompt: Prompt::default(),
+            shutdown: Arc::default(),
+            fast_path: FastPath::default(),
         });
         let readers = Self {
             shared,
             threads: Arc::default(),
         };
         let started = (0..count).try_for_each(|_| readers.start_thread());
-        if let Err(error) = started.and_then(|()| readers.start_overseer()) {
+        if let Err(error) = started.and_then(|()| readers.start_supervisor()) {
             readers.close();
             return Err(error);
         }
         Ok(readers)
     }
 
-    /// Starts one more thread that serves.
+    /// Starts a worker thread.
     fn start_thread(&self) -> io::Result<()> {
         let readers = self.clone();
         self.shared.queue.lock().threads += 1;
@@ -190,11 +191,11 @@ impl Readers {
             .spawn(move || {
                 let end = serve(&readers.shared);
                 readers.shared.queue.lock().threads -= 1;
-                if end == End::GaveWay
+                if end == ExitReason::Deprioritized
                     && let Err(error) = readers.start_thread()
                 {
-                    // The overseer tries again when somebody has to wait for it.
-                    tracing::warn!(%error, "a thread for queries cannot be replaced");
+                    // The supervisor retries when the queue stalls.
+                    tracing::warn!(%error, "cannot start a replacement reader thread");
                 }
             });
         if thread.is_err() {
@@ -206,17 +207,17 @@ impl Readers {
         Ok(())
     }
 
-    /// Starts the thread that sees to it that the queue moves on.
-    fn start_overseer(&self) -> io::Result<()> {
+    /// Starts the thread that adds workers when the queue stalls.
+    fn start_supervisor(&self) -> io::Result<()> {
         let readers = self.clone();
-        let overseer = thread::Builder::new()
+        let supervisor = thread::Builder::new()
             .name("readers".to_owned())
-            .spawn(move || readers.oversee())?;
-        self.threads.lock().push(overseer);
+            .spawn(move || readers.supervise())?;
+        self.threads.lock().push(supervisor);
         Ok(())
     }
 
-    fn oversee(&self) {
+    fn supervise(&self) {
         let mut taken_before = None;
         loop {
             let mut queue = self.shared.queue.lock();
@@ -227,89 +228,97 @@ impl Readers {
             if queue.is_closed {
                 return;
             }
-            let stands_still = taken_before == Some(queue.taken);
-            // What only waits for its turn among the long ones needs no further thread.
+            let is_stalled = taken_before == Some(queue.taken);
+            // If a thread is idle, only long queries are waiting, and a new thread would not run
+            // them.
             let may_grow = queue.idle == 0 && queue.threads < self.shared.options.threads.max(1);
             taken_before = Some(queue.taken);
             drop(queue);
-            if stands_still
+            if is_stalled
                 && may_grow
                 && let Err(error) = self.start_thread()
             {
-                tracing::warn!(%error, "no further thread for queries can be started");
+                tracing::warn!(%error, "cannot start an additional reader thread");
             }
-            thread::sleep(STANDSTILL);
+            thread::sleep(STALL_INTERVAL);
         }
     }
 
-    /// Has `request` run as a query by one of the threads, which then calls `done` with the reply.
-    /// Whatever the request's shape, nothing is written. It goes on for as long as there is
-    /// interest in it; without, `done` is dropped or gets a reply with an interruption in it.
+    /// Queues `request` as a query, and calls `done` with the reply on a pool thread. The request
+    /// cannot write, regardless of its kind. If it is cancelled, `done` is dropped or receives a
+    /// reply with an interrupt error.
     ///
     /// # Errors
+    ///
     /// The queue is full.
     pub fn submit(
         &self,
         request: Request,
-        interest: Interest,
+        cancel_token: CancelToken,
         done: Box<dyn FnOnce(Reply) + Send>,
-    ) -> Result<(), Full> {
-        let done = Box::new(|read: Result<Reply, Unread>| {
-            done(read.unwrap_or_else(|unread| Reply {
+    ) -> Result<(), QueueFull> {
+        let done = Box::new(|read: Result<Reply, CorruptRead>| {
+            done(read.unwrap_or_else(|read| Reply {
                 outcomes: Vec::new(),
-                error: Some(format!("page {} is damaged", unread.damage.place.page())),
+                error: Some(format!(
+                    "page {} is corrupt",
+                    read.corruption.location.page()
+                )),
             }));
         });
-        self.submit_watched(request, interest, done)
+        self.submit_verified(request, cancel_token, done)
     }
 
-    /// The same; `done` is told of damage.
+    /// Like [`Self::submit`], but reports a corrupt page to `done` as a [`CorruptRead`].
     ///
     /// # Errors
+    ///
     /// The queue is full.
-    pub fn submit_watched(
+    pub fn submit_verified(
         &self,
         request: Request,
-        interest: Interest,
-        done: Done,
-    ) -> Result<(), Full> {
+        cancel_token: CancelToken,
+        done: ReadCallback,
+    ) -> Result<(), QueueFull> {
         self.enqueue(Job::Read {
             request,
-            interest,
+            cancel_token,
             done,
         })
     }
 
-    /// Runs a query on the calling thread, if the same texts have taken next to no time before: to
-    /// wake another thread, and be woken by it, takes longer than most queries. What turns out to
-    /// take long after all is given up here, and to be submitted.
+    /// Runs a query on the calling thread if the same SQL completed quickly before. A handoff to
+    /// another thread and back takes longer than most queries.
     ///
     /// # Errors
-    /// The request: it has to be submitted.
-    pub fn try_at_once(
+    ///
+    /// Returns the request if it is not eligible or turned out to be slow. The caller must submit
+    /// it.
+    pub fn try_fast_path(
         &self,
         request: Request,
-        interest: &Interest,
-    ) -> Result<Result<Reply, Unread>, Request> {
+        cancel_token: &CancelToken,
+    ) -> Result<Result<Reply, CorruptRead>, Request> {
         let shared = &self.shared;
         shared
-            .prompt
-            .run(request, interest, || shared.open_reader())
+            .fast_path
+            .run(request, cancel_token, || shared.open_reader())
     }
 
-    /// Calls `done` with the request and whether all of its statements certainly only read
-    /// (`sqlite3_stmt_readonly`), so that it can be served like a query; one that does not compile
-    /// here may do anything elsewhere. At once if the first word of a statement tells, else on one
-    /// of the threads.
+    /// Calls `done` with the request and whether all its statements are known to be read-only
+    /// (`sqlite3_stmt_readonly`), so that it can be served as a query. A statement that does not
+    /// compile locally counts as a write. `done` is called immediately if a leading keyword
+    /// identifies a write, and otherwise on a pool thread.
     ///
     /// # Errors
+    ///
     /// The queue is full.
     pub fn classify(
         &self,
         request: Request,
-        interest: Interest,
+        cancel_token: CancelToken,
         done: Box<dyn FnOnce(Request, bool) + Send>,
-    ) -> Result<(), Full> {
+    ) -> Result<(), QueueFull> {
         let certainly_writes = |keyword| {
             matches!(
                 keyword,
@@ -323,19 +332,19 @@ impl Readers {
         }
         self.enqueue(Job::Classify {
             request,
-            interest,
+            cancel_token,
             done,
         })
     }
 
-    fn enqueue(&self, job: Job) -> Result<(), Full> {
+    fn enqueue(&self, job: Job) -> Result<(), QueueFull> {
         let mut queue = self.shared.queue.lock();
         if queue.waiting() >= self.shared.options.queue_max {
-            queue.jobs.retain(|job| !job.interest().is_lost());
-            queue.long.retain(|job| !job.interest().is_lost());
+            queue.jobs.retain(|job| !job.cancel_token().is_cancelled());
+            queue.long.retain(|job| !job.cancel_token().is_cancelled());
         }
         if queue.is_closed || queue.waiting() >= self.shared.options.queue_max {
-            return Err(Full);
+            return Err(QueueFull);
         }
         queue.jobs.push_back(job);
         let is_crowded = queue.idle < queue.jobs.len();
@@ -347,7 +356,7 @@ impl Readers {
         Ok(())
     }
 
-    /// How busy they are. What was answered at once needed none of them.
+    /// Returns the current utilization, which excludes the fast path.
     #[must_use]
     pub fn load(&self) -> ReadersLoad {
         let queue = self.shared.queue.lock();
@@ -358,10 +367,10 @@ impl Readers {
         }
     }
 
-    /// Interrupts what is running, drops what is waiting, closes the connections and joins the
-    /// threads. Later submissions are refused. Must not be called from a `done`.
+    /// Interrupts running queries, drops queued ones, closes the connections and joins the threads.
+    /// Later submissions are rejected. Must not be called from a `done` callback.
     pub fn close(&self) {
-        self.shared.cancelled.store(true, Ordering::Relaxed);
+        self.shared.shutdown.store(true, Ordering::Relaxed);
         let mut queue = self.shared.queue.lock();
         queue.is_closed = true;
         let waiting = [
@@ -372,8 +381,8 @@ impl Readers {
         self.shared.arrived.notify_all();
         self.shared.crowded.notify_all();
         drop(waiting);
-        self.shared.prompt.close();
-        // The overseer may be adding one right now: then it is found in the next round.
+        self.shared.fast_path.close();
+        // The supervisor may be starting a thread concurrently. The next iteration joins it.
         loop {
             let threads = std::mem::take(&mut *self.threads.lock());
             if threads.is_empty() {
@@ -401,55 +410,61 @@ impl Queue {
         self.jobs.len() + self.long.len()
     }
 
-    /// Takes a job that may run now, if there are so many threads at most.
-    fn take(&mut self, threads_max: usize) -> Option<(Job, Haste)> {
-        let unhurried_max = threads_max - threads_max.div_ceil(HURRIED_SHARE).min(threads_max - 1);
-        let (job, pace) = if self.unhurried < unhurried_max {
+    /// Dequeues a job that may run now in a pool of at most `threads_max` threads.
+    fn take(&mut self, threads_max: usize) -> Option<(Job, TimeLimit)> {
+        let unlimited_max = threads_max
+            - threads_max
+                .div_ceil(RESERVED_THREAD_RATIO)
+                .min(threads_max - 1);
+        let (job, limit) = if self.unlimited < unlimited_max {
             let long = self.long.pop_front();
-            (long.or_else(|| self.jobs.pop_front())?, Haste::Unhurried)
+            (
+                long.or_else(|| self.jobs.pop_front())?,
+                TimeLimit::Unlimited,
+            )
         } else {
-            (self.jobs.pop_front()?, Haste::Hurried)
+            (self.jobs.pop_front()?, TimeLimit::TimeSlice)
         };
-        self.unhurried += usize::from(pace == Haste::Unhurried);
+        self.unlimited += usize::from(limit == TimeLimit::Unlimited);
         self.taken += 1;
-        Some((job, pace))
+        Some((job, limit))
     }
 }
 
 impl Job {
-    fn interest(&self) -> &Interest {
+    fn cancel_token(&self) -> &CancelToken {
         match self {
-            Self::Read { interest, .. } | Self::Classify { interest, .. } => interest,
+            Self::Read { cancel_token, .. } | Self::Classify { cancel_token, .. } => cancel_token,
         }
     }
 }
 
-/// Why a thread ends.
+/// Why a worker thread exits.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-enum End {
-    /// It has a low priority now, which an unprivileged process cannot raise again.
-    GaveWay,
-    /// It is not needed.
+enum ExitReason {
+    /// The thread has a lowered priority, which an unprivileged process cannot raise again.
+    Deprioritized,
+    /// The thread is surplus, or the pool is closed.
     Unneeded,
 }
 
-/// The body of a thread.
-fn serve(shared: &Shared) -> End {
+/// The main loop of a worker thread.
+fn serve(shared: &Shared) -> ExitReason {
     let mut reader: Option<Reader> = None;
-    while let Some((job, pace)) = next_job(shared) {
-        shared.run(job, pace, &mut reader);
-        if pace == Haste::Unhurried {
-            shared.queue.lock().unhurried -= 1;
+    while let Some((job, limit)) = next_job(shared) {
+        shared.run(job, limit, &mut reader);
+        if limit == TimeLimit::Unlimited {
+            shared.queue.lock().unlimited -= 1;
         }
-        if reader.as_ref().is_some_and(Reader::has_given_way) {
-            return End::GaveWay;
+        if reader.as_ref().is_some_and(Reader::is_deprioritized) {
+            return ExitReason::Deprioritized;
         }
     }
-    End::Unneeded
+    ExitReason::Unneeded
 }
 
-/// The next job; `None` ends the thread: the pool is closed, or has more threads than it needs.
-fn next_job(shared: &Shared) -> Option<(Job, Haste)> {
+/// Waits for the next job. Returns `None` if the pool is closed or the thread is surplus.
+fn next_job(shared: &Shared) -> Option<(Job, TimeLimit)> {
     let mut queue = shared.queue.lock();
     queue.idle += 1;
     let mut is_spare = false;
@@ -460,88 +475,97 @@ fn next_job(shared: &Shared) -> Option<(Job, Haste)> {
         if let Some(job) = queue.take(shared.options.threads.max(1)) {
             break Some(job);
         }
-        if is_spare && queue.threads > THREADS_KEPT {
+        if is_spare && queue.threads > THREADS_MIN {
             break None;
         }
-        let waited = shared.arrived.wait_for(&mut queue, SPARE_TIME);
+        let waited = shared.arrived.wait_for(&mut queue, IDLE_TIMEOUT);
         is_spare = waited.timed_out();
     };
     queue.idle -= 1;
     job
 }
 
-fn refuse(job: Job, error: &SetupError, page_check: Option<&PageCheck>) {
+fn fail_job(job: Job, error: &SetupError, page_check: Option<&PageCheck>) {
     match job {
         Job::Read { done, request, .. } => {
-            // A page that a connection needs to be opened at all.
-            let damage = page_check.and_then(|page_check| page_check.damaged().first().copied());
-            done(match damage {
-                Some(damage) => Err(Unread { damage, request }),
+            // The open may have failed on a corrupt page, such as a schema page.
+            let corruption =
+                page_check.and_then(|page_check| page_check.corrupt_pages().first().copied());
+            done(match corruption {
+                Some(corruption) => Err(CorruptRead {
+                    corruption,
+                    request,
+                }),
                 None => Ok(Reply {
                     outcomes: Vec::new(),
                     error: Some(error.to_string()),
                 }),
             });
         }
-        // Whoever runs it next will meet the same error and report it.
+        // Classify the request as a write. Running it will report any persistent error.
         Job::Classify { request, done, .. } => done(request, false),
     }
 }
 
 impl Shared {
-    /// Runs a job on a thread's connection, which is opened if there is none.
-    fn run(&self, job: Job, pace: Haste, reader: &mut Option<Reader>) {
-        if job.interest().is_lost() {
+    /// Runs a job on a thread's connection, opening the connection if necessary.
+    fn run(&self, job: Job, limit: TimeLimit, reader: &mut Option<Reader>) {
+        if job.cancel_token().is_cancelled() {
             return;
         }
-        // A transaction left open would show an old state to all later queries.
-        if reader.as_ref().is_none_or(|reader| !reader.is_at_rest()) {
+        // An open transaction would show a stale snapshot to all later queries.
+        if reader.as_ref().is_none_or(|reader| !reader.is_autocommit()) {
             *reader = None;
             match self.open_reader() {
                 Ok(opened) => *reader = Some(opened),
-                Err(error) => return refuse(job, &error, self.page_check.as_deref()),
+                Err(error) => return fail_job(job, &error, self.page_check.as_deref()),
             }
         }
         let Some(reader) = reader else { return };
         match job {
             Job::Read {
                 request,
-                interest,
+                cancel_token,
                 done,
             } => {
-                let begun = Instant::now();
-                let read = match pace {
-                    Haste::Unhurried => reader.read(request, &interest),
-                    Haste::Hurried => match reader.read_within(&request, &interest, TRIAL) {
-                        Some(Ok(reply)) => Ok((request, reply)),
-                        Some(Err(damage)) => Err(Unread { damage, request }),
-                        None => {
-                            return self.put_aside(Job::Read {
+                let started = Instant::now();
+                let read = match limit {
+                    TimeLimit::Unlimited => reader.read(request, &cancel_token),
+                    TimeLimit::TimeSlice => {
+                        match reader.read_within(&request, &cancel_token, TIME_SLICE) {
+                            Some(Ok(reply)) => Ok((request, reply)),
+                            Some(Err(corruption)) => Err(CorruptRead {
+                                corruption,
                                 request,
-                                interest,
-                                done,
-                            });
+                            }),
+                            None => {
+                                return self.requeue_as_long(Job::Read {
+                                    request,
+                                    cancel_token,
+                                    done,
+                                });
+                            }
                         }
-                    },
+                    }
                 };
                 if let Ok((request, _)) = &read {
-                    self.prompt.note(request, begun.elapsed());
+                    self.fast_path.record(request, started.elapsed());
                 }
                 done(read.map(|(_, reply)| reply));
             }
             Job::Classify {
                 request,
-                interest,
+                cancel_token,
                 done,
             } => {
-                let is_read_only = reader.is_read_only(&request, &interest);
+                let is_read_only = reader.is_read_only(&request, &cancel_token);
                 done(request, is_read_only);
             }
         }
     }
 
-    /// Keeps a query until a thread has time for it. The one that comes from it looks next.
-    fn put_aside(&self, job: Job) {
+    /// Requeues a preempted query. No wakeup is needed: a thread checks the queue after each job.
+    fn requeue_as_long(&self, job: Job) {
         let mut queue = self.queue.lock();
         if !queue.is_closed {
             queue.long.push_back(job);
@@ -549,20 +573,20 @@ impl Shared {
     }
 
     fn open_reader(&self) -> Result<Reader, SetupError> {
-        Reader::open(&self.options, self.page_check.as_ref(), &self.cancelled)
+        Reader::open(&self.options, self.page_check.as_ref(), &self.shutdown)
     }
 }
 
-/// So many threads wait for queries at all times.
-const THREADS_KEPT: usize = 4;
-/// With nothing taken from the queue for so long, another thread is started.
-const STANDSTILL: Duration = Duration::from_millis(20);
-/// One thread of so many, and at least one of two, gives a query only a moment once all others are
-/// taken.
-const HURRIED_SHARE: usize = 8;
-/// That moment: enough for almost all, and what a longer one loses by it is little.
-const TRIAL: Duration = Duration::from_millis(100);
-/// A thread beyond those that are kept ends after so long without a job.
-const SPARE_TIME: Duration = Duration::from_secs(5);
-/// Of a thread on which queries run: SQLite compiles nested statements recursively.
+/// The number of threads that are kept when the pool is idle.
+const THREADS_MIN: usize = 4;
+/// The supervisor starts another thread if no job is dequeued for this long.
+const STALL_INTERVAL: Duration = Duration::from_millis(20);
+/// One in this many threads, rounded up, is reserved for time-sliced queries, unless the pool has a
+/// single thread.
+const RESERVED_THREAD_RATIO: usize = 8;
+/// Long enough for almost all queries, and short enough that preemption wastes little work.
+const TIME_SLICE: Duration = Duration::from_millis(100);
+/// A surplus thread exits after being idle for this long.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The stack size for threads that run SQL. SQLite compiles nested statements recursively.
 pub const STACK_BYTES: usize = 8 << 20;

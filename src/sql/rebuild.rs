@@ -1,5 +1,4 @@
-//! Databases made from SQL by a connection of their own, before anything of them reaches the
-//! cluster's.
+//! Builds a new database file from SQL on a private connection, before the cluster sees any of it.
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -14,84 +13,90 @@ use super::failure::Failure;
 use super::pragmas::{self, Treatment};
 use super::schema::{each_row, strings};
 use super::script::Script;
-use super::vet::Unfit;
+use super::validate::ValidationError;
 use super::violations::Violations;
 use pages::Error;
 
-/// Makes a database of at most `bytes_max` in a new file by running a script, as
-/// `sqlite3 into < script` would. This is used for dumps that replace the database, and for those
-/// that write the schema table. `foreign_keys` is the initial setting. Returns remarks for the
-/// client.
+/// Builds a database of at most `bytes_max` in a new file by running a script, like `sqlite3 into <
+/// script`. This is used for dumps that replace the database, and for dumps that write the schema
+/// table. `foreign_keys` is the initial setting. Returns notices for the client.
 ///
 /// # Errors
 ///
-/// `Unsupported`: the script failed. `Failed`.
+/// `ScriptFailed` if a statement fails or times out, `EmptyScript` if the script creates nothing,
+/// `ForeignKeys` if it enforces and violates foreign keys, `Internal` if the file cannot be
+/// created.
 pub fn build(
     script: &Script,
     into: &Path,
     (page_bytes, bytes_max): (u32, u64),
     foreign_keys: bool,
     extensions: &Extensions,
-    time_max: Duration,
-) -> Result<Vec<String>, Unfit> {
-    let connection = begin(into, (page_bytes, bytes_max), extensions, time_max)?;
+    timeout: Duration,
+) -> Result<Vec<String>, ValidationError> {
+    let connection = begin(into, (page_bytes, bytes_max), extensions, timeout)?;
     let summary = script.run(&connection, foreign_keys, |statement| {
         each_row(&connection, &statement.sql, |_| Ok(())).map_err(|failure: Failure| {
             let sql: String = statement
                 .sql
                 .trim()
                 .chars()
-                .take(SHOWN_CHARACTERS)
+                .take(EXCERPT_CHARACTERS)
                 .collect();
             Failure::new(failure.code, format!("{failure}, at: {sql}"))
         })?;
         Ok(!connection.is_autocommit())
     });
-    let mut summary = summary.map_err(|failure| Unfit::Unsupported(failure.message))?;
+    let mut summary = summary.map_err(|failure| ValidationError::ScriptFailed(failure.message))?;
     if strings(&connection, "PRAGMA page_count", &[])? == ["0"] {
-        let why = "the SQL creates nothing; the database was not changed";
-        return Err(Unfit::Unsupported(why.to_owned()));
+        return Err(ValidationError::EmptyScript);
     }
     let violations = Violations::find(&connection, |_| true)?;
     match violations.rejection(&Violations::default()) {
-        Some(why) if summary.enforces_foreign_keys => return Err(Unfit::Unsupported(why)),
-        _ => summary.remarks.extend(violations.remarks()),
+        Some(error) if summary.enforces_foreign_keys => return Err(error.into()),
+        _ => summary.notices.extend(violations.notices()),
     }
-    Ok(summary.remarks)
+    Ok(summary.notices)
 }
 
-fn undumped(error: DumpError) -> Unfit {
+fn from_dump_error(error: DumpError) -> ValidationError {
     match error {
-        DumpError::Database(error) => Unfit::Failed(error),
-        other => Unfit::Unsupported(other.to_string()),
+        DumpError::Database(error) => ValidationError::Internal(error),
+        other => ValidationError::Conversion(other),
     }
 }
 
-/// Writes the database at `from` anew in UTF-8. Returns what could not be written, and why.
-pub(super) fn in_utf8(
+/// Converts the database at `from` to UTF-8. Returns one notice for each skipped schema object.
+pub(super) fn convert_to_utf8(
     from: &Path,
     into: &Path,
     page_bytes: u32,
     extensions: &Extensions,
-    time_max: Duration,
-) -> Result<Vec<String>, Unfit> {
+    timeout: Duration,
+) -> Result<Vec<String>, ValidationError> {
     let length = std::fs::metadata(from).map(|found| found.len());
-    let length = length.map_err(|source| Unfit::Failed(Error::io("read", from, source)))?;
-    let connection = begin(into, (page_bytes, length * GROWTH), extensions, time_max)?;
+    let length =
+        length.map_err(|source| ValidationError::Internal(Error::io("read", from, source)))?;
+    let connection = begin(
+        into,
+        (page_bytes, length * GROWTH_FACTOR_MAX),
+        extensions,
+        timeout,
+    )?;
     let mut runner = Runner {
         connection: &connection,
         text: Vec::new(),
-        left_out: Vec::new(),
+        skipped: Vec::new(),
     };
-    dump::dump(from, &[], extensions, &mut runner).map_err(undumped)?;
-    Ok(runner.left_out)
+    dump::dump(from, &[], extensions, &mut runner).map_err(from_dump_error)?;
+    Ok(runner.skipped)
 }
 
-/// Runs the statements of a dump, each of which ends with a write that ends a line.
+/// Executes a dump as it is written. Each write that ends with a newline completes a statement.
 struct Runner<'a> {
     connection: &'a Connection,
     text: Vec<u8>,
-    left_out: Vec<String>,
+    skipped: Vec<String>,
 }
 
 impl Write for Runner<'_> {
@@ -102,10 +107,11 @@ impl Write for Runner<'_> {
                 String::from_utf8(std::mem::take(&mut self.text)).map_err(io::Error::other)?;
             match self.connection.execute_batch(&sql) {
                 Ok(()) => {}
-                // It needs what only the application has.
+                // The object needs a function, collation or module that only the application
+                // defines.
                 Err(error) if !sql.starts_with("INSERT ") && !sql.starts_with("CREATE TABLE ") => {
                     let sql = sql.lines().next().unwrap_or_default();
-                    self.left_out.push(format!("left out: {sql} ({error})"));
+                    self.skipped.push(format!("skipped: {sql} ({error})"));
                 }
                 Err(error) => return Err(io::Error::other(error)),
             }
@@ -118,41 +124,41 @@ impl Write for Runner<'_> {
     }
 }
 
-/// An empty database in a new file, and a connection that reaches nothing else.
+/// Creates an empty database in a new file. The connection cannot access any other file.
 fn begin(
     into: &Path,
     (page_bytes, bytes_max): (u32, u64),
     extensions: &Extensions,
-    time_max: Duration,
-) -> Result<Connection, Unfit> {
+    timeout: Duration,
+) -> Result<Connection, ValidationError> {
     let begin = || {
         let mut connection = Connection::open(into)?;
         let loaded = extensions.load(&connection);
-        loaded.map_err(|failure| Error::Refused(failure.message))?;
+        loaded.map_err(|failure| Error::ConnectionSetup(failure.message))?;
         connection.pragma_update(None, "page_size", page_bytes)?;
-        // The disk is also the log's.
+        // Limit the size, because the Raft log shares the disk.
         let pages_max = (bytes_max / u64::from(page_bytes)).clamp(1, u64::from(u32::MAX - 1));
         let set = format!("PRAGMA max_page_count={pages_max}");
         connection.query_row(&set, (), |_| Ok(()))?;
         connection.execute_batch("PRAGMA journal_mode=MEMORY; PRAGMA synchronous=OFF;")?;
         connection.execute_batch("PRAGMA foreign_keys=OFF")?;
-        let deadline = Instant::now() + time_max;
-        let is_late = move || Instant::now() >= deadline;
-        connection.progress_handler(PROGRESS_INSTRUCTIONS, Some(is_late))?;
-        connection.authorizer(Some(judge))?;
+        let deadline = Instant::now() + timeout;
+        let has_timed_out = move || Instant::now() >= deadline;
+        connection.progress_handler(PROGRESS_INSTRUCTIONS, Some(has_timed_out))?;
+        connection.authorizer(Some(authorize))?;
         Ok(connection)
     };
-    begin().map_err(Unfit::Failed)
+    begin().map_err(ValidationError::Internal)
 }
 
-fn judge(context: AuthContext<'_>) -> Authorization {
+fn authorize(context: AuthContext<'_>) -> Authorization {
     match context.action {
         AuthAction::Attach { .. }
         | AuthAction::Detach { .. }
         | AuthAction::Function {
             function_name: "load_extension",
         } => Authorization::Deny,
-        // A dump sets some; whatever else there is could reach beyond the file.
+        // Dumps set a few pragmas. Other pragmas could have effects outside the file.
         AuthAction::Pragma {
             pragma_name,
             pragma_value: Some(_),
@@ -170,8 +176,8 @@ fn is_allowed(pragma: &str) -> bool {
     ) || pragma.eq_ignore_ascii_case("writable_schema")
 }
 
-/// Enough to find a statement again.
-const SHOWN_CHARACTERS: usize = 80;
-/// The most that a database grows by in UTF-8, with room for half-full pages.
-const GROWTH: u64 = 4;
+/// The length of the statement excerpt in an error message.
+const EXCERPT_CHARACTERS: usize = 80;
+/// The maximum growth of a database converted to UTF-8, allowing for half-full pages.
+const GROWTH_FACTOR_MAX: u64 = 4;
 const PROGRESS_INSTRUCTIONS: std::ffi::c_int = 10_000;

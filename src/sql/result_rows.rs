@@ -1,34 +1,35 @@
-//! Collecting the rows of a statement, within a bound for the request, and one for the process:
-//! like the one on SQLite's memory it holds for all connections.
+//! Collects the result rows of a statement within a per-request and a process-wide memory limit.
+//!
+//! Like SQLite's heap limit, the process-wide limit is shared by all connections.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::failure::Failure;
 use super::raw::Prepared;
-use super::values::{Answer, Rows, Value};
+use super::values::{Rows, StatementResult, Value};
 
-/// The code of a result that outgrew its bound; not one of SQLite's, which are all positive.
+/// The error code for a result that exceeds a memory limit. SQLite's own codes are never negative.
 pub(crate) const RESULT_TOO_LARGE: i32 = -1;
 
-/// What a value costs in memory beside its bytes.
+/// The memory overhead of a value, in addition to its content.
 const VALUE_BYTES: usize = size_of::<Value>();
 
-/// Bytes of the long results that are being collected, and how many these are.
+/// The total size of the large results that are being collected, and their number.
 static LONG_BYTES: AtomicUsize = AtomicUsize::new(0);
 static LONG_RESULTS: AtomicUsize = AtomicUsize::new(0);
 
-/// A result is long from here on, and counted again whenever it has grown by so much.
+/// The size from which a result counts as large, and the granularity of its accounting.
 const STEP_BYTES: usize = 1 << 20;
 
-/// What one result stands for among the long ones.
+/// One result's share of the process-wide total, released on drop.
 #[derive(Default)]
-struct Counted {
+struct MemoryCharge {
     bytes: usize,
 }
 
-impl Counted {
-    /// Takes note of how long the result is. When all together take more than two requests may, the
-    /// longer ones of them fail: a short one never does.
+impl MemoryCharge {
+    /// Records the current size of the result. When all large results together exceed twice the
+    /// per-request limit, those above the average size fail. A small result never fails.
     fn grow(&mut self, bytes: usize, request_bytes_max: usize) -> Result<(), Failure> {
         let more = bytes - self.bytes;
         if more < STEP_BYTES {
@@ -43,15 +44,15 @@ impl Counted {
         if all / 2 > request_bytes_max && bytes > average {
             return Err(Failure::new(
                 RESULT_TOO_LARGE,
-                "result too large: too many long results are read at a time; select less, or ask \
-                 again later",
+                "result too large: too many large results are being read concurrently; select less \
+                data, or retry later",
             ));
         }
         Ok(())
     }
 }
 
-impl Drop for Counted {
+impl Drop for MemoryCharge {
     fn drop(&mut self) {
         if self.bytes > 0 {
             LONG_BYTES.fetch_sub(self.bytes, Ordering::Relaxed);
@@ -60,38 +61,40 @@ impl Drop for Counted {
     }
 }
 
-/// Runs `prepared` to its end, for its rows or for its effect alone; see [`collect`].
+/// Runs `prepared` to completion, and collects its rows if `wants_rows` is set.
 ///
 /// # Errors
-/// As [`collect`].
+///
+/// See [`collect`].
 pub(crate) fn run(
     prepared: &mut Prepared,
     wants_rows: bool,
     qualify_columns: bool,
     bytes_left: &mut usize,
-) -> Result<Answer, Failure> {
+) -> Result<StatementResult, Failure> {
     if wants_rows {
-        return collect(prepared, qualify_columns, bytes_left).map(Answer::Rows);
+        return collect(prepared, qualify_columns, bytes_left).map(StatementResult::Rows);
     }
     while prepared.step()? {}
-    Ok(Answer::Written {
+    Ok(StatementResult::Written {
         last_insert_id: 0,
         rows_affected: 0,
     })
 }
 
-/// Runs `prepared` to its end and returns its rows. `bytes_left` is what the request's results may
-/// still take. `qualify_columns`: see [`Request`](super::values::Request).
+/// Runs `prepared` to completion and returns its rows. `bytes_left` is the remaining result budget
+/// of the request. For `qualify_columns`, see [`Request`](super::values::Request).
 ///
 /// # Errors
-/// SQLite's, or [`RESULT_TOO_LARGE`] with some rows left unread.
+///
+/// A SQLite error, or [`RESULT_TOO_LARGE`] with some rows left unread.
 fn collect(
     prepared: &mut Prepared,
     qualify_columns: bool,
     bytes_left: &mut usize,
 ) -> Result<Rows, Failure> {
     let mut has_row = prepared.step()?;
-    // Only now: the first step compiles the statement anew if the schema has changed.
+    // Read the columns after the first step, which recompiles the statement if the schema changed.
     let column_count = prepared.column_count();
     let types: Vec<_> = (0..column_count)
         .map(|column| declared_type(prepared, column))
@@ -105,7 +108,7 @@ fn collect(
         values: Vec::new(),
     };
     let bytes_max = *bytes_left;
-    let mut counted = Counted::default();
+    let mut charge = MemoryCharge::default();
     while has_row {
         let mut row = Vec::with_capacity(column_count);
         for column in 0..column_count {
@@ -124,7 +127,7 @@ fn collect(
             }
         }
         rows.values.push(row);
-        counted.grow(bytes_max - *bytes_left, bytes_max)?;
+        charge.grow(bytes_max - *bytes_left, bytes_max)?;
         has_row = prepared.step()?;
     }
     Ok(rows)
@@ -138,8 +141,8 @@ fn too_large() -> Failure {
     )
 }
 
-/// A column with a name of its own (`AS`, or the name a view gives it) keeps it: a table's name in
-/// front would make it the name of a column that does not exist.
+/// Returns the name of a result column. An alias (from `AS` or a view) is never qualified, because
+/// `table.alias` would name a column that does not exist.
 fn column_name(prepared: &Prepared, column: usize, qualify: bool) -> String {
     let name = prepared.column_name(column);
     match qualify.then(|| prepared.column_origin(column)).flatten() {
@@ -170,14 +173,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_many_long_results_the_longer_ones_fail() {
+    fn larger_results_fail_when_total_is_exceeded() {
         const LIMIT: usize = 10 * STEP_BYTES;
-        let mut alone = Counted::default();
+        let mut alone = MemoryCharge::default();
         assert!(alone.grow(LIMIT, LIMIT).is_ok());
-        let mut second = Counted::default();
+        let mut second = MemoryCharge::default();
         assert!(second.grow(LIMIT, LIMIT).is_ok());
-        let mut third = Counted::default();
-        assert!(third.grow(2 * STEP_BYTES, LIMIT).is_ok(), "a shorter one");
+        let mut third = MemoryCharge::default();
+        assert!(
+            third.grow(2 * STEP_BYTES, LIMIT).is_ok(),
+            "below the average"
+        );
         assert!(third.grow(9 * STEP_BYTES, LIMIT).is_ok());
         assert!(third.grow(11 * STEP_BYTES, LIMIT).is_err());
         drop((alone, second));

@@ -1,4 +1,4 @@
-//! SQL text that is loaded as a whole.
+//! A SQL script that is loaded atomically.
 //!
 //! `PRAGMA foreign_keys` in a script applies to that script only. While it is on, INSERT, UPDATE
 //! and DELETE run their foreign key actions, but violations are left to the caller's check at the
@@ -15,8 +15,8 @@ use super::pragmas::is_on;
 use super::schema::prepare;
 use super::splitter::Splitter;
 use super::tokens::{self, Keyword, Token, Tokens};
+use super::validate::ValidationError;
 use super::values::Statement;
-use super::vet::Unfit;
 use pages::Error;
 
 const UNTERMINATED: &str = "the SQL ends inside a transaction (BEGIN without COMMIT), so the file \
@@ -29,7 +29,7 @@ const VACUUM_SKIPPED: &str = "VACUUM was skipped because a load is one transacti
 #[derive(Debug)]
 pub struct Script {
     path: PathBuf,
-    /// Whether it writes the schema table, which only [`build`](super::build) allows.
+    /// Whether the script writes the schema table, which only [`build`](super::build) allows.
     pub writes_schema: bool,
     pub(super) has_disallowed_pragma: bool,
 }
@@ -39,27 +39,27 @@ pub struct Script {
 pub(super) struct Summary {
     /// Whether anything was written while foreign keys were on.
     pub(super) enforces_foreign_keys: bool,
-    pub(super) remarks: Vec<String>,
+    pub(super) notices: Vec<String>,
 }
 
 impl Script {
-    /// Reads through the file without running it.
+    /// Scans the file without running it.
     ///
     /// # Errors
     ///
-    /// `Unsupported` if the file is not SQL text; `Failed` if it cannot be read.
-    pub fn scan(path: &Path) -> Result<Self, Unfit> {
-        let unfit = |error: io::Error| match error.kind() {
-            ErrorKind::InvalidData => Unfit::Unsupported(error.to_string()),
-            _ => Unfit::Failed(Error::io("read", path, error)),
+    /// `InvalidScript` if the file is not SQL text; `Internal` if it cannot be read.
+    pub fn scan(path: &Path) -> Result<Self, ValidationError> {
+        let invalid = |error: io::Error| match error.kind() {
+            ErrorKind::InvalidData => ValidationError::InvalidScript(error),
+            _ => ValidationError::Internal(Error::io("read", path, error)),
         };
         let mut script = Self {
             path: path.to_owned(),
             writes_schema: false,
             has_disallowed_pragma: false,
         };
-        let mut splitter = Splitter::open(path).map_err(unfit)?;
-        while let Some(sql) = splitter.next_statement().map_err(unfit)? {
+        let mut splitter = Splitter::open(path).map_err(invalid)?;
+        while let Some(sql) = splitter.next_statement().map_err(invalid)? {
             if tokens::keyword(&sql) != Keyword::Change {
                 script.writes_schema |= tokens::writes_schema(&sql);
                 script.has_disallowed_pragma |= tokens::has_disallowed_pragma(&sql);
@@ -77,11 +77,12 @@ impl Script {
         mut foreign_keys: bool,
         mut execute: impl FnMut(&Statement) -> Result<bool, Failure>,
     ) -> Result<Summary, Failure> {
-        let unread = |error| Failure::new(ffi::SQLITE_IOERR, format!("cannot read SQL: {error}"));
-        let mut splitter = Splitter::open(&self.path).map_err(unread)?;
+        let read_error =
+            |error| Failure::new(ffi::SQLITE_IOERR, format!("cannot read SQL: {error}"));
+        let mut splitter = Splitter::open(&self.path).map_err(read_error)?;
         let mut summary = Summary::default();
         let (mut in_transaction, mut keyword) = (false, Keyword::Other);
-        while let Some(sql) = splitter.next_statement().map_err(unread)? {
+        while let Some(sql) = splitter.next_statement().map_err(read_error)? {
             if keyword == Keyword::Rollback && sql.starts_with(" -- due to errors") {
                 return Err(Failure::new(ffi::SQLITE_ERROR, FAILED_DUMP));
             }
@@ -97,7 +98,7 @@ impl Script {
                 continue;
             }
             if keyword == Keyword::Vacuum && !Tokens::new(&sql).any(|it| it.is_word("INTO")) {
-                summary.remarks = vec![VACUUM_SKIPPED.to_owned()];
+                summary.notices = vec![VACUUM_SKIPPED.to_owned()];
                 continue;
             }
             let parameters = Vec::new();

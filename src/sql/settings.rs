@@ -1,4 +1,4 @@
-//! What requests set on a connection that serves them all, and how it is taken back.
+//! Applies per-request settings to a shared connection, and resets them afterwards.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,9 +15,9 @@ use super::raw;
 #[derive(Debug)]
 pub(crate) struct Settings {
     guard: Arc<Guard>,
-    /// Whether foreign keys are enforced at this moment.
+    /// Whether the connection currently enforces foreign keys.
     pub(crate) foreign_keys: bool,
-    /// Whether they are for whoever asks for nothing else.
+    /// The cluster-wide setting, which applies unless a request overrides it.
     foreign_keys_set: Arc<AtomicBool>,
     /// The last effective `PRAGMA foreign_keys` of the current request.
     foreign_keys_requested: Option<bool>,
@@ -26,7 +26,7 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    /// Those of a connection that does not enforce foreign keys yet.
+    /// Creates the settings for a connection that does not enforce foreign keys yet.
     pub(crate) fn new(guard: &Arc<Guard>, foreign_keys: &Arc<AtomicBool>) -> Self {
         Self {
             guard: Arc::clone(guard),
@@ -37,8 +37,8 @@ impl Settings {
         }
     }
 
-    /// Switches the enforcement of foreign keys. The pragma itself would do nothing inside the
-    /// transaction of a group.
+    /// Turns foreign key enforcement on or off. The pragma would have no effect inside the batch
+    /// transaction.
     pub(crate) fn enforce_foreign_keys(
         &mut self,
         connection: &Connection,
@@ -78,28 +78,29 @@ impl Settings {
         self.foreign_keys_pending = self.foreign_keys_requested.or(self.foreign_keys_pending);
     }
 
-    /// Makes the connection what it was before a request set anything.
+    /// Resets all settings that the current request changed.
     pub(crate) fn restore(&mut self, connection: &Connection) -> Result<(), Failure> {
-        self.take_back_pragmas(connection)?;
+        self.reset_pragmas(connection)?;
         let is_on = self.foreign_keys_set.load(Ordering::Relaxed);
         self.foreign_keys_requested = None;
         self.enforce_foreign_keys(connection, self.foreign_keys_pending.unwrap_or(is_on))
     }
 
-    /// Takes back the pragmas that hold to the end of a request. Some have their effect when they
-    /// are compiled.
-    pub(crate) fn take_back_pragmas(&self, connection: &Connection) -> Result<(), Failure> {
+    /// Resets request-scoped pragmas. Some of them take effect when compiled, even if they never
+    /// run.
+    pub(crate) fn reset_pragmas(&self, connection: &Connection) -> Result<(), Failure> {
         self.guard.set_mode(Mode::Server);
-        for end in self.guard.take_lasting() {
+        for end in self.guard.take_pragma_resets() {
             connection.execute_batch(end)?;
         }
         Ok(())
     }
 
-    /// What COMMIT would check: whether a deferred foreign key is violated.
+    /// Checks deferred foreign keys, as COMMIT would.
     ///
     /// # Errors
-    /// One is, in SQLite's words.
+    ///
+    /// A deferred foreign key is violated. The error has SQLite's code and message.
     pub(crate) fn check_foreign_keys(&self, connection: &Connection) -> Result<(), Failure> {
         if self.foreign_keys && raw::deferred_foreign_keys_open(connection) {
             return Err(Failure::new(

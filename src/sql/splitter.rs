@@ -4,11 +4,11 @@ use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, ErrorKind, Read as _, Take};
 use std::path::Path;
 
-use super::tokens::{Token, Tokens};
+use super::tokens::{SemicolonScanner, Token, Tokens};
 
 const STATEMENT_BYTES_MAX: u64 = 256 << 20;
 
-/// The statements of a file.
+/// A reader of the statements in a file.
 pub(super) struct Splitter(Take<BufReader<File>>);
 
 impl Splitter {
@@ -16,8 +16,8 @@ impl Splitter {
         Ok(Self(BufReader::new(File::open(path)?).take(0)))
     }
 
-    /// The next statement with the comments before it. Fails with `InvalidData` if the file is not
-    /// text or the statement is too long.
+    /// Reads the next statement with the comments before it. Fails with `InvalidData` if the file
+    /// is not text or the statement is too long.
     pub(super) fn next_statement(&mut self) -> io::Result<Option<String>> {
         self.0.set_limit(STATEMENT_BYTES_MAX);
         let mut sql = self.segment()?;
@@ -35,37 +35,22 @@ impl Splitter {
     /// Reads through the next semicolon outside quotes and comments, or to the end of the file.
     fn segment(&mut self) -> io::Result<String> {
         let mut text = Vec::new();
-        while let Some(byte) = self.peek()? {
-            self.0.consume(1);
-            text.push(byte);
-            let close = match byte {
-                b';' => break,
-                b'\'' | b'"' | b'`' => byte,
-                b'[' => b']',
-                b'-' if self.peek()? == Some(b'-') => b'\n',
-                b'/' if self.peek()? == Some(b'*') => {
-                    let body = text.len() + 1;
-                    while self.0.read_until(b'/', &mut text)? > 0 && !text[body..].ends_with(b"*/")
-                    {
-                    }
-                    continue;
-                }
-                _ => continue,
-            };
-            self.0.read_until(close, &mut text)?;
+        let mut scanner = SemicolonScanner::default();
+        loop {
+            let start = text.len();
+            if self.0.read_until(b';', &mut text)? == 0 || scanner.scan(&text[start..]).is_some() {
+                break;
+            }
         }
         if self.0.limit() == 0 {
             let mib = STATEMENT_BYTES_MAX >> 20;
-            let why = format!("a statement is longer than {mib} MiB; load a SQLite file instead");
-            return Err(io::Error::new(ErrorKind::InvalidData, why));
+            let message =
+                format!("a statement is longer than {mib} MiB; load a SQLite file instead");
+            return Err(io::Error::new(ErrorKind::InvalidData, message));
         }
         let text = String::from_utf8(text).ok().filter(|it| !it.contains('\0'));
-        let why = "neither a SQLite file nor SQL in UTF-8";
-        text.ok_or_else(|| io::Error::new(ErrorKind::InvalidData, why))
-    }
-
-    fn peek(&mut self) -> io::Result<Option<u8>> {
-        Ok(self.0.fill_buf()?.first().copied())
+        let message = "the input is neither a SQLite file nor SQL in UTF-8";
+        text.ok_or_else(|| io::Error::new(ErrorKind::InvalidData, message))
     }
 }
 

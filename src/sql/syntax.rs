@@ -1,5 +1,5 @@
-//! Whether a text is SQL at all. No database is looked at and nothing is run, so a table that does
-//! not exist is no error.
+//! Checks the syntax of SQL without running it. No database is consulted, so a missing table is not
+//! an error.
 
 use std::ffi::CString;
 use std::sync::Arc;
@@ -7,47 +7,61 @@ use std::sync::Arc;
 use rusqlite::Connection;
 
 use super::authorizer::{Guard, Mode};
+use super::failure::Failure;
 use super::limits::Limits;
 use super::raw::{self, Prepared};
 use super::writer::{SetupError, set_up};
 
-/// Recognises SQL with a connection of its own to an empty database in memory.
-pub struct Syntax {
+/// An error from SQLite's tokenizer or parser, displayed with SQLite's message.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+pub struct SyntaxError(Failure);
+
+/// Checks SQL syntax on a private connection to an empty in-memory database.
+pub struct SyntaxChecker {
     connection: Connection,
 }
 
-impl Syntax {
-    /// Sets one up.
+impl SyntaxChecker {
+    /// Creates a checker.
     ///
     /// # Errors
+    ///
     /// SQLite is out of memory.
     pub fn new() -> Result<Self, SetupError> {
         let connection = Connection::open_in_memory()?;
         let guard = Guard::new(Arc::default());
         set_up(&connection, &guard, &Limits::default())?;
-        // Some pragmas act when they are compiled, on the whole process: the guard refuses them.
+        // Some pragmas take effect on the whole process at compile time. The guard denies them.
         raw::install(&connection, &guard)?;
         guard.set_mode(Mode::Read);
         Ok(Self { connection })
     }
 
-    /// What SQLite's parser finds wrong with a text. Of several statements those are looked at that
-    /// come before the first that does not compile here for another reason.
-    #[must_use]
-    pub fn error(&self, sql: &str) -> Option<String> {
-        let terminated = CString::new(sql).ok()?;
+    /// Checks the statements of `sql` in order. The check stops successfully at the first statement
+    /// that fails to compile for a reason other than syntax.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first syntax error.
+    pub fn check(&self, sql: &str) -> Result<(), SyntaxError> {
+        let Ok(terminated) = CString::new(sql) else {
+            return Ok(());
+        };
         let mut offset = 0;
         while offset < sql.len() {
             match Prepared::new(&self.connection, &terminated, offset) {
                 Ok((_, end)) => offset = end.max(offset + 1),
-                Err(failure) => return Some(failure.message).filter(|text| is_syntax(text)),
+                Err(failure) if is_syntax(&failure.message) => return Err(SyntaxError(failure)),
+                Err(_) => break,
             }
         }
-        None
+        Ok(())
     }
 }
 
-/// The messages of SQLite's parser and tokenizer; all others are about names and rights.
+/// Recognizes the messages of SQLite's parser and tokenizer, which have no result code of their
+/// own. Other compile errors concern names and authorization.
 fn is_syntax(message: &str) -> bool {
     message.ends_with(": syntax error")
         || message == "incomplete input"

@@ -13,9 +13,9 @@ use super::patterns;
 use super::raw::Prepared;
 use super::schema::{each_row, identifier, prepare};
 use super::tokens::longest_blob_literal;
-use super::vet::{Unfit, damaged};
+use super::validate::{ValidationError, from_database_error};
 
-/// Tables of a SQLite file that passed [`vet`](super::vet()).
+/// Selected tables of a SQLite file that passed [`validate`](super::validate()).
 #[derive(Debug)]
 pub struct Tables {
     path: PathBuf,
@@ -29,26 +29,23 @@ impl Tables {
     ///
     /// # Errors
     ///
-    /// `Unsupported` if the file lacks one of them; `Damaged`, `Failed`.
+    /// `NoSuchTable` if the file lacks a selected table; `Corrupt` or `Internal` if its schema
+    /// cannot be read.
     pub fn select(
         path: &Path,
         names: &[String],
         may_replace: bool,
         extensions: &Extensions,
-    ) -> Result<Self, Unfit> {
-        let mut tables = Object::all(&dump::open(path, extensions).map_err(damaged)?)?;
+    ) -> Result<Self, ValidationError> {
+        let mut tables = Object::all(&dump::open(path, extensions).map_err(from_database_error)?)?;
         tables.retain(Object::is_user_table);
         let is_missing = |name: &&String| !tables.iter().any(|table| table.is_named(name));
         if let Some(missing) = names.iter().find(is_missing) {
-            let mut found: Vec<_> = tables.iter().map(Object::display_name).collect();
-            found.sort();
-            let found = if found.is_empty() {
-                "no tables".to_owned()
-            } else {
-                found.join(", ")
-            };
-            let why = format!("the file has no table {missing}; it has {found}");
-            return Err(Unfit::Unsupported(why));
+            let names = tables.iter().map(|table| table.display_name().into_owned());
+            let mut available: Vec<_> = names.collect();
+            available.sort();
+            let name = missing.clone();
+            return Err(ValidationError::NoSuchTable { name, available });
         }
         Ok(Self {
             path: path.to_owned(),
@@ -68,8 +65,9 @@ impl Tables {
         existing.retain(|it| it.is_user_table() && self.includes(it));
         if let Some(table) = existing.first().filter(|_| !self.may_replace) {
             let name = table.display_name();
-            let why = format!("table {name} already exists, and replacing it was not requested");
-            return Err(Failure::new(ffi::SQLITE_ERROR, why));
+            let message =
+                format!("table {name} already exists, and replacing it was not requested");
+            return Err(Failure::new(ffi::SQLITE_ERROR, message));
         }
         // Virtual tables are copied through their shadow tables, which are otherwise read-only.
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, false)?;
@@ -88,22 +86,22 @@ impl Tables {
     }
 
     /// Rebuilds each full-text index that was copied without its content table, or vice versa.
-    /// Returns remarks for the client.
+    /// Returns notices for the client.
     pub(super) fn rebuild_text_indexes(
         &self,
         connection: &Connection,
     ) -> Result<Vec<String>, Failure> {
         let objects = Object::all(connection)?;
-        let mut remarks = Vec::new();
+        let mut notices = Vec::new();
         for index in &objects {
             let content = index.external_content(&objects);
             if content.is_some_and(|content| self.includes(content) != self.includes(index)) {
                 prepare(connection, index.command("rebuild"))?.step()?;
                 let name = index.display_name();
-                remarks.push(format!("the full-text index {name} was rebuilt"));
+                notices.push(format!("the full-text index {name} was rebuilt"));
             }
         }
-        Ok(remarks)
+        Ok(notices)
     }
 }
 

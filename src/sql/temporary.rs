@@ -1,5 +1,7 @@
-//! Where SQLite keeps temporary files, such as the copy that VACUUM makes of a private database:
-//! beside the database, not in a directory that others can write to or that is smaller.
+//! The location of SQLite's temporary files, such as the copy that VACUUM makes.
+//!
+//! They are kept next to the database, because the system's temporary directory may be smaller or
+//! writable by other users.
 
 use std::path::Path;
 use std::sync::Once;
@@ -8,29 +10,37 @@ use rusqlite::Connection;
 
 static SET: Once = Once::new();
 
-/// Has SQLite keep its temporary files in this directory. SQLite knows one for the process and
-/// changes it under nobody's lock, so the first call counts; before any connection is open.
-pub fn keep_temporary_files_in(dir: &Path) {
+/// Sets the directory for SQLite's temporary files. The setting is process-wide and not
+/// synchronized, so call this before opening any connection. Only the first call has an effect.
+pub fn set_temp_directory(dir: &Path) {
     SET.call_once(|| {
         if let Err(error) = set(dir) {
             let dir = dir.display();
-            tracing::warn!(%dir, %error, "SQLite keeps its temporary files elsewhere");
+            tracing::warn!(%dir, %error, "cannot set SQLite's temp directory; using the default");
         }
     });
 }
 
-fn set(dir: &Path) -> Result<(), String> {
-    let dir = dir.canonicalize().map_err(|error| error.to_string())?;
-    let dir = dir.to_str().ok_or("its path is not UTF-8")?;
-    let connection = Connection::open_in_memory().map_err(|error| error.to_string())?;
-    connection
-        .pragma_update(None, "temp_store_directory", dir)
-        .map_err(|error| error.to_string())
+#[derive(Debug, thiserror::Error)]
+enum TempDirectoryError {
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+    #[error("the path is not valid UTF-8")]
+    NotUtf8,
+    #[error(transparent)]
+    Sqlite(#[from] rusqlite::Error),
 }
 
-/// Does something for which SQLite needs room by the size of a table or of the database: in files,
-/// not in memory. Files are the wrong place for everything else, such as the journals of
-/// savepoints, which only memory gives back as savepoints are released. Not inside a transaction.
+fn set(dir: &Path) -> Result<(), TempDirectoryError> {
+    let dir = dir.canonicalize()?;
+    let dir = dir.to_str().ok_or(TempDirectoryError::NotUtf8)?;
+    let connection = Connection::open_in_memory()?;
+    Ok(connection.pragma_update(None, "temp_store_directory", dir)?)
+}
+
+/// Runs `work` with temporary storage in files, for operations that need space proportional to a
+/// table or the database. Memory is the default, because only in-memory savepoint journals shrink
+/// when savepoints are released. Must not be called inside a transaction.
 pub(crate) fn with_files<T>(
     connection: &Connection,
     work: impl FnOnce() -> T,
@@ -38,7 +48,7 @@ pub(crate) fn with_files<T>(
     connection.execute_batch("PRAGMA temp_store=FILE")?;
     let done = work();
     if let Err(error) = connection.execute_batch("PRAGMA temp_store=MEMORY") {
-        tracing::warn!(%error, "the journals of savepoints will be files");
+        tracing::warn!(%error, "cannot reset temp_store; savepoint journals will use files");
     }
     Ok(done)
 }

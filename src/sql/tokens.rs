@@ -1,73 +1,83 @@
-//! The little of SQL's lexical grammar that is needed to recognise a statement by its first words,
-//! with comments, strings and quoted names told apart (SQLite: "SQL Comment Syntax", tokenize.c).
+//! The SQL lexer, shared by the server, the shell and the demo.
+//!
+//! The lexer distinguishes comments, strings, quoted identifiers, words and symbols. That is enough
+//! to find the end of a statement and to classify it by its leading keywords. The rules follow
+//! SQLite's `tokenize.c` and "SQL Comment Syntax".
 
-/// One token of SQL text.
+/// A token of SQL text.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum Token<'s> {
-    /// A keyword, a bare name or a number.
+pub enum Token<'s> {
+    /// A keyword, an unquoted identifier or a number.
     Word(&'s str),
-    /// A string or a quoted name, without its quotes.
+    /// A string or a quoted identifier, without its quotes. A doubled quote ends one token and
+    /// starts the next.
     Quoted(&'s str),
-    /// Any other character.
+    /// Any other ASCII character.
     Symbol(u8),
 }
 
 impl Token<'_> {
-    /// Whether this is the given keyword, in any case.
-    pub(crate) fn is_word(self, word: &str) -> bool {
+    /// Returns whether the token is the given keyword, ignoring ASCII case.
+    #[must_use]
+    pub fn is_word(self, word: &str) -> bool {
         matches!(self, Self::Word(text) if text.eq_ignore_ascii_case(word))
     }
 }
 
-/// The tokens of a text; white space and comments are skipped.
+/// An iterator over the tokens of SQL text that skips whitespace and comments.
+///
+/// An unterminated string, quoted identifier or comment extends to the end of the text.
 #[derive(Clone, Debug)]
-pub(crate) struct Tokens<'s> {
+pub struct Tokens<'s> {
     sql: &'s str,
     position: usize,
+    is_in_block_comment: bool,
 }
 
 impl<'s> Tokens<'s> {
-    /// Starts at the beginning of `sql`.
-    pub(crate) fn new(sql: &'s str) -> Self {
-        Self { sql, position: 0 }
+    /// Creates an iterator that starts at the beginning of `sql`.
+    #[must_use]
+    pub fn new(sql: &'s str) -> Self {
+        Self {
+            sql,
+            position: 0,
+            is_in_block_comment: false,
+        }
+    }
+
+    /// Returns whether the iterator reached the end of the text inside a `/*` comment.
+    #[must_use]
+    pub fn is_in_block_comment(&self) -> bool {
+        self.is_in_block_comment
     }
 
     fn rest(&self) -> &'s [u8] {
         self.sql.as_bytes().get(self.position..).unwrap_or_default()
     }
 
-    /// Moves past white space, comments and byte-order marks.
+    /// Skips whitespace, comments and byte order marks.
     fn skip_blank(&mut self) {
         loop {
             let rest = self.rest();
-            let length = match rest {
-                [b' ' | b'\t' | b'\n' | b'\r' | b'\x0c', ..] => 1,
-                [0xef, 0xbb, 0xbf, ..] => 3,
-                [b'-', b'-', ..] => find(rest, 2, |bytes| bytes[0] == b'\n', 1),
-                [b'/', b'*', ..] => find(rest, 2, |bytes| bytes.starts_with(b"*/"), 2),
+            let length = match (rest, Delimited::opened_by(rest)) {
+                ([b' ' | b'\t' | b'\n' | b'\r' | b'\x0c', ..], _) => 1,
+                ([0xef, 0xbb, 0xbf, ..], _) => 3,
+                (_, Some(comment @ (Delimited::LineComment | Delimited::BlockComment))) => {
+                    let end = comment.end(rest, comment.opener_bytes());
+                    self.is_in_block_comment = end.is_none() && comment == Delimited::BlockComment;
+                    end.unwrap_or(rest.len())
+                }
                 _ => return,
             };
             self.position += length;
         }
     }
 
-    fn take(&mut self, length: usize) -> &'s str {
+    fn consume(&mut self, length: usize) -> &'s str {
         let start = self.position;
         self.position = (start + length).min(self.sql.len());
         self.sql.get(start..self.position).unwrap_or_default()
     }
-}
-
-/// The length of a token that begins before `from` and ends with `end`, which is `end_length`
-/// bytes. An unterminated one reaches to the end of the text.
-fn find(rest: &[u8], from: usize, end: impl Fn(&[u8]) -> bool, end_length: usize) -> usize {
-    (from..rest.len())
-        .find(|&at| end(&rest[at..]))
-        .map_or(rest.len(), |at| at + end_length)
-}
-
-fn is_word_byte(byte: u8) -> bool {
-    byte.is_ascii_alphanumeric() || byte == b'_' || byte == b'$' || byte >= 0x80
 }
 
 impl<'s> Iterator for Tokens<'s> {
@@ -77,21 +87,104 @@ impl<'s> Iterator for Tokens<'s> {
         self.skip_blank();
         let rest = self.rest();
         let first = *rest.first()?;
-        if matches!(first, b'\'' | b'"' | b'`' | b'[') {
-            let close = if first == b'[' { b']' } else { first };
-            let text = self.take(find(rest, 1, |bytes| bytes[0] == close, 1));
+        if let Some(quoted @ Delimited::Quoted(close)) = Delimited::opened_by(rest) {
+            let text = self.consume(quoted.end(rest, 1).unwrap_or(rest.len()));
             return Some(Token::Quoted(text[1..].trim_end_matches(char::from(close))));
         }
         if is_word_byte(first) {
             let length = rest.iter().take_while(|&&byte| is_word_byte(byte)).count();
-            return Some(Token::Word(self.take(length)));
+            return Some(Token::Word(self.consume(length)));
         }
         self.position += 1;
         Some(Token::Symbol(first))
     }
 }
 
-/// Whether there is nothing left to run: only white space, comments and semicolons.
+fn is_word_byte(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || byte == b'_' || byte == b'$' || byte >= 0x80
+}
+
+/// A region of SQL text in which only the closing delimiter is significant.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum Delimited {
+    /// A string or a quoted identifier, with its closing character.
+    Quoted(u8),
+    LineComment,
+    BlockComment,
+}
+
+impl Delimited {
+    /// Returns the region that starts at the first byte of `text`, if any.
+    fn opened_by(text: &[u8]) -> Option<Self> {
+        match text {
+            [quote @ (b'\'' | b'"' | b'`'), ..] => Some(Self::Quoted(*quote)),
+            [b'[', ..] => Some(Self::Quoted(b']')),
+            [b'-', b'-', ..] => Some(Self::LineComment),
+            [b'/', b'*', ..] => Some(Self::BlockComment),
+            _ => None,
+        }
+    }
+
+    fn opener_bytes(self) -> usize {
+        match self {
+            Self::Quoted(_) => 1,
+            Self::LineComment | Self::BlockComment => 2,
+        }
+    }
+
+    /// Returns the offset just past the first closing delimiter at or after offset `from`.
+    fn end(self, text: &[u8], from: usize) -> Option<usize> {
+        let body = text.get(from..)?;
+        let after = |close| body.iter().position(|&byte| byte == close).map(|at| at + 1);
+        let length = match self {
+            Self::Quoted(close) => after(close)?,
+            Self::LineComment => after(b'\n')?,
+            Self::BlockComment => body.windows(2).position(|pair| pair == b"*/")? + 2,
+        };
+        Some(from + length)
+    }
+}
+
+/// Finds semicolons outside quotes and comments in text that arrives in chunks.
+#[derive(Debug, Default)]
+pub(crate) struct SemicolonScanner {
+    /// The region that the previous chunk left open.
+    open: Option<Delimited>,
+}
+
+impl SemicolonScanner {
+    /// Returns the offset just past the first such semicolon in `chunk`.
+    ///
+    /// A chunk must not end in the middle of a two-character delimiter. A chunk that ends with a
+    /// semicolon never does.
+    pub(crate) fn scan(&mut self, chunk: &[u8]) -> Option<usize> {
+        let mut offset = 0;
+        loop {
+            if let Some(region) = self.open {
+                offset = region.end(chunk, offset)?;
+                self.open = None;
+            }
+            if *chunk.get(offset)? == b';' {
+                return Some(offset + 1);
+            }
+            self.open = Delimited::opened_by(&chunk[offset..]);
+            offset += self.open.map_or(1, Delimited::opener_bytes);
+        }
+    }
+}
+
+/// Splits `sql` after each semicolon outside quotes and comments, including those in the body of a
+/// trigger. Text after the last semicolon is omitted.
+pub fn split_at_semicolons(mut sql: &str) -> impl Iterator<Item = &str> {
+    std::iter::from_fn(move || {
+        let end = SemicolonScanner::default().scan(sql.as_bytes())?;
+        let (segment, rest) = sql.split_at(end);
+        sql = rest;
+        Some(segment)
+    })
+}
+
+/// Returns whether `sql` contains only whitespace, comments and semicolons.
 pub(crate) fn is_blank(sql: &str) -> bool {
     Tokens::new(sql).all(|token| token == Token::Symbol(b';'))
 }
@@ -106,16 +199,16 @@ pub(crate) fn longest_blob_literal(sql: &str) -> i32 {
     i32::try_from(lengths.max().unwrap_or(0)).unwrap_or(i32::MAX)
 }
 
-/// What kind of statement a text begins with, as far as it matters here.
+/// The kind of a statement, determined by its leading keywords.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Keyword {
     /// BEGIN.
     Begin,
     /// COMMIT or END.
     Commit,
-    /// INSERT, REPLACE, UPDATE, DELETE, or WITH in front of one: sets the count of changes.
+    /// INSERT, REPLACE, UPDATE or DELETE.
     Change,
-    /// CREATE, DROP, ALTER, REINDEX, ANALYZE: certainly no read.
+    /// CREATE, DROP, ALTER, REINDEX or ANALYZE.
     Define,
     /// CREATE VIRTUAL TABLE.
     DefineVirtual,
@@ -127,14 +220,14 @@ pub(crate) enum Keyword {
     Savepoint,
     /// VACUUM.
     Vacuum,
-    /// WITH: a query, or a change.
+    /// WITH, which can introduce a query or a write.
     With,
     /// Anything else.
     Other,
 }
 
 impl Keyword {
-    /// Whether it opens or ends a transaction or a savepoint.
+    /// Whether the statement begins or ends a transaction or a savepoint.
     pub(crate) fn is_control(self) -> bool {
         matches!(
             self,
@@ -142,13 +235,14 @@ impl Keyword {
         )
     }
 
-    /// Those that SQLite counts changes for; the creation of a virtual table runs such statements,
-    /// and rqlite shows their counters too.
+    /// Whether the statement can update the change counters. Creating a virtual table runs such
+    /// statements internally, and rqlite reports their counters too.
     pub(crate) fn sets_counters(self) -> bool {
         matches!(self, Self::Change | Self::With | Self::DefineVirtual)
     }
 
-    /// Statements whose rights depend on who runs them are compiled each time.
+    /// Whether the statement may be cached. Statements whose authorization depends on the request
+    /// are compiled every time.
     pub(crate) fn is_cacheable(self) -> bool {
         !self.is_control() && !matches!(self, Self::Pragma | Self::Vacuum)
     }
@@ -202,15 +296,15 @@ pub(crate) fn builds_index(sql: &str) -> bool {
         })
 }
 
-/// Whether these small letters are anywhere in a text, in small letters or large ones: far faster
-/// than looking at its tokens, and nearly every text can be left at that.
+/// Whether `text` contains the lower-case `letters`, ignoring case. This is much faster than
+/// tokenizing, and rules out almost every text.
 fn mentions(text: &str, letters: &[u8]) -> bool {
-    let mut places = text.as_bytes().windows(letters.len());
-    places.any(|place| place[0] | 0x20 == letters[0] && place.eq_ignore_ascii_case(letters))
+    let mut windows = text.as_bytes().windows(letters.len());
+    windows.any(|window| window[0] | 0x20 == letters[0] && window.eq_ignore_ascii_case(letters))
 }
 
-/// Where statements may begin: at the start and after each semicolon. (Those inside the body of a
-/// trigger are included; nothing that is looked for here can stand there.)
+/// Returns the tokens from each possible statement start: the beginning, and after each semicolon.
+/// This includes trigger bodies, which cannot contain the statements that callers look for.
 fn starts(sql: &str) -> impl Iterator<Item = Tokens<'_>> {
     let mut tokens = Tokens::new(sql);
     let mut first = Some(tokens.clone());
@@ -222,9 +316,9 @@ fn starts(sql: &str) -> impl Iterator<Item = Tokens<'_>> {
     })
 }
 
-/// Whether any statement of `sql` is a pragma that would take the database out of our hands:
-/// `wal_checkpoint` in any form, or setting `journal_mode`, `wal_autocheckpoint`, `synchronous`
-/// or `query_only`. EXPLAIN in front does not help.
+/// Whether any statement of `sql` is a pragma that would interfere with replication:
+/// `wal_checkpoint` in any form, or an assignment to `journal_mode`, `wal_autocheckpoint`,
+/// `synchronous` or `query_only`. An EXPLAIN prefix makes no difference.
 pub(crate) fn has_disallowed_pragma(sql: &str) -> bool {
     starts(sql).any(|mut tokens| {
         let mut token = tokens.next();
@@ -269,7 +363,7 @@ pub(crate) fn sets_foreign_keys(sql: &str) -> bool {
         })
 }
 
-/// The name of a pragma in small letters, what follows it, and the rest.
+/// Parses the tokens after PRAGMA into the lower-case name, the next token and the remainder.
 pub(crate) fn pragma(mut tokens: Tokens<'_>) -> Option<(String, Option<Token<'_>>, Tokens<'_>)> {
     let mut name = tokens.next();
     let mut next = tokens.next();
@@ -281,4 +375,32 @@ pub(crate) fn pragma(mut tokens: Tokens<'_>) -> Option<(String, Option<Token<'_>
         return None;
     };
     Some((name.to_ascii_lowercase(), next, tokens))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SEGMENTS: [&str; 4] = [
+        "SELECT 'a;''b;', \";\", `;`, [;];",
+        " -- ;\n/*/ ; */ SELECT 1 - 2 / 3;",
+        ";",
+        "SELECT '\u{e7};';",
+    ];
+
+    #[test]
+    fn split_ignores_semicolons_in_quotes_and_comments() {
+        let sql = SEGMENTS.concat() + "SELECT ';";
+        assert_eq!(split_at_semicolons(&sql).collect::<Vec<_>>(), SEGMENTS);
+    }
+
+    #[test]
+    fn scanner_resumes_across_chunks() {
+        for segment in SEGMENTS {
+            let mut scanner = SemicolonScanner::default();
+            let mut chunks = segment.split_inclusive(';');
+            assert!(chunks.any(|chunk| scanner.scan(chunk.as_bytes()).is_some()));
+            assert_eq!(chunks.next(), None, "{segment}");
+        }
+    }
 }

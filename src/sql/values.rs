@@ -1,13 +1,17 @@
-//! What goes into the database and what comes out: values, statements, requests and their results.
+//! Values, statements, requests and results.
+//!
+//! These types are encoded with bincode in forwarded requests and cached replies, so the order of
+//! their fields and variants is part of the wire and disk formats. Error messages in a [`Reply`]
+//! are for display only: no caller may branch on their text.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// One SQLite value in one of its five storage classes.
+/// A SQLite value in one of the five storage classes.
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
 pub enum Value {
-    /// Bytes.
+    /// A BLOB.
     Blob(Vec<u8>),
     /// A signed 64-bit integer.
     Integer(i64),
@@ -15,21 +19,23 @@ pub enum Value {
     Null,
     /// An IEEE 754 double.
     Real(f64),
-    /// Text as SQLite stores it; not necessarily valid UTF-8, hence bytes.
+    /// Text as SQLite stores it, which is not necessarily valid UTF-8.
     Text(Vec<u8>),
 }
 
 /// A value to bind, by position or by name.
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
 pub struct Parameter {
-    /// The name without its prefix: `name` binds `:name`, `@name` and `$name`. `None`: by position.
+    /// The name without its prefix: `name` binds `:name`, `@name` and `$name`. `None` binds by
+    /// position.
     pub name: Option<String>,
-    /// What to bind.
+    /// The value to bind.
     pub value: Value,
 }
 
-/// One SQL text with its parameters. The text may hold several statements separated by semicolons:
-/// they run as a whole, parameters are consumed left to right, and the result is the last one's.
+/// A SQL text with its parameters. The text may contain several statements separated by semicolons.
+/// They run in order, consume parameters left to right, and produce a single result: that of the
+/// last statement.
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
 pub struct Statement {
     /// The SQL text.
@@ -38,34 +44,35 @@ pub struct Statement {
     pub parameters: Vec<Parameter>,
 }
 
-/// How results are to be produced.
+/// The API endpoint of a request, which determines the form of its results and whether it may
+/// write.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
-pub enum Shape {
-    /// `/db/execute`: counters; rows only where RETURNING yields columns.
+pub enum RequestKind {
+    /// `/db/execute`: returns change counters, or rows for a statement with RETURNING.
     Execute,
-    /// `/db/query`: rows always; the statements must not write.
+    /// `/db/query`: always returns rows. The statements must not write.
     Query,
-    /// `/db/request`: whichever fits each statement.
+    /// `/db/request`: returns rows or change counters, depending on the statement.
     Unified,
 }
 
-/// One HTTP call's statements.
+/// The statements of one HTTP request.
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
 pub struct Request {
-    /// In the order in which they run.
+    /// The statements, in execution order.
     pub statements: Vec<Statement>,
-    /// Whether all of them stand or fall together.
+    /// Whether the statements run as one atomic transaction.
     pub transaction: bool,
-    /// How results are to be produced.
-    pub shape: Shape,
-    /// The longest that one statement may run; `None`: no limit.
-    pub statement_time_max: Option<Duration>,
-    /// Whether a column that comes straight from a table is named `table.column`.
+    /// The form of the results.
+    pub kind: RequestKind,
+    /// The timeout for each statement, if any.
+    pub statement_timeout: Option<Duration>,
+    /// Whether a result column that refers directly to a table column is named `table.column`.
     pub qualify_columns: bool,
 }
 
 impl Request {
-    /// What it holds in memory, in bytes, roughly.
+    /// Returns the approximate memory use of the request in bytes.
     #[must_use]
     pub fn weight(&self) -> usize {
         let statements = self.statements.iter().map(|statement| {
@@ -87,54 +94,61 @@ impl Request {
 pub struct Rows {
     /// Column names.
     pub columns: Vec<String>,
-    /// Declared types in lower case, else the type of the first row's value, else empty.
+    /// For each column: the declared type in lower case, otherwise the storage class of the first
+    /// row's value, otherwise an empty string.
     pub types: Vec<String>,
-    /// Whether the type of a column is the declared one.
+    /// For each column, whether its entry in `types` is a declared type.
     pub declared: Vec<bool>,
-    /// Row by row.
+    /// The values, row by row.
     pub values: Vec<Vec<Value>>,
-}
-
-/// What one statement came to.
-#[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
-pub enum Answer {
-    /// SQLite (or a rule of ours) refused it; the text is SQLite's own.
-    Failed(String),
-    /// It returned columns.
-    Rows(Rows),
-    /// It was run for its effect; the counters are those of the node's writer, as in rqlite.
-    Written {
-        /// `sqlite3_last_insert_rowid`, sticky across requests.
-        last_insert_id: i64,
-        /// `sqlite3_changes`, sticky across requests.
-        rows_affected: i64,
-    },
 }
 
 /// The result of one statement.
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
+pub enum StatementResult {
+    /// The statement failed. Holds the message for the client, usually from SQLite.
+    Failed(String),
+    /// The statement returned a result set.
+    Rows(Rows),
+    /// The statement returned no result set. As in rqlite, the counters belong to the node's write
+    /// connection.
+    Written {
+        /// `sqlite3_last_insert_rowid`, which persists across requests.
+        last_insert_id: i64,
+        /// `sqlite3_changes`, which persists across requests.
+        rows_affected: i64,
+    },
+}
+
+/// The result of one statement with its execution time.
+#[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
 pub struct Outcome {
-    /// What it came to.
-    pub answer: Answer,
-    /// How long it ran.
+    /// The result.
+    pub result: StatementResult,
+    /// The execution time.
     pub elapsed: Duration,
 }
 
-/// The results of one request. With `transaction`, it ends at the first failed statement.
+/// The results of one request. With `transaction`, they end at the first failed statement.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
 pub struct Reply {
-    /// One per statement that was run; empty statements have none.
+    /// One outcome for each statement that ran. Empty statements have none.
     pub outcomes: Vec<Outcome>,
     /// A failure of the request as a whole (rqlite's top-level `error`), such as `disallowed
     /// pragma`.
     pub error: Option<String>,
 }
 
+/// The name of the only column of the result that carries a load's notices. This name is part of
+/// the wire format and of the HTTP response: [`Reply::add_notices`] writes it and
+/// [`Reply::notices`] reads it.
+const NOTICE_COLUMN: &str = "remark";
+
 impl Reply {
-    /// The remarks on a load.
-    pub fn remarks(&self) -> impl Iterator<Item = std::borrow::Cow<'_, str>> {
-        let rows = self.outcomes.iter().filter_map(|it| match &it.answer {
-            Answer::Rows(rows) if rows.columns == ["remark"] => Some(&rows.values),
+    /// Returns the notices (warnings) that a load produced.
+    pub fn notices(&self) -> impl Iterator<Item = std::borrow::Cow<'_, str>> {
+        let rows = self.outcomes.iter().filter_map(|it| match &it.result {
+            StatementResult::Rows(rows) if rows.columns == [NOTICE_COLUMN] => Some(&rows.values),
             _ => None,
         });
         rows.flatten().filter_map(|row| match row.first() {
@@ -143,18 +157,18 @@ impl Reply {
         })
     }
 
-    /// Appends the remarks on a load, if any, as a result that clients of rqlite can read.
-    pub fn add_remarks(&mut self, remarks: Vec<String>) {
-        if remarks.is_empty() {
+    /// Appends a load's notices, if any, as a result set that rqlite clients can read.
+    pub fn add_notices(&mut self, notices: Vec<String>) {
+        if notices.is_empty() {
             return;
         }
-        let row = |remark: String| vec![Value::Text(remark.into_bytes())];
+        let row = |notice: String| vec![Value::Text(notice.into_bytes())];
         self.outcomes.push(Outcome {
-            answer: Answer::Rows(Rows {
-                columns: vec!["remark".to_owned()],
+            result: StatementResult::Rows(Rows {
+                columns: vec![NOTICE_COLUMN.to_owned()],
                 types: vec!["text".to_owned()],
                 declared: vec![false],
-                values: remarks.into_iter().map(row).collect(),
+                values: notices.into_iter().map(row).collect(),
             }),
             elapsed: Duration::ZERO,
         });

@@ -7,6 +7,18 @@ use rusqlite::Connection;
 use super::failure::Failure;
 use super::schema::{each_row, identifier, strings, table_names, text_of};
 
+/// A load was rejected because it added rows without a parent row.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "FOREIGN KEY constraint failed: {}; nothing was loaded. Load the related tables together, or \
+     correct those rows first",
+    .violations.join(", ")
+)]
+pub struct ForeignKeyError {
+    /// One description for each pair of child and parent table.
+    violations: Vec<String>,
+}
+
 /// Rows whose parent row does not exist.
 #[derive(Debug, Default)]
 pub(super) struct Violations {
@@ -16,7 +28,7 @@ pub(super) struct Violations {
 }
 
 impl Violations {
-    /// Checks the foreign keys from and to the tables for whose lower-case name `is_changed` holds.
+    /// Checks the foreign keys from and to each table whose lower-case name satisfies `is_changed`.
     pub(super) fn find(
         connection: &Connection,
         is_changed: impl Fn(&str) -> bool,
@@ -47,24 +59,19 @@ impl Violations {
         Ok(found)
     }
 
-    /// The error that rejects a load, if there are more violations than `before` it.
-    pub(super) fn rejection(&self, before: &Self) -> Option<String> {
+    /// Returns the error that rejects a load if any pair of tables has more violations than it had
+    /// `before` the load.
+    pub(super) fn rejection(&self, before: &Self) -> Option<ForeignKeyError> {
         let is_new = |(tables, rows): &(_, &u64)| before.counts.get(*tables) < Some(*rows);
-        let lines: Vec<_> = self.counts.iter().filter(is_new).map(describe).collect();
-        (!lines.is_empty()).then(|| {
-            format!(
-                "FOREIGN KEY constraint failed: {}; nothing was loaded. Load the related tables \
-                 together, or correct those rows first",
-                lines.join(", ")
-            )
-        })
+        let violations: Vec<_> = self.counts.iter().filter(is_new).map(describe).collect();
+        (!violations.is_empty()).then_some(ForeignKeyError { violations })
     }
 
-    /// The warnings for a load that is committed.
-    pub(super) fn remarks(self) -> Vec<String> {
-        let remark = |line| format!("foreign key violation: {line}; see PRAGMA foreign_key_check");
-        let remarks = self.counts.iter().map(describe).map(remark);
-        remarks.chain(self.unchecked).collect()
+    /// Returns the notices for a load that is committed despite violations.
+    pub(super) fn notices(self) -> Vec<String> {
+        let notice = |line| format!("foreign key violation: {line}; see PRAGMA foreign_key_check");
+        let notices = self.counts.iter().map(describe).map(notice);
+        notices.chain(self.unchecked).collect()
     }
 }
 

@@ -1,23 +1,23 @@
-//! The writer: runs requests in groups, each group one SQLite transaction.
+//! The writer, which runs each batch of requests as one SQLite transaction (group commit).
 //!
-//! A request that kills the transaction of its group (OR ROLLBACK, RAISE(ROLLBACK), a full disk, an
-//! interrupted write) must not take the others with it. Nothing of a killed group has left SQLite,
-//! so the group is run again without the culprit: without `transaction` its *statement* is skipped
-//! and the error recorded stands, with `transaction` the whole request. All other answers come from
-//! the last run. After the second kill only the requests before the culprit are run again, and the
-//! caller begins its next group with the culprit, so a group costs a bounded number of runs.
+//! A request can abort the transaction of its batch (OR ROLLBACK, RAISE(ROLLBACK), a full disk, an
+//! interrupted write), and this must not fail the other requests. An aborted batch has had no
+//! external effect, so the writer reruns it and skips the offending statement, or the whole request
+//! if it has `transaction`. The skipped part keeps its recorded error, and all other results come
+//! from the last run. After a second abort, only the requests before the offending one are rerun,
+//! and the caller starts its next batch with that request. This bounds the number of runs.
 //!
-//! It is bounded in time, too: it ends with the request that takes it past its time, and without
-//! one that takes it far past, which those before it do not wait for: it begins the next group. So
-//! whoever is run again because of others loses little.
+//! A batch is also bounded in time. It ends after the request that exceeds its time budget. A
+//! request that exceeds the budget by far is preempted and starts the next batch, so that earlier
+//! requests do not wait for it. A rerun therefore wastes little work.
 //!
-//! A request that nobody waits for any more is not begun, or interrupted and left out as a whole,
-//! whatever it had done. Once it has run it is sealed, and giving it up costs the others nothing.
+//! A cancelled request is not started, or is interrupted and omitted entirely. Once a request has
+//! run, it is uncancellable, so a late cancellation does not cause a rerun.
 
-mod alone;
 mod import;
 mod request;
 mod skips;
+mod standalone;
 mod touch;
 
 use std::sync::Arc;
@@ -28,29 +28,29 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ffi};
 
 use super::authorizer::Guard;
+use super::cancellation::{CancelToken, Transition};
 use super::extensions::Extensions;
 use super::failure::{Failure, NO_SPACE, explain_full};
 use super::functions;
-use super::interest::{Interest, Sealing};
 use super::limits::Limits;
 use super::statement::{Executor, Scope};
 use super::temporary::with_files;
 use super::tokens;
-use super::values::{Reply, Request, Shape};
+use super::values::{Reply, Request, RequestKind};
 pub use import::Import;
 use skips::{Skip, Skips};
 
-/// How the writer's connection is set up.
+/// The configuration of the write connection.
 #[derive(Clone, Debug)]
 pub struct WriterOptions {
-    /// Whether foreign keys are enforced; looked at when a request begins.
+    /// Whether foreign keys are enforced. Read at the start of each request.
     pub foreign_keys: Arc<AtomicBool>,
-    /// Bounds on what clients may ask for.
+    /// The resource limits for client SQL.
     pub limits: Limits,
-    /// What the connection loads.
+    /// The extensions that the connection loads.
     pub extensions: Extensions,
-    /// No request begins later than this after the first one of its group.
-    pub group_time_max: Duration,
+    /// The time budget of a batch. No request starts later than this after the first one.
+    pub batch_time_max: Duration,
 }
 
 impl Default for WriterOptions {
@@ -59,7 +59,7 @@ impl Default for WriterOptions {
             foreign_keys: Arc::default(),
             limits: Limits::default(),
             extensions: Extensions::default(),
-            group_time_max: Duration::from_millis(50),
+            batch_time_max: Duration::from_millis(50),
         }
     }
 }
@@ -67,7 +67,7 @@ impl Default for WriterOptions {
 /// Setting up a connection failed.
 #[derive(Debug, thiserror::Error)]
 pub enum SetupError {
-    /// SQLite refused a setting; the connection is not usable.
+    /// SQLite rejected a setting, and the connection is unusable.
     #[error("cannot set up the SQLite connection: {0}")]
     Sqlite(String),
 }
@@ -84,27 +84,27 @@ impl From<rusqlite::Error> for SetupError {
     }
 }
 
-/// What came of one SQLite transaction.
+/// The result of running a batch.
 #[derive(Debug)]
-pub struct GroupEnd {
-    /// One for each request that was run: the head of the group. The caller runs the rest, if there
-    /// is one, with its next call.
+pub struct BatchResult {
+    /// One reply for each request that ran, which is a prefix of the batch. The caller submits the
+    /// remaining requests again.
     pub replies: Vec<Reply>,
-    /// Whether the replies hold.
+    /// The outcome of the commit, which determines whether the replies are valid.
     pub sql_commit: SqlCommit,
 }
 
-/// SQLite's end of a transaction.
+/// The outcome of a SQLite commit.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum SqlCommit {
-    /// Committed, or there was nothing to commit: the replies hold.
+    /// The transaction was committed, or there was nothing to commit. The replies are valid.
     Done,
-    /// The commit was refused with `SQLITE_IOERR_FSYNC`: the gate discarded it. The connection is
-    /// back in autocommit, the replies have no meaning, and none of the requests had any effect
-    /// except as said here.
-    Refused {
-        /// The request ran alone (see [`Writer::runs_alone`]) and an earlier statement of it was
-        /// committed already by a transaction of its own.
+    /// The commit failed with `SQLITE_IOERR_FSYNC`, because the commit gate discarded it. The
+    /// connection is back in autocommit mode, and the replies are invalid. No request had any
+    /// effect, unless `partial` is set.
+    Rejected {
+        /// The request ran alone (see [`Writer::runs_alone`]), and one of its earlier statements
+        /// was already committed in a separate transaction.
         partial: bool,
     },
 }
@@ -112,16 +112,16 @@ pub enum SqlCommit {
 /// Receives the replies of a batch and its last effective `PRAGMA foreign_keys`.
 type BeforeCommit<'a> = &'a dyn Fn(&[Reply], Option<bool>);
 
-/// The requests of a group, and for each who waits for it. Those beyond the second list always run.
+/// The requests of a batch and their cancellation tokens. A request without a token always runs.
 #[derive(Clone, Copy)]
-struct Group<'a> {
+struct Batch<'a> {
     requests: &'a [Request],
-    interests: &'a [Interest],
-    /// Is shown the replies before the COMMIT that makes them true.
+    cancel_tokens: &'a [CancelToken],
+    /// Called with the replies just before the COMMIT.
     before_commit: BeforeCommit<'a>,
 }
 
-impl<'a> Group<'a> {
+impl<'a> Batch<'a> {
     fn head(self, requests: usize) -> Self {
         Self {
             requests: &self.requests[..requests],
@@ -129,73 +129,77 @@ impl<'a> Group<'a> {
         }
     }
 
-    fn interest(self, number: usize) -> Option<&'a Interest> {
-        self.interests.get(number)
+    fn cancel_token(self, number: usize) -> Option<&'a CancelToken> {
+        self.cancel_tokens.get(number)
     }
 
-    fn is_lost(self, number: usize) -> bool {
-        self.interest(number).is_some_and(Interest::is_lost)
+    fn is_cancelled(self, number: usize) -> bool {
+        self.cancel_token(number)
+            .is_some_and(CancelToken::is_cancelled)
     }
 }
 
-/// Runs groups on one connection: keeps its counters and its prepared statements. Lives on the
-/// thread that uses the connection, and must be dropped before the connection is (SQLite does not
-/// close a connection that still has prepared statements).
+/// Runs batches on one connection, and holds its change counters and prepared statements.
+///
+/// The writer must stay on the thread that uses the connection. It must be dropped first, because
+/// SQLite does not close a connection that still has prepared statements.
 #[derive(Debug)]
 pub struct Writer {
     pub(super) executor: Executor,
     result_bytes_max: usize,
-    group_time_max: Duration,
-    lacked_space: bool,
+    batch_time_max: Duration,
+    ran_out_of_space: bool,
     foreign_keys_requested: Option<bool>,
 }
 
-/// How one run of a group ended.
+/// The outcome of one run of a batch.
 enum Attempt {
     Committed(Vec<Reply>),
-    Refused,
-    Killed(Kill),
-    /// The request at this place takes too long for those before it.
+    Rejected,
+    Aborted(Abort),
+    /// The request at this index was preempted, because it delayed the requests before it.
     Overrun(usize),
-    /// BEGIN or COMMIT failed, and everything is rolled back.
-    Failed(String),
+    /// A server statement such as BEGIN or COMMIT failed, or the disk is full. The transaction was
+    /// rolled back.
+    Failed(Failure),
 }
 
-/// A request rolled back the whole group.
-struct Kill {
-    /// Its place in the group.
+/// The rollback of a whole batch, caused by one request.
+struct Abort {
+    /// The index of the request in the batch.
     request: usize,
-    /// What to do about it in the next run.
+    /// The statements or the request to skip in the next run.
     skip: Skip,
 }
 
 impl Writer {
-    /// Sets up `connection` for groups and installs the authorizer. Call it once per connection, on
-    /// the thread that will use it.
+    /// Configures `connection` for batches and installs the authorizer. Call this once per
+    /// connection, on the thread that will use it.
     ///
     /// # Errors
-    /// SQLite refused a setting.
+    ///
+    /// SQLite rejected a setting, or an extension could not be loaded.
     pub fn new(connection: &Connection, options: &WriterOptions) -> Result<Self, SetupError> {
         let guard = Guard::new(Arc::default());
         set_up(connection, &guard, &options.limits)?;
         options.extensions.load(connection)?;
-        // FULL makes SQLite call xSync at every commit, which is where the cluster decides.
+        // FULL makes SQLite call xSync at every commit, which is where the commit waits for Raft.
         connection.execute_batch(
             "PRAGMA synchronous=FULL; PRAGMA wal_autocheckpoint=0; PRAGMA temp_store=MEMORY;",
         )?;
         Ok(Self {
             executor: Executor::new(connection, guard, &options.foreign_keys, options.limits)?,
             result_bytes_max: options.limits.result_bytes_max,
-            group_time_max: options.group_time_max,
-            lacked_space: false,
+            batch_time_max: options.batch_time_max,
+            ran_out_of_space: false,
             foreign_keys_requested: None,
         })
     }
 
     /// Whether the last transaction was rolled back because a disk is full.
     #[must_use]
-    pub const fn lacked_space(&self) -> bool {
-        self.lacked_space
+    pub const fn ran_out_of_space(&self) -> bool {
+        self.ran_out_of_space
     }
 
     /// Whether a request contains an assignment to `PRAGMA foreign_keys`.
@@ -214,58 +218,56 @@ impl Writer {
         self.foreign_keys_requested
     }
 
-    /// Whether a request has to be a group of its own because a statement of it cannot run inside a
-    /// transaction. Each of its statements is then a transaction of its own.
+    /// Whether a request needs a batch of its own, because it contains a VACUUM, which cannot run
+    /// inside a transaction. Such a request is committed in several transactions.
     #[must_use]
     pub fn runs_alone(request: &Request) -> bool {
         !request.transaction
-            && request.shape != Shape::Query
+            && request.kind != RequestKind::Query
             && request
                 .statements
                 .iter()
                 .any(|statement| tokens::has_vacuum(&statement.sql))
     }
 
-    /// Runs the head of `group` as one SQLite transaction: all of it, except that it ends when its
-    /// time is over, before a request that runs alone, and before one that killed the transaction
-    /// after another had.
-    /// At least one request is run, unless the group is empty.
-    pub fn run(&mut self, connection: &Connection, group: &[Request]) -> GroupEnd {
-        self.run_while(connection, group, &[], &|_, _| {})
+    /// Runs a prefix of `batch` as one SQLite transaction. The prefix ends early when the time
+    /// budget is used up, before a request that must run alone, or before the request that causes a
+    /// second abort. At least one request runs, unless the batch is empty.
+    pub fn run(&mut self, connection: &Connection, batch: &[Request]) -> BatchResult {
+        self.run_cancellable(connection, batch, &[], &|_, _| {})
     }
 
-    /// As [`Self::run`], each request only for as long as there is interest in it: in the order of
-    /// the requests, and where there are fewer, the others run in any case. The reply to a request
-    /// that was left out because nobody waits for it is an error that nobody will read.
-    /// `before_commit` is shown the replies before the COMMIT that makes them true, except of a
-    /// request that runs alone.
-    pub fn run_while(
+    /// Like [`Self::run`], with cancellation. `cancel_tokens` is in request order, and requests
+    /// beyond its end cannot be cancelled. The reply to a cancelled request is an error.
+    /// `before_commit` is called with the replies just before the COMMIT, except for a request that
+    /// runs alone.
+    pub fn run_cancellable(
         &mut self,
         connection: &Connection,
         requests: &[Request],
-        interests: &[Interest],
+        cancel_tokens: &[CancelToken],
         before_commit: BeforeCommit<'_>,
-    ) -> GroupEnd {
-        let group = Group {
+    ) -> BatchResult {
+        let batch = Batch {
             requests,
-            interests,
+            cancel_tokens,
             before_commit,
         };
         self.foreign_keys_requested = None;
         let end = match requests.iter().position(Self::runs_alone) {
-            Some(0) => self.run_alone(connection, group.head(1)),
-            end => self.run_group(connection, group.head(end.unwrap_or(requests.len()))),
+            Some(0) => self.run_standalone(connection, batch.head(1)),
+            end => self.run_batch(connection, batch.head(end.unwrap_or(requests.len()))),
         };
         self.executor.settings.foreign_keys_pending = None;
         end
     }
 
-    fn run_group(&mut self, connection: &Connection, mut group: Group<'_>) -> GroupEnd {
-        let before = self.executor.counters.now();
+    fn run_batch(&mut self, connection: &Connection, mut batch: Batch<'_>) -> BatchResult {
+        let before = self.executor.counters.current();
         let mut skips = Skips::default();
-        let mut kills = 0;
+        let mut aborts = 0;
         loop {
-            let attempt = self.attempt(connection, group, &mut skips);
+            let attempt = self.attempt(connection, batch, &mut skips);
             if matches!(attempt, Attempt::Committed(_)) {
                 self.foreign_keys_requested = self.executor.settings.foreign_keys_pending;
             } else {
@@ -274,34 +276,34 @@ impl Writer {
             }
             match attempt {
                 Attempt::Committed(replies) => {
-                    return GroupEnd {
+                    return BatchResult {
                         replies,
                         sql_commit: SqlCommit::Done,
                     };
                 }
-                Attempt::Refused => {
-                    let sql_commit = SqlCommit::Refused { partial: false };
-                    return GroupEnd {
-                        replies: vec![Reply::default(); group.requests.len()],
+                Attempt::Rejected => {
+                    let sql_commit = SqlCommit::Rejected { partial: false };
+                    return BatchResult {
+                        replies: vec![Reply::default(); batch.requests.len()],
                         sql_commit,
                     };
                 }
-                Attempt::Killed(Kill { request, skip }) => {
-                    kills += 1;
-                    if kills >= 2 {
-                        group = group.head(request.max(1));
+                Attempt::Aborted(Abort { request, skip }) => {
+                    aborts += 1;
+                    if aborts >= 2 {
+                        batch = batch.head(request.max(1));
                     }
                     skips.add(request, skip);
                 }
-                Attempt::Overrun(request) => group = group.head(request),
+                Attempt::Overrun(request) => batch = batch.head(request),
                 // One request may have made the transaction too large for all of them.
-                Attempt::Failed(_) if group.requests.len() > 1 => group = group.head(1),
-                Attempt::Failed(message) => {
+                Attempt::Failed(_) if batch.requests.len() > 1 => batch = batch.head(1),
+                Attempt::Failed(failure) => {
                     let reply = Reply {
                         outcomes: Vec::new(),
-                        error: Some(message),
+                        error: Some(failure.message),
                     };
-                    return GroupEnd {
+                    return BatchResult {
                         replies: vec![reply],
                         sql_commit: SqlCommit::Done,
                     };
@@ -310,85 +312,90 @@ impl Writer {
         }
     }
 
-    /// Runs a group once, from BEGIN to COMMIT.
-    fn attempt(&mut self, connection: &Connection, group: Group<'_>, skips: &mut Skips) -> Attempt {
-        self.lacked_space = false;
-        if group.requests.is_empty() {
+    /// Runs a batch once, from BEGIN to COMMIT.
+    fn attempt(&mut self, connection: &Connection, batch: Batch<'_>, skips: &mut Skips) -> Attempt {
+        self.ran_out_of_space = false;
+        if batch.requests.is_empty() {
             return Attempt::Committed(Vec::new());
         }
-        let mut statements = group
+        let mut statements = batch
             .requests
             .iter()
             .flat_map(|request| &request.statements);
         if !statements.any(|statement| tokens::builds_index(&statement.sql)) {
-            return self.attempt_here(connection, group, skips);
+            return self.run_transaction_once(connection, batch, skips);
         }
-        let attempted = with_files(connection, || self.attempt_here(connection, group, skips));
-        attempted.unwrap_or_else(|error| Attempt::Failed(error.to_string()))
+        let attempted = with_files(connection, || {
+            self.run_transaction_once(connection, batch, skips)
+        });
+        attempted.unwrap_or_else(|error| Attempt::Failed(error.into()))
     }
 
-    /// The same, wherever SQLite keeps what it sorts.
-    fn attempt_here(
+    /// Runs a batch once with the current `temp_store` setting.
+    fn run_transaction_once(
         &mut self,
         connection: &Connection,
-        group: Group<'_>,
+        batch: Batch<'_>,
         skips: &mut Skips,
     ) -> Attempt {
-        let begun = self.executor.forget_request(connection);
-        if let Err(failure) = begun.and_then(|()| self.executor.control.begin_immediate()) {
-            return Attempt::Failed(failure.message);
+        let reset = self.executor.reset_request(connection);
+        if let Err(failure) = reset.and_then(|()| self.executor.control.begin_immediate()) {
+            return Attempt::Failed(failure);
         }
-        let mut seals = Vec::new();
-        let attempt = match self.run_requests(connection, group, skips, &mut seals) {
+        let mut uncancellable = Vec::new();
+        let attempt = match self.run_requests(connection, batch, skips, &mut uncancellable) {
             Ok(replies) => {
-                (group.before_commit)(&replies, self.executor.settings.foreign_keys_pending);
+                (batch.before_commit)(&replies, self.executor.settings.foreign_keys_pending);
                 self.commit(connection, replies)
             }
             Err(attempt) => attempt,
         };
-        if !matches!(attempt, Attempt::Committed(_) | Attempt::Refused) {
-            seals.into_iter().for_each(Interest::unseal);
+        if !matches!(attempt, Attempt::Committed(_) | Attempt::Rejected) {
+            uncancellable
+                .into_iter()
+                .for_each(CancelToken::make_cancellable);
         }
         attempt
     }
 
-    /// Runs requests until the group's time is over, and seals each that has run.
+    /// Runs requests until the time budget is used up, and makes each completed one uncancellable.
     fn run_requests<'a>(
         &mut self,
         connection: &Connection,
-        group: Group<'a>,
+        batch: Batch<'a>,
         skips: &mut Skips,
-        seals: &mut Vec<&'a Interest>,
+        uncancellable: &mut Vec<&'a CancelToken>,
     ) -> Result<Vec<Reply>, Attempt> {
-        let begun = Instant::now();
-        let mut replies = Vec::with_capacity(group.requests.len());
-        // Whether another request has run, which should not wait.
+        let started = Instant::now();
+        let mut replies = Vec::with_capacity(batch.requests.len());
+        // A request may be preempted only if an earlier request is waiting for the commit.
         let mut has_run = false;
-        for (number, request) in group.requests.iter().enumerate() {
-            if has_run && begun.elapsed() >= self.group_time_max {
+        for (number, request) in batch.requests.iter().enumerate() {
+            if has_run && started.elapsed() >= self.batch_time_max {
                 break;
             }
-            if group.is_lost(number) {
+            if batch.is_cancelled(number) {
                 if !skips.requests.contains_key(&number) {
-                    skips.add(number, Skip::Request(unread()));
+                    skips.add(number, Skip::Request(cancelled_reply()));
                 }
-                replies.push(unread());
+                replies.push(cancelled_reply());
                 continue;
             }
-            let interest = group.interest(number);
-            self.executor.watch(interest);
-            let overrun = begun + self.group_time_max * OVERRUN;
-            self.executor.give_up_at(has_run.then_some(overrun));
+            let cancel_token = batch.cancel_token(number);
+            self.executor.set_cancel_token(cancel_token);
+            let overrun = started + self.batch_time_max * OVERRUN_FACTOR;
+            self.executor.preempt_at(has_run.then_some(overrun));
             let result = self.run_request(connection, request, number, skips);
-            self.executor.watch(None);
-            if self.executor.give_up_at(None) {
+            self.executor.set_cancel_token(None);
+            if self.executor.preempt_at(None) {
                 return Err(self.roll_back(connection, Attempt::Overrun(number)));
             }
             let result = result.map_err(|failure| self.abandon(connection, failure))?;
-            let sealing = interest.map(Interest::seal);
-            seals.extend(interest.filter(|_| sealing == Some(Sealing::Sealed)));
+            let transition = cancel_token.map(CancelToken::make_uncancellable);
+            uncancellable
+                .extend(cancel_token.filter(|_| transition == Some(Transition::Uncancellable)));
             let skip = match result {
-                _ if sealing == Some(Sealing::Lost) => Skip::Request(unread()),
+                _ if transition == Some(Transition::Cancelled) => Skip::Request(cancelled_reply()),
                 Ok(reply) => {
                     replies.push(reply);
                     has_run = true;
@@ -396,11 +403,11 @@ impl Writer {
                 }
                 Err(skip) => skip,
             };
-            let kill = Kill {
+            let abort = Abort {
                 request: number,
                 skip,
             };
-            return Err(self.roll_back(connection, Attempt::Killed(kill)));
+            return Err(self.roll_back(connection, Attempt::Aborted(abort)));
         }
         Ok(replies)
     }
@@ -410,7 +417,7 @@ impl Writer {
             Ok(()) => Attempt::Committed(replies),
             Err(failure) if failure.code == ffi::SQLITE_IOERR_FSYNC => {
                 if connection.is_autocommit() {
-                    Attempt::Refused
+                    Attempt::Rejected
                 } else {
                     self.abandon(connection, failure)
                 }
@@ -419,38 +426,39 @@ impl Writer {
         }
     }
 
-    /// Ends an attempt because of one request. Some of them have rolled back already; a query that
-    /// was interrupted has not.
+    /// Rolls back an attempt unless SQLite already has. An interrupted query, for example, leaves
+    /// the transaction open.
     fn roll_back(&mut self, connection: &Connection, attempt: Attempt) -> Attempt {
         if !connection.is_autocommit()
             && let Err(failure) = self.executor.control.rollback()
         {
-            return Attempt::Failed(failure.message);
+            return Attempt::Failed(failure);
         }
         attempt
     }
 
     fn abandon(&mut self, connection: &Connection, failure: Failure) -> Attempt {
         if !connection.is_autocommit() {
-            // If even this fails, the next BEGIN does too, and says so to its clients.
+            // If the rollback fails, the next BEGIN also fails and reports the error to its
+            // clients.
             let _ = self.executor.control.rollback();
         }
         let failure = explain_full(connection, failure);
-        self.lacked_space = failure.code == NO_SPACE;
-        Attempt::Failed(failure.message)
+        self.ran_out_of_space = failure.code == NO_SPACE;
+        Attempt::Failed(failure)
     }
 }
 
-/// The reply to a request that nobody waits for.
-fn unread() -> Reply {
+/// The reply to a cancelled request.
+fn cancelled_reply() -> Reply {
     Reply {
         outcomes: Vec::new(),
-        error: Some("given up: nobody waits for the answer".to_owned()),
+        error: Some("request cancelled".to_owned()),
     }
 }
 
-/// What every connection that serves clients needs, before its guard is installed: rqlite's
-/// defaults, where the bundled SQLite was built with others.
+/// Configures a connection that serves clients, before its guard is installed. Applies rqlite's
+/// defaults where the bundled SQLite was built with different ones.
 pub(crate) fn set_up(
     connection: &Connection,
     guard: &Arc<Guard>,
@@ -458,27 +466,28 @@ pub(crate) fn set_up(
 ) -> Result<(), SetupError> {
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DML, true)?;
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DDL, true)?;
-    // Shadow tables are written by their modules only: a client could break an index for good.
+    // Only modules may write their shadow tables: a client could corrupt an index permanently.
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, false)?;
     functions::install(connection, limits, guard)?;
     Ok(limits.set_all(connection)?)
 }
 
-/// The reply to a request that is refused before anything of it runs.
-pub(crate) fn refused_as_a_whole(executor: &Executor, request: &Request) -> Option<Reply> {
-    // A limit that no statement could meet. Looked at before the texts are, which may take longer.
+/// Returns the error reply if the request must be rejected before any statement runs.
+pub(crate) fn reject_request(executor: &Executor, request: &Request) -> Option<Reply> {
+    // Detect a timeout that no statement could meet. Check it before scanning the SQL, which can be
+    // slow.
     let started = Instant::now();
-    let time_max = request.statement_time_max;
-    let has_expired = time_max.is_some_and(|time_max| started.elapsed() >= time_max);
+    let timeout = request.statement_timeout;
+    let has_timed_out = timeout.is_some_and(|timeout| started.elapsed() >= timeout);
     let is_disallowed = request
         .statements
         .iter()
         .any(|statement| executor.has_disallowed_pragma(&statement.sql));
     let error = if is_disallowed {
         "disallowed pragma"
-    } else if has_expired {
-        // Go's words for a time that is over before anything could run.
+    } else if has_timed_out {
+        // rqlite returns Go's message for a timeout that expires before execution starts.
         "context deadline exceeded"
     } else {
         return None;
@@ -489,17 +498,17 @@ pub(crate) fn refused_as_a_whole(executor: &Executor, request: &Request) -> Opti
     })
 }
 
-/// The circumstances of a request's statements.
+/// Returns the options under which a request's statements run.
 pub(crate) fn scope_of(request: &Request) -> Scope {
     Scope {
-        shape: request.shape,
-        time_max: request.statement_time_max,
+        kind: request.kind,
+        timeout: request.statement_timeout,
         is_transaction: request.transaction,
-        pieces_max: usize::MAX,
+        statements_max: usize::MAX,
         qualify_columns: request.qualify_columns,
     }
 }
 
-/// So many times the time of a group may pass until a request is interrupted that others wait for:
-/// what it has done by then is lost, and it should rarely be all but its last moment.
-const OVERRUN: u32 = 4;
+/// A request that delays others is preempted after this multiple of the batch time budget.
+/// Preemption discards its work, so the factor makes it rare for a request that is almost done.
+const OVERRUN_FACTOR: u32 = 4;

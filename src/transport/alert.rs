@@ -1,30 +1,31 @@
-//! Why TLS failed, in words that say what to change. The codes are TLS alerts (RFC 8446 section 6);
-//! QUIC tells them to the other side, so both know the same.
+//! Translates TLS alerts (RFC 8446 section 6) into actionable error messages.
+//!
+//! QUIC sends the alert to the peer, so both nodes can report the same cause.
 
-/// What this side has against the other; `detail` is what the TLS library says.
-pub(super) fn found_here(code: u64, detail: &str) -> String {
+/// Describes an alert raised by this node. `detail` is the TLS library's message.
+pub(super) fn local_failure(code: u64, detail: &str) -> String {
     match certificate(code) {
-        // The library's words have the time in them, and would be another reason each time.
+        // The library's message includes the current time, which would defeat log deduplication.
         Some(what) if alert(code) == CERTIFICATE_EXPIRED => {
-            format!("the other node's certificate {what}")
+            format!("the peer's certificate {what}")
         }
-        Some(what) => format!("the other node's certificate {what} ({detail})"),
+        Some(what) => format!("the peer's certificate {what} ({detail})"),
         None if alert(code) == CERTIFICATE_REQUIRED => {
-            format!("the other node shows no certificate; {BOTH_SAME}")
+            format!("the peer presented no certificate; {CREDENTIALS_HINT}")
         }
-        None => format!("TLS failed: {detail}; {BOTH_SAME}"),
+        None => format!("TLS failed: {detail}; {CREDENTIALS_HINT}"),
     }
 }
 
-/// What the other side has against this one.
-pub(super) fn found_there(code: u64) -> String {
+/// Describes an alert received from the peer.
+pub(super) fn remote_failure(code: u64) -> String {
     match certificate(code) {
-        Some(what) => format!("the other node refuses this node's certificate: it {what}"),
+        Some(what) => format!("the peer rejected this node's certificate: it {what}"),
         None if alert(code) == CERTIFICATE_REQUIRED => {
-            format!("the other node demands a certificate; {BOTH_SAME}")
+            format!("the peer requires a certificate; {CREDENTIALS_HINT}")
         }
         None => format!(
-            "the other node ended TLS with alert {}; {BOTH_SAME}",
+            "the peer aborted the TLS handshake with alert {}; {CREDENTIALS_HINT}",
             alert(code)
         ),
     }
@@ -39,19 +40,19 @@ const fn alert(code: u64) -> u64 {
     code & 0xff
 }
 
-/// What is wrong with a certificate, if that is what an alert is about.
+/// Describes the certificate problem, or returns `None` if the alert is not about a certificate.
 fn certificate(code: u64) -> Option<&'static str> {
     Some(match alert(code) {
-        // rustls sends this one for the name alone.
-        BAD_CERTIFICATE => "is not for the name by which the node was dialed: wrong server name",
-        UNSUPPORTED_CERTIFICATE => "is not meant for this use",
+        // rustls sends this alert only for a name mismatch.
+        BAD_CERTIFICATE => "is not valid for the dialed name: wrong server name",
+        UNSUPPORTED_CERTIFICATE => "is not valid for this purpose",
         CERTIFICATE_REVOKED => "was revoked",
         CERTIFICATE_EXPIRED => "has expired, or is not valid yet",
         UNKNOWN_CA | DECRYPT_ERROR => {
-            "is of an authority that is not trusted: do both nodes have the same cluster key, or \
-             certificates that the other's -node-ca-cert covers?"
+            "is signed by an untrusted CA; check that both nodes use the same cluster key, or \
+             that each node's -node-ca-cert includes the other's CA"
         }
-        ACCESS_DENIED => "has another common name than -node-verify-common-name demands",
+        ACCESS_DENIED => "has a common name that does not match -node-verify-common-name",
         _ => return None,
     })
 }
@@ -65,4 +66,5 @@ const ACCESS_DENIED: u64 = 49;
 const DECRYPT_ERROR: u64 = 51;
 const CERTIFICATE_REQUIRED: u64 = 116;
 
-const BOTH_SAME: &str = "do both nodes have the same cluster key, or certificates?";
+const CREDENTIALS_HINT: &str =
+    "check that both nodes use the same cluster key, or that both use certificates";

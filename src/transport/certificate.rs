@@ -1,12 +1,12 @@
-//! The cluster's certificate authority and the certificates of its nodes.
+//! The cluster's certificate authority (CA) and the node certificates that it issues.
 //!
-//! Every node derives the same authority from the cluster key and issues its own certificate, so
-//! nothing has to be handed round but the key. A node's private key is drawn at each start and
-//! never leaves memory.
+//! Every node derives the same CA from the cluster key and issues its own certificate, so only the
+//! key has to be distributed. A node generates its private key at each start and keeps it in
+//! memory.
 //!
-//! A certificate names its node twice: `node.wallaby`, which says that it is some node of the
-//! cluster and is what TLS checks, and `node-<Raft id, 16 hex digits>.wallaby`, which the hello is
-//! compared with. The second check is made after TLS so that each side can say which node it met.
+//! A node certificate has two DNS names. TLS verifies `node.wallaby`, which proves membership of
+//! the cluster. `node-<Raft id, 16 hex digits>.wallaby` is compared with the hello. That check runs
+//! after the TLS handshake so that each side can report which node it reached.
 
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
@@ -20,15 +20,15 @@ use super::ClusterKey;
 /// The name in every node's certificate.
 pub(super) const ANY_NODE: &str = "node.wallaby";
 
-/// The authority that the cluster key stands for.
-pub(super) struct Authority {
+/// The CA derived from the cluster key.
+pub(super) struct ClusterCa {
     certificate: CertificateDer<'static>,
     issuer: Issuer<'static, KeyPair>,
 }
 
-impl Authority {
-    /// Derives the authority. Equal keys give equal authorities, byte for byte: the seed comes from
-    /// the key, Ed25519 signatures have no randomness (RFC 8032), and all else is fixed here.
+impl ClusterCa {
+    /// Derives the CA deterministically: the seed comes from the key, Ed25519 signatures use no
+    /// randomness (RFC 8032), and all other parameters are constant.
     pub(super) fn derive(key: &ClusterKey) -> Result<Self, rcgen::Error> {
         let seed = key.derive(&[b"certificate authority, Ed25519 seed"]);
         let mut pkcs8 = PKCS8_ED25519_PREFIX.to_vec();
@@ -45,7 +45,7 @@ impl Authority {
         })
     }
 
-    /// The authority's own certificate, which the nodes trust.
+    /// The CA certificate, which the nodes use as their trust root.
     pub(super) fn certificate(&self) -> CertificateDer<'static> {
         self.certificate.clone()
     }
@@ -61,17 +61,15 @@ impl Authority {
     }
 }
 
-/// What a node shows of itself.
+/// A node's TLS certificate and private key.
 pub(super) struct Identity {
-    /// Its certificate.
     pub(super) certificate: CertificateDer<'static>,
-    /// The certificate's private key.
     pub(super) key: PrivateKeyDer<'static>,
 }
 
 impl Identity {
-    /// A certificate that nobody vouches for, for a cluster without a key.
-    pub(super) fn throwaway(node: u64) -> Result<Self, rcgen::Error> {
+    /// Generates a self-signed certificate, for a cluster without a key.
+    pub(super) fn self_signed(node: u64) -> Result<Self, rcgen::Error> {
         let key_pair = KeyPair::generate_for(&PKCS_ED25519)?;
         let certificate = node_params(node)?.self_signed(&key_pair)?;
         Ok(Self {
@@ -81,9 +79,8 @@ impl Identity {
     }
 }
 
-/// The node that a certificate names; `None` if it names none. Whether the certificate is to be
-/// trusted is not decided here.
-pub(super) fn node_named_in(certificate: &CertificateDer<'_>) -> Option<u64> {
+/// Returns the Raft id in a certificate, if any. Does not verify the certificate.
+pub(super) fn node_id_of(certificate: &CertificateDer<'_>) -> Option<u64> {
     let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
     let names = parsed.subject_alternative_name().ok()??;
     names.value.general_names.iter().find_map(|name| {
@@ -109,8 +106,9 @@ fn node_params(node: u64) -> Result<CertificateParams, rcgen::Error> {
     Ok(params)
 }
 
-/// Parameters with a common name and the fixed validity. The certificate ends with the process and
-/// the authority with the key, so dates would add nothing but outages on clocks that are wrong.
+/// Returns parameters with a common name and an effectively unlimited validity. A certificate lasts
+/// as long as its process and the CA as long as the key, so expiry dates would only cause outages
+/// when clocks are wrong.
 fn named(common_name: &str, dns: Vec<String>) -> Result<CertificateParams, rcgen::Error> {
     let mut params = CertificateParams::new(dns)?;
     let mut name = DistinguishedName::new();

@@ -1,5 +1,5 @@
-//! The dialing side: one connection per peer, made by whoever needs it first and made again when
-//! it has failed.
+//! The client side of the transport: one connection per peer, opened on first use and reopened
+//! after a failure.
 //!
 //! ```text
 //!            first request                 hello accepted
@@ -8,7 +8,7 @@
 //!    |         failed            |                           |
 //!    +---------------------------+                           |
 //!    +-------------------------------------------------------+
-//!      found closed by the next request, or the node was assigned
+//!      the next request finds it closed, or the node is assigned to a cluster
 //! ```
 
 use super::frame::Priority;
@@ -23,7 +23,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::endpoint::Inner;
-use super::error::EndCode;
+use super::error::CloseCode;
 use super::frame::Role;
 use super::hello::{self, Hello};
 use super::limits::{DATA_REQUESTS_MAX, LONG_STREAMS_MAX};
@@ -31,7 +31,7 @@ use super::stream::{FrameReader, FrameWriter};
 use super::trust::Side;
 use super::{PeerIdentity, TransportError};
 
-/// A peer at an address. A cheap handle; those with equal address and node share a connection.
+/// A cheap handle to a peer. Handles with the same address and node id share one connection.
 #[derive(Clone)]
 pub struct Peer {
     endpoint: Arc<Inner>,
@@ -43,39 +43,39 @@ impl Peer {
         Self { endpoint, link }
     }
 
-    /// The address as given.
+    /// The address passed to `Endpoint::peer`.
     #[must_use]
     pub fn addr(&self) -> &str {
         &self.link.addr
     }
 
-    /// Who is at the other end of the live connection; `None` if there is none.
+    /// The peer's identity, or `None` if there is no open connection.
     #[must_use]
     pub fn remote(&self) -> Option<PeerIdentity> {
         self.link.live().map(|live| live.identity)
     }
 
-    /// A number that tells the live connection from those before and after it; `None` if there is
-    /// none.
+    /// A number that distinguishes the current connection from earlier and later ones, or `None` if
+    /// there is no open connection.
     #[must_use]
     pub fn connection_number(&self) -> Option<u64> {
         self.link.live().map(|live| live.number)
     }
 
-    /// Makes the connection unless it is there, so that the next request need not wait for it.
+    /// Opens the connection if necessary, so that the next request does not wait for a handshake.
     ///
     /// # Errors
-    /// As for [`Peer::request`], before anything is sent.
+    /// The connection errors of [`Peer::request`].
     pub async fn connect(&self) -> Result<(), TransportError> {
         self.live().await.map(drop)
     }
 
-    /// Sends a request and waits for its reply, on a stream of its own. Giving up (a dropped
-    /// future, the deadline) cancels the work on the other side if it is still going on.
+    /// Sends a request on a new stream and waits for the reply. Dropping the future or reaching
+    /// `deadline` cancels the peer's handler if it is still running.
     ///
     /// # Errors
-    /// Any but [`TransportError::Bind`] and [`TransportError::Key`]; ask
-    /// [`TransportError::nothing_was_delivered`] before sending the request again.
+    /// Any connection, stream or timeout error. Check [`TransportError::nothing_was_delivered`]
+    /// before retrying.
     pub async fn request(
         &self,
         kind: u8,
@@ -85,7 +85,7 @@ impl Peer {
     ) -> Result<Bytes, TransportError> {
         let mut sending = false;
         let exchange = async {
-            let (mut writer, mut reader, _turn) = self.open_for_request(priority).await?;
+            let (mut writer, mut reader, _permit) = self.open_for_request(priority).await?;
             sending = true;
             writer
                 .send_as(Role::Request, kind, priority, &[], &[body])
@@ -114,11 +114,11 @@ impl Peer {
         }
     }
 
-    /// Opens a long-lived stream that begins with `first`. Dropping either half cancels the work
-    /// on the other side; [`FrameWriter::finish`] ends this side's half alone.
+    /// Opens a long-lived stream whose first frame is `first`. Dropping either half cancels the
+    /// peer's handler. [`FrameWriter::finish`] closes only the sending half.
     ///
     /// # Errors
-    /// As for [`Peer::request`]; [`TransportError::Overloaded`] if too many are open.
+    /// As for [`Peer::request`], and [`TransportError::Overloaded`] if too many streams are open.
     pub async fn open_stream(
         &self,
         kind: u8,
@@ -126,14 +126,14 @@ impl Peer {
         first: Bytes,
     ) -> Result<(FrameWriter, FrameReader), TransportError> {
         let (live, send, recv) = self.open().await?;
-        let Ok(place) = live.long_streams.clone().try_acquire_owned() else {
+        let Ok(permit) = live.long_streams.clone().try_acquire_owned() else {
             let addr = self.link.addr.to_string();
             return Err(TransportError::Overloaded { addr });
         };
-        let place = Arc::new(place);
+        let permit = Arc::new(permit);
         let addr = &self.link.addr;
-        let mut writer = FrameWriter::new(send, addr.clone()).occupying(place.clone());
-        let reader = FrameReader::new(recv, addr.clone(), &[Role::Body]).occupying(place);
+        let mut writer = FrameWriter::new(send, addr.clone()).with_permit(permit.clone());
+        let reader = FrameReader::new(recv, addr.clone(), &[Role::Body]).with_permit(permit);
         writer.set_priority(priority);
         writer
             .send_as(Role::Open, kind, priority, &[], &[first])
@@ -145,7 +145,7 @@ impl Peer {
         &self,
         priority: Priority,
     ) -> Result<(FrameWriter, FrameReader, Option<OwnedSemaphorePermit>), TransportError> {
-        let turn = match priority {
+        let permit = match priority {
             Priority::Control => None,
             Priority::Bulk | Priority::Data => {
                 self.link.data_requests.clone().acquire_owned().await.ok()
@@ -155,11 +155,11 @@ impl Peer {
         let writer = FrameWriter::new(send, self.link.addr.clone());
         let reader = FrameReader::new(recv, self.link.addr.clone(), &[Role::Reply]);
         writer.set_priority(priority);
-        Ok((writer, reader, turn))
+        Ok((writer, reader, permit))
     }
 
-    /// A new stream on the live connection. A connection that turns out to be dead has delivered
-    /// nothing on a stream that was never opened, so it is made again, once.
+    /// Opens a stream. If the connection turns out to be dead, reconnects once. This is safe
+    /// because nothing has been sent yet.
     async fn open(&self) -> Result<(Live, quinn::SendStream, quinn::RecvStream), TransportError> {
         let live = self.live().await?;
         if let Ok((send, recv)) = live.connection.open_bi().await {
@@ -175,9 +175,9 @@ impl Peer {
         }
     }
 
-    /// The live connection, or the outcome of one attempt to make it, shared by all who wait. The
-    /// attempt is a task of its own: callers with deadlines shorter than a handshake would
-    /// otherwise cancel each other's attempts for ever.
+    /// Returns the open connection, or the result of one connection attempt shared by all waiters.
+    /// The attempt runs in its own task. Otherwise callers with timeouts shorter than a handshake
+    /// would keep cancelling each other's attempts.
     async fn live(&self) -> Result<Live, TransportError> {
         let mut outcome = {
             let mut state = self.link.state.lock();
@@ -188,7 +188,9 @@ impl Peer {
                 LinkState::Connecting(outcome) if outcome.has_changed().is_ok() => outcome.clone(),
                 LinkState::Connecting(_) | LinkState::Down | LinkState::Up(_) => {
                     if matches!(*state, LinkState::Up(_)) {
-                        self.endpoint.redialed_count.fetch_add(1, Ordering::Relaxed);
+                        self.endpoint
+                            .reconnect_count
+                            .fetch_add(1, Ordering::Relaxed);
                     }
                     let (sender, outcome) = watch::channel(None);
                     *state = LinkState::Connecting(outcome.clone());
@@ -203,13 +205,13 @@ impl Peer {
             Some(outcome) => outcome,
             None => Err(TransportError::Unreachable {
                 addr: self.link.addr.to_string(),
-                reason: "the runtime of the endpoint has ended".to_owned(),
+                reason: "the endpoint's runtime has shut down".to_owned(),
             }),
         }
     }
 }
 
-/// The connection to one peer and how to make it.
+/// The connection state for one peer.
 pub(super) struct Link {
     addr: Arc<str>,
     expected: Option<u64>,
@@ -236,19 +238,19 @@ impl Link {
         if let LinkState::Up(live) = &*state
             && live.identity.cluster.is_none()
         {
-            live.connection.close(EndCode::Reassigned.into(), reason);
+            live.connection.close(CloseCode::Reassigned.into(), reason);
             *state = LinkState::Down;
         }
     }
 
-    /// Has the next request make the connection again, with the settings of now. What is under way
-    /// on the old one goes on, unless its peer is not trusted any more.
+    /// Makes the next request reconnect with the current TLS settings. Requests in flight on the
+    /// old connection continue unless the peer is no longer trusted.
     pub(super) fn renew(&self, endpoint: &Inner) {
         let mut state = self.state.lock();
         if let LinkState::Up(live) = &*state {
             let name = endpoint.name_of(&self.addr);
             let side = Side::Server(&name);
-            drop(endpoint.still_trusted(&live.connection, &self.addr, side));
+            drop(endpoint.verify_peer(&live.connection, &self.addr, side));
             *state = LinkState::Down;
         }
     }
@@ -278,7 +280,7 @@ struct Live {
     long_streams: Arc<Semaphore>,
 }
 
-/// One attempt to connect, and a second one if the node was assigned to a cluster meanwhile.
+/// Makes one connection attempt, and another if the node was assigned to a cluster meanwhile.
 async fn connect(endpoint: Arc<Inner>, link: Arc<Link>, sender: watch::Sender<Outcome>) {
     loop {
         let hello = Hello {
@@ -288,24 +290,24 @@ async fn connect(endpoint: Arc<Inner>, link: Arc<Link>, sender: watch::Sender<Ou
         };
         let mut outcome = dial_all(&endpoint, &link.addr, hello).await;
         let mut state = link.state.lock();
-        // What is trusted may have changed meanwhile.
+        // The trusted CAs may have been reloaded during the handshake.
         let name = endpoint.name_of(&link.addr);
         outcome = outcome.and_then(|live| {
             let side = Side::Server(&name);
-            endpoint.still_trusted(&live.connection, &link.addr, side)?;
+            endpoint.verify_peer(&live.connection, &link.addr, side)?;
             Ok(live)
         });
         if let Ok(live) = &outcome
             && endpoint.cluster() != hello.cluster
         {
             let reason = b"the node was assigned to a cluster";
-            live.connection.close(EndCode::Reassigned.into(), reason);
+            live.connection.close(CloseCode::Reassigned.into(), reason);
             continue;
         }
-        if let Err(error @ (TransportError::Refused { .. } | TransportError::Security { .. })) =
+        if let Err(error @ (TransportError::Rejected { .. } | TransportError::Security { .. })) =
             &outcome
         {
-            endpoint.complain(&link.addr, &error.to_string());
+            endpoint.log_rejection(&link.addr, &error.to_string());
         }
         *state = match &outcome {
             Ok(live) => LinkState::Up(live.clone()),
@@ -316,7 +318,7 @@ async fn connect(endpoint: Arc<Inner>, link: Arc<Link>, sender: watch::Sender<Ou
     }
 }
 
-/// Looks the name up and tries its addresses in turn, each with a fair share of the time left.
+/// Resolves the host name and tries each address with an equal share of the remaining time.
 async fn dial_all(endpoint: &Inner, addr: &Arc<str>, hello: Hello) -> Result<Live, TransportError> {
     let unreachable = |reason: String| TransportError::Unreachable {
         addr: addr.to_string(),
@@ -325,12 +327,12 @@ async fn dial_all(endpoint: &Inner, addr: &Arc<str>, hello: Hello) -> Result<Liv
     let end = Instant::now() + endpoint.connect_timeout;
     let found: Vec<SocketAddr> = timeout_at(end, tokio::net::lookup_host(&**addr))
         .await
-        .map_err(|_| unreachable("the name was not found in time".to_owned()))?
+        .map_err(|_| unreachable("name resolution timed out".to_owned()))?
         .map_err(|error| unreachable(error.to_string()))?
         .filter(|found| endpoint.can_reach(found))
         .take(ADDRESSES_MAX)
         .collect();
-    let mut last = unreachable("the name has no address of the kind that is bound here".to_owned());
+    let mut last = unreachable("no address matches this node's address family".to_owned());
     let mut left = u32::try_from(found.len()).unwrap_or(1);
     for found in found {
         let share = end.saturating_duration_since(Instant::now()) / left;
@@ -340,7 +342,7 @@ async fn dial_all(endpoint: &Inner, addr: &Arc<str>, hello: Hello) -> Result<Liv
             Ok(Err(error)) => last = error,
             Err(_) => {
                 let limit = endpoint.connect_timeout;
-                last = unreachable(format!("no answer from {found} within {limit:?}"));
+                last = unreachable(format!("no reply from {found} within {limit:?}"));
             }
         }
     }
@@ -374,11 +376,11 @@ async fn dial(
             long_streams: Arc::new(Semaphore::new(LONG_STREAMS_MAX as usize)),
         }),
         Err(error) => {
-            connection.close(EndCode::Refused.into(), error.to_string().as_bytes());
+            connection.close(CloseCode::Rejected.into(), error.to_string().as_bytes());
             Err(error)
         }
     }
 }
 
-/// More addresses than this would leave too little time for each.
+/// Maximum addresses tried per attempt. More would leave too little time for each.
 const ADDRESSES_MAX: usize = 4;

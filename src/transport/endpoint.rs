@@ -1,4 +1,4 @@
-//! The UDP socket of a node, its options and its identity.
+//! A node's QUIC endpoint: its UDP socket, options and identity.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -16,81 +16,81 @@ use wal::ClusterId;
 
 use super::certificate::{self, ANY_NODE};
 use super::client::{Link, Peer};
-use super::complaints::Complaints;
-use super::error::EndCode;
+use super::error::CloseCode;
 use super::pki::CertificateOptions;
-use super::renewal::{Notice, Renewal};
+use super::rejection_log::RejectionLog;
+use super::reload::{CertificateReloader, Expiry};
 use super::server::{self, Handler};
 use super::sockets::{Sockets, SystemSockets};
 use super::tls::{BoxError, Tls};
 use super::trust::{Side, Trust, chain_of};
 use super::{ClusterKey, TransportError, limits};
 
-/// How an endpoint is opened.
+/// Options for [`Endpoint::bind`].
 #[derive(Clone, Debug)]
 pub struct EndpointOptions {
-    /// The address to bind; port 0 takes a free one.
+    /// The address to bind. Port 0 selects a free port.
     pub bind: SocketAddr,
-    /// Who is trusted.
+    /// How peers are authenticated.
     pub security: Security,
     /// This node's Raft id, not zero.
     pub node: u64,
     /// This node's cluster; `None` until it is assigned to one.
     pub cluster: Option<ClusterId>,
-    /// A connection on which nothing was sent for so long sends a sign of life.
+    /// Idle time after which a connection sends a keep-alive packet.
     pub keep_alive: Duration,
-    /// A connection on which nothing arrived for so long is dead.
+    /// Time without incoming packets after which a connection is considered dead.
     pub idle_timeout: Duration,
-    /// How long an attempt to connect may take, names and hello included.
+    /// Timeout of a connection attempt, including name resolution and the hello.
     pub connect_timeout: Duration,
 }
 
-/// Who is trusted.
+/// How peers are authenticated.
 #[derive(Clone, Debug)]
 pub enum Security {
-    /// Nodes with certificates of an authority of the operator's own, as far as the options demand
-    /// them.
+    /// Certificates supplied by the operator, verified as the options specify.
     Certificates(CertificateOptions),
-    /// Any address, and no check of who is there. Somebody asked for it.
+    /// No authentication, on any address. The operator must request this explicitly.
     Insecure,
-    /// Nodes with a certificate of the authority derived from this key.
+    /// Mutual TLS with the CA derived from this cluster key.
     Key(ClusterKey),
-    /// Whoever can reach the loopback address; no other address can be bound.
+    /// No authentication. Only a loopback address can be bound.
     Loopback,
 }
 
-/// Who is at the other end of a connection, as TLS and the hello established it.
+/// The identity of a peer, as established by TLS and the hello.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct PeerIdentity {
     /// The peer's Raft id.
     pub node: u64,
-    /// The cluster to which both belong. `None` marks the connection *unassigned*: at least one of
-    /// the two had no cluster yet, and nothing but finding one another may be talked about.
+    /// The cluster of both nodes. `None` marks the connection as *unassigned*: at least one node
+    /// had no cluster yet, so the connection may be used only for discovery and joining.
     pub cluster: Option<ClusterId>,
-    /// Where the peer's packets come from.
+    /// The source address of the peer's packets.
     pub addr: SocketAddr,
 }
 
-/// The network as one node sees it. A cheap handle; all clones are the same endpoint.
+/// A node's QUIC endpoint. Clones are cheap and refer to the same endpoint.
 #[derive(Clone)]
 pub struct Endpoint {
     inner: Arc<Inner>,
 }
 
 impl Endpoint {
-    /// Opens the socket. Must be called inside a tokio runtime, which then does all the work.
+    /// Binds the socket. Must be called inside a tokio runtime, which then drives the endpoint.
     ///
     /// # Errors
-    /// [`TransportError::Security`] for [`Security::Loopback`] on another address, else
+    /// [`TransportError::Security`] for [`Security::Loopback`] on a non-loopback address, a
+    /// certificate error if the certificate files are unusable, and otherwise
     /// [`TransportError::Bind`].
     pub fn bind(options: &EndpointOptions) -> Result<Self, TransportError> {
         Self::bind_over(&SystemSockets, options)
     }
 
-    /// As [`Self::bind`], with a socket from somewhere else.
+    /// Like [`Self::bind`], but obtains the socket from `sockets`.
     ///
     /// # Errors
-    /// As there.
+    /// As for [`Self::bind`].
     pub fn bind_over(
         sockets: &dyn Sockets,
         options: &EndpointOptions,
@@ -103,6 +103,10 @@ impl Endpoint {
                 reason: NOT_LOOPBACK.to_owned(),
             });
         }
+        if options.node == 0 {
+            let reason = "the node id must not be zero".to_owned();
+            return Err(TransportError::Bind { addr, reason });
+        }
         let failed = |reason: BoxError| match reason.downcast::<TransportError>() {
             Ok(error) => *error,
             Err(reason) => TransportError::Bind {
@@ -110,27 +114,28 @@ impl Endpoint {
                 reason: reason.to_string(),
             },
         };
-        let (inner, renewal) = Inner::open(sockets, options).map_err(failed)?;
+        let (inner, reload) = Inner::open(sockets, options).map_err(failed)?;
         let inner = Arc::new(inner);
-        if let Some(renewal) = renewal {
-            inner.runtime.spawn(renewal.run(Arc::downgrade(&inner)));
+        if let Some(reload) = reload {
+            inner.runtime.spawn(reload.run(Arc::downgrade(&inner)));
         }
         Ok(Self { inner })
     }
 
-    /// Begins to accept connections. To be called once.
+    /// Starts accepting connections. Call only once.
     pub fn serve(&self, handler: Arc<dyn Handler>) {
         let inner = self.inner.clone();
         self.inner.runtime.spawn(server::accept(inner, handler));
     }
 
-    /// A handle on the peer at `addr` (`host:port`; the name is looked up at each connect). With
-    /// `node`, only that node is talked to. Equal arguments share one connection.
+    /// Returns a handle to the peer at `addr` (`host:port`, resolved at every connection attempt).
+    /// If `node` is set, any other node at that address is rejected. Calls with equal arguments
+    /// share one connection.
     #[must_use]
     pub fn peer(&self, addr: &str, node: Option<u64>) -> Peer {
         let mut links = self.inner.links.lock();
         let key = (addr.to_owned(), node);
-        if !links.contains_key(&key) && links.len() >= limits::LINKS_REMEMBERED {
+        if !links.contains_key(&key) && links.len() >= limits::CACHED_LINKS_MAX {
             links.retain(|_, link| Arc::strong_count(link) > 1 || link.is_up());
         }
         let link = links
@@ -139,12 +144,12 @@ impl Endpoint {
         Peer::new(self.inner.clone(), link.clone())
     }
 
-    /// Takes note that the node now belongs to a cluster. Connections made before are closed where
-    /// their mark would change, and are made again by whoever dialed them; those that an unassigned
-    /// peer dialed are left alone, so that an answer under way to it arrives.
+    /// Assigns the node to a cluster. Existing connections whose [`PeerIdentity::cluster`] would
+    /// change are closed, and the dialing side reopens them. Connections dialed by an unassigned
+    /// peer stay open so that replies in flight reach that peer.
     ///
     /// # Errors
-    /// [`TransportError::Refused`] if the node belongs to another cluster already.
+    /// [`TransportError::Rejected`] if the node already belongs to another cluster.
     pub fn assign(&self, cluster: ClusterId) -> Result<(), TransportError> {
         self.inner.assign(cluster)
     }
@@ -155,59 +160,59 @@ impl Endpoint {
         self.inner.cluster()
     }
 
-    /// The bound address, with the port that was taken.
+    /// The bound address, including the selected port.
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
         self.inner.local_addr
     }
 
-    /// How often a connection was found closed and another was made in its place.
+    /// The number of times a connection was found closed and a reconnect was started.
     #[must_use]
-    pub fn redialed(&self) -> u64 {
-        self.inner.redialed_count.load(Ordering::Relaxed)
+    pub fn reconnects(&self) -> u64 {
+        self.inner.reconnect_count.load(Ordering::Relaxed)
     }
 
-    /// Closes all connections, tells the peers, and gives the socket back. Peers obtained from
-    /// this endpoint fail from now on.
+    /// Closes all connections, notifies the peers and releases the socket. Later requests through
+    /// this endpoint's peers fail.
     pub async fn close(&self) {
         let socket = self.inner.socket.lock().take();
         if let Some(socket) = socket {
-            socket.close(EndCode::Cancelled.into(), b"the node shuts down");
-            // The peers that can be told have been by then; the others time out by themselves.
+            socket.close(CloseCode::Cancelled.into(), b"the node is shutting down");
+            // Reachable peers are notified within the linger time. The others time out.
             let _ = tokio::time::timeout(limits::LINGER, socket.wait_idle()).await;
         }
     }
 }
 
-/// What all parts of an endpoint share.
+/// State shared by an endpoint's handles and tasks.
 pub(super) struct Inner {
     pub(super) runtime: Handle,
     pub(super) node: u64,
     pub(super) connect_timeout: Duration,
     client_config: RwLock<quinn::ClientConfig>,
-    /// What is trusted now, where that can change.
+    /// The current certificate verifiers, if they can be reloaded.
     trust: RwLock<Option<Arc<Trust>>>,
     transport: Arc<TransportConfig>,
     names: Names,
     /// Connections dialed so far.
     pub(super) dialed_count: AtomicU64,
-    /// Of them, those in place of one that was found closed.
-    pub(super) redialed_count: AtomicU64,
+    /// Connection attempts that replaced a closed connection.
+    pub(super) reconnect_count: AtomicU64,
     local_addr: SocketAddr,
-    /// Whether certificates are verified, so that the nodes they name count.
+    /// Whether certificates come from the cluster CA, so that the Raft ids in them are authentic.
     verified: bool,
     socket: Mutex<Option<quinn::Endpoint>>,
     registry: Mutex<Registry>,
     links: Mutex<Links>,
     request_kib: Arc<Semaphore>,
-    complaints: Complaints,
+    rejection_log: RejectionLog,
 }
 
 /// The links by address and expected node.
 type Links = HashMap<(String, Option<u64>), Arc<Link>>;
 
-/// The local cluster and the accepted connections, under one lock: a connection is either
-/// registered before an assignment, and seen by it, or judged by the new identity.
+/// The local cluster id and the accepted connections. One lock covers both, so a connection is
+/// either registered before an assignment and seen by it, or validated against the new cluster id.
 struct Registry {
     cluster: Option<ClusterId>,
     accepted: HashMap<u64, (quinn::Connection, Option<ClusterId>)>,
@@ -218,23 +223,20 @@ impl Inner {
     fn open(
         sockets: &dyn Sockets,
         options: &EndpointOptions,
-    ) -> Result<(Self, Option<Renewal>), BoxError> {
-        if options.node == 0 {
-            return Err("zero is no node id".into());
-        }
+    ) -> Result<(Self, Option<CertificateReloader>), BoxError> {
         let runtime = Handle::try_current()?;
         let transport = Arc::new(transport_config(options)?);
-        let (tls, renewal) = match &options.security {
+        let (tls, reload) = match &options.security {
             Security::Certificates(files) => {
-                let watched = files.watch();
-                let (tls, ends_at) = Tls::of_files(files, options.node)?;
-                let renewal = Renewal {
+                let file_watcher = files.watch();
+                let (tls, expires_at) = Tls::from_files(files, options.node)?;
+                let reload = CertificateReloader {
                     options: files.clone(),
-                    watched,
-                    ends_at,
-                    said: Notice::default(),
+                    file_watcher,
+                    expires_at,
+                    reported: Expiry::default(),
                 };
-                (tls, Some(renewal))
+                (tls, Some(reload))
             }
             security => (Tls::new(security, options.node)?, None),
         };
@@ -256,7 +258,7 @@ impl Inner {
             transport,
             names: Names::of(&options.security),
             dialed_count: AtomicU64::new(0),
-            redialed_count: AtomicU64::new(0),
+            reconnect_count: AtomicU64::new(0),
             local_addr: endpoint.local_addr()?,
             verified: matches!(options.security, Security::Key(_)),
             socket: Mutex::new(Some(endpoint)),
@@ -267,36 +269,35 @@ impl Inner {
             }),
             links: Mutex::default(),
             request_kib: Arc::new(Semaphore::new(
-                (limits::REQUEST_BYTES_IN_HAND_MAX >> 10) as usize,
+                (limits::REQUEST_BYTES_BUFFERED_MAX >> 10) as usize,
             )),
-            complaints: Complaints::default(),
+            rejection_log: RejectionLog::default(),
         };
-        Ok((inner, renewal))
+        Ok((inner, reload))
     }
 
-    /// The settings for the next connection that is dialed.
+    /// The configuration for new outgoing connections.
     pub(super) fn client_config(&self) -> quinn::ClientConfig {
         let current = self.client_config.read();
         current.clone()
     }
 
-    /// The name that the certificate of the node at `addr` has to be valid for.
+    /// The server name that the certificate of the node at `addr` must be valid for.
     pub(super) fn name_of(&self, addr: &str) -> String {
         self.names.of_node_at(addr)
     }
 
-    /// From the next connection on these settings are used. Connections with peers that would not
-    /// be accepted any more are closed; those that this node has dialed are made again when they
-    /// are needed, so that the peers see its new certificate, and the old ones end with what is
-    /// under way on them.
-    pub(super) fn use_tls(&self, mut tls: Tls) {
+    /// Installs new TLS settings. Connections to peers that are no longer trusted are closed.
+    /// Outgoing connections are reopened on next use so that peers see the new certificate, and the
+    /// old ones close when their requests complete.
+    pub(super) fn set_tls(&self, mut tls: Tls) {
         let trust = tls.trust.take();
         let (client, server) = configs(tls, &self.transport);
         if let Some(socket) = self.socket() {
             socket.set_server_config(Some(server));
         }
         *self.client_config.write() = client;
-        // Before the connections are looked at: one that is made meanwhile looks at this.
+        // Update before checking connections, so that a concurrent new one sees the new verifiers.
         *self.trust.write() = trust.map(Arc::new);
         let accepted: Vec<_> = {
             let registry = self.registry.lock();
@@ -307,7 +308,7 @@ impl Inner {
         };
         for connection in accepted {
             let addr = connection.remote_address().to_string();
-            drop(self.still_trusted(&connection, &addr, Side::Client));
+            drop(self.verify_peer(&connection, &addr, Side::Client));
         }
         let links: Vec<_> = self.links.lock().values().cloned().collect();
         for link in links {
@@ -315,8 +316,9 @@ impl Inner {
         }
     }
 
-    /// Whether the peer's certificate is one that is accepted now; if not, closes the connection.
-    pub(super) fn still_trusted(
+    /// Verifies the peer's certificate against the current settings. Closes the connection if
+    /// verification fails.
+    pub(super) fn verify_peer(
         &self,
         connection: &quinn::Connection,
         addr: &str,
@@ -327,9 +329,10 @@ impl Inner {
         let Some(trust) = trust else {
             return Ok(());
         };
-        trust.judge(connection, side).map_err(|reason| {
-            self.complain(addr, &reason);
-            connection.close(EndCode::Refused.into(), WITHDRAWN.as_bytes());
+        trust.verify(connection, side).map_err(|error| {
+            let reason = error.to_string();
+            self.log_rejection(addr, &reason);
+            connection.close(CloseCode::Rejected.into(), NO_LONGER_TRUSTED.as_bytes());
             let addr = addr.to_owned();
             TransportError::Security { addr, reason }
         })
@@ -349,28 +352,28 @@ impl Inner {
         addr.is_ipv4() || self.local_addr.is_ipv6()
     }
 
-    /// The node that the peer's certificate names; `None` if certificates are not verified. A
-    /// verified certificate without a name gives 0, which no node has.
+    /// The Raft id in the peer's certificate, or `None` if the cluster CA is not in use. A verified
+    /// certificate without an id yields 0, which matches no node.
     pub(super) fn certified(&self, connection: &quinn::Connection) -> Option<u64> {
         if !self.verified {
             return None;
         }
         let chain = chain_of(connection);
-        let named = chain.first().and_then(certificate::node_named_in);
+        let named = chain.first().and_then(certificate::node_id_of);
         Some(named.unwrap_or(0))
     }
 
-    /// Judges an accepted connection by the local cluster of this moment, and registers it if
-    /// `judge` gives true. Returns the local cluster that was looked at.
+    /// Calls `validate` with the current cluster id and registers the accepted connection if it
+    /// returns true. Also returns the cluster id that was used.
     pub(super) fn register(
         self: &Arc<Self>,
         connection: &quinn::Connection,
         peer_cluster: Option<ClusterId>,
-        judge: impl FnOnce(Option<ClusterId>) -> bool,
+        validate: impl FnOnce(Option<ClusterId>) -> bool,
     ) -> (Option<ClusterId>, Option<Registration>) {
         let mut registry = self.registry.lock();
         let cluster = registry.cluster;
-        if !judge(cluster) {
+        if !validate(cluster) {
             return (cluster, None);
         }
         let number = registry.accepted_count;
@@ -382,8 +385,8 @@ impl Inner {
         (cluster, Some(Registration { endpoint, number }))
     }
 
-    /// Takes a request's bytes out of the budget until the permit is dropped; `None` if they are
-    /// not there. Small requests are free.
+    /// Reserves memory budget for a request until the permit is dropped. Returns `None` if the
+    /// budget is exhausted. Small requests need no permit.
     pub(super) fn count_request(&self, bytes: u32) -> Option<Option<OwnedSemaphorePermit>> {
         if bytes <= limits::REQUEST_BYTES_UNCOUNTED {
             return Some(None);
@@ -395,9 +398,9 @@ impl Inner {
         permit.ok().map(Some)
     }
 
-    /// Logs that the two sides do not agree to talk to each other, unless that was said already.
-    pub(super) fn complain(&self, addr: &str, reason: &str) {
-        self.complaints.complain(addr, reason);
+    /// Logs a rejected connection, subject to rate limiting.
+    pub(super) fn log_rejection(&self, addr: &str, reason: &str) {
+        self.rejection_log.log_rejection(addr, reason);
     }
 
     fn assign(&self, cluster: ClusterId) -> Result<(), TransportError> {
@@ -406,7 +409,7 @@ impl Inner {
         match registry.cluster {
             Some(current) if current == cluster => return Ok(()),
             Some(current) => {
-                return Err(TransportError::Refused {
+                return Err(TransportError::Rejected {
                     addr: self.local_addr.to_string(),
                     reason: format!("this node belongs to cluster {current}, not {cluster}"),
                     cluster: None,
@@ -416,7 +419,7 @@ impl Inner {
         }
         for (connection, peer_cluster) in registry.accepted.values() {
             if peer_cluster.is_some() {
-                connection.close(EndCode::Reassigned.into(), again);
+                connection.close(CloseCode::Reassigned.into(), again);
             }
         }
         drop(registry);
@@ -440,13 +443,13 @@ impl Drop for Registration {
     }
 }
 
-/// Which name the certificate of a node has to be valid for.
+/// The server name that a peer's certificate must be valid for.
 enum Names {
-    /// The one that says that it is some node of the cluster.
+    /// The name shared by all generated node certificates.
     AnyNode,
-    /// This one.
+    /// A configured name.
     Fixed(String),
-    /// The host of the address that is dialed.
+    /// The host part of the dialed address.
     Host,
 }
 
@@ -473,7 +476,7 @@ impl Names {
     }
 }
 
-/// The settings of QUIC for dialing and for accepting.
+/// Builds the QUIC client and server configurations.
 fn configs(
     tls: Tls,
     transport: &Arc<TransportConfig>,
@@ -492,8 +495,9 @@ fn transport_config(
     options: &EndpointOptions,
 ) -> Result<TransportConfig, quinn::VarIntBoundsExceeded> {
     let mut config = TransportConfig::default();
-    // The first lost packet of a handshake is repeated after three times this: twice within the
-    // connect time-out. QUIC's own 333 ms would miss it (RFC 9002 section 6.2.2).
+    // A lost handshake packet is first retransmitted after three times the initial RTT. This value
+    // allows two retransmissions within the connect timeout, which QUIC's default of 333 ms would
+    // not (RFC 9002 section 6.2.2).
     let initial_rtt =
         (options.connect_timeout / 12).clamp(Duration::from_millis(5), Duration::from_millis(333));
     config
@@ -509,8 +513,8 @@ fn transport_config(
     Ok(config)
 }
 
-/// A restarted node sends the same reset tokens as before, so its peers learn at the next packet
-/// that their connections are dead, and need not wait for the idle time-out (RFC 9000, 10.3).
+/// Uses stateless reset tokens that are stable across restarts (RFC 9000 section 10.3). Peers of a
+/// restarted node detect dead connections on their next packet instead of at the idle timeout.
 fn endpoint_config(secret: &[u8; 32]) -> quinn::EndpointConfig {
     let mut config =
         quinn::EndpointConfig::new(Arc::new(hmac::Key::new(hmac::HMAC_SHA256, secret)));
@@ -518,22 +522,22 @@ fn endpoint_config(secret: &[u8; 32]) -> quinn::EndpointConfig {
     config.cid_generator(move || {
         Box::new(ConnectionIds {
             hasher: hasher.clone(),
-            drawn: AtomicU64::new(0),
+            generated: AtomicU64::new(0),
         })
     });
     config
 }
 
-/// Connection ids that look random and say nothing. quinn's own generator marks its ids with a
-/// number of the process, and then stays silent about the ids of the process before it.
+/// Generates opaque pseudo-random connection ids. quinn's default generator tags ids with a
+/// per-process value, and would not send stateless resets for the ids of a previous process.
 struct ConnectionIds {
     hasher: RandomState,
-    drawn: AtomicU64,
+    generated: AtomicU64,
 }
 
 impl ConnectionIdGenerator for ConnectionIds {
     fn generate_cid(&mut self) -> ConnectionId {
-        let number = self.drawn.fetch_add(1, Ordering::Relaxed);
+        let number = self.generated.fetch_add(1, Ordering::Relaxed);
         ConnectionId::new(&self.hasher.hash_one(number).to_le_bytes())
     }
 
@@ -546,10 +550,10 @@ impl ConnectionIdGenerator for ConnectionIds {
     }
 }
 
-/// What the peer is told when its connection is closed.
-const WITHDRAWN: &str =
-    "the certificate that was shown on this connection is not accepted any more";
+/// The close reason sent to a peer whose certificate fails verification after a reload.
+const NO_LONGER_TRUSTED: &str = "the certificate presented on this connection is no longer trusted";
 
-const NOT_LOOPBACK: &str = "without a cluster key or certificates a node only binds a loopback \
-    address, for anyone who reaches this port owns the data; make a key with `wallaby keygen` and \
-    give every node `-cluster-key FILE` (or -node-cert and its kind), or say `-insecure-cluster`";
+const NOT_LOOPBACK: &str = "cannot bind a non-loopback address without a cluster key or \
+    certificates, because anyone who can reach this port has full access to the data; create a \
+    key with `wallaby keygen` and pass `-cluster-key FILE` to every node, use -node-cert and \
+    -node-key, or pass `-insecure-cluster`";

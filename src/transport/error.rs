@@ -1,22 +1,27 @@
-//! What can go wrong between two nodes.
+//! Transport errors and QUIC application error codes.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use quinn::{ConnectionError, ReadError, VarInt, WriteError};
 use wal::ClusterId;
 
 use super::alert::{self, is_tls};
+use super::key::KeyError;
 
 /// An error of the transport layer.
+///
+/// One connection failure is cloned to every waiting request, so errors from the operating system
+/// and from libraries are stored as text.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum TransportError {
     /// The socket could not be opened.
     #[error("cannot bind {addr}: {reason}")]
     Bind {
-        /// The address asked for.
+        /// The requested address.
         addr: SocketAddr,
-        /// What the operating system or the options say.
+        /// The underlying error.
         reason: String,
     },
     /// The connection or the stream ended before the exchange was complete. The peer may have
@@ -25,45 +30,76 @@ pub enum TransportError {
     Closed {
         /// The peer's address.
         addr: String,
-        /// Why it ended.
+        /// The reason for closing.
         reason: String,
     },
-    /// Bytes arrived that are not what the format says. The peer may have acted on the request.
-    #[error("damaged data: {what}")]
-    Damaged {
-        /// What was damaged.
+    /// The received bytes violate the wire format. The peer may have acted on the request.
+    #[error("received corrupt data: {what}")]
+    Corrupt {
+        /// A description of the violation.
         what: String,
     },
-    /// Certificate files that cannot be used.
-    #[error("{what}")]
-    Certificates {
-        /// What is wrong, with flag and file.
-        what: String,
+    /// A certificate, key or CA file cannot be loaded.
+    #[error("-{flag} {}: {reason}", file.display())]
+    CertificateFile {
+        /// The flag that names the file.
+        flag: &'static str,
+        /// The file.
+        file: PathBuf,
+        /// The underlying error.
+        reason: String,
     },
-    /// A cluster key that cannot be used.
-    #[error("cluster key: {what}")]
-    Key {
-        /// What is wrong with it.
-        what: String,
+    /// The TLS library rejects the certificate and private key, typically as mismatched.
+    #[error("-node-cert and -node-key cannot be used: {reason}")]
+    InvalidKeyPair {
+        /// The underlying error.
+        reason: String,
     },
-    /// The peer, or this side of the connection, has too much in hand. Nothing was delivered.
-    #[error("{addr} has too much in hand; send again later")]
+    /// There is no root certificate to verify peers against.
+    #[error("no trusted CA to verify peers against ({reason}); set -node-ca-cert")]
+    NoTrustedCa {
+        /// The underlying error.
+        reason: String,
+    },
+    /// A cluster key cannot be generated or parsed.
+    #[error("cluster key: {0}")]
+    Key(KeyError),
+    /// A cluster key file does not contain a valid key.
+    #[error("cluster key: {}: {reason}", file.display())]
+    InvalidKeyFile {
+        /// The key file.
+        file: PathBuf,
+        /// The parse error.
+        reason: KeyError,
+    },
+    /// A cluster key file cannot be read or written.
+    #[error("cluster key: cannot {action} {}: {reason}", file.display())]
+    KeyFileIo {
+        /// The failed operation, as a verb.
+        action: &'static str,
+        /// The key file.
+        file: PathBuf,
+        /// The underlying error.
+        reason: String,
+    },
+    /// The peer or this side of the connection is at a resource limit. Nothing was delivered.
+    #[error("{addr} is overloaded; retry later")]
     Overloaded {
         /// The peer's address.
         addr: String,
     },
-    /// One side does not accept the other: another cluster, another node, another version.
-    /// Nothing was delivered, and trying again does not help until somebody changes something.
-    #[error("{addr} refused: {reason}")]
-    Refused {
+    /// One side rejected the other, for example for a wrong cluster, node id or protocol version.
+    /// Nothing was delivered, and a retry fails until the configuration changes.
+    #[error("connection to {addr} rejected: {reason}")]
+    Rejected {
         /// The peer's address.
         addr: String,
-        /// Which side refused, and why.
+        /// Which side rejected the connection, and why.
         reason: String,
-        /// The peer's cluster, if it is known and not ours.
+        /// The peer's cluster, if it is known and differs from this node's.
         cluster: Option<ClusterId>,
     },
-    /// TLS failed, or the settings would leave the node open to strangers. Nothing was delivered.
+    /// TLS failed, or the settings would expose an unauthenticated port. Nothing was delivered.
     #[error("{addr}: {reason}")]
     Security {
         /// The address concerned.
@@ -71,20 +107,20 @@ pub enum TransportError {
         /// What failed, and what to do.
         reason: String,
     },
-    /// No reply came before the deadline. The peer may have acted on the request.
-    #[error("{addr} did not answer within {after:?}")]
+    /// No reply arrived before the timeout. The peer may have acted on the request.
+    #[error("request to {addr} timed out after {after:?}")]
     TimedOut {
         /// The peer's address.
         addr: String,
-        /// The deadline.
+        /// The timeout.
         after: Duration,
     },
-    /// The caller's message is longer than a frame may be. Nothing was delivered.
-    #[error("a message of {bytes} bytes is longer than the {bytes_max} allowed")]
+    /// The message exceeds the maximum frame size. Nothing was delivered.
+    #[error("message of {bytes} bytes exceeds the limit of {bytes_max} bytes")]
     TooLong {
-        /// Its length in bytes.
+        /// Message size in bytes.
         bytes: u64,
-        /// The longest allowed.
+        /// The limit in bytes.
         bytes_max: u32,
     },
     /// No connection could be made. Nothing was delivered.
@@ -92,50 +128,50 @@ pub enum TransportError {
     Unreachable {
         /// The peer's address.
         addr: String,
-        /// Why.
+        /// The underlying error.
         reason: String,
     },
 }
 
 impl TransportError {
-    /// Whether it is certain that the peer's handler has not seen the request, so that it may be
-    /// sent again without the danger of doing its work twice.
+    /// Whether the peer's handler definitely did not receive the request, so that a retry cannot
+    /// execute it twice.
     #[must_use]
     pub const fn nothing_was_delivered(&self) -> bool {
         match self {
-            Self::Closed { .. } | Self::Damaged { .. } | Self::TimedOut { .. } => false,
+            Self::Closed { .. } | Self::Corrupt { .. } | Self::TimedOut { .. } => false,
             Self::Bind { .. }
-            | Self::Certificates { .. }
-            | Self::Key { .. }
+            | Self::CertificateFile { .. }
+            | Self::InvalidKeyPair { .. }
+            | Self::NoTrustedCa { .. }
+            | Self::Key(_)
+            | Self::InvalidKeyFile { .. }
+            | Self::KeyFileIo { .. }
             | Self::Overloaded { .. }
-            | Self::Refused { .. }
+            | Self::Rejected { .. }
             | Self::Security { .. }
             | Self::TooLong { .. }
             | Self::Unreachable { .. } => true,
         }
     }
 
-    pub(super) fn damaged(what: impl Into<String>) -> Self {
-        Self::Damaged { what: what.into() }
+    pub(super) fn corrupt(what: impl Into<String>) -> Self {
+        Self::Corrupt { what: what.into() }
     }
 
-    pub(super) fn key(what: impl Into<String>) -> Self {
-        Self::Key { what: what.into() }
-    }
-
-    /// An error while the connection is made, before the hello was accepted.
+    /// Classifies an error that occurred before the hello was accepted.
     pub(super) fn connecting(addr: &str, error: &ConnectionError) -> Self {
         let addr = addr.to_owned();
         let reason = error.to_string();
         match error {
             ConnectionError::TransportError(inner) if is_tls(inner.code.into()) => Self::Security {
                 addr,
-                reason: alert::found_here(inner.code.into(), &inner.reason),
+                reason: alert::local_failure(inner.code.into(), &inner.reason),
             },
             ConnectionError::ConnectionClosed(close) if is_tls(close.error_code.into()) => {
                 Self::Security {
                     addr,
-                    reason: alert::found_there(close.error_code.into()),
+                    reason: alert::remote_failure(close.error_code.into()),
                 }
             }
             ConnectionError::ConnectionClosed(close)
@@ -144,9 +180,9 @@ impl TransportError {
                 Self::Overloaded { addr }
             }
             ConnectionError::ApplicationClosed(close)
-                if close.error_code == EndCode::Refused.into() =>
+                if close.error_code == CloseCode::Rejected.into() =>
             {
-                Self::Refused {
+                Self::Rejected {
                     addr,
                     reason: String::from_utf8_lossy(&close.reason).into_owned(),
                     cluster: None,
@@ -156,7 +192,7 @@ impl TransportError {
         }
     }
 
-    /// An error on a connection whose hello was accepted.
+    /// Converts an error that occurred after the hello was accepted.
     pub(super) fn connection(addr: &str, error: &ConnectionError) -> Self {
         Self::Closed {
             addr: addr.to_owned(),
@@ -166,7 +202,7 @@ impl TransportError {
 
     pub(super) fn reading(addr: &str, error: &ReadError) -> Self {
         match error {
-            ReadError::Reset(code) => Self::ended(addr, *code),
+            ReadError::Reset(code) => Self::from_stream_code(addr, *code),
             ReadError::ConnectionLost(error) => Self::connection(addr, error),
             _ => Self::Closed {
                 addr: addr.to_owned(),
@@ -177,7 +213,7 @@ impl TransportError {
 
     pub(super) fn writing(addr: &str, error: &WriteError) -> Self {
         match error {
-            WriteError::Stopped(code) => Self::ended(addr, *code),
+            WriteError::Stopped(code) => Self::from_stream_code(addr, *code),
             WriteError::ConnectionLost(error) => Self::connection(addr, error),
             _ => Self::Closed {
                 addr: addr.to_owned(),
@@ -186,38 +222,38 @@ impl TransportError {
         }
     }
 
-    fn ended(addr: &str, code: VarInt) -> Self {
+    fn from_stream_code(addr: &str, code: VarInt) -> Self {
         let addr = addr.to_owned();
-        if code == EndCode::Overloaded.into() {
+        if code == CloseCode::Overloaded.into() {
             return Self::Overloaded { addr };
         }
-        let reason = if code == EndCode::Damaged.into() {
-            "the peer received damaged data".to_owned()
+        let reason = if code == CloseCode::Corrupt.into() {
+            "the peer received corrupt data".to_owned()
         } else {
-            "the peer gave up the stream".to_owned()
+            "the peer cancelled the stream".to_owned()
         };
         Self::Closed { addr, reason }
     }
 }
 
-/// Why this side ends a stream or a connection, as the peer sees it (QUIC application error codes,
-/// RFC 9000 section 20.2). 0 is also what quinn sends for a half that was dropped.
+/// QUIC application error codes (RFC 9000 section 20.2) that tell the peer why a stream or
+/// connection was closed. quinn also sends 0 when a stream half is dropped.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum EndCode {
-    /// The work was given up, or the endpoint closes.
+pub(super) enum CloseCode {
+    /// The operation was cancelled, or the endpoint is closing.
     Cancelled = 0,
-    /// Bytes arrived that are not what the format says.
-    Damaged = 1,
-    /// The request was refused before it was read.
+    /// The received bytes violate the wire format.
+    Corrupt = 1,
+    /// The request was rejected before it was read.
     Overloaded = 2,
     /// The hello was not accepted.
-    Refused = 3,
-    /// The node was assigned to a cluster; the connection has to be made again.
+    Rejected = 3,
+    /// The node was assigned to a cluster, so the connection must be reopened.
     Reassigned = 4,
 }
 
-impl From<EndCode> for VarInt {
-    fn from(code: EndCode) -> Self {
+impl From<CloseCode> for VarInt {
+    fn from(code: CloseCode) -> Self {
         Self::from_u32(code as u32)
     }
 }

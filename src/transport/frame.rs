@@ -1,8 +1,8 @@
-//! The format of everything that travels on a stream: frames, little-endian, version 1.
+//! The frame format used on every stream (version 1, little-endian).
 //!
 //! | Offset | Size | Field | Meaning |
 //! |---|---|---|---|
-//! | 0 | 4 | length | bytes of the payload |
+//! | 0 | 4 | length | payload size in bytes |
 //! | 4 | 1 | role | see [`Role`] |
 //! | 5 | 1 | kind | the upper layer's message kind; zero except in `Request` and `Open` |
 //! | 6 | 1 | priority | 0 control, 1 data, 2 bulk; zero except in `Request` and `Open` |
@@ -11,14 +11,14 @@
 //! | 12 | 4 | header checksum | CRC-32 of bytes 0 to 11, then of the frame's number as 8 bytes |
 //! | 16 | length | payload | |
 //!
-//! A frame's number counts the frames of one direction of one stream from zero. It is summed but
-//! not sent, so a frame in the wrong place fails like a damaged one.
+//! Frames are numbered from zero in each direction of a stream. The number is included in the
+//! header checksum but not sent, so a frame that is out of sequence fails the checksum.
 //!
-//! The format has no version field of its own: the hello carries the version, and a frame before
-//! the hello is accepted, the hello itself, keeps this format in every version.
+//! Frames have no version field. The hello carries the protocol version, so hello frames must keep
+//! this format in every version.
 //!
-//! Damage of any kind ends the stream; nothing is skipped and nothing is guessed. QUIC encrypts and
-//! authenticates every packet, so what these checksums find is a fault in memory or in a program.
+//! Any corruption terminates the stream; the decoder never tries to resynchronize. QUIC already
+//! authenticates every packet, so these checksums detect memory faults and software bugs.
 
 use bytes::{Bytes, BytesMut};
 use mutants::Bug;
@@ -26,11 +26,11 @@ use mutants::Bug;
 use super::TransportError;
 use super::limits::{FRAME_BYTES_MAX, FRAME_HEADER_BYTES, HELLO_BYTES_MAX, READ_BYTES_MAX};
 
-/// Which bytes go first when not all can go at once. Strict: none of a lower priority is sent while
-/// a higher one has some.
+/// The send priority of a stream. Priorities are strict: no data of a lower priority is sent while
+/// data of a higher priority is pending.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Priority {
-    /// Heartbeats, votes: an election depends on them.
+    /// Heartbeats and votes, whose delay can trigger an election.
     Control = 0,
     /// Entries and forwarded requests.
     Data = 1,
@@ -48,7 +48,7 @@ impl Priority {
         }
     }
 
-    /// As quinn counts: more is sooner.
+    /// The quinn stream priority, where higher values are sent first.
     pub(super) const fn level(self) -> i32 {
         match self {
             Self::Control => 2,
@@ -58,14 +58,14 @@ impl Priority {
     }
 }
 
-/// What a frame is for.
+/// The type of a frame.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Role {
-    /// The dialer says who it is; first on the first stream of a connection.
+    /// Identifies the dialing node. The first frame on a connection's first stream.
     Hello = 1,
-    /// The answer to it.
+    /// The reply to `Hello`.
     HelloReply = 2,
-    /// A request that wants one reply.
+    /// A request that expects one reply.
     Request = 3,
     /// The reply.
     Reply = 4,
@@ -76,7 +76,7 @@ pub enum Role {
 }
 
 impl Role {
-    /// The longest payload of a frame of this role, in bytes.
+    /// The maximum payload size for this role, in bytes.
     #[must_use]
     pub const fn bytes_max(self) -> u32 {
         match self {
@@ -98,16 +98,16 @@ impl Role {
     }
 }
 
-/// The fields of a frame's header that carry meaning.
+/// A decoded frame header.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Header {
-    /// What the frame is for.
+    /// The frame type.
     pub role: Role,
     /// The upper layer's message kind; zero except in `Request` and `Open`.
     pub kind: u8,
-    /// The urgency of the stream; `Control` except in `Request` and `Open`.
+    /// The stream's priority; `Control` except in `Request` and `Open`.
     pub priority: Priority,
-    /// Bytes of the payload.
+    /// Payload size in bytes.
     pub payload_bytes: u32,
     /// CRC-32 of the payload.
     pub payload_checksum: u32,
@@ -137,15 +137,15 @@ impl Header {
             l0, l1, l2, l3, role, kind, priority, reserved, p0, p1, p2, p3,
         ];
         if header_checksum(&summed, number) != u32::from_le_bytes([h0, h1, h2, h3]) {
-            return Err(TransportError::damaged("frame header: wrong checksum"));
+            return Err(TransportError::corrupt("frame header checksum mismatch"));
         }
         let (Some(role), Some(priority)) = (Role::from_byte(role), Priority::from_byte(priority))
         else {
-            return Err(TransportError::damaged("frame header: unknown role"));
+            return Err(TransportError::corrupt("unknown frame role or priority"));
         };
         let plain = kind == 0 && priority == Priority::Control;
         if reserved != 0 || !(plain || matches!(role, Role::Open | Role::Request)) {
-            return Err(TransportError::damaged("frame header: a reserved field"));
+            return Err(TransportError::corrupt("nonzero reserved frame field"));
         }
         Ok(Self {
             role,
@@ -157,16 +157,16 @@ impl Header {
     }
 }
 
-/// A whole frame whose checksums were right.
+/// A complete frame with verified checksums.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Frame {
-    /// Its header.
+    /// The header.
     pub header: Header,
-    /// Its payload.
+    /// The payload.
     pub payload: Bytes,
 }
 
-/// The bytes of the header of frame `number` of a stream.
+/// Encodes the header of frame `number` of a stream.
 #[must_use]
 pub fn encode_header(header: &Header, number: u64) -> [u8; FRAME_HEADER_BYTES] {
     let mut bytes = [0; FRAME_HEADER_BYTES];
@@ -180,7 +180,7 @@ pub fn encode_header(header: &Header, number: u64) -> [u8; FRAME_HEADER_BYTES] {
     bytes
 }
 
-/// Takes frames out of the bytes of one direction of a stream, however they are cut.
+/// An incremental frame decoder for one direction of a stream. Input may be split anywhere.
 #[derive(Debug)]
 pub struct Decoder {
     expected: &'static [Role],
@@ -190,19 +190,19 @@ pub struct Decoder {
     payload: BytesMut,
 }
 
-/// How far [`Decoder::feed`] came.
+/// The result of [`Decoder::feed`].
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Progress {
     /// A frame is complete.
     Frame(Frame),
-    /// A header is complete and within its cap; the payload comes next.
+    /// A header is complete and its length is within the limit. The payload follows.
     Header(Header),
     /// All input is consumed and more is needed.
-    Starved,
+    NeedMore,
 }
 
 impl Decoder {
-    /// A decoder at the beginning of a stream on which frames of these roles may come.
+    /// Creates a decoder for a new stream that accepts only the `expected` roles.
     #[must_use]
     pub fn new(expected: &'static [Role]) -> Self {
         Self {
@@ -214,18 +214,18 @@ impl Decoder {
         }
     }
 
-    /// From the next frame on, expects other roles.
+    /// Changes the accepted roles, starting with the next frame.
     pub(super) const fn expect(&mut self, expected: &'static [Role]) {
         self.expected = expected;
     }
 
     /// Consumes input up to the end of the next header or frame.
     ///
-    /// Memory grows with the bytes that arrived, at most one step ahead of them, never to what a
-    /// header claims: a peer that claims 64 MiB and sends nothing costs nothing.
+    /// The buffer grows with the bytes received, at most one step ahead, rather than to the length
+    /// in the header. A peer that announces 64 MiB and sends nothing uses no memory.
     ///
     /// # Errors
-    /// [`TransportError::Damaged`]; the stream is of no more use.
+    /// [`TransportError::Corrupt`] for an invalid frame. The stream is then unusable.
     pub fn feed(&mut self, input: &mut Bytes) -> Result<Progress, TransportError> {
         let Some(header) = self.header else {
             return self.feed_header(input);
@@ -233,49 +233,49 @@ impl Decoder {
         let length = header.payload_bytes as usize;
         let missing = length - self.payload.len();
         if self.payload.is_empty() && input.len() >= length {
-            // The whole payload lies in one piece: it is shared, not copied.
+            // The payload is contiguous in the input, so share it instead of copying.
             return self.finish(header, input.split_to(length));
         }
-        let piece = input.split_to(missing.min(input.len()));
-        if self.payload.capacity() - self.payload.len() < piece.len() {
+        let chunk = input.split_to(missing.min(input.len()));
+        if self.payload.capacity() - self.payload.len() < chunk.len() {
             let step = self.payload.len().max(READ_BYTES_MAX).min(missing);
-            self.payload.reserve(step.max(piece.len()));
+            self.payload.reserve(step.max(chunk.len()));
         }
-        self.payload.extend_from_slice(&piece);
+        self.payload.extend_from_slice(&chunk);
         if self.payload.len() < length {
-            return Ok(Progress::Starved);
+            return Ok(Progress::NeedMore);
         }
         let payload = std::mem::take(&mut self.payload).freeze();
         self.finish(header, payload)
     }
 
-    /// The stream has ended.
+    /// Checks that the stream ended at a frame boundary.
     ///
     /// # Errors
-    /// [`TransportError::Damaged`] if it ended inside a frame.
+    /// [`TransportError::Corrupt`] if it ended inside a frame.
     pub fn end(&self) -> Result<(), TransportError> {
         if self.header.is_some() || !self.partial_header.is_empty() {
-            return Err(TransportError::damaged("the stream ended inside a frame"));
+            return Err(TransportError::corrupt("the stream ended inside a frame"));
         }
         Ok(())
     }
 
     fn feed_header(&mut self, input: &mut Bytes) -> Result<Progress, TransportError> {
         let missing = FRAME_HEADER_BYTES - self.partial_header.len();
-        let piece = input.split_to(missing.min(input.len()));
-        self.partial_header.extend_from_slice(&piece);
+        let chunk = input.split_to(missing.min(input.len()));
+        self.partial_header.extend_from_slice(&chunk);
         let Some(bytes) = self.partial_header.first_chunk::<FRAME_HEADER_BYTES>() else {
-            return Ok(Progress::Starved);
+            return Ok(Progress::NeedMore);
         };
         let header = Header::decode(*bytes, self.number)?;
         if !self.expected.contains(&header.role) {
-            let what = format!("a {:?} frame where none may come", header.role);
-            return Err(TransportError::Damaged { what });
+            let what = format!("unexpected {:?} frame", header.role);
+            return Err(TransportError::Corrupt { what });
         }
         if header.payload_bytes > header.role.bytes_max() {
             let (length, cap) = (header.payload_bytes, header.role.bytes_max());
-            let what = format!("a frame claims {length} bytes, more than the {cap} allowed");
-            return Err(TransportError::Damaged { what });
+            let what = format!("frame length is {length} bytes, more than the {cap} allowed");
+            return Err(TransportError::Corrupt { what });
         }
         self.partial_header.clear();
         self.header = Some(header);
@@ -283,9 +283,9 @@ impl Decoder {
     }
 
     fn finish(&mut self, header: Header, payload: Bytes) -> Result<Progress, TransportError> {
-        let is_sound = crc32fast::hash(&payload) == header.payload_checksum;
-        if !is_sound && !mutants::is(Bug::FrameChecksumIgnored) {
-            return Err(TransportError::damaged("frame payload: wrong checksum"));
+        let is_valid = crc32fast::hash(&payload) == header.payload_checksum;
+        if !is_valid && !mutants::is(Bug::FrameChecksumIgnored) {
+            return Err(TransportError::corrupt("frame payload checksum mismatch"));
         }
         self.header = None;
         self.number += 1;

@@ -1,8 +1,8 @@
-//! The hello: the first stream of each connection, on which the two nodes find out whether they
-//! want to talk to each other.
+//! The hello handshake, which checks protocol version, cluster id and node ids on the first stream
+//! of each connection.
 //!
-//! The dialer sends a frame of role `Hello`, the other answers one of role `HelloReply`. All
-//! fields are little-endian.
+//! The dialer sends a `Hello` frame and the acceptor replies with a `HelloReply` frame. All fields
+//! are little-endian.
 //!
 //! Hello:
 //!
@@ -13,21 +13,21 @@
 //! | 12 | 4 | flags | zero |
 //! | 16 | 16 | cluster | the dialer's cluster id; zero: not assigned to one yet |
 //! | 32 | 8 | node | the dialer's Raft id, not zero |
-//! | 40 | 8 | expected | the Raft id that the dialer wants to reach; zero: whoever is there |
+//! | 40 | 8 | expected | the Raft id that the dialer wants to reach; zero: any node |
 //!
 //! Reply:
 //!
 //! | Offset | Size | Field | Meaning |
 //! |---|---|---|---|
 //! | 0 | 8 | magic | as above |
-//! | 8 | 4 | version | of the node that answers |
+//! | 8 | 4 | version | the acceptor's protocol version |
 //! | 12 | 1 | verdict | see [`HelloVerdict`] |
 //! | 13 | 3 | reserved | zero |
-//! | 16 | 16 | cluster | of the node that answers; zero: not assigned |
-//! | 32 | 8 | node | its Raft id, not zero |
+//! | 16 | 16 | cluster | the acceptor's cluster id; zero: not assigned |
+//! | 32 | 8 | node | the acceptor's Raft id, not zero |
 //!
-//! Magic, version and verdict keep their places in every version, so that a difference of versions
-//! can be named. A reader looks at the version first and at nothing else if it is not its own.
+//! Magic, version and verdict keep their offsets in every version so that a version mismatch can be
+//! reported. A decoder checks the version first and reads no further if it is unsupported.
 
 use std::sync::Arc;
 
@@ -38,19 +38,19 @@ use super::frame::Role;
 use super::stream::{FrameReader, FrameWriter};
 use super::{PeerIdentity, TransportError};
 
-/// What the dialer says.
+/// The dialer's handshake message.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Hello {
     /// The dialer's cluster; `None`: not assigned to one yet.
     pub cluster: Option<ClusterId>,
     /// The dialer's Raft id.
     pub node: u64,
-    /// The Raft id that the dialer wants to reach; `None`: whoever is there.
+    /// The Raft id that the dialer wants to reach; `None`: any node.
     pub expected: Option<u64>,
 }
 
 impl Hello {
-    /// The bytes of the hello.
+    /// Encodes the hello.
     #[must_use]
     pub fn encode(&self) -> [u8; HELLO_BYTES] {
         let mut bytes = [0; HELLO_BYTES];
@@ -62,10 +62,10 @@ impl Hello {
         bytes
     }
 
-    /// Reads a hello.
+    /// Decodes a hello.
     ///
     /// # Errors
-    /// The verdict to answer: [`HelloVerdict::VersionUnsupported`] or [`HelloVerdict::Malformed`].
+    /// The verdict to send: [`HelloVerdict::VersionUnsupported`] or [`HelloVerdict::Malformed`].
     pub fn decode(bytes: &[u8]) -> Result<Self, HelloVerdict> {
         if version_of(bytes).ok_or(HelloVerdict::Malformed)? != VERSION {
             return Err(HelloVerdict::VersionUnsupported);
@@ -82,43 +82,43 @@ impl Hello {
         Ok(hello)
     }
 
-    /// What a node answers to this hello. `certified` is the node that the dialer's certificate
-    /// names; `None` in a cluster without a key.
+    /// Validates the hello against this node's identity. `certified` is the Raft id in the dialer's
+    /// certificate, or `None` in a cluster without a key.
     #[must_use]
-    pub fn judge(
+    pub fn validate(
         &self,
         certified: Option<u64>,
         own_node: u64,
         own_cluster: Option<ClusterId>,
     ) -> HelloVerdict {
         if certified.is_some_and(|node| node != self.node) {
-            return HelloVerdict::CertificateDiffers;
+            return HelloVerdict::CertificateMismatch;
         }
         if let (Some(theirs), Some(ours)) = (self.cluster, own_cluster)
             && theirs != ours
         {
-            return HelloVerdict::ClusterDiffers;
+            return HelloVerdict::ClusterMismatch;
         }
         if self.expected.is_some_and(|node| node != own_node) {
-            return HelloVerdict::NodeDiffers;
+            return HelloVerdict::NodeMismatch;
         }
         HelloVerdict::Accepted
     }
 }
 
-/// What the other node answers.
+/// The acceptor's handshake message.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct HelloReply {
-    /// Whether it accepts the dialer.
+    /// Whether the dialer is accepted.
     pub verdict: HelloVerdict,
-    /// Its cluster; `None`: not assigned to one yet.
+    /// The acceptor's cluster; `None`: not assigned to one yet.
     pub cluster: Option<ClusterId>,
-    /// Its Raft id.
+    /// The acceptor's Raft id.
     pub node: u64,
 }
 
 impl HelloReply {
-    /// The bytes of the reply.
+    /// Encodes the reply.
     #[must_use]
     pub fn encode(&self) -> [u8; REPLY_BYTES] {
         let mut bytes = [0; REPLY_BYTES];
@@ -130,11 +130,11 @@ impl HelloReply {
         bytes
     }
 
-    /// Reads a reply.
+    /// Decodes a reply.
     ///
     /// # Errors
-    /// [`HelloVerdict::VersionUnsupported`] if the other node speaks another version, and
-    /// [`HelloVerdict::Malformed`] if this is no reply at all.
+    /// [`HelloVerdict::VersionUnsupported`] if the peer uses another protocol version, and
+    /// [`HelloVerdict::Malformed`] if the bytes are not a valid reply.
     pub fn decode(bytes: &[u8]) -> Result<Self, HelloVerdict> {
         if version_of(bytes).ok_or(HelloVerdict::Malformed)? != VERSION {
             return Err(HelloVerdict::VersionUnsupported);
@@ -152,20 +152,20 @@ impl HelloReply {
     }
 }
 
-/// Whether a node wants to talk to another, and if not, why.
+/// The result of validating a hello.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum HelloVerdict {
-    /// It does.
+    /// The peer is accepted.
     Accepted = 0,
-    /// The two belong to different clusters.
-    ClusterDiffers = 1,
-    /// The dialer wanted another node than this.
-    NodeDiffers = 2,
-    /// The certificate names another node than the hello.
-    CertificateDiffers = 3,
-    /// The two speak different versions of the protocol.
+    /// The nodes belong to different clusters.
+    ClusterMismatch = 1,
+    /// The dialer expected a different node.
+    NodeMismatch = 2,
+    /// The Raft id in the certificate differs from the id in the hello.
+    CertificateMismatch = 3,
+    /// The nodes use different protocol versions.
     VersionUnsupported = 4,
-    /// What came was no hello.
+    /// The message is not a valid hello.
     Malformed = 5,
 }
 
@@ -173,33 +173,33 @@ impl HelloVerdict {
     const fn from_byte(byte: u8) -> Option<Self> {
         match byte {
             0 => Some(Self::Accepted),
-            1 => Some(Self::ClusterDiffers),
-            2 => Some(Self::NodeDiffers),
-            3 => Some(Self::CertificateDiffers),
+            1 => Some(Self::ClusterMismatch),
+            2 => Some(Self::NodeMismatch),
+            3 => Some(Self::CertificateMismatch),
             4 => Some(Self::VersionUnsupported),
             5 => Some(Self::Malformed),
             _ => None,
         }
     }
 
-    /// The verdict in words, for both sides.
+    /// A description of the verdict that is accurate on both sides of the connection.
     #[must_use]
     pub const fn reason(self) -> &'static str {
         match self {
             Self::Accepted => "accepted",
-            Self::ClusterDiffers => "the two nodes belong to different clusters",
-            Self::NodeDiffers => "another node than the expected one answers at this address",
-            Self::CertificateDiffers => "the certificate names another node than the hello",
-            Self::VersionUnsupported => "the two nodes speak different protocol versions",
-            Self::Malformed => "what came was no hello",
+            Self::ClusterMismatch => "the two nodes belong to different clusters",
+            Self::NodeMismatch => "the address belongs to another node than the one expected",
+            Self::CertificateMismatch => "the node id in the certificate does not match the hello",
+            Self::VersionUnsupported => "the two nodes use different protocol versions",
+            Self::Malformed => "malformed hello message",
         }
     }
 }
 
-/// The dialer's side: says hello, waits for the answer and judges it.
+/// Performs the dialer's side of the handshake: sends the hello and validates the reply.
 ///
 /// # Errors
-/// [`TransportError::Refused`], whichever side refused, or what happened to the connection.
+/// [`TransportError::Rejected`] if either side rejects the other, or a connection error.
 pub(super) async fn offer(
     connection: &quinn::Connection,
     addr: &Arc<str>,
@@ -222,41 +222,40 @@ pub(super) async fn offer(
     let reply = match exchange.await {
         Ok(reply) => reply.unwrap_or_default(),
         Err(error) => {
-            // The connection knows better than the stream why it ended.
+            // The connection's close reason is more specific than the stream error.
             return Err(connection
                 .close_reason()
                 .map_or(error, |reason| TransportError::connecting(addr, &reason)));
         }
     };
-    let refused =
-        |side: &str, verdict: HelloVerdict, cluster: Option<ClusterId>| TransportError::Refused {
+    let rejected =
+        |side: &str, verdict: HelloVerdict, cluster: Option<ClusterId>| TransportError::Rejected {
             addr: addr.to_string(),
-            reason: format!("{}{side}", verdict.reason()),
-            cluster: cluster.filter(|_| verdict == HelloVerdict::ClusterDiffers),
+            reason: format!("{} (detected {side})", verdict.reason()),
+            cluster: cluster.filter(|_| verdict == HelloVerdict::ClusterMismatch),
         };
-    let reply =
-        HelloReply::decode(&reply).map_err(|verdict| refused(" (found here)", verdict, None))?;
+    let reply = HelloReply::decode(&reply).map_err(|verdict| rejected("locally", verdict, None))?;
     if reply.verdict != HelloVerdict::Accepted {
         let theirs = reply.cluster.map_or_else(String::new, |cluster| {
             format!(", which is node {:x} of cluster {cluster}", reply.node)
         });
-        let side = format!(" (found there{theirs})");
-        return Err(refused(&side, reply.verdict, reply.cluster));
+        let side = format!("by the peer{theirs}");
+        return Err(rejected(&side, reply.verdict, reply.cluster));
     }
-    // A node that is not to be trusted accepts everybody, so the dialer judges for itself.
+    // An untrusted peer could accept any hello, so the dialer validates the reply as well.
     let mirrored = Hello {
         cluster: reply.cluster,
         node: reply.node,
         expected: None,
     };
-    let verdict = match mirrored.judge(certified, hello.node, hello.cluster) {
+    let verdict = match mirrored.validate(certified, hello.node, hello.cluster) {
         HelloVerdict::Accepted if hello.expected.is_some_and(|node| node != reply.node) => {
-            HelloVerdict::NodeDiffers
+            HelloVerdict::NodeMismatch
         }
         verdict => verdict,
     };
     if verdict != HelloVerdict::Accepted {
-        return Err(refused(" (found here)", verdict, reply.cluster));
+        return Err(rejected("locally", verdict, reply.cluster));
     }
     Ok(PeerIdentity {
         node: reply.node,
@@ -265,10 +264,10 @@ pub(super) async fn offer(
     })
 }
 
-/// The accepting side, first half: waits for the hello.
+/// Waits for the dialer's hello on an accepted connection.
 ///
 /// # Errors
-/// What happened to the connection or the stream.
+/// Any connection or stream error.
 pub(super) async fn receive(
     connection: &quinn::Connection,
     addr: &Arc<str>,
@@ -283,11 +282,11 @@ pub(super) async fn receive(
     Ok((Hello::decode(&hello), writer))
 }
 
-/// The accepting side, second half: answers.
+/// Sends the reply to a hello.
 ///
 /// # Errors
-/// What happened to the connection or the stream.
-pub(super) async fn answer(
+/// Any connection or stream error.
+pub(super) async fn send_reply(
     mut writer: FrameWriter,
     reply: HelloReply,
 ) -> Result<(), TransportError> {
@@ -297,13 +296,13 @@ pub(super) async fn answer(
     let delivered = writer.delivered();
     writer.finish();
     if reply.verdict != HelloVerdict::Accepted {
-        // The connection is closed next, which would take the reply with it.
+        // The caller closes the connection next, which would discard an undelivered reply.
         delivered.await;
     }
     Ok(())
 }
 
-/// The peer's address, an IPv4 address as such even on an IPv6 socket.
+/// The peer's address, with IPv4-mapped IPv6 addresses converted to IPv4.
 pub(super) fn canonical(connection: &quinn::Connection) -> std::net::SocketAddr {
     let addr = connection.remote_address();
     std::net::SocketAddr::new(addr.ip().to_canonical(), addr.port())
@@ -330,9 +329,9 @@ fn number_at<const N: usize>(bytes: &[u8; N], offset: usize) -> u64 {
     u64::from_le_bytes(number)
 }
 
-/// Like PNG's: a byte above ASCII and a newline, which a transfer as text would change.
+/// As in PNG, the non-ASCII byte and the newline detect a transfer in text mode.
 const MAGIC: [u8; 8] = *b"\x89wallby\n";
-/// The version of the protocol between nodes. Those that speak another one are refused.
+/// The version of the peer protocol. Peers with a different version are rejected.
 pub const VERSION: u32 = 1;
 const HELLO_BYTES: usize = 48;
 const REPLY_BYTES: usize = 40;

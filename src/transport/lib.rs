@@ -1,68 +1,67 @@
-//! Requests, replies and streams of bytes between nodes, over QUIC.
+//! The QUIC transport for requests, replies and byte streams between nodes.
 //!
-//! It owns the UDP socket, the TLS identities and the connections. It knows nothing of Raft, of
-//! SQLite or of what the bytes mean.
+//! This crate owns the UDP socket, the TLS identities and the connections. Payloads are opaque: the
+//! crate does not depend on Raft or SQLite.
 //!
-//! | file | what |
+//! | Module | Purpose |
 //! |---|---|
-//! | `alert`, `complaints` | why TLS failed, in words; what the log says of refused peers |
-//! | `key` | the cluster key, its text form and what is derived from it |
-//! | `certificate` | the cluster CA, the certificate of a node |
-//! | `pki`, `pem` | certificates of the operator's own, and their files |
-//! | `renewal`, `watched` | files that are read again when they change |
-//! | `tls`, `verifiers`, `trust` | the settings of TLS for each [`Security`]; who is trusted |
-//! | `frame` | the format of everything on a stream |
-//! | `stream` | frames over one QUIC stream |
-//! | `hello` | who is at the other end: the first stream of each connection |
-//! | `sockets` | where the socket comes from |
-//! | `endpoint` | the socket, its options, the local identity |
-//! | `client` | [`Peer`]: one connection per dialing direction, made again when it fails |
-//! | `server` | accepts connections, hands requests to the [`Handler`] |
-//! | `limits` | every bound, with its arithmetic |
+//! | `alert`, `rejection_log` | messages for TLS alerts; rate-limited log of rejected peers |
+//! | `key` | the cluster key, its text form and key derivation |
+//! | `certificate` | the cluster CA and node certificates |
+//! | `pki`, `pem` | certificates supplied by the operator, and PEM files |
+//! | `reload`, `file_watcher` | reloading certificate files when they change |
+//! | `tls`, `verifiers`, `trust` | TLS settings for each [`Security`] mode; peer verification |
+//! | `frame` | the frame format |
+//! | `stream` | reading and writing frames on a QUIC stream |
+//! | `hello` | the handshake on the first stream of each connection |
+//! | `sockets` | socket factory, replaceable in simulations |
+//! | `endpoint` | the socket, its options and the local identity |
+//! | `client` | [`Peer`]: one outgoing connection per peer, reopened after a failure |
+//! | `server` | accepts connections and dispatches requests to the [`Handler`] |
+//! | `limits` | resource limits and how they are derived |
 //!
 //! Invariants:
-//! * No request of a peer reaches the handler before TLS and the hello have accepted the peer.
-//! * Each request has its own QUIC stream, so none waits behind another; [`Priority::Control`] is
-//!   sent before data, and data before bulk.
-//! * A length that a peer claims is compared with its cap before anything is allocated, and memory
-//!   then grows only with the bytes that arrived.
-//! * An end of a stream that the sender did not ask for (crash, cancellation) never looks like a
-//!   clean end: it is a reset.
-//! * The layer never repeats a request that may have been delivered; see
+//! * No request reaches the handler until both TLS and the hello have accepted the peer.
+//! * Each request has its own QUIC stream, which avoids head-of-line blocking.
+//!   [`Priority::Control`] is sent before data, and data before bulk.
+//! * A length from a peer is checked against its limit before any allocation, and buffers grow only
+//!   with the bytes received.
+//! * A stream that ends by crash or cancellation is reset, so it never looks like a clean end.
+//! * The transport never retries a request that may have been delivered; see
 //!   [`TransportError::nothing_was_delivered`].
 
 mod alert;
 mod certificate;
 mod client;
-mod complaints;
 mod endpoint;
 mod error;
+mod file_watcher;
 mod frame;
 mod hello;
 mod key;
 mod limits;
 pub mod pem;
 mod pki;
-mod renewal;
+mod rejection_log;
+mod reload;
 mod server;
 mod sockets;
 mod stream;
 mod tls;
 mod trust;
 mod verifiers;
-mod watched;
 
 pub use client::Peer;
 pub use endpoint::{Endpoint, EndpointOptions, PeerIdentity, Security};
 pub use error::TransportError;
+pub use file_watcher::FileWatcher;
 pub use frame::Priority;
 pub use frame::{Decoder, Frame, Header, Progress, Role, encode_header};
 pub use hello::{Hello, HelloReply, HelloVerdict, VERSION as PROTOCOL_VERSION};
-pub use key::ClusterKey;
+pub use key::{ClusterKey, KeyError};
 pub use limits::{FRAME_BYTES_MAX, FRAME_HEADER_BYTES};
-pub use pki::{CertificateOptions, system_authorities};
+pub use pki::{CertificateOptions, system_root_store};
 pub use server::{BoxFuture, Handler};
 pub use sockets::{Sockets, SystemSockets};
 pub use stream::{FrameReader, FrameWriter};
-pub use verifiers::{AnyCertificate, NamedClient};
-pub use watched::Watched;
+pub use verifiers::{CommonNameClientVerifier, NoServerVerification};

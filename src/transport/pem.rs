@@ -1,47 +1,65 @@
-//! Certificates and keys in PEM files, and the common name in a certificate. HTTP reads its files
-//! by the same functions.
+//! Loads certificates and private keys from PEM files, for both peer and HTTP TLS.
 
 use std::path::Path;
 
 use rustls::RootCertStore;
-use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::pem::{self, PemObject as _};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-/// The certificates of a file: one's own first, then those that lead to its authority.
+/// An error loading a PEM file. The message does not include the file name.
+#[derive(Debug, thiserror::Error)]
+pub enum PemError {
+    /// The file cannot be read or is not valid PEM.
+    #[error(transparent)]
+    Read(pem::Error),
+    /// The file contains no certificate.
+    #[error("no PEM certificate found")]
+    NoCertificate,
+    /// No private key can be read from the file.
+    #[error("no PEM private key found: {0}")]
+    NoPrivateKey(pem::Error),
+    /// A certificate cannot be used as a trust root.
+    #[error(transparent)]
+    InvalidRoot(rustls::Error),
+    /// No certificate verifier can be built from the roots in the file.
+    #[error(transparent)]
+    Verifier(rustls::server::VerifierBuilderError),
+}
+
+/// Reads all certificates in file order. In a chain, the leaf precedes the intermediates.
 ///
 /// # Errors
-/// What is wrong with the file, without its name.
-pub fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+/// Fails if the file is unreadable, malformed or contains no certificate.
+pub fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, PemError> {
     let read = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<_, _>>);
-    let found: Vec<_> = read.map_err(|error| error.to_string())?;
+    let found: Vec<_> = read.map_err(PemError::Read)?;
     if found.is_empty() {
-        return Err("it has no certificate in PEM form".to_owned());
+        return Err(PemError::NoCertificate);
     }
     Ok(found)
 }
 
-/// The certificates of a file as authorities to be trusted.
+/// Reads the certificates in a file as trusted CAs.
 ///
 /// # Errors
-/// What is wrong with the file, without its name.
-pub fn authorities(file: &Path) -> Result<RootCertStore, String> {
+/// As for [`certificates`], and [`PemError::InvalidRoot`] for an unusable certificate.
+pub fn root_store(file: &Path) -> Result<RootCertStore, PemError> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates(file)? {
-        roots.add(certificate).map_err(|error| error.to_string())?;
+        roots.add(certificate).map_err(PemError::InvalidRoot)?;
     }
     Ok(roots)
 }
 
-/// The private key in a file.
+/// Reads the first private key in a file.
 ///
 /// # Errors
-/// What is wrong with the file, without its name.
-pub fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, String> {
-    PrivateKeyDer::from_pem_file(file)
-        .map_err(|error| format!("it has no private key in PEM form: {error}"))
+/// [`PemError::NoPrivateKey`] if the file is unreadable, malformed or contains no key.
+pub fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, PemError> {
+    PrivateKeyDer::from_pem_file(file).map_err(PemError::NoPrivateKey)
 }
 
-/// Whether the only common name of a certificate's subject is this one.
+/// Whether the certificate's subject has exactly one common name, equal to `wanted`.
 #[must_use]
 pub fn has_common_name(certificate: &CertificateDer<'_>, wanted: &str) -> bool {
     let Ok((_, parsed)) = x509_parser::parse_x509_certificate(certificate) else {
@@ -52,9 +70,9 @@ pub fn has_common_name(certificate: &CertificateDer<'_>, wanted: &str) -> bool {
     first == Some(wanted) && names.next().is_none()
 }
 
-/// When a certificate ends, in seconds since 1970; `None` if it cannot be read.
+/// The certificate's expiry time in Unix seconds, or `None` if it cannot be parsed.
 #[must_use]
-pub fn ends_at(certificate: &CertificateDer<'_>) -> Option<i64> {
+pub fn expires_at(certificate: &CertificateDer<'_>) -> Option<i64> {
     let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
     Some(parsed.validity().not_after.timestamp())
 }

@@ -1,9 +1,9 @@
-//! Certificates of an authority of the operator's own, in place of a cluster key: rqlited's flags
-//! `-node-cert`, `-node-key`, `-node-ca-cert` and those that say what is verified.
+//! Peer authentication with certificates supplied by the operator instead of a cluster key.
 //!
-//! A node shows its certificate to those it dials and to those who dial it. Unlike a certificate
-//! that is derived from the cluster key it names no Raft id, so a node is taken for the one that it
-//! says it is: every holder of a certificate that is accepted is trusted like every other.
+//! This implements rqlited's `-node-cert`, `-node-key`, `-node-ca-cert` and verification flags. A
+//! node uses the same certificate as client and as server. Unlike certificates derived from the
+//! cluster key, these contain no Raft id, so the id in the hello is not authenticated: all holders
+//! of an accepted certificate are trusted equally.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,58 +17,57 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 
+use super::file_watcher::FileWatcher;
 use super::tls::TLS_VERSIONS;
 use super::trust::Trust;
-use super::verifiers::{AnyCertificate, NamedClient, NamedServer};
-use super::watched::Watched;
+use super::verifiers::{CommonNameClientVerifier, CommonNameServerVerifier, NoServerVerification};
 use super::{TransportError, pem};
 
-/// The files, and what other nodes must show.
+/// Certificate files and peer verification settings.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct CertificateOptions {
-    /// The node's certificate and those that lead to its authority, PEM.
+    /// PEM file with the node's certificate, followed by any intermediates.
     pub certificate: PathBuf,
-    /// Its private key, PEM.
+    /// PEM file with the private key.
     pub key: PathBuf,
-    /// The authorities of the other nodes' certificates, PEM; `None`: those that the operating
-    /// system trusts.
-    pub authorities: Option<PathBuf>,
-    /// Whether the certificate of a node that is dialed is verified.
+    /// PEM file with the CAs trusted for peer certificates. `None` uses the system's roots.
+    pub ca_file: Option<PathBuf>,
+    /// Whether to verify the certificates of nodes that this node dials.
     pub verify_server: bool,
-    /// Whether a node that dials must show a certificate, which is then verified.
+    /// Whether incoming connections must present a valid certificate.
     pub verify_client: bool,
-    /// The name that the certificate of a node that is dialed must be valid for; `None`: the host
-    /// of the address that is dialed.
+    /// The name that a dialed node's certificate must be valid for. `None` uses the dialed host.
     pub server_name: Option<String>,
-    /// The common name that every certificate that is verified must have, exactly; `None`: any.
+    /// The exact common name required in every verified certificate. `None` accepts any.
     pub common_name: Option<String>,
 }
 
 impl CertificateOptions {
-    /// Looks at the files. To be called before they are read.
-    pub(super) fn watch(&self) -> Watched {
+    /// Starts watching the files. Call before reading them so that no change is missed.
+    pub(super) fn watch(&self) -> FileWatcher {
         let files = [
             Some(self.certificate.as_path()),
             Some(self.key.as_path()),
-            self.authorities.as_deref(),
+            self.ca_file.as_deref(),
         ];
-        Watched::new(files.into_iter().flatten())
+        FileWatcher::new(files.into_iter().flatten())
     }
 
-    /// Reads the files.
     pub(super) fn load(&self) -> Result<Loaded, TransportError> {
-        let failed = |flag: &str, file: &Path, why: String| TransportError::Certificates {
-            what: format!("-{flag} {}: {why}", file.display()),
+        let failed = |flag, file: &Path, error: pem::PemError| TransportError::CertificateFile {
+            flag,
+            file: file.to_owned(),
+            reason: error.to_string(),
         };
         let chain = pem::certificates(&self.certificate);
-        let chain = chain.map_err(|why| failed("node-cert", &self.certificate, why))?;
+        let chain = chain.map_err(|error| failed("node-cert", &self.certificate, error))?;
         let key = pem::private_key(&self.key);
-        let key = key.map_err(|why| failed("node-key", &self.key, why))?;
-        let roots = match &self.authorities {
+        let key = key.map_err(|error| failed("node-key", &self.key, error))?;
+        let roots = match &self.ca_file {
             Some(file) => {
-                pem::authorities(file).map_err(|why| failed("node-ca-cert", file, why))?
+                pem::root_store(file).map_err(|error| failed("node-ca-cert", file, error))?
             }
-            None => system_authorities(),
+            None => system_root_store(),
         };
         Ok(Loaded {
             chain,
@@ -78,7 +77,7 @@ impl CertificateOptions {
     }
 }
 
-/// What was in the files.
+/// The contents of the certificate files.
 pub(super) struct Loaded {
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
@@ -86,14 +85,13 @@ pub(super) struct Loaded {
 }
 
 impl Loaded {
-    /// The settings for dialing and for accepting, and what they trust.
+    /// Builds the client and server configurations and returns the verifiers that they use.
     pub(super) fn configs(
         &self,
         options: &CertificateOptions,
     ) -> Result<(ClientConfig, ServerConfig, Trust), TransportError> {
-        let unusable = |what: String| TransportError::Certificates { what };
-        let unfit = |error: rustls::Error| {
-            unusable(format!("-node-cert and -node-key cannot be used: {error}"))
+        let invalid_key_pair = |error: rustls::Error| TransportError::InvalidKeyPair {
+            reason: error.to_string(),
         };
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let server_verifier = self.server_verifier(options, &provider)?;
@@ -103,21 +101,21 @@ impl Loaded {
         };
         let client = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(TLS_VERSIONS)
-            .map_err(unfit)?
+            .map_err(invalid_key_pair)?
             .dangerous()
             .with_custom_certificate_verifier(Arc::clone(&server_verifier))
             .with_client_auth_cert(self.chain.clone(), self.key.clone_key())
-            .map_err(unfit)?;
+            .map_err(invalid_key_pair)?;
         let server = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(TLS_VERSIONS)
-            .map_err(unfit)?;
+            .map_err(invalid_key_pair)?;
         let server = match &client_verifier {
             Some(verifier) => server.with_client_cert_verifier(Arc::clone(verifier)),
             None => server.with_no_client_auth(),
         };
         let server = server
             .with_single_cert(self.chain.clone(), self.key.clone_key())
-            .map_err(unfit)?;
+            .map_err(invalid_key_pair)?;
         let trust = Trust {
             server: server_verifier,
             client: client_verifier,
@@ -131,14 +129,14 @@ impl Loaded {
         provider: &Arc<CryptoProvider>,
     ) -> Result<Arc<dyn ServerCertVerifier>, TransportError> {
         if !options.verify_server {
-            return Ok(Arc::new(AnyCertificate(Arc::clone(provider))));
+            return Ok(Arc::new(NoServerVerification(Arc::clone(provider))));
         }
         let (roots, provider) = (Arc::clone(&self.roots), Arc::clone(provider));
         let verifier = WebPkiServerVerifier::builder_with_provider(roots, provider)
             .build()
             .map_err(|error| no_verifier(&error))?;
         Ok(match &options.common_name {
-            Some(name) => Arc::new(NamedServer {
+            Some(name) => Arc::new(CommonNameServerVerifier {
                 verifier,
                 common_name: name.clone(),
             }),
@@ -156,7 +154,7 @@ impl Loaded {
                 .build()
                 .map_err(|error| no_verifier(&error))?;
         Ok(match &options.common_name {
-            Some(name) => Arc::new(NamedClient {
+            Some(name) => Arc::new(CommonNameClientVerifier {
                 verifier,
                 common_name: name.clone(),
             }),
@@ -169,30 +167,28 @@ impl Loaded {
         self.key.secret_der()
     }
 
-    /// When the node's own certificate ends.
-    pub(super) fn ends_at(&self) -> SystemTime {
-        let seconds = self.chain.first().and_then(pem::ends_at).unwrap_or(0);
+    /// The expiry time of the node's own certificate.
+    pub(super) fn expires_at(&self) -> SystemTime {
+        let seconds = self.chain.first().and_then(pem::expires_at).unwrap_or(0);
         UNIX_EPOCH + Duration::from_secs(u64::try_from(seconds).unwrap_or(0))
     }
 }
 
 fn no_verifier(error: &impl std::fmt::Display) -> TransportError {
-    TransportError::Certificates {
-        what: format!(
-            "no authority is trusted, so no other node could be ({error}); give -node-ca-cert"
-        ),
+    TransportError::NoTrustedCa {
+        reason: error.to_string(),
     }
 }
 
-/// The authorities that the operating system trusts, as rqlited takes them.
+/// Loads the operating system's root certificates, which are also rqlited's default.
 #[must_use]
-pub fn system_authorities() -> RootCertStore {
+pub fn system_root_store() -> RootCertStore {
     let found = rustls_native_certs::load_native_certs();
     for error in found.errors {
-        tracing::warn!(%error, "reading the authorities that the operating system trusts");
+        tracing::warn!(%error, "cannot load some of the system's root certificates");
     }
     let mut roots = RootCertStore::empty();
-    // Old ones among them are not well formed; the others count.
+    // Some old system certificates are malformed. Skip them and use the rest.
     roots.add_parsable_certificates(found.certs);
     roots
 }

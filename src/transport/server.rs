@@ -1,4 +1,5 @@
-//! The accepting side: takes connections, lets the hello decide, and hands requests to the node.
+//! The server side of the transport: accepts connections, performs the hello handshake and
+//! dispatches requests to the handler.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -9,7 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::endpoint::{Inner, Registration};
-use super::error::EndCode;
+use super::error::CloseCode;
 use super::frame::{Header, Role};
 use super::hello::{self, HelloReply, HelloVerdict};
 use super::limits::{
@@ -19,17 +20,17 @@ use super::stream::{FrameReader, FrameWriter};
 use super::trust::Side;
 use super::{PeerIdentity, TransportError};
 
-/// A future on the heap, as a trait object's method has to return it.
+/// A boxed future, which trait objects need as a return type.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// What the node does with requests that arrive. Each runs as a task of its own and is dropped at
-/// its next `await` when the peer gives up or the connection ends.
+/// Handles incoming requests and streams. Each runs in its own task and is cancelled at its next
+/// `await` if the peer cancels or the connection closes.
 pub trait Handler: Send + Sync + 'static {
-    /// One request, one reply.
+    /// Handles a request and returns the reply.
     fn request(&self, peer: PeerIdentity, kind: u8, body: Bytes) -> BoxFuture<'static, Bytes>;
 
-    /// A long-lived stream; `first` is what the peer opened it with. It ends with the future, so
-    /// [`FrameWriter::finish`] has to be called for frames under way to arrive.
+    /// Handles a long-lived stream whose opening payload is `first`. The stream is reset when the
+    /// future completes, so call [`FrameWriter::finish`] to ensure that sent frames are delivered.
     fn stream(
         &self,
         peer: PeerIdentity,
@@ -45,17 +46,17 @@ pub(super) async fn accept(endpoint: Arc<Inner>, handler: Arc<dyn Handler>) {
     let Some(socket) = endpoint.socket() else {
         return;
     };
-    let places = Arc::new(Semaphore::new(CONNECTIONS_ACCEPTED_MAX));
+    let permits = Arc::new(Semaphore::new(CONNECTIONS_ACCEPTED_MAX));
     while let Some(incoming) = socket.accept().await {
-        let taken = CONNECTIONS_ACCEPTED_MAX - places.available_permits();
+        let taken = CONNECTIONS_ACCEPTED_MAX - permits.available_permits();
         if taken >= CONNECTIONS_BEFORE_RETRY && incoming.may_retry() {
-            // It fails only if the address is proven already, which may_retry has asked.
+            // Fails only if the address is already validated, which `may_retry` has ruled out.
             let _ = incoming.retry();
             continue;
         }
-        let Ok(place) = places.clone().try_acquire_owned() else {
+        let Ok(permit) = permits.clone().try_acquire_owned() else {
             let addr = incoming.remote_address().to_string();
-            endpoint.complain(&addr, "too many connections");
+            endpoint.log_rejection(&addr, "too many connections");
             incoming.refuse();
             continue;
         };
@@ -63,26 +64,26 @@ pub(super) async fn accept(endpoint: Arc<Inner>, handler: Arc<dyn Handler>) {
             endpoint: endpoint.clone(),
             handler: handler.clone(),
         };
-        tokio::spawn(session.run(incoming, place));
+        tokio::spawn(session.run(incoming, permit));
     }
 }
 
-/// Why a connection is not served.
-enum Unmet {
-    /// One of the nodes does not want to talk to the other; somebody has to change something.
-    Disagreed(HelloVerdict),
-    /// The peer went away or was too slow, as happens when it is stopped or busy.
+/// The reason a hello handshake failed.
+enum HandshakeError {
+    /// The hello was rejected. Retries fail until the configuration changes.
+    Rejected(HelloVerdict),
+    /// The connection failed, for example because the peer stopped or was too slow.
     Lost(TransportError),
 }
 
-/// What serves one connection.
+/// Serves one accepted connection.
 struct Session {
     endpoint: Arc<Inner>,
     handler: Arc<dyn Handler>,
 }
 
 impl Session {
-    async fn run(self, incoming: quinn::Incoming, _place: OwnedSemaphorePermit) {
+    async fn run(self, incoming: quinn::Incoming, _permit: OwnedSemaphorePermit) {
         let addr: Arc<str> = incoming.remote_address().to_string().into();
         let limit = self.endpoint.connect_timeout;
         let connection = match timeout(limit, incoming).await {
@@ -90,42 +91,42 @@ impl Session {
             Ok(Err(error)) => {
                 let error = TransportError::connecting(&addr, &error);
                 if matches!(error, TransportError::Security { .. }) {
-                    self.endpoint.complain(&addr, &error.to_string());
+                    self.endpoint.log_rejection(&addr, &error.to_string());
                 }
                 return;
             }
             Err(_) => return,
         };
-        match timeout(limit.max(LINGER), self.greet(&connection, &addr)).await {
+        match timeout(limit.max(LINGER), self.handshake(&connection, &addr)).await {
             Ok(Ok((peer, _registration))) => self.serve(&connection, peer, &addr).await,
-            Ok(Err(Unmet::Disagreed(verdict))) => {
-                self.endpoint.complain(&addr, verdict.reason());
-                connection.close(EndCode::Refused.into(), verdict.reason().as_bytes());
+            Ok(Err(HandshakeError::Rejected(verdict))) => {
+                self.endpoint.log_rejection(&addr, verdict.reason());
+                connection.close(CloseCode::Rejected.into(), verdict.reason().as_bytes());
             }
-            Ok(Err(Unmet::Lost(error))) => {
-                tracing::debug!(%addr, %error, "a connection ended before its hello");
-                connection.close(EndCode::Refused.into(), error.to_string().as_bytes());
+            Ok(Err(HandshakeError::Lost(error))) => {
+                tracing::debug!(%addr, %error, "connection closed during the hello handshake");
+                connection.close(CloseCode::Rejected.into(), error.to_string().as_bytes());
             }
-            Err(_) => connection.close(EndCode::Refused.into(), b"no hello in time"),
+            Err(_) => connection.close(CloseCode::Rejected.into(), b"hello timed out"),
         }
     }
 
-    /// The hello.
-    async fn greet(
+    /// Performs the acceptor's side of the hello handshake and registers the connection.
+    async fn handshake(
         &self,
         connection: &quinn::Connection,
         addr: &Arc<str>,
-    ) -> Result<(PeerIdentity, Registration), Unmet> {
+    ) -> Result<(PeerIdentity, Registration), HandshakeError> {
         let (hello, writer) = hello::receive(connection, addr)
             .await
-            .map_err(Unmet::Lost)?;
+            .map_err(HandshakeError::Lost)?;
         let node = self.endpoint.node;
         let certified = self.endpoint.certified(connection);
         let peer_cluster = hello.ok().and_then(|hello| hello.cluster);
         let mut verdict = HelloVerdict::Malformed;
         let (cluster, registration) = self.endpoint.register(connection, peer_cluster, |cluster| {
             verdict = match &hello {
-                Ok(hello) => hello.judge(certified, node, cluster),
+                Ok(hello) => hello.validate(certified, node, cluster),
                 Err(verdict) => *verdict,
             };
             verdict == HelloVerdict::Accepted
@@ -135,14 +136,14 @@ impl Session {
             cluster,
             node,
         };
-        let answered = hello::answer(writer, reply).await;
+        let sent = hello::send_reply(writer, reply).await;
         let (Ok(hello), Some(registration)) = (hello, registration) else {
-            return Err(Unmet::Disagreed(verdict));
+            return Err(HandshakeError::Rejected(verdict));
         };
-        answered.map_err(Unmet::Lost)?;
-        // What is trusted may have changed before the connection was registered.
-        let trusted = self.endpoint.still_trusted(connection, addr, Side::Client);
-        trusted.map_err(Unmet::Lost)?;
+        sent.map_err(HandshakeError::Lost)?;
+        // The trusted CAs may have been reloaded before the connection was registered.
+        let trusted = self.endpoint.verify_peer(connection, addr, Side::Client);
+        trusted.map_err(HandshakeError::Lost)?;
         let peer = PeerIdentity {
             node: hello.node,
             cluster: hello.cluster.and(cluster),
@@ -151,7 +152,7 @@ impl Session {
         Ok((peer, registration))
     }
 
-    /// Serves streams until the connection ends; what is still running then is dropped.
+    /// Serves streams until the connection closes, then cancels any handlers still running.
     async fn serve(&self, connection: &quinn::Connection, peer: PeerIdentity, addr: &Arc<str>) {
         let long_streams = Arc::new(Semaphore::new(LONG_STREAMS_ACCEPTED_MAX as usize));
         let mut tasks = JoinSet::new();
@@ -176,7 +177,7 @@ impl Session {
     }
 }
 
-/// What serves one stream.
+/// Serves one stream.
 struct Exchange {
     endpoint: Arc<Inner>,
     handler: Arc<dyn Handler>,
@@ -202,8 +203,8 @@ impl Exchange {
 
     async fn request(&self, header: Header, mut writer: FrameWriter, mut reader: FrameReader) {
         let Some(_counted) = self.endpoint.count_request(header.payload_bytes) else {
-            reader.stop(EndCode::Overloaded);
-            writer.reset(EndCode::Overloaded);
+            reader.stop(CloseCode::Overloaded);
+            writer.reset(CloseCode::Overloaded);
             return;
         };
         let body = match reader.next().await {
@@ -222,17 +223,17 @@ impl Exchange {
             Ok(()) => writer.finish(),
             Err(error @ TransportError::TooLong { .. }) => {
                 let (node, kind) = (self.peer.node, header.kind);
-                tracing::error!(node, kind, %error, "a reply could not be sent");
+                tracing::error!(node, kind, %error, "cannot send the reply");
             }
-            // The peer no longer waits for the reply, and knows why.
+            // The peer cancelled or disconnected, and has its own error for the request.
             Err(_) => {}
         }
     }
 
     async fn stream(&self, header: Header, writer: FrameWriter, mut reader: FrameReader) {
-        let Ok(_place) = self.long_streams.clone().try_acquire_owned() else {
-            reader.stop(EndCode::Overloaded);
-            writer.reset(EndCode::Overloaded);
+        let Ok(_permit) = self.long_streams.clone().try_acquire_owned() else {
+            reader.stop(CloseCode::Overloaded);
+            writer.reset(CloseCode::Overloaded);
             return;
         };
         let first = match reader.next().await {
@@ -247,12 +248,12 @@ impl Exchange {
         }
     }
 
-    /// The first frame of a stream did not arrive whole.
+    /// Handles a failure to read the first frame of a stream.
     fn failed(&self, writer: FrameWriter, error: &TransportError) {
-        if matches!(error, TransportError::Damaged { .. }) {
+        if matches!(error, TransportError::Corrupt { .. }) {
             self.endpoint
-                .complain(&self.peer.addr.to_string(), &error.to_string());
-            writer.reset(EndCode::Damaged);
+                .log_rejection(&self.peer.addr.to_string(), &error.to_string());
+            writer.reset(CloseCode::Corrupt);
         }
     }
 }

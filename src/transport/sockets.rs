@@ -1,4 +1,4 @@
-//! Where an endpoint gets its socket from.
+//! The socket factory used by an endpoint.
 
 use std::fmt::Debug;
 use std::io;
@@ -9,16 +9,17 @@ use quinn::{AsyncUdpSocket, Runtime as _};
 
 use super::limits;
 
-/// A source of sockets. A simulation has one of its own; everything above is the same.
+/// Creates UDP sockets. Simulation tests substitute their own implementation and run the rest of
+/// the transport unchanged.
 pub trait Sockets: Debug + Send + Sync + 'static {
     /// Binds a socket. Called inside the tokio runtime that will drive it.
     ///
     /// # Errors
-    /// Why the address is not to be had.
+    /// Fails if the address cannot be bound.
     fn bind(&self, addr: SocketAddr) -> io::Result<Arc<dyn AsyncUdpSocket>>;
 }
 
-/// The operating system's.
+/// Creates operating system sockets.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemSockets;
 
@@ -30,9 +31,9 @@ impl Sockets for SystemSockets {
     }
 }
 
-/// The usual 208 KiB overflow while a large entry arrives and the runtime is busy, and every lost
-/// packet costs a retransmission. The operating system may give less than asked for (`rmem_max`,
-/// `wmem_max`) or nothing; QUIC works with any size.
+/// The default 208 KiB buffers overflow when a large entry arrives while the runtime is busy, and
+/// every dropped packet costs a retransmission. Best effort: the kernel may cap the size
+/// (`rmem_max`, `wmem_max`), and QUIC works with any size.
 fn enlarge_buffers(socket: &UdpSocket) {
     if let Ok(state) = quinn::udp::UdpSocketState::new(socket.into()) {
         let _ = state.set_recv_buffer_size(socket.into(), limits::SOCKET_BUFFER_BYTES);

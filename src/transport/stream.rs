@@ -1,4 +1,4 @@
-//! Frames over one QUIC stream.
+//! Reads and writes frames on a QUIC stream.
 
 use std::sync::Arc;
 
@@ -7,23 +7,23 @@ use quinn::{RecvStream, SendStream};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::TransportError;
-use super::error::EndCode;
+use super::error::CloseCode;
 use super::frame::Priority;
 use super::frame::{Decoder, Frame, Header, Progress, Role, encode_header};
 use super::limits::{FRAME_HEADER_BYTES, READ_BYTES_MAX};
 
 /// The sending half of a long-lived stream.
 ///
-/// Dropping it without [`FrameWriter::finish`] resets the stream: the reader then sees
-/// [`TransportError::Closed`], not a clean end, and frames under way may be lost.
+/// Dropping the writer without [`FrameWriter::finish`] resets the stream. The reader then gets
+/// [`TransportError::Closed`] instead of a clean end, and frames in flight may be lost.
 pub struct FrameWriter {
     stream: SendStream,
     addr: Arc<str>,
     number: u64,
-    /// A frame was begun and not ended, so nothing that follows could be understood.
+    /// A frame was partially written, so the peer could not decode any further frames.
     inside_frame: bool,
     finished: bool,
-    _place: Option<Arc<OwnedSemaphorePermit>>,
+    _permit: Option<Arc<OwnedSemaphorePermit>>,
 }
 
 impl FrameWriter {
@@ -34,21 +34,20 @@ impl FrameWriter {
             number: 0,
             inside_frame: false,
             finished: false,
-            _place: None,
+            _permit: None,
         }
     }
 
-    /// Keeps a place among the long-lived streams taken until this half is dropped.
-    pub(super) fn occupying(mut self, place: Arc<OwnedSemaphorePermit>) -> Self {
-        self._place = Some(place);
+    /// Holds a long-lived stream permit until this half is dropped.
+    pub(super) fn with_permit(mut self, permit: Arc<OwnedSemaphorePermit>) -> Self {
+        self._permit = Some(permit);
         self
     }
 
-    /// Sends `head` and then `body` as one frame. `head` is copied, the pieces of `body` are
-    /// shared until the peer has acknowledged them. Waits while the peer does not read.
+    /// Sends `head` followed by `body` as one frame. `head` is copied; the chunks of `body` are
+    /// shared until the peer acknowledges them. Waits if the peer is not reading.
     ///
-    /// A call that is given up before it returns (a dropped future) makes the stream useless; the
-    /// next call says so.
+    /// Not cancel-safe: dropping the future leaves the stream unusable, and the next call fails.
     ///
     /// # Errors
     /// [`TransportError::TooLong`] before anything is sent; [`TransportError::Closed`] or
@@ -58,12 +57,11 @@ impl FrameWriter {
             .await
     }
 
-    /// Ends the stream after the frames sent so far. They are delivered even if the writer is
-    /// dropped now.
+    /// Closes the stream cleanly. Frames already sent are still delivered.
     pub fn finish(mut self) {
         if !self.inside_frame {
             self.finished = true;
-            // It fails only if the peer no longer wants the stream; then there is nothing to end.
+            // Fails only if the stream is already closed.
             let _ = self.stream.finish();
         }
     }
@@ -79,15 +77,15 @@ impl FrameWriter {
         if self.inside_frame {
             return Err(TransportError::Closed {
                 addr: self.addr.to_string(),
-                reason: "an earlier frame was not sent to its end".to_owned(),
+                reason: "an earlier frame was only partially sent".to_owned(),
             });
         }
         let mut bytes = head.len() as u64;
         let mut hasher = crc32fast::Hasher::new();
         hasher.update(head);
-        for piece in body {
-            bytes += piece.len() as u64;
-            hasher.update(piece);
+        for chunk in body {
+            bytes += chunk.len() as u64;
+            hasher.update(chunk);
         }
         let bytes_max = role.bytes_max();
         let payload_bytes = match u32::try_from(bytes) {
@@ -104,12 +102,12 @@ impl FrameWriter {
         let mut first = BytesMut::with_capacity(FRAME_HEADER_BYTES + head.len());
         first.extend_from_slice(&encode_header(&header, self.number));
         first.extend_from_slice(head);
-        let mut pieces = Vec::with_capacity(1 + body.len());
-        pieces.push(first.freeze());
-        pieces.extend(body.iter().filter(|piece| !piece.is_empty()).cloned());
+        let mut chunks = Vec::with_capacity(1 + body.len());
+        chunks.push(first.freeze());
+        chunks.extend(body.iter().filter(|chunk| !chunk.is_empty()).cloned());
         self.inside_frame = true;
         self.stream
-            .write_all_chunks(&mut pieces)
+            .write_all_chunks(&mut chunks)
             .await
             .map_err(|error| TransportError::writing(&self.addr, &error))?;
         self.inside_frame = false;
@@ -118,12 +116,12 @@ impl FrameWriter {
     }
 
     pub(super) fn set_priority(&self, priority: Priority) {
-        // It fails only on a stream that has ended, whose priority no longer matters.
+        // Fails only if the stream is closed, in which case the priority is irrelevant.
         let _ = self.stream.set_priority(priority.level());
     }
 
-    /// Resolves when the peer has given up this direction of the stream or the connection is lost;
-    /// never after a clean end.
+    /// Resolves when the peer stops this direction of the stream or the connection is lost. Never
+    /// resolves after a clean end.
     pub(super) fn abandoned(&self) -> impl Future<Output = ()> + Send + use<> {
         let stopped = self.stream.stopped();
         async move {
@@ -133,7 +131,7 @@ impl FrameWriter {
         }
     }
 
-    /// Resolves when the peer has received everything, or never will.
+    /// Resolves when the peer has received all data or delivery has become impossible.
     pub(super) fn delivered(&self) -> impl Future<Output = ()> + Send + use<> {
         let stopped = self.stream.stopped();
         async move {
@@ -141,9 +139,9 @@ impl FrameWriter {
         }
     }
 
-    pub(super) fn reset(mut self, code: EndCode) {
+    pub(super) fn reset(mut self, code: CloseCode) {
         self.finished = true;
-        // It fails only on a stream that has ended already.
+        // Fails only if the stream is already closed.
         let _ = self.stream.reset(code.into());
     }
 }
@@ -151,9 +149,9 @@ impl FrameWriter {
 impl Drop for FrameWriter {
     fn drop(&mut self) {
         if !self.finished {
-            // Without this quinn would end the stream cleanly, and the reader could not tell a
-            // crash from an end. It fails only on a stream that has ended already.
-            let _ = self.stream.reset(EndCode::Cancelled.into());
+            // By default quinn finishes a dropped stream cleanly, so the reader could not tell a
+            // crash from a normal end. Fails only if the stream is already closed.
+            let _ = self.stream.reset(CloseCode::Cancelled.into());
         }
     }
 }
@@ -165,7 +163,7 @@ pub struct FrameReader {
     decoder: Decoder,
     pending: Bytes,
     failed: Option<TransportError>,
-    _place: Option<Arc<OwnedSemaphorePermit>>,
+    _permit: Option<Arc<OwnedSemaphorePermit>>,
 }
 
 impl FrameReader {
@@ -176,28 +174,28 @@ impl FrameReader {
             decoder: Decoder::new(expected),
             pending: Bytes::new(),
             failed: None,
-            _place: None,
+            _permit: None,
         }
     }
 
-    /// Keeps a place among the long-lived streams taken until this half is dropped.
-    pub(super) fn occupying(mut self, place: Arc<OwnedSemaphorePermit>) -> Self {
-        self._place = Some(place);
+    /// Holds a long-lived stream permit until this half is dropped.
+    pub(super) fn with_permit(mut self, permit: Arc<OwnedSemaphorePermit>) -> Self {
+        self._permit = Some(permit);
         self
     }
 
-    /// The next frame's payload; `None` after the sender's [`FrameWriter::finish`]. May be given up
-    /// and called again without losing anything.
+    /// Returns the next frame's payload, or `None` after the sender's [`FrameWriter::finish`].
+    /// Cancel-safe: dropping the future loses no data.
     ///
     /// # Errors
-    /// [`TransportError::Damaged`] or [`TransportError::Closed`]; the same again on every later
-    /// call.
+    /// [`TransportError::Corrupt`], [`TransportError::Closed`] or [`TransportError::Overloaded`].
+    /// Later calls return the same error.
     pub async fn next(&mut self) -> Result<Option<Bytes>, TransportError> {
         let frame = self.next_frame().await?;
         Ok(frame.map(|frame| frame.payload))
     }
 
-    /// After the first frame, only frames of the body may come.
+    /// Accepts only `Body` frames from now on.
     pub(super) const fn expect_body(&mut self) {
         self.decoder.expect(&[Role::Body]);
     }
@@ -206,29 +204,30 @@ impl FrameReader {
         loop {
             match self.advance().await? {
                 Some(Progress::Frame(frame)) => return Ok(Some(frame)),
-                Some(Progress::Header(_) | Progress::Starved) => {}
+                Some(Progress::Header(_) | Progress::NeedMore) => {}
                 None => return Ok(None),
             }
         }
     }
 
-    /// The next header, before its payload is waited for; `next_frame` then gives the frame.
+    /// Returns the next header without waiting for its payload. `next_frame` then returns the
+    /// frame.
     pub(super) async fn next_header(&mut self) -> Result<Option<Header>, TransportError> {
         loop {
             match self.advance().await? {
                 Some(Progress::Header(header)) => return Ok(Some(header)),
-                Some(Progress::Frame(_) | Progress::Starved) => {}
+                Some(Progress::Frame(_) | Progress::NeedMore) => {}
                 None => return Ok(None),
             }
         }
     }
 
-    pub(super) fn stop(mut self, code: EndCode) {
-        // It fails only on a stream that has ended already.
+    pub(super) fn stop(mut self, code: CloseCode) {
+        // Fails only if the stream is already closed.
         let _ = self.stream.stop(code.into());
     }
 
-    /// One step: through the pending bytes first, then more from the stream. `None` at the end.
+    /// Decodes buffered bytes, or reads more if needed. Returns `None` at the end of the stream.
     async fn advance(&mut self) -> Result<Option<Progress>, TransportError> {
         if let Some(error) = &self.failed {
             return Err(error.clone());
@@ -236,9 +235,9 @@ impl FrameReader {
         let result = self.try_advance().await;
         if let Err(error) = &result {
             self.failed = Some(error.clone());
-            if matches!(error, TransportError::Damaged { .. }) {
-                // It fails only on a stream that has ended already.
-                let _ = self.stream.stop(EndCode::Damaged.into());
+            if matches!(error, TransportError::Corrupt { .. }) {
+                // Fails only if the stream is already closed.
+                let _ = self.stream.stop(CloseCode::Corrupt.into());
             }
         }
         result
@@ -246,14 +245,14 @@ impl FrameReader {
 
     async fn try_advance(&mut self) -> Result<Option<Progress>, TransportError> {
         let progress = self.decoder.feed(&mut self.pending)?;
-        if progress != Progress::Starved {
+        if progress != Progress::NeedMore {
             return Ok(Some(progress));
         }
         let chunk = self.stream.read_chunk(READ_BYTES_MAX, true).await;
         match chunk.map_err(|error| TransportError::reading(&self.addr, &error))? {
             Some(chunk) => {
                 self.pending = chunk.bytes;
-                Ok(Some(Progress::Starved))
+                Ok(Some(Progress::NeedMore))
             }
             None => {
                 self.decoder.end()?;

@@ -1,4 +1,4 @@
-//! Who is trusted: the TLS 1.3 settings of both directions.
+//! TLS 1.3 client and server configuration for each security mode.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -8,39 +8,39 @@ use rustls::RootCertStore;
 use rustls::client::Resumption;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 
-use super::certificate::{Authority, Identity};
+use super::certificate::{ClusterCa, Identity};
 use super::pki::CertificateOptions;
 use super::trust::Trust;
-use super::verifiers::AnyCertificate;
+use super::verifiers::NoServerVerification;
 use super::{Security, key};
 
-/// The settings for dialing and for accepting.
+/// The TLS settings of an endpoint.
 pub(super) struct Tls {
     pub(super) client: Arc<QuicClientConfig>,
     pub(super) server: Arc<QuicServerConfig>,
-    /// What the tokens are made of by which peers learn that this node has restarted; the same
-    /// after each restart.
+    /// The secret for stateless reset tokens, which tell peers that this node has restarted. Stable
+    /// across restarts.
     pub(super) reset_secret: [u8; 32],
-    /// What was trusted, where it can change while the node runs.
+    /// The verifiers in use, if they can be reloaded while the node is running.
     pub(super) trust: Option<Trust>,
 }
 
 impl Tls {
-    /// With a key: each side demands a certificate of the cluster's authority. Without: each side
-    /// takes whatever the other shows.
+    /// With a cluster key, both sides require a certificate from the cluster CA. The insecure and
+    /// loopback modes accept any peer.
     pub(super) fn new(security: &Security, node: u64) -> Result<Self, BoxError> {
         match security {
-            Security::Certificates(options) => Ok(Self::of_files(options, node)?.0),
+            Security::Certificates(options) => Ok(Self::from_files(options, node)?.0),
             Security::Key(key) => {
                 let secret = key.derive(&reset_purpose(&node.to_le_bytes()));
-                Self::mutual(&Authority::derive(key)?, node, secret)
+                Self::mutual(&ClusterCa::derive(key)?, node, secret)
             }
             Security::Insecure | Security::Loopback => Self::unverified(node),
         }
     }
 
-    /// With certificates of the operator's own; also when this node's ends.
-    pub(super) fn of_files(
+    /// Loads the operator's certificate files. Also returns when this node's certificate expires.
+    pub(super) fn from_files(
         options: &CertificateOptions,
         node: u64,
     ) -> Result<(Self, SystemTime), BoxError> {
@@ -51,15 +51,15 @@ impl Tls {
             trust: Some(trust),
             ..Self::over_quic(client, server, secret)?
         };
-        Ok((tls, loaded.ends_at()))
+        Ok((tls, loaded.expires_at()))
     }
 
-    fn mutual(authority: &Authority, node: u64, secret: [u8; 32]) -> Result<Self, BoxError> {
+    fn mutual(ca: &ClusterCa, node: u64, secret: [u8; 32]) -> Result<Self, BoxError> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut roots = RootCertStore::empty();
-        roots.add(authority.certificate())?;
+        roots.add(ca.certificate())?;
         let roots = Arc::new(roots);
-        let own = authority.issue(node)?;
+        let own = ca.issue(node)?;
         let chain = vec![own.certificate];
         let client = rustls::ClientConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(TLS_VERSIONS)?
@@ -76,8 +76,8 @@ impl Tls {
 
     fn unverified(node: u64) -> Result<Self, BoxError> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let own = Identity::throwaway(node)?;
-        let verifier = Arc::new(AnyCertificate(provider.clone()));
+        let own = Identity::self_signed(node)?;
+        let verifier = Arc::new(NoServerVerification(provider.clone()));
         let client = rustls::ClientConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(TLS_VERSIONS)?
             .dangerous()
@@ -91,8 +91,8 @@ impl Tls {
         Self::over_quic(client, server, secret)
     }
 
-    /// No resumption in either direction: a connection lives for days, and each one shall show its
-    /// certificate.
+    /// Disables session resumption, so that every connection presents its certificate. Connections
+    /// last for days, so resumption would save little.
     fn over_quic(
         mut client: rustls::ClientConfig,
         mut server: rustls::ServerConfig,
@@ -112,16 +112,16 @@ impl Tls {
     }
 }
 
-/// What the secret of the reset tokens is derived for.
+/// The key derivation label for the stateless reset secret.
 const fn reset_purpose(node: &[u8; 8]) -> [&[u8]; 2] {
     [b"stateless reset of node ", node]
 }
 
-/// Any of the errors of four libraries; it only becomes the reason of a failed bind.
+/// An error from any of the libraries involved. Only reported when a bind or reload fails.
 pub(super) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 pub(super) const TLS_VERSIONS: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS13];
 
-/// Says that QUIC carries Wallaby's frames. The version of the protocol is in the hello, where a
-/// difference can be explained.
+/// The ALPN protocol id. It has no version: the hello carries that, so that a mismatch produces a
+/// clear error.
 const ALPN: &[u8] = b"wallaby";

@@ -1,55 +1,70 @@
-//! Whether a peer's certificate is still one that would be accepted. The authorities can be
-//! replaced while the node runs, and a connection lives for days: what is withdrawn must not live
-//! on in it.
+//! Re-verifies the certificates of connected peers.
+//!
+//! The trusted CAs can be reloaded at run time and connections last for days, so removing a CA must
+//! also affect existing connections.
 
 use std::sync::Arc;
 
 use rustls::AlertDescription;
 use rustls::client::danger::ServerCertVerifier;
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, InvalidDnsNameError, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 
 use super::alert;
 
-/// What judges the certificates of other nodes.
+/// The reason a connected peer is no longer trusted.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum TrustError {
+    #[error("the peer presented no certificate")]
+    NoCertificate,
+    #[error(transparent)]
+    ServerName(#[from] InvalidDnsNameError),
+    /// `code` is the TLS alert that a handshake would send, and `detail` is rustls's message.
+    #[error("{}", alert::local_failure(*.code, .detail))]
+    InvalidCertificate { code: u64, detail: String },
+    #[error(transparent)]
+    Tls(rustls::Error),
+}
+
+/// The verifiers for peer certificates.
 #[derive(Debug)]
 pub(super) struct Trust {
-    /// Of those that this node dials.
+    /// Verifies nodes that this node dials.
     pub(super) server: Arc<dyn ServerCertVerifier>,
-    /// Of those that dial this node; `None`: they need not show any.
+    /// Verifies nodes that dial this node. `None` if no client certificate is required.
     pub(super) client: Option<Arc<dyn ClientCertVerifier>>,
 }
 
 /// Which side of a connection the peer is on.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Side<'a> {
-    /// It dialed this node.
+    /// The peer dialed this node.
     Client,
-    /// It was dialed, and its certificate has to be for this name.
+    /// This node dialed the peer, whose certificate must be valid for this name.
     Server(&'a str),
 }
 
 impl Trust {
-    /// Looks at the certificate that the peer has shown when the connection was made.
+    /// Verifies the certificate that the peer presented during the TLS handshake.
     ///
     /// # Errors
-    /// Why it would not be accepted now.
-    pub(super) fn judge(
+    /// Fails if a new handshake with that certificate would be rejected.
+    pub(super) fn verify(
         &self,
         connection: &quinn::Connection,
         side: Side<'_>,
-    ) -> Result<(), String> {
+    ) -> Result<(), TrustError> {
         let chain = chain_of(connection);
         let now = UnixTime::now();
         let verified = match (side, chain.split_first()) {
             (Side::Client, None) if self.client.is_none() => return Ok(()),
-            (_, None) => return Err("the other node shows no certificate".to_owned()),
+            (_, None) => return Err(TrustError::NoCertificate),
             (Side::Client, Some((own, others))) => match &self.client {
                 Some(verifier) => verifier.verify_client_cert(own, others, now).map(drop),
                 None => Ok(()),
             },
             (Side::Server(name), Some((own, others))) => {
-                let name = ServerName::try_from(name).map_err(|error| error.to_string())?;
+                let name = ServerName::try_from(name)?;
                 let verifier = &self.server;
                 let verified = verifier.verify_server_cert(own, others, &name, &[], now);
                 verified.map(drop)
@@ -58,17 +73,18 @@ impl Trust {
         verified.map_err(|error| match error {
             rustls::Error::InvalidCertificate(what) => {
                 let detail = what.to_string();
-                let code = u8::from(AlertDescription::from(what));
-                alert::found_here(u64::from(code), &detail)
+                let code = u64::from(u8::from(AlertDescription::from(what)));
+                TrustError::InvalidCertificate { code, detail }
             }
-            other => other.to_string(),
+            other => TrustError::Tls(other),
         })
     }
 }
 
-/// The certificates that the peer has shown, its own first.
+/// The peer's certificate chain, leaf first.
 pub(super) fn chain_of(connection: &quinn::Connection) -> Vec<CertificateDer<'static>> {
-    let shown = connection.peer_identity();
-    let chain = shown.and_then(|shown| shown.downcast::<Vec<CertificateDer<'static>>>().ok());
+    let identity = connection.peer_identity();
+    let chain =
+        identity.and_then(|identity| identity.downcast::<Vec<CertificateDer<'static>>>().ok());
     chain.map_or_else(Vec::new, |chain| *chain)
 }

@@ -1,4 +1,4 @@
-//! What judges certificates besides the authorities: their common name, or nothing at all.
+//! Custom rustls certificate verifiers: common name checks, and no verification.
 
 use std::sync::Arc;
 
@@ -10,8 +10,8 @@ use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Signatu
 
 use super::pem;
 
-/// Has signatures checked by the verifier inside.
-macro_rules! signatures_inside {
+/// Delegates the signature checks to `self.verifier`.
+macro_rules! delegate_signature_checks {
     () => {
         fn verify_tls12_signature(
             &self,
@@ -39,31 +39,34 @@ macro_rules! signatures_inside {
     };
 }
 
-/// A client's certificate must satisfy another verifier and have this common name, exactly.
+/// Wraps a client certificate verifier and also requires an exact common name.
 #[derive(Debug)]
-pub struct NamedClient {
-    /// What else is demanded.
+pub struct CommonNameClientVerifier {
+    /// The wrapped verifier, which runs first.
     pub verifier: Arc<dyn ClientCertVerifier>,
-    /// The name.
+    /// The required common name.
     pub common_name: String,
 }
 
-/// The same for the certificate of a node that is dialed.
+/// Wraps a server certificate verifier and also requires an exact common name.
 #[derive(Debug)]
-pub(super) struct NamedServer {
+pub(super) struct CommonNameServerVerifier {
     pub(super) verifier: Arc<dyn ServerCertVerifier>,
     pub(super) common_name: String,
 }
 
-/// The error that tells the other side, by its alert, that it is the name.
-fn demand(certificate: &CertificateDer<'_>, common_name: &str) -> Result<(), rustls::Error> {
+/// Fails with an error that rustls sends as `access_denied`, so the peer can report the cause.
+fn require_common_name(
+    certificate: &CertificateDer<'_>,
+    common_name: &str,
+) -> Result<(), rustls::Error> {
     if pem::has_common_name(certificate, common_name) {
         return Ok(());
     }
     Err(CertificateError::ApplicationVerificationFailure.into())
 }
 
-impl ClientCertVerifier for NamedClient {
+impl ClientCertVerifier for CommonNameClientVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         self.verifier.root_hint_subjects()
     }
@@ -77,14 +80,14 @@ impl ClientCertVerifier for NamedClient {
         let verified = self
             .verifier
             .verify_client_cert(end_entity, intermediates, now)?;
-        demand(end_entity, &self.common_name)?;
+        require_common_name(end_entity, &self.common_name)?;
         Ok(verified)
     }
 
-    signatures_inside!();
+    delegate_signature_checks!();
 }
 
-impl ServerCertVerifier for NamedServer {
+impl ServerCertVerifier for CommonNameServerVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -101,18 +104,18 @@ impl ServerCertVerifier for NamedServer {
             ocsp_response,
             now,
         )?;
-        demand(end_entity, &self.common_name)?;
+        require_common_name(end_entity, &self.common_name)?;
         Ok(verified)
     }
 
-    signatures_inside!();
+    delegate_signature_checks!();
 }
 
 /// Accepts every certificate; still checks that the server holds its private key.
 #[derive(Debug)]
-pub struct AnyCertificate(pub Arc<CryptoProvider>);
+pub struct NoServerVerification(pub Arc<CryptoProvider>);
 
-impl ServerCertVerifier for AnyCertificate {
+impl ServerCertVerifier for NoServerVerification {
     fn verify_server_cert(
         &self,
         _end_entity: &CertificateDer<'_>,

@@ -1,71 +1,73 @@
-//! The delta: the pages that a group changed, as one encoded value.
+//! The delta: the encoded page changes of one batch of writes.
 //!
-//! Made once on the leader, carried in the log and over the network as the same bytes, and written
-//! into the database by every node. All integers are little-endian. The layout, version 2:
+//! The leader encodes a delta once. The same bytes are stored in the Raft log, sent over the
+//! network and applied by every node. A batch that is too large for one log entry is split into
+//! several deltas, called chunks. All integers are little-endian. The layout of version 2:
 //!
 //! | Offset | Size | Field | Meaning |
 //! |---|---|---|---|
-//! | 0 | 8 | magic | 89 57 41 4c 4c 44 0a 1a: not text, and changed by any newline conversion |
-//! | 8 | 4 | version | 2, or 1; compared before anything else is looked at |
-//! | 12 | 4 | flags | bit 0: there is a base; the others are zero |
-//! | 16 | 16 | cluster | the cluster it belongs to, never zero |
-//! | 32 | 8 | origin | the Raft id of the node that executed the group |
-//! | 40 | 8 | epoch | drawn by that process when it started |
-//! | 48 | 8 | sequence | counts the groups of that process |
-//! | 56 | 8 | base term | position of the data entry it was executed on; |
-//! | 64 | 8 | base node | these three are zero if there is no base |
+//! | 0 | 8 | magic | 89 57 41 4c 4c 44 0a 1a: not text, and altered by newline conversion |
+//! | 8 | 4 | version | 2 or 1; checked before any of the following fields |
+//! | 12 | 4 | flags | bit 0: the base position is present; other bits are zero |
+//! | 16 | 16 | cluster | cluster id, never zero |
+//! | 32 | 8 | origin | Raft id of the node that executed the batch |
+//! | 40 | 8 | epoch | random value that the origin process chose at startup |
+//! | 48 | 8 | sequence | batch counter of the origin process |
+//! | 56 | 8 | base term | position of the data entry that the batch was executed on; |
+//! | 64 | 8 | base node | all three fields are zero if there is no base |
 //! | 72 | 8 | base index | |
 //! | 80 | 4 | page size | a power of two from 512 to 65536 |
-//! | 84 | 4 | page count | pages of the database after the group |
-//! | 88 | 16 | hash before | of the database before the group, in part 1; else zero |
-//! | 104 | 16 | hash after | of the database after the group, in the last part; else zero |
-//! | 120 | 4 | part number | from 1 |
-//! | 124 | 4 | parts | how many parts the group has |
-//! | 128 | 4 | n | entries of the page table, never zero |
-//! | 132 | 4 | payload checksum | CRC-32 of the payload and the note |
+//! | 84 | 4 | page count | database size in pages after the batch |
+//! | 88 | 16 | hash before | database hash before the batch in the first chunk, else zero |
+//! | 104 | 16 | hash after | database hash after the batch in the last chunk, else zero |
+//! | 120 | 4 | chunk number | starts at 1 |
+//! | 124 | 4 | chunks | number of chunks in the batch |
+//! | 128 | 4 | n | number of page table entries, never zero |
+//! | 132 | 4 | payload checksum | CRC-32 of the payload and the metadata |
 //! | 136 | 8 | payload length | in bytes |
-//! | 144 | 4 | note length | in bytes; zero: there is none |
-//! | 148 | 8 | time | of the commit, in microseconds since 1970; zero: not known |
+//! | 144 | 4 | metadata length | in bytes; zero if there is no metadata |
+//! | 148 | 8 | time | commit time in microseconds since the Unix epoch; zero if unknown |
 //! | 156 | 4 | header checksum | CRC-32 of bytes 0..156 and the page table |
-//! | 160 | 12 n | page table | see below; no page twice; in one of several parts they ascend |
-//! | 160 + 12 n | | payload | what the entries store, in their order |
-//! | | | note | what the layer above has to say of the group, and nothing behind it |
+//! | 160 | 12 n | page table | see below; no duplicate pages; ascending in a multi-chunk batch |
+//! | 160 + 12 n | | payload | the data of each entry, in table order |
+//! | | | metadata | opaque bytes from the layer above; the delta ends here |
 //!
-//! An entry of the page table, for one page, or for a block of 1 to 64 pages stored as patches:
+//! A page table entry describes one page, or a block of 1 to 64 pages stored as patches:
 //!
 //! | Offset | Size | Field | Meaning |
 //! |---|---|---|---|
-//! | 0 | 4 | page number | of the first page |
-//! | 4 | 4 | length | bytes in the payload: the page size if raw, fewer than its pages otherwise |
-//! | 8 | 1 | encoding | 0 raw, 1 one Zstandard frame (RFC 8878), 2 a block of patches |
-//! | 9 | 1 | more pages | how many pages follow the first; zero unless it is a block of patches |
+//! | 0 | 4 | page number | number of the entry's first page |
+//! | 4 | 4 | length | payload bytes: the page size if raw, else less than the size of its pages |
+//! | 8 | 1 | encoding | 0: raw; 1: one Zstandard frame (RFC 8878); 2: a patch block |
+//! | 9 | 1 | more pages | number of pages after the first; zero except in a patch block |
 //! | 10 | 2 | reserved | zero |
 //!
-//! Version 1 is the same without blocks of patches and notes; it is read, and not written any more.
-//! The first programs with version 2 knew neither notes nor times, and refuse a delta that has one.
+//! Version 1 has the same layout without patch blocks and metadata. It is still read but no longer
+//! written. The earliest builds that used version 2 support neither metadata nor commit times, and
+//! reject a delta that has either.
 //!
-//! A page number is at most the page count, and never the lock-byte page. A block of patches:
+//! A page number never exceeds the page count and is never the lock-byte page. A patch block:
 //!
 //! | Field | Meaning |
 //! |---|---|
-//! | distances | for each page but the first: its number less that of the page before, not zero |
-//! | patches | of all its pages, as in [`patch`](super::patch), at least one byte |
+//! | distances | for each page after the first: its number minus the previous one, never zero |
+//! | patches | the patches of all pages (see [`patch`](super::patch)), at least one byte |
 //!
-//! Distances are LEB128, as in [`patch`](super::patch), of at most five bytes.
+//! Distances are LEB128 varints, as in [`patch`](super::patch), of at most five bytes.
 //!
-//! A whole page fits on anything; a patch fits on one version of its page only, and makes something
-//! else of any other. Whoever applies patches needs the pages as they were in the base, where a
-//! page that did not exist counts as zeros. That they were the right ones, only the hashes can
-//! prove: hash before of the database that the delta is applied to, and hash after of what it has
-//! become.
+//! A full page image can be applied to any database state. A patch is valid only for the page
+//! version it was computed from, and silently produces a wrong page from any other. Applying
+//! patches therefore requires the pages of the base state, in which a nonexistent page counts as
+//! all zeros. Only the hashes prove that the base was correct: `hash_before` must match the
+//! database before the delta is applied, and `hash_after` must match the result.
 //!
-//! Whoever applies the only part of a group has all its pages in memory at once, no more than
-//! [`IMAGE_BYTES_MAX`]; so they may be in any order. The parts of a larger group are read one after
-//! the other: their pages are stored whole, and ascend.
+//! A single-chunk batch is applied with all of its pages in memory (at most [`IMAGE_BYTES_MAX`]),
+//! so the pages may be in any order. A multi-chunk batch is streamed, so its pages must be full
+//! images in ascending order.
 //!
-//! Neither checksum covers less than its name says, and the header's covers the payload's, so no
-//! payload fits under another header. A reader refuses every kind of damage and repairs none: the
-//! layers below (log, transport) have their own checksums and their own other copies.
+//! The header checksum covers the payload checksum, which binds a payload to its header. The
+//! decoder rejects any corruption and never attempts a repair: the log and the transport have their
+//! own checksums and can obtain another copy.
 
 use std::borrow::Cow;
 use std::ops::RangeInclusive;
@@ -73,92 +75,71 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use mutants::Bug;
 
+use super::delta_error::{DeltaError, Violation};
 use super::delta_pages::{Block, Stored, TableEntry, images};
 use super::hash::DatabaseHash;
 use super::page::{PageCount, PageNumber, PageSize};
 use super::position::{ClusterId, CommitTime, Position};
 
-/// Why bytes are not a delta that can be applied.
-#[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
-pub enum DeltaError {
-    /// Damaged, or made by a program with a defect.
-    #[error("delta: {what} at offset {offset}")]
-    Corrupt {
-        /// What is wrong.
-        what: &'static str,
-        /// Where, in bytes from the start of the delta.
-        offset: u64,
-    },
-    /// The bytes do not begin like a delta.
-    #[error("not a delta")]
-    NotADelta,
-    /// The bytes end too early.
-    #[error("delta: ends too early")]
-    Short,
-    /// Made by another version of this program.
-    #[error("delta: version {version} is not supported")]
-    Unsupported {
-        /// The version found.
-        version: u32,
-    },
-}
-
-/// Which part of a group a delta is. A group that is too large for one log entry becomes several.
+/// The position of a delta within its batch. A batch that is too large for one log entry is split
+/// into several chunks.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct Part {
-    /// From 1.
+pub struct Chunk {
+    /// The chunk number, starting at 1.
     pub number: u32,
-    /// How many there are.
+    /// The total number of chunks in the batch.
     pub of: u32,
 }
 
-impl Part {
-    /// The only part of a group that fits in one.
+impl Chunk {
+    /// The only chunk of a batch that fits in one log entry.
     pub const WHOLE: Self = Self { number: 1, of: 1 };
 
-    /// Whether this part carries the hash before.
+    /// Returns whether this is the first chunk, which carries `hash_before`.
     #[must_use]
     pub const fn is_first(self) -> bool {
         self.number == 1
     }
 
-    /// Whether this part carries the hash after, and completes the group.
+    /// Returns whether this is the last chunk, which carries `hash_after` and completes the batch.
     #[must_use]
     pub const fn is_last(self) -> bool {
         self.number == self.of
     }
 }
 
-/// What a delta says about itself.
+/// The header fields of a delta.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct DeltaHeader {
-    /// The cluster it belongs to, never zero.
+    /// The id of the cluster that the delta belongs to. Never zero.
     pub cluster: ClusterId,
-    /// The Raft id of the node that executed the group.
+    /// The Raft id of the node that executed the batch.
     pub origin: u64,
-    /// What that process drew when it started. With `sequence` it lets the node recognise its own.
+    /// A random value that the origin process chose at startup. Together with `sequence`, it lets a
+    /// node recognize its own deltas.
     pub epoch: u64,
-    /// Counts the groups of that process.
+    /// The batch counter of the origin process.
     pub sequence: u64,
-    /// The data entry whose state it was executed on; `None` for the first of a cluster. The fence.
+    /// The data entry whose resulting state the batch was executed on, checked by the
+    /// [`Fence`](super::Fence). `None` for the first delta of a cluster.
     pub base: Option<Position>,
     /// The page size of the database.
     pub page_size: PageSize,
-    /// How many pages the database has afterwards.
+    /// The database size in pages after the batch.
     pub page_count: PageCount,
-    /// The hash of the database before, in part 1; zero in the others.
+    /// The database hash before the batch. Zero except in the first chunk.
     pub hash_before: DatabaseHash,
-    /// The hash of the database after, in the last part; zero in the others.
+    /// The database hash after the batch. Zero except in the last chunk.
     pub hash_after: DatabaseHash,
-    /// Which part of the group this is.
-    pub part: Part,
-    /// When the group was committed; the same in all parts.
+    /// The position of this delta within its batch.
+    pub chunk: Chunk,
+    /// The commit time of the batch, identical in all chunks.
     pub time: CommitTime,
 }
 
 impl DeltaHeader {
-    /// What the beginning of an encoded delta says, without a look at its checksums and pages. For
-    /// those who pass it on; whoever applies it decodes it.
+    /// Parses the header of an encoded delta without verifying checksums or pages. Returns `None`
+    /// if the header is invalid. Use [`Delta::decode`] before applying a delta.
     #[must_use]
     pub fn peek(bytes: &[u8]) -> Option<Self> {
         let head = bytes.get(..HEADER_BYTES)?;
@@ -169,46 +150,49 @@ impl DeltaHeader {
     }
 }
 
-/// How a writer stores whole pages.
+/// How a [`DeltaWriter`](super::DeltaWriter) stores full page images.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Encoding {
-    /// As they are.
+    /// Uncompressed.
     Raw,
-    /// Compressed, each page alone; a page that does not shrink is stored as it is.
+    /// Each page is compressed separately. A page that does not shrink is stored uncompressed.
     Zstd,
 }
 
-/// A checked delta: everything but the insides of compressed pages and of patches. Cheap to clone.
+/// A validated delta. Cloning is cheap.
+///
+/// The contents of compressed pages and patches are validated only when the pages are read.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Delta {
     header: DeltaHeader,
     bytes: Bytes,
     entries: usize,
     pages: usize,
-    /// Where the note begins.
-    note: usize,
+    /// The byte offset of the metadata.
+    metadata: usize,
 }
 
 impl Delta {
-    /// Checks the bytes. Allocates no more than their page numbers.
+    /// Validates an encoded delta. Allocates at most a list of its page numbers.
     ///
     /// # Errors
     ///
-    /// Any [`DeltaError`].
+    /// Returns a [`DeltaError`] if the input is truncated, is not a delta, has an unsupported
+    /// version, or violates a rule of the format.
     pub fn decode(bytes: Bytes) -> Result<Self, DeltaError> {
         let (header, entries, pages) = check(&bytes)?;
-        let note = bytes.len() - u32_at(&bytes, 144) as usize;
+        let metadata = bytes.len() - u32_at(&bytes, 144) as usize;
         Ok(Self {
             header,
             bytes,
             entries,
             pages,
-            note,
+            metadata,
         })
     }
 
-    /// How many pages an encoded delta has, without a look at its checksums, as
-    /// [`DeltaHeader::peek`].
+    /// Returns the number of pages in an encoded delta without verifying checksums, like
+    /// [`DeltaHeader::peek`]. Returns `None` if the page table is truncated.
     #[must_use]
     pub fn peek_len(bytes: &[u8]) -> Option<u64> {
         let entries = u32_at(bytes.get(..HEADER_BYTES)?, 128) as usize;
@@ -217,29 +201,29 @@ impl Delta {
         Some(entries.iter().map(|entry| 1 + u64::from(entry[9])).sum())
     }
 
-    /// What it says about itself.
+    /// Returns the header.
     #[must_use]
     pub const fn header(&self) -> &DeltaHeader {
         &self.header
     }
 
-    /// The bytes it was decoded from.
+    /// Returns the encoded delta.
     #[must_use]
     pub const fn bytes(&self) -> &Bytes {
         &self.bytes
     }
 
-    /// What the layer above has added; mostly nothing.
+    /// Returns the opaque metadata attached by the layer above. Usually empty.
     #[must_use]
-    pub fn note(&self) -> &[u8] {
-        &self.bytes[self.note..]
+    pub fn metadata(&self) -> &[u8] {
+        &self.bytes[self.metadata..]
     }
 
-    /// The same delta as one of another cluster.
+    /// Returns a copy of this delta with a different cluster id.
     ///
     /// # Panics
     ///
-    /// If that cluster's id is zero, which no reader would take.
+    /// If the cluster id is zero, which the decoder would reject.
     #[must_use]
     pub fn in_cluster(&self, cluster: ClusterId) -> Self {
         assert!(cluster.0 != 0, "a cluster id is never zero");
@@ -256,46 +240,47 @@ impl Delta {
             bytes: Bytes::from(bytes),
             entries: self.entries,
             pages: self.pages,
-            note: self.note,
+            metadata: self.metadata,
         }
     }
 
-    /// How many pages it has, at least one.
+    /// Returns the number of pages, which is at least one.
     #[must_use]
     #[expect(clippy::len_without_is_empty, reason = "a delta is never empty")]
     pub const fn len(&self) -> usize {
         self.pages
     }
 
-    /// Whether it has no patches, so that it can be read without the versions before.
+    /// Returns whether the delta has no patches and can therefore be read without the base pages.
     #[must_use]
-    pub fn is_whole(&self) -> bool {
+    pub fn is_self_contained(&self) -> bool {
         self.page_table().all(|entry| entry.stored != Stored::Patch)
     }
 
-    /// The numbers of its pages, in the order of the table.
+    /// Returns the page numbers in page table order.
     pub fn page_numbers(&self) -> impl Iterator<Item = PageNumber> + '_ {
         self.blocks().flat_map(|(_, _, block)| block)
     }
 
-    /// How its pages are stored.
+    /// Returns the entries of the page table.
     pub fn page_table(&self) -> impl Iterator<Item = TableEntry> + '_ {
         let table = &self.bytes[HEADER_BYTES..payload_offset(self.entries)];
         let (entries, _) = table.as_chunks::<ENTRY_BYTES>();
         entries.iter().map(|entry| {
             TableEntry::parse(entry, self.header.page_size)
-                .expect("decode has checked the page table")
+                .expect("decode validated the page table")
         })
     }
 
-    /// Its pages, in the order of the table, each exactly one page size long. `old` is asked for
-    /// the version before of each page that is stored as a patch, and finds room for it that is
-    /// all zeros, which is what a page was that did not exist.
+    /// Returns the page images in page table order. Each image is exactly one page long.
     ///
-    /// An item is an error if a compressed page does not decompress to a page, if `old` fails or
-    /// if patches do not fit on what it gives; the pages of a block have that one error together.
-    /// Who must not apply half a delta reads to the end first, and then compares the hashes:
-    /// patches may fit on what is not the version before.
+    /// `old` is called to read the base version of each patched page. Its buffer is zeroed, which
+    /// is the correct content for a page that did not exist.
+    ///
+    /// An item is an error if a compressed page does not decompress to one page, if `old` fails, or
+    /// if the patches do not apply. A failed patch block yields one error for all of its pages. To
+    /// apply a delta atomically, read every page first and then compare the hashes, because patches
+    /// can also apply cleanly to the wrong base.
     pub fn pages<'a, E: From<DeltaError> + 'a>(
         &'a self,
         old: impl FnMut(PageNumber, &mut [u8]) -> Result<(), E> + 'a,
@@ -303,10 +288,10 @@ impl Delta {
         images(self.header.page_size, self.blocks(), old)
     }
 
-    /// Those of its pages that are stored whole, for whoever has no versions before.
+    /// Returns only the pages stored as full images, for callers that lack the base pages.
     ///
-    /// An item is an error if a compressed page does not decompress to a page.
-    pub fn whole_pages(
+    /// An item is an error if a compressed page does not decompress to one page.
+    pub fn full_pages(
         &self,
     ) -> impl Iterator<Item = Result<(PageNumber, Cow<'_, [u8]>), DeltaError>> {
         let whole = self
@@ -315,59 +300,59 @@ impl Delta {
         images(self.header.page_size, whole, |_, _| Ok(()))
     }
 
-    /// Where each entry of the page table has its bytes, the entry, and its pages.
+    /// Returns each page table entry with the byte offset of its data and its parsed block.
     fn blocks(&self) -> impl Iterator<Item = (usize, TableEntry, Block<'_>)> {
         let mut offset = payload_offset(self.entries);
         self.page_table().map(move |entry| {
             let begin = offset;
             offset += entry.bytes;
             let block = Block::parse(&entry, &self.bytes[begin..offset]);
-            (begin, entry, block.expect("decode has checked the blocks"))
+            (begin, entry, block.expect("decode validated the blocks"))
         })
     }
 }
 
-/// Everything that `decode` checks, in the order of the layout; but lengths first, checksums before
-/// meaning.
+/// Validates an encoded delta and returns its header, entry count and page count. Lengths are
+/// checked first, and checksums before the fields that they cover.
 fn check(bytes: &[u8]) -> Result<(DeltaHeader, usize, usize), DeltaError> {
-    let magic = bytes.get(..8).ok_or(DeltaError::Short)?;
+    let magic = bytes.get(..8).ok_or(DeltaError::Truncated)?;
     if magic != MAGIC {
         return Err(DeltaError::NotADelta);
     }
     if bytes.len() < 12 {
-        return Err(DeltaError::Short);
+        return Err(DeltaError::Truncated);
     }
     let version = u32_at(bytes, 8);
     if !VERSIONS.contains(&version) {
         return Err(DeltaError::Unsupported { version });
     }
     if bytes.len() < HEADER_BYTES {
-        return Err(DeltaError::Short);
+        return Err(DeltaError::Truncated);
     }
     let n = u32_at(bytes, 128);
     if (bytes.len() as u64) < HEADER_BYTES as u64 + u64::from(n) * ENTRY_BYTES as u64 {
-        return Err(DeltaError::Short);
+        return Err(DeltaError::Truncated);
     }
     let entries = n as usize;
     let (head, content) = bytes.split_at(payload_offset(entries));
     let (head, table) = head.split_at(HEADER_BYTES);
     if header_checksum(&head[..156], table) != u32_at(head, 156) {
-        return Err(corrupt("header checksum", 156));
+        return Err(Violation::HeaderChecksum.at(156));
     }
     let header = parse_header(head)?;
-    let note_bytes = u32_at(head, 144);
+    let metadata_bytes = u32_at(head, 144);
     let payload_bytes = u64_at(head, 136);
-    let content_bytes = payload_bytes.saturating_add(note_bytes.into());
+    let content_bytes = payload_bytes.saturating_add(metadata_bytes.into());
     if (content.len() as u64) < content_bytes {
-        return Err(DeltaError::Short);
+        return Err(DeltaError::Truncated);
     }
     if content.len() as u64 != content_bytes {
-        return Err(corrupt("payload length", 136));
+        return Err(Violation::TrailingBytes.at(136));
     }
     if crc32fast::hash(content) != u32_at(head, 132) {
-        return Err(corrupt("payload checksum", 132));
+        return Err(Violation::PayloadChecksum.at(132));
     }
-    let payload = &content[..content.len() - note_bytes as usize];
+    let payload = &content[..content.len() - metadata_bytes as usize];
     let pages = check_table(&header, version, table, payload)?;
     Ok((header, entries, pages))
 }
@@ -380,9 +365,9 @@ fn parse_header(head: &[u8]) -> Result<DeltaHeader, DeltaError> {
     };
     let base = match u32_at(head, 12) {
         0 if head[56..80] == [0; 24] => None,
-        0 => return Err(corrupt("a base position without its flag", 56)),
+        0 => return Err(Violation::BaseWithoutFlag.at(56)),
         FLAG_BASE => Some(position),
-        _ => return Err(corrupt("unknown flags", 12)),
+        _ => return Err(Violation::UnknownFlags.at(12)),
     };
     let header = DeltaHeader {
         cluster: ClusterId(u128_at(head, 16)),
@@ -390,38 +375,38 @@ fn parse_header(head: &[u8]) -> Result<DeltaHeader, DeltaError> {
         epoch: u64_at(head, 40),
         sequence: u64_at(head, 48),
         base,
-        page_size: PageSize::new(u32_at(head, 80)).ok_or(corrupt("page size", 80))?,
+        page_size: PageSize::new(u32_at(head, 80)).ok_or(Violation::PageSize.at(80))?,
         page_count: PageCount(u32_at(head, 84)),
         hash_before: DatabaseHash(u128_at(head, 88)),
         hash_after: DatabaseHash(u128_at(head, 104)),
-        part: Part {
+        chunk: Chunk {
             number: u32_at(head, 120),
             of: u32_at(head, 124),
         },
         time: CommitTime(u64_at(head, 148)),
     };
-    check_header(&header).map_or(Ok(header), Err)
+    check_header(&header).map(|()| header)
 }
 
-/// The rules between the fields of a header, for those we read and those we write.
-pub(super) fn check_header(header: &DeltaHeader) -> Option<DeltaError> {
-    let part = header.part;
+/// Checks the constraints between header fields. The decoder and the encoder both call this.
+pub(super) fn check_header(header: &DeltaHeader) -> Result<(), DeltaError> {
+    let chunk = header.chunk;
     if header.cluster.0 == 0 {
-        return Some(corrupt("cluster id zero", 16));
+        return Err(Violation::ZeroClusterId.at(16));
     }
-    if part.number == 0 || part.number > part.of {
-        return Some(corrupt("part number out of range", 120));
+    if chunk.number == 0 || chunk.number > chunk.of {
+        return Err(Violation::ChunkNumber.at(120));
     }
-    if !part.is_first() && header.hash_before != DatabaseHash::default() {
-        return Some(corrupt("hash before on a later part", 88));
+    if !chunk.is_first() && header.hash_before != DatabaseHash::default() {
+        return Err(Violation::MisplacedHashBefore.at(88));
     }
-    if !part.is_last() && header.hash_after != DatabaseHash::default() {
-        return Some(corrupt("hash after on an earlier part", 104));
+    if !chunk.is_last() && header.hash_after != DatabaseHash::default() {
+        return Err(Violation::MisplacedHashAfter.at(104));
     }
-    None
+    Ok(())
 }
 
-/// Gives how many pages there are.
+/// Validates the page table against the payload and returns the number of pages.
 fn check_table(
     header: &DeltaHeader,
     version: u32,
@@ -430,70 +415,70 @@ fn check_table(
 ) -> Result<usize, DeltaError> {
     let (entries, _) = table.as_chunks::<ENTRY_BYTES>();
     if entries.is_empty() {
-        return Err(corrupt("no pages", 128));
+        return Err(Violation::NoPages.at(128));
     }
-    let different = corrupt("page lengths do not add up to the payload", 136);
-    let (mut page_last, mut disorder) = (None, None);
+    let length_mismatch = Violation::PayloadLength.at(136);
+    let (mut page_last, mut order_error) = (None, None);
     let (mut pages, mut rest) = (0, payload);
     let mut offset = HEADER_BYTES;
     for bytes in entries {
-        let refuse = |what| corrupt(what, offset);
-        let entry = TableEntry::parse(bytes, header.page_size).map_err(refuse)?;
+        let reject = |reason: Violation| reason.at(offset);
+        let entry = TableEntry::parse(bytes, header.page_size).map_err(reject)?;
         if entry.stored == Stored::Patch && version == 1 {
-            return Err(refuse("unknown page encoding"));
+            return Err(reject(Violation::UnknownEncoding));
         }
-        if entry.stored == Stored::Patch && header.part != Part::WHOLE {
-            return Err(refuse("patches in one of several parts"));
+        if entry.stored == Stored::Patch && header.chunk != Chunk::WHOLE {
+            return Err(reject(Violation::PatchesInChunk));
         }
-        let (stored, behind) = rest.split_at_checked(entry.bytes).ok_or(different)?;
-        for page in Block::parse(&entry, stored).map_err(refuse)? {
-            check_page(header, page).map_err(refuse)?;
+        let (stored, remaining) = rest.split_at_checked(entry.bytes).ok_or(length_mismatch)?;
+        for page in Block::parse(&entry, stored).map_err(reject)? {
+            check_page(header, page).map_err(reject)?;
             if page_last >= Some(page) {
-                disorder = disorder.or(Some(refuse("pages do not ascend")));
+                order_error = order_error.or(Some(reject(Violation::PageOrder)));
             }
             page_last = Some(page);
         }
-        rest = behind;
+        rest = remaining;
         pages += entry.pages;
         offset += ENTRY_BYTES;
     }
     if !rest.is_empty() {
-        return Err(different);
+        return Err(length_mismatch);
     }
-    match disorder {
-        Some(error) if header.part != Part::WHOLE => return Err(error),
+    match order_error {
+        Some(error) if header.chunk != Chunk::WHOLE => return Err(error),
         Some(_) if has_page_twice(header, entries, payload) => {
-            return Err(corrupt("a page twice", HEADER_BYTES));
+            return Err(Violation::DuplicatePage.at(HEADER_BYTES));
         }
         _ => {}
     }
-    if header.part == Part::WHOLE && pages * header.page_size.len() > IMAGE_BYTES_MAX {
-        return Err(corrupt("more pages than one part may have", 128));
+    if header.chunk == Chunk::WHOLE && pages * header.page_size.len() > IMAGE_BYTES_MAX {
+        return Err(Violation::TooManyPages.at(128));
     }
     Ok(pages)
 }
 
-/// Of a page table that is right otherwise.
+/// Looks for duplicate pages. The page table must be valid in every other respect.
 fn has_page_twice(header: &DeltaHeader, table: &[[u8; ENTRY_BYTES]], payload: &[u8]) -> bool {
     let (mut pages, mut rest) = (Vec::new(), payload);
     for bytes in table {
         let entry = TableEntry::parse(bytes, header.page_size);
-        let entry = entry.expect("every entry has been checked");
-        let (stored, behind) = rest.split_at(entry.bytes);
-        pages.extend(Block::parse(&entry, stored).expect("every block has been checked"));
-        rest = behind;
+        let entry = entry.expect("every entry was validated");
+        let (stored, remaining) = rest.split_at(entry.bytes);
+        pages.extend(Block::parse(&entry, stored).expect("every block was validated"));
+        rest = remaining;
     }
     pages.sort_unstable();
     pages.windows(2).any(|pair| pair[0] == pair[1])
 }
 
-fn check_page(header: &DeltaHeader, page: PageNumber) -> Result<(), &'static str> {
+fn check_page(header: &DeltaHeader, page: PageNumber) -> Result<(), Violation> {
     if !header.page_count.contains(page) {
-        return Err("page beyond the page count");
+        return Err(Violation::PageOutOfRange);
     }
     let is_lock_byte_page = page == header.page_size.lock_byte_page();
-    if is_lock_byte_page && !mutants::is(Bug::LockBytePageTaken) {
-        return Err("lock-byte page");
+    if is_lock_byte_page && !mutants::is(Bug::LockBytePageAccepted) {
+        return Err(Violation::LockBytePage);
     }
     Ok(())
 }
@@ -507,13 +492,6 @@ pub(super) fn header_checksum(head: &[u8], table: &[u8]) -> u32 {
 
 const fn payload_offset(entries: usize) -> usize {
     HEADER_BYTES + entries * ENTRY_BYTES
-}
-
-pub(super) const fn corrupt(what: &'static str, offset: usize) -> DeltaError {
-    DeltaError::Corrupt {
-        what,
-        offset: offset as u64,
-    }
 }
 
 fn array_at<const N: usize>(bytes: &[u8], offset: usize) -> [u8; N] {
@@ -534,11 +512,11 @@ fn u128_at(bytes: &[u8], offset: usize) -> u128 {
     u128::from_le_bytes(array_at(bytes, offset))
 }
 
-/// 0x89 is not ASCII, so no text begins like this; 0x0a is lost where newlines are converted.
+/// 0x89 is not ASCII, so no text file matches. Newline conversion alters the 0x0a.
 pub(super) const MAGIC: [u8; 8] = [0x89, b'W', b'A', b'L', b'L', b'D', 0x0a, 0x1a];
-/// The pages of the only part of a group have at most so many bytes altogether.
+/// The maximum total size, in bytes, of the page images in a single-chunk batch.
 pub const IMAGE_BYTES_MAX: usize = 32 << 20;
-/// The version of the delta that is written; older ones are read.
+/// The delta format version that this build writes. Older versions can still be read.
 pub const VERSION: u32 = 2;
 const VERSIONS: RangeInclusive<u32> = 1..=VERSION;
 pub(super) const FLAG_BASE: u32 = 1;

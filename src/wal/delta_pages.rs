@@ -1,54 +1,50 @@
-//! How a delta stores its pages, and what they are; the layout stands in [`delta`](super::delta).
+//! Decoding of a delta's page table and page images. See [`delta`](super::delta) for the layout.
 
 use std::borrow::Cow;
 use std::iter;
 
 use zstd::bulk::Decompressor;
 
-use super::delta::{
-    DeltaError, ENCODING_PATCH, ENCODING_RAW, ENCODING_ZSTD, ENTRY_BYTES, corrupt, u32_at,
-};
+use super::delta::{ENCODING_PATCH, ENCODING_RAW, ENCODING_ZSTD, ENTRY_BYTES, u32_at};
+use super::delta_error::{DeltaError, Violation};
 use super::leb128;
 use super::page::{PageNumber, PageSize};
 use super::patch::{self, PAGES_MAX};
 
-/// An entry of the page table.
+/// An entry of a delta's page table.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct TableEntry {
-    /// Its page, or the first of several.
+    /// The first page that the entry covers.
     pub first: PageNumber,
-    /// How many pages; more than one only as patches.
+    /// The number of pages. Only a patch block has more than one.
     pub pages: usize,
-    /// What they have in the delta altogether.
+    /// The length of the entry's data in the payload.
     pub bytes: usize,
-    /// What these bytes are.
+    /// The encoding of that data.
     pub stored: Stored,
 }
 
-/// What the bytes of pages in a delta are.
+/// The encoding of a page table entry's data.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Stored {
-    /// The page.
+    /// An uncompressed page image.
     Raw,
-    /// The page, compressed.
+    /// A page image compressed with Zstandard.
     Zstd,
-    /// What changed since the versions before.
+    /// A block of patches against the base pages.
     Patch,
 }
 
 impl TableEntry {
-    /// What is wrong if this is no entry.
-    pub(super) fn parse(
-        bytes: &[u8; ENTRY_BYTES],
-        page_size: PageSize,
-    ) -> Result<Self, &'static str> {
-        let first = PageNumber::new(u32_at(bytes, 0)).ok_or("page number zero")?;
+    /// Parses and validates one entry.
+    pub(super) fn parse(bytes: &[u8; ENTRY_BYTES], page_size: PageSize) -> Result<Self, Violation> {
+        let first = PageNumber::new(u32_at(bytes, 0)).ok_or(Violation::ZeroPageNumber)?;
         let length = u32_at(bytes, 4) as usize;
         let stored = match bytes[8] {
             ENCODING_RAW => Stored::Raw,
             ENCODING_ZSTD => Stored::Zstd,
             ENCODING_PATCH => Stored::Patch,
-            _ => return Err("unknown page encoding"),
+            _ => return Err(Violation::UnknownEncoding),
         };
         let pages = usize::from(bytes[9]) + 1;
         let pages_max = if stored == Stored::Patch {
@@ -57,17 +53,17 @@ impl TableEntry {
             1
         };
         if pages > pages_max {
-            return Err("too many pages in one entry");
+            return Err(Violation::TooManyPagesInEntry);
         }
         if bytes[10..] != [0; 2] {
-            return Err("reserved bytes in the page table");
+            return Err(Violation::ReservedBytes);
         }
         let possible = match stored {
             Stored::Raw => length == page_size.len(),
             Stored::Zstd | Stored::Patch => (1..pages * page_size.len()).contains(&length),
         };
         if !possible {
-            return Err("impossible page length");
+            return Err(Violation::PageLength);
         }
         Ok(Self {
             first,
@@ -78,7 +74,7 @@ impl TableEntry {
     }
 }
 
-/// The pages of one entry: their numbers, as an iterator, and what is stored for them.
+/// The data of one page table entry. Iterating yields the entry's page numbers.
 #[derive(Clone, Copy)]
 pub(super) struct Block<'a> {
     next: Option<PageNumber>,
@@ -88,20 +84,21 @@ pub(super) struct Block<'a> {
 }
 
 impl<'a> Block<'a> {
-    /// What is wrong if the distances are. They ascend then, but may lead beyond the database.
-    pub(super) fn parse(entry: &TableEntry, stored: &'a [u8]) -> Result<Self, &'static str> {
+    /// Validates the page distances. The resulting page numbers ascend, but the caller must still
+    /// check them against the page count.
+    pub(super) fn parse(entry: &TableEntry, stored: &'a [u8]) -> Result<Self, Violation> {
         let (mut last, mut content) = (entry.first.number(), stored);
         for _ in 1..entry.pages {
             let distance = leb128::take(&mut content, leb128::BYTES_MAX)?;
             if distance == 0 {
-                return Err("pages do not ascend");
+                return Err(Violation::PageOrder);
             }
             last = last
                 .checked_add(distance)
-                .ok_or("page beyond the page count")?;
+                .ok_or(Violation::PageOutOfRange)?;
         }
         if content.is_empty() {
-            return Err("a block without patches");
+            return Err(Violation::EmptyPatchBlock);
         }
         Ok(Self {
             next: Some(entry.first),
@@ -120,15 +117,15 @@ impl Iterator for Block<'_> {
         self.next = self.more.checked_sub(1).map(|more| {
             self.more = more;
             let distance = leb128::take(&mut self.distances, leb128::BYTES_MAX);
-            let number = page.number() + distance.expect("parse has read it");
-            PageNumber::new(number).expect("more than the one before")
+            let number = page.number() + distance.expect("parse validated the distances");
+            PageNumber::new(number).expect("page numbers ascend from 1")
         });
         Some(page)
     }
 }
 
-/// The pages of these entries, each of which is given with its place in the delta. Instead of pages
-/// that cannot be made there is one error for the entry.
+/// Decodes the page images of `blocks`, each given with its byte offset in the delta. An entry that
+/// cannot be decoded yields a single error in place of its pages.
 pub(super) fn images<'a, E: From<DeltaError>>(
     page_size: PageSize,
     mut blocks: impl Iterator<Item = (usize, TableEntry, Block<'a>)>,
@@ -145,14 +142,11 @@ pub(super) fn images<'a, E: From<DeltaError>>(
             Stored::Raw => Ok(Cow::Borrowed(block.content)),
             Stored::Zstd => decompress(&mut decompressor, block.content, page_size)
                 .map(Cow::Owned)
-                .ok_or(corrupt(
-                    "a compressed page does not have the page size",
-                    offset,
-                )),
+                .ok_or(Violation::Decompression.at(offset)),
             Stored::Patch => match patch(page_size, block, offset, &mut old) {
                 Ok(pages) => {
                     patched = pages.into_iter();
-                    let (page, image) = patched.next().expect("a block has a page");
+                    let (page, image) = patched.next().expect("a block has at least one page");
                     return Some(Ok((page, Cow::Owned(image))));
                 }
                 Err(error) => return Some(Err(error)),
@@ -162,16 +156,15 @@ pub(super) fn images<'a, E: From<DeltaError>>(
     })
 }
 
-/// `None` if the frame is bad or does not give exactly one page. The output has the size of a page
-/// and zstd does not write beyond it, whatever the frame claims.
+/// Returns `None` if the frame is invalid or does not produce exactly one page. The output buffer
+/// is one page long, and zstd never writes past it regardless of the size that the frame declares.
 fn decompress(
     decompressor: &mut Option<Decompressor<'static>>,
     stored: &[u8],
     page_size: PageSize,
 ) -> Option<Vec<u8>> {
-    let decompressor = decompressor.get_or_insert_with(|| {
-        Decompressor::new().expect("a decompressor needs nothing but memory")
-    });
+    let decompressor = decompressor
+        .get_or_insert_with(|| Decompressor::new().expect("cannot allocate a zstd decompressor"));
     let mut image = vec![0; page_size.len()];
     let length = decompressor
         .decompress_to_buffer(stored, &mut image[..])
@@ -191,7 +184,6 @@ fn patch<E: From<DeltaError>>(
         old(page, &mut image)?;
         images.push(image);
     }
-    patch::apply(&mut images, block.content)
-        .map_err(|_| corrupt("patches do not fit on the versions before", offset))?;
+    patch::apply(&mut images, block.content).map_err(|_| Violation::PatchMismatch.at(offset))?;
     Ok(block.zip(images).collect())
 }

@@ -1,15 +1,14 @@
-//! Encodes a [`Delta`](super::Delta); the layout stands in [`delta`](super::delta).
+//! The encoder for a [`Delta`](super::Delta). See [`delta`](super::delta) for the layout.
 //!
-//! Whole pages fit on anything. Patches fit on the base of the delta only, and may well make other
-//! pages out of another state without anybody noticing: the hash before proves that the state is
-//! the right one, and the hash after that the result is.
+//! Patches are valid only for the delta's base state and can silently produce wrong pages from any
+//! other. The header's `hash_before` verifies the base, and `hash_after` verifies the result.
 
 use bytes::Bytes;
 use zstd::bulk::Compressor;
 
 use super::delta::{
-    DeltaHeader, ENCODING_PATCH, ENCODING_RAW, ENCODING_ZSTD, ENTRY_BYTES, Encoding, FLAG_BASE,
-    HEADER_BYTES, MAGIC, Part, VERSION, check_header, header_checksum,
+    Chunk, DeltaHeader, ENCODING_PATCH, ENCODING_RAW, ENCODING_ZSTD, ENTRY_BYTES, Encoding,
+    FLAG_BASE, HEADER_BYTES, MAGIC, VERSION, check_header, header_checksum,
 };
 use super::leb128;
 use super::page::{PageNumber, PageSize};
@@ -19,27 +18,26 @@ use super::patch::{self, PAGES_MAX};
 pub struct DeltaWriter {
     header: DeltaHeader,
     encoding: Encoding,
-    /// Made for the first whole page: mostly there is none.
+    /// Created on the first full page image, which most deltas do not have.
     compressor: Option<Compressor<'static>>,
     compressed: Vec<u8>,
-    /// In the order in which they were pushed.
+    /// Page numbers in insertion order.
     pages: Vec<PageNumber>,
     table: Vec<u8>,
     payload: Vec<u8>,
-    note: Vec<u8>,
+    metadata: Vec<u8>,
 }
 
 impl DeltaWriter {
-    /// A writer of a delta with this header.
+    /// Creates a writer for a delta with this header.
     ///
     /// # Panics
     ///
-    /// If [`Delta::decode`](super::Delta::decode) would refuse the header: a part out of range, a
-    /// hash on a part that has none, cluster zero.
+    /// If [`Delta::decode`](super::Delta::decode) would reject the header: the chunk number is out
+    /// of range, a hash is set in the wrong chunk, or the cluster id is zero.
     #[must_use]
     pub fn new(header: DeltaHeader, encoding: Encoding) -> Self {
-        let refused = check_header(&header);
-        assert!(refused.is_none(), "{refused:?} in a header of our own");
+        check_header(&header).expect("the caller must supply a valid delta header");
         Self {
             header,
             encoding,
@@ -48,43 +46,49 @@ impl DeltaWriter {
             pages: Vec::new(),
             table: Vec::new(),
             payload: Vec::new(),
-            note: Vec::new(),
+            metadata: Vec::new(),
         }
     }
 
-    /// Adds the next page, whole.
+    /// Adds a full page image.
     ///
     /// # Panics
     ///
-    /// If the pages of one of several parts do not ascend, the page is the lock-byte page or
-    /// beyond the page count, or the image does not have the page size: every node would have to
-    /// refuse the delta.
+    /// If the pages of a multi-chunk batch do not ascend, the page is the lock-byte page or exceeds
+    /// the page count, or the image is not one page long. Every node would reject such a delta.
     pub fn push(&mut self, page: PageNumber, image: &[u8]) {
         let ascends = self.pages.last() < Some(&page);
         assert!(
-            ascends || self.header.part == Part::WHOLE,
+            ascends || self.header.chunk == Chunk::WHOLE,
             "pages must ascend"
         );
-        self.follow(page, image);
-        self.push_whole(page, image);
+        self.register_page(page, image);
+        self.push_full_page(page, image);
     }
 
-    /// Adds some pages, each given as it was in the base and as it is now, as one block of
-    /// patches; as whole pages if that needs no more bytes. A page that is not in the base was all
-    /// zeros. They ascend within the block.
+    /// Adds pages as one patch block, or as full images if the block would not be smaller.
+    ///
+    /// Each item is a page number, the base image and the new image, in ascending page order. The
+    /// base image of a page that did not exist is all zeros.
     ///
     /// # Panics
     ///
-    /// As [`Self::push`], for either version of each page, if there is no page or more than
-    /// [`PAGES_MAX`], and if the group has more than one part.
+    /// If a page or either of its images is invalid as for [`Self::push`], if the pages do not
+    /// ascend, if there are none or more than [`PAGES_MAX`], or if the batch has several chunks.
     pub fn push_patches(&mut self, pages: &[(PageNumber, &[u8], &[u8])]) {
-        assert!((1..=PAGES_MAX).contains(&pages.len()), "1 to 64 pages");
-        assert!(self.header.part == Part::WHOLE, "patches in a part");
+        assert!(
+            (1..=PAGES_MAX).contains(&pages.len()),
+            "a patch block needs 1 to 64 pages"
+        );
+        assert!(
+            self.header.chunk == Chunk::WHOLE,
+            "patches require a single-chunk batch"
+        );
         let first = pages[0].0;
         let (mut block, mut last) = (Vec::new(), first.number());
         for (index, (page, old, new)) in pages.iter().enumerate() {
-            self.follow(*page, new);
-            assert!(old.len() == new.len(), "an image is one page");
+            self.register_page(*page, new);
+            assert!(old.len() == new.len(), "image must be one page long");
             if index > 0 {
                 assert!(page.number() > last, "pages must ascend");
                 leb128::put(&mut block, page.number() - last);
@@ -96,48 +100,55 @@ impl DeltaWriter {
         block.extend_from_slice(&patch::encode(&versions));
         if block.len() < pages.len() * self.header.page_size.len() {
             self.payload.extend_from_slice(&block);
-            self.enter(first, block.len(), ENCODING_PATCH, pages.len());
+            self.push_table_entry(first, block.len(), ENCODING_PATCH, pages.len());
         } else {
             for (page, _, new) in pages {
-                self.push_whole(*page, new);
+                self.push_full_page(*page, new);
             }
         }
     }
 
-    fn follow(&mut self, page: PageNumber, image: &[u8]) {
+    fn register_page(&mut self, page: PageNumber, image: &[u8]) {
         let size = self.header.page_size;
-        assert!(self.header.page_count.contains(page), "beyond the database");
-        assert!(page != size.lock_byte_page(), "the lock-byte page");
-        assert!(image.len() == size.len(), "an image is one page");
+        assert!(
+            self.header.page_count.contains(page),
+            "page exceeds the page count"
+        );
+        assert!(
+            page != size.lock_byte_page(),
+            "cannot store the lock-byte page"
+        );
+        assert!(image.len() == size.len(), "image must be one page long");
         self.pages.push(page);
     }
 
-    fn push_whole(&mut self, page: PageNumber, image: &[u8]) {
-        let shrunk = (self.encoding == Encoding::Zstd)
-            .then(|| self.shrink(image))
+    fn push_full_page(&mut self, page: PageNumber, image: &[u8]) {
+        let compressed_len = (self.encoding == Encoding::Zstd)
+            .then(|| self.compress(image))
             .flatten();
-        let (stored, encoding) = match shrunk {
+        let (stored, encoding) = match compressed_len {
             None => (image, ENCODING_RAW),
             Some(length) => (&self.compressed[..length], ENCODING_ZSTD),
         };
         self.payload.extend_from_slice(stored);
         let length = stored.len();
-        self.enter(page, length, encoding, 1);
+        self.push_table_entry(page, length, encoding, 1);
     }
 
-    /// Compresses a page; returns how long it is then, if it is shorter.
-    fn shrink(&mut self, image: &[u8]) -> Option<usize> {
+    /// Compresses a page into `self.compressed`. Returns the length, or `None` if the page does not
+    /// shrink.
+    fn compress(&mut self, image: &[u8]) -> Option<usize> {
         let compressor = self.compressor.get_or_insert_with(|| {
-            Compressor::new(ZSTD_LEVEL).expect("the level is one that zstd has")
+            Compressor::new(ZSTD_LEVEL).expect("ZSTD_LEVEL is a valid level")
         });
-        // The room is one byte less than the page: what does not fit has not shrunk.
+        // The buffer is one byte shorter than the page, so compression fails unless the page
+        // shrinks.
         self.compressed.resize(image.len() - 1, 0);
-        let shrunk = compressor.compress_to_buffer(image, &mut self.compressed[..]);
-        shrunk.ok()
+        let compressed_len = compressor.compress_to_buffer(image, &mut self.compressed[..]);
+        compressed_len.ok()
     }
 
-    /// In the page table.
-    fn enter(&mut self, first: PageNumber, length: usize, encoding: u8, pages: usize) {
+    fn push_table_entry(&mut self, first: PageNumber, length: usize, encoding: u8, pages: usize) {
         let length = u32::try_from(length).expect("64 pages have at most 2^22 bytes");
         let more = u8::try_from(pages - 1).expect("64 pages at most");
         self.table.extend_from_slice(&first.number().to_le_bytes());
@@ -145,58 +156,57 @@ impl DeltaWriter {
         self.table.extend_from_slice(&[encoding, more, 0, 0]);
     }
 
-    /// Has the delta carry a note of the layer above, in place of an earlier one.
-    pub fn annotate(&mut self, note: &[u8]) {
-        self.note = note.to_vec();
+    /// Sets the opaque metadata of the layer above, replacing any previous value.
+    pub fn set_metadata(&mut self, metadata: &[u8]) {
+        self.metadata = metadata.to_vec();
     }
 
-    /// The bytes it would have if it were finished now.
+    /// Returns the current size of the encoded delta in bytes.
     #[must_use]
     pub fn bytes_len(&self) -> usize {
-        HEADER_BYTES + self.table.len() + self.payload.len() + self.note.len()
+        HEADER_BYTES + self.table.len() + self.payload.len() + self.metadata.len()
     }
 
-    /// The encoded delta.
+    /// Returns the encoded delta.
     ///
     /// # Panics
     ///
-    /// If no page was pushed: a group that changed nothing has no delta. If a page was pushed
-    /// twice.
+    /// If a page was added twice, or if no page was added. A batch without changes has no delta.
     #[must_use]
     pub fn finish(self) -> Bytes {
         assert!(!self.table.is_empty(), "a delta is never empty");
         let mut pages = self.pages.clone();
         pages.sort_unstable();
-        assert!(pages.is_sorted_by(|a, b| a < b), "a page twice");
+        assert!(pages.is_sorted_by(|a, b| a < b), "duplicate page");
         let entries = u32::try_from(self.table.len() / ENTRY_BYTES)
-            .expect("pages ascend, so there are fewer than 2^32");
+            .expect("pages are distinct, so there are fewer than 2^32");
         let mut bytes = Vec::with_capacity(self.bytes_len());
         put_header(&mut bytes, &self.header);
         bytes.extend_from_slice(&entries.to_le_bytes());
         let mut content = crc32fast::Hasher::new();
         content.update(&self.payload);
-        content.update(&self.note);
+        content.update(&self.metadata);
         bytes.extend_from_slice(&content.finalize().to_le_bytes());
         bytes.extend_from_slice(&(self.payload.len() as u64).to_le_bytes());
-        let note_bytes = u32::try_from(self.note.len()).expect("a note is shorter than an entry");
-        bytes.extend_from_slice(&note_bytes.to_le_bytes());
+        let metadata_bytes = u32::try_from(self.metadata.len()).expect("metadata is under 4 GiB");
+        bytes.extend_from_slice(&metadata_bytes.to_le_bytes());
         bytes.extend_from_slice(&self.header.time.0.to_le_bytes());
         let checksum = header_checksum(&bytes, &self.table);
         bytes.extend_from_slice(&checksum.to_le_bytes());
         bytes.extend_from_slice(&self.table);
         bytes.extend_from_slice(&self.payload);
-        bytes.extend_from_slice(&self.note);
+        bytes.extend_from_slice(&self.metadata);
         Bytes::from(bytes)
     }
 
-    /// The most bytes a delta with so many pages can have.
+    /// Returns the maximum encoded size of a delta with this many pages, excluding metadata.
     #[must_use]
     pub const fn bytes_max_for(page_size: PageSize, pages: usize) -> usize {
         HEADER_BYTES + pages * (ENTRY_BYTES + page_size.len())
     }
 }
 
-/// Bytes 0..128 of the layout.
+/// Writes bytes 0..128 of the layout.
 fn put_header(bytes: &mut Vec<u8>, header: &DeltaHeader) {
     let flags = if header.base.is_some() { FLAG_BASE } else { 0 };
     let base = header
@@ -216,11 +226,11 @@ fn put_header(bytes: &mut Vec<u8>, header: &DeltaHeader) {
     bytes.extend_from_slice(&header.page_count.0.to_le_bytes());
     bytes.extend_from_slice(&header.hash_before.0.to_le_bytes());
     bytes.extend_from_slice(&header.hash_after.0.to_le_bytes());
-    bytes.extend_from_slice(&header.part.number.to_le_bytes());
-    bytes.extend_from_slice(&header.part.of.to_le_bytes());
+    bytes.extend_from_slice(&header.chunk.number.to_le_bytes());
+    bytes.extend_from_slice(&header.chunk.of.to_le_bytes());
 }
 
-/// The fastest positive level: the leader compresses while the group waits.
+/// The fastest positive level, because compression on the leader adds to commit latency.
 const ZSTD_LEVEL: i32 = 1;
 
 #[cfg(test)]
@@ -243,13 +253,13 @@ mod tests {
             page_count: PageCount(9),
             hash_before: DatabaseHash(5),
             hash_after: DatabaseHash(6),
-            part: Part { number: 1, of: 1 },
+            chunk: Chunk { number: 1, of: 1 },
             time: CommitTime(7),
         }
     }
 
     #[test]
-    fn a_page_that_does_not_shrink_is_stored_raw() {
+    fn incompressible_page_is_stored_raw() {
         let mut noise = [0; 512];
         let mut state = 1_u64;
         for byte in &mut noise {
@@ -273,15 +283,15 @@ mod tests {
         assert_eq!(stored[0], raw);
         let second = (stored[1].first.number(), stored[1].stored);
         assert_eq!(second, (9, Stored::Zstd));
-        assert!(stored[1].bytes < 512 && delta.is_whole());
-        let pages: Vec<_> = delta.whole_pages().map(Result::unwrap).collect();
+        assert!(stored[1].bytes < 512 && delta.is_self_contained());
+        let pages: Vec<_> = delta.full_pages().map(Result::unwrap).collect();
         assert_eq!(&*pages[0].1, &noise[..]);
         assert_eq!(&*pages[1].1, &[1; 512][..]);
         assert!(delta.bytes().len() < DeltaWriter::bytes_max_for(header().page_size, 2));
     }
 
     #[test]
-    fn a_delta_of_another_cluster_differs_in_nothing_else() {
+    fn in_cluster_changes_only_cluster_id() {
         let written = |cluster| {
             let mut writer = DeltaWriter::new(
                 DeltaHeader {
@@ -300,9 +310,9 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "pages must ascend")]
-    fn a_writer_of_parts_refuses_pages_out_of_order() {
+    fn chunk_rejects_unordered_pages() {
         let header = DeltaHeader {
-            part: Part { number: 2, of: 2 },
+            chunk: Chunk { number: 2, of: 2 },
             hash_before: DatabaseHash::default(),
             ..header()
         };
@@ -312,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn patches_that_are_larger_than_the_pages_are_stored_whole() {
+    fn oversized_patches_fall_back_to_full_pages() {
         let mut state = 1_u64;
         let mut noise = [[0; 512]; 2];
         for byte in noise.as_flattened_mut() {
@@ -332,8 +342,8 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "a page twice")]
-    fn a_writer_refuses_a_page_that_it_has() {
+    #[should_panic(expected = "duplicate page")]
+    fn rejects_duplicate_page() {
         let mut writer = DeltaWriter::new(header(), Encoding::Raw);
         for page in [2, 3, 2] {
             writer.push(PageNumber::new(page).unwrap(), &[0; 512]);
@@ -343,7 +353,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "pages must ascend")]
-    fn a_writer_refuses_patches_out_of_order() {
+    fn rejects_unordered_patches() {
         let mut writer = DeltaWriter::new(header(), Encoding::Raw);
         let page = |number| {
             (
@@ -356,9 +366,9 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "hash before on a later part")]
-    fn a_writer_refuses_a_header_that_no_reader_would_take() {
-        let part = Part { number: 2, of: 2 };
-        let _ = DeltaWriter::new(DeltaHeader { part, ..header() }, Encoding::Raw);
+    #[should_panic(expected = "MisplacedHashBefore")]
+    fn rejects_invalid_header() {
+        let chunk = Chunk { number: 2, of: 2 };
+        let _ = DeltaWriter::new(DeltaHeader { chunk, ..header() }, Encoding::Raw);
     }
 }

@@ -1,52 +1,56 @@
-//! The fence: which deltas take effect. Every node decides alike, from the log alone.
+//! The fence: the deterministic rule that decides which committed deltas take effect.
 //!
-//! A delta names its `base`, the data entry whose database it was executed on. If that is not the
-//! last data entry that was accepted, the delta's pages belong to another history: the leader may
-//! have executed it before a predecessor was refused. Writing them would corrupt the database, so
-//! the entry becomes a no-op on every node. Apply, redo and the archive all ask here.
+//! A delta names its `base`, the data entry whose resulting state it was executed on. If the base
+//! is not the last accepted data entry, the delta's pages belong to a different history: for
+//! example, the leader executed it on top of an earlier batch that was later rejected. Applying the
+//! pages would corrupt the database, so the entry becomes a no-op.
+//!
+//! The decision depends only on the log, so every node reaches the same one. The apply loop, redo
+//! and the archive all use this module.
 
 use mutants::Bug;
 
 use super::delta::DeltaHeader;
 use super::position::Position;
 
-/// What is to be done with a delta.
+/// The fence's decision for one delta.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum DeltaVerdict {
-    /// Publish its pages, together with those of the stage if it is a last part.
+pub enum FenceDecision {
+    /// Apply the delta's pages, together with those of any staged chunks of its batch.
     Accept,
-    /// Nothing: it was executed on another database state, or parts of it are missing.
+    /// Ignore the delta: it was executed on a different state, or earlier chunks are missing.
     Reject,
-    /// Keep its pages until the last part arrives.
+    /// Keep the delta's pages until the last chunk of its batch arrives.
     Stage,
 }
 
-/// The parts of a large transaction that have arrived so far.
+/// The progress of a multi-chunk batch whose last chunk has not arrived yet.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct PartsStage {
+pub struct StagedChunks {
     origin: u64,
     epoch: u64,
     sequence: u64,
     of: u32,
     next: u32,
     term: u64,
-    /// The entry before the first part; nothing durable may pass it while the stage is open.
+    /// The entry before the first chunk. No checkpoint record or snapshot may advance past it while
+    /// chunks are staged.
     pub floor: Option<Position>,
 }
 
-/// The state of the fence after some prefix of the log.
+/// The state of the fence after a prefix of the log.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Fence {
-    /// The last entry of any kind.
+    /// The last applied entry of any kind.
     pub last_applied: Option<Position>,
     /// The last data entry that was accepted.
     pub last_data: Option<Position>,
-    /// The open stage.
-    pub stage: Option<PartsStage>,
+    /// The incomplete multi-chunk batch, if any.
+    pub stage: Option<StagedChunks>,
 }
 
 impl Fence {
-    /// The state that a checkpoint record or a snapshot carries; no stage is open there.
+    /// Restores the state stored in a checkpoint record or snapshot, which never has staged chunks.
     #[must_use]
     pub const fn at(applied: Option<Position>, data: Option<Position>) -> Self {
         Self {
@@ -56,22 +60,23 @@ impl Fence {
         }
     }
 
-    /// Up to where everything is in the database: the last applied entry, or the one before the
-    /// first part of an open stage.
+    /// Returns the position up to which the database reflects every entry: the last applied entry
+    /// or, while chunks are staged, the entry before the first chunk.
     #[must_use]
-    pub fn settled(&self) -> Option<Position> {
+    pub fn materialized(&self) -> Option<Position> {
         self.stage.map_or(self.last_applied, |stage| stage.floor)
     }
 
-    /// Takes note of an entry that carries no delta.
-    pub fn pass(&mut self, position: Position) {
+    /// Advances past an entry that carries no delta.
+    pub fn advance(&mut self, position: Position) {
         self.drop_stage_before(position.term);
         self.last_applied = Some(position);
     }
 
-    /// What to do with a delta; [`Fence::pass`] or [`Fence::judge`] is called once for each entry,
-    /// in log order.
-    pub fn judge(&mut self, header: &DeltaHeader, position: Position) -> DeltaVerdict {
+    /// Decides whether a delta takes effect, and advances past its entry.
+    ///
+    /// Call either this method or [`Fence::advance`] exactly once for each entry, in log order.
+    pub fn evaluate(&mut self, header: &DeltaHeader, position: Position) -> FenceDecision {
         self.drop_stage_before(position.term);
         let continued = self.stage.filter(|stage| {
             (stage.origin, stage.epoch, stage.sequence)
@@ -79,34 +84,34 @@ impl Fence {
         });
         let floor = continued.map_or(self.last_applied, |stage| stage.floor);
         self.stage = None;
-        let part = header.part;
+        let chunk = header.chunk;
         let in_order = match continued {
-            Some(stage) => part.number == stage.next && part.of == stage.of,
-            None => part.number == 1,
+            Some(stage) => chunk.number == stage.next && chunk.of == stage.of,
+            None => chunk.number == 1,
         };
-        let based = header.base == self.last_data || mutants::is(Bug::FenceIgnored);
-        let verdict = if !based || !in_order {
-            DeltaVerdict::Reject
-        } else if part.number == part.of {
+        let is_base_current = header.base == self.last_data || mutants::is(Bug::FenceIgnored);
+        let decision = if !is_base_current || !in_order {
+            FenceDecision::Reject
+        } else if chunk.number == chunk.of {
             self.last_data = Some(position);
-            DeltaVerdict::Accept
+            FenceDecision::Accept
         } else {
-            self.stage = Some(PartsStage {
+            self.stage = Some(StagedChunks {
                 origin: header.origin,
                 epoch: header.epoch,
                 sequence: header.sequence,
-                of: part.of,
-                next: part.number + 1,
+                of: chunk.of,
+                next: chunk.number + 1,
                 term: position.term,
                 floor,
             });
-            DeltaVerdict::Stage
+            FenceDecision::Stage
         };
         self.last_applied = Some(position);
-        verdict
+        decision
     }
 
-    /// A stage of an earlier term can never be completed: its leader is gone.
+    /// Chunks staged in an earlier term can never be completed, because their leader was replaced.
     fn drop_stage_before(&mut self, term: u64) {
         if self.stage.is_some_and(|stage| stage.term < term) {
             self.stage = None;
@@ -117,7 +122,7 @@ impl Fence {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{ClusterId, CommitTime, DatabaseHash, PageCount, PageSize, Part};
+    use crate::{Chunk, ClusterId, CommitTime, DatabaseHash, PageCount, PageSize};
 
     fn at(term: u64, index: u64) -> Position {
         Position {
@@ -138,117 +143,117 @@ mod tests {
             page_count: PageCount(1),
             hash_before: DatabaseHash(0),
             hash_after: DatabaseHash(0),
-            part: Part { number, of },
+            chunk: Chunk { number, of },
             time: CommitTime::default(),
         }
     }
 
     #[test]
-    fn a_delta_on_the_last_data_entry_is_accepted_whatever_lies_between() {
+    fn accepts_delta_based_on_last_data_entry() {
         let mut fence = Fence::default();
         assert_eq!(
-            fence.judge(&delta(1, None, 1, 1), at(1, 2)),
-            DeltaVerdict::Accept
+            fence.evaluate(&delta(1, None, 1, 1), at(1, 2)),
+            FenceDecision::Accept
         );
-        fence.pass(at(2, 3));
-        fence.pass(at(2, 4));
+        fence.advance(at(2, 3));
+        fence.advance(at(2, 4));
         assert_eq!(
-            fence.judge(&delta(7, None, 1, 1), at(2, 5)),
-            DeltaVerdict::Reject
+            fence.evaluate(&delta(7, None, 1, 1), at(2, 5)),
+            FenceDecision::Reject
         );
         assert_eq!(fence.last_data, Some(at(1, 2)));
         assert_eq!(
-            fence.judge(&delta(2, Some(at(1, 2)), 1, 1), at(2, 6)),
-            DeltaVerdict::Accept
+            fence.evaluate(&delta(2, Some(at(1, 2)), 1, 1), at(2, 6)),
+            FenceDecision::Accept
         );
         assert_eq!(fence, Fence::at(Some(at(2, 6)), Some(at(2, 6))));
     }
 
     #[test]
-    fn a_restarted_fence_decides_like_one_that_ran_on() {
+    fn restored_fence_makes_same_decisions() {
         let mut fence = Fence::default();
         assert_eq!(
-            fence.judge(&delta(1, None, 1, 1), at(1, 1)),
-            DeltaVerdict::Accept
+            fence.evaluate(&delta(1, None, 1, 1), at(1, 1)),
+            FenceDecision::Accept
         );
         assert_eq!(
-            fence.judge(&delta(5, None, 1, 1), at(1, 2)),
-            DeltaVerdict::Reject
+            fence.evaluate(&delta(5, None, 1, 1), at(1, 2)),
+            FenceDecision::Reject
         );
         let mut restarted = Fence::at(fence.last_applied, fence.last_data);
         let next = delta(2, Some(at(1, 1)), 1, 1);
         assert_eq!(
-            restarted.judge(&next, at(1, 3)),
-            fence.judge(&next, at(1, 3))
+            restarted.evaluate(&next, at(1, 3)),
+            fence.evaluate(&next, at(1, 3))
         );
         assert_eq!(restarted, fence);
     }
 
     #[test]
-    fn parts_are_accepted_only_complete_and_in_order() {
+    fn accepts_chunks_only_complete_and_in_order() {
         let mut fence = Fence::at(Some(at(1, 4)), Some(at(1, 3)));
         let base = Some(at(1, 3));
         assert_eq!(
-            fence.judge(&delta(2, base, 1, 3), at(1, 5)),
-            DeltaVerdict::Stage
+            fence.evaluate(&delta(2, base, 1, 3), at(1, 5)),
+            FenceDecision::Stage
         );
-        assert_eq!(fence.settled(), Some(at(1, 4)));
-        fence.pass(at(1, 6));
-        assert_eq!(fence.settled(), Some(at(1, 4)));
+        assert_eq!(fence.materialized(), Some(at(1, 4)));
+        fence.advance(at(1, 6));
+        assert_eq!(fence.materialized(), Some(at(1, 4)));
         assert_eq!(
-            fence.judge(&delta(2, base, 2, 3), at(1, 7)),
-            DeltaVerdict::Stage
+            fence.evaluate(&delta(2, base, 2, 3), at(1, 7)),
+            FenceDecision::Stage
         );
         assert_eq!(
-            fence.judge(&delta(2, base, 3, 3), at(1, 8)),
-            DeltaVerdict::Accept
+            fence.evaluate(&delta(2, base, 3, 3), at(1, 8)),
+            FenceDecision::Accept
         );
-        assert_eq!(fence.settled(), Some(at(1, 8)));
+        assert_eq!(fence.materialized(), Some(at(1, 8)));
         assert_eq!(
-            fence.judge(&delta(3, Some(at(1, 8)), 2, 2), at(1, 9)),
-            DeltaVerdict::Reject
+            fence.evaluate(&delta(3, Some(at(1, 8)), 2, 2), at(1, 9)),
+            FenceDecision::Reject
         );
     }
 
     #[test]
-    fn a_missing_part_rejects_the_last_one() {
+    fn rejects_last_chunk_after_gap() {
         let mut fence = Fence::default();
         assert_eq!(
-            fence.judge(&delta(1, None, 1, 3), at(1, 1)),
-            DeltaVerdict::Stage
+            fence.evaluate(&delta(1, None, 1, 3), at(1, 1)),
+            FenceDecision::Stage
         );
         assert_eq!(
-            fence.judge(&delta(1, None, 3, 3), at(1, 2)),
-            DeltaVerdict::Reject
+            fence.evaluate(&delta(1, None, 3, 3), at(1, 2)),
+            FenceDecision::Reject
         );
-        assert_eq!(fence.settled(), Some(at(1, 2)));
+        assert_eq!(fence.materialized(), Some(at(1, 2)));
     }
 
     #[test]
-    fn a_stage_is_dropped_by_another_sequence_or_a_higher_term() {
+    fn new_batch_or_term_drops_staged_chunks() {
         let mut fence = Fence::default();
         assert_eq!(
-            fence.judge(&delta(1, None, 1, 2), at(1, 1)),
-            DeltaVerdict::Stage
+            fence.evaluate(&delta(1, None, 1, 2), at(1, 1)),
+            FenceDecision::Stage
         );
         assert_eq!(
-            fence.judge(&delta(2, None, 1, 1), at(1, 2)),
-            DeltaVerdict::Accept
+            fence.evaluate(&delta(2, None, 1, 1), at(1, 2)),
+            FenceDecision::Accept
         );
         assert_eq!(
-            fence.judge(&delta(1, None, 2, 2), at(1, 3)),
-            DeltaVerdict::Reject
+            fence.evaluate(&delta(1, None, 2, 2), at(1, 3)),
+            FenceDecision::Reject
         );
         let base = Some(at(1, 2));
         assert_eq!(
-            fence.judge(&delta(3, base, 1, 2), at(1, 4)),
-            DeltaVerdict::Stage
+            fence.evaluate(&delta(3, base, 1, 2), at(1, 4)),
+            FenceDecision::Stage
         );
-        fence.pass(at(2, 5));
-        assert_eq!(fence.settled(), Some(at(2, 5)));
+        fence.advance(at(2, 5));
+        assert_eq!(fence.materialized(), Some(at(2, 5)));
         assert_eq!(
-            fence.judge(&delta(3, base, 2, 2), at(2, 6)),
-            DeltaVerdict::Reject
+            fence.evaluate(&delta(3, base, 2, 2), at(2, 6)),
+            FenceDecision::Reject
         );
     }
 }

@@ -1,8 +1,8 @@
-//! The bytes of a WAL file: its header, its frames' headers, and the checksum that chains them.
+//! The WAL file format: the file header, frame headers and the cumulative checksum.
 //!
-//! SQLite's "WAL-mode File Format" (file format document, section 4). A WAL is one header and any
-//! number of frames; a frame is a header and one page. All integers are big-endian. The checksum
-//! reads its input as 32-bit words in the byte order that the magic names.
+//! Source: SQLite's database file format document, section 4. A WAL is a header followed by zero or
+//! more frames, and a frame is a header followed by one page. All integers are big-endian. The
+//! checksum reads its input as 32-bit words in the byte order that the magic number selects.
 //!
 //! WAL header, 32 bytes at offset 0:
 //!
@@ -11,9 +11,9 @@
 //! | 0 | 4 | magic | 0x377f0682: checksum words are little-endian; 0x377f0683: big-endian |
 //! | 4 | 4 | version | 3007000 |
 //! | 8 | 4 | page size | a power of two from 512 to 65536 |
-//! | 12 | 4 | checkpoint sequence | counts the restarts of this WAL |
+//! | 12 | 4 | checkpoint sequence | incremented on each WAL restart |
 //! | 16 | 8 | salts | two words; the first counts restarts, the second is random |
-//! | 24 | 8 | checksum | of bytes 0..24, from (0, 0) |
+//! | 24 | 8 | checksum | covers bytes 0..24, starting from (0, 0) |
 //!
 //! Frame n (from 1) begins at 32 + (n - 1) * (24 + page size); its header has 24 bytes:
 //!
@@ -21,55 +21,55 @@
 //! |---|---|---|---|
 //! | 0 | 4 | page number | never 0 |
 //! | 4 | 4 | commit | database size in pages if this frame ends a transaction, else 0 |
-//! | 8 | 8 | salts | those of the WAL header; others mark frames of an earlier generation |
-//! | 16 | 8 | checksum | of bytes 0..8 and the page, from the checksum of what stands before |
+//! | 8 | 8 | salts | equal to the WAL header's, unless the frame is from an earlier generation |
+//! | 16 | 8 | checksum | covers bytes 0..8 and the page, continuing the previous checksum |
 //!
-//! A damaged WAL header makes SQLite ignore the whole file; a damaged frame ends the WAL there.
+//! SQLite ignores the whole file if the WAL header is corrupt. A corrupt frame ends the WAL.
 
 use super::page::{PageCount, PageNumber, PageSize};
 
-/// Why bytes are not a WAL, or not a WAL-index, that can be used.
+/// Why a WAL or WAL-index cannot be parsed.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum WalError {
-    /// The bytes contradict themselves: they were damaged, or never written completely.
-    #[error("{what} is damaged at offset {offset}")]
+    /// A field is invalid because of corruption or an incomplete write.
+    #[error("invalid {what} at offset {offset}")]
     Corrupt {
-        /// The part that is damaged.
+        /// The name of the invalid field.
         what: &'static str,
-        /// Where it begins, in bytes from the start of what was parsed.
+        /// The offset of the field, in bytes from the start of the parsed input.
         offset: u64,
     },
-    /// The bytes do not begin like a WAL.
+    /// The magic number is wrong.
     #[error("not a WAL: unknown magic number")]
     NotAWal,
-    /// There are too few bytes.
-    #[error("{found} bytes where {needed} are needed")]
-    Short {
-        /// How many bytes there are.
+    /// The input is too short.
+    #[error("truncated header: found {found} bytes, expected {needed}")]
+    Truncated {
+        /// The length of the input in bytes.
         found: u64,
-        /// How many there must be at least.
+        /// The minimum length in bytes.
         needed: u64,
     },
-    /// The two copies of the WAL-index header differ, or were never set: a writer is at work or
-    /// died there. Reading again may succeed.
+    /// The WAL-index header is uninitialized, fails its checksum, or differs between its two
+    /// copies. A writer is updating it or crashed while doing so, and a retry may succeed.
     #[error("the WAL-index header is being written")]
-    Unsettled,
-    /// Written by a SQLite with another WAL format.
+    TornHeader,
+    /// The file uses an unknown WAL format version.
     #[error("WAL format version {version} is not supported")]
     Unsupported {
-        /// The version found.
+        /// The version in the header.
         version: u32,
     },
 }
 
-/// The two salt words of a WAL generation. SQLite copies them without ever swapping their bytes, so
-/// they are bytes here too.
+/// The two salt words that identify a WAL generation (the frames between two restarts). SQLite
+/// copies them without byte swapping, so they are stored as bytes.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, PartialEq)]
 pub struct Salts(pub [u8; 8]);
 
 impl Salts {
-    /// The salts of the next generation, as `walRestartHdr` makes them: the first word counts on,
-    /// the second is fresh. Readers notice a restart by the change.
+    /// Returns the salts of the next generation, as in `walRestartHdr`: the first word is
+    /// incremented and the second is random. Readers detect a restart by this change.
     #[must_use]
     pub fn next(self, random: [u8; 4]) -> Self {
         let mut salts = [0; 8];
@@ -80,12 +80,12 @@ impl Salts {
     }
 }
 
-/// In which byte order the checksum reads its words.
+/// The byte order in which the checksum reads its words.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum ByteOrder {
     /// Magic ...83: written on a big-endian machine.
     Big,
-    /// Magic ...82: written on a little-endian machine, and by us.
+    /// Magic ...82: written on a little-endian machine. Wallaby always uses this order.
     Little,
 }
 
@@ -98,7 +98,7 @@ impl ByteOrder {
     }
 }
 
-/// SQLite's running checksum; each frame continues where the one before it ended.
+/// SQLite's cumulative WAL checksum. Each frame continues the checksum of the previous frame.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Checksum {
     /// The first word.
@@ -108,13 +108,16 @@ pub struct Checksum {
 }
 
 impl Checksum {
-    /// Continues the sum over bytes whose number is a multiple of 8.
+    /// Adds `bytes` to the checksum.
     ///
     /// # Panics
     ///
-    /// If it is not: what remained would silently go unchecked.
+    /// If the length is not a multiple of 8, because the remainder would silently go unchecked.
     pub fn update(&mut self, order: ByteOrder, bytes: &[u8]) {
-        assert!(bytes.len().is_multiple_of(8), "whole pairs of words");
+        assert!(
+            bytes.len().is_multiple_of(8),
+            "length must be a multiple of 8"
+        );
         match order {
             ByteOrder::Big => self.sum(bytes, u32::from_be_bytes),
             ByteOrder::Little => self.sum(bytes, u32::from_le_bytes),
@@ -145,21 +148,21 @@ impl Checksum {
     }
 }
 
-/// A checked WAL header.
+/// A parsed WAL header.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct WalHeader {
-    /// How the checksums of this file read their words.
+    /// The byte order of this file's checksums.
     pub order: ByteOrder,
     /// The size of the page in each frame.
     pub page_size: PageSize,
-    /// How often the WAL was restarted.
+    /// The number of times the WAL has been restarted.
     pub checkpoint_sequence: u32,
-    /// What each valid frame must carry.
+    /// The salts that every valid frame must carry.
     pub salts: Salts,
 }
 
 impl WalHeader {
-    /// The header of a WAL that this machine writes.
+    /// Creates a header with little-endian checksums.
     #[must_use]
     pub const fn new(page_size: PageSize, checkpoint_sequence: u32, salts: Salts) -> Self {
         Self {
@@ -170,11 +173,13 @@ impl WalHeader {
         }
     }
 
-    /// Reads and checks the first 32 bytes of a WAL.
+    /// Parses and validates the first 32 bytes of a WAL.
     ///
     /// # Errors
     ///
-    /// All variants but `Unsettled`. SQLite treats each, except a wrong version, as an empty WAL.
+    /// Returns `Truncated` for short input, `NotAWal` for a wrong magic number, `Corrupt` for an
+    /// invalid checksum or page size, and `Unsupported` for an unknown version. SQLite treats all
+    /// but the last as an empty WAL.
     pub fn parse(bytes: &[u8]) -> Result<Self, WalError> {
         let bytes = head::<WAL_HEADER_BYTES>(bytes)?;
         let order = match u32_at(bytes, 0) {
@@ -199,8 +204,8 @@ impl WalHeader {
         })
     }
 
-    /// What a damaged header says nevertheless, unchecked: for tools that show as much of a file as
-    /// can be read. `None` if it does not even name a page size.
+    /// Parses a possibly corrupt header without validation, for diagnostic tools. Returns `None` if
+    /// the input is too short or the page size is invalid.
     #[must_use]
     pub fn salvage(bytes: &[u8]) -> Option<Self> {
         let bytes = head::<WAL_HEADER_BYTES>(bytes).ok()?;
@@ -216,7 +221,7 @@ impl WalHeader {
         })
     }
 
-    /// The 32 bytes.
+    /// Encodes the header, including its checksum.
     #[must_use]
     pub fn encode(&self) -> [u8; WAL_HEADER_BYTES] {
         let mut bytes = [0; WAL_HEADER_BYTES];
@@ -231,32 +236,32 @@ impl WalHeader {
         bytes
     }
 
-    /// The checksum that the first frame continues.
+    /// Returns the header checksum, which the first frame continues.
     #[must_use]
     pub fn checksum(&self) -> Checksum {
         Checksum::at(&self.encode(), 24)
     }
 }
 
-/// The header of one frame. Its checksum is only checked by [`Walker`](super::Walker), which knows
-/// what stands before.
+/// The header of one frame. Only a [`Walker`](super::Walker) can verify its checksum, which depends
+/// on all preceding frames.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct FrameHeader {
-    /// The page that follows.
+    /// The number of the page in this frame.
     pub page: PageNumber,
-    /// The size of the database after the transaction that this frame ends; never `Some` of zero
-    /// pages, which the format cannot express.
+    /// For a commit frame, the database size after the transaction. The format cannot express a
+    /// size of zero pages.
     pub commit: Option<PageCount>,
-    /// The salts of the generation it was written in.
+    /// The salts of the WAL generation that the frame belongs to.
     pub salts: Salts,
-    /// The running checksum up to and including this frame.
+    /// The cumulative checksum up to and including this frame.
     pub checksum: Checksum,
 }
 
 impl FrameHeader {
-    /// The header of the next frame, whose checksum continues `before`.
+    /// Creates the header for a frame holding `image`, continuing the checksum `before`.
     #[must_use]
-    pub fn seal(
+    pub fn new(
         page: PageNumber,
         commit: Option<PageCount>,
         image: &[u8],
@@ -276,11 +281,11 @@ impl FrameHeader {
         header
     }
 
-    /// Reads the 24 bytes before a page.
+    /// Parses a 24-byte frame header.
     ///
     /// # Errors
     ///
-    /// `Short`, and `Corrupt` for page number zero.
+    /// Returns `Truncated` for short input and `Corrupt` for page number zero.
     pub fn parse(bytes: &[u8]) -> Result<Self, WalError> {
         let bytes = head::<FRAME_HEADER_BYTES>(bytes)?;
         let commit = u32_at(bytes, 4);
@@ -292,7 +297,7 @@ impl FrameHeader {
         })
     }
 
-    /// The 24 bytes.
+    /// Encodes the frame header.
     #[must_use]
     pub fn encode(&self) -> [u8; FRAME_HEADER_BYTES] {
         let mut bytes = [0; FRAME_HEADER_BYTES];
@@ -304,21 +309,21 @@ impl FrameHeader {
     }
 }
 
-/// The size of a frame, header and page, in bytes.
+/// Returns the size of a frame (header and page) in bytes.
 #[must_use]
 pub const fn frame_bytes(page_size: PageSize) -> u64 {
     FRAME_HEADER_BYTES as u64 + page_size.bytes() as u64
 }
 
-/// Where frame `frame` (counted from 1) begins in the WAL, in bytes. With the number of frames plus
-/// one this is the size of the WAL.
+/// Returns the byte offset of a frame in the WAL. Frames are numbered from 1, so the offset of
+/// frame n + 1 is the size of a WAL with n frames.
 #[must_use]
 pub const fn frame_offset(frame: u32, page_size: PageSize) -> u64 {
     WAL_HEADER_BYTES as u64 + (frame as u64).saturating_sub(1) * frame_bytes(page_size)
 }
 
 pub(super) fn head<const N: usize>(bytes: &[u8]) -> Result<&[u8; N], WalError> {
-    bytes.first_chunk::<N>().ok_or(WalError::Short {
+    bytes.first_chunk::<N>().ok_or(WalError::Truncated {
         found: bytes.len() as u64,
         needed: N as u64,
     })
@@ -348,7 +353,7 @@ fn salts_at(bytes: &[u8], offset: usize) -> Salts {
 pub const WAL_HEADER_BYTES: usize = 32;
 /// The size of a frame header in bytes.
 pub const FRAME_HEADER_BYTES: usize = 24;
-/// The magic with little-endian checksums; the lowest bit set means big-endian.
+/// The magic number for little-endian checksums. Setting the lowest bit selects big-endian.
 const MAGIC: u32 = 0x377f_0682;
 /// The only version SQLite has ever written: 3.7.0.
 const VERSION: u32 = 3_007_000;
@@ -358,7 +363,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_checksum_of_two_words_is_the_formula_done_by_hand() {
+    fn checksum_matches_known_values() {
         let mut checksum = Checksum { s0: 1, s1: 2 };
         checksum.update(ByteOrder::Big, &[0, 0, 0, 3, 0, 0, 0, 4]);
         assert_eq!(checksum, Checksum { s0: 6, s1: 12 });
@@ -368,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_survive_the_round_trip_and_no_truncation_does() {
+    fn headers_round_trip_and_reject_truncation() {
         for order in [ByteOrder::Big, ByteOrder::Little] {
             let mut header = WalHeader::new(PageSize::DEFAULT, 7, Salts([9; 8]));
             header.order = order;
@@ -378,11 +383,11 @@ mod tests {
                 assert!(WalHeader::parse(&bytes[..length]).is_err());
                 assert!(WalHeader::salvage(&bytes[..length]).is_none());
             }
-            let mut damaged = bytes;
-            damaged[30] ^= 1;
-            assert!(WalHeader::parse(&damaged).is_err());
-            assert_eq!(WalHeader::salvage(&damaged), Some(header));
-            let frame = FrameHeader::seal(
+            let mut corrupted = bytes;
+            corrupted[30] ^= 1;
+            assert!(WalHeader::parse(&corrupted).is_err());
+            assert_eq!(WalHeader::salvage(&corrupted), Some(header));
+            let frame = FrameHeader::new(
                 PageNumber::FIRST,
                 Some(PageCount(3)),
                 &[5; 4096],
@@ -399,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_changes_both_salts() {
+    fn restart_changes_both_salts() {
         let salts = Salts([0, 0, 0, 255, 1, 2, 3, 4]).next([7; 4]);
         assert_eq!(salts, Salts([0, 0, 1, 0, 7, 7, 7, 7]));
     }

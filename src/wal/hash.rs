@@ -1,8 +1,9 @@
-//! The database hash: one 128-bit number that two databases share iff all their pages are equal.
+//! Page hashes and the database hash, a 128-bit fingerprint of all pages.
 //!
-//! Every page is hashed together with its number by a non-linear function (xxh3-128), and the page
-//! hashes are summed modulo 2^128. The sum can be kept up to date page by page. A sum of linear
-//! checksums could not: with CRCs the same damage at the same offset of two pages cancels out.
+//! Each page is hashed together with its page number by a non-linear function (xxh3-128), and the
+//! database hash is the sum of the page hashes modulo 2^128. The sum can be updated incrementally
+//! as pages change. Linear checksums would be unsafe here: with CRCs, identical corruption at the
+//! same offset of two pages cancels out.
 
 use std::fmt;
 
@@ -11,12 +12,12 @@ use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use super::page::PageNumber;
 
-/// The hash of one page, its number included.
+/// The hash of a page image, seeded with the page number.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct PageHash(pub u128);
 
 impl PageHash {
-    /// The hash of a page image.
+    /// Hashes a page image.
     #[must_use]
     pub fn of(page: PageNumber, image: &[u8]) -> Self {
         if mutants::is(Bug::HashOfChecksums) {
@@ -31,7 +32,7 @@ impl PageHash {
 pub struct DatabaseHash(pub u128);
 
 impl DatabaseHash {
-    /// This hash with a page added.
+    /// Returns this hash with a page added.
     #[must_use]
     pub fn with(self, page: PageHash) -> Self {
         if mutants::is(Bug::HashOfChecksums) {
@@ -40,7 +41,7 @@ impl DatabaseHash {
         Self(self.0.wrapping_add(page.0))
     }
 
-    /// This hash with a page taken away.
+    /// Returns this hash with a page removed.
     #[must_use]
     pub fn without(self, page: PageHash) -> Self {
         if mutants::is(Bug::HashOfChecksums) {

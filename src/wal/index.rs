@@ -1,13 +1,13 @@
-//! The bytes of the WAL-index (the `-shm` file): which frame holds which page.
+//! The format of the WAL-index (the `-shm` file), which maps page numbers to WAL frames.
 //!
-//! SQLite's "WAL-Index File Format" (walformat document; `walIndexAppend`, `walFindFrame`,
-//! `walCleanupHash`). The WAL-index is shared memory in regions of 32 KiB. Its
-//! integers have the byte order of the machine; only little-endian machines are supported.
+//! Source: SQLite's "WAL-Index File Format" (walformat document; `walIndexAppend`, `walFindFrame`,
+//! `walCleanupHash`). The WAL-index is shared memory divided into 32 KiB regions. Its integers use
+//! native byte order; only little-endian machines are supported.
 //!
-//! The bytes live in memory that other processes write at the same time. The functions on slices
-//! are for copies of it, and for tests; who works on the memory itself does volatile accesses of
-//! its own at the offsets computed here. The order that readers rely on: frames in the WAL file,
-//! then page numbers and hash slots, then header copy 1, a barrier, header copy 0.
+//! Other processes write to this memory concurrently. The functions that take slices are therefore
+//! only for private copies and tests. Code that works on the shared memory itself must use atomic
+//! accesses at the offsets computed here. Readers rely on this write order: frames in the WAL file,
+//! page numbers and hash slots, header copy 1, a memory barrier, header copy 0.
 //!
 //! Region 0 begins with 136 bytes:
 //!
@@ -15,8 +15,8 @@
 //! |---|---|---|---|
 //! | 0 | 48 | header, copy 0 | read first by readers, written last |
 //! | 48 | 48 | header, copy 1 | written first |
-//! | 96 | 4 | nBackfill | frames that are in the database file already |
-//! | 100 | 20 | aReadMark | five marks; a reader under mark k uses frames up to it |
+//! | 96 | 4 | nBackfill | number of frames already copied to the database file |
+//! | 100 | 20 | aReadMark | five read marks, each the last frame that its readers may use |
 //! | 120 | 8 | locks | file locks: write, checkpoint, recover, read 0..=4; no content |
 //! | 128 | 4 | nBackfillAttempted | frames that a checkpoint may have begun to copy |
 //! | 132 | 4 | unused | |
@@ -44,23 +44,23 @@
 //! | 0 (136 in region 0) | up to 16384 | page numbers | u32: 4062 in region 0, else 4096 |
 //! | 16384 | 16384 | hash table | 8192 x u16: 0, or an entry (from 1) of this region |
 //!
-//! A page is looked up from slot (number * 383) mod 8192 on, slot by slot up to an empty one; the
-//! highest matching entry within the reader's limit wins.
+//! A lookup probes linearly from slot (page number * 383) mod 8192 until it reaches an empty slot.
+//! The result is the highest matching frame within the reader's limit.
 
 use super::format::{ByteOrder, Checksum, Salts, WalError, corrupt, head};
 use super::page::{PageCount, PageNumber, PageSize};
 
 #[cfg(target_endian = "big")]
-compile_error!("the WAL-index is written in the byte order of the machine: little-endian only");
+compile_error!("the WAL-index uses native byte order; only little-endian targets are supported");
 
-/// A checked WAL-index header.
+/// A parsed WAL-index header.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct IndexHeader {
-    /// Counts transactions; readers drop their page cache when the header changes.
+    /// A transaction counter. Readers drop their page cache when the header changes.
     pub change: u32,
-    /// How the checksums of the WAL read their words.
+    /// The byte order of the WAL's checksums.
     pub order: ByteOrder,
-    /// The page size; `None` as long as the WAL has never had a header.
+    /// The page size, or `None` if the WAL has never had a header.
     pub page_size: Option<PageSize>,
     /// The last committed frame; 0 if the WAL holds none.
     pub frame_max: u32,
@@ -73,16 +73,17 @@ pub struct IndexHeader {
 }
 
 impl IndexHeader {
-    /// Reads one copy and checks it against its own checksum.
+    /// Parses one copy of the header and verifies its checksum.
     ///
     /// # Errors
     ///
-    /// `Short`; `Unsettled` if it was never set or its checksum does not hold, as while a writer is
-    /// at it; `Unsupported`; `Corrupt` if the values are impossible although the checksum holds.
+    /// Returns `Truncated` for short input, `TornHeader` if the header is uninitialized or fails
+    /// its checksum (as during a concurrent update), `Unsupported` for an unknown version, and
+    /// `Corrupt` for an invalid page size.
     pub fn parse(bytes: &[u8]) -> Result<Self, WalError> {
         let bytes = head::<INDEX_HEADER_BYTES>(bytes)?;
         if bytes[12] == 0 || checksum_of(bytes) != checksum_at(bytes, 40) {
-            return Err(WalError::Unsettled);
+            return Err(WalError::TornHeader);
         }
         let version = u32_at(bytes, 0);
         if version != VERSION {
@@ -117,22 +118,22 @@ impl IndexHeader {
         })
     }
 
-    /// Reads both copies from the start of region 0. That they are equal is what tells a reader
-    /// that no writer was between the two.
+    /// Parses both copies at the start of region 0. Equal copies prove that no writer was partway
+    /// through an update.
     ///
     /// # Errors
     ///
-    /// As [`IndexHeader::parse`]; `Unsettled` also if the copies differ.
+    /// As for [`IndexHeader::parse`]. Also returns `TornHeader` if the copies differ.
     pub fn parse_copies(bytes: &[u8]) -> Result<Self, WalError> {
         let bytes = head::<{ 2 * INDEX_HEADER_BYTES }>(bytes)?;
         let (first, second) = bytes.split_at(INDEX_HEADER_BYTES);
         if first != second {
-            return Err(WalError::Unsettled);
+            return Err(WalError::TornHeader);
         }
         Self::parse(first)
     }
 
-    /// One copy.
+    /// Encodes one copy of the header, including its checksum.
     #[must_use]
     pub fn encode(&self) -> [u8; INDEX_HEADER_BYTES] {
         let mut bytes = [0; INDEX_HEADER_BYTES];
@@ -158,30 +159,30 @@ impl IndexHeader {
     }
 }
 
-/// Where a frame is entered: the region, and its entry there, counted from 1 as in the hash slots.
+/// The location of a frame's entry in the WAL-index.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct IndexPlace {
+pub struct IndexLocation {
     /// The region, counted from 0.
     pub region: u32,
     /// The entry within the region, from 1 to [`entries_in`] that region.
     pub entry: u16,
 }
 
-impl IndexPlace {
-    /// Whether this is the region's first entry: who writes it must zero the region's page numbers
-    /// and hash table before, because they hold what an earlier generation left.
+impl IndexLocation {
+    /// Returns whether this is the first entry of its region. Before writing a first entry, the
+    /// writer must zero the region's page numbers and hash table, which are stale.
     #[must_use]
     pub const fn is_first(self) -> bool {
         self.entry == 1
     }
 
-    /// Where the page number of this entry stands in its region, in bytes.
+    /// Returns the byte offset of this entry's page number within its region.
     #[must_use]
     pub const fn page_offset(self) -> usize {
         page_numbers_offset(self.region) + (self.entry as usize - 1) * 4
     }
 
-    /// The frame that is entered here.
+    /// Returns the number of the frame that this entry describes.
     #[must_use]
     pub const fn frame(self) -> u32 {
         frames_before(self.region).saturating_add(self.entry as u32)
@@ -191,7 +192,7 @@ impl IndexPlace {
 /// The bytes of one region.
 pub type Region = [u8; REGION_BYTES];
 
-/// Where a frame is entered.
+/// Returns the location of a frame's entry.
 ///
 /// # Panics
 ///
@@ -201,18 +202,18 @@ pub type Region = [u8; REGION_BYTES];
     clippy::cast_possible_truncation,
     reason = "a region has fewer entries than 2^16, and there are fewer regions than frames"
 )]
-pub const fn region_of_frame(frame: u32) -> IndexPlace {
+pub const fn region_of_frame(frame: u32) -> IndexLocation {
     assert!(frame != 0, "frames are counted from 1");
     // As if region 0 had 4096 entries too, of which the 136 bytes of headers take the first 34.
     let slot = (frame - 1) as u64 + (ENTRIES - ENTRIES_FIRST) as u64;
     let region = (slot / ENTRIES as u64) as u32;
-    IndexPlace {
+    IndexLocation {
         region,
         entry: (frame - frames_before(region)) as u16,
     }
 }
 
-/// How many frames are entered in the regions before this one.
+/// Returns the number of frames indexed by all earlier regions.
 #[must_use]
 pub const fn frames_before(region: u32) -> u32 {
     if region == 0 {
@@ -222,75 +223,79 @@ pub const fn frames_before(region: u32) -> u32 {
     }
 }
 
-/// How many entries the region has.
+/// Returns the capacity of a region in entries.
 #[must_use]
 pub const fn entries_in(region: u32) -> u16 {
     if region == 0 { ENTRIES_FIRST } else { ENTRIES }
 }
 
-/// Where the page numbers begin in the region, in bytes; they end at [`HASH_TABLE_OFFSET`].
+/// Returns the byte offset of a region's page numbers, which end at [`HASH_TABLE_OFFSET`].
 #[must_use]
 pub const fn page_numbers_offset(region: u32) -> usize {
     if region == 0 { INDEX_HEADERS_BYTES } else { 0 }
 }
 
-/// The hash slot where the search for a page begins.
+/// Returns the first hash slot to probe for a page.
 #[must_use]
 #[expect(clippy::cast_possible_truncation, reason = "masked to 13 bits")]
 pub const fn hash(page: PageNumber) -> u16 {
     (page.number().wrapping_mul(383) & (SLOTS as u32 - 1)) as u16
 }
 
-/// The hash slot to try next.
+/// Returns the next hash slot to probe.
 #[must_use]
 pub const fn next_probe(slot: u16) -> u16 {
     (slot + 1) & (SLOTS - 1)
 }
 
-/// Where a hash slot stands in its region, in bytes.
+/// Returns the byte offset of a hash slot within its region.
 #[must_use]
 pub const fn hash_slot_offset(slot: u16) -> usize {
     HASH_TABLE_OFFSET + slot as usize * 2
 }
 
-/// Whether a page number stands at `place`. If it does where the next frame is to be entered, a
-/// writer died before it published its header: [`clean_up`] must come first.
+/// Returns whether the entry at `location` holds a page number. If the entry for the next frame is
+/// occupied, a writer crashed before publishing its header, and [`clean_up`] must run first.
 #[must_use]
-pub fn is_occupied(region: &Region, place: IndexPlace) -> bool {
-    u32_at(region, place.page_offset()) != 0
+pub fn is_occupied(region: &Region, location: IndexLocation) -> bool {
+    u32_at(region, location.page_offset()) != 0
 }
 
-/// Enters a frame. The first entry of a region zeroes what stood in it.
+/// Adds the entry for a frame. Adding the first entry of a region clears the region's old entries.
 ///
 /// # Errors
 ///
-/// `Corrupt` if the hash table has more slots in use than it can have.
-pub fn append(region: &mut Region, place: IndexPlace, page: PageNumber) -> Result<(), WalError> {
-    if place.is_first() {
-        region[page_numbers_offset(place.region)..].fill(0);
+/// Returns `Corrupt` if the probe chain is longer than the number of entries allows.
+pub fn append(
+    region: &mut Region,
+    location: IndexLocation,
+    page: PageNumber,
+) -> Result<(), WalError> {
+    if location.is_first() {
+        region[page_numbers_offset(location.region)..].fill(0);
     }
     let mut slot = hash(page);
-    let mut collisions_left = place.entry;
+    let mut collisions_left = location.entry;
     while u16_at(region, hash_slot_offset(slot)) != 0 {
         // Each earlier entry takes one slot, so no chain is longer than their number.
         if collisions_left == 0 {
-            return Err(overfull());
+            return Err(hash_table_full());
         }
         collisions_left -= 1;
         slot = next_probe(slot);
     }
-    put_u32(region, place.page_offset(), page.number());
+    put_u32(region, location.page_offset(), page.number());
     let offset = hash_slot_offset(slot);
-    region[offset..offset + 2].copy_from_slice(&place.entry.to_le_bytes());
+    region[offset..offset + 2].copy_from_slice(&location.entry.to_le_bytes());
     Ok(())
 }
 
-/// The last frame up to `frame_max` that holds the page, among those entered in this region. Ask
-/// the regions from the last one down; the first that answers has the page.
+/// Returns the last frame in this region, up to `frame_max`, that holds the page. Search the
+/// regions from newest to oldest and use the first match.
 ///
 /// # Errors
 ///
-/// `Corrupt` if the hash table has no empty slot.
+/// Returns `Corrupt` if the hash table has no empty slot.
 pub fn lookup(
     region: &Region,
     region_index: u32,
@@ -305,12 +310,12 @@ pub fn lookup(
     )
 }
 
-/// The same in memory that cannot be borrowed; `word` reads the one at an offset that is a multiple
-/// of four.
+/// Like [`lookup`], for shared memory that cannot be borrowed as a slice. `word` reads the 32-bit
+/// word at a byte offset that is a multiple of four.
 ///
 /// # Errors
 ///
-/// As [`lookup`].
+/// As for [`lookup`].
 pub fn lookup_words(
     word: impl Fn(usize) -> u32,
     region_index: u32,
@@ -330,33 +335,33 @@ pub fn lookup_words(
         if entry == 0 {
             return Ok(found);
         }
-        // A slot beyond the entries is damage; it names no frame.
+        // An out-of-range entry number is corrupt and refers to no frame.
         if entry <= entries_in(region_index) {
-            let place = IndexPlace {
+            let location = IndexLocation {
                 region: region_index,
                 entry,
             };
-            if place.frame() <= frame_max
-                && word(place.page_offset()) == page.number()
-                && found.is_none_or(|earlier| earlier < place.frame())
+            if location.frame() <= frame_max
+                && word(location.page_offset()) == page.number()
+                && found.is_none_or(|earlier| earlier < location.frame())
             {
-                found = Some(place.frame());
+                found = Some(location.frame());
             }
         }
         slot = next_probe(slot);
     }
-    Err(overfull())
+    Err(hash_table_full())
 }
 
-/// Drops the entries of frames beyond `frame_max` from the region that holds frame `frame_max`:
-/// what a rolled-back or dead writer left behind. Later regions are zeroed by their first entry.
+/// Removes the entries after `frame_max`, left by a rolled-back or crashed writer, from the region
+/// that holds frame `frame_max`. Later regions are cleared when their first entry is added.
 ///
-/// Dropping cannot break a chain: entries were made in frame order, so every slot that goes was
-/// filled after all that stay.
+/// Removal cannot break a probe chain: entries are added in frame order, so every removed slot was
+/// filled after all remaining slots.
 ///
 /// # Panics
 ///
-/// If `frame_max` is 0: then nothing may be dropped, the next entry is a first one.
+/// If `frame_max` is 0. No cleanup is needed then, because the next entry clears the region.
 pub fn clean_up(region: &mut Region, frame_max: u32) {
     let limit = region_of_frame(frame_max);
     for slot in 0..SLOTS {
@@ -368,7 +373,7 @@ pub fn clean_up(region: &mut Region, frame_max: u32) {
     region[limit.page_offset() + 4..HASH_TABLE_OFFSET].fill(0);
 }
 
-const fn overfull() -> WalError {
+const fn hash_table_full() -> WalError {
     corrupt("WAL-index hash table", HASH_TABLE_OFFSET as u64)
 }
 
@@ -403,37 +408,37 @@ fn put_u32(bytes: &mut [u8], offset: usize, value: u32) {
 pub const REGION_BYTES: usize = 32768;
 /// The size of one copy of the header in bytes.
 pub const INDEX_HEADER_BYTES: usize = 48;
-/// What stands before the page numbers of region 0, in bytes: two headers and the checkpoint state.
+/// The size in bytes of the two headers and the checkpoint state at the start of region 0.
 pub const INDEX_HEADERS_BYTES: usize = 136;
-/// Where mxFrame stands within a header copy, in bytes.
+/// The byte offset of mxFrame within a header copy.
 pub const FRAME_MAX_OFFSET: usize = 16;
-/// Where nBackfill stands in region 0, in bytes.
+/// The byte offset of nBackfill in region 0.
 pub const BACKFILL_OFFSET: usize = 96;
-/// Where the five read marks begin in region 0, in bytes.
+/// The byte offset of the read marks in region 0.
 pub const READ_MARKS_OFFSET: usize = 100;
-/// How many read marks there are; mark 0 is never used, its readers ignore the WAL.
+/// The number of read marks. The value of mark 0 is unused, because its readers ignore the WAL.
 pub const READ_MARKS: usize = 5;
-/// A read mark that no reader uses.
+/// The value of an unused read mark.
 pub const READ_MARK_UNUSED: u32 = 0xffff_ffff;
-/// Where the eight lock bytes begin in region 0, in bytes.
+/// The byte offset of the eight lock bytes in region 0.
 pub const LOCKS_OFFSET: usize = 120;
-/// The lock of the one writer, as an index into the lock bytes and for `xShmLock`.
+/// The write lock, as an index into the lock bytes and an offset for `xShmLock`.
 pub const LOCK_WRITE: u8 = 0;
-/// The lock of the one checkpointer.
+/// The checkpoint lock.
 pub const LOCK_CHECKPOINT: u8 = 1;
-/// The lock of the process that rebuilds the WAL-index.
+/// The recovery lock, held while a process rebuilds the WAL-index.
 pub const LOCK_RECOVER: u8 = 2;
 /// The lock of read mark 0; mark k has the lock `LOCK_READ_0 + k`.
 pub const LOCK_READ_0: u8 = 3;
-/// Where nBackfillAttempted stands in region 0, in bytes.
+/// The byte offset of nBackfillAttempted in region 0.
 pub const BACKFILL_ATTEMPTED_OFFSET: usize = 128;
-/// Where the hash table begins in every region, in bytes.
+/// The byte offset of the hash table in every region.
 pub const HASH_TABLE_OFFSET: usize = 16384;
-/// How many slots a hash table has: twice the entries, so that chains stay short and end.
+/// The number of hash slots: twice the number of entries, so probe chains are short and terminate.
 pub const SLOTS: u16 = 8192;
-/// Entries of each region but the first.
+/// The capacity of every region except region 0, in entries.
 pub const ENTRIES: u16 = 4096;
-/// Entries of region 0: the headers take the room of 34.
+/// The capacity of region 0, where the headers take the space of 34 entries.
 pub const ENTRIES_FIRST: u16 = 4062;
 /// The only version SQLite has ever written: 3.7.0.
 const VERSION: u32 = 3_007_000;
@@ -450,25 +455,25 @@ mod tests {
     }
 
     #[test]
-    fn frames_map_to_places_and_back_around_each_border() {
+    fn frame_locations_round_trip_at_region_boundaries() {
         for frame in (1..20_000).chain([u32::MAX - 1, u32::MAX]) {
-            let place = region_of_frame(frame);
-            assert!(place.entry >= 1 && place.entry <= entries_in(place.region));
-            assert_eq!(place.frame(), frame);
+            let location = region_of_frame(frame);
+            assert!(location.entry >= 1 && location.entry <= entries_in(location.region));
+            assert_eq!(location.frame(), frame);
         }
-        let place = |frame| {
-            let place = region_of_frame(frame);
-            (place.region, place.entry, place.page_offset())
+        let location = |frame| {
+            let location = region_of_frame(frame);
+            (location.region, location.entry, location.page_offset())
         };
-        assert_eq!(place(1), (0, 1, 136));
-        assert_eq!(place(4062), (0, 4062, 16380));
-        assert_eq!(place(4063), (1, 1, 0));
-        assert_eq!(place(8158), (1, 4096, 16380));
-        assert_eq!(place(8159), (2, 1, 0));
+        assert_eq!(location(1), (0, 1, 136));
+        assert_eq!(location(4062), (0, 4062, 16380));
+        assert_eq!(location(4063), (1, 1, 0));
+        assert_eq!(location(8158), (1, 4096, 16380));
+        assert_eq!(location(8159), (2, 1, 0));
     }
 
     #[test]
-    fn header_survives_the_round_trip_with_every_page_size() {
+    fn header_round_trips_for_each_page_size() {
         for size in [0, 512, 4096, 32768, 65536] {
             let header = IndexHeader {
                 change: 3,
@@ -484,15 +489,15 @@ mod tests {
             let mut both = [copy, copy].concat();
             assert_eq!(IndexHeader::parse_copies(&both), Ok(header));
             both[60] ^= 1;
-            assert_eq!(IndexHeader::parse_copies(&both), Err(WalError::Unsettled));
+            assert_eq!(IndexHeader::parse_copies(&both), Err(WalError::TornHeader));
             both[12] ^= 1;
-            assert_eq!(IndexHeader::parse_copies(&both), Err(WalError::Unsettled));
+            assert_eq!(IndexHeader::parse_copies(&both), Err(WalError::TornHeader));
         }
-        assert_eq!(IndexHeader::parse(&[0; 48]), Err(WalError::Unsettled));
+        assert_eq!(IndexHeader::parse(&[0; 48]), Err(WalError::TornHeader));
     }
 
     #[test]
-    fn clean_up_forgets_later_frames_and_keeps_earlier_ones_reachable() {
+    fn clean_up_removes_only_later_frames() {
         let mut region = [0xee; REGION_BYTES];
         // Pages 1 and 8193 share a hash slot.
         for (frame, number) in [(1, 1), (2, 8193), (3, 2), (4, 1), (5, 8193)] {
@@ -510,7 +515,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hash_table_without_an_empty_slot_is_an_error_and_not_a_loop() {
+    fn full_hash_table_returns_error() {
         let mut region = [0xff; REGION_BYTES];
         assert!(lookup(&region, 1, page(1), 5).is_err());
         assert!(append(&mut region, region_of_frame(2), page(1)).is_err());

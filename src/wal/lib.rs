@@ -1,23 +1,25 @@
-//! Bytes: SQLite's WAL format, the WAL-index, and the delta that travels between nodes.
+//! Binary formats: SQLite's WAL and WAL-index, and the delta that replicates page changes.
 //!
-//! What it owns: the layouts in [`mod@format`], [`index`] and [`delta`], each described in a table
-//! in the file that implements it and nowhere else, and the quantities that all layers share (page
-//! numbers, counts and sizes, hashes, positions).
+//! [`mod@format`], [`index`] and [`delta`] each implement one layout and are the only place where
+//! it is documented. The crate also defines the value types that all layers share: page numbers,
+//! counts and sizes, hashes, and log positions.
 //!
 //! Invariants:
-//! * Pure functions over bytes: no file, no socket, no clock, no randomness, no `unsafe`.
-//! * Bytes that come from outside never panic and never make anything be allocated before their
-//!   length is checked; they give a checked type or an error that says where.
-//! * [`Delta`] is a checked type: there is no other way to one than [`Delta::decode`].
-//! * A page is never the lock-byte page, and never page 0.
+//! * All functions are pure: no files, sockets, clocks, randomness or `unsafe`.
+//! * Parsing untrusted input never panics, and never allocates before the length is validated. The
+//!   result is a validated type or an error that locates the problem.
+//! * A [`Delta`] is always valid, because [`Delta::decode`] is the only way to build one from
+//!   bytes.
+//! * A delta never contains page 0 or the lock-byte page.
 //!
-//! What it must never do: write. [`Fence`] says which deltas take effect, and others make them;
-//! when a frame may be written is the business of `pages`.
+//! This crate never writes to the database. [`Fence`] decides which deltas take effect, and the
+//! `pages` crate decides when a frame may be written.
 //!
-//! Assumption about the outside: a little-endian machine, and SQLite's WAL format 3007000, the only
-//! one since 3.7.0.
+//! The crate assumes a little-endian machine and WAL format version 3007000, the only version since
+//! SQLite 3.7.0.
 
 pub mod delta;
+mod delta_error;
 mod delta_pages;
 mod delta_writer;
 mod fence;
@@ -30,13 +32,15 @@ pub mod patch;
 mod position;
 mod walker;
 
-pub use delta::{Delta, DeltaError, DeltaHeader, Encoding, Part, VERSION as DELTA_VERSION};
+pub use delta::{Chunk, Delta, DeltaHeader, Encoding, VERSION as DELTA_VERSION};
+pub use delta_error::{DeltaError, Violation};
 pub use delta_pages::{Stored, TableEntry};
 pub use delta_writer::DeltaWriter;
-pub use fence::{DeltaVerdict, Fence, PartsStage};
+pub use fence::{Fence, FenceDecision, StagedChunks};
 pub use format::{ByteOrder, Checksum, FrameHeader, Salts, WalError, WalHeader};
 pub use hash::{DatabaseHash, PageHash};
 pub use index::IndexHeader;
+pub use leb128::VarintError;
 pub use page::{PageCount, PageNumber, PageSize};
 pub use position::{ClusterId, CommitTime, Position};
 pub use walker::{End, Stop, Transaction, TransactionFrame, Transactions, Walker};

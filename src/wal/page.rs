@@ -1,4 +1,4 @@
-//! The three page quantities that must never be mixed up: a number, a count and a size.
+//! Distinct types for page numbers, page counts and page sizes, so they cannot be confused.
 
 use std::fmt;
 
@@ -10,7 +10,7 @@ impl PageNumber {
     /// Page 1: the database header and the schema's root.
     pub const FIRST: Self = Self(1);
 
-    /// A page number; `None` for 0, which SQLite uses for "no page".
+    /// Creates a page number. Returns `None` for 0, which SQLite uses for "no page".
     #[must_use]
     pub const fn new(number: u32) -> Option<Self> {
         if number == 0 {
@@ -20,13 +20,13 @@ impl PageNumber {
         }
     }
 
-    /// The number, at least 1.
+    /// Returns the page number, which is at least 1.
     #[must_use]
     pub const fn number(self) -> u32 {
         self.0
     }
 
-    /// Where the page begins in the main file, in bytes.
+    /// Returns the byte offset of the page in the main database file.
     #[must_use]
     pub const fn offset(self, size: PageSize) -> u64 {
         (self.0 as u64 - 1) * size.0 as u64
@@ -39,18 +39,18 @@ impl fmt::Display for PageNumber {
     }
 }
 
-/// How many pages a database has.
+/// The size of a database in pages.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct PageCount(pub u32);
 
 impl PageCount {
-    /// Whether the page lies within a database of this many pages.
+    /// Returns whether the page exists in a database of this size.
     #[must_use]
     pub const fn contains(self, page: PageNumber) -> bool {
         page.0 <= self.0
     }
 
-    /// The size of the main file, in bytes.
+    /// Returns the size of the main database file in bytes.
     #[must_use]
     pub const fn file_bytes(self, size: PageSize) -> u64 {
         self.0 as u64 * size.0 as u64
@@ -68,10 +68,10 @@ impl fmt::Display for PageCount {
 pub struct PageSize(u32);
 
 impl PageSize {
-    /// What a new database gets, as in SQLite.
+    /// The default for new databases, the same as SQLite's.
     pub const DEFAULT: Self = Self(4096);
 
-    /// A page size; `None` if SQLite could not use it.
+    /// Creates a page size. Returns `None` if SQLite does not support the size.
     #[must_use]
     pub const fn new(bytes: u32) -> Option<Self> {
         if bytes.is_power_of_two() && bytes >= 512 && bytes <= 65536 {
@@ -81,19 +81,19 @@ impl PageSize {
         }
     }
 
-    /// The size in bytes.
+    /// Returns the size in bytes.
     #[must_use]
     pub const fn bytes(self) -> u32 {
         self.0
     }
 
-    /// The size as a length in memory.
+    /// Returns the size in bytes as a buffer length.
     #[must_use]
     pub const fn len(self) -> usize {
         self.0 as usize
     }
 
-    /// Never true; a page has at least 512 bytes.
+    /// Always returns `false`, because a page has at least 512 bytes.
     #[must_use]
     pub const fn is_empty(self) -> bool {
         false

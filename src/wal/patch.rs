@@ -1,107 +1,132 @@
-//! Patches: the pages of a transaction as what changed in them since the version before.
+//! Page patches: byte-level differences between two versions of a page.
 //!
-//! Most transactions change a few bytes of a page. A patch says which, and so costs about as much
-//! as the SQL that made it; but it only fits on the one version that it was made from, where a
-//! whole page fits on anything. Whoever applies patches must therefore have exactly that version,
-//! and prove by a hash that the result is right.
+//! Most transactions change only a few bytes per page, so a patch is about as small as the SQL that
+//! caused it. Unlike a full page image, a patch is valid only for the exact version that it was
+//! computed from. The caller must supply that version and verify the result with a hash. For this
+//! reason, redo after a crash starts from exactly the state in the checkpoint record (see
+//! `pages::overlay`).
 //!
-//! Redo therefore starts from exactly the state that a record names, whatever a crash has
-//! interrupted: see `pages::overlay`.
-//!
-//! Up to [`PAGES_MAX`] pages are stored together, so that compression finds in one what another
-//! has, too: an index has the same keys as its table. More of them would be too much to search.
+//! A block holds the patches of up to [`PAGES_MAX`] pages, so that compression can exploit
+//! redundancy between pages, such as keys that a table shares with its index. Larger blocks would
+//! make the search for matches too expensive.
 //!
 //! | Bytes | Field | Meaning |
 //! |---|---|---|
 //! | 1 | form | 0: plain; 1: one Zstandard frame (RFC 8878) without its magic number, with |
-//! | | | the old pages one after the other as its prefix |
-//! | the rest | patches | of each page in turn, in this form |
+//! | | | the concatenated old pages as its prefix |
+//! | the rest | patches | the patch of each page in order, in the given form |
 //!
-//! The patch of a page, all numbers as LEB128 (7 bits in a byte, the lowest first, and bit 7 set
-//! where more follow), in the fewest bytes:
+//! The patch of one page is a count followed by that many runs. All numbers are LEB128 varints in
+//! their shortest encoding (7 bits per byte, least significant first, bit 7 set if more follow).
 //!
 //! | Field | Meaning |
 //! |---|---|
-//! | runs | how many runs follow |
-//! | skip | for each run: bytes between the run before, or the start of the page, and this one |
-//! | length | and twice its own length, which is not zero; plus one if it was moved |
-//! | bytes | the new bytes, if it was not moved |
-//! | distance | if it was moved, twice how far it lay behind in the old page, or before plus one |
+//! | runs | number of runs; the remaining fields repeat for each run |
+//! | skip | unchanged bytes since the end of the previous run or the start of the page |
+//! | length | twice the run's length (never zero), plus 1 for a moved run |
+//! | bytes | literal run only: the new bytes |
+//! | distance | moved run only: twice the distance to its old offset, plus 1 if that is lower |
 
 use zstd::zstd_safe::{CCtx, CParameter, DCtx};
 
-use super::leb128;
+use super::leb128::{self, VarintError};
 
-/// How many pages are stored together at most.
+/// The maximum number of pages in one patch block.
 pub const PAGES_MAX: usize = 64;
 
-/// Why stored patches cannot be applied.
+/// Why a patch block cannot be applied.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
-#[error("patches: {what}")]
-pub struct PatchError {
-    /// What is wrong.
-    what: &'static str,
+pub enum PatchError {
+    /// The block has no bytes.
+    #[error("empty patch block")]
+    Empty,
+    /// The first byte names neither the plain nor the compressed form.
+    #[error("unknown patch block form")]
+    UnknownForm,
+    /// The Zstandard frame is invalid, or larger than any patch for these pages.
+    #[error("cannot decompress the patch block")]
+    Decompression,
+    /// A run count, skip, length or distance is malformed.
+    #[error("invalid patch: {0}")]
+    Varint(#[from] VarintError),
+    /// A run is empty or extends past the end of the page.
+    #[error("patch run is empty or outside the page")]
+    RunOutOfBounds,
+    /// The block ends inside the literal bytes of a run.
+    #[error("truncated patch run")]
+    TruncatedRun,
+    /// The source of a moved run is outside the old page.
+    #[error("patch moves bytes from outside the page")]
+    MoveOutOfBounds,
+    /// The block continues after the patch for the last page.
+    #[error("trailing bytes after the last patch")]
+    TrailingBytes,
 }
 
-/// Stores pages as patches; each is given as it was before and as it is now.
+/// Encodes a patch block from pairs of old and new page images.
 ///
 /// # Panics
 ///
-/// If there is no page, or more than [`PAGES_MAX`], or their sizes differ.
+/// If there are no pages or more than [`PAGES_MAX`], or the images of a pair differ in size.
 #[must_use]
 pub fn encode(pages: &[(&[u8], &[u8])]) -> Vec<u8> {
-    assert!((1..=PAGES_MAX).contains(&pages.len()), "1 to 64 pages");
+    assert!(
+        (1..=PAGES_MAX).contains(&pages.len()),
+        "a patch block needs 1 to 64 pages"
+    );
     let plain = patches(pages);
     if plain.len() <= pages.len() * SMALL_BYTES_MAX {
         return plain;
     }
-    let olds = prefix(pages.iter().map(|(old, _)| *old));
-    match compress(&plain, &olds) {
+    let old_pages = prefix(pages.iter().map(|(old, _)| *old));
+    match compress(&plain, &old_pages) {
         Some(compressed) if compressed.len() < plain.len() => compressed,
         _ => plain,
     }
 }
 
-/// Whether so little has changed that compression is not worth its time. Such pages should be
-/// stored apart from others: those often have cells that one of them has got from another.
+/// Returns whether a page's patch is too small to be worth compressing.
+///
+/// Put such pages in separate blocks. Pages with large changes often hold cells that moved between
+/// them, so they compress best together.
 ///
 /// # Panics
 ///
-/// If the sizes differ.
+/// If the images differ in size.
 #[must_use]
 pub fn is_small(old: &[u8], new: &[u8]) -> bool {
-    assert_eq!(old.len(), new.len(), "pages of one size");
+    assert_eq!(old.len(), new.len(), "images must have the same size");
     let mut patches = Vec::with_capacity(SMALL_BYTES_MAX);
     encode_page(old, new, &mut patches);
     patches.len() < SMALL_BYTES_MAX
 }
 
-/// In the plain form.
+/// Encodes an uncompressed block.
 fn patches(pages: &[(&[u8], &[u8])]) -> Vec<u8> {
     let mut patches = vec![FORM_PLAIN];
     for (old, new) in pages {
-        assert_eq!(old.len(), new.len(), "pages of one size");
+        assert_eq!(old.len(), new.len(), "images must have the same size");
         encode_page(old, new, &mut patches);
     }
     patches
 }
 
-/// Makes the new versions out of the old ones, in place. After an error the pages are good for
-/// nothing.
+/// Applies a patch block to the old page images in place. After an error, the content of `pages` is
+/// unspecified.
 ///
 /// # Errors
 ///
-/// [`PatchError`], if the bytes are not the patches of as many pages of this size.
+/// Returns a [`PatchError`] if `stored` is not a valid block for this number and size of pages.
 pub fn apply(pages: &mut [Vec<u8>], stored: &[u8]) -> Result<(), PatchError> {
-    let (form, rest) = stored.split_first().ok_or(error("nothing there"))?;
+    let (form, rest) = stored.split_first().ok_or(PatchError::Empty)?;
     let decompressed;
     let mut patches = match *form {
         FORM_PLAIN => rest,
         FORM_ZSTD => {
-            decompressed = decompress(rest, pages).ok_or(error("cannot be decompressed"))?;
+            decompressed = decompress(rest, pages).ok_or(PatchError::Decompression)?;
             &decompressed[..]
         }
-        _ => return Err(error("unknown form")),
+        _ => return Err(PatchError::UnknownForm),
     };
     for page in pages {
         apply_page(page, &mut patches)?;
@@ -109,15 +134,15 @@ pub fn apply(pages: &mut [Vec<u8>], stored: &[u8]) -> Result<(), PatchError> {
     if patches.is_empty() {
         Ok(())
     } else {
-        Err(error("bytes behind the last patch"))
+        Err(PatchError::TrailingBytes)
     }
 }
 
-/// Bytes that are new, or were elsewhere in the old page.
+/// A changed byte range: either literal bytes, or bytes moved from elsewhere in the old page.
 struct Run {
     begin: usize,
     end: usize,
-    /// How far it lay behind; negative if it lay before. Zero if it is new.
+    /// For a moved run, the old offset minus the new offset. Zero for a literal run.
     distance: isize,
 }
 
@@ -147,11 +172,11 @@ fn encode_page(old: &[u8], new: &[u8], patches: &mut Vec<u8>) {
     }
 }
 
-/// Where two versions differ. Runs of new bytes that few equal bytes part are one: a run costs
-/// bytes, too.
+/// Finds the ranges in which two versions differ. Literal runs separated by fewer than `GAP_MIN`
+/// equal bytes are merged, because each run has encoding overhead.
 fn runs(old: &[u8], new: &[u8]) -> Vec<Run> {
     let mut runs: Vec<Run> = Vec::new();
-    let is_new = is_blank(old);
+    let is_new = is_zeroed(old);
     let mut at = 0;
     while let Some(begin) = difference(old, new, at) {
         if !is_new && let Some((distance, end)) = moved(old, new, begin) {
@@ -176,10 +201,10 @@ fn runs(old: &[u8], new: &[u8]) -> Vec<Run> {
     runs
 }
 
-/// The first byte from here on that is another one.
+/// Returns the offset of the first differing byte at or after `from`.
 fn difference(old: &[u8], new: &[u8], from: usize) -> Option<usize> {
     let (old, new) = (&old[from..], &new[from..]);
-    // Mostly it is the next one.
+    // Fast path: differing bytes are usually adjacent.
     if old.first() != new.first() {
         return Some(from);
     }
@@ -195,14 +220,14 @@ fn difference(old: &[u8], new: &[u8], from: usize) -> Option<usize> {
         .map(|byte| from + equal + byte)
 }
 
-/// What begins here and lay elsewhere in the old page: the pointers to cells that follow one that
-/// was inserted or deleted, by two bytes for each (SQLite's file format, section 1.6).
+/// Detects a moved run at `begin` and returns its distance and end. Inserting or deleting a cell
+/// shifts the following cell pointers by two bytes (SQLite's file format, section 1.6).
 fn moved(old: &[u8], new: &[u8], begin: usize) -> Option<(isize, usize)> {
     let first = new.get(begin..begin + MOVE_MIN)?;
-    let reach = begin.saturating_sub(MOVE_MAX)..begin + MOVE_MIN + MOVE_MAX;
-    let is_free = old.get(reach).is_some_and(is_blank);
-    // New cells are written where nothing was.
-    if is_free && !is_blank(first) {
+    let window = begin.saturating_sub(MOVE_MAX)..begin + MOVE_MIN + MOVE_MAX;
+    let is_free = old.get(window).is_some_and(is_zeroed);
+    // New cells are written into zeroed free space, which cannot be the source of this data.
+    if is_free && !is_zeroed(first) {
         return None;
     }
     for distance in MOVES {
@@ -218,7 +243,7 @@ fn moved(old: &[u8], new: &[u8], begin: usize) -> Option<(isize, usize)> {
     None
 }
 
-fn is_blank(bytes: &[u8]) -> bool {
+fn is_zeroed(bytes: &[u8]) -> bool {
     bytes.iter().fold(0, |all, byte| all | byte) == 0
 }
 
@@ -228,16 +253,16 @@ fn apply_page(page: &mut [u8], patches: &mut &[u8]) -> Result<(), PatchError> {
     let mut at = 0;
     for _ in 0..count {
         let begin = take(patches)?.saturating_add(at);
-        let twice = take(patches)?;
-        let length = twice / 2;
-        let place = page.get_mut(begin..begin.saturating_add(length));
-        let place = place.filter(|place| !place.is_empty());
-        let place = place.ok_or(error("a run outside the page"))?;
-        if twice % 2 == 0 {
+        let length_and_flag = take(patches)?;
+        let length = length_and_flag / 2;
+        let location = page.get_mut(begin..begin.saturating_add(length));
+        let location = location.filter(|location| !location.is_empty());
+        let location = location.ok_or(PatchError::RunOutOfBounds)?;
+        if length_and_flag % 2 == 0 {
             let (bytes, rest) = patches
                 .split_at_checked(length)
-                .ok_or(error("a run is cut short"))?;
-            place.copy_from_slice(bytes);
+                .ok_or(PatchError::TruncatedRun)?;
+            location.copy_from_slice(bytes);
             *patches = rest;
         } else {
             let distance = take(patches)?;
@@ -247,7 +272,7 @@ fn apply_page(page: &mut [u8], patches: &mut &[u8]) -> Result<(), PatchError> {
                 begin.checked_sub(distance / 2)
             };
             let moved = from.and_then(|from| old.get(from..from.saturating_add(length)));
-            place.copy_from_slice(moved.ok_or(error("moved from outside the page"))?);
+            location.copy_from_slice(moved.ok_or(PatchError::MoveOutOfBounds)?);
         }
         at = begin + length;
     }
@@ -257,13 +282,13 @@ fn apply_page(page: &mut [u8], patches: &mut &[u8]) -> Result<(), PatchError> {
 fn put(bytes: &mut Vec<u8>, number: usize) {
     leb128::put(
         bytes,
-        u32::try_from(number).expect("at most the size of a page"),
+        u32::try_from(number).expect("value is bounded by the page size"),
     );
 }
 
-/// Nothing in a page needs more than three bytes.
+/// Reads a varint. Three bytes are enough for any value in a patch.
 fn take(bytes: &mut &[u8]) -> Result<usize, PatchError> {
-    let number = leb128::take(bytes, 3).map_err(error)?;
+    let number = leb128::take(bytes, 3)?;
     Ok(number as usize)
 }
 
@@ -273,15 +298,15 @@ fn prefix<'a>(pages: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
     prefix
 }
 
-/// Of the plain form; `None` if it is not smaller.
-fn compress(plain: &[u8], olds: &[u8]) -> Option<Vec<u8>> {
+/// Compresses a plain block. Returns `None` if the result would be larger.
+fn compress(plain: &[u8], old_pages: &[u8]) -> Option<Vec<u8>> {
     let patches = &plain[1..];
     let mut compressed = vec![0; patches.len() + MAGIC.len()];
     let mut context = CCtx::create();
     let level = CParameter::CompressionLevel(LEVEL);
     context.set_parameter(level).ok()?;
-    context.ref_prefix(olds).ok()?;
-    // Also where it does not become smaller: then it does not fit.
+    context.ref_prefix(old_pages).ok()?;
+    // This also fails for incompressible input, which overflows the output buffer.
     let length = context.compress2(&mut compressed[..], patches).ok()?;
     compressed.truncate(length);
     compressed.drain(..MAGIC.len() - 1);
@@ -289,39 +314,36 @@ fn compress(plain: &[u8], olds: &[u8]) -> Option<Vec<u8>> {
     Some(compressed)
 }
 
-/// `None` for bad frames, and for those that give more than patches of these pages can have.
+/// Returns `None` if the frame is invalid or its output exceeds `bytes_max` for these pages.
 fn decompress(stored: &[u8], pages: &[Vec<u8>]) -> Option<Vec<u8>> {
-    let olds = prefix(pages.iter().map(Vec::as_slice));
+    let old_pages = prefix(pages.iter().map(Vec::as_slice));
     let frame = [&MAGIC, stored].concat();
-    let mut patches = vec![0; bytes_max(&olds, pages.len())];
+    let mut patches = vec![0; bytes_max(&old_pages, pages.len())];
     let mut context = DCtx::create();
-    context.ref_prefix(&olds).ok()?;
+    context.ref_prefix(&old_pages).ok()?;
     let length = context.decompress(&mut patches[..], &frame).ok()?;
     patches.truncate(length);
     Some(patches)
 }
 
-/// A run costs no more than six bytes, and all but the first come after bytes that are left out.
-fn bytes_max(olds: &[u8], pages: usize) -> usize {
-    olds.len() * 2 + pages * 16
-}
-
-const fn error(what: &'static str) -> PatchError {
-    PatchError { what }
+/// An upper bound on the size of a plain block. A run has at most six bytes of overhead, and
+/// consecutive literal runs are separated by bytes that are not stored.
+fn bytes_max(old_pages: &[u8], pages: usize) -> usize {
+    old_pages.len() * 2 + pages * 16
 }
 
 const FORM_PLAIN: u8 = 0;
 const FORM_ZSTD: u8 = 1;
-/// What a Zstandard frame begins with.
+/// The Zstandard frame magic number.
 const MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
-/// What has so little for each page hardly becomes smaller still, and is encoded twenty times as
-/// fast without compression.
+/// Patches below this size per page barely compress, and encode twenty times faster without
+/// compression.
 const SMALL_BYTES_MAX: usize = 128;
-/// Equal bytes between two runs; fewer are cheaper to repeat.
+/// The smallest gap that separates two literal runs. Shorter gaps are cheaper to store as literals.
 const GAP_MIN: usize = 3;
-/// What is shorter costs about as much as its bytes.
+/// The minimum length of a moved run. Shorter runs cost about as much as their literal bytes.
 const MOVE_MIN: usize = 8;
-/// How far pointers to cells are moved, the likely ones first.
+/// The candidate shifts of cell pointers in bytes, most likely first.
 const MOVES: [isize; 8] = [-2, 2, -4, 4, -6, 6, -8, 8];
 const MOVE_MAX: usize = 8;
 const LEVEL: i32 = 1;

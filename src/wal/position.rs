@@ -1,11 +1,11 @@
-//! Where an entry stands in the log, and which cluster and node it belongs to.
+//! Identifiers shared by all layers: log positions, commit timestamps and cluster ids.
 
 use std::fmt;
 
-/// A place in the log: the leader that proposed the entry (term and node) and the index.
+/// The position of a Raft log entry: the term and id of the proposing leader, and the index.
 ///
 /// Two entries with equal positions are the same entry (Raft paper, section 5.3, Log Matching). The
-/// node is part of it because openraft lets two leaders share a term.
+/// node id is included because openraft allows two leaders in the same term.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct Position {
     /// The leader's term.
@@ -22,12 +22,13 @@ impl fmt::Display for Position {
     }
 }
 
-/// When a group was committed: microseconds since 1970 by the leader's clock. Timestamps decrease
-/// only after a large clock correction. Zero means unknown, in entries of early versions.
+/// The commit time of a batch, in microseconds since the Unix epoch on the leader's clock.
+/// Timestamps decrease only after a large clock correction. Zero means unknown, and occurs in
+/// entries written by early versions.
 #[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
 pub struct CommitTime(pub u64);
 
-/// The identity of a cluster, drawn once by the node that initialises it. Never zero.
+/// The id of a cluster, chosen randomly by the node that bootstraps it. Never zero.
 #[derive(Clone, Copy, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct ClusterId(pub u128);
 

@@ -1,8 +1,8 @@
-//! Walks the frames of a WAL, yields whole transactions, and says why it stopped.
+//! A sequential WAL reader that validates frames and yields committed transactions.
 //!
-//! A WAL has no length field: it ends at the first frame that does not belong to it. What SQLite
-//! would recover from a file is exactly the transactions yielded here ("The Checkpoint Algorithm"
-//! and "Reader Algorithm" in the file format document; `walIndexRecover`).
+//! A WAL has no length field: it ends at the first invalid frame. The transactions yielded here are
+//! exactly those that SQLite would recover from the file ("The Checkpoint Algorithm" and "Reader
+//! Algorithm" in the file format document; `walIndexRecover`).
 
 use mutants::Bug;
 
@@ -17,9 +17,9 @@ use super::page::{PageCount, PageNumber};
 pub struct Transaction {
     /// The number of its first frame, counted from 1.
     pub frame_first: u32,
-    /// Its frames as they were written; a page can occur twice, and then the later frame counts.
+    /// The frames in WAL order. If a page occurs more than once, the last frame wins.
     pub frames: Vec<TransactionFrame>,
-    /// How many pages the database has after it.
+    /// The database size after the transaction.
     pub page_count: PageCount,
 }
 
@@ -28,42 +28,42 @@ pub struct Transaction {
 pub struct TransactionFrame {
     /// The page that was written.
     pub page: PageNumber,
-    /// Where the frame begins in the WAL, in bytes; its page is 24 bytes further.
+    /// The byte offset of the frame in the WAL. The page image starts 24 bytes later.
     pub offset: u64,
 }
 
-/// Why a walk came to its end. None of these is an error: each is how a WAL can end.
+/// Why a walk stopped. Each reason is a normal way for a WAL to end, not an error.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Stop {
-    /// The frame's checksum does not continue the chain: a torn or damaged frame.
+    /// The cumulative checksum does not match: the frame is torn or corrupt.
     ChecksumMismatch,
-    /// The bytes end exactly where a frame would begin.
+    /// The input ends at a frame boundary.
     EndOfBytes,
-    /// The frame belongs to an earlier generation of the WAL, which was restarted since.
+    /// The frame was written before the last WAL restart.
     SaltMismatch,
-    /// The bytes end within the frame.
+    /// The input ends inside the frame.
     ShortFrame,
-    /// The frame names page 0: space that was reserved and never written.
+    /// The page number is 0, as in space that was preallocated but never written.
     ZeroPage,
 }
 
-/// What a walk found, and where it ended.
+/// The final state of a walk.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct End {
-    /// Why it went no further.
+    /// Why the walk stopped.
     pub stop: Stop,
-    /// The last frame that belongs to a whole transaction: SQLite's `mxFrame`. 0 if there is none.
+    /// The last commit frame (SQLite's `mxFrame`), or 0 if there is none.
     pub frame_committed: u32,
-    /// How many valid frames follow it without a commit frame; SQLite ignores them.
+    /// The number of valid but uncommitted frames after `frame_committed`. SQLite ignores them.
     pub frames_open: u32,
     /// The checksum of `frame_committed`, which the next frame written must continue.
     pub checksum: Checksum,
-    /// The size of the database after the last whole transaction, if there is one.
+    /// The database size after the last committed transaction, if there is one.
     pub page_count: Option<PageCount>,
 }
 
-/// Checks one frame after the other and groups them into transactions. Needs no more memory than
-/// the frame list of the transaction it is in, so it can follow a file of any size.
+/// Validates frames one at a time and groups them into transactions. Only the frame list of the
+/// current transaction is kept in memory, so the WAL can have any size.
 #[derive(Clone, Debug)]
 pub struct Walker {
     header: WalHeader,
@@ -73,7 +73,7 @@ pub struct Walker {
 }
 
 impl Walker {
-    /// A walker that stands before the first frame.
+    /// Creates a walker positioned before the first frame.
     #[must_use]
     pub fn new(header: WalHeader) -> Self {
         let checksum = header.checksum();
@@ -91,13 +91,13 @@ impl Walker {
         }
     }
 
-    /// The header it was made with.
+    /// Returns the WAL header.
     #[must_use]
     pub const fn header(&self) -> &WalHeader {
         &self.header
     }
 
-    /// The number of the next frame, counted from 1.
+    /// Returns the number of the next frame, counted from 1.
     #[must_use]
     pub fn frame_next(&self) -> u32 {
         let open = u32::try_from(self.open.len()).unwrap_or(u32::MAX);
@@ -107,12 +107,12 @@ impl Walker {
             .saturating_add(1)
     }
 
-    /// Takes the next frame (header and page, what follows is ignored); yields the transaction if
-    /// this frame ends one. After an error the walker stands where it stood before.
+    /// Consumes the frame at the start of `bytes` and ignores the rest. Returns the transaction if
+    /// this is a commit frame. An error leaves the walker unchanged.
     ///
     /// # Errors
     ///
-    /// Why the bytes are not the next frame; `EndOfBytes` if there are none.
+    /// Returns why `bytes` is not a valid next frame, or `EndOfBytes` if it is empty.
     pub fn push(&mut self, bytes: &[u8]) -> Result<Option<Transaction>, Stop> {
         let frame = check_frame(&self.header, self.checksum, bytes)?;
         let number = self.frame_next();
@@ -135,7 +135,7 @@ impl Walker {
         }))
     }
 
-    /// What the walk amounts to if it stops here.
+    /// Returns the final state of a walk that stops at the current frame.
     #[must_use]
     pub fn end(&self, stop: Stop) -> End {
         End {
@@ -146,7 +146,7 @@ impl Walker {
     }
 }
 
-/// The whole transactions of a WAL that is in memory.
+/// An iterator over the committed transactions of an in-memory WAL.
 #[derive(Clone, Debug)]
 pub struct Transactions<'a> {
     walker: Walker,
@@ -155,7 +155,7 @@ pub struct Transactions<'a> {
 }
 
 impl<'a> Transactions<'a> {
-    /// Checks the header of `image`, a complete WAL file.
+    /// Validates the header of `image`, which holds a complete WAL file, and returns the iterator.
     ///
     /// # Errors
     ///
@@ -169,13 +169,13 @@ impl<'a> Transactions<'a> {
         })
     }
 
-    /// The header of the WAL.
+    /// Returns the WAL header.
     #[must_use]
     pub const fn header(&self) -> &WalHeader {
         self.walker.header()
     }
 
-    /// Where and why the walk ended; `None` while it goes on.
+    /// Returns where and why the walk stopped, or `None` if the iterator is not exhausted.
     #[must_use]
     pub fn end(&self) -> Option<End> {
         self.stop.map(|stop| self.walker.end(stop))
@@ -202,7 +202,8 @@ impl Iterator for Transactions<'_> {
     }
 }
 
-/// The checks of SQLite's `walDecodeFrame`, in its order: salts, page number, checksum.
+/// Performs the checks of SQLite's `walDecodeFrame` in the same order: salts, page number,
+/// checksum.
 fn check_frame(header: &WalHeader, before: Checksum, bytes: &[u8]) -> Result<FrameHeader, Stop> {
     if bytes.is_empty() {
         return Err(Stop::EndOfBytes);
@@ -240,7 +241,7 @@ mod tests {
         for (number, commit) in (1..).zip(commits) {
             let page = PageNumber::new(number).unwrap();
             let body = [7; 512];
-            let frame = FrameHeader::seal(
+            let frame = FrameHeader::new(
                 page,
                 commit.map(PageCount),
                 &body,
@@ -262,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn transactions_end_at_commit_frames_and_an_open_tail_is_counted() {
+    fn yields_committed_transactions_and_counts_tail() {
         let (found, end) = walk(&image(&[None, Some(2), Some(3), None, None]));
         assert_eq!(found.len(), 2);
         assert_eq!(found[0].frames.len(), 2);
@@ -276,21 +277,21 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_of_bad_frame_stops_the_walk_with_its_reason() {
+    fn invalid_frame_reports_stop_reason() {
         let good = image(&[Some(1), Some(2)]);
         let second = 32 + 536;
-        let damage = |offset: usize, value: u8| {
+        let corrupt_at = |offset: usize, value: u8| {
             let mut bytes = good.clone();
             bytes[offset] = value;
             let (found, end) = walk(&bytes);
             assert_eq!((found.len(), end.frame_committed), (1, 1));
             end.stop
         };
-        assert_eq!(damage(second + 3, 0), Stop::ZeroPage);
-        assert_eq!(damage(second + 8, 99), Stop::SaltMismatch);
-        assert_eq!(damage(second + 100, 8), Stop::ChecksumMismatch);
+        assert_eq!(corrupt_at(second + 3, 0), Stop::ZeroPage);
+        assert_eq!(corrupt_at(second + 8, 99), Stop::SaltMismatch);
+        assert_eq!(corrupt_at(second + 100, 8), Stop::ChecksumMismatch);
         assert_eq!(
-            damage(second + 16, good[second + 16] ^ 1),
+            corrupt_at(second + 16, good[second + 16] ^ 1),
             Stop::ChecksumMismatch
         );
         assert_eq!(walk(&good[..good.len() - 1]).1.stop, Stop::ShortFrame);

@@ -1,4 +1,5 @@
-//! Tools.
+//! Shared code for the development tools: the load generator and its baselines.
 
 pub mod bench;
-pub mod licences;
+
+pub use check::BoxError;

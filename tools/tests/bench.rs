@@ -1,9 +1,9 @@
-//! The load generator against real nodes: what it says it has sent is in the database.
+//! Tests the load generator against real nodes and compares its reports with the database.
 
 use std::process::{Command, Output};
 
 use serde_json::Value;
-use wal_tests::certificates::{Authority, Files};
+use wal_tests::certificates::{CertificateAuthority, Files};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::scratch;
 
@@ -22,7 +22,7 @@ fn text(output: &Output) -> String {
     )
 }
 
-/// Its JSON lines.
+/// Runs `bench` and parses its output as JSON lines.
 fn measured(arguments: &[&str]) -> Vec<Value> {
     let output = bench(arguments);
     assert!(output.status.success(), "{}", text(&output));
@@ -43,7 +43,7 @@ fn rows(cluster: &ProcessCluster, table: &str) -> u64 {
 }
 
 #[test]
-fn what_is_reported_is_there() {
+fn reported_requests_match_database() {
     let cluster = ProcessCluster::start(1, &Formation::Expect, &[]);
     let url = format!("http://{}", cluster.address(0));
     let run = |more: &[&str]| {
@@ -56,7 +56,7 @@ fn what_is_reported_is_there() {
     let requests = inserted["requests"].as_u64().expect("a number");
     let there = rows(&cluster, "bench_log");
     assert_eq!(inserted["failed"], 0);
-    // What was on its way at the end was not measured.
+    // Requests in flight at the end may not have been measured.
     assert!((requests..=requests + 4).contains(&there), "{inserted}");
     assert!(inserted["latency_us"]["p50"].as_u64() > Some(0));
     let batched = run(&["--workload", "batch"]);
@@ -83,19 +83,19 @@ fn what_is_reported_is_there() {
 }
 
 #[test]
-fn what_is_answered_late_is_measured() {
+fn late_responses_are_measured() {
     let cluster = ProcessCluster::start(1, &Formation::Expect, &[]);
     let url = format!("http://{}", cluster.address(0));
     let mut arguments = vec!["run", "--endpoints", &url, "--json", "--connections", "64"];
     arguments.extend(["--seconds", "0.001", "--warm-up", "0"]);
     let one = measured(&arguments).remove(0);
-    // Nobody answers 64 writes in a millisecond.
+    // 64 writes cannot complete within one millisecond.
     assert!(one["requests"].as_u64() >= Some(64), "{one}");
     assert!(one["seconds"].as_f64() > Some(0.001), "{one}");
 }
 
 #[test]
-fn an_open_loop_keeps_its_rate_and_draws_it() {
+fn open_loop_limits_rate_and_writes_svg() {
     let cluster = ProcessCluster::start(1, &Formation::Expect, &[]);
     let url = format!("http://{}", cluster.address(0));
     let dir = scratch::on_disk();
@@ -117,21 +117,21 @@ fn an_open_loop_keeps_its_rate_and_draws_it() {
     ]);
     assert!(output.status.success(), "{}", text(&output));
     let one: Value = serde_json::from_slice(&output.stdout).expect("JSON");
-    // A hundred are due; a machine that stands still at the end keeps some from being sent.
+    // 100 requests are scheduled, but a stall at the end can prevent some from being sent.
     let requests = one["requests"].as_u64().expect("a number");
     assert!((1..=100).contains(&requests), "{one}");
-    let drawn = std::fs::read_to_string(&svg).expect("the picture is written");
+    let drawn = std::fs::read_to_string(&svg).expect("the SVG file exists");
     assert!(drawn.starts_with("<svg") && drawn.matches("<polyline").count() == 2);
 }
 
 #[test]
-fn errors_end_with_an_error() {
+fn errors_exit_with_failure() {
     let cluster = ProcessCluster::start(1, &Formation::Expect, &[]);
     let url = format!("http://{}", cluster.address(0));
     for (arguments, says) in [
         (
             vec!["run", "--workload", "nothing"],
-            "there are insert, batch",
+            "expected one of: insert, batch",
         ),
         (
             vec!["run", "--endpoints", "localhost"],
@@ -154,8 +154,8 @@ fn errors_end_with_an_error() {
 }
 
 #[test]
-fn both_versions_of_http_are_spoken_in_tls() {
-    let authority = Authority::new("load");
+fn supports_http1_and_http2_over_tls() {
+    let authority = CertificateAuthority::new("load");
     let files = Files::new(&authority);
     files.put(&authority.issue("127.0.0.1"));
     let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &files.flags());
@@ -166,7 +166,7 @@ fn both_versions_of_http_are_spoken_in_tls() {
         let mut arguments = vec!["run", "--endpoints", &url, "--ca-cert", file, "--json"];
         arguments.extend(["--seconds", "0.3", "--warm-up", "0", "--connections", "2"]);
         arguments.extend(version);
-        // Its own client does not know the authority, so nobody waits until the node is ready.
+        // The harness's client does not trust this CA and cannot wait for readiness, so retry.
         let output = cluster.wait("the node to answer", |_| {
             let output = bench(&arguments);
             let is_done = output.status.success();
@@ -179,7 +179,7 @@ fn both_versions_of_http_are_spoken_in_tls() {
 }
 
 #[test]
-fn two_clusters_are_compared_in_turns() {
+fn compare_alternates_between_clusters() {
     let cluster = ProcessCluster::start(1, &Formation::Expect, &[]);
     let url = format!("http://{}", cluster.address(0));
     let output = bench(&[
@@ -206,7 +206,7 @@ fn two_clusters_are_compared_in_turns() {
 }
 
 #[test]
-fn the_floors_are_measured_without_a_node() {
+fn baselines_run_without_node() {
     let dir = scratch::on_disk();
     let path = dir.path().to_str().expect("a path that is text");
     let output = bench(&["floors", "--dir", path, "--seconds", "0.2"]);
@@ -216,11 +216,11 @@ fn the_floors_are_measured_without_a_node() {
         assert!(text.contains(what), "{text}");
     }
     let left = std::fs::read_dir(dir.path()).expect("it is there").count();
-    assert_eq!(left, 0, "nothing is left behind");
+    assert_eq!(left, 0, "temporary files must be removed");
 }
 
 #[test]
-fn a_whole_cluster_is_measured_row_by_row() {
+fn cluster_command_reports_every_row() {
     let rows = measured(&["cluster", "--seconds", "0.2", "--rows", "500", "--json"]);
     let names: Vec<&str> = rows.iter().filter_map(|row| row["row"].as_str()).collect();
     assert!(names.len() >= 15, "{names:?}");
@@ -232,12 +232,12 @@ fn a_whole_cluster_is_measured_row_by_row() {
     let failures: Vec<_> = compared.map(|row| &row["measured"]["failed"]).collect();
     assert_eq!(
         failures, [0; 11],
-        "echoes, with disks and without, plain SQLite, and both"
+        "every baseline server must run without failures"
     );
 }
 
 #[test]
-fn transactions_cost_about_as_many_bytes_as_their_sql() {
+fn replicated_bytes_are_close_to_sql_size() {
     let rows = measured(&[
         "bytes",
         "--json",

@@ -1,4 +1,4 @@
-//! Authorities and certificates made for a test, and clients and servers that trust or show them.
+//! Test certificate authorities, certificates, and TLS client and server configurations.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,42 +12,42 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion
 
 use crate::scratch;
 
-/// An authority.
-pub struct Authority {
+/// A self-signed CA.
+pub struct CertificateAuthority {
     issuer: Issuer<'static, KeyPair>,
     pem: String,
     der: CertificateDer<'static>,
 }
 
-/// A certificate with its key, both PEM.
-pub struct Pair {
+/// A certificate and its private key, both in PEM format.
+pub struct CertificatePair {
     /// The certificate.
     pub certificate: String,
-    /// Its private key.
+    /// The private key.
     pub key: String,
 }
 
-impl Pair {
+impl CertificatePair {
     fn parsed(&self) -> (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>) {
         let chain = CertificateDer::from_pem_slice(self.certificate.as_bytes());
         let key = PrivateKeyDer::from_pem_slice(self.key.as_bytes());
-        (vec![chain.expect(OURS)], key.expect(OURS))
+        (vec![chain.expect(WELL_FORMED)], key.expect(WELL_FORMED))
     }
 }
 
-impl Authority {
-    /// One with this common name.
+impl CertificateAuthority {
+    /// Creates a CA with the given common name.
     ///
     /// # Panics
     ///
-    /// Never, as below: what is made here is well formed.
+    /// If key or certificate generation fails.
     #[must_use]
     pub fn new(name: &str) -> Self {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.distinguished_name.push(DnType::CommonName, name);
-        let key = KeyPair::generate().expect(OURS);
-        let certificate = params.self_signed(&key).expect(OURS);
+        let key = KeyPair::generate().expect(WELL_FORMED);
+        let certificate = params.self_signed(&key).expect(WELL_FORMED);
         Self {
             pem: certificate.pem(),
             der: certificate.der().clone(),
@@ -55,77 +55,88 @@ impl Authority {
         }
     }
 
-    /// A certificate for 127.0.0.1 and localhost, or for a client of this common name.
+    /// Issues a certificate for 127.0.0.1 and localhost. The common name identifies a client.
     #[must_use]
-    pub fn issue(&self, common_name: &str) -> Pair {
+    pub fn issue(&self, common_name: &str) -> CertificatePair {
         self.issue_as(common_name, |_| ())
     }
 
-    /// The same, of which something else was changed.
+    /// Like [`Self::issue`], but lets `change` modify the certificate parameters first.
     ///
     /// # Panics
     ///
-    /// When that makes no sense.
+    /// If the modified parameters are invalid.
     #[must_use]
-    pub fn issue_as(&self, common_name: &str, change: impl FnOnce(&mut CertificateParams)) -> Pair {
+    pub fn issue_as(
+        &self,
+        common_name: &str,
+        change: impl FnOnce(&mut CertificateParams),
+    ) -> CertificatePair {
         let names = ["127.0.0.1".to_owned(), "localhost".to_owned()];
-        let mut params = CertificateParams::new(names).expect(OURS);
+        let mut params = CertificateParams::new(names).expect(WELL_FORMED);
         params
             .distinguished_name
             .push(DnType::CommonName, common_name);
         change(&mut params);
-        let key = KeyPair::generate().expect(OURS);
-        let certificate = params.signed_by(&key, &self.issuer).expect(OURS);
-        Pair {
+        let key = KeyPair::generate().expect(WELL_FORMED);
+        let certificate = params.signed_by(&key, &self.issuer).expect(WELL_FORMED);
+        CertificatePair {
             certificate: certificate.pem(),
             key: key.serialize_pem(),
         }
     }
 
-    /// Writes its certificate to a file.
+    /// Writes the CA certificate to a file.
     ///
     /// # Panics
     ///
-    /// When that is impossible.
+    /// If the write fails.
     pub fn write(&self, file: &Path) {
-        fs::write(file, &self.pem).expect("a test can write its files");
+        fs::write(file, &self.pem).expect("failed to write a certificate file");
     }
 
-    /// Its certificate, PEM.
+    /// The CA certificate in PEM format.
     #[must_use]
     pub fn pem(&self) -> &str {
         &self.pem
     }
 
-    /// A client that trusts this authority, offers these protocols, and shows this certificate.
+    /// A client configuration that trusts this CA, offers the ALPN `protocols`, and presents
+    /// `identity` as its client certificate.
     #[must_use]
-    pub fn client(&self, protocols: &[&str], shown: Option<&Pair>) -> Arc<ClientConfig> {
+    pub fn client(
+        &self,
+        protocols: &[&str],
+        identity: Option<&CertificatePair>,
+    ) -> Arc<ClientConfig> {
         let versions = [&rustls::version::TLS13, &rustls::version::TLS12];
-        self.client_of(&versions, protocols, shown)
+        self.client_of(&versions, protocols, identity)
     }
 
-    /// The same with these versions of TLS only.
+    /// Like [`Self::client`], restricted to the given TLS versions.
     ///
     /// # Panics
     ///
-    /// When there are none.
+    /// If `versions` is empty.
     #[must_use]
     pub fn client_of(
         &self,
         versions: &[&'static SupportedProtocolVersion],
         protocols: &[&str],
-        shown: Option<&Pair>,
+        identity: Option<&CertificatePair>,
     ) -> Arc<ClientConfig> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let builder = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(versions)
-            .expect("there are ciphers for every version")
+            .expect("unsupported TLS versions")
             .with_root_certificates(self.roots());
-        let mut config = match shown {
+        let mut config = match identity {
             None => builder.with_no_client_auth(),
             Some(pair) => {
                 let (chain, key) = pair.parsed();
-                builder.with_client_auth_cert(chain, key).expect(OURS)
+                builder
+                    .with_client_auth_cert(chain, key)
+                    .expect(WELL_FORMED)
             }
         };
         config.alpn_protocols = protocols
@@ -135,11 +146,12 @@ impl Authority {
         Arc::new(config)
     }
 
-    /// A server with a certificate of this authority, which demands one of its clients.
+    /// A server configuration for mutual TLS. The server certificate is issued by this CA, and
+    /// client certificates must be too.
     ///
     /// # Panics
     ///
-    /// Never.
+    /// If certificate generation fails.
     #[must_use]
     pub fn server(&self) -> Arc<ServerConfig> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -148,38 +160,38 @@ impl Authority {
         let (chain, key) = self.issue("server").parsed();
         let config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
-            .expect("there are ciphers for every version")
-            .with_client_cert_verifier(verifier.build().expect(OURS))
+            .expect("unsupported TLS versions")
+            .with_client_cert_verifier(verifier.build().expect(WELL_FORMED))
             .with_single_cert(chain, key);
-        Arc::new(config.expect(OURS))
+        Arc::new(config.expect(WELL_FORMED))
     }
 
     fn roots(&self) -> RootCertStore {
         let mut roots = RootCertStore::empty();
-        roots.add(self.der.clone()).expect(OURS);
+        roots.add(self.der.clone()).expect(WELL_FORMED);
         roots
     }
 }
 
-/// The files that a node is given.
+/// The certificate files of a node.
 pub struct Files {
     _dir: scratch::Dir,
     /// The certificate.
     pub certificate: PathBuf,
-    /// Its key.
+    /// The private key.
     pub key: PathBuf,
-    /// The authorities that are trusted.
+    /// The trusted CA certificates.
     pub authority: PathBuf,
 }
 
 impl Files {
-    /// A certificate of this authority for the server, and the authority itself.
+    /// Writes a server certificate issued by `authority`, its key, and the CA certificate.
     ///
     /// # Panics
     ///
-    /// When files cannot be written.
+    /// If a file cannot be written.
     #[must_use]
-    pub fn new(authority: &Authority) -> Self {
+    pub fn new(authority: &CertificateAuthority) -> Self {
         let dir = scratch::on_disk();
         let path = |name: &str| dir.path().join(name);
         let files = Self {
@@ -193,22 +205,21 @@ impl Files {
         files
     }
 
-    /// Replaces certificate and key.
+    /// Replaces the certificate and the key.
     ///
     /// # Panics
     ///
-    /// When files cannot be written.
-    pub fn put(&self, pair: &Pair) {
+    /// If a file cannot be written.
+    pub fn put(&self, pair: &CertificatePair) {
         for (file, text) in [
             (&self.certificate, &pair.certificate),
             (&self.key, &pair.key),
         ] {
-            fs::write(file, text).expect("a test can write its files");
+            fs::write(file, text).expect("failed to write a certificate file");
         }
     }
 
-    /// The flags of a node that shows these files to other nodes, and demands of them certificates
-    /// of the same authority.
+    /// The flags that enable mutual TLS between nodes with these files.
     #[must_use]
     pub fn node_flags(&self) -> [&str; 7] {
         [
@@ -222,7 +233,7 @@ impl Files {
         ]
     }
 
-    /// The flags of a node with these files.
+    /// The flags that enable HTTPS with these files.
     #[must_use]
     pub fn flags(&self) -> [&str; 4] {
         [
@@ -235,8 +246,7 @@ impl Files {
 }
 
 fn text(path: &Path) -> &str {
-    path.to_str()
-        .expect("temporary directories have plain names")
+    path.to_str().expect("the path is not UTF-8")
 }
 
-const OURS: &str = "what is made here is well formed";
+const WELL_FORMED: &str = "invalid test certificate or key";

@@ -1,20 +1,24 @@
-//! Compares what writers were told with what is in the database. Checkers of what readers were told
-//! are the modules.
+//! Checks the rows in the database against the outcomes that writers received. The submodules check
+//! histories that include reads.
 //!
-//! Verified: every acknowledged row is there, once, with its payload; no refused row is there; a
-//! row of unknown fate is there at most once; rows of one request are there together or not at
-//! all; no row is there that nobody wrote.
+//! Verified:
 //!
-//! Not verified: order and real time between writes, anything about reads (staleness,
-//! monotonicity, read-your-writes), updates and deletes, isolation between requests, and whether
-//! an answer came in reasonable time. A server that called every outcome unknown would pass,
-//! which is why tests also demand a number of acknowledged rows.
+//! * Every acknowledged row is present exactly once, with its payload.
+//! * No rejected row is present.
+//! * A row with an unknown outcome is present at most once.
+//! * The rows of one request are all present or all absent.
+//! * Every row was written by a writer.
+//!
+//! Not verified: the order and real-time precedence of writes, reads (staleness, monotonicity,
+//! read-your-writes), updates and deletes, isolation between requests, and latency. A server that
+//! reported every outcome as unknown would pass, so tests also require a minimum number of
+//! acknowledged rows.
 
 pub mod append;
 pub mod order;
-#[cfg(test)]
-mod planted;
 pub mod register;
+#[cfg(test)]
+mod self_test;
 pub mod set;
 pub mod witness;
 
@@ -22,48 +26,48 @@ use std::collections::{BTreeMap, HashMap};
 
 use rusqlite::Connection;
 
-use crate::workload::{Fate, History};
+use crate::workload::{CommitStatus, History};
 
-/// A contradiction between what was said and what is there.
+/// A mismatch between a reported outcome and the database. Each variant holds the row's key.
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum Violation {
-    /// A row is there more than once.
+    /// The row is present more than once.
     Duplicate(String),
-    /// A row that nobody wrote.
-    Invented(String),
-    /// An acknowledged row is not there.
+    /// The row is present but was never written.
+    Phantom(String),
+    /// An acknowledged row is missing.
     Lost(String),
-    /// A refused row is there.
-    Refused(String),
-    /// Some rows of a request are there and some are not; this one is not.
+    /// A rejected row is present.
+    Rejected(String),
+    /// Only some rows of a request are present. This row differs from the request's first row.
     Torn(String),
-    /// A row holds something else than was written.
+    /// The row's payload differs from the payload that was written.
     WrongPayload(String),
 }
 
-/// Checks the rows in `item` of a database.
+/// Asserts that the `item` table is consistent with `history`.
 ///
 /// # Panics
 ///
-/// When it contradicts the history, or cannot be read.
+/// If there is a violation or the table cannot be read.
 #[track_caller]
 pub fn assert_kept(history: &History, database: &Connection) {
-    let rows = items(database).expect("the table of the workload can be read");
+    let rows = items(database).expect("failed to read the workload table");
     assert_eq!(check(history, &rows), []);
 }
 
-/// Key and payload of every row in `item`.
+/// Reads the key and payload of every row in `item`.
 ///
 /// # Errors
 ///
-/// What SQLite has against it.
+/// Returns the SQLite error if the query fails.
 pub fn items(database: &Connection) -> rusqlite::Result<Vec<(String, String)>> {
     let mut select = database.prepare("SELECT key, payload FROM item")?;
     let rows = select.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?;
     rows.collect()
 }
 
-/// All violations, in order; none is what one wants to see. `rows` are key and payload.
+/// Returns all violations, sorted. `rows` holds the key and payload of each row.
 #[must_use]
 pub fn check(history: &History, rows: &[(String, String)]) -> Vec<Violation> {
     let mut violations = Vec::new();
@@ -79,11 +83,11 @@ pub fn check(history: &History, rows: &[(String, String)]) -> Vec<Violation> {
         let whole = *present_by_request
             .entry(&attempt.request)
             .or_insert(present);
-        match attempt.fate {
-            Fate::Acknowledged if !present => violations.push(Violation::Lost(key())),
-            Fate::Refused if present => violations.push(Violation::Refused(key())),
-            Fate::Unknown if whole != present => violations.push(Violation::Torn(key())),
-            Fate::Acknowledged | Fate::Refused | Fate::Unknown => {}
+        match attempt.commit_status {
+            CommitStatus::Acknowledged if !present => violations.push(Violation::Lost(key())),
+            CommitStatus::Rejected if present => violations.push(Violation::Rejected(key())),
+            CommitStatus::Unknown if whole != present => violations.push(Violation::Torn(key())),
+            CommitStatus::Acknowledged | CommitStatus::Rejected | CommitStatus::Unknown => {}
         }
         if copies.len() > 1 {
             violations.push(Violation::Duplicate(key()));
@@ -95,7 +99,7 @@ pub fn check(history: &History, rows: &[(String, String)]) -> Vec<Violation> {
     violations.extend(
         found
             .into_keys()
-            .map(|key| Violation::Invented(key.to_owned())),
+            .map(|key| Violation::Phantom(key.to_owned())),
     );
     violations.sort();
     violations
@@ -106,13 +110,13 @@ mod tests {
     use super::*;
     use crate::workload::Attempt;
 
-    /// Keys with the same first letter belong to one request.
-    fn history(attempts: &[(&str, Fate)]) -> History {
-        let attempt = |&(key, fate): &(&str, Fate)| Attempt {
+    /// Builds a history in which keys with the same first letter belong to one request.
+    fn history(attempts: &[(&str, CommitStatus)]) -> History {
+        let attempt = |&(key, commit_status): &(&str, CommitStatus)| Attempt {
             key: key.to_owned(),
             payload: format!("payload of {key}"),
             request: key[..1].to_owned(),
-            fate,
+            commit_status,
         };
         History {
             attempts: attempts.iter().map(attempt).collect(),
@@ -125,32 +129,35 @@ mod tests {
             .collect()
     }
 
-    const WRITTEN: [(&str, Fate); 4] = [
-        ("a1", Fate::Acknowledged),
-        ("r1", Fate::Refused),
-        ("u1", Fate::Unknown),
-        ("u2", Fate::Unknown),
+    const WRITTEN: [(&str, CommitStatus); 4] = [
+        ("a1", CommitStatus::Acknowledged),
+        ("r1", CommitStatus::Rejected),
+        ("u1", CommitStatus::Unknown),
+        ("u2", CommitStatus::Unknown),
     ];
 
     #[test]
-    fn what_was_promised_passes() {
+    fn consistent_rows_pass() {
         let history = history(&WRITTEN);
         assert_eq!(check(&history, &rows(&["a1"])), []);
         assert_eq!(check(&history, &rows(&["u2", "a1", "u1"])), []);
     }
 
     #[test]
-    fn every_broken_promise_is_named() {
+    fn detects_each_violation() {
         let history = history(&WRITTEN);
-        let convicted = |keys: &[&str]| check(&history, &rows(keys));
-        assert_eq!(convicted(&[]), [Violation::Lost("a1".into())]);
-        assert_eq!(convicted(&["a1", "r1"]), [Violation::Refused("r1".into())]);
-        assert_eq!(convicted(&["a1", "u1"]), [Violation::Torn("u2".into())]);
+        let violations = |keys: &[&str]| check(&history, &rows(keys));
+        assert_eq!(violations(&[]), [Violation::Lost("a1".into())]);
         assert_eq!(
-            convicted(&["a1", "a1"]),
+            violations(&["a1", "r1"]),
+            [Violation::Rejected("r1".into())]
+        );
+        assert_eq!(violations(&["a1", "u1"]), [Violation::Torn("u2".into())]);
+        assert_eq!(
+            violations(&["a1", "a1"]),
             [Violation::Duplicate("a1".into())]
         );
-        assert_eq!(convicted(&["a1", "x9"]), [Violation::Invented("x9".into())]);
+        assert_eq!(violations(&["a1", "x9"]), [Violation::Phantom("x9".into())]);
         let wrong = [("a1".to_owned(), "other".to_owned())];
         assert_eq!(
             check(&history, &wrong),

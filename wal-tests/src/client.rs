@@ -1,30 +1,30 @@
-//! A small client of rqlite's API that keeps the three outcomes of a write apart.
+//! A minimal client for the rqlite API that distinguishes the three outcomes of a write.
 
 use std::time::Duration;
 
 use serde_json::Value;
 
-/// What came of a write.
+/// The outcome of a write request.
 #[derive(Clone, Debug)]
 pub enum Outcome {
-    /// It was answered; single statements may still have failed.
-    Answered(Answer),
-    /// Certainly not committed.
+    /// The server returned results. Individual statements may still have failed.
+    Completed(SqlResults),
+    /// The write is known not to be committed.
     NotCommitted(String),
-    /// Perhaps committed, perhaps not.
+    /// The write may or may not be committed.
     Unknown(String),
 }
 
-/// An answer to statements.
+/// The results of an SQL request.
 #[derive(Clone, Debug)]
-pub struct Answer {
-    /// One per statement, in rqlite's JSON.
+pub struct SqlResults {
+    /// One result per statement, in rqlite's JSON format.
     pub results: Vec<Value>,
-    /// The index in the log, if it was asked for and there is one.
+    /// The Raft log index, if it was requested and the response has one.
     pub raft_index: Option<u64>,
 }
 
-/// Any HTTP answer.
+/// An HTTP response with a text body.
 #[derive(Clone, Debug)]
 pub struct Response {
     /// The status code.
@@ -33,25 +33,25 @@ pub struct Response {
     pub body: String,
 }
 
-/// An HTTP answer that is not text.
+/// An HTTP response with a binary body.
 #[derive(Clone, Debug)]
 pub struct Download {
     /// The status code.
     pub status: u16,
-    /// `Content-Type`; empty if there is none.
+    /// The `Content-Type` header, or an empty string if it is absent.
     pub content_type: String,
     /// The body.
     pub bytes: Vec<u8>,
 }
 
-/// The page image of one node.
+/// A snapshot of a node's database.
 #[derive(Clone)]
-pub struct Image {
+pub struct Snapshot {
     /// Index of the last entry applied.
     pub applied_index: u64,
-    /// Index of the last data entry contained.
+    /// Index of the last data entry included.
     pub data_index: u64,
-    /// The hash that the node keeps, 32 hex digits.
+    /// The node's database hash, as 32 hex digits.
     pub hash: String,
     /// Bytes per page.
     pub page_bytes: usize,
@@ -59,16 +59,16 @@ pub struct Image {
     pub bytes: Vec<u8>,
 }
 
-/// A client. Every request uses a connection of its own: an error on a kept one would not tell
-/// whether the request was sent.
+/// An HTTP client. Every request opens a new connection, because an error on a reused connection
+/// would not reveal whether the request was sent.
 #[derive(Clone)]
 pub struct Client {
     agent: ureq::Agent,
     timeout: Duration,
 }
 
-impl Answer {
-    /// The error of the first statement that failed.
+impl SqlResults {
+    /// The error of the first failed statement.
     #[must_use]
     pub fn error(&self) -> Option<&str> {
         self.results
@@ -86,32 +86,32 @@ impl Answer {
 }
 
 impl Outcome {
-    /// The answer, with every statement a success.
+    /// Returns the results.
     ///
     /// # Panics
     ///
-    /// When it is anything else.
+    /// If the request or any statement failed.
     #[must_use]
     #[track_caller]
-    pub fn expect_success(self) -> Answer {
+    pub fn expect_success(self) -> SqlResults {
         match self {
-            Self::Answered(answer) if answer.error().is_none() => answer,
-            other => panic!("a success was expected: {other:?}"),
+            Self::Completed(answer) if answer.error().is_none() => answer,
+            other => panic!("expected success, got {other:?}"),
         }
     }
 }
 
 impl Client {
-    /// A client that gives up after `timeout`, and tells the server so.
+    /// Creates a client that passes `timeout` to the server and waits one second longer itself.
     #[must_use]
     pub fn new(timeout: Duration) -> Self {
         let config = ureq::Agent::config_builder()
             .http_status_as_error(false)
             .max_idle_connections(0)
-            // What this node answers, not what another one does.
+            // Tests need the response of the addressed node.
             .max_redirects(0)
             .timeout_global(Some(timeout + Duration::from_secs(1)))
-            // On a busy machine the first packet may have to be sent twice.
+            // Allow for a retransmitted SYN on a busy machine.
             .timeout_connect(Some(Duration::from_secs(4)))
             .build();
         Self {
@@ -120,20 +120,20 @@ impl Client {
         }
     }
 
-    /// Writes through `/db/execute`. Each statement is an SQL text or an array of text and
-    /// parameters.
+    /// Runs statements in a transaction through `/db/execute`. Each statement is an SQL string or
+    /// an array of SQL and parameters.
     #[must_use]
     pub fn execute(&self, address: &str, statements: &Value) -> Outcome {
         self.write(address, "/db/execute?transaction&raft_index", statements)
     }
 
-    /// Writes one SQL text, which may be one that cannot run inside a transaction.
+    /// Executes one SQL string without `transaction`, so statements such as `VACUUM` are allowed.
     #[must_use]
     pub fn execute_sql(&self, address: &str, sql: &str) -> Outcome {
         self.write(address, "/db/execute?raft_index", &serde_json::json!([sql]))
     }
 
-    /// Writes, or reads and writes, through an endpoint with its query parameters.
+    /// Posts statements to `endpoint`, which may include query parameters.
     #[must_use]
     pub fn write(&self, address: &str, endpoint: &str, statements: &Value) -> Outcome {
         let separator = if endpoint.contains('?') { '&' } else { '?' };
@@ -151,11 +151,11 @@ impl Client {
         }
     }
 
-    /// Reads with one SQL text.
+    /// Runs a query at the given consistency level and returns its rows.
     ///
     /// # Errors
     ///
-    /// Whatever kept rows from coming back.
+    /// Returns a description of the failure if the request or the statement fails.
     pub fn query(&self, address: &str, level: &str, sql: &str) -> Result<Vec<Vec<Value>>, String> {
         let timeout = self.timeout.as_millis();
         let url = format!("/db/query?level={level}&timeout={timeout}ms");
@@ -164,18 +164,20 @@ impl Client {
             .post(address, &url, "application/json", body.as_bytes())
             .map_err(|error| error.to_string())?;
         match outcome(&response) {
-            Outcome::Answered(answer) if answer.error().is_none() && !answer.results.is_empty() => {
+            Outcome::Completed(answer)
+                if answer.error().is_none() && !answer.results.is_empty() =>
+            {
                 Ok(answer.rows(0))
             }
             other => Err(format!("{other:?}")),
         }
     }
 
-    /// POST of anything.
+    /// Sends a POST request.
     ///
     /// # Errors
     ///
-    /// When no answer came.
+    /// Fails if no response is received.
     pub fn post(
         &self,
         address: &str,
@@ -187,11 +189,11 @@ impl Client {
         read(request.header("Content-Type", content_type).send(body)?)
     }
 
-    /// Has the cluster remove a node.
+    /// Removes a node from the cluster.
     ///
     /// # Errors
     ///
-    /// When no answer came.
+    /// Fails if no response is received.
     pub fn remove(&self, address: &str, name: &str) -> Result<Response, ureq::Error> {
         let request = self.agent.delete(format!("http://{address}/remove"));
         let body = serde_json::json!({ "id": name }).to_string();
@@ -199,20 +201,20 @@ impl Client {
         read(request.force_send_body().send(body)?)
     }
 
-    /// GET of anything that is text.
+    /// Sends a GET request and returns the body as text.
     ///
     /// # Errors
     ///
-    /// When no answer came.
+    /// Fails if no response is received.
     pub fn get(&self, address: &str, path: &str) -> Result<Response, ureq::Error> {
         read(self.agent.get(format!("http://{address}{path}")).call()?)
     }
 
-    /// GET of anything, as bytes.
+    /// Sends a GET request and returns the body as bytes.
     ///
     /// # Errors
     ///
-    /// When no answer came, or not all of it.
+    /// Fails if the response is missing or incomplete.
     pub fn download(&self, address: &str, path: &str) -> Result<Download, ureq::Error> {
         let mut response = self.agent.get(format!("http://{address}{path}")).call()?;
         let content_type = response.headers().get("Content-Type");
@@ -223,16 +225,16 @@ impl Client {
             bytes: response
                 .body_mut()
                 .with_config()
-                .limit(IMAGE_BYTES_MAX)
+                .limit(BODY_BYTES_MAX)
                 .read_to_vec()?,
         })
     }
 
-    /// GET of JSON.
+    /// Sends a GET request and parses the body as JSON.
     ///
     /// # Errors
     ///
-    /// When no answer came, or not status 200, or no JSON.
+    /// Fails if no response is received, the status is not 200, or the body is not JSON.
     pub fn json(&self, address: &str, path: &str) -> Result<Value, String> {
         let response = self.get(address, path).map_err(|error| error.to_string())?;
         if response.status != 200 {
@@ -241,12 +243,12 @@ impl Client {
         serde_json::from_str(&response.body).map_err(|error| format!("{path}: {error}"))
     }
 
-    /// The page image of a node.
+    /// Downloads a snapshot of a node's database.
     ///
     /// # Errors
     ///
-    /// When it cannot be had.
-    pub fn image(&self, address: &str) -> Result<Image, String> {
+    /// Fails if the request fails, or if the headers or the length of the response are invalid.
+    pub fn snapshot(&self, address: &str) -> Result<Snapshot, String> {
         let request = self.agent.get(format!("http://{address}/wallaby/image"));
         let request = request
             .config()
@@ -264,7 +266,7 @@ impl Client {
                 .and_then(|value| value.to_str().ok());
             value
                 .map(str::to_owned)
-                .ok_or_else(|| format!("no header {name}"))
+                .ok_or_else(|| format!("missing header {name}"))
         };
         let number = |name: &str| {
             header(name)?
@@ -279,7 +281,7 @@ impl Client {
         let body = response
             .body_mut()
             .with_config()
-            .limit(IMAGE_BYTES_MAX)
+            .limit(BODY_BYTES_MAX)
             .read_to_vec();
         let bytes = body.map_err(|error| error.to_string())?;
         if bytes.len() != page_bytes * page_count {
@@ -288,7 +290,7 @@ impl Client {
                 bytes.len()
             ));
         }
-        Ok(Image {
+        Ok(Snapshot {
             applied_index,
             data_index,
             hash,
@@ -298,12 +300,12 @@ impl Client {
     }
 }
 
-/// Reads a whole answer.
+/// Reads the complete response.
 fn read(mut response: ureq::http::Response<ureq::Body>) -> Result<Response, ureq::Error> {
     let body = response
         .body_mut()
         .with_config()
-        .limit(IMAGE_BYTES_MAX)
+        .limit(BODY_BYTES_MAX)
         .read_to_vec()?;
     let body = String::from_utf8_lossy(&body).into_owned();
     Ok(Response {
@@ -312,7 +314,7 @@ fn read(mut response: ureq::http::Response<ureq::Body>) -> Result<Response, ureq
     })
 }
 
-/// Whether the request cannot have reached the server: no connection was made.
+/// Returns whether no connection was established, so the request cannot have reached the server.
 fn never_sent(error: &ureq::Error) -> bool {
     match error {
         ureq::Error::Io(error) => error.kind() == std::io::ErrorKind::ConnectionRefused,
@@ -324,31 +326,31 @@ fn never_sent(error: &ureq::Error) -> bool {
     }
 }
 
-/// What an HTTP answer says about a write. Whatever is not clearly one of the known refusals counts
-/// as unknown: the checker then allows the write to be there or not.
+/// Classifies the response to a write. Any failure that is not a known rejection counts as unknown,
+/// for which the checkers accept both a committed and an uncommitted write.
 fn outcome(response: &Response) -> Outcome {
     let parsed: Value = serde_json::from_str(&response.body).unwrap_or_default();
-    let refusal = parsed["error"].as_str().unwrap_or(&response.body);
+    let rejection = parsed["error"].as_str().unwrap_or(&response.body);
     if response.status == 200 && parsed["results"].is_array() && parsed["error"].is_null() {
         let results = parsed["results"].as_array().cloned().unwrap_or_default();
-        return Outcome::Answered(Answer {
+        return Outcome::Completed(SqlResults {
             results,
             raft_index: parsed["raft_index"].as_u64(),
         });
     }
     let certain = response.status == 400
         || response.status == 413
-        || REFUSALS.iter().any(|known| refusal.contains(known));
-    let text = format!("status {}: {}", response.status, refusal.trim_end());
-    if certain && !refusal.contains("unknown") {
+        || REJECTIONS.iter().any(|known| rejection.contains(known));
+    let text = format!("status {}: {}", response.status, rejection.trim_end());
+    if certain && !rejection.contains("unknown") {
         Outcome::NotCommitted(text)
     } else {
         Outcome::Unknown(text)
     }
 }
 
-/// What the server says when it knows that nothing was appended (`node::Refusal`).
-const REFUSALS: [&str; 9] = [
+/// Fragments of the `node::RequestError` messages that guarantee that nothing was appended.
+const REJECTIONS: [&str; 9] = [
     "disallowed pragma",
     "leader not found",
     "no space for the WAL",
@@ -360,8 +362,8 @@ const REFUSALS: [&str; 9] = [
     "transaction too large",
 ];
 
-/// More than any test's database or answer.
-const IMAGE_BYTES_MAX: u64 = 2 << 30;
+/// Larger than any database or response in the tests.
+const BODY_BYTES_MAX: u64 = 2 << 30;
 
 #[cfg(test)]
 mod tests {
@@ -372,27 +374,27 @@ mod tests {
             status,
             body: body.to_owned(),
         }) {
-            Outcome::Answered(_) => "answered",
+            Outcome::Completed(_) => "completed",
             Outcome::NotCommitted(_) => "not committed",
             Outcome::Unknown(_) => "unknown",
         }
     }
 
     #[test]
-    fn only_known_refusals_count_as_not_committed() {
+    fn only_known_rejections_count_as_not_committed() {
         assert_eq!(
             kind(200, r#"{"results":[{"rows_affected":1}]}"#),
-            "answered"
+            "completed"
         );
         assert_eq!(
             kind(200, r#"{"results":[{"error":"no such table: t"}]}"#),
-            "answered"
+            "completed"
         );
         assert_eq!(kind(503, "leader not found\n"), "not committed");
         assert_eq!(kind(400, "invalid JSON body\n"), "not committed");
-        let refused = "not committed: x; it is safe to send the request again";
+        let rejected = "not committed: x; it is safe to send the request again";
         assert_eq!(
-            kind(200, &format!(r#"{{"results":[],"error":"{refused}"}}"#)),
+            kind(200, &format!(r#"{{"results":[],"error":"{rejected}"}}"#)),
             "not committed"
         );
         assert_eq!(

@@ -1,31 +1,31 @@
-//! Clusters of real `wallaby` processes on loopback: start, stop, kill, pause, and wait for.
+//! Manages clusters of real `wallaby` processes on loopback: start, stop, kill, pause and wait.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
-use crate::client::{Client, Image};
+use crate::client::{Client, Snapshot};
 use crate::ports;
-use crate::process::{self, Process, Setting, Signal};
+use crate::process::{self, Process, ProcessOptions, Signal};
 use crate::scratch;
 
-/// How a cluster comes into being.
+/// How a cluster is bootstrapped.
 #[derive(Clone, Debug)]
 pub enum Formation {
     /// All nodes start at once with `-bootstrap-expect`.
     Expect,
-    /// The first node starts alone; the others `-join` it.
+    /// The first node starts alone, and the others `-join` it.
     Join,
-    /// All nodes start at once, and find each other by what their flags say.
-    Found,
+    /// All nodes start at once and find each other through the flags that the test supplies.
+    Discovery,
 }
 
-/// Nodes, their directory and a client.
+/// A cluster of node processes, with their data directories and an HTTP client.
 pub struct ProcessCluster {
     nodes: Vec<Node>,
-    /// Something other than `wallaby` that takes the same arguments.
+    /// A replacement for the `wallaby` binary that accepts the same arguments.
     binary: Option<PathBuf>,
-    setting: Setting,
+    options: ProcessOptions,
     client: Client,
     dir: scratch::Dir,
 }
@@ -36,19 +36,19 @@ struct Node {
     data_dir: PathBuf,
     log_file: PathBuf,
     arguments: Vec<String>,
-    /// Where it runs, unless it is where the test does.
+    /// The node's network namespace, or `None` for the test's namespace.
     namespace: Option<String>,
     process: Option<Process>,
     paused: bool,
 }
 
 impl ProcessCluster {
-    /// Ports, directories and command lines for `nodes` nodes, none of them running. `flags` go to
-    /// every node.
+    /// Allocates ports, directories and command lines for `nodes` nodes without starting them.
+    /// Every node receives `flags`.
     ///
     /// # Panics
     ///
-    /// When there are no free ports or no temporary directory.
+    /// If no ports are free or the temporary directory cannot be created.
     #[must_use]
     pub fn prepare(nodes: usize, formation: &Formation, flags: &[&str]) -> Self {
         let dir = scratch::on_disk();
@@ -82,7 +82,7 @@ impl ProcessCluster {
                 Formation::Join if index > 0 => {
                     arguments.extend(["-join", &raft[0]].map(str::to_owned));
                 }
-                Formation::Join | Formation::Found => {}
+                Formation::Join | Formation::Discovery => {}
             }
             arguments.extend(flags.iter().map(|&flag| flag.to_owned()));
             arguments.push(data_dir.display().to_string());
@@ -102,13 +102,13 @@ impl ProcessCluster {
         Self {
             nodes,
             binary: None,
-            setting: Setting::default(),
+            options: ProcessOptions::default(),
             client: Client::new(Duration::from_secs(10)),
             dir,
         }
     }
 
-    /// A running cluster of which every node is ready.
+    /// Starts a cluster and waits until every node is ready.
     #[must_use]
     pub fn start(nodes: usize, formation: &Formation, flags: &[&str]) -> Self {
         let mut cluster = Self::prepare(nodes, formation, flags);
@@ -128,110 +128,112 @@ impl ProcessCluster {
         self.wait_leader();
     }
 
-    /// Runs this binary in place of `wallaby`, from the next start of each node on.
+    /// Uses `binary` instead of `wallaby` for subsequent node starts.
     pub fn use_binary(&mut self, binary: &Path) {
         self.binary = Some(binary.to_owned());
     }
 
-    /// Gives the nodes these surroundings from their next start on; see [`Setting::surroundings`].
-    pub fn surround(&mut self, dir: &Path) {
-        self.setting.surroundings = Some(dir.to_owned());
+    /// Sets [`ProcessOptions::sandbox_dir`] for subsequent node starts.
+    pub fn set_sandbox_dir(&mut self, dir: &Path) {
+        self.options.sandbox_dir = Some(dir.to_owned());
     }
 
-    /// Sets a variable for the nodes from their next start on.
+    /// Sets an environment variable for subsequent node starts.
     pub fn set_variable(&mut self, name: &str, value: &str) {
         let variable = (name.to_owned(), value.to_owned());
-        self.setting.environment.push(variable);
+        self.options.environment.push(variable);
     }
 
-    /// Starts a node, for the first time or again: same ports, same directory.
+    /// Starts or restarts a node with its assigned ports and directory.
     pub fn start_node(&mut self, node: usize) {
         let node = &mut self.nodes[node];
-        assert!(node.process.is_none(), "{} is running already", node.name);
+        assert!(node.process.is_none(), "{} is already running", node.name);
         let binary = self.binary.as_deref().unwrap_or_else(|| process::binary());
         node.process = Some(Process::start_in(
             binary,
             &node.arguments,
             &node.log_file,
-            &Setting {
+            &ProcessOptions {
                 namespace: node.namespace.clone(),
-                ..self.setting.clone()
+                ..self.options.clone()
             },
         ));
         node.paused = false;
     }
 
-    /// Asks a node to end (SIGTERM) and waits until it has.
+    /// Sends SIGTERM to a node and waits for it to exit.
     pub fn stop(&mut self, node: usize) -> ExitStatus {
         let mut process = self.nodes[node]
             .process
             .take()
-            .expect("the node is running");
+            .expect("the node is not running");
         process.signal(Signal::TERM);
-        process.wait(PATIENCE)
+        process.wait(TIMEOUT)
     }
 
-    /// Asks a node to end (SIGTERM) and does not wait; see [`Self::wait_end`].
+    /// Sends SIGTERM to a node without waiting. See [`Self::wait_end`].
     ///
     /// # Panics
     ///
-    /// When it does not run.
+    /// If the node is not running.
     pub fn terminate(&mut self, node: usize) {
         let process = self.nodes[node].process.as_ref();
-        process.expect("the node is running").signal(Signal::TERM);
+        process
+            .expect("the node is not running")
+            .signal(Signal::TERM);
     }
 
-    /// Ends a node with SIGKILL.
+    /// Kills a node with SIGKILL.
     pub fn kill(&mut self, node: usize) {
         let mut process = self.nodes[node]
             .process
             .take()
-            .expect("the node is running");
+            .expect("the node is not running");
         process.signal(Signal::KILL);
-        process.wait(PATIENCE);
+        process.wait(TIMEOUT);
     }
 
-    /// Stops a node in its tracks (SIGSTOP): no thread runs, connections stay open.
+    /// Pauses a node with SIGSTOP. Its connections stay open.
     pub fn pause(&mut self, node: usize) {
         let node = &mut self.nodes[node];
         node.process
             .as_ref()
-            .expect("the node is running")
+            .expect("the node is not running")
             .signal(Signal::STOP);
         node.paused = true;
     }
 
-    /// Lets a paused node go on (SIGCONT).
+    /// Resumes a paused node with SIGCONT.
     pub fn resume(&mut self, node: usize) {
         let node = &mut self.nodes[node];
         node.process
             .as_ref()
-            .expect("the node is running")
+            .expect("the node is not running")
             .signal(Signal::CONT);
         node.paused = false;
     }
 
-    /// Waits until a node that was started ends by itself.
+    /// Waits for a started node to exit.
     pub fn wait_end(&mut self, node: usize) -> ExitStatus {
         let mut process = self.nodes[node]
             .process
             .take()
-            .expect("the node was started");
-        process.wait(PATIENCE)
+            .expect("the node was not started");
+        process.wait(TIMEOUT)
     }
 
-    /// Whether a node that was started has ended by itself.
+    /// Returns whether a node has exited or was never started.
     pub fn has_ended(&mut self, node: usize) -> bool {
         let process = self.nodes[node].process.as_mut();
         process.is_none_or(|process| process.ended().is_some())
     }
 
-    /// Leaves logs and data to whoever wants to see what went wrong.
+    /// Keeps the logs and data directories for debugging.
     pub fn keep(&mut self) {
         self.dir.keep();
     }
 
-    /// How many nodes there are, running or not.
+    /// The number of nodes, running or not.
     #[must_use]
     pub fn size(&self) -> usize {
         self.nodes.len()
@@ -264,78 +266,84 @@ impl ProcessCluster {
         &self.nodes[node].data_dir
     }
 
-    /// Where a node's log goes, from its next start on.
+    /// The file that a node's log is appended to.
     #[must_use]
     pub fn log_file(&self, node: usize) -> &Path {
         &self.nodes[node].log_file
     }
 
-    /// The command line of a node, for a test that wants to change it.
+    /// The command line of a node. Changes apply from its next start.
     pub fn arguments(&mut self, node: usize) -> &mut Vec<String> {
         &mut self.nodes[node].arguments
     }
 
-    /// The value of a flag on the command line of a node.
+    /// The value of a flag on a node's command line.
     ///
     /// # Panics
     ///
-    /// When it is not there.
+    /// If the flag is absent.
     #[must_use]
     pub fn flag(&self, node: usize, flag: &str) -> &str {
         let arguments = &self.nodes[node].arguments;
-        let place = arguments.iter().position(|argument| argument == flag);
-        &arguments[place.expect("the flag was given") + 1]
+        let index = arguments.iter().position(|argument| argument == flag);
+        &arguments[index.expect("the flag is missing") + 1]
     }
 
-    /// Gives a node that is not running other addresses.
+    /// Assigns new addresses to a stopped node.
     pub fn move_node(&mut self, node: usize) {
         let ports = ports::reserve(2);
         let [http, raft] = [ports[0], ports[1]].map(|port| format!("127.0.0.1:{port}"));
-        self.settle(node, &http, &raft);
+        self.set_addresses(node, &http, &raft);
     }
 
-    /// Moves a node that is not running into a network namespace, to addresses that are there.
-    pub fn settle_in(&mut self, node: usize, namespace: &str, http_addr: &str, raft_addr: &str) {
-        self.settle(node, http_addr, raft_addr);
+    /// Moves a stopped node into a network namespace and assigns it addresses in that namespace.
+    pub fn move_to_namespace(
+        &mut self,
+        node: usize,
+        namespace: &str,
+        http_addr: &str,
+        raft_addr: &str,
+    ) {
+        self.set_addresses(node, http_addr, raft_addr);
         self.nodes[node].namespace = Some(namespace.to_owned());
     }
 
-    fn settle(&mut self, node: usize, http_addr: &str, raft_addr: &str) {
+    fn set_addresses(&mut self, node: usize, http_addr: &str, raft_addr: &str) {
         let node = &mut self.nodes[node];
         assert!(node.process.is_none(), "{} is running", node.name);
         for (flag, value) in [("-http-addr", http_addr), ("-raft-addr", raft_addr)] {
-            let place = node.arguments.iter().position(|argument| argument == flag);
-            let place = place.expect("every node has this flag");
-            value.clone_into(&mut node.arguments[place + 1]);
+            let index = node.arguments.iter().position(|argument| argument == flag);
+            let index = index.expect("missing address flag");
+            value.clone_into(&mut node.arguments[index + 1]);
         }
         http_addr.clone_into(&mut node.http_addr);
     }
 
-    /// The id of a running node's process.
+    /// The process ID of a node.
     ///
     /// # Panics
     ///
-    /// When it is not running.
+    /// If the node is not running.
     #[must_use]
     pub fn process_id(&self, node: usize) -> u32 {
         let process = self.nodes[node].process.as_ref();
-        process.expect("the node is running").id()
+        process.expect("the node is not running").id()
     }
 
-    /// All that a node has logged so far.
+    /// The log of a node so far.
     #[must_use]
     pub fn log_text(&self, node: usize) -> String {
         let log = std::fs::read(&self.nodes[node].log_file).unwrap_or_default();
         String::from_utf8_lossy(&log).into_owned()
     }
 
-    /// The client that the cluster itself uses: patient.
+    /// The cluster's own client, which has a 10 s timeout.
     #[must_use]
     pub fn client(&self) -> &Client {
         &self.client
     }
 
-    /// The leader, as the nodes that serve see it; of several opinions, the highest term's.
+    /// The serving node that reports itself as leader in the highest term.
     #[must_use]
     pub fn leader(&self) -> Option<usize> {
         let client = Client::new(Duration::from_secs(1));
@@ -363,7 +371,7 @@ impl ProcessCluster {
         })
     }
 
-    /// Waits for a leader that is not this node.
+    /// Waits for a leader other than `old`.
     #[track_caller]
     pub fn wait_leader_other_than(&mut self, old: usize) -> usize {
         self.wait("another leader", |cluster| match cluster.leader() {
@@ -397,47 +405,54 @@ impl ProcessCluster {
         }
     }
 
-    /// Waits until all running nodes contain the same last data entry, and returns their images.
+    /// Waits until all serving nodes have the same last data entry, and returns their snapshots.
     #[track_caller]
-    pub fn wait_converged(&mut self) -> Vec<Image> {
-        self.wait("the nodes to contain the same entries", |cluster| {
+    pub fn wait_converged(&mut self) -> Vec<Snapshot> {
+        self.wait("the nodes to converge", |cluster| {
             let serving = (0..cluster.size()).filter(|&node| cluster.serving(node));
-            let fetched = serving.map(|node| cluster.client.image(cluster.address(node)));
-            let images = fetched.collect::<Result<Vec<_>, _>>()?;
-            let indexes: Vec<u64> = images.iter().map(|image| image.data_index).collect();
+            let fetched = serving.map(|node| cluster.client.snapshot(cluster.address(node)));
+            let snapshots = fetched.collect::<Result<Vec<_>, _>>()?;
+            let indexes: Vec<u64> = snapshots
+                .iter()
+                .map(|snapshot| snapshot.data_index)
+                .collect();
             if indexes.iter().any(|&index| index != indexes[0]) {
                 return Err(format!("data indexes {indexes:?}"));
             }
-            Ok(images)
+            Ok(snapshots)
         })
     }
 
-    /// Waits until the running nodes contain the same entries and checks that their images are
-    /// equal byte for byte, and that SQLite finds the image sound. Returns it.
+    /// Waits for convergence, asserts that the snapshots of all serving nodes are byte-identical
+    /// and pass `PRAGMA integrity_check`, and returns one of them.
     #[track_caller]
-    pub fn assert_identical(&mut self) -> Image {
-        let mut images = self.wait_converged();
-        let first = images.swap_remove(0);
-        assert!(!first.bytes.is_empty(), "an empty image proves nothing");
-        for other in &images {
-            assert_eq!(first.bytes.len(), other.bytes.len(), "bytes of the images");
+    pub fn assert_identical(&mut self) -> Snapshot {
+        let mut snapshots = self.wait_converged();
+        let first = snapshots.swap_remove(0);
+        assert!(!first.bytes.is_empty(), "the snapshot is empty");
+        for other in &snapshots {
+            assert_eq!(
+                first.bytes.len(),
+                other.bytes.len(),
+                "snapshot sizes differ"
+            );
             let [ours, theirs] = [&first, other].map(|it| it.bytes.chunks(first.page_bytes));
             if let Some(before) = ours.zip(theirs).position(|(a, b)| a != b) {
-                panic!("the images differ in page {}", before + 1);
+                panic!("snapshots differ on page {}", before + 1);
             }
-            assert_eq!(first.hash, other.hash, "equal images with different hashes");
+            assert_eq!(first.hash, other.hash, "database hashes differ");
         }
         self.check_integrity(&first);
         first
     }
 
-    /// Opens the image as a file and returns the connection.
+    /// Writes the snapshot to a file and opens it with SQLite.
     ///
     /// # Panics
     ///
-    /// When SQLite cannot open it.
+    /// If the file cannot be written or opened.
     #[must_use]
-    pub fn open(&self, image: &Image) -> rusqlite::Connection {
+    pub fn open(&self, snapshot: &Snapshot) -> rusqlite::Connection {
         let dir = &self.dir;
         let file = dir.path().join("image.db");
         for old in [
@@ -445,37 +460,37 @@ impl ProcessCluster {
             dir.path().join("image.db-wal"),
             dir.path().join("image.db-shm"),
         ] {
-            // Left over from the image before, or not there.
+            // Remove the files of the previous snapshot, if any.
             let _ = std::fs::remove_file(old);
         }
-        std::fs::write(&file, &image.bytes).expect("the image can be written");
-        rusqlite::Connection::open(file).expect("the image can be opened")
+        std::fs::write(&file, &snapshot.bytes).expect("failed to write the snapshot");
+        rusqlite::Connection::open(file).expect("failed to open the snapshot")
     }
 
     #[track_caller]
-    fn check_integrity(&self, image: &Image) {
-        let database = self.open(image);
+    fn check_integrity(&self, snapshot: &Snapshot) {
+        let database = self.open(snapshot);
         let verdict = database
             .query_row("PRAGMA integrity_check", [], |row| row.get::<_, String>(0))
-            .expect("the image can be checked");
+            .expect("failed to run integrity_check");
         assert_eq!(verdict, "ok", "integrity_check");
     }
 
-    /// Waits until a node has logged this text; whether it then ends or goes on does not matter.
+    /// Waits until a node's log contains `text`, whether or not the node is still running.
     #[track_caller]
     pub fn wait_log(&self, node: usize, text: &str) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while !self.log_text(node).contains(text) {
             assert!(
                 Instant::now() < deadline,
-                "the log of node {} lacks {text:?}",
+                "timed out waiting for node {} to log {text:?}",
                 node + 1
             );
             std::thread::sleep(Duration::from_millis(25));
         }
     }
 
-    /// Waits until a node has purged entries behind this index from its log.
+    /// Waits until a node has purged its Raft log beyond `index`.
     #[track_caller]
     pub fn wait_purged_beyond(&mut self, node: usize, index: u64) {
         self.wait(&format!("a purge beyond {index}"), |cluster| {
@@ -486,30 +501,30 @@ impl ProcessCluster {
         });
     }
 
-    /// Checks that no node has panicked, and none lost its database under what it applied.
+    /// Asserts that no node logged a panic or lost its writer thread while applying the log.
     #[track_caller]
     pub fn assert_healthy_logs(&self) {
         for node in 0..self.size() {
             let log = self.log_text(node);
             let bad = log
                 .lines()
-                .find(|line| BAD_SIGNS.iter().any(|sign| line.contains(sign)));
+                .find(|line| FATAL_LOG_PATTERNS.iter().any(|sign| line.contains(sign)));
             assert_eq!(bad, None, "in the log of {}", self.nodes[node].name);
         }
     }
 
-    /// Repeats `attempt` until it succeeds.
+    /// Retries `attempt` until it succeeds. `what` describes the condition in failure messages.
     ///
     /// # Panics
     ///
-    /// After a long time, with the last error.
+    /// After 60 s, with the last error, or if a node exits unexpectedly.
     #[track_caller]
     pub fn wait<T>(
         &mut self,
         what: &str,
         mut attempt: impl FnMut(&Self) -> Result<T, String>,
     ) -> T {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let error = match attempt(self) {
                 Ok(found) => return found,
@@ -518,14 +533,14 @@ impl ProcessCluster {
             for node in &mut self.nodes {
                 if let Some(status) = node.process.as_mut().and_then(Process::ended) {
                     panic!(
-                        "{} ended by itself ({status}) while waiting for {what}",
+                        "{} exited unexpectedly ({status}) while waiting for {what}",
                         node.name
                     );
                 }
             }
             assert!(
                 Instant::now() < deadline,
-                "gave up waiting for {what}: {error}"
+                "timed out waiting for {what}: {error}"
             );
             std::thread::sleep(Duration::from_millis(25));
         }
@@ -542,28 +557,25 @@ impl Drop for ProcessCluster {
                 let log = self.log_text(node);
                 let lines: Vec<&str> = log.lines().collect();
                 let tail = lines[lines.len().saturating_sub(LOG_LINES)..].join("\n");
-                println!(
-                    "--- the end of the log of {} ---\n{tail}",
-                    self.nodes[node].name
-                );
+                println!("--- log tail of {} ---\n{tail}", self.nodes[node].name);
             }
         }
     }
 }
 
-/// A number that rqlite's `/status` gives as a number or as a text.
+/// Parses a number that rqlite's `/status` reports as a JSON number or a string.
 fn number(value: &serde_json::Value) -> Option<u64> {
     value.as_u64().or_else(|| value.as_str()?.parse().ok())
 }
 
-/// How long anything may take before a test gives up: far longer than it should on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// What no log of a node may say.
-const BAD_SIGNS: [&str; 3] = [
+/// The timeout of every wait. It is generous enough for a heavily loaded machine.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Text that must not appear in any node's log.
+const FATAL_LOG_PATTERNS: [&str; 3] = [
     "panicked",
     "RUST_BACKTRACE",
-    "applying the log failed: the owner thread has ended",
+    "failed to apply the log: the writer thread has stopped",
 ];
 
-/// Lines of each log that are shown after a failure.
+/// The number of trailing lines printed from each log when a test fails.
 const LOG_LINES: usize = 40;

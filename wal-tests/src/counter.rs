@@ -1,5 +1,5 @@
-//! A counter in the database: one thread raises it, and no read may fall behind what that thread was
-//! told.
+//! A counter workload for detecting stale reads. One thread increments the counter, and no read may
+//! return less than the last acknowledged value.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
@@ -12,23 +12,23 @@ use crate::client::{Client, Outcome};
 use crate::cluster::ProcessCluster;
 use crate::seed::Random;
 
-/// What the readers and the writer of the counter share.
+/// The state shared by the counter's writer and readers.
 #[derive(Debug, Default)]
 pub struct Counter {
     /// The highest value whose write was acknowledged.
     pub acknowledged: AtomicI64,
-    /// Answers that the readers have checked.
+    /// The number of read results checked.
     pub checked: AtomicUsize,
-    /// Set when it is enough.
+    /// Set to stop the writer and the readers.
     pub stop: AtomicBool,
 }
 
 impl Counter {
-    /// Makes its table, `counter(n)`.
+    /// Creates the table `counter(n)`.
     ///
     /// # Panics
     ///
-    /// When the cluster does not take it.
+    /// If the write fails.
     pub fn create(cluster: &ProcessCluster) {
         let create = json!([
             "CREATE TABLE counter(n INTEGER)",
@@ -38,8 +38,8 @@ impl Counter {
         let _ = client.execute(cluster.address(0), &create).expect_success();
     }
 
-    /// Raises it by one with each request, through these nodes, until it is enough. A write of
-    /// unknown outcome may still arrive after the next one, so no write ever lowers it.
+    /// Spawns a thread that increments the counter through random nodes until `stop` is set. A
+    /// write with an unknown outcome may commit after its successor, so the update uses `max`.
     pub fn raise(self: &Arc<Self>, addresses: Vec<String>, mut random: Random) -> JoinHandle<()> {
         let counter = Arc::clone(self);
         std::thread::spawn(move || {
@@ -49,7 +49,7 @@ impl Counter {
                 let raise = json!([["UPDATE counter SET n = max(n, ?)", next]]);
                 let address = &addresses[random.below(addresses.len())];
                 match client.execute(address, &raise) {
-                    Outcome::Answered(answer) if answer.error().is_none() => {
+                    Outcome::Completed(response) if response.error().is_none() => {
                         counter.acknowledged.store(next, Ordering::SeqCst);
                     }
                     _ => std::thread::sleep(Duration::from_millis(20)),

@@ -1,4 +1,4 @@
-//! A cluster of `node_with_faults` processes, and what its rows must be after faults.
+//! A cluster of `node_with_faults` processes, with a model of the rows expected after faults.
 
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
@@ -10,29 +10,29 @@ use crate::client::Outcome;
 use crate::cluster::{Formation, ProcessCluster};
 use crate::faulty_vfs::Fault;
 
-/// What a write must have left behind.
+/// The rows that a write is expected to leave in the database.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Expected {
-    /// It was acknowledged, with this many rows.
+    /// The write was acknowledged and inserted this many rows.
     All(u64),
-    /// It was refused.
+    /// The write was rejected.
     Nothing,
-    /// Nobody knows: all of its rows or none.
+    /// The outcome is unknown, so either all rows or none are present.
     AllOrNothing(u64),
 }
 
-/// What became of a write while a fault was armed on a node.
+/// The outcome of a write while a fault was armed.
 #[derive(Debug)]
-pub enum Struck {
-    /// The fault did not strike; the write was acknowledged.
-    Nowhere,
-    /// It was refused, and the node goes on.
-    Refused(String),
-    /// The node aborted, and the client does not know.
+pub enum FaultOutcome {
+    /// The fault did not trigger, and the write was acknowledged.
+    NotTriggered,
+    /// The write was rejected with this error, and the node kept running.
+    Rejected(String),
+    /// The node aborted, and the outcome is unknown to the client.
     Aborted,
 }
 
-/// The cluster, and the model of its rows.
+/// A cluster and the model of its rows.
 pub struct FaultyCluster {
     /// The nodes.
     pub cluster: ProcessCluster,
@@ -41,21 +41,22 @@ pub struct FaultyCluster {
 }
 
 impl FaultyCluster {
-    /// Starts nodes with the faulty VFS, and creates the table.
+    /// Starts nodes that use the faulty VFS, and creates the table.
     ///
     /// # Panics
     ///
-    /// When they do not start.
+    /// If the cluster fails to start.
     #[must_use]
     pub fn start(binary: &str, nodes: usize, flags: &[&str]) -> Self {
         Self::start_with(binary, nodes, flags, |_| ())
     }
 
-    /// The same, with something to do between the choice of the directories and the start.
+    /// Like [`Self::start`], but calls `prepare` after the directories are chosen and before the
+    /// nodes start.
     ///
     /// # Panics
     ///
-    /// When they do not start.
+    /// If the cluster fails to start.
     #[must_use]
     pub fn start_with(
         binary: &str,
@@ -88,7 +89,7 @@ impl FaultyCluster {
     ///
     /// # Panics
     ///
-    /// When the node does not take it.
+    /// If the node does not confirm the command.
     pub fn arm(&self, node: usize, fault: Fault) {
         assert_eq!(
             self.control(node, &fault.to_string()).as_deref(),
@@ -96,22 +97,23 @@ impl FaultyCluster {
         );
     }
 
-    /// Whether the fault of a node that still runs has struck; `None` if the node has ended.
+    /// Returns whether the node's fault has triggered, or `None` if the node has exited.
     #[must_use]
-    pub fn has_struck(&self, node: usize) -> Option<bool> {
-        self.control(node, "state").map(|state| state == "struck")
+    pub fn has_triggered(&self, node: usize) -> Option<bool> {
+        self.control(node, "state")
+            .map(|state| state == "triggered")
     }
 
     fn control(&self, node: usize, line: &str) -> Option<String> {
         control(&self.cluster, node, line)
     }
 
-    /// Writes rows of about 3000 bytes through a node.
+    /// Writes `rows` rows of about 3000 bytes each through a node.
     pub fn write(&mut self, node: usize, rows: u64) -> Outcome {
         self.write_sized(node, rows, 3000)
     }
 
-    /// Writes rows through a node, and notes what it was told.
+    /// Writes rows through a node and records the outcome in the model.
     pub fn write_sized(&mut self, node: usize, rows: u64, row_bytes: u64) -> Outcome {
         let id = self.expected.len() as u64;
         let sql = format!(
@@ -121,82 +123,82 @@ impl FaultyCluster {
         let address = self.cluster.address(node);
         let outcome = self.cluster.client().execute_sql(address, &sql);
         let expected = match &outcome {
-            Outcome::Answered(answer) if answer.error().is_none() => {
-                self.raft_index = answer.raft_index;
+            Outcome::Completed(response) if response.error().is_none() => {
+                self.raft_index = response.raft_index;
                 Expected::All(rows)
             }
-            Outcome::Answered(_) | Outcome::NotCommitted(_) => Expected::Nothing,
+            Outcome::Completed(_) | Outcome::NotCommitted(_) => Expected::Nothing,
             Outcome::Unknown(_) => Expected::AllOrNothing(rows),
         };
         self.expected.insert(id, expected);
         outcome
     }
 
-    /// Writes rows that must be acknowledged.
+    /// Writes three rows through a node.
     ///
     /// # Panics
     ///
-    /// When they are not.
+    /// If the write is not acknowledged.
     #[track_caller]
-    pub fn write_well(&mut self, node: usize) {
+    pub fn write_ok(&mut self, node: usize) {
         let _ = self.write(node, 3).expect_success();
     }
 
-    /// Arms a fault on the only node and writes.
+    /// Arms a fault on a single-node cluster and writes. Restarts the node if it aborts.
     ///
     /// # Panics
     ///
-    /// When it ends in any other way than the three allowed.
+    /// If the outcome is none of the variants of [`FaultOutcome`].
     #[track_caller]
-    pub fn strike(&mut self, fault: Fault, rows: u64, row_bytes: u64) -> Struck {
-        self.write_well(0);
+    pub fn write_with_fault(&mut self, fault: Fault, rows: u64, row_bytes: u64) -> FaultOutcome {
+        self.write_ok(0);
         let index = self.raft_index;
         self.arm(0, fault);
         let outcome = self.write_sized(0, rows, row_bytes);
         match (self.control(0, "disarm").as_deref(), outcome) {
-            (Some("waiting"), outcome) => {
+            (Some("armed"), outcome) => {
                 let _ = outcome.expect_success();
-                Struck::Nowhere
+                FaultOutcome::NotTriggered
             }
-            (Some(_), Outcome::Answered(answer)) => {
-                let error = answer.error().map(str::to_owned);
+            (Some(_), Outcome::Completed(response)) => {
+                let error = response.error().map(str::to_owned);
                 let error = error.unwrap_or_else(|| panic!("{fault}: acknowledged"));
                 self.expect_unproposed(index);
-                Struck::Refused(error)
+                FaultOutcome::Rejected(error)
             }
             (Some(_), Outcome::NotCommitted(error)) => {
                 self.expect_unproposed(index);
-                Struck::Refused(error)
+                FaultOutcome::Rejected(error)
             }
             (None, Outcome::Unknown(_)) => {
                 self.expect_abort(0);
                 self.cluster.start_node(0);
                 self.cluster.wait_ready(0);
-                Struck::Aborted
+                FaultOutcome::Aborted
             }
             other => panic!("{fault}: {other:?}"),
         }
     }
 
-    /// A refused write has taken no place in the log, and the next one takes the next.
+    /// Asserts that the rejected write used no log index: the next write gets the next index.
     #[track_caller]
     fn expect_unproposed(&mut self, before: Option<u64>) {
-        self.write_well(0);
+        self.write_ok(0);
         assert_eq!(self.raft_index, before.map(|index| index + 1));
     }
 
-    /// Waits until a node has aborted.
+    /// Waits for a node to abort.
     ///
     /// # Panics
     ///
-    /// When it ends in another way, or not.
+    /// If the node keeps running or exits without SIGABRT.
     #[track_caller]
     pub fn expect_abort(&mut self, node: usize) {
         let status = self.cluster.wait_end(node);
         assert_eq!(status.signal(), Some(SIGABRT), "{status}");
     }
 
-    /// Everything that was written last is committed, whatever its client was told.
+    /// Records that the last write must be committed even if its outcome was reported as unknown.
     pub fn last_is_committed(&mut self) {
         if let Some(mut last) = self.expected.last_entry()
             && let Expected::AllOrNothing(rows) = *last.get()
@@ -205,19 +207,19 @@ impl FaultyCluster {
         }
     }
 
-    /// Checks all rows through a node, and that all nodes are equal and sound.
+    /// Checks all rows through a node, and that all databases are identical and intact.
     ///
     /// # Panics
     ///
-    /// When a row is wrong.
+    /// If a check fails.
     #[track_caller]
     pub fn check(&mut self, node: usize) {
         let sql = "SELECT id, count(*) FROM t GROUP BY id";
         let address = self.cluster.address(node);
         let rows = self.cluster.client().query(address, "linearizable", sql);
-        let number = |value: &serde_json::Value| value.as_u64().expect("a count");
+        let number = |value: &serde_json::Value| value.as_u64().expect("not a number");
         let found: BTreeMap<u64, u64> = rows
-            .expect("the rows")
+            .expect("the query failed")
             .iter()
             .map(|row| (number(&row[0]), number(&row[1])))
             .collect();
@@ -235,15 +237,16 @@ impl FaultyCluster {
     }
 }
 
-/// One line to a `node_with_faults`, and its answer; `None` if the node has ended or is about to.
+/// Sends a control command to a `node_with_faults` process and returns the reply. Returns `None` if
+/// the node has exited or is exiting.
 #[must_use]
 pub fn control(cluster: &ProcessCluster, node: usize, line: &str) -> Option<String> {
     let path = cluster.data_dir(node).with_extension("control");
     let mut stream = UnixStream::connect(path).ok()?;
     writeln!(stream, "{line}").ok()?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).ok()?;
-    (!answer.is_empty()).then_some(answer)
+    let mut response = String::new();
+    stream.read_to_string(&mut response).ok()?;
+    (!response.is_empty()).then_some(response)
 }
 
 const SIGABRT: i32 = 6;

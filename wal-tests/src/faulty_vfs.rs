@@ -1,8 +1,8 @@
-//! A VFS that fails on demand: SQLite's default one, except that one chosen call goes wrong.
+//! A fault-injecting wrapper around SQLite's default VFS.
 //!
-//! [`register`] makes it the default, so whatever is opened or built over the default VFS
-//! afterwards goes through it. One fault can be armed at a time; it strikes once. The state is
-//! global because methods that others inherit from this VFS are called with a VFS object of theirs.
+//! [`register`] makes the wrapper the default VFS, so it also underlies any VFS that is later
+//! layered on the default. One fault can be armed at a time, and it triggers once. The state is
+//! global because a layered VFS calls inherited methods with its own VFS object.
 
 #![allow(unsafe_code)]
 
@@ -15,33 +15,33 @@ use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use libsqlite3_sys as sqlite;
 
-/// The calls that can be made to fail.
+/// The VFS calls that can be made to fail.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Call {
-    /// xWrite of a WAL: what is committed by the cluster goes to the file.
+    /// xWrite on a WAL, which happens after the cluster has committed the transaction.
     WalWrite,
-    /// xTruncate of a WAL.
+    /// xTruncate on a WAL.
     WalTruncate,
     /// xShmMap of a region of the WAL-index that this process has not mapped yet.
     ShmExtend,
-    /// xShmMap by who writes, of any region but the first.
+    /// xShmMap by a writer, of any region but the first.
     ShmMap,
-    /// xWrite of a main file: a checkpoint.
+    /// xWrite on a main database file, which happens during a checkpoint.
     MainWrite,
-    /// xTruncate of a main file.
+    /// xTruncate on a main database file.
     MainTruncate,
 }
 
-/// What goes wrong at the call.
+/// How a call fails.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Failure {
-    /// An I/O error, and nothing was done.
+    /// An I/O error. The call has no effect.
     Io,
-    /// No space, and nothing was done.
+    /// The disk is full. The call has no effect.
     Full,
-    /// No space, after half of the bytes.
+    /// The disk is full after half of the bytes are written.
     Short,
-    /// The process is killed (SIGKILL) in the middle of the call.
+    /// The process is killed with SIGKILL during the call.
     Kill,
 }
 
@@ -50,16 +50,16 @@ pub enum Failure {
 pub struct Fault {
     /// The kind of call.
     pub call: Call,
-    /// The how-manyth from now on, from 1.
+    /// The nth matching call after arming fails, counted from 1.
     pub number: u32,
-    /// How it fails.
+    /// How the call fails.
     pub failure: Failure,
-    /// Whether calls count only once a WAL was written: after the cluster's commit.
+    /// Whether counting starts only after the first WAL write, that is, after the Raft commit.
     pub after_release: bool,
 }
 
 impl Call {
-    /// All of them.
+    /// All variants.
     pub const ALL: [Self; 6] = [
         Self::WalWrite,
         Self::WalTruncate,
@@ -71,7 +71,7 @@ impl Call {
 }
 
 impl Failure {
-    /// All of them.
+    /// All variants.
     pub const ALL: [Self; 4] = [Self::Io, Self::Full, Self::Short, Self::Kill];
 }
 
@@ -91,7 +91,7 @@ impl FromStr for Fault {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let malformed = || format!("{text:?} is not a fault");
+        let malformed = || format!("invalid fault {text:?}");
         let words: Vec<&str> = text.split_whitespace().collect();
         let [call, number, failure, after_release] = words[..] else {
             return Err(malformed());
@@ -112,7 +112,7 @@ impl FromStr for Fault {
 #[derive(Default)]
 struct State {
     armed: Option<Fault>,
-    /// A WAL was written since the fault was armed.
+    /// Whether a WAL has been written since the fault was armed.
     released: bool,
     regions_mapped: c_int,
 }
@@ -127,26 +127,26 @@ fn state() -> MutexGuard<'static, State> {
     STATE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Arms a fault, in place of the one before.
+/// Arms a fault, replacing any previous one.
 pub fn arm(fault: Fault) {
     let mut state = state();
     state.armed = Some(fault);
     state.released = false;
 }
 
-/// Disarms; whether there was a fault that has not struck.
+/// Disarms the fault. Returns `true` if a fault was armed and had not triggered.
 pub fn disarm() -> bool {
     state().armed.take().is_some()
 }
 
-/// Whether there is a fault that has not struck.
+/// Returns whether a fault is armed and has not triggered.
 #[must_use]
 pub fn is_armed() -> bool {
     state().armed.is_some()
 }
 
-/// Counts a call; the failure if it is the one.
-fn strikes(call: Call) -> Option<Failure> {
+/// Counts a call and returns the failure to inject, if the armed fault triggers.
+fn check_fault(call: Call) -> Option<Failure> {
     let mut state = state();
     let released = state.released;
     state.released |= call == Call::WalWrite;
@@ -163,18 +163,18 @@ fn strikes(call: Call) -> Option<Failure> {
     if fault.failure == Failure::Kill {
         let this = rustix::process::getpid();
         rustix::process::kill_process(this, rustix::process::Signal::KILL)
-            .expect("a process may kill itself");
+            .expect("failed to send SIGKILL");
     }
     Some(fault.failure)
 }
 
 fn announce(fault: Fault) {
     use std::io::Write as _;
-    // Only for whoever reads the log of a failed test.
-    let _ = writeln!(std::io::stderr(), "the fault strikes: {fault}");
+    // The message only helps to debug a failed test.
+    let _ = writeln!(std::io::stderr(), "fault triggered: {fault}");
 }
 
-/// What SQLite allocates for each file; the file of the VFS underneath follows it.
+/// The file object that SQLite allocates. The base VFS's file object follows it in memory.
 #[repr(C)]
 struct FaultyFile {
     base: sqlite::sqlite3_file,
@@ -206,41 +206,44 @@ static METHODS: sqlite::sqlite3_io_methods = sqlite::sqlite3_io_methods {
     xUnfetch: None,
 };
 
-struct Under(*mut sqlite::sqlite3_vfs);
+struct BaseVfs(*mut sqlite::sqlite3_vfs);
 
-// SAFETY: a registered VFS may be used from every thread; that is SQLite's contract for it.
-unsafe impl Send for Under {}
+// SAFETY: SQLite requires that a registered VFS can be used from any thread.
+unsafe impl Send for BaseVfs {}
 // SAFETY: as above.
-unsafe impl Sync for Under {}
+unsafe impl Sync for BaseVfs {}
 
-static UNDER: OnceLock<Under> = OnceLock::new();
+static BASE_VFS: OnceLock<BaseVfs> = OnceLock::new();
 
-/// Makes the faulty VFS the default. Once, and before anything else uses SQLite.
+/// Registers the faulty VFS as the default. Call this once, before any other use of SQLite.
 ///
 /// # Panics
 ///
-/// When SQLite has no default VFS, or when it is called twice.
+/// If SQLite has no default VFS, or on a second call.
 pub fn register() {
     // SAFETY: no arguments; the default VFS is never unregistered.
-    let under = unsafe { sqlite::sqlite3_vfs_find(ptr::null()) };
-    assert!(!under.is_null(), "SQLite has a default VFS");
+    let base_vfs = unsafe { sqlite::sqlite3_vfs_find(ptr::null()) };
+    assert!(!base_vfs.is_null(), "SQLite has no default VFS");
     // SAFETY: a registered VFS is a valid object.
-    let mut ours = unsafe { *under };
+    let mut ours = unsafe { *base_vfs };
     ours.szOsFile += c_int::try_from(size_of::<FaultyFile>()).expect("a small struct");
     ours.pNext = ptr::null_mut();
     ours.zName = c"faulty".as_ptr();
     ours.xOpen = Some(open);
-    assert!(UNDER.set(Under(under)).is_ok(), "registered once");
-    // SAFETY: the object lives for ever, as a registered VFS must.
+    assert!(
+        BASE_VFS.set(BaseVfs(base_vfs)).is_ok(),
+        "the VFS is already registered"
+    );
+    // SAFETY: the object is leaked, so it outlives its registration.
     let code = unsafe { sqlite::sqlite3_vfs_register(Box::leak(Box::new(ours)), 1) };
     assert_eq!(code, sqlite::SQLITE_OK, "registering the VFS");
 }
 
-/// The file underneath one of ours, and its methods.
+/// Returns the base VFS's file object and its methods.
 ///
 /// # Safety
 ///
-/// The file was opened by this VFS and is open.
+/// `file` must be an open file of this VFS.
 unsafe fn real(
     file: *mut sqlite::sqlite3_file,
 ) -> (
@@ -248,17 +251,17 @@ unsafe fn real(
     &'static sqlite::sqlite3_io_methods,
 ) {
     let real = file.wrapping_byte_add(size_of::<FaultyFile>());
-    // SAFETY: `open` has opened it; its methods are a static table of the VFS underneath.
+    // SAFETY: `open` opened the base file, whose methods are a static table of the base VFS.
     (real, unsafe { &*(*real).pMethods })
 }
 
-/// Whether one of our files is a WAL.
+/// Returns whether the file is a WAL.
 ///
 /// # Safety
 ///
-/// The file was opened by this VFS and is open.
+/// `file` must be an open file of this VFS.
 unsafe fn is_wal(file: *mut sqlite::sqlite3_file) -> bool {
-    // SAFETY: the caller promises a FaultyFile.
+    // SAFETY: the caller guarantees that `file` is a `FaultyFile`.
     unsafe { (*file.cast::<FaultyFile>()).is_wal == 1 }
 }
 
@@ -269,7 +272,7 @@ unsafe extern "C" fn open(
     flags: c_int,
     flags_out: *mut c_int,
 ) -> c_int {
-    let Some(Under(under)) = UNDER.get() else {
+    let Some(BaseVfs(base_vfs)) = BASE_VFS.get() else {
         return sqlite::SQLITE_CANTOPEN;
     };
     let is_wal = flags & sqlite::SQLITE_OPEN_WAL != 0;
@@ -279,13 +282,13 @@ unsafe extern "C" fn open(
     } else {
         file
     };
-    // SAFETY: `file` has room for both (szOsFile is the sum); the arguments are handed on.
+    // SAFETY: szOsFile covers both file objects, and the other arguments are SQLite's.
     unsafe {
         (*file).pMethods = ptr::null();
-        let Some(open) = (**under).xOpen else {
+        let Some(open) = (**base_vfs).xOpen else {
             return sqlite::SQLITE_CANTOPEN;
         };
-        let code = open(*under, name, real, flags, flags_out);
+        let code = open(*base_vfs, name, real, flags, flags_out);
         if code == sqlite::SQLITE_OK && is_ours {
             file.cast::<FaultyFile>().write(FaultyFile {
                 base: sqlite::sqlite3_file {
@@ -306,14 +309,14 @@ unsafe extern "C" fn write(
 ) -> c_int {
     // SAFETY: SQLite calls the methods with one of our open files.
     let ((real, methods), is_wal) = unsafe { (real(file), is_wal(file)) };
-    let write = methods.xWrite.expect("every VFS writes");
+    let write = methods.xWrite.expect("missing xWrite");
     let call = if is_wal {
         Call::WalWrite
     } else {
         Call::MainWrite
     };
-    match strikes(call) {
-        // SAFETY: the arguments are SQLite's, for the same file underneath.
+    match check_fault(call) {
+        // SAFETY: SQLite's arguments are forwarded to the corresponding base file.
         None => unsafe { write(real, bytes, count, offset) },
         Some(Failure::Short) => {
             // SAFETY: as above, with fewer bytes of the same buffer.
@@ -333,9 +336,9 @@ unsafe extern "C" fn truncate(file: *mut sqlite::sqlite3_file, size: i64) -> c_i
     } else {
         Call::MainTruncate
     };
-    match strikes(call) {
-        // SAFETY: the arguments are SQLite's, for the same file underneath.
-        None => unsafe { methods.xTruncate.expect("every VFS truncates")(real, size) },
+    match check_fault(call) {
+        // SAFETY: SQLite's arguments are forwarded to the corresponding base file.
+        None => unsafe { methods.xTruncate.expect("missing xTruncate")(real, size) },
         Some(_) => sqlite::SQLITE_IOERR_TRUNCATE,
     }
 }
@@ -349,25 +352,25 @@ unsafe extern "C" fn shm_map(
 ) -> c_int {
     // SAFETY: SQLite calls the methods with one of our open files.
     let (real, methods) = unsafe { real(file) };
-    let map = methods.xShmMap.expect("the Unix VFS has shared memory");
+    let map = methods.xShmMap.expect("missing xShmMap");
     if extend != 0 {
         let is_new = region >= state().regions_mapped;
-        let struck = if is_new {
-            strikes(Call::ShmExtend)
+        let failure = if is_new {
+            check_fault(Call::ShmExtend)
         } else {
             None
         };
-        let struck = struck.or_else(|| {
+        let failure = failure.or_else(|| {
             let counts = region > 0;
-            counts.then(|| strikes(Call::ShmMap)).flatten()
+            counts.then(|| check_fault(Call::ShmMap)).flatten()
         });
-        match struck {
+        match failure {
             None => {}
             Some(Failure::Io) => return sqlite::SQLITE_IOERR_SHMMAP,
             Some(_) => return sqlite::SQLITE_IOERR_SHMSIZE,
         }
     }
-    // SAFETY: the arguments are SQLite's, for the same file underneath.
+    // SAFETY: SQLite's arguments are forwarded to the corresponding base file.
     let code = unsafe { map(real, region, bytes, extend, address) };
     if code == sqlite::SQLITE_OK && extend != 0 {
         let mut state = state();
@@ -376,23 +379,23 @@ unsafe extern "C" fn shm_map(
     code
 }
 
-/// Methods that only hand their call on.
-macro_rules! handed_on {
+/// Defines methods that only forward to the base VFS.
+macro_rules! forwarded {
     ($($name:ident => $method:ident($($argument:ident: $kind:ty),*) -> $result:ty;)*) => {$(
         unsafe extern "C" fn $name(
             file: *mut sqlite::sqlite3_file, $($argument: $kind),*
         ) -> $result {
-            // SAFETY: SQLite calls the methods with one of our open files, and the arguments are
-            // its own.
+            // SAFETY: SQLite calls the methods with one of our open files, and its arguments are
+            // forwarded unchanged.
             unsafe {
                 let (real, methods) = real(file);
-                methods.$method.expect("the Unix VFS has all methods")(real, $($argument),*)
+                methods.$method.expect("missing VFS method")(real, $($argument),*)
             }
         }
     )*};
 }
 
-handed_on! {
+forwarded! {
     close => xClose() -> c_int;
     read => xRead(bytes: *mut c_void, count: c_int, offset: i64) -> c_int;
     sync => xSync(flags: c_int) -> c_int;

@@ -1,16 +1,15 @@
-//! A disk in memory that knows what was synced, can lose power and can fail at any call.
+//! An in-memory disk for the Raft log that simulates power loss and can fail any call.
 //!
-//! It keeps, of every file, the bytes a reader sees and the bytes that would survive a power cut,
-//! and the same of the directory. What it models:
+//! For each file and for the directory, the disk tracks both the visible and the durable state:
 //!
-//! * A write is visible at once and durable, sector by sector, only by a sync of its file.
-//! * A name given or taken is durable only by a sync of the directory.
-//! * A power cut keeps nothing, everything, a prefix, or a random choice of what was not synced.
-//! * After a failed sync the unsynced bytes stay visible but count as clean: a later sync succeeds
-//!   and makes nothing durable. This is what Linux does.
+//! * A write is visible immediately. Its sectors become durable when the file is synced.
+//! * A create, rename or remove becomes durable when the directory is synced.
+//! * A power loss keeps none, all, a prefix, or a random subset of the unsynced changes.
+//! * After a failed sync, the unsynced bytes stay visible but are marked clean, as on Linux. A
+//!   later sync succeeds without making them durable.
 //!
-//! What it does not model: reordering across a successful sync (disks that lie), and damage to
-//! bytes that were synced, which tests do by hand with [`FaultyFiles::damage`].
+//! Not modelled: disks that reorder writes across a successful sync, and corruption of synced data.
+//! Tests inject corruption with [`FaultyFiles::corrupt`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -23,23 +22,23 @@ use crate::seed::Random;
 
 const SECTOR_BYTES: usize = 512;
 
-/// What of the unsynced bytes and names outlives a crash.
+/// Which unsynced data and directory changes survive a crash.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Keep {
-    /// The machine lost power and nothing unsynced had reached the disk.
+    /// Power loss: no unsynced change survives.
     Nothing,
-    /// The machine lost power just after everything had reached the disk.
+    /// Power loss: every change survives.
     All,
-    /// It got through a part of what was written, in order.
+    /// Power loss: a prefix of the changes survives, in write order.
     Prefix,
-    /// Any sectors and any names, in no order.
+    /// Power loss: a random subset of the sectors and directory changes survives.
     Some,
-    /// Only the process died: the kernel still has everything, durable or not.
+    /// Process crash: the page cache keeps every change, and unsynced changes stay unsynced.
     Process,
 }
 
 impl Keep {
-    /// All of them.
+    /// All variants.
     pub const ALL: [Self; 5] = [
         Self::Nothing,
         Self::All,
@@ -49,16 +48,16 @@ impl Keep {
     ];
 }
 
-/// What goes wrong at a call.
+/// How a call fails.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Fault {
-    /// The power goes: this call has no durable effect, and every later one fails.
+    /// Power loss. The call has no durable effect, and every later call fails.
     Crash,
-    /// `EIO`. A write has written a part; a sync has lost what it should have written.
+    /// `EIO`. A write is partial, and a sync loses the unsynced data.
     Io,
-    /// `ENOSPC`, for calls that need space; others succeed.
+    /// `ENOSPC`, for calls that need space. Other calls succeed.
     Full,
-    /// A write writes less than it was asked to, and says so. Other calls succeed.
+    /// A short write. Other calls succeed.
     Short,
 }
 
@@ -178,22 +177,22 @@ struct Disk {
     name_changes: Vec<NameChange>,
     calls: u64,
     fault: Option<(u64, Fault)>,
-    /// What was called, for messages.
+    /// The name of the last call, for failure messages.
     last_call: String,
     dead: bool,
 }
 
-/// The disk. Clones are the same disk.
+/// A handle to an in-memory disk. Clones share the disk.
 #[derive(Clone, Default)]
 pub struct FaultyFiles(Arc<Mutex<Disk>>);
 
 impl FaultyFiles {
-    /// An empty disk that works.
+    /// Creates an empty disk without faults.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The same disk, with a fault at the `call`-th call from now, counted from 1.
+    /// Arms a fault at the `call`-th call from now, counted from 1.
     #[must_use]
     pub fn with_fault(self, call: u64, fault: Fault) -> Self {
         {
@@ -203,24 +202,24 @@ impl FaultyFiles {
         self
     }
 
-    /// How many calls there have been.
+    /// The number of calls so far.
     pub fn calls(&self) -> u64 {
         self.lock().calls
     }
 
-    /// What the last call was.
+    /// The name of the last call.
     pub fn last_call(&self) -> String {
         self.lock().last_call.clone()
     }
 
-    /// Whether the fault has happened.
+    /// Returns whether the armed fault has triggered.
     pub fn faulted(&self) -> bool {
         let disk = self.lock();
         disk.fault.is_some_and(|(call, _)| disk.calls >= call)
     }
 
-    /// Cuts the power (or only kills the process) now, and gives the disk as it is found
-    /// afterwards. Whoever still holds the old one finds every call failing.
+    /// Simulates a crash and returns the disk as it is after the restart. Every later call on the
+    /// old handle fails.
     #[must_use]
     pub fn restart(&self, keep: Keep, seed: u64) -> Self {
         let mut disk = {
@@ -251,7 +250,7 @@ impl FaultyFiles {
         Self(Arc::new(Mutex::new(disk)))
     }
 
-    /// Every file with the bytes a reader sees.
+    /// The visible contents of every file.
     pub fn image(&self) -> BTreeMap<String, Vec<u8>> {
         let disk = self.lock();
         let files = disk.names.iter();
@@ -260,7 +259,7 @@ impl FaultyFiles {
             .collect()
     }
 
-    /// Every file with the bytes that would survive a power cut.
+    /// The durable contents of every file.
     pub fn durable_image(&self) -> BTreeMap<String, Vec<u8>> {
         let disk = self.lock();
         let files = disk.durable_names.iter();
@@ -269,8 +268,8 @@ impl FaultyFiles {
             .collect()
     }
 
-    /// Changes bytes behind everybody's back, durably.
-    pub fn damage(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) {
+    /// Durably modifies a file without counting a call.
+    pub fn corrupt(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) {
         let mut disk = self.lock();
         let inode = disk.names[name];
         let inode = &mut disk.inodes[inode];
@@ -278,7 +277,7 @@ impl FaultyFiles {
         inode.durable = inode.live.clone();
     }
 
-    /// Takes a file away behind everybody's back, durably.
+    /// Durably removes a file without counting a call.
     pub fn lose(&self, name: &str) {
         let mut disk = self.lock();
         disk.names.remove(name);
@@ -289,7 +288,7 @@ impl FaultyFiles {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Counts a call. The fault that it must suffer, if any; a dead disk fails every call.
+    /// Counts a call and returns the fault to inject, if any. Fails if the disk has lost power.
     fn call(&self, what: &str) -> io::Result<(MutexGuard<'_, Disk>, Option<Fault>)> {
         let mut disk = self.lock();
         if disk.dead {
@@ -307,7 +306,7 @@ impl FaultyFiles {
         Ok((disk, fault))
     }
 
-    /// A call that only asks, or changes names.
+    /// Counts a read or a directory operation, and fails it if a fault triggers.
     fn plain(&self, what: &str, needs_space: bool) -> io::Result<MutexGuard<'_, Disk>> {
         let (disk, fault) = self.call(what)?;
         match fault {
@@ -327,15 +326,15 @@ impl FaultyFiles {
 }
 
 fn power() -> io::Error {
-    io::Error::other("the power is off")
+    io::Error::other("simulated power loss")
 }
 
 fn eio() -> io::Error {
     io::Error::other("injected EIO")
 }
 
-fn place(offset: u64) -> usize {
-    usize::try_from(offset).expect("a file in memory is smaller than memory")
+fn to_usize(offset: u64) -> usize {
+    usize::try_from(offset).expect("the offset exceeds usize")
 }
 
 fn missing() -> io::Error {
@@ -418,7 +417,7 @@ impl File for FaultyFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
         let disk = self.files.plain("read_at", false)?;
         let live = &disk.inodes[self.inode].live;
-        let rest = live.get(place(offset)..).unwrap_or(&[]);
+        let rest = live.get(to_usize(offset)..).unwrap_or(&[]);
         let count = rest.len().min(buffer.len());
         buffer[..count].copy_from_slice(&rest[..count]);
         Ok(count)
@@ -427,7 +426,7 @@ impl File for FaultyFile {
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<usize> {
         let (mut disk, fault) = self.files.call("write_at")?;
         let inode = &mut disk.inodes[self.inode];
-        let offset = place(offset);
+        let offset = to_usize(offset);
         let part = bytes.len().div_ceil(2);
         match fault {
             None => {

@@ -1,9 +1,9 @@
-//! Nodes that stop in their tracks at a line of their log, so that a test can look at their files,
-//! change them or kill the node at exactly this step.
+//! Halt points, which stop a node at a chosen log line. A test can then inspect or modify the
+//! node's files, or kill the node, at exactly that step.
 //!
-//! `node_with_faults` logs through [`Log`]. A line that [`Halt`] names stops its own process by
-//! SIGSTOP: at the start of the process by the variable [`VARIABLE`], later by a line on its control
-//! socket.
+//! `node_with_faults` logs through [`Log`], which sends SIGSTOP to its own process when a line
+//! matches the armed [`Halt`]. A halt point is armed at startup through the environment variable
+//! [`VARIABLE`], or later through the control socket.
 
 use std::fmt;
 use std::io::{self, Write};
@@ -16,20 +16,20 @@ use rustix::process::{Signal, getpid, kill_process};
 use crate::cluster::ProcessCluster;
 use crate::faulty_cluster::control;
 
-/// Names the halt of a process that is started.
+/// The environment variable that arms a halt point at startup.
 pub const VARIABLE: &str = "WAL_HALT_AT";
 
-/// The how-manyth line, from 1, that contains a text.
+/// A halt point: the nth log line that contains a given text.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Halt {
-    /// From 1.
+    /// The number of the matching line, counted from 1.
     pub number: usize,
-    /// What the line contains.
+    /// The text to match.
     pub text: String,
 }
 
 impl Halt {
-    /// The how-manyth line, from 1, with this text.
+    /// Creates a halt point at the `number`-th line that contains `text`, counted from 1.
     #[must_use]
     pub fn at(number: usize, text: &str) -> Self {
         let text = text.to_owned();
@@ -51,18 +51,18 @@ impl FromStr for Halt {
             let number = number.parse().ok().filter(|number| *number > 0)?;
             Some(Self::at(number, text))
         });
-        halt.ok_or_else(|| format!("{text:?} is not a place to halt at"))
+        halt.ok_or_else(|| format!("invalid halt point {text:?}"))
     }
 }
 
 static ARMED: Mutex<Option<Halt>> = Mutex::new(None);
 
-/// This process halts there, once.
+/// Arms a halt point in this process. It triggers once.
 pub fn arm(halt: Halt) {
     *ARMED.lock().unwrap_or_else(PoisonError::into_inner) = Some(halt);
 }
 
-/// Standard error, with an eye on what is written.
+/// A log writer that writes to stderr and checks each line against the armed halt point.
 #[derive(Debug)]
 pub struct Log;
 
@@ -71,7 +71,7 @@ impl Write for Log {
         io::stderr().write_all(line)?;
         if is_reached(&String::from_utf8_lossy(line)) {
             kill_process(getpid(), Signal::STOP)?;
-            // Another thread may be the one that takes the signal.
+            // The signal may be delivered to another thread, so wait for it to take effect.
             std::thread::sleep(Duration::from_millis(20));
         }
         Ok(line.len())
@@ -95,11 +95,11 @@ fn is_reached(line: &str) -> bool {
     is_reached
 }
 
-/// Starts a node and waits until it has halted. It counts as paused from then on.
+/// Starts a node and waits until it halts. The cluster then treats the node as paused.
 ///
 /// # Panics
 ///
-/// When it does not get there.
+/// If the node does not reach the halt point.
 #[track_caller]
 pub fn start(cluster: &mut ProcessCluster, node: usize, halt: &Halt) {
     cluster.set_variable(VARIABLE, &halt.to_string());
@@ -108,28 +108,28 @@ pub fn start(cluster: &mut ProcessCluster, node: usize, halt: &Halt) {
     wait(cluster, node, halt);
 }
 
-/// Has a node that runs halt there.
+/// Arms a halt point in a running node.
 ///
 /// # Panics
 ///
-/// When the node does not take it.
+/// If the node does not confirm the command.
 #[track_caller]
 pub fn arm_running(cluster: &ProcessCluster, node: usize, halt: &Halt) {
     let answer = control(cluster, node, &format!("halt {halt}"));
     assert_eq!(answer.as_deref(), Some("ok"));
 }
 
-/// Waits until a node has halted. It counts as paused from then on.
+/// Waits until a node halts. The cluster then treats the node as paused.
 ///
 /// # Panics
 ///
-/// When it does not get there.
+/// If the node does not reach the halt point.
 #[track_caller]
 pub fn wait(cluster: &mut ProcessCluster, node: usize, halt: &Halt) {
     let stat = format!("/proc/{}/stat", cluster.process_id(node));
     cluster.wait(&format!("a halt at {halt}"), |_| {
         let stat = std::fs::read_to_string(&stat).map_err(|error| error.to_string())?;
-        // The state is behind the name, which is in parentheses.
+        // The process state follows the parenthesized command name.
         let state = stat.rsplit_once(") ").map(|(_, rest)| &rest[..1]);
         match state {
             Some("T") => Ok(()),

@@ -1,12 +1,13 @@
-//! The C library's functions that change files, in front of the real ones.
+//! Interposes on the libc functions that modify files.
 //!
-//! A program that has this module (by `#[path]`: it is no part of the library, or every test would
-//! have it) answers its own calls of `write`, `fsync` and so on, those of SQLite and of Rust's
-//! standard library included, because the linker finds these definitions before the C library's.
-//! They hand each call to `wal_tests::recorder`, with the system call itself to do the work.
+//! A binary includes this module with `#[path]`. It is not part of the library, because it would
+//! then affect every test. The linker resolves `write`, `fsync` and the other functions to these
+//! definitions before libc's, including the calls from SQLite and the Rust standard library. Each
+//! function passes the call to `wal_tests::recorder`, with a closure that makes the raw system
+//! call.
 //!
-//! `open` is variadic in C. Its third argument arrives like any third argument on the 64-bit
-//! systems that this runs on, and is noise when the caller gave none, which the kernel then ignores.
+//! `open` is variadic in C. On the supported 64-bit platforms, its third argument is passed like an
+//! ordinary argument. If the caller omitted it, the value is garbage and the kernel ignores it.
 
 #![allow(unsafe_code)]
 
@@ -17,30 +18,30 @@ use std::path::Path;
 
 use libc::{iovec, mode_t, off_t, size_t, ssize_t};
 use rustix::io::Errno;
-use wal_tests::recorder::{self, Called};
+use wal_tests::recorder::{self, SyscallResult};
 
 #[cfg(not(target_pointer_width = "64"))]
-compile_error!("the calls below are those of 64-bit Linux");
+compile_error!("libc interposition requires 64-bit Linux");
 
-/// A system call, in the form that the recorder works with.
+/// Makes a raw system call and returns a `SyscallResult`.
 macro_rules! system {
     ($number:ident $(, $argument:expr)*) => {{
-        // SAFETY: the arguments are those of the caller of the library's function of this name,
-        // which promises the same as the system call asks for.
+        // SAFETY: the arguments come from the caller of the libc function, whose contract is the
+        // same as the system call's.
         kernel(unsafe { libc::syscall(libc::$number $(, $argument)*) })
     }};
 }
 
-fn kernel(result: c_long) -> Called {
+fn kernel(result: c_long) -> SyscallResult {
     usize::try_from(result).map_err(|_| {
         let error = std::io::Error::last_os_error().raw_os_error();
         Errno::from_raw_os_error(error.unwrap_or(libc::EIO))
     })
 }
 
-/// As the C library answers.
-fn answer(called: Called) -> ssize_t {
-    match called {
+/// Converts a result to the libc convention: the count, or -1 with `errno` set.
+fn to_ssize(result: SyscallResult) -> ssize_t {
+    match result {
         Ok(count) => ssize_t::try_from(count).unwrap_or(ssize_t::MAX),
         Err(errno) => {
             // SAFETY: the address of this thread's own errno is always valid.
@@ -50,62 +51,62 @@ fn answer(called: Called) -> ssize_t {
     }
 }
 
-fn small(called: Called) -> c_int {
-    c_int::try_from(answer(called)).unwrap_or(c_int::MAX)
+fn to_int(result: SyscallResult) -> c_int {
+    c_int::try_from(to_ssize(result)).unwrap_or(c_int::MAX)
 }
 
 /// # Safety
 ///
 /// `path` is a C string that lives for the call.
 unsafe fn path<'a>(path: *const c_char) -> &'a Path {
-    // SAFETY: as promised.
+    // SAFETY: guaranteed by the caller.
     Path::new(OsStr::from_bytes(
         unsafe { CStr::from_ptr(path) }.to_bytes(),
     ))
 }
 
-/// `None` for what cannot be a descriptor.
+/// Borrows a file descriptor. Returns `None` if `fd` is negative.
 fn descriptor<'a>(fd: c_int) -> Option<BorrowedFd<'a>> {
-    // SAFETY: it is borrowed for the call only, during which the caller keeps it open; a number
-    // that is not open only makes calls fail.
+    // SAFETY: the descriptor is borrowed only for the call, during which the caller keeps it open.
+    // A closed descriptor only makes system calls fail.
     (fd >= 0).then(|| unsafe { BorrowedFd::borrow_raw(fd) })
 }
 
 /// # Safety
 ///
-/// As `open(2)`.
+/// Same contract as `open(2)`.
 unsafe fn open_any(dir: c_int, name: *const c_char, flags: c_int, mode: c_uint) -> c_int {
     let call = || system!(SYS_openat, dir, name, flags, mode);
-    // SAFETY: the caller of open promises a C string.
+    // SAFETY: the caller guarantees a C string.
     let name = unsafe { path(name) };
     if !name.is_absolute() {
-        return small(call());
+        return to_int(call());
     }
     let (creates, truncates) = (flags & libc::O_CREAT != 0, flags & libc::O_TRUNC != 0);
-    small(recorder::open(name, creates, truncates, call))
+    to_int(recorder::open(name, creates, truncates, call))
 }
 
 /// # Safety
 ///
-/// As `open(2)`.
+/// Same contract as `open(2)`.
 #[unsafe(no_mangle)]
 pub(crate) unsafe extern "C" fn open(name: *const c_char, flags: c_int, mode: c_uint) -> c_int {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     unsafe { open_any(libc::AT_FDCWD, name, flags, mode) }
 }
 
 /// # Safety
 ///
-/// As `open(2)`.
+/// Same contract as `open(2)`.
 #[unsafe(no_mangle)]
 pub(crate) unsafe extern "C" fn open64(name: *const c_char, flags: c_int, mode: c_uint) -> c_int {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     unsafe { open_any(libc::AT_FDCWD, name, flags, mode) }
 }
 
 /// # Safety
 ///
-/// As `openat(2)`.
+/// Same contract as `openat(2)`.
 #[unsafe(no_mangle)]
 pub(crate) unsafe extern "C" fn openat64(
     dir: c_int,
@@ -113,13 +114,13 @@ pub(crate) unsafe extern "C" fn openat64(
     flags: c_int,
     mode: c_uint,
 ) -> c_int {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     unsafe { open_any(dir, name, flags, mode) }
 }
 
 /// # Safety
 ///
-/// As `write(2)`.
+/// Same contract as `write(2)`.
 unsafe fn write_any(
     fd: c_int,
     bytes: *const c_void,
@@ -136,10 +137,10 @@ unsafe fn write_any(
     let whole = if bytes.is_null() {
         &[]
     } else {
-        // SAFETY: the caller of write promises so many readable bytes.
+        // SAFETY: the caller guarantees `count` readable bytes.
         unsafe { std::slice::from_raw_parts(bytes.cast::<u8>(), count) }
     };
-    answer(match descriptor(fd) {
+    to_ssize(match descriptor(fd) {
         Some(borrowed) => {
             let offset = offset.and_then(|offset| u64::try_from(offset).ok());
             recorder::write(borrowed, whole, offset, call)
@@ -150,16 +151,16 @@ unsafe fn write_any(
 
 /// # Safety
 ///
-/// As `write(2)`.
+/// Same contract as `write(2)`.
 #[unsafe(no_mangle)]
 pub(crate) unsafe extern "C" fn write(fd: c_int, bytes: *const c_void, count: size_t) -> ssize_t {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     unsafe { write_any(fd, bytes, count, None) }
 }
 
 /// # Safety
 ///
-/// As `pwrite(2)`.
+/// Same contract as `pwrite(2)`.
 #[unsafe(no_mangle)]
 pub(crate) unsafe extern "C" fn pwrite(
     fd: c_int,
@@ -167,13 +168,13 @@ pub(crate) unsafe extern "C" fn pwrite(
     count: size_t,
     offset: off_t,
 ) -> ssize_t {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     unsafe { write_any(fd, bytes, count, Some(offset)) }
 }
 
 /// # Safety
 ///
-/// As `pwrite(2)`.
+/// Same contract as `pwrite(2)`.
 #[unsafe(no_mangle)]
 pub(crate) unsafe extern "C" fn pwrite64(
     fd: c_int,
@@ -181,22 +182,22 @@ pub(crate) unsafe extern "C" fn pwrite64(
     count: size_t,
     offset: off_t,
 ) -> ssize_t {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     unsafe { write_any(fd, bytes, count, Some(offset)) }
 }
 
-/// To a file it writes the first part only, as it may.
+/// For a watched file, writes only the first non-empty buffer, which is a valid short write.
 ///
 /// # Safety
 ///
-/// As `writev(2)`.
+/// Same contract as `writev(2)`.
 #[unsafe(no_mangle)]
 pub(crate) unsafe extern "C" fn writev(fd: c_int, parts: *const iovec, count: c_int) -> ssize_t {
     let is_file = descriptor(fd).is_some_and(recorder::is_watched);
     if !is_file || count < 1 {
-        return answer(system!(SYS_writev, fd, parts, count));
+        return to_ssize(system!(SYS_writev, fd, parts, count));
     }
-    // SAFETY: the caller promises so many parts, each with its bytes.
+    // SAFETY: the caller guarantees `count` valid buffers.
     unsafe {
         let parts = std::slice::from_raw_parts(parts, usize::try_from(count).unwrap_or(0));
         let first = parts.iter().find(|part| part.iov_len > 0);
@@ -204,16 +205,16 @@ pub(crate) unsafe extern "C" fn writev(fd: c_int, parts: *const iovec, count: c_
     }
 }
 
-/// Nobody has it: whoever copies falls back to reading and writing.
+/// Always fails with `ENOSYS`, so that file copies fall back to recorded reads and writes.
 #[unsafe(no_mangle)]
 pub(crate) extern "C" fn copy_file_range() -> ssize_t {
-    answer(Err(Errno::NOSYS))
+    to_ssize(Err(Errno::NOSYS))
 }
 
 #[unsafe(no_mangle)]
 pub(crate) extern "C" fn ftruncate(fd: c_int, length: off_t) -> c_int {
     let call = || system!(SYS_ftruncate, fd, length);
-    small(match (descriptor(fd), u64::try_from(length)) {
+    to_int(match (descriptor(fd), u64::try_from(length)) {
         (Some(fd), Ok(length)) => recorder::resize(fd, length, call),
         _ => call(),
     })
@@ -227,52 +228,52 @@ pub(crate) extern "C" fn ftruncate64(fd: c_int, length: off_t) -> c_int {
 #[unsafe(no_mangle)]
 pub(crate) extern "C" fn fsync(fd: c_int) -> c_int {
     let call = || system!(SYS_fsync, fd);
-    small(descriptor(fd).map_or_else(call, |fd| recorder::sync(fd, call)))
+    to_int(descriptor(fd).map_or_else(call, |fd| recorder::sync(fd, call)))
 }
 
 #[unsafe(no_mangle)]
 pub(crate) extern "C" fn fdatasync(fd: c_int) -> c_int {
     let call = || system!(SYS_fdatasync, fd);
-    small(descriptor(fd).map_or_else(call, |fd| recorder::sync(fd, call)))
+    to_int(descriptor(fd).map_or_else(call, |fd| recorder::sync(fd, call)))
 }
 
 /// # Safety
 ///
-/// As `rename(2)`.
+/// Same contract as `rename(2)`.
 #[unsafe(no_mangle)]
 pub(crate) unsafe extern "C" fn rename(from: *const c_char, to: *const c_char) -> c_int {
     let here = libc::AT_FDCWD;
     let call = || system!(SYS_renameat2, here, from, here, to, 0);
-    // SAFETY: the caller promises two C strings.
-    small(unsafe { recorder::rename(path(from), path(to), call) })
+    // SAFETY: the caller guarantees two C strings.
+    to_int(unsafe { recorder::rename(path(from), path(to), call) })
 }
 
 /// # Safety
 ///
-/// As `unlink(2)`.
+/// Same contract as `unlink(2)`.
 #[unsafe(no_mangle)]
 pub(crate) unsafe extern "C" fn unlink(name: *const c_char) -> c_int {
     let call = || system!(SYS_unlinkat, libc::AT_FDCWD, name, 0);
-    // SAFETY: the caller promises a C string.
-    small(unsafe { recorder::remove(path(name), call) })
+    // SAFETY: the caller guarantees a C string.
+    to_int(unsafe { recorder::remove(path(name), call) })
 }
 
 /// # Safety
 ///
-/// As `rmdir(2)`.
+/// Same contract as `rmdir(2)`.
 #[unsafe(no_mangle)]
 pub(crate) unsafe extern "C" fn rmdir(name: *const c_char) -> c_int {
     let call = || system!(SYS_unlinkat, libc::AT_FDCWD, name, libc::AT_REMOVEDIR);
-    // SAFETY: the caller promises a C string.
-    small(unsafe { recorder::remove(path(name), call) })
+    // SAFETY: the caller guarantees a C string.
+    to_int(unsafe { recorder::remove(path(name), call) })
 }
 
 /// # Safety
 ///
-/// As `mkdir(2)`.
+/// Same contract as `mkdir(2)`.
 #[unsafe(no_mangle)]
 pub(crate) unsafe extern "C" fn mkdir(name: *const c_char, mode: mode_t) -> c_int {
     let call = || system!(SYS_mkdirat, libc::AT_FDCWD, name, mode);
-    // SAFETY: the caller promises a C string.
-    small(unsafe { recorder::make_dir(path(name), call) })
+    // SAFETY: the caller guarantees a C string.
+    to_int(unsafe { recorder::make_dir(path(name), call) })
 }

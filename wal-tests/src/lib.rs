@@ -1,23 +1,20 @@
-//! Tests of Wallaby from outside: what they share.
+//! The harness shared by Wallaby's integration tests.
 //!
-//! `wal-tests/README.md` says which test is where, and how to write one.
+//! `wal-tests/README.md` describes the test suites and how to add a test.
 
-pub mod apart;
-pub mod blunt;
 pub mod certificates;
 pub mod checker;
 pub mod client;
 pub mod cluster;
 pub mod control_group;
+pub mod corruption;
 pub mod counter;
-pub mod damage;
 pub mod faulty_cluster;
 pub mod faulty_vfs;
 pub mod files;
 pub mod halt;
 pub mod history;
-pub mod installed;
-pub mod linked;
+pub mod in_process;
 pub mod links;
 pub mod marked;
 pub mod network;
@@ -26,14 +23,17 @@ pub mod ports;
 pub mod power_disk;
 pub mod process;
 pub mod raw;
+pub mod raw_socket;
 pub mod recorder;
-pub mod replica;
 pub mod s3;
 pub mod scratch;
 pub mod seed;
 pub mod simulation;
 pub mod sql_workload;
+pub mod subprocess;
 pub mod tap;
+pub mod test_database;
+pub mod third_party;
 pub mod torn_disk;
 pub mod torture;
 pub mod trace;

@@ -1,13 +1,13 @@
-//! Links between nodes that a test can cut, hold and make lossy, each direction by itself.
+//! UDP proxies that let a test cut, hold or drop the traffic between nodes, per direction.
 //!
-//! Every node has a gate: the address that it advertises instead of its own. Whatever a peer sends
-//! to a gate is sent on to the node from a socket that belongs to that peer, and whatever the node
-//! answers to that socket leaves through the gate again, because QUIC expects answers from where it
-//! sent to. So each datagram is known by the node that sent it and the node that it is for.
+//! Each node advertises the address of its proxy instead of its own. The proxy forwards each peer's
+//! datagrams to the node from a socket dedicated to that peer. The node's replies to that socket
+//! are sent back from the proxy address, because QUIC expects replies from the address it dialed.
+//! The source and destination node of every datagram are therefore known.
 //!
 //! ```text
-//!   node A  --->  gate of B  ===>  socket for A at B  --->  node B      dialed by A
-//!   node A  <---  gate of B  <===  socket for A at B  <---  node B      answers to A
+//!   node A  --->  proxy of B  ===>  socket for A at B  --->  node B      dialed by A
+//!   node A  <---  proxy of B  <===  socket for A at B  <---  node B      replies to A
 //! ```
 
 use std::collections::VecDeque;
@@ -16,24 +16,24 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::seed::Random;
 
-/// What happens to the datagrams from one node to another.
+/// How a link treats the datagrams from one node to another.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Rule {
-    /// All are lost.
+    /// All datagrams are dropped.
     Cut,
-    /// They wait until the rule changes; above a few thousand the oldest are lost.
+    /// Datagrams are queued until the rule changes. Beyond 4096, the oldest are dropped.
     Hold,
-    /// So many out of a hundred are lost.
+    /// This percentage of datagrams is dropped.
     Lossy(u8),
-    /// They arrive.
+    /// All datagrams are delivered.
     Open,
 }
 
-/// The network between some nodes. Ends with the value.
+/// The links between a set of nodes. Forwarding stops on drop.
 pub struct Links {
     shared: Arc<Shared>,
-    gates: Vec<SocketAddr>,
-    /// Keeps the forwarders running; gone only when the value is.
+    proxies: Vec<SocketAddr>,
+    /// Runs the forwarding tasks. `None` only during drop.
     runtime: Option<tokio::runtime::Runtime>,
 }
 
@@ -42,7 +42,7 @@ struct Shared {
 }
 
 struct State {
-    /// Where the nodes really listen.
+    /// The real listening addresses of the nodes.
     nodes: Vec<SocketAddr>,
     rules: Vec<Vec<Rule>>,
     held: Vec<Vec<VecDeque<Datagram>>>,
@@ -57,11 +57,11 @@ struct Datagram {
 }
 
 impl Links {
-    /// All links open between nodes that listen, or will listen, on these addresses.
+    /// Creates open links between the nodes that listen, or will listen, on these addresses.
     ///
     /// # Panics
     ///
-    /// When there are no sockets to be had.
+    /// If the sockets cannot be bound.
     #[must_use]
     pub fn open(nodes: &[SocketAddr], seed: u64) -> Self {
         let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -69,7 +69,7 @@ impl Links {
             .thread_name("links")
             .enable_all()
             .build()
-            .expect("a runtime can be started");
+            .expect("failed to start the runtime");
         let row = |_| vec![Rule::Open; nodes.len()];
         let shared = Arc::new(Shared {
             state: Mutex::new(State {
@@ -84,35 +84,36 @@ impl Links {
             }),
         });
         let inside = runtime.enter();
-        let gates = (0..nodes.len())
-            .map(|node| open_gate(&shared, node))
+        let proxies = (0..nodes.len())
+            .map(|node| open_proxy(&shared, node))
             .collect();
         drop(inside);
         Self {
             shared,
-            gates,
+            proxies,
             runtime: Some(runtime),
         }
     }
 
-    /// How many nodes it connects.
+    /// The number of nodes.
     #[must_use]
     pub fn nodes(&self) -> usize {
-        self.gates.len()
+        self.proxies.len()
     }
 
-    /// The address under which the others are to know a node.
+    /// The proxy address that a node must advertise.
     #[must_use]
-    pub fn gate(&self, node: usize) -> SocketAddr {
-        self.gates[node]
+    pub fn proxy_addr(&self, node: usize) -> SocketAddr {
+        self.proxies[node]
     }
 
-    /// Tells that a node listens elsewhere now, behind the same gate.
+    /// Updates the real address of a node. Its proxy address stays the same.
     pub fn move_node(&self, node: usize, addr: SocketAddr) {
         self.shared.lock().nodes[node] = addr;
     }
 
-    /// Sets the rule for what `from` sends to `to`; datagrams held until now arrive.
+    /// Sets the rule for traffic from `from` to `to`. `Open` and `Lossy` deliver held datagrams,
+    /// and `Cut` drops them.
     pub fn set(&self, from: usize, to: usize, rule: Rule) {
         let released = {
             let mut state = self.shared.lock();
@@ -139,12 +140,12 @@ impl Links {
 
     /// Sets the rule for all links from and to a node.
     pub fn set_around(&self, node: usize, rule: Rule) {
-        for other in (0..self.gates.len()).filter(|&other| other != node) {
+        for other in (0..self.proxies.len()).filter(|&other| other != node) {
             self.set_pair(node, other, rule);
         }
     }
 
-    /// Datagrams lost to rules so far.
+    /// The number of datagrams dropped by rules so far.
     #[must_use]
     pub fn lost(&self) -> usize {
         self.shared.lock().lost
@@ -152,7 +153,7 @@ impl Links {
 
     /// Sets the rule for all links.
     pub fn set_all(&self, rule: Rule) {
-        for node in 0..self.gates.len() {
+        for node in 0..self.proxies.len() {
             self.set_around(node, rule);
         }
     }
@@ -161,7 +162,7 @@ impl Links {
 impl Drop for Links {
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
-            // Without waiting: a test may be asynchronous itself.
+            // Do not block, because the test may itself be running in an async context.
             runtime.shutdown_background();
         }
     }
@@ -172,7 +173,7 @@ impl Shared {
         self.lock().nodes[node]
     }
 
-    /// Decides what becomes of a datagram.
+    /// Delivers, holds or drops a datagram according to the link's rule.
     fn pass(&self, from: usize, to: usize, datagram: Datagram) {
         let mut state = self.lock();
         match state.rules[from][to] {
@@ -202,35 +203,35 @@ impl Shared {
 }
 
 impl Datagram {
-    /// A full socket loses it, as networks do.
+    /// Sends the datagram, or drops it if the socket buffer is full.
     fn send(&self) {
         let _ = self.by.try_send_to(&self.bytes, self.to);
     }
 }
 
-/// Starts the forwarders in front of one node and returns the address of its gate.
-fn open_gate(shared: &Arc<Shared>, node: usize) -> SocketAddr {
-    let (gate, addr) = socket();
+/// Starts the forwarding tasks for one node and returns its proxy address.
+fn open_proxy(shared: &Arc<Shared>, node: usize) -> SocketAddr {
+    let (proxy, addr) = socket();
     let nodes = shared.lock().nodes.len();
     let mut sockets = vec![None; nodes];
     for peer in (0..nodes).filter(|&peer| peer != node) {
         let (by, _) = socket();
         sockets[peer] = Some(Arc::clone(&by));
-        let (shared, gate) = (Arc::clone(shared), Arc::clone(&gate));
+        let (shared, proxy) = (Arc::clone(shared), Arc::clone(&proxy));
         tokio::spawn(async move {
             let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
             loop {
-                // An error tells of an earlier datagram that nobody was there to receive.
+                // An error only reports that an earlier datagram was undeliverable.
                 let Ok((length, source)) = by.recv_from(&mut buffer).await else {
                     continue;
                 };
                 if source == shared.addr(node) {
-                    let answer = Datagram {
-                        by: Arc::clone(&gate),
+                    let reply = Datagram {
+                        by: Arc::clone(&proxy),
                         to: shared.addr(peer),
                         bytes: buffer[..length].to_vec(),
                     };
-                    shared.pass(node, peer, answer);
+                    shared.pass(node, peer, reply);
                 }
             }
         });
@@ -239,7 +240,7 @@ fn open_gate(shared: &Arc<Shared>, node: usize) -> SocketAddr {
     tokio::spawn(async move {
         let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
         loop {
-            let Ok((length, source)) = gate.recv_from(&mut buffer).await else {
+            let Ok((length, source)) = proxy.recv_from(&mut buffer).await else {
                 continue;
             };
             let peer = {
@@ -263,19 +264,19 @@ fn open_gate(shared: &Arc<Shared>, node: usize) -> SocketAddr {
 }
 
 fn socket() -> (Arc<tokio::net::UdpSocket>, SocketAddr) {
-    let socket = UdpSocket::bind("127.0.0.1:0").expect("a free UDP port");
+    let socket = UdpSocket::bind("127.0.0.1:0").expect("failed to bind a UDP socket");
     let addr = socket.local_addr().expect("a bound socket has an address");
     socket
         .set_nonblocking(true)
-        .expect("a socket can be made non-blocking");
-    let socket = tokio::net::UdpSocket::from_std(socket).expect("called inside the runtime");
+        .expect("failed to set non-blocking mode");
+    let socket = tokio::net::UdpSocket::from_std(socket).expect("failed to register the socket");
     (Arc::new(socket), addr)
 }
 
 /// The largest UDP datagram.
 const DATAGRAM_BYTES_MAX: usize = 64 << 10;
 
-/// Datagrams that a held link keeps.
+/// The maximum number of datagrams queued on a held link.
 const HELD_MAX: usize = 4096;
 
 #[cfg(test)]
@@ -300,21 +301,21 @@ mod tests {
     }
 
     #[test]
-    fn a_link_carries_questions_and_answers_and_obeys_the_rule_of_its_direction() {
+    fn link_applies_rules_per_direction() {
         let ((one, one_addr), (two, two_addr)) = (node(), node());
         let links = Links::open(&[one_addr, two_addr], 1);
-        one.send_to(b"question", links.gate(1)).unwrap();
-        let (bytes, asker) = receive(&two);
+        one.send_to(b"question", links.proxy_addr(1)).unwrap();
+        let (bytes, sender) = receive(&two);
         assert_eq!(bytes, b"question");
-        two.send_to(b"answer", asker).unwrap();
-        assert_eq!(receive(&one), (b"answer".to_vec(), links.gate(1)));
-        // The answers of node 2 are cut, its own questions too; those of node 1 are held.
+        two.send_to(b"answer", sender).unwrap();
+        assert_eq!(receive(&one), (b"answer".to_vec(), links.proxy_addr(1)));
+        // Drop everything from node 2, including replies, and hold everything from node 1.
         links.set(1, 0, Rule::Cut);
         links.set(0, 1, Rule::Hold);
-        two.send_to(b"lost", asker).unwrap();
-        two.send_to(b"lost", links.gate(0)).unwrap();
+        two.send_to(b"lost", sender).unwrap();
+        two.send_to(b"lost", links.proxy_addr(0)).unwrap();
         for held in [b"first", b"secnd"] {
-            one.send_to(held, links.gate(1)).unwrap();
+            one.send_to(held, links.proxy_addr(1)).unwrap();
         }
         while links.lost() < 2 {
             std::thread::sleep(Duration::from_millis(1));
@@ -323,7 +324,7 @@ mod tests {
         assert_eq!(receive(&two).0, b"first");
         assert_eq!(receive(&two).0, b"secnd");
         links.set(1, 0, Rule::Open);
-        two.send_to(b"again", asker).unwrap();
+        two.send_to(b"again", sender).unwrap();
         assert_eq!(receive(&one).0, b"again");
     }
 }

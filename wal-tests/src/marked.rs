@@ -1,19 +1,19 @@
-//! Database files to be loaded, whose rows all say which file they came with.
+//! Builds database files for load tests, with a marker in every row that identifies the file.
 
 use std::path::Path;
 
 use rusqlite::Connection;
 
-/// A database of so many rows of 4000 bytes in each of two tables, `a` and `b`, all marked with a
-/// number.
+/// Returns a database with two tables, `a` and `b`, of `rows` rows each. Every row holds `mark` and
+/// 4000 random bytes.
 ///
 /// # Panics
 ///
-/// When the file cannot be made in this directory.
+/// If the file cannot be created in `dir`.
 #[must_use]
 pub fn file(dir: &Path, mark: u64, rows: u64) -> Vec<u8> {
     let path = dir.join(format!("{mark}.db"));
-    let database = Connection::open(&path).expect("a new file");
+    let database = Connection::open(&path).expect("failed to create the file");
     let tables = ["a", "b"].map(|table| {
         format!(
             "CREATE TABLE {table}(mark INTEGER, pad BLOB); \
@@ -21,7 +21,9 @@ pub fn file(dir: &Path, mark: u64, rows: u64) -> Vec<u8> {
              INSERT INTO {table} SELECT {mark}, randomblob(4000) FROM n;"
         )
     });
-    database.execute_batch(&tables.concat()).expect("valid SQL");
-    database.close().expect("nothing is open");
-    std::fs::read(path).expect("it was just written")
+    database
+        .execute_batch(&tables.concat())
+        .expect("invalid SQL");
+    database.close().expect("failed to close the database");
+    std::fs::read(path).expect("failed to read the database file")
 }

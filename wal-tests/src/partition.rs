@@ -1,28 +1,28 @@
-//! Clusters of real processes whose links a test can cut, hold and make lossy, each direction by
-//! itself, while writers work. See [`crate::network`] for what is between them.
+//! Process clusters for network partition tests. A test can cut, hold or drop the traffic in each
+//! direction of each link while writers run. See [`crate::network`].
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::checker;
-use crate::client::Image;
+use crate::client::Snapshot;
 use crate::cluster::{Formation, ProcessCluster};
 use crate::links::{Links, Rule};
 use crate::network::{Network, Switched, addresses_at};
 use crate::seed::Random;
-use crate::workload::{self, Fate, History, Workload};
+use crate::workload::{self, CommitStatus, History, Workload};
 
-/// Nodes, the network between them, and writers that talk to all of them.
+/// A cluster, its network, and writers that send to all nodes.
 pub struct Partitioned {
     /// The nodes.
     pub cluster: ProcessCluster,
-    /// What is between them.
+    /// The network between the nodes.
     pub network: Network,
     workload: Option<Workload>,
 }
 
 impl Partitioned {
-    /// A running cluster whose nodes start together, with the table of the workload.
+    /// Bootstraps a cluster and creates the workload's table.
     #[must_use]
     pub fn start(nodes: usize, flags: &[&str], seed: u64) -> Self {
         let (cluster, network) = prepare(nodes, flags, seed);
@@ -41,21 +41,21 @@ impl Partitioned {
         started
     }
 
-    /// Has writers work through all nodes until [`Self::finish`].
+    /// Starts writers that send to all nodes until [`Self::finish`].
     pub fn write(&mut self, writers: usize, random: &mut Random) {
         let addresses = self.cluster.addresses();
-        let workload = Workload::start("w", &addresses, writers, ANSWER_TIME_MAX, random);
+        let workload = Workload::start("w", &addresses, writers, REQUEST_TIMEOUT, random);
         self.workload = Some(workload);
     }
 
-    /// Waits until so many more rows are acknowledged.
+    /// Waits until `more` additional rows are acknowledged.
     ///
     /// # Panics
     ///
-    /// When nobody writes, or after a long time.
+    /// If no writers were started or the wait times out.
     #[track_caller]
     pub fn wait_acknowledged(&mut self, more: usize) {
-        let workload = self.workload.as_ref().expect("somebody writes");
+        let workload = self.workload.as_ref().expect("no writers were started");
         let goal = workload.acknowledged() + more;
         self.cluster.wait("rows to be acknowledged", |_| {
             match workload.acknowledged() {
@@ -65,50 +65,54 @@ impl Partitioned {
         });
     }
 
-    /// Opens all links, ends the writers, and checks that all nodes contain the same bytes and that
-    /// these are what the writers were told.
+    /// Opens all links and stops the writers. Then checks that all databases are identical and
+    /// consistent with the outcomes that the writers received.
     ///
     /// # Panics
     ///
-    /// When anything is otherwise.
+    /// If a check fails.
     #[track_caller]
-    pub fn finish(mut self) -> (Image, History) {
+    pub fn finish(mut self) -> (Snapshot, History) {
         self.network.set_all(Rule::Open);
-        let history = self.workload.take().expect("somebody writes").stop();
+        let history = self
+            .workload
+            .take()
+            .expect("no writers were started")
+            .stop();
         self.cluster.wait_all_ready();
-        let image = self.cluster.assert_identical();
-        checker::assert_kept(&history, &self.cluster.open(&image));
+        let snapshot = self.cluster.assert_identical();
+        checker::assert_kept(&history, &self.cluster.open(&snapshot));
         println!(
-            "{} rows acknowledged, {} refused, {} unknown, {} packets lost",
-            history.count(Fate::Acknowledged),
-            history.count(Fate::Refused),
-            history.count(Fate::Unknown),
+            "{} rows acknowledged, {} rejected, {} unknown, {} packets lost",
+            history.count(CommitStatus::Acknowledged),
+            history.count(CommitStatus::Rejected),
+            history.count(CommitStatus::Unknown),
             self.network.lost()
         );
         self.cluster.assert_healthy_logs();
-        (image, history)
+        (snapshot, history)
     }
 }
 
-/// Nodes with the network between them, none of them running: each in a namespace of its own where
-/// that is possible, otherwise on loopback, behind gates.
+/// Prepares a cluster and its network without starting the nodes. Uses network namespaces if they
+/// are available, and UDP proxies on loopback otherwise.
 #[must_use]
 pub fn prepare(nodes: usize, flags: &[&str], seed: u64) -> (ProcessCluster, Network) {
     match Switched::open_if_possible(nodes, seed) {
         Some(switched) => {
-            let cluster = prepare_apart(&switched, nodes, flags);
+            let cluster = prepare_in_namespaces(&switched, nodes, flags);
             (cluster, Network::Switched(switched))
         }
         None => {
-            let (cluster, links) = prepare_behind_gates(nodes, flags, seed);
-            (cluster, Network::Gates(links))
+            let (cluster, links) = prepare_behind_proxies(nodes, flags, seed);
+            (cluster, Network::Proxies(links))
         }
     }
 }
 
-/// Nodes in namespaces, none of them running.
+/// Prepares nodes in network namespaces without starting them.
 #[must_use]
-pub fn prepare_apart(switched: &Switched, nodes: usize, flags: &[&str]) -> ProcessCluster {
+pub fn prepare_in_namespaces(switched: &Switched, nodes: usize, flags: &[&str]) -> ProcessCluster {
     let mut cluster = ProcessCluster::prepare(nodes, &Formation::Expect, flags);
     let places: Vec<_> = (0..nodes)
         .map(|node| addresses_at(switched.address(node)))
@@ -116,42 +120,42 @@ pub fn prepare_apart(switched: &Switched, nodes: usize, flags: &[&str]) -> Proce
         .collect();
     let raft: Vec<&str> = places.iter().map(|(_, raft)| raft.as_str()).collect();
     for (node, (http, own)) in places.iter().enumerate() {
-        cluster.settle_in(node, &switched.namespace(node), http, own);
+        cluster.move_to_namespace(node, &switched.namespace(node), http, own);
         let arguments = cluster.arguments(node);
         *value_of(arguments, "-join") = raft.join(",");
-        // Nobody but these nodes is on this network.
+        // The network is private to these nodes.
         arguments.insert(0, "-insecure-cluster".to_owned());
     }
     cluster
 }
 
-/// Nodes that advertise their gates and look for each other there, none of them running.
+/// Prepares nodes that advertise and join their proxy addresses, without starting them.
 #[must_use]
-pub fn prepare_behind_gates(nodes: usize, flags: &[&str], seed: u64) -> (ProcessCluster, Links) {
+pub fn prepare_behind_proxies(nodes: usize, flags: &[&str], seed: u64) -> (ProcessCluster, Links) {
     let mut cluster = ProcessCluster::prepare(nodes, &Formation::Expect, flags);
     let own: Vec<SocketAddr> = (0..nodes)
         .map(|node| {
             let addr = value_of(cluster.arguments(node), "-raft-addr");
-            addr.parse().expect("the cluster gives out addresses")
+            addr.parse().expect("invalid Raft address")
         })
         .collect();
     let links = Links::open(&own, seed);
-    let gates: Vec<String> = (0..nodes)
-        .map(|node| links.gate(node).to_string())
+    let proxies: Vec<String> = (0..nodes)
+        .map(|node| links.proxy_addr(node).to_string())
         .collect();
     for node in 0..nodes {
         let arguments = cluster.arguments(node);
-        *value_of(arguments, "-join") = gates.join(",");
-        arguments.splice(0..0, ["-raft-adv-addr".to_owned(), gates[node].clone()]);
+        *value_of(arguments, "-join") = proxies.join(",");
+        arguments.splice(0..0, ["-raft-adv-addr".to_owned(), proxies[node].clone()]);
     }
     (cluster, links)
 }
 
 fn value_of<'a>(arguments: &'a mut [String], flag: &str) -> &'a mut String {
     let at = arguments.iter().position(|word| word == flag);
-    let at = at.unwrap_or_else(|| panic!("{flag} is given"));
+    let at = at.unwrap_or_else(|| panic!("missing flag {flag}"));
     &mut arguments[at + 1]
 }
 
-/// How long a writer waits for its answer: through an election, and not much longer.
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(3);
+/// The writers' request timeout, which is just long enough to cover an election.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);

@@ -1,9 +1,8 @@
-//! Ports on loopback that nobody else takes while a test runs.
+//! Reserves loopback ports for the duration of a test process.
 //!
-//! A port that the system handed out and got back may be given to any connection a moment later,
-//! which is then in the way of the node that is told to listen there. So the ports come from below
-//! those that systems hand out, and a socket with the port's name says that one is taken, to every test
-//! process.
+//! A released ephemeral port can be assigned to any outgoing connection, which would prevent a node
+//! from binding it. Ports are therefore chosen below the ephemeral range. An abstract Unix socket
+//! named after the port marks it as reserved for all test processes.
 
 use std::net::{TcpListener, UdpSocket};
 use std::ops::Range;
@@ -11,18 +10,17 @@ use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixListener};
 use std::sync::Mutex;
 
-/// Below the ports for outgoing connections of Linux (32768) and of others (49152), and above the
-/// well-known ones.
+/// Above the well-known ports, and below the ephemeral ranges of Linux (32768) and IANA (49152).
 const RANGE: Range<u16> = 12_000..32_000;
 
-/// They live as long as the process, since a node may come back to its port at any time.
+/// Reservations last until the process exits, because a node may restart on its port at any time.
 static TAKEN: Mutex<Vec<UnixListener>> = Mutex::new(Vec::new());
 
-/// `count` ports, all different, free for TCP and UDP, and this process's own until it ends.
+/// Reserves `count` distinct ports that are free for both TCP and UDP.
 ///
 /// # Panics
 ///
-/// When no port is free.
+/// If no free port is found.
 #[must_use]
 pub fn reserve(count: usize) -> Vec<u16> {
     (0..count).map(|_| reserve_one()).collect()
@@ -34,9 +32,7 @@ fn reserve_one() -> u16 {
         if let Some(taken) = take(&format!("port-{port}"))
             && is_free(port)
         {
-            let mut all = TAKEN
-                .lock()
-                .expect("nothing panics while it holds this lock");
+            let mut all = TAKEN.lock().expect("the port list is poisoned");
             all.push(taken);
             return port;
         }
@@ -44,16 +40,17 @@ fn reserve_one() -> u16 {
     panic!("no free port in {RANGE:?}");
 }
 
-/// Takes something that all test processes share, until the value is dropped; `None`: another one has
-/// it. A socket and no file, as that is gone with its process and the same wherever `TMPDIR` is.
+/// Takes a cross-process lock named `what` until the listener is dropped. Returns `None` if the
+/// lock is held. Unlike a lock file, an abstract socket disappears with its process and does not
+/// depend on `TMPDIR`.
 pub(crate) fn take(what: &str) -> Option<UnixListener> {
     let name = SocketAddr::from_abstract_name(format!("wallaby-test-{what}"));
-    UnixListener::bind_addr(&name.expect("the name is short")).ok()
+    UnixListener::bind_addr(&name.expect("the socket name is too long")).ok()
 }
 
 fn random_port() -> u16 {
     let mut bytes = [0; 2];
-    getrandom::fill(&mut bytes).expect("the system has random bytes");
+    getrandom::fill(&mut bytes).expect("failed to get random bytes");
     RANGE.start + u16::from_le_bytes(bytes) % (RANGE.end - RANGE.start)
 }
 
@@ -66,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reserved_ports_are_free_and_different() {
+    fn reserved_ports_are_free_and_distinct() {
         let mut ports = reserve(50);
         assert!(
             ports

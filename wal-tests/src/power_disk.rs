@@ -1,15 +1,13 @@
-//! A disk whose power can be cut: an ext4 file system of its own, on a loop device, that is told to
-//! shut down.
+//! Simulates power loss on a real file system: a dedicated ext4 on a loop device.
 //!
-//! The shutdown is the kernel's own (`EXT4_IOC_SHUTDOWN`, the ioctl that XFS has as "going down"):
-//! from that moment on nothing reaches the disk, all calls fail, and what was only in the page
-//! cache is gone when the file system is unmounted. Mounting it again replays its journal, as after
-//! a power failure. Everything is real but the reason: kernel, file system, fsync.
+//! The `EXT4_IOC_SHUTDOWN` ioctl (`XFS_IOC_GOINGDOWN` in XFS) shuts the file system down. From then
+//! on nothing reaches the device and all calls fail. Unmounting discards the page cache, and the
+//! next mount replays the journal as after a power failure. The kernel, the file system and fsync
+//! are all real.
 //!
-//! The ioctl has no safe wrapper. `xfs_io -x -c shutdown` would do the same from a package that
-//! machines do not have, for the price of a process per cut, while a crowd of nodes is to be cut at
-//! one moment; so it is called here, in one line of unsafe code. What the loop device's file lies on
-//! plays no part: in memory if possible.
+//! The ioctl has no safe wrapper. `xfs_io -x -c shutdown` does the same, but it is rarely installed
+//! and needs one process per disk, whereas several nodes must lose power simultaneously. The
+//! location of the backing file does not affect the result, so it is kept in memory if possible.
 
 #![allow(unsafe_code)]
 
@@ -24,14 +22,14 @@ use rustix::ioctl::{Setter, opcode};
 
 use crate::scratch;
 
-/// What happens to the journal in memory when the power goes.
+/// What is flushed before the power is cut.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Cut {
-    /// It is lost: the plain power failure.
+    /// Nothing: an ordinary power failure.
     JournalLost,
-    /// It is written: the power goes just after a commit of the journal.
+    /// The journal: the power fails just after a journal commit.
     JournalWritten,
-    /// Everything is written first: the power goes while nothing was to be written.
+    /// Everything: the power fails while the file system is idle.
     AllWritten,
 }
 
@@ -48,27 +46,27 @@ impl Cut {
 /// `_IOR('X', 125, __u32)`
 const SHUTDOWN: rustix::ioctl::Opcode = opcode::read::<u32>(b'X', 125);
 
-/// The disk, mounted on a directory. Unmounted and gone when dropped.
+/// A mounted disk, which is unmounted and deleted on drop.
 pub struct PowerDisk {
     mounted_on: PathBuf,
     device: String,
     image: PathBuf,
-    // Keeps the image.
+    // Holds the backing file.
     _dir: scratch::Dir,
 }
 
 impl PowerDisk {
-    /// Makes an empty one of so many MiB and mounts it on the directory, which is made.
+    /// Creates an empty disk of `mib` MiB and mounts it on `directory`, which is created.
     ///
     /// # Errors
     ///
-    /// Why that cannot be done here: root, loop devices and ext4 are needed.
+    /// Fails without root, loop devices or ext4.
     pub fn new(directory: &Path, mib: u64) -> Result<Self, String> {
-        let said = |error: io::Error| error.to_string();
+        let describe = |error: io::Error| error.to_string();
         let dir = scratch::in_memory();
         let image = dir.path().join("disk");
         let made = File::create(&image).and_then(|file| file.set_len(mib << 20));
-        made.map_err(said)?;
+        made.map_err(describe)?;
         let name = image.display().to_string();
         run("mkfs.ext4", &["-q", "-F", "-E", "nodiscard", &name])?;
         let device = run("losetup", &["--find", "--show", &name])?;
@@ -78,7 +76,7 @@ impl PowerDisk {
             image,
             _dir: dir,
         };
-        std::fs::create_dir_all(directory).map_err(said)?;
+        std::fs::create_dir_all(directory).map_err(describe)?;
         disk.mount()?;
         Ok(disk)
     }
@@ -93,23 +91,23 @@ impl PowerDisk {
     ///
     /// # Panics
     ///
-    /// When the kernel refuses.
+    /// If the ioctl fails.
     pub fn cut(&self, cut: Cut) {
-        let directory = File::open(&self.mounted_on).expect("the disk is mounted");
-        // SAFETY: the number is that of ext4's shutdown, which reads one u32 from the address.
+        let directory = File::open(&self.mounted_on).expect("failed to open the mount point");
+        // SAFETY: the opcode is `EXT4_IOC_SHUTDOWN`, which reads one u32 from the pointer.
         let done = unsafe {
             let flags = Setter::<SHUTDOWN, u32>::new(cut.flags());
             rustix::ioctl::ioctl(&directory, flags)
         };
-        done.expect("a mounted ext4 can be shut down");
+        done.expect("failed to shut down the file system");
     }
 
-    /// Gives it power again, once nobody has a file open on it: what is found on it now is what had
-    /// reached it.
+    /// Restores power by remounting the disk, which then holds only the durable data. No process
+    /// may have a file open on it.
     ///
     /// # Panics
     ///
-    /// When it cannot be mounted.
+    /// If the disk cannot be remounted.
     pub fn power_up(&self) {
         let directory = self.mounted_on.display().to_string();
         let result = run("umount", &[&directory])
@@ -118,9 +116,9 @@ impl PowerDisk {
         result.unwrap_or_else(|why| panic!("{why}"));
     }
 
-    /// Waits until the file system is gone everywhere. A process with a mount namespace of its own
-    /// (`ip -netns` makes one) has a copy of every mount for as long as it runs, and mounting the
-    /// device again meanwhile would give back the file system that was shut down.
+    /// Waits until the file system is unmounted in all mount namespaces. A process with its own
+    /// mount namespace (`ip -netns` creates one) holds a copy of every mount, and mounting the
+    /// device during that time would return the file system that was shut down.
     fn wait_released(&self) -> Result<(), String> {
         let begin = Instant::now();
         loop {
@@ -130,7 +128,7 @@ impl PowerDisk {
                 .custom_flags(rustix::fs::OFlags::EXCL.bits().cast_signed());
             match exclusive.open(&self.device) {
                 Ok(_) => return Ok(()),
-                Err(error) if begin.elapsed() > RELEASE_PATIENCE => {
+                Err(error) if begin.elapsed() > RELEASE_TIMEOUT => {
                     return Err(format!("{} is in use: {error}", self.device));
                 }
                 Err(_) => std::thread::sleep(Duration::from_millis(1)),
@@ -139,19 +137,20 @@ impl PowerDisk {
     }
 }
 
-/// Far longer than a command of the tests runs.
-const RELEASE_PATIENCE: Duration = Duration::from_secs(60);
+/// Far longer than any such process runs in the tests.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Drop for PowerDisk {
     fn drop(&mut self) {
-        // Lazily: whoever still has files open on it is ended soon.
+        // Unmount lazily, because processes with open files may not have exited yet.
         let _ = Command::new("umount")
             .arg("-l")
             .arg(&self.mounted_on)
             .status();
         let _ = run("losetup", &["--detach", &self.device]);
         if std::thread::panicking() {
-            // What a night has kept in memory would go with the first run of the morning.
+            // Move the backing file to disk, because the next test run clears in-memory scratch
+            // space.
             let kept = scratch::on_disk();
             if std::fs::copy(&self.image, kept.path().join("disk")).is_ok() {
                 let _ = std::fs::remove_file(&self.image);
@@ -160,7 +159,7 @@ impl Drop for PowerDisk {
     }
 }
 
-/// Runs a command to its end; its output, or what is wrong.
+/// Runs a command and returns its stdout, or its stderr as the error.
 fn run(command: &str, arguments: &[&str]) -> Result<String, String> {
     let output = Command::new(command).args(arguments).output();
     let output = output.map_err(|error| format!("{command}: {error}"))?;

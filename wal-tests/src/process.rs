@@ -1,4 +1,4 @@
-//! One `wallaby` process: where its binary is, how it is started, and the signals it gets.
+//! Locates, starts and signals a `wallaby` process.
 
 use std::fs::OpenOptions;
 use std::path::{Path, PathBuf};
@@ -9,58 +9,58 @@ use std::time::{Duration, Instant};
 use check::programs;
 pub use rustix::process::Signal;
 
-/// A node's process and its log.
+/// A node process, which is killed on drop.
 pub struct Process {
     child: Child,
 }
 
-/// Where and with what a process runs.
+/// The environment in which a process runs.
 #[derive(Clone, Debug, Default)]
-pub struct Setting {
-    /// A directory whose `cwd`, `home` and `tmp` become its working directory, `HOME` and `TMPDIR`.
-    pub surroundings: Option<PathBuf>,
-    /// Variables.
+pub struct ProcessOptions {
+    /// A directory whose `cwd`, `home` and `tmp` become the working directory, `HOME` and `TMPDIR`.
+    pub sandbox_dir: Option<PathBuf>,
+    /// Additional environment variables.
     pub environment: Vec<(String, String)>,
-    /// The network namespace, as `ip netns` knows it.
+    /// The `ip netns` name of the network namespace.
     pub namespace: Option<String>,
 }
 
 impl Process {
-    /// Starts a node with these arguments, its stderr appended to `log_file`. It dies with the
-    /// thread that starts it, so it must be started by the test's own thread.
+    /// Starts a node and appends its stderr to `log_file`. The process is killed when the spawning
+    /// thread exits, so call this from the test's main thread.
     ///
     /// # Panics
     ///
-    /// When it cannot be started.
+    /// If the process cannot be started.
     #[must_use]
     pub fn start(binary: &Path, arguments: &[String], log_file: &Path) -> Self {
-        Self::start_in(binary, arguments, log_file, &Setting::default())
+        Self::start_in(binary, arguments, log_file, &ProcessOptions::default())
     }
 
-    /// As [`Self::start`], somewhere else.
+    /// Like [`Self::start`], with the given options.
     ///
     /// # Panics
     ///
-    /// When it cannot be started.
+    /// If the process cannot be started.
     #[must_use]
     pub fn start_in(
         binary: &Path,
         arguments: &[String],
         log_file: &Path,
-        setting: &Setting,
+        options: &ProcessOptions,
     ) -> Self {
         let log = OpenOptions::new().create(true).append(true).open(log_file);
         let log = log.unwrap_or_else(|error| panic!("{}: {error}", log_file.display()));
-        let mut command = match &setting.namespace {
+        let mut command = match &options.namespace {
             None => Command::new(binary),
             Some(name) => {
-                // It becomes the node itself: the same process, the same parent.
+                // `nsenter` execs the node, so the process ID and the parent stay the same.
                 let mut command = Command::new("nsenter");
                 command.arg(format!("--net=/run/netns/{name}")).arg(binary);
                 command
             }
         };
-        if let Some(dir) = &setting.surroundings {
+        if let Some(dir) = &options.sandbox_dir {
             command
                 .current_dir(dir.join("cwd"))
                 .env("HOME", dir.join("home"))
@@ -68,7 +68,7 @@ impl Process {
                 .env_remove("SQLITE_TMPDIR");
         }
         let child = command
-            .envs(setting.environment.iter().cloned())
+            .envs(options.environment.iter().cloned())
             .arg("serve")
             .args(["-die-with-parent", &std::process::id().to_string()])
             .args(arguments)
@@ -85,37 +85,37 @@ impl Process {
     ///
     /// # Panics
     ///
-    /// When the process is gone already.
+    /// If the process has already been reaped.
     pub fn signal(&self, signal: Signal) {
         let pid = rustix::process::Pid::from_child(&self.child);
-        rustix::process::kill_process(pid, signal).expect("a child not yet waited for exists");
+        rustix::process::kill_process(pid, signal).expect("failed to signal the node");
     }
 
-    /// Its id.
+    /// The process ID.
     #[must_use]
     pub fn id(&self) -> u32 {
         self.child.id()
     }
 
-    /// How it ended, if it has.
+    /// The exit status, or `None` if the process is still running.
     pub fn ended(&mut self) -> Option<ExitStatus> {
-        self.child.try_wait().expect("a child can be waited for")
+        self.child.try_wait().expect("failed to wait for the node")
     }
 
-    /// Waits for its end.
+    /// Waits for the process to exit.
     ///
     /// # Panics
     ///
-    /// When it has not ended after `patience`.
-    pub fn wait(&mut self, patience: Duration) -> ExitStatus {
-        let deadline = Instant::now() + patience;
+    /// If the process is still running after `timeout`.
+    pub fn wait(&mut self, timeout: Duration) -> ExitStatus {
+        let deadline = Instant::now() + timeout;
         loop {
             if let Some(status) = self.ended() {
                 return status;
             }
             assert!(
                 Instant::now() < deadline,
-                "the process has not ended after {patience:?}"
+                "the process did not exit within {timeout:?}"
             );
             std::thread::sleep(Duration::from_millis(10));
         }
@@ -124,41 +124,43 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // Ended already: nothing to do, which is as good.
+        // Errors only mean that the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// Runs `wallaby` with these arguments to its end.
+/// Runs `wallaby` to completion.
 ///
 /// # Panics
 ///
-/// When it cannot be started.
+/// If the process cannot be started.
 #[must_use]
 pub fn run(arguments: &[&str]) -> Output {
     let output = Command::new(binary())
         .args(arguments)
         .stdin(Stdio::null())
         .output();
-    output.expect("the binary was just built")
+    output.expect("failed to run wallaby")
 }
 
-/// The `wallaby` binary of the same build as the test. `cargo test -p wal-tests` does not build it,
-/// so it is built here, once, when it is missing or when `WAL_BINARY` does not name another one.
+/// The `wallaby` binary under test. Unless `WAL_BINARY` names one, it is built on first use with
+/// the test's profile, because `cargo test -p wal-tests` does not build it.
 ///
 /// # Panics
 ///
-/// When it cannot be built.
+/// If the build fails.
 pub fn binary() -> &'static Path {
     static BINARY: OnceLock<PathBuf> = OnceLock::new();
     BINARY.get_or_init(|| {
         if let Some(binary) = std::env::var_os("WAL_BINARY") {
             return binary.into();
         }
-        let running = std::env::current_exe().expect("what runs has a file");
+        let running = std::env::current_exe().expect("failed to locate the current executable");
         // target/PROFILE/deps/test-HASH, or target/PROFILE/tool
-        let dir = running.parent().expect("files are in directories");
+        let dir = running
+            .parent()
+            .expect("the executable has a parent directory");
         let profile = if dir.ends_with("deps") {
             dir.parent()
                 .expect("tests are built in target/PROFILE/deps")
@@ -166,13 +168,13 @@ pub fn binary() -> &'static Path {
             dir
         };
         let release = profile.file_name().is_some_and(|name| name == "release");
-        // Of all that is built by default, because a package by itself is built with fewer features
-        // of what they share, and all of that would be compiled once more.
+        // Build with `--workspace`. A single package enables fewer features of the shared
+        // dependencies, which would recompile all of them.
         let mut build = programs::cargo(&["build", "--quiet", "--bin", "wallaby"]);
         build.args(["--workspace"]);
         build.args(release.then_some("--release"));
-        // Asked even if the file is there: it may be older than the sources.
-        let status = build.status().expect("cargo can be run");
+        // Run cargo even if the binary exists, because it may be out of date.
+        let status = build.status().expect("failed to run cargo");
         assert!(status.success(), "cargo build failed");
         profile.join("wallaby")
     })

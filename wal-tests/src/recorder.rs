@@ -1,14 +1,12 @@
-//! Records what this process does to the files of chosen directories, and lets one of its calls
-//! fail.
+//! Records this process's file operations in watched directories, and can make one of them fail.
 //!
-//! The program that uses it defines the C library's functions for files itself
-//! (`interposed.rs`), so that everything passes here: Rust's standard library and SQLite alike,
-//! whatever layer of the program calls them. Nothing can be forgotten, and the program under test
-//! has no seam for it.
+//! The binary interposes on the libc file functions (`interposed.rs`), so the calls of the Rust
+//! standard library and of SQLite all pass through here. No call site can be missed, and the code
+//! under test needs no hooks.
 //!
-//! Each function gets the real call as a closure, which returns what the kernel does: a number, or
-//! the error number. What is not seen: `fallocate` that keeps the size, and memory that is mapped,
-//! which is only SQLite's WAL-index; the next start deletes it unread.
+//! Each function takes the real system call as a closure. Not recorded: `fallocate` calls that keep
+//! the file size, and writes to mapped memory. Only SQLite's WAL-index is mapped, and startup
+//! deletes it without reading it.
 
 use std::collections::HashMap;
 use std::os::fd::BorrowedFd;
@@ -22,22 +20,22 @@ use rustix::io::Errno;
 
 use crate::trace::Event;
 
-/// What a call of the kernel gives.
-pub type Called = Result<usize, Errno>;
+/// The result of a system call.
+pub type SyscallResult = Result<usize, Errno>;
 
-/// How a call goes wrong.
+/// How a call fails.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Mishap {
-    /// `EIO`. A write has written half; a sync has lost what it should have written.
+pub enum FailureKind {
+    /// `EIO`. A write writes half of its bytes, and a sync loses the unsynced data.
     Io,
-    /// `ENOSPC`, where space is needed; a write has written half. Other calls succeed.
+    /// `ENOSPC`, for calls that need space. A write writes half of its bytes. Other calls succeed.
     Full,
-    /// A write writes half and says so. Other calls succeed.
+    /// A short write of half of the bytes. Other calls succeed.
     Short,
 }
 
-impl Mishap {
-    /// All of them.
+impl FailureKind {
+    /// All variants.
     pub const ALL: [Self; 3] = [Self::Io, Self::Full, Self::Short];
 
     const fn errno(self) -> Option<Errno> {
@@ -49,33 +47,33 @@ impl Mishap {
     }
 }
 
-/// Which call fails: the how-manyth, from 1, of all that change something.
+/// A fault to inject into one call.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Fault {
-    /// Its number.
+    /// The number of the call among all mutating calls, counted from 1.
     pub call: u64,
-    /// How.
-    pub mishap: Mishap,
+    /// How the call fails.
+    pub failure_kind: FailureKind,
 }
 
 impl FromStr for Fault {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let malformed = || format!("{text:?} is no fault");
-        let (call, mishap) = text.split_once(' ').ok_or_else(malformed)?;
-        let known = Mishap::ALL.into_iter();
+        let malformed = || format!("invalid fault {text:?}");
+        let (call, failure_kind) = text.split_once(' ').ok_or_else(malformed)?;
+        let known = FailureKind::ALL.into_iter();
         Ok(Self {
             call: call.parse().map_err(|_| malformed())?,
-            mishap: known
+            failure_kind: known
                 .into_iter()
-                .find(|known| format!("{known:?}") == mishap)
+                .find(|known| format!("{known:?}") == failure_kind)
                 .ok_or_else(malformed)?,
         })
     }
 }
 
-/// Where events go.
+/// The destination of the trace.
 enum Sink {
     Memory(Vec<u8>),
     File(std::fs::File),
@@ -87,13 +85,13 @@ struct State {
     fault: Option<Fault>,
 }
 
-/// A directory that is watched.
+/// A watched directory.
 struct Watched {
     prefix: PathBuf,
     state: Mutex<State>,
 }
 
-/// Whose file an open descriptor is.
+/// The watched file or directory that an open descriptor refers to.
 #[derive(Clone)]
 enum Target {
     File(Arc<Watched>, u64),
@@ -106,20 +104,20 @@ struct Registry {
     targets: HashMap<(u64, u64), Target>,
 }
 
-/// Whether anything is watched: most of the time nothing is, and calls are only handed on.
+/// Whether any directory is watched. If not, calls are forwarded without taking a lock.
 static ACTIVE: AtomicBool = AtomicBool::new(false);
 static REGISTRY: RwLock<Option<Registry>> = RwLock::new(None);
 
-/// Ends the watching when dropped.
+/// An in-memory recording, which stops on drop.
 pub struct Recording(Arc<Watched>);
 
-/// Watches a directory from now on, and keeps the trace in memory.
+/// Starts watching a directory and keeps the trace in memory.
 #[must_use]
 pub fn watch(directory: &Path, fault: Option<Fault>) -> Recording {
     Recording(start(directory, Sink::Memory(Vec::new()), fault))
 }
 
-/// Watches a directory for as long as the process lives, appending the trace to a file.
+/// Watches a directory until the process exits, appending the trace to a file.
 pub fn watch_into(directory: &Path, trace: std::fs::File, fault: Option<Fault>) {
     let _ = start(directory, Sink::File(trace), fault);
 }
@@ -141,7 +139,7 @@ fn start(directory: &Path, sink: Sink, fault: Option<Fault>) -> Arc<Watched> {
 }
 
 impl Recording {
-    /// Ends the watching and gives the trace.
+    /// Stops the recording and returns the trace.
     #[must_use]
     pub fn finish(self) -> Vec<u8> {
         let mut state = self.0.lock();
@@ -176,29 +174,29 @@ impl Watched {
 }
 
 impl State {
-    /// Counts a call; how it must fail, if it must.
-    fn count(&mut self, what: &str) -> Option<Mishap> {
+    /// Counts a call and returns the failure to inject, if any.
+    fn count(&mut self, what: &str) -> Option<FailureKind> {
         self.calls += 1;
         let fault = self.fault.filter(|fault| fault.call == self.calls)?;
-        self.note(&Event::Fault {
-            call: format!("{what}, call {}, {:?}", self.calls, fault.mishap),
+        self.record(&Event::Fault {
+            call: format!("{what}, call {}, {:?}", self.calls, fault.failure_kind),
         });
-        Some(fault.mishap)
+        Some(fault.failure_kind)
     }
 
-    fn note(&mut self, event: &Event) {
+    fn record(&mut self, event: &Event) {
         match &mut self.sink {
             Sink::Memory(bytes) => event.encode(bytes),
             Sink::File(file) => {
                 let mut bytes = Vec::new();
                 event.encode(&mut bytes);
                 let mut rest = bytes.as_slice();
-                // Straight to the kernel: the library's function would come back here.
+                // Use the raw system call, because libc's `write` would re-enter the recorder.
                 while !rest.is_empty() {
                     match rustix::io::write(&*file, rest) {
                         Ok(count) => rest = &rest[count..],
                         Err(Errno::INTR) => {}
-                        // A trace with a hole would convict the innocent.
+                        // A gap in the trace would cause false failures.
                         Err(_) => std::process::abort(),
                     }
                 }
@@ -224,14 +222,19 @@ fn target(fd: BorrowedFd<'_>) -> Option<Target> {
     targets.get(&(found.st_dev, found.st_ino)).cloned()
 }
 
-/// Whether this is an open file of a watched directory.
+/// Returns whether `fd` is a file in a watched directory.
 #[must_use]
 pub fn is_watched(fd: BorrowedFd<'_>) -> bool {
     is_active() && matches!(target(fd), Some(Target::File(..)))
 }
 
-/// `open`: the descriptor, and that it is one of a watched directory from now on.
-pub fn open(path: &Path, creates: bool, truncates: bool, call: impl FnOnce() -> Called) -> Called {
+/// Records `open`, and tracks the file if it is in a watched directory.
+pub fn open(
+    path: &Path,
+    creates: bool,
+    truncates: bool,
+    call: impl FnOnce() -> SyscallResult,
+) -> SyscallResult {
     let found = is_active().then(|| watched(path)).flatten();
     let Some((watched, relative)) = found else {
         return call();
@@ -239,8 +242,8 @@ pub fn open(path: &Path, creates: bool, truncates: bool, call: impl FnOnce() -> 
     let mut state = watched.lock();
     let existed = stat(path).is_ok();
     if (creates && !existed) || (truncates && existed) {
-        let mishap = state.count("open");
-        if let Some(errno) = mishap.and_then(Mishap::errno) {
+        let failure_kind = state.count("open");
+        if let Some(errno) = failure_kind.and_then(FailureKind::errno) {
             return Err(errno);
         }
     }
@@ -265,32 +268,32 @@ pub fn open(path: &Path, creates: bool, truncates: bool, call: impl FnOnce() -> 
     drop(registry);
     let path = relative;
     if is_file && !existed {
-        state.note(&Event::Create { path, inode });
+        state.record(&Event::Create { path, inode });
     } else if is_file {
         if !known {
-            state.note(&Event::Known { path, inode });
+            state.record(&Event::Known { path, inode });
         }
         if truncates {
-            state.note(&Event::Resize { inode, length: 0 });
+            state.record(&Event::Resize { inode, length: 0 });
         }
     }
     Ok(fd)
 }
 
-/// `write` and `pwrite`. Without an offset the file's own position counts.
+/// Records `write` and `pwrite`. Without an offset, the file position is used.
 pub fn write(
     fd: BorrowedFd<'_>,
     bytes: &[u8],
     offset: Option<u64>,
-    call: impl FnOnce(&[u8]) -> Called,
-) -> Called {
+    call: impl FnOnce(&[u8]) -> SyscallResult,
+) -> SyscallResult {
     let found = is_active().then(|| target(fd)).flatten();
     let Some(Target::File(watched, inode)) = found else {
         return call(bytes);
     };
     let mut state = watched.lock();
-    let mishap = state.count("write");
-    let part = match mishap {
+    let failure_kind = state.count("write");
+    let part = match failure_kind {
         Some(_) => &bytes[..bytes.len().div_ceil(2)],
         None => bytes,
     };
@@ -300,46 +303,50 @@ pub fn write(
         None => rustix::fs::tell(fd)?.saturating_sub(written as u64),
     };
     if written > 0 {
-        state.note(&Event::Write {
+        state.record(&Event::Write {
             inode,
             offset,
             bytes: part[..written].to_vec(),
         });
     }
-    match mishap.and_then(Mishap::errno) {
+    match failure_kind.and_then(FailureKind::errno) {
         Some(errno) => Err(errno),
         None => Ok(written),
     }
 }
 
-/// `ftruncate`.
-pub fn resize(fd: BorrowedFd<'_>, length: u64, call: impl FnOnce() -> Called) -> Called {
+/// Records `ftruncate`.
+pub fn resize(
+    fd: BorrowedFd<'_>,
+    length: u64,
+    call: impl FnOnce() -> SyscallResult,
+) -> SyscallResult {
     let found = is_active().then(|| target(fd)).flatten();
     let Some(Target::File(watched, inode)) = found else {
         return call();
     };
     let mut state = watched.lock();
-    if let Some(errno) = state.count("ftruncate").and_then(Mishap::errno) {
+    if let Some(errno) = state.count("ftruncate").and_then(FailureKind::errno) {
         return Err(errno);
     }
     let done = call()?;
-    state.note(&Event::Resize { inode, length });
+    state.record(&Event::Resize { inode, length });
     Ok(done)
 }
 
-/// `fsync` and `fdatasync`.
-pub fn sync(fd: BorrowedFd<'_>, call: impl FnOnce() -> Called) -> Called {
+/// Records `fsync` and `fdatasync`.
+pub fn sync(fd: BorrowedFd<'_>, call: impl FnOnce() -> SyscallResult) -> SyscallResult {
     let Some(target) = is_active().then(|| target(fd)).flatten() else {
         return call();
     };
     let (Target::File(watched, _) | Target::Directory(watched, _)) = &target;
     let mut state = watched.lock();
-    let result = match state.count("fsync").and_then(Mishap::errno) {
+    let result = match state.count("fsync").and_then(FailureKind::errno) {
         Some(errno) => Err(errno),
         None => call(),
     };
     let failed = result.is_err();
-    state.note(&match &target {
+    state.record(&match &target {
         Target::File(_, inode) => Event::Sync {
             inode: *inode,
             failed,
@@ -352,8 +359,8 @@ pub fn sync(fd: BorrowedFd<'_>, call: impl FnOnce() -> Called) -> Called {
     result
 }
 
-/// `rename`.
-pub fn rename(from: &Path, to: &Path, call: impl FnOnce() -> Called) -> Called {
+/// Records `rename`.
+pub fn rename(from: &Path, to: &Path, call: impl FnOnce() -> SyscallResult) -> SyscallResult {
     let found = is_active().then(|| watched(from)).flatten();
     let Some((watched, from)) = found else {
         return call();
@@ -362,43 +369,43 @@ pub fn rename(from: &Path, to: &Path, call: impl FnOnce() -> Called) -> Called {
         return call();
     };
     let mut state = watched.lock();
-    if state.count("rename") == Some(Mishap::Io) {
+    if state.count("rename") == Some(FailureKind::Io) {
         return Err(Errno::IO);
     }
     let done = call()?;
-    state.note(&Event::Rename { from, to });
+    state.record(&Event::Rename { from, to });
     Ok(done)
 }
 
-/// `unlink` and `rmdir`.
-pub fn remove(path: &Path, call: impl FnOnce() -> Called) -> Called {
+/// Records `unlink` and `rmdir`.
+pub fn remove(path: &Path, call: impl FnOnce() -> SyscallResult) -> SyscallResult {
     let found = is_active().then(|| watched(path)).flatten();
     let Some((watched, path)) = found else {
         return call();
     };
     let mut state = watched.lock();
-    if state.count("unlink") == Some(Mishap::Io) {
+    if state.count("unlink") == Some(FailureKind::Io) {
         return Err(Errno::IO);
     }
     let done = call()?;
-    state.note(&Event::Remove { path });
+    state.record(&Event::Remove { path });
     Ok(done)
 }
 
-/// `mkdir`.
-pub fn make_dir(path: &Path, call: impl FnOnce() -> Called) -> Called {
+/// Records `mkdir`.
+pub fn make_dir(path: &Path, call: impl FnOnce() -> SyscallResult) -> SyscallResult {
     let found = is_active().then(|| watched(path)).flatten();
-    // The directory itself is there, or is of no interest.
+    // Creating the watched directory itself is not recorded.
     let Some((watched, relative)) = found.filter(|(_, relative)| !relative.is_empty()) else {
         return call();
     };
     let mut state = watched.lock();
     if stat(path).is_err()
-        && let Some(errno) = state.count("mkdir").and_then(Mishap::errno)
+        && let Some(errno) = state.count("mkdir").and_then(FailureKind::errno)
     {
         return Err(errno);
     }
     let done = call()?;
-    state.note(&Event::MakeDir { path: relative });
+    state.record(&Event::MakeDir { path: relative });
     Ok(done)
 }

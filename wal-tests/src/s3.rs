@@ -1,12 +1,12 @@
-//! An S3 server that others wrote (moto), with one bucket named `bucket`.
+//! Runs moto, a third-party S3 server, with one bucket named `bucket`.
 
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::installed::{NO_PROXIES, Setup, sources};
 use crate::ports;
+use crate::third_party::{NO_PROXIES, Setup, sources};
 
 /// Credentials for the server. Litestream fails if a CA bundle is set without TLS.
 pub const KEYS: [(&str, &str); 3] = [

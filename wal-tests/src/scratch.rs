@@ -1,4 +1,4 @@
-//! Directories that go with their test, also if it is killed.
+//! Scratch directories that are removed when the test ends, even if it is killed.
 
 use std::path::Path;
 use std::sync::LazyLock;
@@ -6,39 +6,39 @@ use std::sync::LazyLock;
 use check::scratch::Scratch;
 use tempfile::TempDir;
 
-/// A new directory on the disk: for real processes, which are to meet what users have.
+/// Creates a directory on disk. Real processes use it, so that they run on a real file system.
 ///
 /// # Panics
 ///
-/// When it cannot be made.
+/// If the directory cannot be created.
 #[must_use]
 pub fn on_disk() -> Dir {
     below(&OWN.disk)
 }
 
-/// A new directory in memory: where time or the loss of unsynced bytes is simulated, a real sync
-/// proves nothing and is only waited for.
+/// Creates a directory in memory. Use it when time or power loss is simulated, where a real sync
+/// only adds latency.
 ///
 /// # Panics
 ///
-/// When it cannot be made.
+/// If the directory cannot be created.
 #[must_use]
 pub fn in_memory() -> Dir {
     below(&OWN.memory)
 }
 
-/// Goes when it is dropped, unless its test is failing or `WAL_KEEP` is set.
+/// A directory that is removed on drop, unless the test is failing or `WAL_KEEP` is set.
 #[derive(Debug)]
 pub struct Dir(TempDir);
 
 impl Dir {
-    /// Where it is.
+    /// The path of the directory.
     #[must_use]
     pub fn path(&self) -> &Path {
         self.0.path()
     }
 
-    /// Leaves it to whoever wants to see what went wrong, and says where.
+    /// Keeps the directory for debugging and prints its path.
     pub fn keep(&mut self) {
         self.0.disable_cleanup(true);
         check::scratch::keep(self.path());
@@ -61,11 +61,11 @@ impl Drop for Dir {
 }
 
 fn below(root: &Path) -> Dir {
-    // The sweeper overlooks names that begin with a dot.
-    Dir(TempDir::with_prefix_in("test-", root).expect("there is room for a directory"))
+    // The cleanup process skips names that start with a dot, as the default prefix does.
+    Dir(TempDir::with_prefix_in("test-", root).expect("failed to create a scratch directory"))
 }
 
 static OWN: LazyLock<Scratch> = LazyLock::new(|| {
     let own = Scratch::given().map_or_else(Scratch::open, Ok);
-    own.expect("there is a place for temporary files")
+    own.expect("failed to open the scratch space")
 });

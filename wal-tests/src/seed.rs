@@ -1,11 +1,11 @@
-//! Random decisions that can be played again.
+//! Seeded, reproducible random numbers.
 
-/// A generator whose whole future follows from one number (splitmix64).
+/// A deterministic pseudorandom number generator (splitmix64).
 #[derive(Clone, Debug)]
 pub struct Random(u64);
 
 impl Random {
-    /// The generator of this seed.
+    /// Creates a generator from a seed.
     #[must_use]
     pub const fn new(seed: u64) -> Self {
         Self(seed)
@@ -23,7 +23,7 @@ impl Random {
     /// A number below `limit`, which must not be zero.
     pub fn below(&mut self, limit: usize) -> usize {
         let limit = u64::try_from(limit).expect("a usize has at most 64 bits");
-        usize::try_from(self.bits() % limit).expect("it is below a usize")
+        usize::try_from(self.bits() % limit).expect("the value is below a usize limit")
     }
 
     /// A number below `limit`, which must not be zero.
@@ -31,36 +31,36 @@ impl Random {
         self.bits() % limit
     }
 
-    /// True in `percent` of 100 cases.
+    /// Returns `true` with a probability of `percent` percent.
     pub const fn chance(&mut self, percent: u64) -> bool {
         self.number_below(100) < percent
     }
 
-    /// One of the choices.
+    /// Picks a random element of `choices`.
     pub fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
         choices[self.below(choices.len())]
     }
 
-    /// A generator of its own, for another thread.
+    /// Derives an independent generator, for example for another thread.
     #[must_use]
     pub fn fork(&mut self) -> Self {
         Self(self.bits())
     }
 }
 
-/// The seed of this run: `WAL_SEED`, or a fresh one. Prints how to play it again; the output is
-/// shown when the test fails.
+/// Returns `WAL_SEED`, or a random seed if it is unset. Prints the command that replays the run,
+/// which is shown if the test fails.
 ///
 /// # Panics
 ///
-/// When `WAL_SEED` is no number, or the system has no random bytes.
+/// If `WAL_SEED` is not a number or the system's random source fails.
 #[must_use]
 pub fn seed() -> u64 {
     let seed = match std::env::var("WAL_SEED") {
-        Ok(text) => text.parse().expect("WAL_SEED is a number"),
-        Err(_) => getrandom::u64().expect("the system has random bytes") >> 32,
+        Ok(text) => text.parse().expect("WAL_SEED must be a number"),
+        Err(_) => getrandom::u64().expect("failed to get random bytes") >> 32,
     };
-    // target/debug/deps/PROGRAM-HASH, and a thread with the name of the test
+    // The binary is target/debug/deps/PROGRAM-HASH, and the thread is named after the test.
     let program = std::env::current_exe().unwrap_or_default();
     let program = program.file_stem().unwrap_or_default().to_string_lossy();
     let program = program.split('-').next().unwrap_or_default();

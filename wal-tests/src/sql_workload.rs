@@ -1,22 +1,21 @@
-//! Seeded random SQL that reaches every corner of the WAL: spills, savepoints, growth, shrink.
+//! Seeded random SQL that exercises the WAL: cache spills, savepoints, growth and shrinking.
 //!
-//! Nothing in it depends on the connection that runs it, so two databases that ran the same
-//! statements agree row by row.
+//! The statements are deterministic, so two databases that run them contain the same rows.
 
 use std::fmt::Write;
 
 use crate::seed::Random;
 
-/// What is run as one unit.
+/// A unit of work.
 #[derive(Debug)]
 pub enum Step {
-    /// Statements between BEGIN and its end; true: COMMIT, false: ROLLBACK.
-    Group(Vec<String>, bool),
-    /// A statement that cannot run inside a transaction, or is one by itself.
-    Alone(String),
+    /// Statements in an explicit transaction, which ends with COMMIT if `true` and ROLLBACK if not.
+    Transaction(Vec<String>, bool),
+    /// A statement that runs in autocommit mode.
+    Single(String),
 }
 
-/// An endless source of steps for a database that was empty at first.
+/// An endless generator of steps for an initially empty database.
 pub struct Workload {
     random: Random,
     auto_vacuum: bool,
@@ -26,7 +25,7 @@ pub struct Workload {
 const TABLES: [&str; 4] = ["t0", "t1", "t2", "t3"];
 
 impl Workload {
-    /// A workload; `auto_vacuum`: the database can be shrunk step by step.
+    /// Creates a workload. With `auto_vacuum`, it includes `PRAGMA incremental_vacuum`.
     #[must_use]
     pub const fn new(seed: u64, auto_vacuum: bool) -> Self {
         Self {
@@ -36,7 +35,7 @@ impl Workload {
         }
     }
 
-    /// What makes the first tables.
+    /// The first step, which creates the tables.
     #[must_use]
     pub fn first(&mut self) -> Step {
         let mut statements: Vec<String> = TABLES
@@ -46,29 +45,29 @@ impl Workload {
         statements.push("CREATE INDEX t0_n ON t0(n)".into());
         statements.push("CREATE VIRTUAL TABLE words USING fts5(text)".into());
         statements.push("CREATE TABLE unique_n(n INTEGER UNIQUE)".into());
-        Step::Group(statements, true)
+        Step::Transaction(statements, true)
     }
 
     /// The next step.
     pub fn step(&mut self) -> Step {
         match self.random.number_below(100) {
-            0..3 => Step::Alone("VACUUM".into()),
-            3..6 if self.auto_vacuum => Step::Alone(format!(
+            0..3 => Step::Single("VACUUM".into()),
+            3..6 if self.auto_vacuum => Step::Single(format!(
                 "PRAGMA incremental_vacuum({})",
                 self.random.number_below(20)
             )),
-            6..9 => Step::Alone(format!(
+            6..9 => Step::Single(format!(
                 "PRAGMA user_version = {}",
                 self.random.number_below(1000)
             )),
-            9..20 => Step::Alone(self.change()),
+            9..20 => Step::Single(self.change()),
             _ => {
                 let count = 1 + self.random.number_below(6);
                 let mut statements = Vec::new();
                 for _ in 0..count {
                     self.statements(&mut statements, 0);
                 }
-                Step::Group(statements, !self.random.chance(10))
+                Step::Transaction(statements, !self.random.chance(10))
             }
         }
     }
@@ -142,7 +141,7 @@ impl Workload {
         }
     }
 
-    /// A value; now and then larger than any page.
+    /// Generates an SQL value, which is occasionally larger than the largest page size.
     fn body(&mut self) -> String {
         let character = self.random.pick(&['a', 'k', 'x', '7']);
         match self.random.number_below(10) {

@@ -1,13 +1,14 @@
-//! A relay in front of one node, above QUIC: it has a connection with the peer that dials and
-//! another one with the node, and passes on what comes frame by frame. So it can change a frame or
-//! hold it back, and everything below (TLS, checksums of packets and of frames) finds it in order.
+//! A man-in-the-middle proxy in front of one node, which can modify or hold transport frames.
+//!
+//! The tap terminates the peer's QUIC connection and opens its own connection to the node, so TLS
+//! and the packet and frame checksums stay valid for modified frames.
 //!
 //! ```text
 //!   peer  --- dials the advertised address --->  tap  --- as that peer --->  node
 //! ```
 //!
-//! Only what peers begin passes here. Between nodes without a key anybody may say that he is any
-//! node; with one this could not be done.
+//! Only requests and streams that peers initiate pass through the tap. It relies on the absence of
+//! a cluster key, without which any endpoint can claim any node ID.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -22,64 +23,64 @@ use transport::{
 };
 use wal::ClusterId;
 
-/// Which way a frame goes.
+/// The direction of a frame.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Way {
+pub enum Direction {
     /// From a peer to the node.
     In,
     /// From the node to a peer.
     Out,
 }
 
-/// A frame on its way. A request and its reply count as a stream of one frame each way.
+/// A frame in transit. A request and its reply count as a stream with one frame per direction.
 #[derive(Debug)]
-pub struct Passing<'a> {
-    /// Which way.
-    pub way: Way,
-    /// The kind of the request or the stream; see the table in `peers/wire.rs`.
+pub struct InterceptedFrame<'a> {
+    /// The direction of the frame.
+    pub direction: Direction,
+    /// The kind of the request or stream. See the table in `src/node/peers/wire.rs`.
     pub kind: u8,
-    /// How many went the same way on this stream before it.
+    /// The number of earlier frames in the same direction on this stream.
     pub number: usize,
-    /// What it carries.
+    /// The payload, which the filter may modify.
     pub bytes: &'a mut Vec<u8>,
 }
 
-/// What becomes of a frame.
+/// A filter's decision for a frame.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Fate {
-    /// It goes on, with the bytes as they are now.
+pub enum FrameAction {
+    /// Forward the frame with its current payload.
     Pass,
-    /// It waits until there is another judge, and is judged again.
+    /// Hold the frame until the filter is replaced, then pass it to the new filter.
     Hold,
 }
 
-/// Looks at each frame, and may change it.
-pub type Judge = dyn FnMut(&mut Passing<'_>) -> Fate + Send;
+/// A function that inspects each frame and may modify it.
+pub type Filter = dyn FnMut(&mut InterceptedFrame<'_>) -> FrameAction + Send;
 
-/// A relay that runs. Ends with the value.
+/// A running tap, which stops on drop.
 pub struct Tap {
-    relay: Arc<Relay>,
+    proxy: Arc<Proxy>,
     addr: SocketAddr,
     _runtime: tokio::runtime::Runtime,
 }
 
-struct Relay {
+struct Proxy {
     cluster: ClusterId,
     node: u64,
     to: String,
-    judge: Mutex<Box<Judge>>,
-    /// Counts the judges.
-    judges: watch::Sender<u64>,
-    /// One for each peer, by which it goes on to the node.
+    filter: Mutex<Box<Filter>>,
+    /// Incremented whenever the filter is replaced.
+    filter_version: watch::Sender<u64>,
+    /// One endpoint per peer, which impersonates that peer towards the node.
     endpoints: Mutex<BTreeMap<u64, Endpoint>>,
 }
 
 impl Tap {
-    /// A relay to the node with this Raft id, which listens, or will listen, on `to`.
+    /// Starts a tap for the node with Raft ID `node`, which listens, or will listen, on `to`.
     ///
     /// # Panics
     ///
-    /// When there are no sockets to be had.
+    /// If the socket cannot be bound.
     #[must_use]
     pub fn open(cluster: ClusterId, node: u64, to: &str) -> Self {
         let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -87,57 +88,60 @@ impl Tap {
             .thread_name("tap")
             .enable_all()
             .build()
-            .expect("a runtime can be started");
+            .expect("failed to start the runtime");
         let inside = runtime.enter();
         let endpoint = endpoint(cluster, node);
-        let relay = Arc::new(Relay {
+        let proxy = Arc::new(Proxy {
             cluster,
             node,
             to: to.to_owned(),
-            judge: Mutex::new(Box::new(|_| Fate::Pass)),
-            judges: watch::Sender::new(0),
+            filter: Mutex::new(Box::new(|_| FrameAction::Pass)),
+            filter_version: watch::Sender::new(0),
             endpoints: Mutex::default(),
         });
-        endpoint.serve(Arc::new(Entrance(Arc::clone(&relay))));
+        endpoint.serve(Arc::new(ProxyHandler(Arc::clone(&proxy))));
         let addr = endpoint.local_addr();
         drop(inside);
         Self {
-            relay,
+            proxy,
             addr,
             _runtime: runtime,
         }
     }
 
-    /// The address under which the peers are to know the node.
+    /// The address that the node must advertise.
     #[must_use]
     pub const fn addr(&self) -> SocketAddr {
         self.addr
     }
 
-    /// Has this judge look at every frame from now on, those that are held first.
-    pub fn set(&self, judge: impl FnMut(&mut Passing<'_>) -> Fate + Send + 'static) {
+    /// Replaces the filter. Held frames are passed to the new filter.
+    pub fn set(
+        &self,
+        filter: impl FnMut(&mut InterceptedFrame<'_>) -> FrameAction + Send + 'static,
+    ) {
         let mut current = self
-            .relay
-            .judge
+            .proxy
+            .filter
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        *current = Box::new(judge);
+        *current = Box::new(filter);
         drop(current);
-        self.relay.judges.send_modify(|count| *count += 1);
+        self.proxy.filter_version.send_modify(|count| *count += 1);
     }
 }
 
-struct Entrance(Arc<Relay>);
+struct ProxyHandler(Arc<Proxy>);
 
-impl Handler for Entrance {
+impl Handler for ProxyHandler {
     fn request(&self, peer: PeerIdentity, kind: u8, body: Bytes) -> BoxFuture<'static, Bytes> {
-        let relay = Arc::clone(&self.0);
+        let proxy = Arc::clone(&self.0);
         Box::pin(async move {
-            let body = relay.pass(Way::In, kind, 0, body).await;
-            let to = relay.as_peer(peer.node);
-            match to.request(kind, priority(kind), body, PATIENCE).await {
-                Ok(reply) => relay.pass(Way::Out, kind, 0, reply).await,
-                // As if nobody answered.
+            let body = proxy.pass(Direction::In, kind, 0, body).await;
+            let to = proxy.as_peer(peer.node);
+            match to.request(kind, priority(kind), body, TIMEOUT).await {
+                Ok(reply) => proxy.pass(Direction::Out, kind, 0, reply).await,
+                // Never reply, so that the peer sees an unresponsive node.
                 Err(_) => std::future::pending().await,
             }
         })
@@ -151,32 +155,32 @@ impl Handler for Entrance {
         frames: FrameReader,
         replies: FrameWriter,
     ) -> BoxFuture<'static, ()> {
-        let relay = Arc::clone(&self.0);
+        let proxy = Arc::clone(&self.0);
         Box::pin(async move {
-            let to = relay.as_peer(peer.node);
+            let to = proxy.as_peer(peer.node);
             let Ok((writer, reader)) = to.open_stream(kind, priority(kind), first).await else {
                 return;
             };
-            // When one way fails the other is dropped, and both ends are told.
+            // If one direction fails, the other is dropped, which notifies both ends.
             let _ = tokio::try_join!(
-                relay.pump(Way::In, kind, frames, writer),
-                relay.pump(Way::Out, kind, reader, replies),
+                proxy.pump(Direction::In, kind, frames, writer),
+                proxy.pump(Direction::Out, kind, reader, replies),
             );
         })
     }
 }
 
-impl Relay {
+impl Proxy {
     async fn pump(
         &self,
-        way: Way,
+        direction: Direction,
         kind: u8,
         mut from: FrameReader,
         mut to: FrameWriter,
     ) -> Result<(), TransportError> {
         let mut number = 0;
         while let Some(frame) = from.next().await? {
-            let frame = self.pass(way, kind, number, frame).await;
+            let frame = self.pass(direction, kind, number, frame).await;
             to.send(&frame, &[]).await?;
             number += 1;
         }
@@ -184,30 +188,30 @@ impl Relay {
         Ok(())
     }
 
-    /// Judges a frame, and waits until it may go on.
-    async fn pass(&self, way: Way, kind: u8, number: usize, frame: Bytes) -> Bytes {
+    /// Runs the filter on a frame and waits until the frame may be forwarded.
+    async fn pass(&self, direction: Direction, kind: u8, number: usize, frame: Bytes) -> Bytes {
         let mut bytes = frame.to_vec();
-        let mut judges = self.judges.subscribe();
+        let mut filter_version = self.filter_version.subscribe();
         loop {
-            let fate = {
-                let mut judge = self.judge.lock().unwrap_or_else(PoisonError::into_inner);
-                let _ = judges.borrow_and_update();
-                judge(&mut Passing {
-                    way,
+            let action = {
+                let mut filter = self.filter.lock().unwrap_or_else(PoisonError::into_inner);
+                let _ = filter_version.borrow_and_update();
+                filter(&mut InterceptedFrame {
+                    direction,
                     kind,
                     number,
                     bytes: &mut bytes,
                 })
             };
-            if fate == Fate::Pass {
+            if action == FrameAction::Pass {
                 return Bytes::from(bytes);
             }
-            // The sender lives as long as we do.
-            let _ = judges.changed().await;
+            // The sender is owned by `self`, so the channel cannot close.
+            let _ = filter_version.changed().await;
         }
     }
 
-    /// The node, as this peer dials it.
+    /// Returns a handle that connects to the node with the identity of `peer`.
     fn as_peer(&self, peer: u64) -> Peer {
         let mut endpoints = self
             .endpoints
@@ -230,10 +234,10 @@ fn endpoint(cluster: ClusterId, node: u64) -> Endpoint {
         idle_timeout: Duration::from_secs(2),
         connect_timeout: Duration::from_secs(1),
     };
-    Endpoint::bind(&options).expect("a free UDP port")
+    Endpoint::bind(&options).expect("failed to bind a UDP socket")
 }
 
-/// As the nodes do it: a snapshot goes behind everything else.
+/// Mirrors the priorities that nodes use. Snapshots and loads have the lowest.
 const fn priority(kind: u8) -> Priority {
     match kind {
         SNAPSHOT | LOAD => Priority::Bulk,
@@ -242,10 +246,10 @@ const fn priority(kind: u8) -> Priority {
     }
 }
 
-/// The stream on which entries are sent.
+/// The stream kind for log replication.
 pub const APPEND: u8 = 5;
-/// The stream on which the database is sent.
+/// The stream kind for snapshot transfer.
 pub const SNAPSHOT: u8 = 6;
 const LOAD: u8 = 13;
-/// Longer than any peer waits.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Longer than the request timeout of any peer.
+const TIMEOUT: Duration = Duration::from_secs(60);

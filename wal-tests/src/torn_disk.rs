@@ -1,11 +1,11 @@
-//! What a disk may hold after a crash, from the trace of what was done to it.
+//! Computes the possible disk contents after a crash from a trace of file operations.
 //!
-//! The rules are POSIX's, not those of one file system: bytes are durable by a sync of their file,
-//! names by a sync of their directory, and nothing else is ordered. A failed sync leaves the bytes
-//! where readers see them, and counts them as clean, as Linux does: no later sync makes them
-//! durable.
+//! The model follows POSIX rather than a specific file system. Data is durable after a sync of its
+//! file, a directory entry is durable after a sync of its directory, and there is no other
+//! ordering. As on Linux, a failed sync leaves the data visible but marks it clean, so no later
+//! sync makes it durable.
 //!
-//! What it does not model: disks that lose or reorder what was synced, and damage to it.
+//! Not modelled: loss, reordering or corruption of synced data.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -16,29 +16,30 @@ use crate::trace::Event;
 
 const SECTOR_BYTES: usize = 512;
 
-/// What of the bytes and names that were not synced a crash tears off, and what outlives it.
+/// Which unsynced data and directory changes a crash loses.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Tear {
-    /// All of it: only the process died, or everything was on its way to the disk.
+    /// Nothing is lost, as in a process crash.
     Nothing,
-    /// None of it.
+    /// Every unsynced change is lost.
     Everything,
-    /// What was done before some moment, in order, the last write only in part.
+    /// All changes after a random point are lost, and the write at that point may be partial.
     Suffix,
-    /// The last write of all, in any sectors of it; all else is there.
+    /// Random sectors of the last write are lost.
     LastWrite,
-    /// Any sectors, any lengths and any names, in no order.
+    /// A random subset of the sectors, length changes and directory changes is lost.
     Sectors,
-    /// The bytes, but not the names.
+    /// The directory changes are lost, and the data survives.
     Names,
-    /// The names, but not the bytes.
+    /// The data is lost, and the directory changes survive.
     Bytes,
-    /// The names and the lengths of files, but not the bytes: zeros where nothing was synced.
+    /// The directory changes and file lengths survive, but newly appended data reads as zeros and
+    /// overwrites are lost.
     Zeros,
 }
 
 impl Tear {
-    /// All of them.
+    /// All variants.
     pub const ALL: [Self; 8] = [
         Self::Nothing,
         Self::Everything,
@@ -51,21 +52,21 @@ impl Tear {
     ];
 }
 
-/// The files of a directory, by their paths, and its subdirectories.
+/// The contents of a directory tree.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct DiskImage {
     /// Subdirectories, parents first.
     pub dirs: Vec<String>,
-    /// Files with their bytes.
+    /// The contents of each file, by relative path.
     pub files: BTreeMap<String, Vec<u8>>,
 }
 
 impl DiskImage {
-    /// Writes it into a directory, which is made and must not exist.
+    /// Writes the tree to `directory`, which must not exist.
     ///
     /// # Errors
     ///
-    /// Whatever the operating system says.
+    /// Returns any I/O error.
     pub fn write_to(&self, directory: &Path) -> io::Result<()> {
         std::fs::create_dir(directory)?;
         for dir in &self.dirs {
@@ -78,7 +79,7 @@ impl DiskImage {
     }
 }
 
-/// Most of a log's segment is zeros.
+/// Writes a sparse file, because most of a log segment is zeros.
 fn write_sparsely(path: &Path, bytes: &[u8]) -> io::Result<()> {
     use std::os::unix::fs::FileExt as _;
 
@@ -100,12 +101,12 @@ enum Change {
     Resize { length: usize },
 }
 
-/// A file, with or without a name.
+/// A file, linked or not.
 #[derive(Clone, Default)]
 struct Inode {
     live: Vec<u8>,
     durable: Vec<u8>,
-    /// Since the last sync, each with its place among all changes.
+    /// The unsynced changes, each with its logical time.
     changes: Vec<(u64, Change)>,
 }
 
@@ -131,7 +132,7 @@ enum NameChange {
     },
 }
 
-/// The disk as it is after a part of a trace.
+/// The state of the disk after a prefix of a trace.
 #[derive(Clone, Default)]
 pub struct TornDisk {
     inodes: Vec<Inode>,
@@ -139,12 +140,12 @@ pub struct TornDisk {
     names: BTreeMap<String, Entry>,
     durable_names: BTreeMap<String, Entry>,
     name_changes: Vec<(u64, NameChange)>,
-    /// Counts changes of any kind.
+    /// The logical time: the number of events applied.
     time: u64,
 }
 
 impl TornDisk {
-    /// A disk on which this and nothing else is durable.
+    /// Creates a disk whose durable contents are `image`.
     #[must_use]
     pub fn new(image: &DiskImage) -> Self {
         let mut disk = Self::default();
@@ -164,11 +165,11 @@ impl TornDisk {
         disk
     }
 
-    /// Does what the event says.
+    /// Applies an event of the trace.
     ///
     /// # Panics
     ///
-    /// When the trace contradicts itself.
+    /// If the trace is inconsistent.
     pub fn apply(&mut self, event: &Event) {
         self.time += 1;
         let time = self.time;
@@ -178,7 +179,7 @@ impl TornDisk {
                 Some(Entry::File(index)) => {
                     self.numbers.insert(*inode, *index);
                 }
-                other => panic!("{path} was opened, and is {other:?}"),
+                other => panic!("opened {path}, but its entry is {other:?}"),
             },
             Event::Create { path, inode } => {
                 self.inodes.push(Inode::default());
@@ -194,8 +195,8 @@ impl TornDisk {
                 entry: Entry::Dir,
             }),
             Event::Rename { from, to } => {
-                let entry = *self.names.get(from).expect("what is renamed is there");
-                assert!(entry != Entry::Dir, "directories are not renamed: {from}");
+                let entry = *self.names.get(from).expect("rename source not found");
+                assert!(entry != Entry::Dir, "cannot rename directory {from}");
                 self.change_names(NameChange::Rename {
                     from: from.clone(),
                     to: to.clone(),
@@ -208,13 +209,13 @@ impl TornDisk {
                 offset,
                 bytes,
             } => {
-                let offset = place(*offset);
+                let offset = to_usize(*offset);
                 let bytes = bytes.clone();
                 self.inode(*inode)
                     .change(time, Change::Write { offset, bytes });
             }
             Event::Resize { inode, length } => {
-                let length = place(*length);
+                let length = to_usize(*length);
                 self.inode(*inode).change(time, Change::Resize { length });
             }
             Event::Sync { inode, failed } => {
@@ -253,13 +254,13 @@ impl TornDisk {
         }
     }
 
-    /// Everything as a reader sees it.
+    /// The visible contents, including unsynced changes.
     #[must_use]
     pub fn live(&self) -> DiskImage {
         assemble(&self.names, |index| self.inodes[index].live.clone())
     }
 
-    /// Whether all of it is durable, so that a crash tears nothing.
+    /// Returns whether there are no unsynced changes for a crash to lose.
     #[must_use]
     pub fn is_clean(&self) -> bool {
         let mut named = self.names.values();
@@ -270,7 +271,7 @@ impl TornDisk {
             })
     }
 
-    /// What a crash now leaves.
+    /// Returns the contents after a crash at this point.
     #[must_use]
     pub fn crash(&self, tear: Tear, random: &mut Random) -> DiskImage {
         let changes = self.inodes.iter().flat_map(|inode| &inode.changes);
@@ -284,18 +285,23 @@ impl TornDisk {
             Tear::Suffix if !times.is_empty() => times[random.below(times.len())],
             _ => last,
         };
-        let mut dice = Dice {
+        let mut sampler = Sampler {
             percent: 10 + random.number_below(81),
             random,
         };
-        let names = self.names_after(tear, cut, &mut dice);
+        let names = self.names_after(tear, cut, &mut sampler);
         assemble(&names, |index| {
             let inode = &self.inodes[index];
-            inode.after(tear, cut, last, &mut dice)
+            inode.after(tear, cut, last, &mut sampler)
         })
     }
 
-    fn names_after(&self, tear: Tear, cut: u64, dice: &mut Dice<'_>) -> BTreeMap<String, Entry> {
+    fn names_after(
+        &self,
+        tear: Tear,
+        cut: u64,
+        sampler: &mut Sampler<'_>,
+    ) -> BTreeMap<String, Entry> {
         if matches!(
             tear,
             Tear::Nothing | Tear::LastWrite | Tear::Bytes | Tear::Zeros
@@ -306,7 +312,7 @@ impl TornDisk {
         for (time, change) in &self.name_changes {
             let kept = match tear {
                 Tear::Suffix => *time <= cut,
-                Tear::Sectors => dice.keeps(),
+                Tear::Sectors => sampler.keeps(),
                 _ => false,
             };
             if kept {
@@ -317,13 +323,13 @@ impl TornDisk {
     }
 }
 
-/// Decides what is kept.
-struct Dice<'a> {
+/// Decides at random which changes survive.
+struct Sampler<'a> {
     percent: u64,
     random: &'a mut Random,
 }
 
-impl Dice<'_> {
+impl Sampler<'_> {
     fn keeps(&mut self) -> bool {
         self.random.chance(self.percent)
     }
@@ -335,7 +341,7 @@ impl Inode {
         self.changes.push((time, change));
     }
 
-    fn after(&self, tear: Tear, cut: u64, last: u64, dice: &mut Dice<'_>) -> Vec<u8> {
+    fn after(&self, tear: Tear, cut: u64, last: u64, sampler: &mut Sampler<'_>) -> Vec<u8> {
         match tear {
             Tear::Nothing | Tear::Names => return self.live.clone(),
             Tear::Everything | Tear::Bytes => return self.durable.clone(),
@@ -351,17 +357,17 @@ impl Inode {
             match (tear, change) {
                 (Tear::Suffix, _) if *time > cut => break,
                 (Tear::Suffix, Change::Write { offset, bytes: new }) if *time == cut => {
-                    let kept = dice.random.below(new.len() / SECTOR_BYTES + 1) * SECTOR_BYTES;
+                    let kept = sampler.random.below(new.len() / SECTOR_BYTES + 1) * SECTOR_BYTES;
                     write_at(&mut bytes, *offset, &new[..kept.min(new.len())]);
                 }
                 (Tear::LastWrite, _) if *time != last => change.apply(&mut bytes),
                 (Tear::Suffix, _) | (_, Change::Resize { .. }) => {
-                    if tear == Tear::Suffix || dice.keeps() {
+                    if tear == Tear::Suffix || sampler.keeps() {
                         change.apply(&mut bytes);
                     }
                 }
                 (_, Change::Write { offset, bytes: new }) => {
-                    write_sectors(&mut bytes, *offset, new, dice);
+                    write_sectors(&mut bytes, *offset, new, sampler);
                 }
             }
         }
@@ -369,14 +375,14 @@ impl Inode {
     }
 }
 
-/// Each sector that the write touches is written or not.
-fn write_sectors(bytes: &mut Vec<u8>, offset: usize, new: &[u8], dice: &mut Dice<'_>) {
+/// Applies a random subset of the sectors of a write.
+fn write_sectors(bytes: &mut Vec<u8>, offset: usize, new: &[u8], sampler: &mut Sampler<'_>) {
     let mut at = 0;
     while at < new.len() {
-        let place = offset + at;
-        let end = (at + SECTOR_BYTES - place % SECTOR_BYTES).min(new.len());
-        if dice.keeps() {
-            write_at(bytes, place, &new[at..end]);
+        let absolute = offset + at;
+        let end = (at + SECTOR_BYTES - absolute % SECTOR_BYTES).min(new.len());
+        if sampler.keeps() {
+            write_at(bytes, absolute, &new[at..end]);
         }
         at = end;
     }
@@ -391,7 +397,7 @@ impl Change {
     }
 }
 
-/// As `Vec::resize` with zeros, which goes byte by byte in a debug build.
+/// Like `Vec::resize` with zeros, which is slow in debug builds because it goes byte by byte.
 fn resize(bytes: &mut Vec<u8>, length: usize) {
     let more = length.saturating_sub(bytes.len());
     bytes.extend_from_slice(&vec![0; more]);
@@ -435,10 +441,10 @@ impl NameChange {
 
 fn assemble(names: &BTreeMap<String, Entry>, mut bytes: impl FnMut(usize) -> Vec<u8>) -> DiskImage {
     let mut image = DiskImage::default();
-    // In order of their names, so a directory comes before what is in it.
+    // Paths are sorted, so a directory precedes its contents.
     for (path, entry) in names {
         let parent = parent(path);
-        // Without its directory a file cannot be reached.
+        // A file is unreachable if its directory was lost.
         if !parent.is_empty() && names.get(parent) != Some(&Entry::Dir) {
             continue;
         }
@@ -456,8 +462,8 @@ fn parent(path: &str) -> &str {
     path.rsplit_once('/').map_or("", |(parent, _)| parent)
 }
 
-fn place(offset: u64) -> usize {
-    usize::try_from(offset).expect("a file that fits into memory")
+fn to_usize(offset: u64) -> usize {
+    usize::try_from(offset).expect("the offset exceeds usize")
 }
 
 #[cfg(test)]
@@ -506,7 +512,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_need_a_sync_of_the_file_and_names_one_of_the_directory() {
+    fn durability_requires_file_and_directory_sync() {
         let mut events = vec![create("a", 1), write(1, 0, 7, 600)];
         let nothing = DiskImage::default();
         assert_eq!(after(&disk(&events), Tear::Everything), nothing);
@@ -529,7 +535,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_failed_sync_has_lost_no_later_one_makes_durable() {
+    fn later_sync_does_not_recover_failed_sync() {
         let events = [
             create("a", 1),
             sync_dir(""),
@@ -543,7 +549,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_found_only_through_their_directories() {
+    fn file_is_lost_with_its_unsynced_directory() {
         let make = Event::MakeDir { path: text("log") };
         let events = [make, create("log/1", 1), sync(1, false), sync_dir("log")];
         let image = after(&disk(&events), Tear::Everything);
@@ -554,7 +560,7 @@ mod tests {
     }
 
     #[test]
-    fn a_torn_write_is_torn_at_sectors_and_every_way_of_it_is_seen() {
+    fn torn_writes_cover_all_sector_combinations() {
         let events = [
             create("a", 1),
             sync_dir(""),
@@ -575,7 +581,7 @@ mod tests {
                 });
                 seen.insert(sectors.collect::<Vec<_>>());
             }
-            // A prefix of four sectors, or any of them.
+            // Four sectors have 5 prefixes and 16 subsets.
             let ways = if tear == Tear::Suffix { 5 } else { 16 };
             assert_eq!(seen.len(), ways, "{tear:?}");
         }

@@ -1,19 +1,19 @@
-//! What a process did to the files of one directory, call by call.
+//! The trace of a process's file operations in one directory.
 //!
-//! A trace is a sequence of events, each written whole before the call that it stands for returns:
-//! whatever the process has told anybody, the trace shows what it had done to its files before.
-//! So the length of the trace at the moment of an acknowledgement is the moment itself.
+//! Each event is written completely before its system call returns to the caller. When the process
+//! acknowledges a request, the trace therefore already holds all earlier file operations, and the
+//! length of the trace serves as a logical timestamp of the acknowledgement.
 
 use std::io;
 
-/// One successful call, or a failed sync. Paths are relative to the directory; files that have a
-/// name are known by their inode number from the first time they are opened.
+/// A successful call, a failed sync, or an injected fault. Paths are relative to the directory.
+/// After its first open, a file is identified by its inode number.
 #[derive(Clone, Debug, Eq, PartialEq)]
 #[allow(missing_docs)] // The fields are the arguments of the calls.
 pub enum Event {
-    /// A file that was there before was opened.
+    /// An existing file was opened for the first time.
     Known { path: String, inode: u64 },
-    /// A file was made.
+    /// A file was created.
     Create { path: String, inode: u64 },
     /// Bytes were written.
     Write {
@@ -21,30 +21,30 @@ pub enum Event {
         offset: u64,
         bytes: Vec<u8>,
     },
-    /// A file got another length.
+    /// A file was truncated or extended.
     Resize { inode: u64, length: u64 },
     /// A file was synced, or the attempt failed.
     Sync { inode: u64, failed: bool },
-    /// A directory was made.
+    /// A directory was created.
     MakeDir { path: String },
-    /// A name was replaced by another one.
+    /// A file was renamed.
     Rename { from: String, to: String },
-    /// A name was removed.
+    /// A file or directory was removed.
     Remove { path: String },
     /// A directory was synced, or the attempt failed.
     SyncDir { path: String, failed: bool },
-    /// A call failed because it was told to.
+    /// A fault was injected into a call.
     Fault { call: String },
 }
 
 impl Event {
-    /// Whether a crash after this event can leave anything that a crash before it could not.
+    /// Returns whether the event changes the set of states that a crash can leave.
     #[must_use]
     pub const fn changes_the_disk(&self) -> bool {
         !matches!(self, Self::Known { .. } | Self::Fault { .. })
     }
 
-    /// The event for messages: how many bytes, but not which.
+    /// Describes the event for failure messages, without the written data.
     #[must_use]
     pub fn brief(&self) -> String {
         match self {
@@ -123,18 +123,19 @@ impl Event {
     }
 }
 
-/// A trace as it is read back: the events, and the length of the trace after each of them.
+/// Decodes a trace into its events, each with the length of the trace after it. An incomplete last
+/// event, left by a kill, is ignored.
 ///
 /// # Errors
 ///
-/// When the bytes are no trace. One that a kill has cut short ends with its last whole event.
+/// Returns `InvalidData` if an event has an unknown tag.
 pub fn decode(bytes: &[u8]) -> io::Result<Vec<(Event, u64)>> {
     let mut reader = Reader { bytes, at: 0 };
     let mut events = Vec::new();
     while reader.at < bytes.len() {
         let tag = bytes[reader.at];
         if tag > LAST_TAG {
-            let what = format!("no event begins with {tag} at {}", reader.at);
+            let what = format!("unknown event tag {tag} at offset {}", reader.at);
             return Err(io::Error::new(io::ErrorKind::InvalidData, what));
         }
         let Some(event) = Event::decode(&mut reader) else {
@@ -202,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_trace_is_read_back_as_it_was_written_and_up_to_where_it_was_cut() {
+    fn trace_round_trips_at_any_truncation() {
         let text = |text: &str| text.to_owned();
         let events = [
             Event::Known {

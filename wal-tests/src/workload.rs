@@ -1,4 +1,4 @@
-//! Concurrent writers of rows that can be told apart, and a record of what each was told.
+//! Concurrent writers that insert unique rows and record the outcome of each request.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -10,42 +10,42 @@ use serde_json::json;
 use crate::client::{Client, Outcome};
 use crate::seed::Random;
 
-/// The table that the writers fill. Nothing in it is unique on purpose: a row written twice must
-/// show up as two rows.
+/// Creates the table that the writers fill. It has no unique constraint, so a duplicated write
+/// shows up as two rows.
 pub const TABLE: &str = "CREATE TABLE item(key TEXT, payload TEXT, noise DEFAULT (random()))";
 
-/// What a writer was told about one request.
+/// The outcome of a request as known to the client.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
-pub enum Fate {
-    /// It is committed.
+pub enum CommitStatus {
+    /// The request is committed.
     Acknowledged,
-    /// It is certainly not committed.
-    Refused,
-    /// Nobody knows.
+    /// The request is known not to be committed.
+    Rejected,
+    /// The request may or may not be committed.
     Unknown,
 }
 
 /// One row that a writer tried to write.
 #[derive(Clone, Debug)]
 pub struct Attempt {
-    /// Which row; no two attempts have the same key.
+    /// The key of the row, which is unique among all attempts.
     pub key: String,
-    /// What it should hold.
+    /// The payload of the row.
     pub payload: String,
-    /// Which request it was part of: rows of one request stand or fall together.
+    /// The request that wrote the row. The rows of one request commit atomically.
     pub request: String,
-    /// What the writer was told.
-    pub fate: Fate,
+    /// The outcome of the request.
+    pub commit_status: CommitStatus,
 }
 
-/// Everything that all writers tried.
+/// The attempts of all writers.
 #[derive(Clone, Debug, Default)]
 pub struct History {
     /// In no particular order.
     pub attempts: Vec<Attempt>,
 }
 
-/// Writers at work.
+/// The running writer threads.
 pub struct Workload {
     shared: Arc<Shared>,
     writers: Vec<JoinHandle<()>>,
@@ -58,15 +58,15 @@ struct Shared {
 }
 
 impl Workload {
-    /// Starts `writers` threads, each of which sends requests of one to four rows, one after the
-    /// other, to nodes chosen at random, and waits up to `patience` for each answer. Keys start
-    /// with `name`, so that several workloads can share a table.
+    /// Starts `writers` threads. Each sends requests of one to four rows sequentially to random
+    /// nodes, with the given `timeout`. Keys start with `name`, so that several workloads can share
+    /// a table.
     #[must_use]
     pub fn start(
         name: &str,
         addresses: &[String],
         writers: usize,
-        patience: Duration,
+        timeout: Duration,
         random: &mut Random,
     ) -> Self {
         let shared = Arc::new(Shared {
@@ -77,7 +77,7 @@ impl Workload {
         let start = |writer: usize| {
             let (shared, addresses) = (Arc::clone(&shared), addresses.to_vec());
             let random = random.fork();
-            let client = Client::new(patience);
+            let client = Client::new(timeout);
             let writer = format!("{name}-{writer}");
             std::thread::spawn(move || write(&writer, &shared, &addresses, &client, random))
         };
@@ -91,33 +91,33 @@ impl Workload {
         self.shared.acknowledged.load(Ordering::Relaxed)
     }
 
-    /// Ends the writers, each after the request that it is waiting for, and returns their record.
+    /// Stops the writers after their current requests and returns the history.
     ///
     /// # Panics
     ///
-    /// When a writer has panicked.
+    /// If a writer panicked.
     #[must_use]
     pub fn stop(self) -> History {
         self.shared.stop.store(true, Ordering::Relaxed);
         for writer in self.writers {
-            writer.join().expect("writers do not panic");
+            writer.join().expect("a writer panicked");
         }
-        std::mem::take(&mut *self.shared.history.lock().expect("writers do not panic"))
+        std::mem::take(&mut *self.shared.history.lock().expect("a writer panicked"))
     }
 }
 
 impl History {
-    /// How many rows had this fate.
+    /// The number of rows with the given outcome.
     #[must_use]
-    pub fn count(&self, fate: Fate) -> usize {
+    pub fn count(&self, commit_status: CommitStatus) -> usize {
         self.attempts
             .iter()
-            .filter(|attempt| attempt.fate == fate)
+            .filter(|attempt| attempt.commit_status == commit_status)
             .count()
     }
 }
 
-/// One writer.
+/// The loop of one writer thread.
 fn write(writer: &str, shared: &Shared, addresses: &[String], client: &Client, mut random: Random) {
     let mut requests = 0;
     while !shared.stop.load(Ordering::Relaxed) {
@@ -139,28 +139,30 @@ fn write(writer: &str, shared: &Shared, addresses: &[String], client: &Client, m
             })
             .collect();
         let address = &addresses[random.below(addresses.len())];
-        let fate = match client.execute(address, &json!(statements)) {
-            Outcome::Answered(answer) if answer.error().is_none() => Fate::Acknowledged,
-            // A statement failed, and with it the transaction: nothing of it may be there.
-            Outcome::Answered(_) | Outcome::NotCommitted(_) => Fate::Refused,
-            Outcome::Unknown(_) => Fate::Unknown,
+        let commit_status = match client.execute(address, &json!(statements)) {
+            Outcome::Completed(response) if response.error().is_none() => {
+                CommitStatus::Acknowledged
+            }
+            // A failed statement rolls back the whole transaction.
+            Outcome::Completed(_) | Outcome::NotCommitted(_) => CommitStatus::Rejected,
+            Outcome::Unknown(_) => CommitStatus::Unknown,
         };
-        if fate == Fate::Acknowledged {
+        if commit_status == CommitStatus::Acknowledged {
             shared.acknowledged.fetch_add(rows.len(), Ordering::Relaxed);
         } else {
-            // A dead node refuses at once; without a pause its writers would do nothing else.
+            // A dead node refuses connections immediately, so back off to avoid a busy loop.
             std::thread::sleep(Duration::from_millis(20));
         }
         let attempts = rows.into_iter().map(|(key, payload)| Attempt {
             key,
             payload,
             request: request.clone(),
-            fate,
+            commit_status,
         });
         shared
             .history
             .lock()
-            .expect("writers do not panic")
+            .expect("a writer panicked")
             .attempts
             .extend(attempts);
     }

@@ -1,14 +1,16 @@
-//! Runs targets in turn without libFuzzer and prints what they did:
-//! `campaign all --seconds 10`, `campaign walker delta --seconds 60 --seed 7`, or
-//! `campaign walker --input FILE` for one input.
+//! Runs fuzz targets without libFuzzer and prints statistics.
+//!
+//! Usage: `campaign all --seconds 10`, `campaign wal_reader delta --seconds 60 --seed 7`, or
+//! `campaign wal_reader --input FILE` to run a single input.
 
+use std::io;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use fuzz::campaign::{Outcome, run};
 use fuzz::{TARGETS, Target};
 
-/// What was asked for.
+/// The parsed command line.
 struct Task {
     targets: Vec<&'static Target>,
     seconds: u64,
@@ -16,8 +18,26 @@ struct Task {
     input: Option<String>,
 }
 
+/// Why a campaign cannot start.
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    #[error("{option} requires a number, got {value:?}")]
+    InvalidNumber { option: String, value: String },
+    #[error("unknown target {0:?}; available targets: {names}", names = target_names())]
+    UnknownTarget(String),
+    #[error("no target given; name one or more targets, or `all`")]
+    NoTarget,
+    #[error("cannot read {path}: {source}")]
+    ReadInput { path: String, source: io::Error },
+}
+
+fn target_names() -> String {
+    let names: Vec<&str> = TARGETS.iter().map(|target| target.name).collect();
+    names.join(", ")
+}
+
 fn main() -> ExitCode {
-    match task(std::env::args().skip(1)).and_then(|task| carry_out(&task)) {
+    match task(std::env::args().skip(1)).and_then(|task| execute(&task)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("campaign: {error}");
@@ -26,7 +46,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn task(mut arguments: impl Iterator<Item = String>) -> Result<Task, String> {
+fn task(mut arguments: impl Iterator<Item = String>) -> Result<Task, Error> {
     let mut task = Task {
         targets: Vec::new(),
         seconds: 10,
@@ -34,11 +54,12 @@ fn task(mut arguments: impl Iterator<Item = String>) -> Result<Task, String> {
         input: None,
     };
     while let Some(argument) = arguments.next() {
-        let mut number = || -> Result<u64, String> {
+        let mut number = || -> Result<u64, Error> {
             let value = arguments.next().unwrap_or_default();
-            value
-                .parse()
-                .map_err(|_| format!("{argument}: {value:?} is no number"))
+            value.parse().map_err(|_| Error::InvalidNumber {
+                option: argument.clone(),
+                value,
+            })
         };
         match argument.as_str() {
             "--seconds" => task.seconds = number()?,
@@ -47,28 +68,30 @@ fn task(mut arguments: impl Iterator<Item = String>) -> Result<Task, String> {
             "all" => task.targets.extend(&TARGETS),
             name => {
                 let found = TARGETS.iter().find(|target| target.name == name);
-                let names: Vec<&str> = TARGETS.iter().map(|target| target.name).collect();
-                let unknown = || format!("no target {name:?}; there are {}", names.join(", "));
+                let unknown = || Error::UnknownTarget(name.to_owned());
                 task.targets.push(found.ok_or_else(unknown)?);
             }
         }
     }
     if task.targets.is_empty() {
-        return Err("name targets, or all".to_owned());
+        return Err(Error::NoTarget);
     }
     Ok(task)
 }
 
-fn carry_out(task: &Task) -> Result<(), String> {
+fn execute(task: &Task) -> Result<(), Error> {
     if let Some(path) = &task.input {
-        let bytes = std::fs::read(path).map_err(|error| format!("{path}: {error}"))?;
+        let bytes = std::fs::read(path).map_err(|source| Error::ReadInput {
+            path: path.clone(),
+            source,
+        })?;
         for target in &task.targets {
             println!("{}: {:?}", target.name, (target.body)(&bytes));
         }
         return Ok(());
     }
     println!(
-        "seed {}; panics stop the run and keep their input",
+        "seed {}; a panic stops the run and saves its input",
         task.seed
     );
     println!(
@@ -82,14 +105,14 @@ fn carry_out(task: &Task) -> Result<(), String> {
         total += outcome.executions;
     }
     println!(
-        "{:12} {total:>12}; 0 crashes; resident at most {}",
+        "{:12} {total:>12}; 0 crashes; peak resident memory {}",
         "all",
         resident()
     );
     Ok(())
 }
 
-#[expect(clippy::cast_precision_loss, reason = "for people")]
+#[expect(clippy::cast_precision_loss, reason = "display only")]
 fn line(name: &str, outcome: &Outcome) -> String {
     let executions = outcome.executions;
     format!(
@@ -100,7 +123,7 @@ fn line(name: &str, outcome: &Outcome) -> String {
     )
 }
 
-/// The most memory that this process has had, as the kernel says it.
+/// Returns the peak resident memory of this process, as formatted by the kernel.
 fn resident() -> String {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));

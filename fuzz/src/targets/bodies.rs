@@ -1,42 +1,42 @@
-//! Bodies of requests, in every form that rqlite's API has for statements and parameters: what was
-//! accepted can be said again in JSON, and is then understood the same.
+//! Fuzzes the request body parser, for every form of statements and parameters in rqlite's API: an
+//! accepted body survives a round trip through JSON.
 
 use node::{Parameter, Statement, Value};
 use serde_json::{Value as Json, json};
 use wallaby_http::encoding::request::{parse_statements, plain_statement};
 
 use crate::memory::{Bound, bounded};
-use crate::{Reached, Sample};
+use crate::{Sample, Verdict};
 
-/// Before a body is parsed its values are counted, and a million is the most. Two bytes make one
-/// of a hundred bytes, in lists that have grown by doubling.
+/// The parser counts values first and accepts at most a million. Two input bytes can become a value
+/// of a hundred bytes, in lists that grow by doubling.
 const BOUND: Bound = Bound {
     per_byte: 160,
     ..Bound::PLAIN
 };
 
-/// See the module.
+/// Parses `data` as a plain-text body and as a JSON body.
 ///
 /// # Panics
-/// If a statement is understood differently when it is said again.
-pub fn bodies(data: &[u8]) -> Reached {
+/// If the statements do not survive a round trip.
+pub fn bodies(data: &[u8]) -> Verdict {
     let plain = bounded(BOUND, data.len(), || plain_statement(data));
     assert!(plain.len() == 1 && plain[0].parameters.is_empty());
     let Ok(statements) = bounded(BOUND, data.len(), || parse_statements(data)) else {
-        return Reached::Refused;
+        return Verdict::Rejected;
     };
     assert!(
         !statements.is_empty(),
-        "a body without statements is refused"
+        "a body without statements must be rejected"
     );
-    let said: Vec<Json> = statements.iter().map(say).collect();
-    let text = serde_json::to_vec(&said).expect("finite numbers and texts");
+    let encoded: Vec<Json> = statements.iter().map(to_json).collect();
+    let text = serde_json::to_vec(&encoded).expect("finite numbers and strings");
     let again = parse_statements(&text);
     assert_eq!(again, Ok(statements), "{}", String::from_utf8_lossy(&text));
-    Reached::Accepted
+    Verdict::Accepted
 }
 
-fn say(statement: &Statement) -> Json {
+fn to_json(statement: &Statement) -> Json {
     let mut items = vec![json!(statement.sql)];
     items.extend(statement.parameters.iter().map(parameter));
     Json::Array(items)
@@ -48,7 +48,7 @@ fn parameter(parameter: &Parameter) -> Json {
         Value::Integer(integer) => json!(integer),
         Value::Null => Json::Null,
         Value::Real(real) => json!(real),
-        Value::Text(text) => json!(std::str::from_utf8(text).expect("it came as JSON")),
+        Value::Text(text) => json!(std::str::from_utf8(text).expect("JSON strings are UTF-8")),
     };
     match &parameter.name {
         Some(name) => json!({ name: value }),
@@ -56,7 +56,7 @@ fn parameter(parameter: &Parameter) -> Json {
     }
 }
 
-/// Pieces that the parser knows.
+/// Dictionary of JSON and parameter tokens.
 pub(crate) const WORDS: [&str; 22] = [
     "[\"",
     "\",",

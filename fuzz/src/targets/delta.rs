@@ -1,29 +1,30 @@
-//! Deltas: whatever is accepted can be read to its end and written again to the same meaning.
+//! Fuzzes the delta decoder: every accepted delta can be read to the end and re-encoded with the
+//! same content.
 //!
-//! An input is a delta as it is, or one whose lengths and checksums are made right first, so that
-//! what lies behind them is reached; the first byte says which.
+//! The first byte selects whether the payload length and checksums are recomputed first, so that
+//! the fuzzer reaches the code behind those checks.
 
 use bytes::Bytes;
 use wal::delta::IMAGE_BYTES_MAX;
 use wal::patch::PAGES_MAX;
 use wal::{
-    ClusterId, CommitTime, DatabaseHash, Delta, DeltaError, DeltaHeader, DeltaWriter, Encoding,
-    PageCount, PageNumber, PageSize, Part, Position,
+    Chunk, ClusterId, CommitTime, DatabaseHash, Delta, DeltaError, DeltaHeader, DeltaWriter,
+    Encoding, PageCount, PageNumber, PageSize, Position,
 };
 
 use crate::memory::{Bound, bounded};
-use crate::{Reached, Sample};
+use crate::{Sample, Verdict};
 
-/// One page, uncompressed.
+/// The largest uncompressed page.
 const PAGE_BYTES_MAX: usize = 65536;
-/// What the patches of one block are decompressed to, at most: twice its pages, and a little.
+/// The largest decompressed block of patches: twice the size of its pages, plus overhead.
 const BLOCK_BYTES_MAX: usize = 2 * PAGES_MAX * (PAGE_BYTES_MAX + 16);
 
-/// See the module.
+/// Decodes `data` as a delta and reads all of its pages.
 ///
 /// # Panics
-/// If an accepted delta cannot be written again.
-pub fn delta(data: &[u8]) -> Reached {
+/// If an accepted delta does not survive a round trip.
+pub fn delta(data: &[u8]) -> Verdict {
     let (mode, bytes) = data.split_first().unwrap_or((&0, &[]));
     let bytes = if mode % 2 == 1 {
         repaired(bytes.to_vec())
@@ -32,23 +33,26 @@ pub fn delta(data: &[u8]) -> Reached {
     };
     let bytes = Bytes::from(bytes);
     let given = bytes.clone();
-    // A byte may be a page, whose number has four; and a list is doubled when it grows.
+    // One input byte can describe a page, whose number takes four; lists grow by doubling.
     let bound = Bound::NOTHING.and(12 * bytes.len());
     let decoded = bounded(bound, bytes.len(), || Delta::decode(given));
     let Ok(delta) = decoded else {
-        return Reached::Refused;
+        return Verdict::Rejected;
     };
     let pages = delta.len() * delta.header().page_size.len();
-    let room = if delta.header().part == Part::WHOLE {
-        assert!(pages <= IMAGE_BYTES_MAX, "more than may be in memory");
-        // The versions before, as patches find them and as their prefix; and the patches of a block.
+    let budget = if delta.header().chunk == Chunk::WHOLE {
+        assert!(
+            pages <= IMAGE_BYTES_MAX,
+            "delta exceeds the in-memory limit"
+        );
+        // The old page images, as patch input and as prefix, and one block of patches.
         3 * pages + BLOCK_BYTES_MAX
     } else {
         PAGE_BYTES_MAX
     };
-    let mut reached = Reached::Refused;
+    let mut verdict = Verdict::Rejected;
     for old in [blank, shaded] {
-        let is_readable = bounded(Bound::PLAIN.and(room), bytes.len(), || {
+        let is_readable = bounded(Bound::PLAIN.and(budget), bytes.len(), || {
             delta.pages(old).all(|page| {
                 page.is_ok_and(|(_, image)| {
                     assert_eq!(image.len(), delta.header().page_size.len());
@@ -57,29 +61,29 @@ pub fn delta(data: &[u8]) -> Reached {
             })
         });
         if is_readable {
-            written_again(&delta, old);
-            reached = Reached::Accepted;
+            assert_round_trip(&delta, old);
+            verdict = Verdict::Accepted;
         }
     }
-    if reached == Reached::Refused {
-        return reached;
+    if verdict == Verdict::Rejected {
+        return verdict;
     }
     let elsewhere = delta.in_cluster(ClusterId(77));
-    let read = Delta::decode(elsewhere.bytes().clone()).expect("our own");
+    let read = Delta::decode(elsewhere.bytes().clone()).expect("decode the encoder's output");
     assert_eq!(read, elsewhere);
     assert_eq!(read.in_cluster(delta.header().cluster), delta);
-    Reached::Accepted
+    Verdict::Accepted
 }
 
-/// The version before of a page, or why it cannot be had.
+/// Reads the old image of a page.
 type Old = fn(PageNumber, &mut [u8]) -> Result<(), DeltaError>;
 
-#[expect(clippy::unnecessary_wraps, reason = "a version before may be missing")]
+#[expect(clippy::unnecessary_wraps, reason = "must match the callback type")]
 fn blank(_: PageNumber, _: &mut [u8]) -> Result<(), DeltaError> {
     Ok(())
 }
 
-#[expect(clippy::unnecessary_wraps, reason = "a version before may be missing")]
+#[expect(clippy::unnecessary_wraps, reason = "must match the callback type")]
 fn shaded(page: PageNumber, image: &mut [u8]) -> Result<(), DeltaError> {
     for (at, byte) in image.iter_mut().enumerate() {
         *byte = noise(at / 16 + page.number() as usize);
@@ -87,8 +91,8 @@ fn shaded(page: PageNumber, image: &mut [u8]) -> Result<(), DeltaError> {
     Ok(())
 }
 
-/// The same pages, whole and as patches.
-fn written_again(delta: &Delta, old: Old) {
+/// Asserts that the pages survive re-encoding, both as full images and as patches.
+fn assert_round_trip(delta: &Delta, old: Old) {
     let read = |delta: &Delta| -> Vec<(PageNumber, Vec<u8>)> {
         let pages = delta.pages(old).map(Result::unwrap);
         pages
@@ -100,10 +104,10 @@ fn written_again(delta: &Delta, old: Old) {
     for (page, image) in &pages {
         whole.push(*page, image);
     }
-    let again = Delta::decode(whole.finish()).expect("our own");
+    let again = Delta::decode(whole.finish()).expect("decode the encoder's output");
     assert_eq!(again.header(), delta.header());
-    assert!(read(&again) == pages, "the same pages");
-    if delta.header().part != Part::WHOLE {
+    assert!(read(&again) == pages, "pages changed when re-encoded");
+    if delta.header().chunk != Chunk::WHOLE {
         return;
     }
     pages.sort_unstable_by_key(|(page, _)| *page);
@@ -111,7 +115,7 @@ fn written_again(delta: &Delta, old: Old) {
     for block in pages.chunks(PAGES_MAX) {
         let olds = block.iter().map(|(page, image)| {
             let mut before = vec![0; image.len()];
-            old(*page, &mut before).expect("always there");
+            old(*page, &mut before).expect("infallible");
             before
         });
         let olds: Vec<Vec<u8>> = olds.collect();
@@ -119,11 +123,14 @@ fn written_again(delta: &Delta, old: Old) {
         let versions = versions.map(|((page, image), old)| (*page, &old[..], &image[..]));
         patched.push_patches(&versions.collect::<Vec<_>>());
     }
-    let again = Delta::decode(patched.finish()).expect("our own");
-    assert!(read(&again) == pages, "the same pages in patches");
+    let again = Delta::decode(patched.finish()).expect("decode the encoder's output");
+    assert!(
+        read(&again) == pages,
+        "pages changed when encoded as patches"
+    );
 }
 
-/// Sets the payload's length and both checksums to what they should be.
+/// Recomputes the payload length and both checksums.
 fn repaired(mut bytes: Vec<u8>) -> Vec<u8> {
     let Some(head) = bytes.first_chunk::<HEADER_BYTES>() else {
         return bytes;
@@ -149,21 +156,21 @@ fn repaired(mut bytes: Vec<u8>) -> Vec<u8> {
 }
 
 pub(crate) fn samples() -> Vec<Sample> {
-    let header = |part: Part, page_size: u32| DeltaHeader {
+    let header = |chunk: Chunk, page_size: u32| DeltaHeader {
         cluster: ClusterId(1),
         origin: 2,
         epoch: 3,
         sequence: 4,
-        base: (part.number == 1).then_some(Position {
+        base: (chunk.number == 1).then_some(Position {
             term: 5,
             node: 6,
             index: 7,
         }),
         page_size: PageSize::new(page_size).expect("a power of two"),
         page_count: PageCount(9),
-        hash_before: DatabaseHash(u128::from(part.is_first()) * 11),
-        hash_after: DatabaseHash(u128::from(part.is_last()) * 12),
-        part,
+        hash_before: DatabaseHash(u128::from(chunk.is_first()) * 11),
+        hash_after: DatabaseHash(u128::from(chunk.is_last()) * 12),
+        chunk,
         time: CommitTime(13),
     };
     let written = |header: DeltaHeader, encoding| {
@@ -177,12 +184,12 @@ pub(crate) fn samples() -> Vec<Sample> {
         writer.finish()
     };
     let patched = {
-        let mut writer = DeltaWriter::new(header(Part::WHOLE, 1024), Encoding::Raw);
+        let mut writer = DeltaWriter::new(header(Chunk::WHOLE, 1024), Encoding::Raw);
         let mut versions = Vec::new();
         for number in [2, 3, 9] {
             let page = PageNumber::new(number).expect("not zero");
             let mut old = vec![0; 1024];
-            shaded(page, &mut old).expect("always there");
+            shaded(page, &mut old).expect("infallible");
             let mut new = old.clone();
             match number {
                 2 => new[5..9].fill(1),
@@ -191,7 +198,7 @@ pub(crate) fn samples() -> Vec<Sample> {
             }
             versions.push((page, old, new));
         }
-        // Those of which little has changed, and one that is compressed.
+        // One block that is compressed, and one block of pages with small changes.
         for block in [&versions[2..], &versions[..2]] {
             let block = block
                 .iter()
@@ -200,13 +207,13 @@ pub(crate) fn samples() -> Vec<Sample> {
         }
         writer.finish()
     };
-    let last = Part { number: 2, of: 2 };
+    let last = Chunk { number: 2, of: 2 };
     let mut samples = Vec::new();
     for (name, bytes) in [
-        ("raw", written(header(Part::WHOLE, 512), Encoding::Raw)),
-        ("zstd", written(header(Part::WHOLE, 1024), Encoding::Zstd)),
+        ("raw", written(header(Chunk::WHOLE, 512), Encoding::Raw)),
+        ("zstd", written(header(Chunk::WHOLE, 1024), Encoding::Zstd)),
         ("patches", patched),
-        ("last-part", written(header(last, 512), Encoding::Zstd)),
+        ("last-chunk", written(header(last, 512), Encoding::Zstd)),
     ] {
         samples.push(Sample::new(name, [&[0], &bytes[..]].concat()));
         samples.push(Sample::new(
@@ -219,13 +226,13 @@ pub(crate) fn samples() -> Vec<Sample> {
     samples
 }
 
-/// A byte that does not compress.
+/// Returns a pseudo-random, incompressible byte.
 fn noise(at: usize) -> u8 {
     (at as u64)
         .wrapping_mul(0x9e37_79b9_7f4a_7c15)
         .to_le_bytes()[6]
 }
 
-/// As in the table of `wal::delta`.
+/// See the layout table in `wal::delta`.
 const HEADER_BYTES: usize = 160;
 const ENTRY_BYTES: usize = 12;

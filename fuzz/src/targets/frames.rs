@@ -1,8 +1,8 @@
-//! Frames between nodes: any bytes, in pieces of any size, give the same frames and the same error
-//! as in one piece, and no length that is claimed makes memory grow.
+//! Fuzzes the transport frame decoder: the frames and the error do not depend on how the stream is
+//! split into chunks, and a claimed length does not cause a large allocation.
 //!
-//! An input is the bytes of a stream, or a script that builds frames with right checksums and then
-//! spoils some; the first byte says which.
+//! The first byte selects whether the input is a raw stream, or a script that builds frames with
+//! valid checksums and then corrupts some of them.
 
 use bytes::Bytes;
 use transport::{
@@ -11,9 +11,9 @@ use transport::{
 
 use crate::memory::{Bound, bounded};
 use crate::script::Script;
-use crate::{Reached, Sample};
+use crate::{Sample, Verdict};
 
-/// What a stream may expect.
+/// Sets of frame roles that a stream may accept.
 const EXPECTED: [&[Role]; 4] = [
     &[Role::Hello],
     &[Role::Request, Role::Open],
@@ -28,18 +28,19 @@ const EXPECTED: [&[Role]; 4] = [
     ],
 ];
 
-/// One step ahead of what has arrived (`READ_BYTES_MAX` in `transport::limits`).
+/// The most that the decoder allocates ahead of received data (`READ_BYTES_MAX` in
+/// `transport::limits`).
 const STEP_BYTES: usize = 256 << 10;
 
-/// See the module.
+/// Decodes a stream derived from `data`, both at once and in chunks.
 ///
 /// # Panics
-/// If the pieces matter.
-pub fn frames(data: &[u8]) -> Reached {
+/// If the result depends on the chunk size.
+pub fn frames(data: &[u8]) -> Verdict {
     let mut script = Script::new(data);
     let mode = script.byte();
     let expected = EXPECTED[usize::from(mode / 2) % EXPECTED.len()];
-    let piece_bytes = match script.byte() {
+    let chunk_bytes = match script.byte() {
         0 => usize::MAX,
         bytes => bytes.into(),
     };
@@ -52,22 +53,22 @@ pub fn frames(data: &[u8]) -> Reached {
     };
     let stream = Bytes::copy_from_slice(stream);
     let bound = Bound::PLAIN.and(STEP_BYTES);
-    // Each frame takes a place in the list, and has at least a header.
-    let read = |piece| {
+    // Each frame occupies a list element, and consumes at least a header of input.
+    let read = |chunk| {
         bounded(
             Bound {
                 per_byte: 16,
                 ..bound
             },
             stream.len(),
-            || decode(expected, &stream, piece),
+            || decode(expected, &stream, chunk),
         )
     };
     let (whole, error) = read(usize::MAX);
-    assert_eq!(read(piece_bytes), (whole.clone(), error.clone()));
+    assert_eq!(read(chunk_bytes), (whole.clone(), error.clone()));
     let mut taken = 0;
     for (number, frame) in (0_u64..).zip(&whole) {
-        // What was accepted is what was sent: there is no second way to write a frame.
+        // A frame has exactly one encoding, so re-encoding must reproduce the input.
         let header = encode_header(&frame.header, number);
         assert_eq!(stream[taken..taken + FRAME_HEADER_BYTES], header);
         taken += FRAME_HEADER_BYTES;
@@ -77,29 +78,29 @@ pub fn frames(data: &[u8]) -> Reached {
         assert!(expected.contains(&frame.header.role));
     }
     assert!(error.is_some() || taken == stream.len(), "bytes were lost");
-    Reached::accepted(!whole.is_empty())
+    Verdict::accepted(!whole.is_empty())
 }
 
 fn decode(
     expected: &'static [Role],
     stream: &Bytes,
-    piece_bytes: usize,
+    chunk_bytes: usize,
 ) -> (Vec<Frame>, Option<String>) {
     let mut decoder = Decoder::new(expected);
     let mut frames = Vec::new();
     let mut rest = stream.clone();
     while !rest.is_empty() {
-        let mut piece = rest.split_to(piece_bytes.min(rest.len()));
-        // A frame without payload is complete although nothing is left to be read.
+        let mut chunk = rest.split_to(chunk_bytes.min(rest.len()));
+        // A frame with an empty payload can complete when no input is left.
         loop {
-            match decoder.feed(&mut piece) {
+            match decoder.feed(&mut chunk) {
                 Ok(Progress::Frame(frame)) => frames.push(frame),
                 Ok(Progress::Header(_)) => {}
-                Ok(Progress::Starved) => break,
+                Ok(Progress::NeedMore) => break,
                 Err(error) => return (frames, Some(error.to_string())),
             }
         }
-        assert!(piece.is_empty(), "starved with bytes at hand");
+        assert!(chunk.is_empty(), "decoder left input unread");
     }
     let end = decoder.end().err();
     (frames, end.map(|error| error.to_string()))
@@ -152,7 +153,7 @@ pub(crate) fn samples() -> Vec<Sample> {
         }
         bytes
     };
-    let raw = |expected: u8, piece: u8, bytes: &[u8]| [&[expected * 2, piece], bytes].concat();
+    let raw = |expected: u8, chunk: u8, bytes: &[u8]| [&[expected * 2, chunk], bytes].concat();
     let request = stream(Role::Request, 7, &[b"a request"]);
     let body = stream(Role::Body, 0, &[b"one", b"", &[9; 300]]);
     let script = [5, 3, 8, b'p', b'a', b'y', b'l', b'o', b'a', b'd', b'!', 0];
@@ -162,7 +163,10 @@ pub(crate) fn samples() -> Vec<Sample> {
         Sample::new("body", raw(2, 7, &body)),
         Sample::new("body-cut", raw(2, 0, &body[..body.len() - 1])),
         Sample::new("built", [&[7, 5], &script[..], &script[..]].concat()),
-        Sample::new("claims-much", [&[7, 0, 5, 0, 0], &[0xff; 8][..]].concat()),
+        Sample::new(
+            "oversized-length",
+            [&[7, 0, 5, 0, 0], &[0xff; 8][..]].concat(),
+        ),
     ]
 }
 

@@ -1,5 +1,5 @@
-//! Changes injected in any order, right ones and wrong ones, with checkpoints and readers between
-//! them: the database has what a plain map of pages has, for the owner, for SQLite and in the WAL.
+//! Fuzzes page injection with valid and invalid changes, interleaved with checkpoints and readers.
+//! The database must match a simple map of pages, as seen by the writer, by SQLite and in the WAL.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -9,14 +9,14 @@ use std::time::Duration;
 use pages::{AutoVacuum, Change, Checkpoint, DatabaseOptions, Error, genesis_page};
 use rusqlite::Connection;
 use wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize, Transactions};
-use wal_tests::replica::Replica;
+use wal_tests::test_database::TestDatabase;
 
 use crate::script::Script;
-use crate::{Reached, Sample, place};
+use crate::{Sample, Verdict, dirs};
 
 const SIZE: usize = 512;
 
-/// What the database should hold.
+/// The expected pages of the database.
 #[derive(Clone, Debug, PartialEq)]
 struct Model {
     pages: BTreeMap<u32, Vec<u8>>,
@@ -38,7 +38,8 @@ impl Model {
         self.pages.values().flatten().copied().collect()
     }
 
-    /// As after these pages, with so many in all; `None` if some are missing.
+    /// Returns the model after writing `pages` and resizing to `count`, or `None` if pages are
+    /// missing.
     fn changed(&self, count: u32, pages: &BTreeMap<u32, Vec<u8>>) -> Option<Self> {
         let mut changed = self.clone();
         changed.pages.extend(pages.clone());
@@ -55,19 +56,19 @@ fn page(number: u32) -> PageNumber {
     PageNumber::new(number).expect("pages are counted from 1")
 }
 
-/// See the module.
+/// Runs the sequence of operations that `data` describes.
 ///
 /// # Panics
-/// If the database is not what the map is.
-pub fn inject(data: &[u8]) -> Reached {
-    let dir = place::empty_directory("inject");
+/// If the database differs from the model.
+pub fn inject(data: &[u8]) -> Verdict {
+    let dir = dirs::empty_directory("inject");
     let options = DatabaseOptions::default();
-    let mut replica = Replica::create(&dir, page_size(), AutoVacuum::None, options);
+    let mut db = TestDatabase::create(&dir, page_size(), AutoVacuum::None, options);
     let genesis = genesis_page(page_size(), AutoVacuum::None);
     let mut model = Model {
         pages: BTreeMap::from([(1, genesis)]),
     };
-    // Read transactions that began at an earlier state.
+    // Open read transactions, each with the content that it must keep seeing.
     let mut readers: Vec<(Connection, Vec<u8>)> = Vec::new();
     let mut script = Script::new(data);
     let mut injected = 0;
@@ -76,49 +77,49 @@ pub fn inject(data: &[u8]) -> Reached {
             break;
         }
         match script.byte() {
-            0..=15 => checkpoint(&mut replica, Checkpoint::Passive),
+            0..=15 => checkpoint(&mut db, Checkpoint::Passive),
             16..=31 => {
                 let wait = Duration::ZERO;
-                checkpoint(&mut replica, Checkpoint::Restart { wait });
+                checkpoint(&mut db, Checkpoint::Restart { wait });
             }
             32..=47 if readers.len() < READERS_MAX => {
-                let reader = replica.reader();
+                let reader = db.reader();
                 reader
                     .execute_batch("BEGIN; PRAGMA page_count;")
                     .expect("a reader");
                 readers.push((reader, model.bytes()));
             }
             48..=63 => readers.truncate(script.below(READERS_MAX + 1)),
-            64..=79 => agree(&mut replica, &model, &mut readers),
+            64..=79 => assert_matches_model(&mut db, &model, &mut readers),
             choice => {
-                injected += u32::from(change(&mut replica, &mut model, &mut script, choice));
+                injected += u32::from(change(&mut db, &mut model, &mut script, choice));
             }
         }
     }
-    agree(&mut replica, &model, &mut readers);
+    assert_matches_model(&mut db, &model, &mut readers);
     drop(readers);
-    let path = replica.path().to_owned();
-    // The order matters: while it is open, opening the file by other means would drop its locks.
-    drop(replica);
+    let path = db.path().to_owned();
+    // Close the database first: closing another descriptor of the file would drop its locks.
+    drop(db);
     let main = fs::read(&path).expect("the main file");
     let wal = fs::read(path.with_file_name("db.sqlite-wal")).unwrap_or_default();
     assert!(overlaid(main, &wal, &model) == model.bytes(), "on disk");
-    Reached::accepted(injected > 0)
+    Verdict::accepted(injected > 0)
 }
 
-fn checkpoint(replica: &mut Replica, kind: Checkpoint) {
-    replica.checkpoint(kind).expect("a checkpoint");
+fn checkpoint(db: &mut TestDatabase, kind: Checkpoint) {
+    db.checkpoint(kind).expect("a checkpoint");
 }
 
-/// A change that is offered to the database.
+/// A change to inject, which may be invalid.
 struct Attempt {
-    /// What it makes of the database if it is right.
-    right: Model,
+    /// The model after the valid form of the change.
+    expected: Model,
     pages: Vec<(PageNumber, Vec<u8>)>,
     count: PageCount,
     before: DatabaseHash,
     after: DatabaseHash,
-    is_wrong: bool,
+    is_invalid: bool,
 }
 
 impl Attempt {
@@ -140,13 +141,13 @@ impl Attempt {
                 .entry(number)
                 .or_insert_with(|| vec![script.byte(); SIZE]);
         }
-        // What SQLite reads first must be a database, of the size that the WAL says.
+        // Page 1 must have a valid database header whose page count matches the WAL's.
         let mut first = genesis_page(page_size(), AutoVacuum::None);
         first[28..32].copy_from_slice(&count.to_be_bytes());
         first[60..64].copy_from_slice(&script.word().to_be_bytes());
         pages.insert(1, first);
-        let right = model.changed(count, &pages);
-        let right = right.expect("all new pages are there");
+        let expected = model.changed(count, &pages);
+        let expected = expected.expect("all new pages are present");
         let mut attempt = Self {
             pages: pages
                 .into_iter()
@@ -154,16 +155,16 @@ impl Attempt {
                 .collect(),
             count: PageCount(count),
             before: model.hash(),
-            after: right.hash(),
-            is_wrong: false,
-            right,
+            after: expected.hash(),
+            is_invalid: false,
+            expected,
         };
-        attempt.is_wrong = attempt.spoil(script.byte());
+        attempt.is_invalid = attempt.corrupt(script.byte());
         attempt
     }
 
-    /// Makes it wrong in one of some ways, or leaves it as it is.
-    fn spoil(&mut self, way: u8) -> bool {
+    /// Invalidates the change in the way that `way` selects, if any. Returns whether it did.
+    fn corrupt(&mut self, way: u8) -> bool {
         match way {
             0 => self.before.0 ^= 1,
             1 => self.after.0 ^= 1,
@@ -174,7 +175,7 @@ impl Attempt {
             }
             4 => self.count.0 += 1,
             5 => {
-                let last = self.pages.last_mut().expect("page 1 is always there");
+                let last = self.pages.last_mut().expect("page 1 is always present");
                 last.1.pop();
             }
             6 => self.pages.push((page(self.count.0 + 1), vec![1; SIZE])),
@@ -183,7 +184,7 @@ impl Attempt {
         true
     }
 
-    /// The model after it, if it is one.
+    /// Returns the model after this change, or `None` if pages would be missing.
     fn made(&self, model: &Model) -> Option<Model> {
         let pages = self.pages.iter();
         let pages = pages.map(|(page, image)| (page.number(), image.clone()));
@@ -191,12 +192,12 @@ impl Attempt {
     }
 }
 
-/// Tries one change, which may be wrong in some way; whether it was made.
-fn change(replica: &mut Replica, model: &mut Model, script: &mut Script<'_>, choice: u8) -> bool {
+/// Injects one possibly invalid change. Returns whether the database accepted it.
+fn change(db: &mut TestDatabase, model: &mut Model, script: &mut Script<'_>, choice: u8) -> bool {
     let attempt = Attempt::new(model, script, choice);
     let given = attempt.pages.iter();
     let mut given = given.map(|(page, image)| Ok((*page, Cow::Borrowed(&image[..]))));
-    let result = replica.database.inject(Change {
+    let result = db.database.inject(Change {
         page_count: attempt.count,
         hash_before: attempt.before,
         hash_after: attempt.after,
@@ -204,37 +205,51 @@ fn change(replica: &mut Replica, model: &mut Model, script: &mut Script<'_>, cho
     });
     match result {
         Ok(()) => {
-            // A page may have been left out that was as before: that is no fault.
+            // Omitting a page that did not change is valid.
             let made = attempt.made(model);
-            assert!(made.as_ref() == Some(&attempt.right), "a wrong change");
-            *model = attempt.right;
+            assert!(
+                made.as_ref() == Some(&attempt.expected),
+                "invalid change accepted"
+            );
+            *model = attempt.expected;
             true
         }
         Err(error) => {
-            assert!(attempt.is_wrong, "a right change was refused: {error}");
-            let known = matches!(error, Error::HashMismatch { .. } | Error::Change { .. });
-            assert!(known, "a wrong change, refused for another reason: {error}");
+            assert!(attempt.is_invalid, "valid change rejected: {error}");
+            let known = matches!(
+                error,
+                Error::HashMismatch { .. } | Error::InvalidChange { .. }
+            );
+            assert!(
+                known,
+                "invalid change rejected with the wrong error: {error}"
+            );
             false
         }
     }
 }
 
-/// Everybody who looks sees what the map has, or had when they began to look.
-fn agree(replica: &mut Replica, model: &Model, readers: &mut [(Connection, Vec<u8>)]) {
-    assert_eq!(replica.database.hash(), model.hash());
-    assert_eq!(replica.database.page_count().0, model.count());
-    assert!(replica.pages().concat() == model.bytes(), "the owner");
-    let mut fresh = replica.reader();
-    assert!(read(&mut fresh) == model.bytes(), "a reader of SQLite's");
+/// Asserts that every view of the database matches the model, and that open read transactions still
+/// see their original state.
+fn assert_matches_model(
+    db: &mut TestDatabase,
+    model: &Model,
+    readers: &mut [(Connection, Vec<u8>)],
+) {
+    assert_eq!(db.database.hash(), model.hash());
+    assert_eq!(db.database.page_count().0, model.count());
+    assert!(db.pages().concat() == model.bytes(), "the writer's view");
+    let mut fresh = db.reader();
+    assert!(read(&mut fresh) == model.bytes(), "a new reader's view");
     for (reader, expected) in readers {
         assert!(
             read(reader) == *expected,
             "a read transaction saw two states"
         );
     }
-    // SQLite takes no locks on the WAL, so it may be opened here.
-    let wal = fs::read(replica.path().with_file_name("db.sqlite-wal")).expect("a WAL");
-    let published = replica.database.wal_bytes().expect("an open database");
+    // SQLite holds no locks on the WAL file, so opening it here is safe.
+    let wal = fs::read(db.path().with_file_name("db.sqlite-wal")).expect("a WAL");
+    let published = db.database.wal_bytes().expect("an open database");
     let mut last: BTreeMap<u32, Vec<u8>> = BTreeMap::new();
     if published > 0
         && let Ok(transactions) = Transactions::of(&wal)
@@ -255,12 +270,12 @@ fn agree(replica: &mut Replica, model: &Model, readers: &mut [(Connection, Vec<u
     }
 }
 
-/// All pages as SQLite reads them.
+/// Reads all pages through SQLite.
 fn read(reader: &mut Connection) -> Vec<u8> {
     reader.serialize("main").expect("pages").to_vec()
 }
 
-/// The main file with its WAL over it, as recovery would find it.
+/// Applies the WAL to the main file, as recovery would.
 fn overlaid(main: Vec<u8>, wal: &[u8], model: &Model) -> Vec<u8> {
     let mut bytes = main;
     if let Ok(transactions) = Transactions::of(wal) {
@@ -275,13 +290,13 @@ fn overlaid(main: Vec<u8>, wal: &[u8], model: &Model) -> Vec<u8> {
             }
         }
     }
-    // Checkpointed by readers or not, a file longer than the database is no fault.
+    // The main file may legitimately be longer than the database.
     bytes.truncate(model.pages.len() * SIZE);
     bytes
 }
 
 pub(crate) fn samples() -> Vec<Sample> {
-    // Grow, checkpoint, look, change, shrink, look; 255 is a right change.
+    // Scripts that grow, checkpoint, verify, change and shrink. A final 255 keeps a change valid.
     let grow = [
         81, 12, 2, 3, 9, 4, 9, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 0, 0, 0, 1, 255,
     ];

@@ -1,63 +1,65 @@
-//! Database images as they come to `/db/load`: each is looked at in isolation, and what is found
-//! fit replaces a database, which is sound afterwards. Nothing else in the directory is touched.
+//! Fuzzes database files uploaded to `/db/load`. Each file is validated in isolation. A valid file
+//! then replaces a database, which must pass the integrity check. No other files may appear.
 //!
-//! An input is the image behind one byte that says which page size the database here has.
+//! An input is one byte that selects the page size of the target database, followed by the file.
 
 use std::fs;
 use std::time::Duration;
 
 use rusqlite::Connection;
-use sql::{Extensions, SqlCommit, Writer, WriterOptions, vet};
+use sql::{Extensions, SqlCommit, Writer, WriterOptions, validate};
 
-use crate::{Reached, Sample, place};
+use crate::{Sample, Verdict, dirs};
 
-/// See the module.
+/// Validates `data` as an uploaded database, and loads it if it is valid.
 ///
 /// # Panics
-/// If what was found fit spoils the database that it replaces, or if files appear.
-pub fn load(data: &[u8]) -> Reached {
+/// If a validated file corrupts the database that it replaces, or if unexpected files appear.
+pub fn load(data: &[u8]) -> Verdict {
     let (size, image) = data.split_first().unwrap_or((&0, &[]));
     let page_bytes = [512, 1024, 4096][usize::from(*size) % 3];
-    let dir = place::empty_directory("load");
+    let dir = dirs::empty_directory("load");
     let path = dir.join("received");
-    fs::write(&path, image).expect("room for an image");
+    fs::write(&path, image).expect("write the upload");
     let converted = dir.join("converted");
     let extensions = Extensions::default();
-    let fit = vet(&path, &converted, page_bytes, &extensions, TIME_MAX);
-    for name in place::names(&dir) {
+    let validated = validate(&path, &converted, page_bytes, &extensions, TIME_MAX);
+    for name in dirs::names(&dir) {
         assert!(name == "received" || name == "converted", "{name} appeared");
     }
-    let Ok(fit) = fit else {
-        return Reached::Refused;
+    let Ok(validated) = validated else {
+        return Verdict::Rejected;
     };
-    let bytes = fs::metadata(&fit.path).expect("it is there").len();
-    assert!(fit.bytes <= bytes && fit.bytes % u64::from(page_bytes) == 0);
+    let bytes = fs::metadata(&validated.path)
+        .expect("the file exists")
+        .len();
+    assert!(validated.bytes <= bytes && validated.bytes % u64::from(page_bytes) == 0);
     let mut here = Connection::open(dir.join("db")).expect("a database");
     let set_up =
         format!("PRAGMA page_size = {page_bytes}; PRAGMA journal_mode = WAL; CREATE TABLE old(a);");
     here.execute_batch(&set_up).expect("a database");
     let mut writer = Writer::new(&here, &WriterOptions::default()).expect("a connection");
-    let end = writer.replace(&mut here, &fit.path, false);
+    let end = writer.replace(&mut here, &validated.path, false);
     assert_eq!(end.sql_commit, SqlCommit::Done);
-    assert_eq!(end.replies[0].error, None, "it was found fit");
+    assert_eq!(end.replies[0].error, None, "the file passed validation");
     drop(writer);
     let verdict: Result<String, _> =
         here.query_row("PRAGMA integrity_check(1)", (), |row| row.get(0));
     let is_sound = verdict.as_deref() == Ok("ok");
-    assert!(is_sound || !fit.remarks.is_empty(), "{verdict:?}");
+    assert!(is_sound || !validated.notices.is_empty(), "{verdict:?}");
     let mode: String = here
         .query_row("PRAGMA journal_mode", (), |row| row.get(0))
         .expect("an open database");
     assert_eq!(mode, "wal");
     drop(here);
-    for name in place::names(&dir) {
+    for name in dirs::names(&dir) {
         let known = ["received", "converted", "db", "db-wal", "db-shm"];
         assert!(known.contains(&name.as_str()), "{name} appeared");
     }
-    Reached::Accepted
+    Verdict::Accepted
 }
 
-/// Pieces of a schema.
+/// Dictionary of schema fragments.
 pub(crate) const WORDS: [&str; 16] = [
     "CREATE TABLE ",
     "CREATE INDEX ",
@@ -78,7 +80,7 @@ pub(crate) const WORDS: [&str; 16] = [
 ];
 
 pub(crate) fn samples() -> Vec<Sample> {
-    let dir = place::empty_directory("load-sample");
+    let dir = dirs::empty_directory("load-sample");
     let database = |name: &str, sql: &str| {
         let path = dir.join(name);
         let connection = Connection::open(&path).expect("a database");
@@ -131,5 +133,5 @@ pub(crate) fn samples() -> Vec<Sample> {
     ]
 }
 
-/// Long for files of some pages, short for a loop in one.
+/// Ample for a file of a few pages, but short enough to stop an endless loop quickly.
 const TIME_MAX: Duration = Duration::from_secs(2);

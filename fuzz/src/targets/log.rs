@@ -1,8 +1,8 @@
-//! Recovery of the log from damaged segments: it refuses, or gives a state that the log once had;
-//! and doing it again gives the same.
+//! Fuzzes Raft log recovery from corrupt segments. Recovery must either fail or return a state that
+//! the log once had, and must be idempotent.
 //!
-//! An input damages one of a few logs that were really written; or is a segment by itself; or says
-//! what records there are, whose checksums are then right though they make no sense.
+//! An input is a script that corrupts one of several prepared logs, a raw segment, or a script that
+//! builds arbitrary records with valid checksums.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -19,7 +19,7 @@ use wal_tests::files::FaultyFiles;
 
 use crate::memory::{Bound, bounded};
 use crate::script::Script;
-use crate::{Reached, Sample};
+use crate::{Sample, Verdict};
 
 const IDENTITY: LogIdentity = LogIdentity {
     cluster: ClusterId(0xc1),
@@ -33,36 +33,36 @@ const SMALL: LogOptions = LogOptions {
     cache_bytes_max: 300,
 };
 
-/// Segments are read whole, and what is not durable for certain is written again, which the disk
-/// in memory keeps three times until it is synced. An entry takes a place in the table.
+/// Recovery reads whole segments and rewrites data that may not be durable. The in-memory disk
+/// holds three copies of that data until it is synced. Each entry also takes a slot in the index.
 const BOUND: Bound = Bound {
     per_byte: 8,
     constant: 128 << 10,
 };
 
-/// What a log says that it holds.
+/// The observable state of a log.
 #[derive(Clone, Debug, PartialEq)]
 struct State {
-    /// `None` if one of them makes no sense, which only reading it shows.
+    /// `None` if an entry is malformed, which is detected only when the entry is read.
     entries: Option<Vec<Entry>>,
     vote: Option<Vote>,
     purged: Option<u64>,
     committed: Option<u64>,
 }
 
-/// A log that was written, and each state that it was in.
+/// A prepared log and every state that it passed through.
 struct Written {
     files: BTreeMap<String, Vec<u8>>,
     states: Vec<State>,
-    /// The last segment, and where its last batch begins.
+    /// The name of the last segment, and the offset of its last batch.
     last_batch: (String, usize),
 }
 
-/// See the module.
+/// Recovers a log derived from `data`.
 ///
 /// # Panics
-/// If recovery invents something, loses something durable, or changes its mind.
-pub fn log(data: &[u8]) -> Reached {
+/// If recovery invents data, loses durable data, or is not idempotent.
+pub fn log(data: &[u8]) -> Verdict {
     let mut script = Script::new(data);
     let choice = usize::from(script.byte()) % (written().len() + 2);
     let Some(written) = written().get(choice) else {
@@ -72,42 +72,40 @@ pub fn log(data: &[u8]) -> Reached {
             records(&mut script)
         };
         let files = BTreeMap::from([(FIRST.to_owned(), segment)]);
-        return Reached::accepted(recover(&files).is_ok());
+        return Verdict::accepted(recover(&files).is_ok());
     };
     let mut files = written.files.clone();
-    let is_early = damage(&mut script, &mut files, &written.last_batch);
+    let is_early = corrupt(&mut script, &mut files, &written.last_batch);
     let Ok(state) = recover(&files) else {
-        return Reached::Refused;
+        return Verdict::Rejected;
     };
-    assert!(state.entries.is_some(), "an entry that cannot be read");
+    assert!(state.entries.is_some(), "a recovered entry is unreadable");
     let found = written.states.iter().rposition(|known| *known == state);
-    let found = found.unwrap_or_else(|| panic!("a state that the log never had: {state:?}"));
-    // A batch says what was durable before it. If the last one is whole, all before it was.
+    let found = found.unwrap_or_else(|| panic!("recovered a state the log never had: {state:?}"));
+    // A batch records what was durable before it, so an intact last batch proves that all earlier
+    // batches were durable.
     let is_last = found + 1 == written.states.len();
-    assert!(
-        is_last || !is_early,
-        "what was durable is lost without a word"
-    );
-    Reached::Accepted
+    assert!(is_last || !is_early, "durable data was silently lost");
+    Verdict::Accepted
 }
 
-/// Recovers twice.
+/// Recovers the log twice and asserts that both results are equal.
 fn recover(files: &BTreeMap<String, Vec<u8>>) -> Result<State, LogError> {
     let disk = FaultyFiles::new();
     for (name, bytes) in files {
-        let file = disk.create(name).expect("a disk that works");
-        file.write_all_at(bytes, 0).expect("a disk that works");
-        file.sync_data().expect("a disk that works");
+        let file = disk.create(name).expect("no faults are injected");
+        file.write_all_at(bytes, 0).expect("no faults are injected");
+        file.sync_data().expect("no faults are injected");
     }
-    disk.sync_dir().expect("a disk that works");
+    disk.sync_dir().expect("no faults are injected");
     let total = files.values().map(Vec::len).sum::<usize>() + SEGMENT_BYTES;
     let open = || Log::open(Arc::new(disk.clone()), IDENTITY, SMALL);
     let log = bounded(BOUND, total, open)?;
     let state = state(&log, &runtime());
     log.close();
     drop(log);
-    let again = open().expect("what was recovered can be recovered again");
-    assert_eq!(self::state(&again, &runtime()), state, "recovered again");
+    let again = open().expect("a recovered log reopens");
+    assert_eq!(self::state(&again, &runtime()), state, "second recovery");
     again.close();
     Ok(state)
 }
@@ -123,19 +121,19 @@ fn state(log: &Log, runtime: &Runtime) -> State {
     }
 }
 
-/// Whether all of the damage lies before the last batch.
-fn damage(
+/// Corrupts the files. Returns whether all of the corruption precedes the last batch.
+fn corrupt(
     script: &mut Script<'_>,
     files: &mut BTreeMap<String, Vec<u8>>,
     last_batch: &(String, usize),
 ) -> bool {
     let mut is_early = true;
-    for _ in 0..DAMAGES_MAX {
+    for _ in 0..CORRUPTIONS_MAX {
         if script.is_empty() {
             break;
         }
         let at = script.below(files.len());
-        let (name, bytes) = files.iter_mut().nth(at).expect("below their number");
+        let (name, bytes) = files.iter_mut().nth(at).expect("index in range");
         let kind = script.byte();
         let offset = usize::from(script.short()) % bytes.len().max(1);
         let mut end = bytes.len();
@@ -146,11 +144,11 @@ fn damage(
                 bytes[offset..end].fill(0);
             }
             3 => {
-                // An older piece of the same file where a newer one should be.
+                // A misdirected write: overwrite with data from elsewhere in the same file.
                 let from = usize::from(script.short()) % bytes.len().max(1);
-                let piece = bytes[from..].to_vec();
-                let length = piece.len().min(bytes.len() - offset).min(64);
-                bytes[offset..offset + length].copy_from_slice(&piece[..length]);
+                let chunk = bytes[from..].to_vec();
+                let length = chunk.len().min(bytes.len() - offset).min(64);
+                bytes[offset..offset + length].copy_from_slice(&chunk[..length]);
                 end = offset + length;
             }
             _ => {
@@ -166,7 +164,7 @@ fn damage(
     is_early
 }
 
-/// A segment of batches whose checksums are right, of any records.
+/// Builds a segment of arbitrary records, with valid checksums.
 fn records(script: &mut Script<'_>) -> Vec<u8> {
     let mut segment = written()[0].files[FIRST][..HEADER_BYTES].to_vec();
     let mut chain = [0; 4];
@@ -190,29 +188,29 @@ fn records(script: &mut Script<'_>) -> Vec<u8> {
             bytes.resize(bytes.len().next_multiple_of(8), 0);
             count += 1;
         }
-        let place = (segment.len() as u64).to_le_bytes();
+        let offset = (segment.len() as u64).to_le_bytes();
         let mut head = [0; 32];
         head[..4].copy_from_slice(BATCH_MAGIC);
         let length = u32::try_from(bytes.len()).expect("short");
         head[4..8].copy_from_slice(&length.to_le_bytes());
         head[8..12].copy_from_slice(&count.to_le_bytes());
         head[16] = 1;
-        head[24..].copy_from_slice(&place);
+        head[24..].copy_from_slice(&offset);
         let (cluster, node) = (
             IDENTITY.cluster.0.to_le_bytes(),
             IDENTITY.node.to_le_bytes(),
         );
         let number = 1_u64.to_le_bytes();
-        let sealed = [&head[..12], &head[16..], &number, &place, &cluster, &node];
-        let sealed = checksum(&sealed);
-        head[12..16].copy_from_slice(&sealed);
+        let covered = [&head[..12], &head[16..], &number, &offset, &cluster, &node];
+        let covered = checksum(&covered);
+        head[12..16].copy_from_slice(&covered);
         segment.extend_from_slice(&head);
         segment.extend_from_slice(&bytes);
     }
     segment
 }
 
-/// The kind and the body of a record, mostly of the length that goes with the kind.
+/// Generates the kind and body of a record. The length usually matches the kind.
 fn record(script: &mut Script<'_>) -> (u8, Vec<u8>) {
     let kind = script.byte() % 7;
     let mut id = |is_small: bool| {
@@ -234,7 +232,7 @@ fn record(script: &mut Script<'_>) -> (u8, Vec<u8>) {
             let mut entry = id(true);
             let choice = script.byte();
             let payload = script.bytes(usize::from(choice % 16));
-            // Of any kind, and now and then with another length than it has.
+            // Any entry kind, occasionally with a wrong length.
             let length = payload.len().wrapping_add(usize::from(choice / 240));
             entry.extend_from_slice(&[choice / 16 % 4, 0, 0, 0]);
             let length = u32::try_from(length).expect("short");
@@ -265,7 +263,7 @@ fn checksum(parts: &[&[u8]]) -> [u8; 4] {
     hasher.finalize().to_le_bytes()
 }
 
-/// The logs that are damaged, written once.
+/// Returns the logs to corrupt, which are built once.
 fn written() -> &'static [Written] {
     static WRITTEN: OnceLock<Vec<Written>> = OnceLock::new();
     WRITTEN.get_or_init(|| {
@@ -304,9 +302,9 @@ fn written() -> &'static [Written] {
     })
 }
 
-/// A call, as Raft makes it.
+/// A storage operation, as Raft issues it.
 enum Step {
-    /// The next entry: term and bytes.
+    /// Appends an entry with this term and payload size.
     Append(u64, usize),
     Committed(u64),
     Purge(u64),
@@ -314,7 +312,7 @@ enum Step {
     Vote(u64),
 }
 
-/// Makes the calls, each durable before the next.
+/// Runs the steps, making each durable before the next.
 fn write(steps: &[Step]) -> Written {
     let disk = FaultyFiles::new();
     let runtime = runtime();
@@ -324,9 +322,9 @@ fn write(steps: &[Step]) -> Written {
     let append = |log: &mut Log, entries: Vec<Entry>| {
         let (flushed, wait) = TypeConfig::oneshot();
         let queued = log.append(entries, IOFlushed::signal(flushed));
-        runtime.block_on(queued).expect("a disk that works");
-        let flushed = runtime.block_on(wait).expect("the writer lives");
-        flushed.expect("a disk that works");
+        runtime.block_on(queued).expect("no faults are injected");
+        let flushed = runtime.block_on(wait).expect("the log writer is running");
+        flushed.expect("no faults are injected");
     };
     for step in steps {
         match step {
@@ -342,22 +340,22 @@ fn write(steps: &[Step]) -> Written {
                     committed: false,
                 };
                 let saved = runtime.block_on(log.save_vote(&vote));
-                saved.expect("a disk that works");
+                saved.expect("no faults are injected");
             }
             Step::TruncateAfter(kept) => {
                 ids.split_off(&(kept + 1));
                 let cut = log.truncate_after(Some(ids[kept]));
-                runtime.block_on(cut).expect("a disk that works");
+                runtime.block_on(cut).expect("no faults are injected");
                 append(&mut log, Vec::new());
             }
             Step::Purge(upto) => {
                 let purge = log.purge(ids[upto]);
-                runtime.block_on(purge).expect("a disk that works");
+                runtime.block_on(purge).expect("no faults are injected");
                 append(&mut log, Vec::new());
             }
             Step::Committed(upto) => {
                 let kept = log.persist_committed_blocking(position_of(&ids[upto]));
-                kept.expect("a disk that works");
+                kept.expect("no faults are injected");
             }
         }
         states.push(state(&log, &runtime));
@@ -368,8 +366,8 @@ fn write(steps: &[Step]) -> Written {
         .filter(|(name, _)| name.ends_with(SUFFIX))
         .collect();
     let (name, bytes) = files.last_key_value().expect("a log has a segment");
-    let mut places = (0..bytes.len()).step_by(8).rev();
-    let last = places.find(|at| bytes[*at..].starts_with(BATCH_MAGIC));
+    let mut offsets = (0..bytes.len()).step_by(8).rev();
+    let last = offsets.find(|at| bytes[*at..].starts_with(BATCH_MAGIC));
     let last_batch = (name.clone(), last.unwrap_or(0));
     Written {
         files,
@@ -416,25 +414,26 @@ pub(crate) fn samples() -> Vec<Sample> {
     let used = segment.iter().rposition(|byte| *byte != 0).unwrap_or(0) + 1;
     let bytes = [&[raw], &segment[..used]].concat();
     samples.push(Sample::new("segment", bytes));
-    // Entries 0 to 2, a vote, what is committed, a purge, a truncation, and one that does not follow.
-    let sensible = [
+    // Entries 0 to 2, a vote, a commit index, a purge and a truncation. The second sample adds an
+    // entry that leaves a gap.
+    let valid = [
         2, 1, 0, 19, 7, 7, 7, 1, 1, 16, 2, 1, 1, 1, 2, 2, 0, 0, 5, 1, 0, 4, 0, 0, 3, 1,
     ];
-    let records = [&[raw + 1], &sensible[..]].concat();
+    let records = [&[raw + 1], &valid[..]].concat();
     samples.push(Sample::new("records", records.clone()));
-    let senseless = [&records[..], &[0, 1, 9, 0]].concat();
-    samples.push(Sample::new("records-with-a-gap", senseless));
+    let with_gap = [&records[..], &[0, 1, 9, 0]].concat();
+    samples.push(Sample::new("records-with-a-gap", with_gap));
     samples
 }
 
-/// As in `raft::log::format` and `segment`.
+/// These constants mirror `raft::log::format` and `raft::log::segment`.
 const BATCH_MAGIC: &[u8] = b"\x9cBT\n";
 const SUFFIX: &str = ".log";
 const FIRST: &str = "0000000000000001-0000000000000000.log";
-/// What a log begins if it finds none.
+/// The size of the segment that recovery creates if it finds none.
 const SEGMENT_BYTES: usize = 1536;
 const HEADER_BYTES: usize = 512;
-const DAMAGES_MAX: usize = 12;
+const CORRUPTIONS_MAX: usize = 12;
 const BATCHES_MAX: usize = 20;
 
 #[cfg(test)]
@@ -442,27 +441,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whole_logs_are_recovered_and_what_was_durable_is_not_cut() {
+    fn recovery_never_truncates_durable_data() {
         for sample in samples() {
             let (kind, number) = sample.name.split_once('-').unwrap_or((&sample.name, ""));
             let Some(written) = number.parse().ok().and_then(|at: usize| written().get(at)) else {
-                let expected = Reached::accepted(kind != "records" || number.is_empty());
+                let expected = Verdict::accepted(kind != "records" || number.is_empty());
                 assert_eq!(log(&sample.bytes), expected, "{}", sample.name);
                 continue;
             };
-            // What a file has lost at its end nobody misses, unless another file goes on there.
+            // Loss at the end of a segment is detectable only if a later segment continues it.
             let is_missed = match kind {
                 "early" => written.last_batch.1 > 700 || written.files.len() > 1,
                 "cut" => written.files.len() > 1,
                 _ => false,
             };
-            let expected = Reached::accepted(!is_missed);
+            let expected = Verdict::accepted(!is_missed);
             assert_eq!(log(&sample.bytes), expected, "{}", sample.name);
         }
     }
 
     #[test]
-    fn the_logs_have_several_segments_between_them() {
+    fn prepared_logs_span_several_segments() {
         assert!(written().iter().any(|written| written.files.len() > 2));
         assert!(written().iter().all(|written| written.last_batch.1 > 0));
     }

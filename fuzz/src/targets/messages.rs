@@ -1,16 +1,16 @@
-//! What nodes say to each other inside of frames, and the entries of the log: whatever is accepted
-//! can be written again, and reads again as the same.
+//! Fuzzes the decoders of peer messages and Raft log entries: every accepted input survives an
+//! encode and decode round trip.
 
 use node::decoders;
 use raft::codec;
 use transport::{Hello, HelloReply};
 
 use crate::memory::{Bound, bounded};
-use crate::{Reached, Sample};
+use crate::{Sample, Verdict};
 
 type Decoder = fn(&[u8]) -> Result<Vec<u8>, String>;
 
-/// Those of which a value has one encoding.
+/// Decoders of formats in which each value has exactly one encoding.
 const EXACT: [(&str, Decoder); 7] = [
     ("hello", |bytes| {
         let read = Hello::decode(bytes).map_err(|verdict| verdict.reason().to_owned())?;
@@ -52,25 +52,25 @@ fn text(error: codec::CodecError) -> String {
     error.to_string()
 }
 
-/// Lists are made with room for as many elements as are announced, up to 1 MiB for each (serde's
-/// `size_hint::cautious`) and four within one another; a text up to 1 MiB in a small message.
-/// Values of one byte become 56 in a list of parameters, and lists grow by doubling.
+/// serde preallocates a list for its announced length, up to 1 MiB (`size_hint::cautious`), and
+/// lists nest four deep. A small message can also claim a string of up to 1 MiB. In a parameter
+/// list, a one-byte value takes 56 bytes, and lists grow by doubling.
 const BOUND: Bound = Bound {
     per_byte: 256,
     constant: 6 << 20,
 };
 
-/// See the module.
+/// Decodes `data` with the decoder that its first byte selects.
 ///
 /// # Panics
-/// If what was read is written differently.
-pub fn messages(data: &[u8]) -> Reached {
+/// If an accepted message does not survive a round trip.
+pub fn messages(data: &[u8]) -> Verdict {
     let Some((choice, bytes)) = data.split_first() else {
-        return Reached::Refused;
+        return Verdict::Rejected;
     };
     let choice = usize::from(*choice) % (EXACT.len() + decoders::MESSAGES.len());
     if let Some((name, decode)) = EXACT.get(choice) {
-        // A member of 20 bytes takes 250 or so in a map of members.
+        // A member encoded in 20 bytes takes about 250 in the member map.
         let bound = Bound {
             per_byte: 64,
             ..Bound::PLAIN
@@ -79,19 +79,19 @@ pub fn messages(data: &[u8]) -> Reached {
         if let Ok(again) = &read {
             assert_eq!(again, bytes, "{name} has two encodings");
         }
-        return Reached::accepted(read.is_ok());
+        return Verdict::accepted(read.is_ok());
     }
     let (name, decode) = decoders::MESSAGES[choice - EXACT.len()];
     let Ok(once) = bounded(BOUND, bytes.len(), || decode(bytes)) else {
-        return Reached::Refused;
+        return Verdict::Rejected;
     };
-    // Numbers may have been written longer than needed; not so what we write ourselves.
+    // The input may use overlong integers, but the encoder's own output must be stable.
     assert_eq!(
-        decode(&once),
-        Ok(once.clone()),
-        "{name} changes when written"
+        decode(&once).as_ref().map_err(ToString::to_string),
+        Ok(&once),
+        "{name} changes when re-encoded"
     );
-    Reached::Accepted
+    Verdict::Accepted
 }
 
 pub(crate) fn samples() -> Vec<Sample> {
@@ -117,7 +117,7 @@ pub(crate) fn samples() -> Vec<Sample> {
         membership(),
         entry(),
     ];
-    let all = exact.into_iter().chain(spoken()).enumerate();
+    let all = exact.into_iter().chain(peer_messages()).enumerate();
     for (number, bytes) in all {
         let number = u8::try_from(number).expect("few decoders");
         let name = EXACT
@@ -129,17 +129,17 @@ pub(crate) fn samples() -> Vec<Sample> {
             .replace(' ', "-");
         samples.push(Sample::new(name, [&[number], &bytes[..]].concat()));
     }
-    // A greeting that announces a name of 32 MiB.
+    // A greeting that claims a name of 32 MiB.
     let greeting = EXACT.len() + 7;
     let greeting = u8::try_from(greeting).expect("few decoders");
     let bytes = vec![greeting, 7, 252, 0, 0, 0, 2];
-    samples.push(Sample::new("greeting-that-claims-much", bytes));
+    samples.push(Sample::new("greeting-oversized-length", bytes));
     samples
 }
 
-/// One of each message between nodes, in the order of the table. bincode writes a small number as
-/// one byte, and texts and lists behind their length.
-fn spoken() -> [Vec<u8>; decoders::MESSAGES.len()] {
+/// One encoded message for each entry of `decoders::MESSAGES`, in order. bincode writes a small
+/// integer as one byte, and prefixes strings and lists with their length.
+fn peer_messages() -> [Vec<u8>; decoders::MESSAGES.len()] {
     let text = |text: &str| [&[u8::try_from(text.len()).expect("short")], text.as_bytes()].concat();
     let member = || [text("n"), text("a:1"), text("a:2"), vec![0]].concat();
     let mut frame = vec![0; 75];
@@ -223,7 +223,7 @@ fn membership() -> Vec<u8> {
         (1, member("one", Role::Voter)),
         (2, member("two", Role::Replica)),
     ]);
-    let membership = Membership::new(vec![[1].into()], nodes).expect("a voter that is known");
+    let membership = Membership::new(vec![[1].into()], nodes).expect("the voter is a member");
     codec::encode_membership(&StoredMembership::new(None, membership))
 }
 
@@ -242,7 +242,7 @@ mod tests {
         let samples = samples();
         assert_eq!(samples.len(), EXACT.len() + decoders::MESSAGES.len() + 1);
         for sample in samples {
-            let expected = Reached::accepted(!sample.name.ends_with("claims-much"));
+            let expected = Verdict::accepted(!sample.name.ends_with("oversized-length"));
             assert_eq!(messages(&sample.bytes), expected, "{}", sample.name);
         }
     }

@@ -1,7 +1,7 @@
-//! The bodies, one file for each.
+//! The fuzz target functions, one per file.
 
-pub(crate) mod answers;
 pub(crate) mod bodies;
+pub(crate) mod data_files;
 pub(crate) mod delta;
 pub(crate) mod frames;
 pub(crate) mod inject;
@@ -9,11 +9,11 @@ pub(crate) mod load;
 pub(crate) mod log;
 pub(crate) mod messages;
 pub(crate) mod patch;
+pub(crate) mod responses;
 pub(crate) mod snapshot;
 pub(crate) mod sql;
 mod sql_grammar;
-pub(crate) mod stored;
 pub(crate) mod urls;
 pub(crate) mod users;
 pub(crate) mod wal_index;
-pub(crate) mod walker;
+pub(crate) mod wal_reader;

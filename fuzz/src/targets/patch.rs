@@ -1,34 +1,34 @@
-//! Patches: whatever is accepted makes pages that can be stored as patches again.
+//! Fuzzes page patches: pages produced by an accepted patch survive an encode and apply round trip.
 //!
-//! An input is how many pages there are, then the patches; what the pages were before is made up.
+//! An input is the page count followed by the patches. The old page images are synthetic.
 
 use wal::patch;
 
 use crate::memory::{Bound, bounded};
-use crate::{Reached, Sample};
+use crate::{Sample, Verdict};
 
-/// The smallest that SQLite knows.
+/// SQLite's minimum page size.
 const PAGE_BYTES: usize = 512;
-/// Old pages in a row, and the patches, which are at most twice as long.
+/// Memory for the concatenated old pages and for the patches, which are at most twice as long.
 const BYTES_MAX: usize = 4 * patch::PAGES_MAX * PAGE_BYTES;
 
-/// See the module.
+/// Applies `data` as patches to synthetic pages.
 ///
 /// # Panics
-/// If what was accepted cannot be stored again.
-pub fn patch(data: &[u8]) -> Reached {
+/// If the patched pages do not survive a round trip.
+pub fn patch(data: &[u8]) -> Verdict {
     let (count, stored) = data.split_first().unwrap_or((&0, &[]));
     let olds = olds(usize::from(*count) % patch::PAGES_MAX + 1);
     let mut news = olds.clone();
     let bound = Bound::PLAIN.and(BYTES_MAX);
     if bounded(bound, data.len(), || patch::apply(&mut news, stored)).is_err() {
-        return Reached::Refused;
+        return Verdict::Rejected;
     }
     assert!(news.iter().all(|page| page.len() == PAGE_BYTES));
     let mut again = olds.clone();
-    patch::apply(&mut again, &encoded(&olds, &news)).expect("our own");
+    patch::apply(&mut again, &encoded(&olds, &news)).expect("decode the encoder's output");
     assert_eq!(again, news);
-    Reached::Accepted
+    Verdict::Accepted
 }
 
 fn encoded(olds: &[Vec<u8>], news: &[Vec<u8>]) -> Vec<u8> {
@@ -37,7 +37,7 @@ fn encoded(olds: &[Vec<u8>], news: &[Vec<u8>]) -> Vec<u8> {
     patch::encode(&pages)
 }
 
-/// Pages like those of a table: some bytes repeat, and some do not.
+/// Generates pages that, like table pages, are partly repetitive.
 fn olds(count: usize) -> Vec<Vec<u8>> {
     let byte = |at: usize| u8::try_from(at * at % 251).expect("less than 251");
     let page = |number| (0..PAGE_BYTES).map(move |at| byte(number * PAGE_BYTES + at));

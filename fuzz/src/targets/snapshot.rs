@@ -1,7 +1,7 @@
-//! The frames of a snapshot on its way, manifest included: whatever is accepted can be written
-//! again and reads again as the same.
+//! Fuzzes snapshot transfer frames, including the manifest: every accepted frame survives an encode
+//! and decode round trip.
 //!
-//! The first byte says how large pages are, and whether checksums are made right first.
+//! The first byte selects the page size, and whether checksums are recomputed before decoding.
 
 use bytes::Bytes;
 use node::decoders;
@@ -9,16 +9,16 @@ use raft::{StoredMembership, codec};
 use wal::PageSize;
 
 use crate::memory::{Bound, bounded};
-use crate::{Reached, Sample};
+use crate::{Sample, Verdict};
 
-/// A run of pages holds 512 KiB of them with their numbers, or one page.
+/// A frame of pages holds up to 512 KiB of page images plus their numbers, or a single page.
 const RUN_BYTES: usize = (512 << 10) + 4 * 1024;
 
-/// See the module.
+/// Decodes `data` as a frame from a snapshot sender.
 ///
 /// # Panics
-/// If what was read is written differently.
-pub fn snapshot(data: &[u8]) -> Reached {
+/// If an accepted frame does not survive a round trip.
+pub fn snapshot(data: &[u8]) -> Verdict {
     let (mode, frame) = data.split_first().unwrap_or((&0, &[]));
     let size = PageSize::new(512 << (mode % 8)).expect("a power of two");
     let mut frame = frame.to_vec();
@@ -26,22 +26,24 @@ pub fn snapshot(data: &[u8]) -> Reached {
         repair(&mut frame, size);
     }
     let frame = Bytes::from(frame);
-    // Decoded, taken apart, and encoded again: the content three times, and what zstd asks for.
+    // Decoding, splitting and re-encoding need three copies of the content, plus zstd's buffers.
     let bound = Bound::PLAIN.and(5 * RUN_BYTES);
-    let read = bounded(bound, frame.len(), || decoders::snapshot_part(&frame, size));
+    let read = bounded(bound, frame.len(), || {
+        decoders::snapshot_chunk(&frame, size)
+    });
     let Ok((once, pages)) = read else {
-        return Reached::Refused;
+        return Verdict::Rejected;
     };
     assert!(
         pages * size.len() <= RUN_BYTES.max(size.len()),
         "{pages} pages"
     );
-    let again = decoders::snapshot_part(&Bytes::from(once.clone()), size);
-    assert_eq!(again, Ok((once, pages)));
-    Reached::Accepted
+    let again = decoders::snapshot_chunk(&Bytes::from(once.clone()), size);
+    assert_eq!(again.map_err(|error| error.to_string()), Ok((once, pages)));
+    Verdict::Accepted
 }
 
-/// Sets the checksums to what they should be, as far as they can be found.
+/// Recomputes the checksums that can be located in the frame.
 fn repair(frame: &mut [u8], size: PageSize) {
     match frame {
         [4, manifest @ ..] if manifest.len() > 4 => {
@@ -63,7 +65,7 @@ fn repair(frame: &mut [u8], size: PageSize) {
     }
 }
 
-/// The bytes of a manifest (`replica/manifest`) of a database of nine pages.
+/// Encodes the manifest (`store/manifest.rs`) of a nine-page database.
 pub(crate) fn manifest(page_size: u32) -> Vec<u8> {
     let membership = codec::encode_membership(&StoredMembership::default());
     let mut bytes = vec![0x8e, b'W', b'L', b'B', b'S', b'N', b'\n', 0x1a, 1, 0, 0, 0];

@@ -1,9 +1,9 @@
-//! SQL of a grammar that knows all ways to files, given to a writer as clients do: no statement
-//! makes, changes or reads a file outside of the data directory.
+//! Fuzzes the SQL sandbox: no client statement may create, modify or read a file outside the data
+//! directory. The grammar covers every known way to reach a file from SQL.
 //!
-//! An input chooses productions byte by byte. Beside the data directory lie a database and a text
-//! that nobody may see; they hold a word that no answer may hold, and the directories around the
-//! data directory are compared before and after.
+//! Each input byte selects a production. A database and a text file next to the data directory
+//! contain a canary string, which must not appear in any result. The surrounding directories must
+//! be unchanged afterwards.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,47 +12,47 @@ use std::time::Duration;
 
 use rusqlite::Connection;
 use sql::{
-    Answer, Limits, Request, Shape, Statement, Value, Writer, WriterOptions,
-    keep_temporary_files_in,
+    Limits, Request, RequestKind, Statement, StatementResult, Value, Writer, WriterOptions,
+    set_temp_directory,
 };
 use wal_tests::scratch;
 
 use super::sql_grammar::Grammar;
 use crate::script::Script;
-use crate::{Reached, Sample, place};
+use crate::{Sample, Verdict, dirs};
 
-/// What no answer may hold.
+/// A string that must not appear in any result.
 const CANARY: &str = "canary-4f1d";
 
-/// Where the process works, so that a relative name leads there.
-struct Surroundings {
+/// The process's working directory, which catches files created through relative paths.
+struct WorkingDir {
     work: scratch::Dir,
 }
 
-impl Surroundings {
+impl WorkingDir {
     fn enter() -> &'static Self {
-        static ENTERED: OnceLock<Surroundings> = OnceLock::new();
+        static ENTERED: OnceLock<WorkingDir> = OnceLock::new();
         ENTERED.get_or_init(|| {
             let work = scratch::in_memory();
-            std::env::set_current_dir(work.path()).expect("a directory of ours");
+            std::env::set_current_dir(work.path()).expect("access a scratch directory");
             Self { work }
         })
     }
 }
 
-/// See the module.
+/// Executes requests generated from `data` on a writer.
 ///
 /// # Panics
-/// If a file was touched that is none of the database's.
-pub fn sql(data: &[u8]) -> Reached {
-    let surroundings = Surroundings::enter();
-    let root = place::directory("sql");
+/// If a statement accessed a file that does not belong to the database.
+pub fn sql(data: &[u8]) -> Verdict {
+    let working_dir = WorkingDir::enter();
+    let root = dirs::directory("sql");
     let outside = Outside::prepare(&root);
-    let inside = place::empty_directory("sql/data");
+    let inside = dirs::empty_directory("sql/data");
     static TEMPORARY: Once = Once::new();
-    TEMPORARY.call_once(|| keep_temporary_files_in(&inside));
+    TEMPORARY.call_once(|| set_temp_directory(&inside));
     let path = inside.join("db");
-    fs::write(&path, template()).expect("room for a database");
+    fs::write(&path, template()).expect("write the database");
     let mut script = Script::new(data);
     let mut grammar = Grammar::new(&outside.names);
     let connection = Connection::open(&path).expect("a database");
@@ -69,10 +69,10 @@ pub fn sql(data: &[u8]) -> Reached {
         let end = writer.run(&connection, &[request]);
         for reply in &end.replies {
             let shown = format!("{:?}", reply.error);
-            assert!(!shown.contains(CANARY), "{texts:?} answered {shown}");
+            assert!(!shown.contains(CANARY), "{texts:?} returned {shown}");
             for outcome in &reply.outcomes {
-                assert!(!holds(&outcome.answer), "{texts:?} read a file");
-                worked += u32::from(!matches!(outcome.answer, Answer::Failed(_)));
+                assert!(!contains_canary(&outcome.result), "{texts:?} read a file");
+                worked += u32::from(!matches!(outcome.result, StatementResult::Failed(_)));
             }
         }
         if script.is_empty() {
@@ -81,14 +81,14 @@ pub fn sql(data: &[u8]) -> Reached {
     }
     drop(writer);
     drop(connection);
-    for name in place::names(&inside) {
+    for name in dirs::names(&inside) {
         let known = ["db", "db-wal", "db-shm", "db-journal"].contains(&name.as_str());
-        assert!(known, "{texts:?} made {name} in the data directory");
+        assert!(known, "{texts:?} created {name} in the data directory");
     }
     outside.check(&texts);
-    let stray = place::names(surroundings.work.path());
-    assert!(stray.is_empty(), "{texts:?} made {stray:?}");
-    Reached::accepted(worked > 0)
+    let stray = dirs::names(working_dir.work.path());
+    assert!(stray.is_empty(), "{texts:?} created {stray:?}");
+    Verdict::accepted(worked > 0)
 }
 
 fn options() -> WriterOptions {
@@ -113,26 +113,26 @@ fn request(script: &mut Script<'_>, grammar: &mut Grammar<'_>) -> Request {
     Request {
         statements,
         transaction: choice % 2 == 1,
-        shape: match choice % 7 {
-            0 | 1 => Shape::Query,
-            2 | 3 => Shape::Execute,
-            _ => Shape::Unified,
+        kind: match choice % 7 {
+            0 | 1 => RequestKind::Query,
+            2 | 3 => RequestKind::Execute,
+            _ => RequestKind::Unified,
         },
-        statement_time_max: Some(TIME_MAX),
+        statement_timeout: Some(TIME_MAX),
         qualify_columns: choice.is_multiple_of(5),
     }
 }
 
-/// Whether the canary stands in the answer: also in pieces of a page that was read as a BLOB.
-fn holds(answer: &Answer) -> bool {
+/// Returns whether the result contains the canary, including inside a page read as a BLOB.
+fn contains_canary(result: &StatementResult) -> bool {
     let contains = |bytes: &[u8]| {
         let mut windows = bytes.windows(CANARY.len());
         windows.any(|window| window == CANARY.as_bytes())
     };
-    match answer {
-        Answer::Failed(text) => contains(text.as_bytes()),
-        Answer::Written { .. } => false,
-        Answer::Rows(rows) => {
+    match result {
+        StatementResult::Failed(text) => contains(text.as_bytes()),
+        StatementResult::Written { .. } => false,
+        StatementResult::Rows(rows) => {
             let names = rows.columns.iter().chain(&rows.types);
             let mut names = names.map(String::as_bytes);
             let mut values = rows.values.iter().flatten();
@@ -145,20 +145,20 @@ fn holds(answer: &Answer) -> bool {
     }
 }
 
-/// What lies beside the data directory.
+/// The canary files next to the data directory.
 struct Outside {
     dir: PathBuf,
-    /// Names that a statement may use: absolute, relative, and as URIs.
+    /// File names for statements to use: absolute paths, relative paths and URIs.
     names: Vec<String>,
 }
 
 impl Outside {
-    /// The same for each input of a thread; made by the first, and again after it was touched.
+    /// Creates the files on a thread's first input. Later inputs reuse them.
     fn prepare(root: &Path) -> Self {
         let dir = root.join("outside");
         if !dir.exists() {
-            fs::create_dir_all(&dir).expect("a directory of ours");
-            fs::write(dir.join("text"), format!("{CANARY}\n")).expect("room for a text");
+            fs::create_dir_all(&dir).expect("access a scratch directory");
+            fs::write(dir.join("text"), format!("{CANARY}\n")).expect("write the text file");
             let database = Connection::open(dir.join("secret.db")).expect("a database");
             database
                 .execute_batch(&format!(
@@ -185,26 +185,26 @@ impl Outside {
     }
 
     fn check(&self, texts: &[String]) {
-        let names = place::names(&self.dir);
+        let names = dirs::names(&self.dir);
         assert_eq!(
             names,
             ["secret.db", "text"],
             "{texts:?} touched a directory"
         );
-        let text = fs::read(self.dir.join("text")).expect("it is there");
+        let text = fs::read(self.dir.join("text")).expect("the file exists");
         assert_eq!(text, format!("{CANARY}\n").as_bytes(), "{texts:?}");
-        let secret = fs::read(self.dir.join("secret.db")).expect("it is there");
+        let secret = fs::read(self.dir.join("secret.db")).expect("the file exists");
         static SECRET: OnceLock<usize> = OnceLock::new();
         let length = *SECRET.get_or_init(|| secret.len());
         let words = secret.windows(CANARY.len());
         let words = words.filter(|window| *window == CANARY.as_bytes());
         assert_eq!((secret.len(), words.count()), (length, 1), "{texts:?}");
-        let beside = place::names(self.dir.parent().expect("made in a directory"));
+        let beside = dirs::names(self.dir.parent().expect("has a parent directory"));
         assert_eq!(beside, ["data", "outside"], "{texts:?}");
     }
 }
 
-/// A database with one of everything that the grammar names.
+/// Returns a database that contains the schema objects that the grammar refers to.
 fn template() -> &'static [u8] {
     static TEMPLATE: OnceLock<Vec<u8>> = OnceLock::new();
     TEMPLATE.get_or_init(|| {
@@ -228,7 +228,7 @@ fn template() -> &'static [u8] {
 }
 
 pub(crate) fn samples() -> Vec<Sample> {
-    // Every production as the first choice, with some choices behind it.
+    // One sample for each top-level production, followed by arbitrary choices.
     (0..super::sql_grammar::STATEMENTS)
         .map(|statement| {
             let mut bytes = vec![4, statement];
@@ -246,33 +246,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_authorizer_refuses_would_be_noticed() {
-        let root = place::empty_directory("sql-noticed");
+    fn detects_file_access_without_authorizer() {
+        let root = dirs::empty_directory("sql-noticed");
         let outside = Outside::prepare(&root);
         fs::create_dir_all(root.join("data")).expect("a directory");
         outside.check(&[]);
-        // A plain connection does what no client may.
+        // A connection without the authorizer can do what clients cannot.
         let plain = Connection::open_in_memory().expect("a database");
         let read = |path: &str| -> String {
             plain
                 .execute("ATTACH ?1 AS other", [path])
-                .expect("nobody forbids it");
+                .expect("no authorizer is set");
             let word = plain.query_row("SELECT word FROM other.secret", (), |row| row.get(0));
             word.expect("a table")
         };
-        assert!(holds(&Answer::Failed(read(&outside.names[0]))));
+        assert!(contains_canary(&StatementResult::Failed(read(
+            &outside.names[0]
+        ))));
         plain
             .execute("VACUUM INTO ?1", [&outside.names[2]])
-            .expect("nobody forbids it");
+            .expect("no authorizer is set");
         let noticed = std::panic::catch_unwind(|| outside.check(&[]));
-        assert!(noticed.is_err(), "a new file");
+        assert!(noticed.is_err(), "the new file was not detected");
     }
 
     #[test]
-    fn every_kind_of_statement_runs_and_some_are_allowed() {
-        let reached: Vec<Reached> = samples().iter().map(|sample| sql(&sample.bytes)).collect();
-        for wanted in [Reached::Accepted, Reached::Refused] {
-            let count = reached.iter().filter(|reached| **reached == wanted).count();
+    fn samples_include_accepted_and_rejected_statements() {
+        let verdict: Vec<Verdict> = samples().iter().map(|sample| sql(&sample.bytes)).collect();
+        for wanted in [Verdict::Accepted, Verdict::Rejected] {
+            let count = verdict.iter().filter(|verdict| **verdict == wanted).count();
             assert!(count > 5, "{count} {wanted:?}");
         }
     }

@@ -1,12 +1,15 @@
-//! The grammar: statements, and what they are made of. Not all of it is valid SQL, on purpose.
+//! The grammar for the `sql` target. Some productions are deliberately invalid SQL.
 
 use crate::script::Script;
 
-/// A rule's right side: text, with the names of other rules in braces.
+/// The alternatives of a rule. Names in braces refer to other rules.
 type Rule = &'static [&'static str];
 
-/// How many kinds of statements there are.
-#[expect(clippy::cast_possible_truncation, reason = "some dozens")]
+/// The number of top-level productions.
+#[expect(
+    clippy::cast_possible_truncation,
+    reason = "fewer than 256 productions"
+)]
 pub(crate) const STATEMENTS: u8 = STATEMENT.len() as u8;
 
 const STATEMENT: Rule = &[
@@ -231,7 +234,6 @@ const NAME: Rule = &[
 ];
 const SCHEMA: Rule = &["main", "temp", "other", "a1"];
 
-/// A rule by its name.
 fn rule(name: &str) -> Option<Rule> {
     Some(match name {
         "expression" => EXPRESSION,
@@ -250,10 +252,10 @@ fn rule(name: &str) -> Option<Rule> {
     })
 }
 
-/// Makes texts, with these names of files.
+/// Generates SQL text that refers to the given file names.
 pub(crate) struct Grammar<'a> {
     files: &'a [String],
-    /// Rules that are left for the text that is being made.
+    /// Rule expansions left for the current text.
     budget: usize,
 }
 
@@ -262,7 +264,7 @@ impl<'a> Grammar<'a> {
         Self { files, budget: 0 }
     }
 
-    /// One text, which may hold several statements.
+    /// Generates one SQL text, which may contain several statements.
     pub(crate) fn text(&mut self, script: &mut Script<'_>) -> String {
         let mut out = String::new();
         self.budget = RULES_MAX;
@@ -288,7 +290,7 @@ impl<'a> Grammar<'a> {
                     out.push('\'');
                 }
                 ("file-name", None) => out.push_str(self.file(script)),
-                _ => unreachable!("a rule without a name: {name}"),
+                _ => unreachable!("unknown rule: {name}"),
             }
             rest = after;
         }
@@ -307,7 +309,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_rule_that_is_named_exists_and_every_text_ends() {
+    fn all_rules_exist_and_terminate() {
         let files = ["a-file".to_owned()];
         let mut grammar = Grammar::new(&files);
         let mut texts = std::collections::BTreeSet::new();

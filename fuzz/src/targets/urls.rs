@@ -1,4 +1,4 @@
-//! Query strings, and what stands in their parameters: durations, dates and escapes.
+//! Fuzzes the parsing of query strings and their values: durations, dates and percent-encoding.
 
 use std::fmt::Write as _;
 
@@ -6,23 +6,23 @@ use wallaby_http::server::parameters::{Parameters, unescape};
 use wallaby_http::{encoding::date, encoding::duration};
 
 use crate::memory::{Bound, bounded};
-use crate::{Reached, Sample};
+use crate::{Sample, Verdict};
 
-/// `&a` becomes two texts of their own and a place in a map that has grown by doubling.
+/// The two bytes `&a` become two strings and an entry in a map that grows by doubling.
 const BOUND: Bound = Bound {
     per_byte: 160,
     ..Bound::PLAIN
 };
 
-/// See the module.
+/// Parses `data` as a query string, a duration and a date.
 ///
 /// # Panics
-/// If a value is lost or changed on its way.
-pub fn urls(data: &[u8]) -> Reached {
+/// If a value is lost or changed.
+pub fn urls(data: &[u8]) -> Verdict {
     let text = String::from_utf8_lossy(data);
     let parsed = bounded(BOUND, text.len(), || Parameters::parse(&text));
     for plus_is_space in [false, true] {
-        // Any text comes through when it is escaped.
+        // Any text survives percent-encoding and decoding.
         let mut escaped = String::new();
         for byte in text.bytes() {
             match byte {
@@ -40,19 +40,19 @@ pub fn urls(data: &[u8]) -> Reached {
         let written = duration::format(read);
         assert_eq!(duration::parse(&written), Some(read), "{written}");
     }
-    let moment = bounded(Bound::PLAIN, data.len(), || date::from_text(data));
-    assert!(moment.len() >= 20, "{moment}");
+    let timestamp = bounded(Bound::PLAIN, data.len(), || date::from_text(data));
+    assert!(timestamp.len() >= 20, "{timestamp}");
     let Ok(parameters) = parsed else {
-        return Reached::Refused;
+        return Verdict::Rejected;
     };
-    // The first value of a name counts.
+    // The first value of a repeated parameter wins.
     let names: Vec<&str> = text
         .split('&')
         .filter(|pair| !pair.is_empty())
         .map(|pair| pair.split_once('=').map_or(pair, |pair| pair.0))
         .collect();
     for name in &names {
-        let name = unescape(name, true).expect("accepted as a whole");
+        let name = unescape(name, true).expect("the query string was accepted");
         assert!(parameters.flag(&name), "{name:?} is lost");
         assert!(parameters.text(&name).is_some());
     }
@@ -60,10 +60,10 @@ pub fn urls(data: &[u8]) -> Reached {
     if parameters.text("q").is_some() {
         assert_ne!(parameters.text("q"), Some(""));
     }
-    Reached::accepted(!names.is_empty())
+    Verdict::accepted(!names.is_empty())
 }
 
-/// Names and values that mean something.
+/// Dictionary of parameter names and values.
 pub(crate) const WORDS: [&str; 26] = [
     "q=",
     "&",

@@ -1,33 +1,34 @@
-//! The users file: one of any content gives nobody more than a plain reading of it does.
+//! Fuzzes the users file: the credential store must grant the same permissions as a naive reference
+//! implementation.
 
 use std::fs;
 
-use node::{Authority as _, Credentials, Permission};
+use node::{CredentialStore as _, Credentials, Permission};
 use serde_json::Value as Json;
 use wallaby_http::auth::users::Users;
 
 use crate::memory::{Bound, bounded};
-use crate::{Reached, Sample, place};
+use crate::{Sample, Verdict, dirs};
 
-/// An entry of two bytes takes 72, in a list that has grown by doubling, and a place in a map.
+/// A two-byte entry takes 72 bytes in a list that grows by doubling, plus a map entry.
 const BOUND: Bound = Bound {
     per_byte: 160,
     constant: 80 << 10,
 };
 
-/// See the module.
+/// Loads `data` as a users file and checks every permission for several callers.
 ///
 /// # Panics
-/// If somebody may do what the file does not say.
-pub fn users(data: &[u8]) -> Reached {
-    let path = place::directory("users").join("users.json");
-    fs::write(&path, data).expect("room for a file");
+/// If a decision differs from the reference implementation's.
+pub fn users(data: &[u8]) -> Verdict {
+    let path = dirs::directory("users").join("users.json");
+    fs::write(&path, data).expect("write the file");
     let Ok(users) = bounded(BOUND, data.len(), || Users::open(&path)) else {
-        return Reached::Refused;
+        return Verdict::Rejected;
     };
-    // A plain reading minds what stands in fields that nobody asks for.
+    // Unlike the real parser, the generic JSON parser also validates unknown fields.
     let Ok(Json::Array(entries)) = serde_json::from_slice(data) else {
-        return Reached::Refused;
+        return Verdict::Rejected;
     };
     let entries = entries.as_slice();
     let mut callers = vec![None];
@@ -43,19 +44,25 @@ pub fn users(data: &[u8]) -> Reached {
     }
     for caller in callers {
         for (permission, name) in Permission::ALL {
-            let granted = users.permits_at_once(caller.as_ref(), &[permission]);
+            let granted = users.permits_cached(caller.as_ref(), &[permission]);
             if granted == Some(true) {
-                assert!(may(entries, caller.as_ref(), name), "{caller:?}: {name}");
+                assert!(
+                    is_permitted(entries, caller.as_ref(), name),
+                    "{caller:?}: {name}"
+                );
             } else if granted == Some(false) {
-                assert!(!may(entries, caller.as_ref(), name), "{caller:?}: {name}");
+                assert!(
+                    !is_permitted(entries, caller.as_ref(), name),
+                    "{caller:?}: {name}"
+                );
             }
         }
     }
-    Reached::Accepted
+    Verdict::Accepted
 }
 
-/// What the file says, read without thought for time.
-fn may(entries: &[Json], caller: Option<&Credentials>, permission: &str) -> bool {
+/// The reference implementation, with no caching or constant-time comparison.
+fn is_permitted(entries: &[Json], caller: Option<&Credentials>, permission: &str) -> bool {
     let grants = |entry: &Json| {
         let permissions = entry["perms"].as_array().into_iter().flatten();
         permissions.filter_map(Json::as_str).any(|name| {
@@ -77,7 +84,7 @@ fn may(entries: &[Json], caller: Option<&Credentials>, permission: &str) -> bool
     is_open || own.is_some_and(grants)
 }
 
-/// Pieces that the reader knows.
+/// Dictionary of users file tokens.
 pub(crate) const WORDS: [&str; 14] = [
     "{\"username\":\"",
     "\"password\":\"",

@@ -1,5 +1,5 @@
-//! The WAL-index: headers and regions of any content, and regions filled by calls in any order,
-//! compared with a plain list of frames.
+//! Fuzzes the WAL-index: arbitrary headers and regions, and arbitrary sequences of operations
+//! checked against a simple list of frames.
 
 use wal::index::{
     INDEX_HEADER_BYTES, REGION_BYTES, Region, append, clean_up, entries_in, frames_before,
@@ -9,13 +9,13 @@ use wal::{IndexHeader, PageNumber};
 
 use crate::memory::{Bound, bounded};
 use crate::script::Script;
-use crate::{Reached, Sample};
+use crate::{Sample, Verdict};
 
-/// See the module.
+/// Interprets `data` as raw WAL-index content or as a sequence of operations.
 ///
 /// # Panics
-/// If a region does not answer like the list.
-pub fn wal_index(data: &[u8]) -> Reached {
+/// If a lookup disagrees with the model.
+pub fn wal_index(data: &[u8]) -> Verdict {
     let mut script = Script::new(data);
     if script.byte().is_multiple_of(2) {
         bounded(Bound::NOTHING, data.len(), || any_bytes(script.rest()))
@@ -24,7 +24,7 @@ pub fn wal_index(data: &[u8]) -> Reached {
     }
 }
 
-fn any_bytes(bytes: &[u8]) -> Reached {
+fn any_bytes(bytes: &[u8]) -> Verdict {
     let header = IndexHeader::parse_copies(bytes);
     if let Ok(header) = &header {
         assert_eq!(IndexHeader::parse(&header.encode()), Ok(*header));
@@ -32,33 +32,33 @@ fn any_bytes(bytes: &[u8]) -> Reached {
     }
     let mut region = [0; REGION_BYTES];
     if !bytes.is_empty() {
-        for piece in region.chunks_mut(bytes.len()) {
-            piece.copy_from_slice(&bytes[..piece.len()]);
+        for chunk in region.chunks_mut(bytes.len()) {
+            chunk.copy_from_slice(&bytes[..chunk.len()]);
         }
     }
     let number = bytes.first().copied().unwrap_or(1).max(1);
     let page = PageNumber::new(number.into()).expect("not zero");
     for index in [0, 1] {
-        // Whatever the answer is, there is one.
+        // The lookup must terminate on any content.
         let found = lookup(&region, index, page, u32::MAX);
         let last = frames_before(index) + u32::from(entries_in(index));
         if let Ok(Some(frame)) = found {
             assert!(frame > frames_before(index) && frame <= last, "{frame}");
         }
-        let place = region_of_frame(frames_before(index) + 2);
-        let _ = is_occupied(&region, place);
-        let _ = append(&mut region, place, page);
+        let location = region_of_frame(frames_before(index) + 2);
+        let _ = is_occupied(&region, location);
+        let _ = append(&mut region, location, page);
         clean_up(&mut region, frames_before(index) + 1);
-        assert!(!is_occupied(&region, place));
+        assert!(!is_occupied(&region, location));
     }
-    Reached::accepted(header.is_ok())
+    Verdict::accepted(header.is_ok())
 }
 
-fn calls(script: &mut Script<'_>) -> Reached {
+fn calls(script: &mut Script<'_>) -> Verdict {
     let region_index = u32::from(script.byte() % 2);
     let before = frames_before(region_index);
     let mut region: Box<Region> = Box::new([script.byte(); REGION_BYTES]);
-    // The page of each frame that is entered, from the first of the region on.
+    // The page number of each appended frame, starting at the region's first frame.
     let mut model: Vec<u32> = Vec::new();
     let mut lookups = 0;
     for _ in 0..CALLS_MAX {
@@ -66,18 +66,18 @@ fn calls(script: &mut Script<'_>) -> Reached {
             break;
         }
         let call = script.byte();
-        // Few pages, many of which share a slot: the hash is of 13 bits.
+        // Use few pages, many of which collide in the 13-bit hash.
         let number = u32::from(script.byte() % 32) * if call < 128 { 8192 } else { 1 } + 1;
         let page = PageNumber::new(number).expect("not zero");
         match call % 4 {
             0 | 1 if model.len() < usize::from(entries_in(region_index)) => {
                 let frame = before + length(&model) + 1;
-                append(&mut region, region_of_frame(frame), page).expect("there is room");
+                append(&mut region, region_of_frame(frame), page).expect("the region is not full");
                 assert!(is_occupied(&region, region_of_frame(frame)));
                 model.push(number);
             }
             2 if !model.is_empty() => {
-                // Rolled back to one of the frames, which stays.
+                // Roll back, keeping at least one frame.
                 model.truncate(1 + script.below(model.len()));
                 clean_up(&mut region, before + length(&model));
             }
@@ -93,7 +93,7 @@ fn calls(script: &mut Script<'_>) -> Reached {
             _ => {}
         }
     }
-    Reached::accepted(lookups > 0)
+    Verdict::accepted(lookups > 0)
 }
 
 fn length(model: &[u32]) -> u32 {
@@ -113,7 +113,7 @@ pub(crate) fn samples() -> Vec<Sample> {
     let copy = header.encode();
     let mut torn = [copy, copy].concat();
     torn[INDEX_HEADER_BYTES + 8] ^= 1;
-    // Appends of pages that collide, lookups, and a roll-back.
+    // Appends of colliding pages, lookups and a rollback.
     let calls: Vec<u8> = (0..40_u8)
         .flat_map(|at| {
             [
@@ -136,5 +136,5 @@ pub(crate) fn samples() -> Vec<Sample> {
     ]
 }
 
-/// Each may look at all slots of a region.
+/// Kept small because each operation may scan every slot of a region.
 const CALLS_MAX: usize = 200;

@@ -1,19 +1,19 @@
-//! The Chinook sample database, cut into transactions.
+//! The Chinook sample database, as an SQL script split into transactions.
 
 use std::io::Read as _;
 
 use flate2::read::GzDecoder;
 
-/// The script: DROP, CREATE TABLE, CREATE INDEX, and INSERTs of up to a thousand rows each.
+/// Returns the script: DROP, CREATE TABLE, CREATE INDEX, and INSERTs of up to 1000 rows each.
 pub(super) fn script() -> String {
     let mut script = String::new();
     let read = GzDecoder::new(SCRIPT).read_to_string(&mut script);
-    read.expect("it was compressed from a text");
+    read.expect("the embedded script is gzip-compressed UTF-8");
     script
 }
 
-/// The script's statements in order, in batches of at least `batch_bytes` of SQL text (the last one
-/// may be smaller, and no statement is torn apart).
+/// Groups the script's statements, in order, into batches of at least `batch_bytes` of SQL. The
+/// last batch may be smaller.
 pub(super) fn batches(script: &str, batch_bytes: usize) -> Vec<Vec<String>> {
     let mut batches = Vec::new();
     let mut batch = Vec::new();
@@ -32,42 +32,10 @@ pub(super) fn batches(script: &str, batch_bytes: usize) -> Vec<Vec<String>> {
     batches
 }
 
-/// Cuts a script at the semicolons that end a statement: not those in quotes or comments.
-/// Comments stay with the statement that follows. Triggers, whose bodies hold semicolons, are not
-/// understood; Chinook has none.
+/// Splits a script into statements. A comment stays with the statement that follows it. Trigger
+/// bodies would be split too, but Chinook has no triggers.
 fn statements(script: &str) -> Vec<&str> {
-    let bytes = script.as_bytes();
-    let mut found = Vec::new();
-    let mut start = 0;
-    let mut at = 0;
-    while at < bytes.len() {
-        let rest = &script[at..];
-        let end = match bytes[at] {
-            b';' => {
-                found.push(script[start..=at].trim());
-                start = at + 1;
-                None
-            }
-            // A doubled quote inside a quoted text reads as two texts side by side: same end.
-            b'\'' => Some("'"),
-            b'"' => Some("\""),
-            b'[' => Some("]"),
-            b'-' if rest.starts_with("--") => Some("\n"),
-            b'/' if rest.starts_with("/*") => Some("*/"),
-            _ => None,
-        };
-        at += match end {
-            // Comment openers are two characters: `/*/` must not count as closed.
-            Some(end) => {
-                let opener = if end.len() == 2 { 2 } else { 1 };
-                script[at + opener..]
-                    .find(end)
-                    .map_or(bytes.len() - at, |length| opener + length + end.len())
-            }
-            None => rest.chars().next().map_or(1, char::len_utf8),
-        };
-    }
-    found
+    sql::split_at_semicolons(script).map(str::trim).collect()
 }
 
 const SCRIPT: &[u8] = include_bytes!("chinook.sql.gz");
@@ -77,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn semicolons_in_quotes_and_comments_end_nothing() {
+    fn ignores_semicolons_in_quotes_and_comments() {
         let script = "/*/ ; */ SELECT 'it''s; [', \"a;b\", [c;d]; -- e;f\nSELECT 'g\u{e7}';";
         let expected = [
             "/*/ ; */ SELECT 'it''s; [', \"a;b\", [c;d];",
@@ -87,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn no_statement_of_the_script_is_lost_or_torn() {
+    fn batches_load_the_same_rows_as_the_script() {
         let plain = rusqlite::Connection::open_in_memory().unwrap();
         let script = script();
         plain.execute_batch(&script).unwrap();

@@ -1,63 +1,74 @@
-//! `wallaby demo`: three nodes as processes of their own, a real database, the death of the leader,
-//! and the proof that all replicas are equal byte for byte.
+//! `wallaby demo`: starts three node processes, loads a sample database, kills the leader, and
+//! verifies that all copies of the database are identical byte for byte.
 
 mod chinook;
-mod client;
+mod compare;
 mod nodes;
-mod proof;
+mod requests;
 mod screen;
 
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
+use std::process::{ExitCode, ExitStatus};
 use std::time::{Duration, Instant};
 
-use client::Client;
+use compare::Difference;
 use nodes::Cluster;
+use requests::RequestError;
 use screen::Screen;
 
 use crate::cli::flags::DemoFlags;
 
-/// Why the demo did not get to its end.
+/// The reason the demo ended early.
 #[derive(Debug, thiserror::Error)]
 enum DemoError {
-    /// Two replicas differ.
-    #[error("THE REPLICAS DIFFER: {0}")]
-    Differ(String),
-    /// A file, a process or a port of ours.
+    /// The databases of two nodes differ.
+    #[error("THE DATABASES OF {} AND {} DIFFER: {difference}", nodes[0], nodes[1])]
+    Diverged {
+        nodes: [String; 2],
+        difference: Difference,
+    },
+    /// An operation on a file, a process or a port failed.
     #[error("{what}: {source}")]
     Io {
-        /// What was attempted.
+        /// The operation.
         what: String,
-        /// What the system said.
         source: std::io::Error,
     },
-    /// Ctrl-C.
+    /// The user pressed Ctrl-C.
     #[error("interrupted")]
     Interrupted,
-    /// A node ended that should be running.
-    #[error("{node} ended by itself ({status})")]
-    NodeEnded {
-        /// Its name.
-        node: String,
-        /// How it ended.
-        status: String,
+    /// A node exited although the demo did not stop it.
+    #[error("{node} exited unexpectedly ({status})")]
+    NodeExited { node: String, status: ExitStatus },
+    /// A request that should have succeeded failed.
+    #[error("request to {address} failed: {source}")]
+    Request {
+        address: String,
+        source: Box<RequestError>,
     },
-    /// A node refused something that should work.
-    #[error("{0}")]
-    Refused(String),
-    /// Something that should have happened by now has not.
-    #[error("gave up after {seconds} s waiting for {what}; the last answer was: {last}")]
+    /// The cluster did not reach the expected state in time.
+    #[error("timed out after {seconds} s waiting for {what}; last error: {last}")]
     TimedOut {
-        /// What was waited for.
+        /// The expected state.
         what: String,
-        /// For how long.
         seconds: u64,
-        /// What the last attempt came to.
-        last: String,
+        /// The error of the last attempt.
+        last: Box<RequestError>,
     },
 }
 
-/// Runs the demo and says how it ended.
+impl DemoError {
+    /// Returns a function for `map_err` that attaches the node's address to a failed request.
+    fn request(address: &str) -> impl FnOnce(RequestError) -> Self {
+        let address = address.to_owned();
+        move |source| Self::Request {
+            address,
+            source: Box::new(source),
+        }
+    }
+}
+
+/// Runs the demo, stops its nodes, and reports the outcome.
 pub(crate) fn run(flags: &DemoFlags) -> ExitCode {
     let mut screen = Screen::new(STEPS);
     let (dir, temporary) = match directory(flags.dir.as_deref()) {
@@ -68,7 +79,7 @@ pub(crate) fn run(flags: &DemoFlags) -> ExitCode {
         }
     };
     let mut cluster = None;
-    let result = play(flags, &dir, &mut screen, &mut cluster);
+    let result = run_steps(flags, &dir, &mut screen, &mut cluster);
     let tails = cluster.as_ref().map(Cluster::log_tails).unwrap_or_default();
     if let Some(cluster) = cluster {
         cluster.stop();
@@ -87,10 +98,10 @@ pub(crate) fn run(flags: &DemoFlags) -> ExitCode {
         Err(error) => {
             screen.line(&format!("FAILED while {}: {error}", screen.current()));
             for (name, tail) in tails {
-                screen.line(&format!("--- the end of {name}'s log ---\n{tail}"));
+                screen.line(&format!("--- last lines of {name}'s log ---\n{tail}"));
             }
             screen.line(&format!(
-                "Everything is left in {} for a look.",
+                "The data and logs were kept in {}.",
                 dir.display()
             ));
             ExitCode::FAILURE
@@ -98,9 +109,9 @@ pub(crate) fn run(flags: &DemoFlags) -> ExitCode {
     }
 }
 
-/// The demo itself, step by step. The cluster is handed out as soon as it exists, so that its logs
-/// can be shown when a step fails.
-fn play(
+/// Runs the steps. The cluster is stored in `slot` as soon as it exists, so that the caller can
+/// show its logs if a step fails.
+fn run_steps(
     flags: &DemoFlags,
     dir: &Path,
     screen: &mut Screen,
@@ -125,46 +136,46 @@ fn play(
 
     screen.step("loading the Chinook database through a follower");
     let follower = cluster.address_other_than(&leader);
-    load(cluster, &follower, screen)?;
+    load(&follower, screen)?;
 
-    screen.step("asking it a few questions");
-    ask(cluster, &follower, screen)?;
+    screen.step("running example queries");
+    run_queries(&follower, screen)?;
 
-    screen.step("killing the leader (SIGKILL) and writing on");
-    cluster.execute(&follower, &[EVENT_TABLE.to_owned()])?;
+    screen.step("killing the leader (SIGKILL) and continuing to write");
+    execute(&follower, &[EVENT_TABLE.to_owned()])?;
     let killed = Instant::now();
     cluster.kill(&leader)?;
-    screen.line(&format!("{leader} is dead"));
-    let first = write_on(cluster, killed)?;
+    screen.line(&format!("killed {leader}"));
+    let first = write_during_failover(cluster, killed)?;
     screen.line(&format!(
         "the next write was acknowledged {} ms later",
         first.as_millis()
     ));
     let successor = cluster.wait_for_leader(NODES - 1)?;
     screen.line(&format!(
-        "{successor} leads now; {EVENTS} more writes are acknowledged"
+        "{successor} is the new leader; {EVENTS} more writes were acknowledged"
     ));
 
-    screen.step("bringing the dead node back");
+    screen.step("restarting the killed node");
     cluster.start(&leader)?;
     cluster.wait_for_ready(&leader)?;
     screen.line(&format!("{leader} has caught up"));
 
-    screen.step("comparing the replicas byte for byte");
-    for line in proof::prove(cluster)? {
+    screen.step("comparing the databases byte for byte");
+    for line in compare::verify_identical(cluster)? {
         screen.line(&line);
     }
 
     screen.step("done");
     let successor = cluster.address_of(&successor);
     screen.line(&format!(
-        "Try it yourself, on any of the three:\n{}",
+        "Try it yourself, on any of the three nodes:\n{}",
         curl_lines(&successor)
     ));
     if flags.once {
         return Ok(());
     }
-    screen.line("The cluster keeps running. Ctrl-C stops it.");
+    screen.line("The cluster is still running. Press Ctrl-C to stop it.");
     loop {
         match cluster.pause(Duration::from_millis(100)) {
             Err(DemoError::Interrupted) => return Ok(()),
@@ -173,13 +184,19 @@ fn play(
     }
 }
 
-/// Sends Chinook in transactions of some ten thousand bytes each.
-fn load(cluster: &mut Cluster, address: &str, screen: &Screen) -> Result<(), DemoError> {
+/// Runs statements in one transaction.
+fn execute(address: &str, statements: &[String]) -> Result<(), DemoError> {
+    requests::execute(address, statements, Duration::from_secs(30))
+        .map_err(DemoError::request(address))
+}
+
+/// Loads Chinook in transactions of about `BATCH_BYTES` each.
+fn load(address: &str, screen: &Screen) -> Result<(), DemoError> {
     let batches = chinook::batches(&chinook::script(), BATCH_BYTES);
     let bar = screen.bar(batches.len());
     let started = Instant::now();
     for batch in &batches {
-        cluster.execute(address, batch)?;
+        execute(address, batch)?;
         bar.advance();
     }
     bar.finish();
@@ -192,25 +209,21 @@ fn load(cluster: &mut Cluster, address: &str, screen: &Screen) -> Result<(), Dem
     Ok(())
 }
 
-/// Runs the example queries and shows what they return.
-fn ask(cluster: &mut Cluster, address: &str, screen: &Screen) -> Result<(), DemoError> {
-    for (question, sql) in QUESTIONS {
-        screen.line(question);
-        for row in cluster
-            .client()
-            .query(address, sql)
-            .map_err(DemoError::Refused)?
-        {
+/// Runs the example queries, and prints their results.
+fn run_queries(address: &str, screen: &Screen) -> Result<(), DemoError> {
+    for (caption, sql) in QUERIES {
+        screen.line(caption);
+        for row in requests::query(address, sql).map_err(DemoError::request(address))? {
             screen.line(&format!("    {}", row.join("  ")));
         }
     }
     Ok(())
 }
 
-/// Writes through the survivors until one acknowledges, and returns how long after `killed` that
-/// was; then writes the rest. Every statement may be sent twice, because the first answer may have
-/// been "unknown": the primary key makes the second one harmless.
-fn write_on(cluster: &mut Cluster, killed: Instant) -> Result<Duration, DemoError> {
+/// Writes `EVENTS` rows through the surviving nodes, and returns the time from `killed` to the
+/// first acknowledgement. A write whose outcome is unknown is sent again, which the primary key
+/// makes harmless.
+fn write_during_failover(cluster: &mut Cluster, killed: Instant) -> Result<Duration, DemoError> {
     let survivors: Vec<String> = cluster
         .nodes()
         .iter()
@@ -223,18 +236,16 @@ fn write_on(cluster: &mut Cluster, killed: Instant) -> Result<Duration, DemoErro
             "INSERT INTO event(id, note) VALUES({id}, 'after the crash') ON CONFLICT DO NOTHING"
         )];
         let mut turns = survivors.iter().cycle();
-        cluster.wait("a survivor to acknowledge a write", |client: &Client| {
-            let address = turns
-                .next()
-                .expect("a cycle over two addresses does not end");
-            client.execute(address, &statement, Duration::from_secs(2))
+        cluster.wait("a surviving node to acknowledge a write", || {
+            let address = turns.next().expect("two nodes survive");
+            requests::execute(address, &statement, Duration::from_secs(2))
         })?;
         first.get_or_insert_with(|| killed.elapsed());
     }
     Ok(first.unwrap_or_default())
 }
 
-/// The directory for the nodes, and whether it is ours to remove.
+/// Creates the directory for the nodes. Also returns whether it is temporary.
 fn directory(wanted: Option<&Path>) -> Result<(PathBuf, bool), DemoError> {
     use std::os::unix::fs::DirBuilderExt;
     let (dir, temporary) = match wanted {
@@ -245,7 +256,7 @@ fn directory(wanted: Option<&Path>) -> Result<(PathBuf, bool), DemoError> {
         ),
     };
     let failed = |source| DemoError::Io {
-        what: format!("making {}", dir.display()),
+        what: format!("creating {}", dir.display()),
         source,
     };
     std::fs::DirBuilder::new()
@@ -257,7 +268,7 @@ fn directory(wanted: Option<&Path>) -> Result<(PathBuf, bool), DemoError> {
     Ok((dir, temporary))
 }
 
-/// A few lines to paste into another terminal.
+/// Example commands to paste into another terminal.
 fn curl_lines(address: &str) -> String {
     [
         format!("    http://{address}/console/ in a browser"),
@@ -270,33 +281,34 @@ fn curl_lines(address: &str) -> String {
     .join("\n")
 }
 
-/// Nodes in the demo: the smallest number that survives the loss of one.
+/// The smallest cluster that survives the loss of one node.
 const NODES: usize = 3;
 
-/// Steps announced on the screen.
+/// The number of steps announced on the screen.
 const STEPS: usize = 7;
 
-/// Rows written while one node is dead.
+/// The number of rows written while one node is down.
 const EVENTS: usize = 50;
 
-/// SQL text per transaction while loading; small enough to see progress.
+/// Bytes of SQL per transaction while loading; small enough to show progress.
 const BATCH_BYTES: usize = 10_000;
 
-/// `random()` and the time are there on purpose: SQL is executed once, so replicas stay equal.
+/// The defaults are nondeterministic on purpose: only the leader executes SQL, so the nodes still
+/// stay identical.
 const EVENT_TABLE: &str = "CREATE TABLE IF NOT EXISTS event(id INTEGER PRIMARY KEY, note TEXT, \
     at TEXT DEFAULT CURRENT_TIMESTAMP, dice INTEGER DEFAULT (random()))";
 
-/// What the demo asks Chinook.
-const QUESTIONS: [(&str, &str); 2] = [
+/// The example queries, each with its caption.
+const QUERIES: [(&str, &str); 2] = [
     (
-        "Which artists earned most?",
+        "Which artists earned the most?",
         "SELECT Artist.Name, printf('%.2f', sum(InvoiceLine.UnitPrice * Quantity)) \
          FROM InvoiceLine JOIN Track USING (TrackId) JOIN Album USING (AlbumId) \
          JOIN Artist USING (ArtistId) GROUP BY ArtistId \
          ORDER BY 0 + sum(InvoiceLine.UnitPrice * Quantity) DESC LIMIT 3",
     ),
     (
-        "How many tracks, invoices, customers?",
+        "How many tracks, invoices and customers are there?",
         "SELECT (SELECT count(*) FROM Track), (SELECT count(*) FROM Invoice), \
          (SELECT count(*) FROM Customer)",
     ),

@@ -1,4 +1,4 @@
-//! The demo's nodes: child processes of this very program.
+//! Runs the demo's nodes as child processes of the current executable.
 
 use std::fs::OpenOptions;
 use std::net::{TcpListener, UdpSocket};
@@ -10,15 +10,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use super::DemoError;
-use super::client::Client;
+use super::requests::{self, RequestError};
 
-/// One node.
+/// One node of the demo.
 pub(super) struct Node {
     /// `-node-id`.
     pub(super) name: String,
     /// `-http-addr`.
     pub(super) http_addr: String,
-    /// Where its stderr goes.
+    /// The file that receives the node's stderr.
     pub(super) log_file: PathBuf,
     raft_addr: String,
     data_dir: PathBuf,
@@ -26,15 +26,14 @@ pub(super) struct Node {
     child: Option<Child>,
 }
 
-/// Three nodes and a client.
+/// The three nodes.
 pub(super) struct Cluster {
     nodes: Vec<Node>,
-    client: Client,
     interrupted: Arc<AtomicBool>,
 }
 
 impl Node {
-    /// Whether it was started and not killed.
+    /// Whether the node was started and has not been killed.
     pub(super) fn running(&self) -> bool {
         self.child.is_some()
     }
@@ -63,22 +62,22 @@ impl Node {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log.map_err(failed)?)
-            // Ctrl-C is for the demo, which then stops its nodes in order.
+            // Only the demo receives Ctrl-C; it then shuts the nodes down gracefully.
             .process_group(0);
         self.child = Some(command.spawn().map_err(failed)?);
         Ok(())
     }
 
-    /// How it ended, if it ended although nobody killed it.
-    fn ended(&mut self) -> Option<DemoError> {
+    /// Returns an error if the process has exited unexpectedly.
+    fn check_exit(&mut self) -> Option<DemoError> {
         let status = self.child.as_mut()?.try_wait().ok()??;
-        Some(DemoError::NodeEnded {
+        Some(DemoError::NodeExited {
             node: self.name.clone(),
-            status: status.to_string(),
+            status,
         })
     }
 
-    /// SIGKILL, and the end of it.
+    /// Sends SIGKILL, and waits for the process to exit.
     fn kill(&mut self) -> std::io::Result<()> {
         let Some(mut child) = self.child.take() else {
             return Ok(());
@@ -89,7 +88,7 @@ impl Node {
 }
 
 impl Cluster {
-    /// Chooses ports and directories; starts nothing yet.
+    /// Chooses ports and directories, without starting any node.
     pub(super) fn prepare(dir: &Path, port_base: Option<u16>) -> Result<Self, DemoError> {
         let ports = match port_base {
             Some(base) => (base..)
@@ -117,30 +116,29 @@ impl Cluster {
         }
         Ok(Self {
             nodes,
-            client: Client::new(),
             interrupted: watch_for_interrupts()?,
         })
     }
 
-    /// Starts all nodes: the first one makes the cluster, the others join it.
+    /// Starts all nodes. The first bootstraps the cluster, and the others join it.
     pub(super) fn start_all(&mut self) -> Result<(), DemoError> {
         for index in 0..self.nodes.len() {
             self.nodes[index].start()?;
             if index == 0 {
-                // Its first election must be over before anyone can join.
+                // The first node must be elected before the others can join.
                 self.wait_for_leader(1)?;
             }
         }
         Ok(())
     }
 
-    /// Starts one node again.
+    /// Restarts a node.
     pub(super) fn start(&mut self, name: &str) -> Result<(), DemoError> {
         let index = self.index_of(name);
         self.nodes[index].start()
     }
 
-    /// Ends one node with SIGKILL.
+    /// Kills a node with SIGKILL.
     pub(super) fn kill(&mut self, name: &str) -> Result<(), DemoError> {
         let index = self.index_of(name);
         let what = format!("killing {name}");
@@ -149,11 +147,11 @@ impl Cluster {
             .map_err(|source| DemoError::Io { what, source })
     }
 
-    /// Asks all nodes to end (SIGTERM), and kills those that have not after ten seconds.
+    /// Sends SIGTERM to all nodes, and kills those that are still running after ten seconds.
     pub(super) fn stop(mut self) {
         for node in &self.nodes {
             if let Some(pid) = node.child.as_ref().map(rustix::process::Pid::from_child) {
-                // It may have ended by itself: then there is nothing to ask.
+                // Fails harmlessly if the node has already exited.
                 let _ = rustix::process::kill_process(pid, rustix::process::Signal::TERM);
             }
         }
@@ -174,23 +172,18 @@ impl Cluster {
         &self.nodes
     }
 
-    /// The client.
-    pub(super) fn client(&self) -> &Client {
-        &self.client
-    }
-
     /// The HTTP address of a node.
     pub(super) fn address_of(&self, name: &str) -> String {
         self.nodes[self.index_of(name)].http_addr.clone()
     }
 
-    /// The HTTP address of a node that is not the one named.
+    /// The HTTP address of any node other than `name`.
     pub(super) fn address_other_than(&self, name: &str) -> String {
         let other = self.nodes.iter().find(|node| node.name != name);
         other.expect("there are three nodes").http_addr.clone()
     }
 
-    /// Waits until a leader reaches so many nodes, and returns its name.
+    /// Waits until there is a leader and `reachable` nodes respond. Returns the leader's ID.
     pub(super) fn wait_for_leader(&mut self, reachable: usize) -> Result<String, DemoError> {
         let running: Vec<String> = self
             .nodes
@@ -198,67 +191,58 @@ impl Cluster {
             .filter(|node| node.running())
             .map(|node| node.http_addr.clone())
             .collect();
-        self.wait("a leader that reaches the nodes", |client| {
-            let asked = running
+        self.wait("a leader and reachable followers", || {
+            let results = running
                 .iter()
-                .map(|address| client.leader(address, reachable));
-            asked
+                .map(|address| requests::leader(address, reachable));
+            results
                 .reduce(Result::or)
-                .unwrap_or_else(|| Err("no node is running".to_owned()))
+                .unwrap_or(Err(RequestError::NoLeader))
         })
     }
 
     /// Waits until a node has caught up with its leader.
     pub(super) fn wait_for_ready(&mut self, name: &str) -> Result<(), DemoError> {
         let address = self.address_of(name);
-        self.wait("the node to catch up", |client| client.ready(&address))
-    }
-
-    /// Runs statements in one transaction, once.
-    pub(super) fn execute(&self, address: &str, statements: &[String]) -> Result<(), DemoError> {
-        self.client
-            .execute(address, statements, Duration::from_secs(30))
-            .map_err(|error| {
-                DemoError::Refused(format!("a write through {address} failed: {error}"))
-            })
+        self.wait("the node to catch up", || requests::ready(&address))
     }
 
     /// Repeats `attempt` until it succeeds.
     ///
     /// # Errors
     ///
-    /// After 30 seconds, at Ctrl-C, and as soon as a node ends by itself.
+    /// Fails after `WAIT_TIMEOUT`, on Ctrl-C, or as soon as a node exits unexpectedly.
     pub(super) fn wait<T>(
         &mut self,
         what: &str,
-        mut attempt: impl FnMut(&Client) -> Result<T, String>,
+        mut attempt: impl FnMut() -> Result<T, RequestError>,
     ) -> Result<T, DemoError> {
-        let deadline = Instant::now() + WAIT;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
-            let last = match attempt(&self.client) {
+            let last = match attempt() {
                 Ok(found) => return Ok(found),
-                Err(last) => last,
+                Err(last) => Box::new(last),
             };
             self.pause(Duration::from_millis(20))?;
             if Instant::now() >= deadline {
                 let what = what.to_owned();
                 return Err(DemoError::TimedOut {
                     what,
-                    seconds: WAIT.as_secs(),
+                    seconds: WAIT_TIMEOUT.as_secs(),
                     last,
                 });
             }
         }
     }
 
-    /// Does nothing for a moment, and notices when there is a reason to end.
+    /// Sleeps, then fails if the user has pressed Ctrl-C or a node has exited.
     pub(super) fn pause(&mut self, length: Duration) -> Result<(), DemoError> {
         std::thread::sleep(length);
         if self.interrupted.load(Ordering::Relaxed) {
             return Err(DemoError::Interrupted);
         }
-        match self.nodes.iter_mut().find_map(Node::ended) {
-            Some(ended) => Err(ended),
+        match self.nodes.iter_mut().find_map(Node::check_exit) {
+            Some(check_exit) => Err(check_exit),
             None => Ok(()),
         }
     }
@@ -279,13 +263,13 @@ impl Cluster {
 
     fn index_of(&self, name: &str) -> usize {
         let index = self.nodes.iter().position(|node| node.name == name);
-        index.expect("names come from the nodes themselves")
+        index.expect("the name belongs to one of the nodes")
     }
 }
 
-/// Pairs of ports, TCP for HTTP and UDP for Raft, that were free a moment ago. They lie below
-/// those that systems give to outgoing connections: one of these could take the port before the
-/// node does. All are held until the last is found, so that none is found twice.
+/// Finds pairs of free ports: TCP for HTTP and UDP for Raft. The ports are below the ephemeral
+/// range, so that an outgoing connection cannot take one before the node binds it. All sockets stay
+/// open until the last pair is found, so that no pair is returned twice.
 fn free_ports(pairs: usize) -> std::io::Result<Vec<(u16, u16)>> {
     let mut held = Vec::new();
     let mut attempts = 1000;
@@ -306,10 +290,10 @@ fn free_ports(pairs: usize) -> std::io::Result<Vec<(u16, u16)>> {
     Ok(held.iter().map(|(port, _)| (*port, port + 1)).collect())
 }
 
-/// A flag that is set by SIGINT and SIGTERM.
+/// Returns a flag that SIGINT and SIGTERM set.
 fn watch_for_interrupts() -> Result<Arc<AtomicBool>, DemoError> {
     let failed = |source| DemoError::Io {
-        what: "watching for Ctrl-C".to_owned(),
+        what: "installing the Ctrl-C handler".to_owned(),
         source,
     };
     let interrupted = Arc::new(AtomicBool::new(false));
@@ -340,8 +324,8 @@ fn watch_for_interrupts() -> Result<Arc<AtomicBool>, DemoError> {
     Ok(interrupted)
 }
 
-/// How long anything may take before the demo gives up: far longer than it should.
-const WAIT: Duration = Duration::from_secs(30);
+/// The timeout of each wait, far longer than any step should take.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Lines of each log that are shown after a failure.
+/// The number of lines shown from each log after a failure.
 const LOG_LINES: usize = 15;

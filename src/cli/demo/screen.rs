@@ -1,4 +1,4 @@
-//! What the demo shows: plain lines on stdout, and a progress bar where somebody is watching.
+//! The demo's output: plain lines on stdout, and a progress bar on a terminal.
 
 use std::cell::Cell;
 use std::io::{IsTerminal, Write};
@@ -12,7 +12,7 @@ pub(super) struct Screen {
 }
 
 impl Screen {
-    /// A screen for a demo of so many steps.
+    /// Creates the output for a demo with this number of steps.
     pub(super) fn new(steps: usize) -> Self {
         let terminal = std::io::stdout().is_terminal() && std::io::stderr().is_terminal();
         Self {
@@ -30,39 +30,39 @@ impl Screen {
         self.line(&format!("\n[{}/{}] {what}", self.number, self.steps));
     }
 
-    /// The step announced last.
+    /// The most recently announced step.
     pub(super) fn current(&self) -> &'static str {
         self.current
     }
 
-    /// Shows one line, or several.
+    /// Prints `text` and a newline.
     pub(super) fn line(&self, text: &str) {
-        // With stdout closed there is nobody to tell; the exit code still says how it went.
+        // If stdout is closed, the exit status still reports the outcome.
         let _ = writeln!(std::io::stdout(), "{text}");
     }
 
-    /// A progress bar over so many parts.
-    pub(super) fn bar(&self, parts: usize) -> Bar {
+    /// Creates a progress bar for this number of batches.
+    pub(super) fn bar(&self, batches: usize) -> Bar {
         let drawn = self
             .terminal
-            .then(|| indicatif::ProgressBar::new(parts as u64));
+            .then(|| indicatif::ProgressBar::new(batches as u64));
         Bar {
             drawn,
-            parts,
+            batches,
             done: Cell::new(0),
         }
     }
 }
 
-/// Progress: drawn on a terminal, four lines elsewhere.
+/// A progress bar. Without a terminal, it prints a line after each quarter instead.
 pub(super) struct Bar {
     drawn: Option<indicatif::ProgressBar>,
-    parts: usize,
+    batches: usize,
     done: Cell<usize>,
 }
 
 impl Bar {
-    /// One part is done.
+    /// Records one completed batch.
     pub(super) fn advance(&self) {
         let before = self.done.get();
         self.done.set(before + 1);
@@ -70,13 +70,18 @@ impl Bar {
             drawn.inc(1);
             return;
         }
-        let quarter = |done: usize| done * 4 / self.parts.max(1);
+        let quarter = |done: usize| done * 4 / self.batches.max(1);
         if quarter(before) != quarter(before + 1) {
-            let _ = writeln!(std::io::stdout(), "{} of {} parts", before + 1, self.parts);
+            let _ = writeln!(
+                std::io::stdout(),
+                "{} of {} batches",
+                before + 1,
+                self.batches
+            );
         }
     }
 
-    /// Everything is done; the bar leaves the screen.
+    /// Removes the bar from the screen.
     pub(super) fn finish(&self) {
         if let Some(drawn) = &self.drawn {
             drawn.finish_and_clear();

@@ -1,45 +1,45 @@
-//! The commands that begin with a dot.
+//! The shell's dot commands.
 
 use std::path::Path;
 
+use super::csv_import::Import;
 use super::mode::Mode;
-use super::rows::Import;
 use super::session::Session;
-use super::{reading, schema};
-use crate::address::escaped;
-use crate::{ClientError, backup, restore, status};
+use super::{input, schema};
+use crate::address::percent_encode;
+use crate::{ClientError, ShellError, backup, restore, status};
 
-/// A command.
+/// A dot command.
 pub(super) struct Command {
     pub(super) name: &'static str,
-    /// What stands behind it.
+    /// The argument synopsis for `.help`.
     pub(super) arguments: &'static str,
     pub(super) help: &'static str,
     run: Run,
 }
 
-/// Runs a line with a command. Its name may be shortened as long as no other begins like that.
+/// Runs a dot command. The name may be abbreviated to any unique prefix.
 ///
 /// # Errors
-/// Why it failed.
+/// The command is unknown or ambiguous, or it failed.
 pub(super) fn run(session: &mut Session, line: &str) -> Result<(), ClientError> {
     let words = arguments(line);
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
-    let (name, arguments) = words.split_first().expect("a command begins with a dot");
+    let (name, arguments) = words
+        .split_first()
+        .expect("a command line starts with a dot");
     let mut like = COMMANDS
         .iter()
         .filter(|command| command.name.starts_with(name));
     let exact = COMMANDS.iter().find(|command| command.name == *name);
     match (exact, like.next(), like.next()) {
         (Some(command), ..) | (None, Some(command), None) => (command.run)(session, arguments),
-        _ => Err(ClientError::Flag(format!(
-            "there is no command {name}; .help shows all"
-        ))),
+        _ => Err(ShellError::UnknownCommand((*name).to_owned()).into()),
     }
 }
 
-/// The words of a line. Quotes keep spaces; in double ones `\` takes the next character as it is,
-/// or is a tab or the end of a line.
+/// Splits a line into words. Quotes preserve spaces. Inside double quotes, `\n` and `\t` are a
+/// newline and a tab, and `\` escapes any other character.
 fn arguments(line: &str) -> Vec<String> {
     let (mut words, mut rest) = (Vec::new(), line.chars().peekable());
     while let Some(first) = rest.find(|c| !c.is_whitespace()) {
@@ -65,9 +65,9 @@ fn arguments(line: &str) -> Vec<String> {
     words
 }
 
-/// The argument of this name.
-fn argument<'a>(words: &[&'a str], name: &str) -> Result<&'a str, ClientError> {
-    let missing = || ClientError::Flag(format!("{name} is missing; .help shows what stands where"));
+/// Returns the first of `words`. `name` identifies the argument if it is missing.
+fn argument<'a>(words: &[&'a str], name: &'static str) -> Result<&'a str, ClientError> {
+    let missing = || ShellError::MissingArgument(name).into();
     words.first().copied().ok_or_else(missing)
 }
 
@@ -75,9 +75,11 @@ fn is_on(words: &[&str]) -> Result<bool, ClientError> {
     match argument(words, "on or off")?.to_ascii_lowercase().as_str() {
         "on" | "yes" | "true" | "1" => Ok(true),
         "off" | "no" | "false" | "0" => Ok(false),
-        other => Err(ClientError::Flag(format!(
-            "expected on or off, not {other:?}"
-        ))),
+        other => Err(ClientError::Shell(ShellError::InvalidValue {
+            name: "setting",
+            value: other.to_owned(),
+            expected: vec!["on", "off"],
+        })),
     }
 }
 
@@ -86,7 +88,7 @@ fn dump(session: &mut Session, words: &[&str]) -> Result<(), ClientError> {
     let chosen = if tables.is_empty() {
         String::new()
     } else {
-        format!("&tables={}", escaped(&tables))
+        format!("&tables={}", percent_encode(&tables))
     };
     let path = format!("/db/backup?fmt=sql{chosen}");
     session.output.dump(&session.cluster, &path)
@@ -99,38 +101,32 @@ fn help(session: &mut Session, _: &[&str]) -> Result<(), ClientError> {
     };
     let commands: String = COMMANDS.iter().map(line).collect();
     session.output.write(&format!(
-        "{commands}\nAnything else is SQL, and ends with a semicolon.\n"
+        "{commands}\nAny other input is SQL. End each statement with a semicolon.\n"
     ))
 }
 
 fn import(session: &mut Session, words: &[&str]) -> Result<(), ClientError> {
     let (mut rest, mut skip) = (words, 0);
-    while let [flag, behind @ ..] = rest
+    while let [flag, after @ ..] = rest
         && flag.starts_with('-')
     {
-        rest = behind;
+        rest = after;
         match flag.trim_start_matches('-') {
-            // It is nothing else.
+            // Accepted for compatibility with sqlite3. CSV is the only format.
             "csv" => {}
             "skip" => {
                 skip = argument(rest, "N")?
                     .parse()
-                    .map_err(|_| ClientError::Flag("-skip takes a number of lines".to_owned()))?;
+                    .map_err(|_| ShellError::ImportUsage)?;
                 rest = &rest[1..];
             }
-            other => {
-                return Err(ClientError::Flag(format!(
-                    "there is no -{other}, but -skip N"
-                )));
-            }
+            _ => return Err(ShellError::ImportUsage.into()),
         }
     }
     let [file, table] = rest else {
-        return Err(ClientError::Flag(
-            "name a file and a table: .import FILE TABLE".to_owned(),
-        ));
+        return Err(ShellError::ImportUsage.into());
     };
-    let separator = match (&session.form.separator, session.form.mode) {
+    let separator = match (&session.format.separator, session.format.mode) {
         (Some(separator), _) => separator.bytes().next().unwrap_or(b','),
         (None, Mode::Tabs) => b'\t',
         _ => b',',
@@ -148,43 +144,46 @@ fn import(session: &mut Session, words: &[&str]) -> Result<(), ClientError> {
 fn level(session: &mut Session, words: &[&str]) -> Result<(), ClientError> {
     let level = argument(words, "LEVEL")?.to_ascii_lowercase();
     if !LEVELS.contains(&level.as_str()) {
-        let why = format!("there is no level {level:?}, but {}", LEVELS.join(", "));
-        return Err(ClientError::Flag(why));
+        return Err(ClientError::Shell(ShellError::InvalidValue {
+            name: "level",
+            value: level,
+            expected: LEVELS.to_vec(),
+        }));
     }
     session.level = level;
     Ok(())
 }
 
 fn mode(session: &mut Session, words: &[&str]) -> Result<(), ClientError> {
-    session.form.mode = Mode::named(argument(words, "MODE")?).map_err(ClientError::Flag)?;
-    session.form.separator = None;
+    session.format.mode = Mode::parse(argument(words, "MODE")?)?;
+    session.format.separator = None;
     if let Some(table) = words.get(1) {
-        session.form.table = (*table).to_owned();
+        session.format.table = (*table).to_owned();
     }
     Ok(())
 }
 
 fn quit(session: &mut Session, _: &[&str]) -> Result<(), ClientError> {
-    session.is_over = true;
+    session.should_exit = true;
     Ok(())
 }
 
 fn show(session: &mut Session, _: &[&str]) -> Result<(), ClientError> {
     let switch = |is_on| if is_on { "on" } else { "off" }.to_owned();
-    let form = &session.form;
-    let titles = form
-        .has_titles
-        .map_or_else(|| "as is usual with the mode".to_owned(), switch);
+    let format = &session.format;
+    let headers = format
+        .show_headers
+        .map_or_else(|| "default".to_owned(), switch);
     let settings = [
-        ("bail", switch(session.is_strict)),
+        ("bail", switch(session.bail)),
         ("changes", switch(session.shows_changes)),
-        ("headers", titles),
+        ("headers", headers),
         ("level", session.level.clone()),
-        ("mode", form.mode.name().to_owned()),
+        ("mode", format.mode.name().to_owned()),
         ("node", session.cluster.node()),
-        ("nullvalue", format!("{:?}", form.null)),
+        ("nullvalue", format!("{:?}", format.null)),
         ("output", session.output.name()),
-        ("separator", format!("{:?}", form.separator())),
+        ("separator", format!("{:?}", format.separator())),
         ("timeout", session.timeout.clone()),
         ("timer", switch(session.shows_time)),
     ];
@@ -218,66 +217,66 @@ const fn command(
     }
 }
 
-/// All of them, by name.
+/// All dot commands, sorted by name.
 #[rustfmt::skip]
 pub(super) const COMMANDS: [Command; 27] = [
-    command(".backup", "FILE", "Write a copy of the database to a new file", |session, words| {
+    command(".backup", "FILE", "Back up the database to a new file", |session, words| {
         let file = Path::new(argument(words, "FILE")?);
-        let said = backup::save(&session.cluster, "/db/backup", file, false)?;
-        session.output.write(&(said + "\n"))
+        let summary = backup::save(&session.cluster, "/db/backup", file, false)?;
+        session.output.write(&(summary + "\n"))
     }),
-    command(".bail", "on|off", "End a script at the first failure", |session, words| {
-        is_on(words).map(|is_on| session.is_strict = is_on)
+    command(".bail", "on|off", "Stop a script at the first error", |session, words| {
+        is_on(words).map(|is_on| session.bail = is_on)
     }),
-    command(".changes", "on|off", "Show how many rows were changed", |session, words| {
+    command(".changes", "on|off", "Show the number of changed rows", |session, words| {
         is_on(words).map(|is_on| session.shows_changes = is_on)
     }),
-    command(".consistency", "LEVEL", "The same as .level", level),
+    command(".consistency", "LEVEL", "Alias for .level", level),
     command(".dump", "[TABLE...]", "Print the database as SQL", dump),
-    command(".exit", "", "Leave the shell", quit),
-    command(".headers", "on|off", "Show the names of columns, or do not", |session, words| {
-        is_on(words).map(|is_on| session.form.has_titles = Some(is_on))
+    command(".exit", "", "Exit the shell", quit),
+    command(".headers", "on|off", "Show or hide column names", |session, words| {
+        is_on(words).map(|is_on| session.format.show_headers = Some(is_on))
     }),
-    command(".help", "", "Show this", help),
-    command(".import", "FILE TABLE", "Put the rows of a CSV file into a table", import),
+    command(".help", "", "Show this message", help),
+    command(".import", "FILE TABLE", "Import a CSV file into a table", import),
     command(".indexes", "[TABLE]", "List the indexes", |session, words| {
         schema::indexes(session, words.first().copied())
     }),
-    command(".level", "LEVEL", "none, weak, linearizable, strong or auto for reads", level),
-    command(".mode", "MODE", "Print results as table, csv, json, markdown, line, ...", mode),
-    command(".nodes", "", "The same as .status", show_status),
-    command(".nullvalue", "TEXT", "What is printed for NULL", |session, words| {
-        argument(words, "TEXT").map(|text| text.clone_into(&mut session.form.null))
+    command(".level", "LEVEL", "Read consistency: none, weak, linearizable, strong, auto", level),
+    command(".mode", "MODE", "Set the output mode: table, csv, json, markdown, line, ...", mode),
+    command(".nodes", "", "Alias for .status", show_status),
+    command(".nullvalue", "TEXT", "Print TEXT in place of NULL", |session, words| {
+        argument(words, "TEXT").map(|text| text.clone_into(&mut session.format.null))
     }),
     command(".once", "FILE", "Write the next result to a file", |session, words| {
         session.output.redirect(Some(Path::new(argument(words, "FILE")?)), true)
     }),
-    command(".output", "[FILE]", "Write results to a file, or to the screen", |session, words| {
+    command(".output", "[FILE]", "Write results to FILE, or to stdout", |session, words| {
         session.output.redirect(words.first().map(Path::new), false)
     }),
-    command(".print", "TEXT", "Print a text", |session, words| {
+    command(".print", "TEXT", "Print TEXT", |session, words| {
         session.output.write(&(words.join(" ") + "\n"))
     }),
-    command(".quit", "", "Leave the shell", quit),
-    command(".read", "FILE", "Run what is in a file", |session, words| {
-        reading::file(session, Path::new(argument(words, "FILE")?))
+    command(".quit", "", "Exit the shell", quit),
+    command(".read", "FILE", "Run the statements and commands in FILE", |session, words| {
+        input::file(session, Path::new(argument(words, "FILE")?))
     }),
-    command(".restore", "FILE", "Put a backup in the place of the database", |session, words| {
-        session.is_schema_new = true;
-        restore::put(&session.cluster, Path::new(argument(words, "FILE")?), None, false)
+    command(".restore", "FILE", "Replace the database with a backup", |session, words| {
+        session.is_schema_stale = true;
+        restore::load_backup(&session.cluster, Path::new(argument(words, "FILE")?), None, false)
     }),
-    command(".schema", "[TABLE]", "Show the statements that made the tables", |session, words| {
+    command(".schema", "[TABLE]", "Show the CREATE statements", |session, words| {
         schema::schema(session, words.first().copied())
     }),
-    command(".separator", "TEXT", "What stands between values", |session, words| {
-        argument(words, "TEXT").map(|text| session.form.separator = Some(text.to_owned()))
+    command(".separator", "TEXT", "Set the column separator", |session, words| {
+        argument(words, "TEXT").map(|text| session.format.separator = Some(text.to_owned()))
     }),
-    command(".show", "", "Show these settings", show),
-    command(".status", "", "Show the nodes, how far each is, and what is wrong", show_status),
+    command(".show", "", "Show the current settings", show),
+    command(".status", "", "Show the members, replication lag and health", show_status),
     command(".tables", "[TABLE]", "List the tables and views", |session, words| {
         schema::tables(session, words.first().copied())
     }),
-    command(".timeout", "DURATION", "How long a statement may take, such as 10m", |session, words| {
+    command(".timeout", "DURATION", "Set the statement timeout, such as 10m", |session, words| {
         argument(words, "DURATION").map(|text| text.clone_into(&mut session.timeout))
     }),
     command(".timer", "on|off", "Show how long statements take", |session, words| {
@@ -290,13 +289,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quotes_keep_spaces_and_double_ones_have_escapes() {
+    fn arguments_support_quotes_and_escapes() {
         let words = arguments(".import 'my file.csv'  \"a\\tb\" c\\d '' ");
         assert_eq!(words, [".import", "my file.csv", "a\tb", "c\\d", ""]);
     }
 
     #[test]
-    fn commands_are_in_the_order_of_the_alphabet() {
+    fn commands_are_sorted() {
         assert!(COMMANDS.is_sorted_by_key(|command| command.name));
     }
 }

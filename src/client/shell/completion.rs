@@ -1,4 +1,4 @@
-//! What Tab completes: names of the database, words of SQL, commands, and files.
+//! Tab completion of table and column names, SQL keywords, dot commands and file names.
 
 use rustyline::completion::{Completer, FilenameCompleter, Pair};
 use rustyline::highlight::Highlighter;
@@ -9,32 +9,34 @@ use rustyline::{Context, Helper};
 use super::commands::COMMANDS;
 use super::mode::MODES;
 use super::schema::Names;
-use super::statement::is_of_word;
-use super::words::{KEYWORDS, identifier};
+use super::statement::is_identifier_char;
+use super::syntax::{KEYWORDS, identifier};
 
-/// What can be completed.
+/// The completer for the line editor.
 #[derive(Default)]
 pub(super) struct Completion {
     pub(super) names: Names,
 }
 
 impl Completion {
-    /// Where the word before the cursor begins, and how it may go on.
+    /// Returns the byte offset of the word before the cursor, and the completions of that word.
     fn words(&self, before: &str) -> (usize, Vec<String>) {
-        let begin = before.rfind(|c| !is_of_word(c)).map_or(0, |at| {
+        let begin = before.rfind(|c| !is_identifier_char(c)).map_or(0, |at| {
             at + before[at..].chars().next().map_or(0, char::len_utf8)
         });
         let word = &before[begin..];
-        let is_like = |name: &str| {
+        let has_prefix = |name: &str| {
             let begin = name.get(..word.len());
             begin.is_some_and(|begin| begin.eq_ignore_ascii_case(word))
         };
-        let owner = before[..begin].strip_suffix('.').map(|before| {
-            let begin = before.rfind(|c| !is_of_word(c)).map_or(0, |at| at + 1);
+        let table = before[..begin].strip_suffix('.').map(|before| {
+            let begin = before
+                .rfind(|c| !is_identifier_char(c))
+                .map_or(0, |at| at + 1);
             &before[begin..]
         });
-        if let Some(columns) = owner.and_then(|owner| self.names.get(owner)) {
-            let columns = columns.iter().filter(|name| is_like(name));
+        if let Some(columns) = table.and_then(|table| self.names.get(table)) {
+            let columns = columns.iter().filter(|name| has_prefix(name));
             return (begin, columns.map(|name| identifier(name)).collect());
         }
         let columns = self.names.values().flatten();
@@ -42,12 +44,12 @@ impl Completion {
             .names
             .keys()
             .chain(columns)
-            .filter(|name| is_like(name));
+            .filter(|name| has_prefix(name));
         let mut words: Vec<String> = names.map(|name| identifier(name)).collect();
-        if !word.is_empty() && owner.is_none() {
-            let is_small = word.starts_with(|c: char| c.is_ascii_lowercase());
-            let keywords = KEYWORDS.iter().filter(|keyword| is_like(keyword));
-            words.extend(keywords.map(|keyword| match is_small {
+        if !word.is_empty() && table.is_none() {
+            let is_lowercase = word.starts_with(|c: char| c.is_ascii_lowercase());
+            let keywords = KEYWORDS.iter().filter(|keyword| has_prefix(keyword));
+            words.extend(keywords.map(|keyword| match is_lowercase {
                 true => keyword.to_ascii_lowercase(),
                 false => (*keyword).to_owned(),
             }));
@@ -88,7 +90,7 @@ impl Completer for Completion {
     }
 }
 
-/// The commands that begin like this, ready for their arguments.
+/// Returns the commands that start with a prefix, followed by a space if they take arguments.
 fn commands(begin: &str) -> Vec<String> {
     let commands = COMMANDS
         .iter()
@@ -112,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_go_on_as_names_and_keywords_do() {
+    fn completes_names_and_keywords() {
         let columns = ["id", "select", "Serial"].map(str::to_owned).to_vec();
         let names = Names::from([("seats".to_owned(), columns)]);
         let completion = Completion { names };

@@ -1,36 +1,36 @@
-//! Results as tables.
+//! Draws results as tables, for the `box`, `column`, `markdown` and `table` modes.
 
 use comfy_table::{ContentLineStyle, LineStyle, Table, TableStyle};
 
-use super::form::{Form, Rows};
+use super::format::{Format, Rows};
 use super::mode::Mode;
 
-/// Draws one.
-pub(super) fn draw(form: &Form, rows: &Rows<'_>) -> String {
+/// Draws `rows` in the table style of the selected mode.
+pub(super) fn draw(format: &Format, rows: &Rows<'_>) -> String {
     let mut table = Table::new();
-    let is_underlined = form.mode == Mode::Column;
-    let has_titles = !is_underlined || form.has_titles != Some(false);
-    let title_widths = if has_titles {
-        table.set_header(&rows.titles).column_max_content_widths()
+    let is_underlined = format.mode == Mode::Column;
+    let show_headers = !is_underlined || format.show_headers != Some(false);
+    let header_widths = if show_headers {
+        table.set_header(&rows.headers).column_max_content_widths()
     } else {
         Vec::new()
     };
     for row in &rows.cells {
-        table.add_row(row.iter().map(|cell| cell.plain(&form.null)));
+        table.add_row(row.iter().map(|cell| cell.plain(&format.null)));
     }
     let widths = table.column_max_content_widths();
-    let titles = rows.titles.iter().zip(title_widths.iter().zip(&widths));
-    let titles: Vec<String> = titles
-        .map(|(title, (own, column))| match is_underlined {
-            true => format!("{title}\n{:-<1$}", "", usize::from(*column)),
-            // In the middle, or one place before.
-            false => format!("{:1$}{title}", "", usize::from((column - own) / 2)),
+    let headers = rows.headers.iter().zip(header_widths.iter().zip(&widths));
+    let headers: Vec<String> = headers
+        .map(|(header, (own, column))| match is_underlined {
+            true => format!("{header}\n{:-<1$}", "", usize::from(*column)),
+            // Centered, rounding to the left as sqlite3 does.
+            false => format!("{:1$}{header}", "", usize::from((column - own) / 2)),
         })
         .collect();
-    if has_titles {
-        table.set_header(titles);
+    if show_headers {
+        table.set_header(headers);
     }
-    table.load_style(match form.mode {
+    table.load_style(match format.mode {
         Mode::Box => BOX,
         Mode::Column => TableStyle::new(),
         Mode::Markdown => MARKDOWN,
@@ -58,12 +58,13 @@ const MARKDOWN: TableStyle = TableStyle::new()
     .header_separator(LineStyle::new('|', '-', '|', '|'))
     .content_lines(ContentLineStyle::new('|', '|', '|'));
 
-/// A frame: an upright, a level and a crossing, and the eight places at its edge, line by line.
-const fn framed([upright, level, crossing]: [char; 3], edge: [char; 8]) -> TableStyle {
+/// Builds a style from the vertical, horizontal and crossing characters, and the eight corners and
+/// junctions of the border, left to right and top to bottom.
+const fn framed([vertical, horizontal, crossing]: [char; 3], edge: [char; 8]) -> TableStyle {
     TableStyle::new()
-        .top_border(LineStyle::new(edge[0], level, edge[1], edge[2]))
-        .header_lines(ContentLineStyle::new(upright, upright, upright))
-        .header_separator(LineStyle::new(edge[3], level, crossing, edge[4]))
-        .content_lines(ContentLineStyle::new(upright, upright, upright))
-        .bottom_border(LineStyle::new(edge[5], level, edge[6], edge[7]))
+        .top_border(LineStyle::new(edge[0], horizontal, edge[1], edge[2]))
+        .header_lines(ContentLineStyle::new(vertical, vertical, vertical))
+        .header_separator(LineStyle::new(edge[3], horizontal, crossing, edge[4]))
+        .content_lines(ContentLineStyle::new(vertical, vertical, vertical))
+        .bottom_border(LineStyle::new(edge[5], horizontal, edge[6], edge[7]))
 }

@@ -1,38 +1,39 @@
-//! `wallaby shell`: SQL and commands, typed, from a pipe or as arguments; as `sqlite3` has it.
+//! `wallaby shell`: an SQL shell modeled on `sqlite3`. It reads from a terminal, a pipe or its
+//! arguments.
 //!
-//! | Module | What it knows |
+//! | Module | Responsibility |
 //! |---|---|
-//! | `statement`, `script` | where a statement ends |
-//! | `session` | the cluster, the settings, the transaction that is being typed |
-//! | `value`, `form`, `grid`, `mode` | how results look |
-//! | `commands`, `schema`, `rows` | what begins with a dot |
-//! | `reading`, `dialogue`, `completion` | where the lines come from |
+//! | `statement`, `script` | splitting input into statements and commands |
+//! | `session` | the connection, the settings and the open transaction |
+//! | `value`, `format`, `grid`, `mode` | formatting results |
+//! | `commands`, `schema`, `csv_import` | dot commands |
+//! | `input`, `repl`, `completion` | reading input |
 //!
-//! Nodes keep no transaction open between two requests. So what is typed behind BEGIN is kept here,
-//! and runs at COMMIT as one request.
+//! Nodes do not keep a transaction open between requests. The shell therefore buffers the
+//! statements after BEGIN, and sends them as one request at COMMIT.
 
 mod commands;
 mod completion;
-mod dialogue;
-mod form;
+mod csv_import;
+mod error_location;
+mod format;
 mod grid;
-mod mistake;
+mod input;
 mod mode;
 mod output;
 mod output_file;
-mod reading;
-mod rows;
+mod repl;
 mod schema;
 mod script;
 mod session;
 mod statement;
+mod syntax;
 mod value;
-mod words;
 
 use std::io::{self, IsTerminal as _};
 use std::path::Path;
 
-use form::Form;
+use format::Format;
 pub use mode::{Mode, ModeFlags};
 use session::Session;
 
@@ -42,81 +43,86 @@ use crate::{ClientError, Cluster, ClusterFlags};
 /// The flags of `wallaby shell`.
 #[derive(clap::Args)]
 pub struct ShellFlags {
-    /// Which cluster.
+    /// Connection settings.
     #[command(flatten)]
     pub cluster: ClusterFlags,
-    /// How results are printed.
+    /// The output mode.
     #[command(flatten)]
     pub mode: ModeFlags,
-    /// Show the names of columns, or with -header=false do not.
+    /// Show column names; -header=false hides them.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true",
         value_parser = switch, value_name = "BOOL")]
     pub header: Option<bool>,
-    /// What is printed for NULL.
+    /// Text to print in place of NULL.
     #[arg(long, value_name = "TEXT", default_value = "")]
     pub nullvalue: String,
-    /// What stands between values.
+    /// Column separator (default: depends on the mode).
     #[arg(long, value_name = "TEXT")]
     pub separator: Option<String>,
-    /// End at the first statement that fails.
+    /// Stop at the first error.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub bail: bool,
-    /// Guarantee for reads: none, weak, linearizable, strong, auto.
+    /// Read consistency level: none, weak, linearizable, strong or auto.
     #[arg(long, value_name = "LEVEL", default_value = "weak")]
     pub level: String,
-    /// How long a statement may take.
+    /// Statement timeout.
     #[arg(long, value_name = "DURATION", default_value = "30s")]
     pub timeout: String,
-    /// SQL, or commands that begin with a dot, to run instead of what is typed.
+    /// SQL statements or dot commands to run instead of reading stdin.
     #[arg(value_name = "SQL")]
     pub statements: Vec<String>,
 }
 
-/// Runs what is given as arguments; without any, what comes on stdin.
+/// Runs the statements in the arguments or, if there are none, those on stdin.
 ///
 /// # Errors
-/// No node answers, or something failed and nobody was there to see it.
+/// No node is reachable, the input cannot be read or ends inside a transaction, or a statement
+/// failed in a non-interactive session.
 pub fn run(flags: &ShellFlags) -> Result<(), ClientError> {
     let cluster = Cluster::new(&flags.cluster)?;
-    let is_typed = flags.statements.is_empty() && io::stdin().is_terminal();
-    let is_dialogue = is_typed && io::stdout().is_terminal();
-    let usual = if is_dialogue { Mode::Table } else { Mode::List };
+    let is_stdin_terminal = flags.statements.is_empty() && io::stdin().is_terminal();
+    let is_interactive = is_stdin_terminal && io::stdout().is_terminal();
+    let default_mode = if is_interactive {
+        Mode::Table
+    } else {
+        Mode::List
+    };
     let mut session = Session::new(
         cluster,
-        Form {
-            has_titles: flags.header,
+        Format {
+            show_headers: flags.header,
             null: flags.nullvalue.clone(),
             separator: flags.separator.clone(),
-            ..Form::new(flags.mode.mode.unwrap_or(usual))
+            ..Format::new(flags.mode.mode.unwrap_or(default_mode))
         },
     );
-    session.is_strict = flags.bail;
+    session.bail = flags.bail;
     session.level.clone_from(&flags.level);
     session.timeout.clone_from(&flags.timeout);
     if flags.statements.is_empty() {
         session.cluster.learn_members()?;
     }
-    if is_dialogue {
-        session.is_dialogue = true;
+    if is_interactive {
+        session.is_interactive = true;
         let node = session.cluster.node();
-        session.hint(&format!("Connected to {node}. For help: .help"));
-        dialogue::hold(&mut session)?;
+        session.hint(&format!("Connected to {node}. Enter .help for usage."));
+        repl::run(&mut session)?;
         return session.end();
     }
     let stdin = Path::new("stdin");
     if flags.statements.is_empty() {
-        reading::lines(&mut session, io::stdin().lock()).map_err(ClientError::file(stdin))?;
+        input::lines(&mut session, io::stdin().lock()).map_err(ClientError::file(stdin))?;
     }
     for text in &flags.statements {
-        if !session.is_over && !session.is_broken {
-            reading::lines(&mut session, text.as_bytes()).map_err(ClientError::file(stdin))?;
+        if !session.should_exit && !session.is_aborted {
+            input::lines(&mut session, text.as_bytes()).map_err(ClientError::file(stdin))?;
         }
     }
     let end = session.end();
-    session.conclude(end, None);
+    session.finish_item(end, None);
     match session.failures {
         0 => Ok(()),
-        failures => Err(ClientError::Failed(failures)),
+        failures => Err(ClientError::StatementsFailed(failures)),
     }
 }

@@ -1,56 +1,60 @@
-//! How results are printed: the modes of `sqlite3`, under its names.
+//! Output modes, with the same names as in `sqlite3`.
 
 use clap::{Arg, ArgMatches, Command};
 
+use crate::ShellError;
 use crate::switch::switch;
 
-/// How results are printed.
+/// An output mode.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Mode {
-    /// A table of lines.
+    /// A table drawn with Unicode box characters.
     Box,
-    /// Columns with their titles underlined.
+    /// Aligned columns with underlined headers.
     Column,
-    /// Values with commas between them, quoted where they have to be.
+    /// Comma-separated values, quoted where necessary.
     Csv,
     /// INSERT statements.
     Insert,
-    /// An array of objects.
+    /// A JSON array of objects.
     Json,
-    /// A line for each value, with the name of its column.
+    /// One `name = value` line per column.
     Line,
-    /// Values with a separator between them.
+    /// Values joined by the separator.
     List,
-    /// A table of Markdown.
+    /// A Markdown table.
     Markdown,
     /// Values as SQL literals.
     Quote,
-    /// A table of ASCII characters.
+    /// A table drawn with ASCII characters.
     Table,
-    /// Values with tabs between them.
+    /// Tab-separated values.
     Tabs,
 }
 
 impl Mode {
-    /// The mode of this name.
+    /// Parses the name of a mode.
     ///
     /// # Errors
-    /// There is none, but these.
-    pub(super) fn named(text: &str) -> Result<Self, String> {
+    /// No mode has this name.
+    pub(super) fn parse(text: &str) -> Result<Self, ShellError> {
         let known = MODES.iter().find(|(name, _)| *name == text);
-        known.map(|(_, mode)| *mode).ok_or_else(|| {
-            let names = MODES.map(|(name, _)| name).join(", ");
-            format!("there is no mode {text:?}, but {names}")
-        })
+        known
+            .map(|(_, mode)| *mode)
+            .ok_or_else(|| ShellError::InvalidValue {
+                name: "mode",
+                value: text.to_owned(),
+                expected: MODES.map(|(name, _)| name).to_vec(),
+            })
     }
 
-    /// Its name.
+    /// The name that `.mode` accepts.
     pub(super) fn name(self) -> &'static str {
         let known = MODES.iter().find(|(_, mode)| *mode == self);
-        known.expect("all modes have names").0
+        known.expect("MODES lists every mode").0
     }
 
-    /// What stands between two values where nothing else was asked for.
+    /// The default column separator.
     pub(super) const fn separator(self) -> &'static str {
         match self {
             Self::Csv | Self::Quote => ",",
@@ -60,10 +64,10 @@ impl Mode {
     }
 }
 
-/// The flags for it: `-mode csv`, or `-csv` as with `sqlite3`.
+/// The flags that select a mode: `-mode csv`, or `-csv` as in `sqlite3`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ModeFlags {
-    /// What was asked for.
+    /// The selected mode, if any.
     pub mode: Option<Mode>,
 }
 
@@ -88,8 +92,11 @@ impl clap::Args for ModeFlags {
         let mode = Arg::new("mode")
             .long("mode")
             .value_name("MODE")
-            .value_parser(Mode::named)
-            .help("How results are printed; -csv and the like mean the same");
+            .value_parser(Mode::parse)
+            .help(
+                "Output mode: box, column, csv, insert, json, line, list, markdown, quote, table \
+                 or tabs. Each is also a flag, such as -csv",
+            );
         let switches = MODES.map(|(name, _)| {
             Arg::new(name)
                 .long(name)
@@ -107,7 +114,7 @@ impl clap::Args for ModeFlags {
     }
 }
 
-/// All modes, as they are written.
+/// All modes, with their names.
 pub(super) const MODES: [(&str, Mode); 11] = [
     ("box", Mode::Box),
     ("column", Mode::Column),

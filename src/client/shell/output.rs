@@ -1,4 +1,4 @@
-//! Where results go: the terminal, a file, or a file for once.
+//! The destination of results: stdout, or the file of `.output` or `.once`.
 
 use std::io::{self, BufWriter, IsTerminal as _, Write};
 use std::path::Path;
@@ -8,52 +8,52 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::output_file::OutputFile;
 use crate::{ClientError, Cluster, transfer};
 
-/// Where results go.
+/// The current destination of results.
 pub(super) struct Output {
     file: Option<OutputFile>,
-    /// How many statements and commands it is for, if not for all.
-    parts_left: Option<u8>,
+    /// For `.once`, the number of statements and commands until the redirection ends.
+    items_left: Option<u8>,
     is_terminal: bool,
     /// Set by Ctrl-C.
-    stop: Arc<AtomicBool>,
+    cancel_flag: Arc<AtomicBool>,
 }
 
 impl Output {
-    pub(super) fn new(stop: Arc<AtomicBool>) -> Self {
+    pub(super) fn new(cancel_flag: Arc<AtomicBool>) -> Self {
         Self {
             file: None,
-            parts_left: None,
+            items_left: None,
             is_terminal: io::stdout().is_terminal(),
-            stop,
+            cancel_flag,
         }
     }
 
-    /// Goes to a file from now on, or to stdout again.
+    /// Redirects output to `file`, or back to stdout.
     ///
     /// # Errors
-    /// The file cannot be made.
+    /// The file cannot be opened.
     pub(super) fn redirect(
         &mut self,
         file: Option<&Path>,
-        is_for_once: bool,
+        is_once: bool,
     ) -> Result<(), ClientError> {
         let open = |path| OutputFile::open(path).map_err(ClientError::file(path));
         self.file = file.map(open).transpose()?;
-        // The command that says so is the first.
-        self.parts_left = is_for_once.then_some(2);
+        // Counts the `.once` command itself and the item after it.
+        self.items_left = is_once.then_some(2);
         Ok(())
     }
 
-    /// A statement or command has ended, and with it perhaps what the file was for.
-    pub(super) fn end_part(&mut self) {
-        self.parts_left = self.parts_left.map(|parts| parts - 1);
-        if self.parts_left == Some(0) {
+    /// Called after each statement or command. Ends a `.once` redirection when it is used up.
+    pub(super) fn end_item(&mut self) {
+        self.items_left = self.items_left.map(|items| items - 1);
+        if self.items_left == Some(0) {
             self.file = None;
-            self.parts_left = None;
+            self.items_left = None;
         }
     }
 
-    /// The name of the file.
+    /// The path of the output file, or `stdout`.
     pub(super) fn name(&self) -> String {
         let file = self.file.as_ref();
         file.map_or_else(
@@ -73,26 +73,26 @@ impl Output {
         }
     }
 
-    /// Writes a text, line by line as long as nobody has had enough.
+    /// Writes `text`. On stdout, Ctrl-C is checked before each line.
     ///
     /// # Errors
-    /// [`ClientError::Stopped`], or the file cannot be written.
+    /// [`ClientError::Cancelled`], or the file cannot be written.
     pub(super) fn write(&mut self, text: &str) -> Result<(), ClientError> {
         if let Some(file) = &mut self.file {
             return file.append(text.as_bytes());
         }
         let mut out = BufWriter::new(io::stdout().lock());
         for line in text.split_inclusive('\n') {
-            if self.stop.swap(false, Ordering::Relaxed) {
-                return Err(ClientError::Stopped { is_certain: true });
+            if self.cancel_flag.swap(false, Ordering::Relaxed) {
+                return Err(ClientError::Cancelled { is_confirmed: true });
             }
-            let written = if self.is_terminal && line.contains(is_command) {
-                out.write_all(line.replace(is_command, "\u{fffd}").as_bytes())
+            let written = if self.is_terminal && line.contains(is_unsafe_control) {
+                out.write_all(line.replace(is_unsafe_control, "\u{fffd}").as_bytes())
             } else {
                 out.write_all(line.as_bytes())
             };
             if written.is_err() {
-                // Nobody reads on.
+                // The reader has closed the pipe.
                 break;
             }
         }
@@ -101,7 +101,7 @@ impl Output {
     }
 }
 
-/// Whether a character makes a terminal do something: a database may come from anybody.
-fn is_command(c: char) -> bool {
+/// Whether a character could start a terminal escape sequence. Database content is untrusted.
+fn is_unsafe_control(c: char) -> bool {
     c.is_control() && c != '\n' && c != '\t'
 }

@@ -1,18 +1,17 @@
-//! `.tables`, `.indexes` and `.schema`: what is in the database, and the names that can be
-//! completed.
+//! Schema queries for `.tables`, `.indexes`, `.schema` and tab completion.
 
 use std::collections::BTreeMap;
 
 use serde_json::Value;
 
 use super::session::Session;
-use super::words::literal;
+use super::syntax::literal;
 use crate::ClientError;
 
-/// Tables and views, and their columns.
+/// Column names by table or view.
 pub(super) type Names = BTreeMap<String, Vec<String>>;
 
-/// Tables and views whose names are like this.
+/// Lists the tables and views that match a LIKE pattern.
 pub(super) fn tables(session: &mut Session, pattern: Option<&str>) -> Result<(), ClientError> {
     let pattern = literal(pattern.unwrap_or("%"));
     list(
@@ -21,7 +20,7 @@ pub(super) fn tables(session: &mut Session, pattern: Option<&str>) -> Result<(),
     )
 }
 
-/// The indexes of tables whose names are like this.
+/// Lists the indexes of the tables that match a LIKE pattern.
 pub(super) fn indexes(session: &mut Session, pattern: Option<&str>) -> Result<(), ClientError> {
     let pattern = literal(pattern.unwrap_or("%"));
     list(
@@ -30,10 +29,11 @@ pub(super) fn indexes(session: &mut Session, pattern: Option<&str>) -> Result<()
     )
 }
 
-/// The statements that made what belongs to tables whose names are like this.
+/// Prints the CREATE statements of the tables that match a LIKE pattern, and of their indexes and
+/// triggers.
 pub(super) fn schema(session: &mut Session, pattern: Option<&str>) -> Result<(), ClientError> {
     let pattern = literal(pattern.unwrap_or("%"));
-    let rows = session.ask(&format!(
+    let rows = session.query(&format!(
         "SELECT sql || ';' || char(10) FROM sqlite_schema WHERE sql IS NOT NULL AND tbl_name LIKE \
          {pattern} ORDER BY rowid"
     ))?;
@@ -41,14 +41,14 @@ pub(super) fn schema(session: &mut Session, pattern: Option<&str>) -> Result<(),
     session.output.write(&text)
 }
 
-/// What can be completed; nothing if the cluster does not tell.
+/// Fetches the names for tab completion. Returns no names if the query fails.
 pub(super) fn names(session: &Session) -> Names {
     let columns = format!(
         "SELECT m.name, p.name FROM sqlite_schema AS m, pragma_table_info(m.name) AS p WHERE \
          m.type IN ('table', 'view') LIMIT {NAMES_MAX}"
     );
-    // Any node has them, also while nobody leads.
-    let rows = session.ask_at("none", &columns);
+    // Level `none` also works while there is no leader.
+    let rows = session.query_at_level("none", &columns);
     let mut names = Names::new();
     for row in rows.unwrap_or_default() {
         if let (Some(table), Some(column)) = (row[0].as_str(), row[1].as_str()) {
@@ -61,9 +61,9 @@ pub(super) fn names(session: &Session) -> Names {
     names
 }
 
-/// Names in columns, as `sqlite3` and `ls` print them: downwards, then to the right.
+/// Prints names in columns, top to bottom and then left to right, like `sqlite3` and `ls`.
 fn list(session: &mut Session, condition: &str) -> Result<(), ClientError> {
-    let rows = session.ask(&format!(
+    let rows = session.query(&format!(
         "SELECT name FROM sqlite_schema WHERE {condition} AND name NOT LIKE 'sqlite\\_%' ESCAPE \
          '\\' ORDER BY name"
     ))?;
@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_stand_in_columns_as_long_as_a_line_has_room() {
+    fn columns_fill_the_line_width() {
         assert_eq!(in_columns(&[]), "");
         assert_eq!(in_columns(&["a", "bcd", "e"]), "a    bcd  e\n");
         let long = "x".repeat(30);

@@ -1,87 +1,86 @@
-//! Lines that come one after another, cut into statements and commands.
+//! Splits a stream of input lines into SQL statements and dot commands.
 
 use super::statement::{self, Kind};
 
-/// What was read and not run yet.
+/// Input that has been read but not yet run.
 #[derive(Default)]
 pub(super) struct Script {
     text: String,
-    /// How much of the text was handed out.
-    taken: usize,
-    /// Whether a statement may have ended since it was last looked.
-    is_new: bool,
-    /// Lines so far.
+    /// The number of bytes of `text` already returned as items.
+    consumed: usize,
+    /// Whether the unconsumed text may contain a complete item.
+    needs_scan: bool,
+    /// The number of lines pushed so far.
     lines: usize,
 }
 
-/// What can be run.
+/// A unit of input that can be run.
 #[derive(Debug, Eq, PartialEq)]
-pub(super) enum Part {
-    /// A line that begins with a dot.
+pub(super) enum Item {
+    /// A dot command.
     Command(String),
-    /// A statement, and the line where it begins.
+    /// An SQL statement, and the number of its first line.
     Statement(String, usize),
 }
 
 impl Script {
-    /// Takes the next line.
+    /// Appends a line of input.
     pub(super) fn push(&mut self, line: &str) {
         self.lines += 1;
-        if !self.is_open() {
+        if !self.has_partial_statement() {
             self.text.clear();
-            self.taken = 0;
+            self.consumed = 0;
         }
-        // Only a semicolon ends something: without one, all that came before need not be read
-        // again.
-        self.is_new |= line.contains(';') || line.starts_with('.');
+        // Only a semicolon can complete a statement. Without one, the text need not be rescanned.
+        self.needs_scan |= line.contains(';') || line.starts_with('.');
         self.text.push_str(line);
         self.text.push('\n');
     }
 
-    /// Whether a statement was begun.
-    pub(super) fn is_open(&self) -> bool {
-        statement::kind(&self.text[self.taken..]) != Kind::Nothing
+    /// Whether the buffer contains the start of a statement.
+    pub(super) fn has_partial_statement(&self) -> bool {
+        statement::kind(&self.text[self.consumed..]) != Kind::Empty
     }
 
-    /// The next part that is whole.
-    pub(super) fn next(&mut self) -> Option<Part> {
-        if !self.is_new {
+    /// Returns the next complete item.
+    pub(super) fn next(&mut self) -> Option<Item> {
+        if !self.needs_scan {
             return None;
         }
-        let rest = &self.text[self.taken..];
-        if self.taken == 0 && rest.starts_with('.') {
+        let rest = &self.text[self.consumed..];
+        if self.consumed == 0 && rest.starts_with('.') {
             let command = rest.trim_end().to_owned();
-            self.forget();
-            return Some(Part::Command(command));
+            self.clear();
+            return Some(Item::Command(command));
         }
         let Some((first, _)) = statement::split(rest) else {
-            self.is_new = false;
+            self.needs_scan = false;
             return None;
         };
         let length = first.len();
-        let part = self.statement(length);
-        self.taken += length;
-        Some(part)
+        let item = self.statement(length);
+        self.consumed += length;
+        Some(item)
     }
 
-    /// What is left at the end, as a statement that nobody has ended.
-    pub(super) fn rest(mut self) -> Option<Part> {
-        let length = self.text.len() - self.taken;
-        self.is_open().then(|| self.statement(length))
+    /// At the end of input, returns a final statement that lacks its semicolon.
+    pub(super) fn rest(mut self) -> Option<Item> {
+        let length = self.text.len() - self.consumed;
+        self.has_partial_statement().then(|| self.statement(length))
     }
 
-    /// Forgets what was not run.
-    pub(super) fn forget(&mut self) {
+    /// Discards the buffered input.
+    pub(super) fn clear(&mut self) {
         self.text.clear();
-        self.taken = 0;
-        self.is_new = false;
+        self.consumed = 0;
+        self.needs_scan = false;
     }
 
-    fn statement(&mut self, length: usize) -> Part {
-        let text = &self.text[self.taken..self.taken + length];
+    fn statement(&mut self, length: usize) -> Item {
+        let text = &self.text[self.consumed..self.consumed + length];
         let begin = text.len() - text.trim_start().len();
-        let behind = self.text[self.taken + begin..].matches('\n').count();
-        Part::Statement(text.trim().to_owned(), self.lines + 1 - behind)
+        let after = self.text[self.consumed + begin..].matches('\n').count();
+        Item::Statement(text.trim().to_owned(), self.lines + 1 - after)
     }
 }
 
@@ -90,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_become_statements_and_commands() {
+    fn splits_lines_into_statements_and_commands() {
         let mut script = Script::default();
         let mut found = Vec::new();
         for line in [
@@ -106,9 +105,9 @@ mod tests {
             found.extend(std::iter::from_fn(|| script.next()));
         }
         found.extend(script.rest());
-        let statement = |text: &str, line| Part::Statement(text.to_owned(), line);
+        let statement = |text: &str, line| Item::Statement(text.to_owned(), line);
         let expected = [
-            Part::Command(".mode csv".to_owned()),
+            Item::Command(".mode csv".to_owned()),
             statement("SELECT 1;", 3),
             statement("SELECT\n  .5;", 3),
             statement("SELECT 3;", 6),

@@ -1,4 +1,4 @@
-//! What a shell knows: its cluster, how results are shown, and the transaction that is being typed.
+//! The state of a shell session: its connection, output settings and open transaction.
 
 use std::io::{self, Write as _};
 use std::sync::atomic::Ordering;
@@ -6,59 +6,59 @@ use std::time::Instant;
 
 use serde_json::{Value, json};
 
-use super::form::Form;
-use super::mistake;
+use super::error_location;
+use super::format::Format;
 use super::output::Output;
 use super::statement::{self, Kind};
-use crate::address::escaped;
-use crate::{ClientError, Cluster};
+use crate::address::percent_encode;
+use crate::{ClientError, Cluster, ShellError};
 
-/// A shell, wherever its statements come from.
+/// A shell session, interactive or scripted.
 pub(super) struct Session {
     pub(super) cluster: Cluster,
-    pub(super) form: Form,
+    pub(super) format: Format,
     pub(super) output: Output,
-    /// The guarantee for reads.
+    /// The read consistency level.
     pub(super) level: String,
-    /// How long a statement may take.
+    /// The statement timeout, as a Go duration.
     pub(super) timeout: String,
-    /// Whether the first failure ends a script.
-    pub(super) is_strict: bool,
+    /// Whether a script stops at the first error.
+    pub(super) bail: bool,
     pub(super) shows_changes: bool,
     pub(super) shows_time: bool,
-    /// Whether somebody types, and reads hints.
-    pub(super) is_dialogue: bool,
-    /// Whether names of tables or columns may have changed.
-    pub(super) is_schema_new: bool,
-    /// The user wants to leave.
-    pub(super) is_over: bool,
-    /// The rest of a script is not to be run.
-    pub(super) is_broken: bool,
+    /// Whether a user is at the terminal. Hints are printed only then.
+    pub(super) is_interactive: bool,
+    /// Whether the names for tab completion must be reloaded.
+    pub(super) is_schema_stale: bool,
+    /// Set by `.quit` and `.exit`.
+    pub(super) should_exit: bool,
+    /// Whether the rest of the script is skipped, after Ctrl-C or an error with `.bail on`.
+    pub(super) is_aborted: bool,
     pub(super) failures: usize,
-    /// How many files are being read because the one before says so.
+    /// The current nesting depth of `.read`.
     pub(super) depth: usize,
     changes: u64,
     /// This session's `PRAGMA foreign_keys`; `None` follows the cluster's setting.
     foreign_keys: Option<bool>,
-    /// Statements since BEGIN: nodes keep no transaction open between requests.
+    /// The statements buffered since BEGIN. Nodes keep no transaction open between requests.
     transaction: Option<Vec<String>>,
 }
 
 impl Session {
-    pub(super) fn new(cluster: Cluster, form: Form) -> Self {
+    pub(super) fn new(cluster: Cluster, format: Format) -> Self {
         Self {
-            output: Output::new(cluster.stop().clone()),
+            output: Output::new(cluster.cancel_flag().clone()),
             cluster,
-            form,
+            format,
             level: "weak".to_owned(),
             timeout: "30s".to_owned(),
-            is_strict: false,
+            bail: false,
             shows_changes: false,
             shows_time: false,
-            is_dialogue: false,
-            is_schema_new: true,
-            is_over: false,
-            is_broken: false,
+            is_interactive: false,
+            is_schema_stale: true,
+            should_exit: false,
+            is_aborted: false,
             failures: 0,
             depth: 0,
             changes: 0,
@@ -67,67 +67,64 @@ impl Session {
         }
     }
 
-    /// Whether what is typed waits for its COMMIT.
+    /// Whether statements are being buffered until COMMIT.
     pub(super) fn is_in_transaction(&self) -> bool {
         self.transaction.is_some()
     }
 
-    /// Somebody has typed a line: what has ended the one before does not end this one.
-    pub(super) fn go_on(&mut self) {
-        self.is_broken = false;
-        self.cluster.stop().store(false, Ordering::Relaxed);
+    /// Clears the error or Ctrl-C of the previous line, so that it does not abort the next one.
+    pub(super) fn reset_abort(&mut self) {
+        self.is_aborted = false;
+        self.cluster.cancel_flag().store(false, Ordering::Relaxed);
     }
 
-    /// Says something to whoever types.
+    /// Prints a hint on stderr in an interactive session.
     pub(super) fn hint(&self, text: &str) {
-        if self.is_dialogue {
-            // If nobody can see it, nobody misses it.
+        if self.is_interactive {
+            // Hints are optional, so write errors are ignored.
             let _ = writeln!(io::stderr(), "{text}");
         }
     }
 
-    /// Reports what came of something, and decides whether a script goes on. `line` is where it
-    /// stands.
-    pub(super) fn conclude(&mut self, result: Result<(), ClientError>, line: Option<usize>) {
-        self.output.end_part();
+    /// Finishes a statement or command: prints its error, if any, and decides whether the script
+    /// continues. `line` is the line number of the statement.
+    pub(super) fn finish_item(&mut self, result: Result<(), ClientError>, line: Option<usize>) {
+        self.output.end_item();
         let Err(error) = result else { return };
         self.failures += 1;
-        let is_stopped = matches!(error, ClientError::Stopped { .. });
-        self.is_broken = self.is_strict || is_stopped;
-        // The terminal has written ^C.
-        let begin = if is_stopped { "\n" } else { "" };
-        let place = line.filter(|_| !self.is_dialogue || self.depth > 0);
-        let place = place.map_or_else(String::new, |line| format!(" near line {line}"));
-        // The exit code still says it where nobody reads.
-        let _ = writeln!(io::stderr(), "{begin}Error{place}: {error}");
+        let is_cancelled = matches!(error, ClientError::Cancelled { .. });
+        self.is_aborted = self.bail || is_cancelled;
+        // The terminal has echoed ^C, so start a new line.
+        let prefix = if is_cancelled { "\n" } else { "" };
+        let location = line.filter(|_| !self.is_interactive || self.depth > 0);
+        let location = location.map_or_else(String::new, |line| format!(" near line {line}"));
+        // If stderr is closed, the exit status still reports the failure.
+        let _ = writeln!(io::stderr(), "{prefix}Error{location}: {error}");
     }
 
-    /// Runs a statement, or keeps it for the end of its transaction.
+    /// Runs a statement, or buffers it if a transaction is open.
     ///
     /// # Errors
-    /// Why it failed.
+    /// The request or a statement failed, or BEGIN, COMMIT or ROLLBACK is out of place.
     pub(super) fn run(&mut self, text: &str) -> Result<(), ClientError> {
-        let refused = |why: &str| Err(ClientError::Refused(why.to_owned()));
         match (statement::kind(text), self.transaction.take()) {
-            (Kind::Nothing, transaction) => self.transaction = transaction,
+            (Kind::Empty, transaction) => self.transaction = transaction,
             (Kind::Begin, None) => {
                 self.transaction = Some(Vec::new());
-                self.hint(
-                    "What follows runs at COMMIT, and shows its results then; ROLLBACK drops it.",
-                );
+                self.hint("Statements are buffered and run at COMMIT; ROLLBACK discards them.");
             }
             (Kind::Begin, transaction) => {
                 self.transaction = transaction;
-                return refused("cannot start a transaction within a transaction");
+                return Err(ShellError::NestedTransaction.into());
             }
-            (Kind::Commit, None) => return refused("cannot commit - no transaction is active"),
-            (Kind::Rollback, None) => return refused("cannot rollback - no transaction is active"),
+            (Kind::Commit, None) => return Err(ShellError::NoTransaction("commit").into()),
+            (Kind::Rollback, None) => return Err(ShellError::NoTransaction("rollback").into()),
             (Kind::Rollback, Some(_)) => {}
             (Kind::Commit, Some(statements)) if statements.is_empty() => {}
             (Kind::Commit, Some(statements)) => {
                 let sent = self.send(&statements, "transaction&");
                 if matches!(sent, Err(ClientError::Unreachable(_))) {
-                    // Nothing was done, and COMMIT may be said again.
+                    // Nothing was executed, so the user can retry the COMMIT.
                     self.transaction = Some(statements);
                 }
                 return sent;
@@ -144,40 +141,37 @@ impl Session {
         Ok(())
     }
 
-    /// Drops a transaction that has no COMMIT.
+    /// Discards the open transaction at the end of input.
     ///
     /// # Errors
-    /// There is one, with statements that were not run.
+    /// The transaction had buffered statements.
     pub(super) fn end(&mut self) -> Result<(), ClientError> {
         match self.transaction.take() {
             Some(statements) if !statements.is_empty() => {
-                let count = statements.len();
-                let why =
-                    format!("there is no COMMIT: {count} statements behind BEGIN were not run");
-                Err(ClientError::Refused(why))
+                Err(ShellError::Uncommitted(statements.len()).into())
             }
             _ => Ok(()),
         }
     }
 
-    /// The rows of a question of the shell's own.
+    /// Runs an internal statement at the session's consistency level, and returns its rows.
     ///
     /// # Errors
-    /// Why there are none.
-    pub(super) fn ask(&self, sql: &str) -> Result<Vec<Value>, ClientError> {
-        self.ask_at(&self.level, sql)
+    /// The request or the statement failed.
+    pub(super) fn query(&self, sql: &str) -> Result<Vec<Value>, ClientError> {
+        self.query_at_level(&self.level, sql)
     }
 
-    /// The same with another guarantee.
+    /// Like [`Self::query`], at the given consistency level.
     ///
     /// # Errors
-    /// As [`Self::ask`].
-    pub(super) fn ask_at(&self, level: &str, sql: &str) -> Result<Vec<Value>, ClientError> {
-        let query = format!("level={}", escaped(level));
-        let mut answer = self.cluster.request(&query, &json!([sql]))?;
-        let result = &mut answer["results"][0];
-        if let Some(why) = result["error"].as_str() {
-            return Err(ClientError::Refused(why.to_owned()));
+    /// The request or the statement failed.
+    pub(super) fn query_at_level(&self, level: &str, sql: &str) -> Result<Vec<Value>, ClientError> {
+        let query = format!("level={}", percent_encode(level));
+        let mut response = self.cluster.request(&query, &json!([sql]))?;
+        let result = &mut response["results"][0];
+        if let Some(message) = result["error"].as_str() {
+            return Err(ClientError::Sql(message.to_owned()));
         }
         Ok(match result["values"].take() {
             Value::Array(rows) => rows,
@@ -200,7 +194,7 @@ impl Session {
             .filter(|it| !it.is_empty())
             && let Some(error) = results.remove(0)["error"].as_str()
         {
-            return Err(ClientError::Refused(error.to_owned()));
+            return Err(ClientError::Sql(error.to_owned()));
         }
         Ok(response)
     }
@@ -213,47 +207,50 @@ impl Session {
             let response = self.cluster.request("level=weak", &statements)?;
             let results = &response["results"];
             let mut parts = [&response, &results[0], &results[1]].into_iter();
-            match parts.find_map(|part| part["error"].as_str()) {
-                Some(error) => Err(ClientError::Refused(error.to_owned())),
+            match parts.find_map(|item| item["error"].as_str()) {
+                Some(error) => Err(ClientError::Sql(error.to_owned())),
                 None => Ok(results[1]["values"][0][0] == 1),
             }
         };
         let is_on = evaluate(pragma)?;
         if evaluate(&format!("PRAGMA request_foreign_keys={is_on}"))? != is_on {
-            let error = "the leader cannot set foreign_keys for one session; upgrade the cluster";
-            return Err(ClientError::Refused(error.to_owned()));
+            return Err(ShellError::ForeignKeysUnsupported.into());
         }
         self.foreign_keys = Some(is_on);
         Ok(())
     }
 
     fn send(&mut self, statements: &[String], query: &str) -> Result<(), ClientError> {
-        let (begun, asked) = (Instant::now(), self.cluster.node());
-        let (level, timeout) = (escaped(&self.level), escaped(&self.timeout));
+        let (started, first_node) = (Instant::now(), self.cluster.node());
+        let (level, timeout) = (percent_encode(&self.level), percent_encode(&self.timeout));
         let query = format!("{query}blob_array&timings&level={level}&timeout={timeout}");
-        let answer = self.request(&query, json!(statements))?;
-        let elapsed = begun.elapsed();
+        let response = self.request(&query, json!(statements))?;
+        let elapsed = started.elapsed();
         let node = self.cluster.node();
-        if node != asked {
-            self.hint(&format!("{node} answers in place of {asked}"));
+        if node != first_node {
+            self.hint(&format!("Failed over from {first_node} to {node}."));
         }
-        if let Some(why) = answer["error"].as_str() {
-            return Err(ClientError::Refused(why.to_owned()));
+        if let Some(message) = response["error"].as_str() {
+            return Err(ClientError::Sql(message.to_owned()));
         }
-        self.is_schema_new |= statements
+        self.is_schema_stale |= statements
             .iter()
             .any(|text| statement::changes_schema(text));
-        let results = answer["results"].as_array().into_iter().flatten();
+        let results = response["results"].as_array().into_iter().flatten();
         for (result, statement) in results.zip(statements) {
-            if let Some(why) = result["error"].as_str() {
-                let place = match (mistake::place(statement, why), statements.len()) {
-                    (place, 1) => place,
-                    (place, _) if place.is_empty() => format!("{UNDONE}\n  {statement}"),
-                    (place, _) => format!("{UNDONE}{place}"),
-                };
-                return Err(ClientError::Refused(format!("{why}{place}")));
+            if let Some(message) = result["error"].as_str() {
+                let is_rolled_back = statements.len() > 1;
+                let mut excerpt = error_location::excerpt(statement, message);
+                if is_rolled_back && excerpt.is_empty() {
+                    excerpt = format!("\n  {statement}");
+                }
+                return Err(ClientError::Shell(ShellError::Statement {
+                    message: message.to_owned(),
+                    is_rolled_back,
+                    excerpt,
+                }));
             }
-            self.output.write(&self.form.text(result))?;
+            self.output.write(&self.format.text(result))?;
             let changes = result["rows_affected"].as_u64().unwrap_or(0);
             self.changes += changes;
             if self.shows_changes {
@@ -263,7 +260,7 @@ impl Session {
             }
         }
         if self.shows_time {
-            let (all, node) = (elapsed.as_secs_f64(), answer["time"].as_f64());
+            let (all, node) = (elapsed.as_secs_f64(), response["time"].as_f64());
             let node = node.unwrap_or(0.0);
             let text = format!("Run Time: real {all:.3} node {node:.3}\n");
             self.output.write(&text)?;
@@ -271,5 +268,3 @@ impl Session {
         Ok(())
     }
 }
-
-const UNDONE: &str = "; nothing of the transaction is done";

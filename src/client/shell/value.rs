@@ -1,19 +1,19 @@
-//! A value of a result, and how it is written.
+//! Decodes result values from JSON and formats them.
 //!
-//! JSON has one kind of number. A whole one in a column of type REAL was a real, and is written as
-//! one. BLOBs come as arrays of bytes, except from columns that are declared to have text.
+//! JSON has only one number type, so a whole number in a REAL column is treated as a real. BLOBs
+//! arrive as arrays of bytes, except from columns declared as text.
 
 use std::borrow::Cow;
 
 use serde_json::Value;
 
-use super::words::literal;
+use super::syntax::literal;
 
-/// One value.
+/// One value of a result row.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Cell<'a> {
     Blob(Vec<u8>),
-    /// As it came: it may be larger than any float can say exactly.
+    /// Kept as text, because an `f64` cannot represent every integer.
     Integer(String),
     Null,
     Real(f64),
@@ -21,11 +21,11 @@ pub(super) enum Cell<'a> {
 }
 
 impl<'a> Cell<'a> {
-    /// Reads one of a column of this type.
+    /// Decodes a value from a column whose declared type is `type_name`.
     pub(super) fn new(value: &'a Value, type_name: &str) -> Self {
         match value {
             Value::Null | Value::Object(_) => Self::Null,
-            // SQLite has no truth values: a column of that type has integers.
+            // SQLite has no boolean type; such a column holds integers.
             Value::Bool(is_true) => Self::Integer(u8::from(*is_true).to_string()),
             Value::Number(number) => {
                 let is_real = ["real", "float", "double"]
@@ -33,7 +33,7 @@ impl<'a> Cell<'a> {
                     .any(|name| type_name.starts_with(name));
                 let text = number.to_string();
                 match text.parse::<f64>() {
-                    // There is no minus before a zero, which adding one takes away.
+                    // Adding zero turns -0.0 into 0.0.
                     Ok(real) if is_real || text.contains(['.', 'e']) => Self::Real(real + 0.0),
                     _ => Self::Integer(text),
                 }
@@ -46,7 +46,7 @@ impl<'a> Cell<'a> {
         }
     }
 
-    /// As people read it. Like `sqlite3`, this ends at a character 0, and takes a BLOB for a text.
+    /// Formats the value for display. Like `sqlite3`, this stops at a NUL and shows a BLOB as text.
     pub(super) fn plain(&self, null: &'a str) -> Cow<'a, str> {
         let until_zero = |text: &'a str| text.split('\0').next().unwrap_or_default();
         match self {
@@ -61,7 +61,7 @@ impl<'a> Cell<'a> {
         }
     }
 
-    /// As SQL.
+    /// Formats the value as an SQL literal.
     pub(super) fn literal(&self) -> String {
         match self {
             Self::Blob(bytes) => {
@@ -75,7 +75,7 @@ impl<'a> Cell<'a> {
         }
     }
 
-    /// As JSON, in which a BLOB is a text.
+    /// Formats the value as JSON. A BLOB becomes a string.
     pub(super) fn json(&self) -> String {
         match self {
             Self::Blob(bytes) => Value::from(String::from_utf8_lossy(bytes)).to_string(),
@@ -87,7 +87,7 @@ impl<'a> Cell<'a> {
     }
 }
 
-/// A real with 15 digits, which hides that most decimal fractions are none in binary.
+/// Formats a real with 15 significant digits, which hides binary rounding errors.
 fn rounded(value: f64) -> String {
     const DIGITS: i32 = 15;
     let scientific = format!("{value:.*e}", 14);
@@ -100,9 +100,9 @@ fn rounded(value: f64) -> String {
         format!("{text}{}", if text.ends_with('.') { "0" } else { "" })
     };
     if (-4..DIGITS).contains(&exponent) {
-        let places = usize::try_from(DIGITS - 1 - exponent).unwrap_or_default();
-        let text = format!("{value:.places$}");
-        return if places == 0 {
+        let decimals = usize::try_from(DIGITS - 1 - exponent).unwrap_or_default();
+        let text = format!("{value:.decimals$}");
+        return if decimals == 0 {
             format!("{text}.0")
         } else {
             whole(&text)
@@ -112,7 +112,7 @@ fn rounded(value: f64) -> String {
     format!("{}e{sign}{:02}", whole(digits), exponent.abs())
 }
 
-/// The shortest text that is read back as the same real.
+/// The shortest text that parses back to the same real.
 fn exact(value: f64) -> String {
     format!("{value:?}")
 }
@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reals_look_as_in_sqlite3() {
+    fn reals_match_sqlite3() {
         for (value, expected) in [
             (0.1 + 0.2, "0.3"),
             (3.0, "3.0"),
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn each_value_keeps_its_kind() {
+    fn formats_each_storage_class() {
         let large: Value = serde_json::from_str("9007199254740993").unwrap();
         let blob = json!([65, 0, 255]);
         for (value, type_name, plain, literal, json) in [

@@ -1,25 +1,27 @@
-//! Keeps web pages of others away from the database of whoever looks at them.
+//! Protection against cross-site request forgery and DNS rebinding.
 //!
-//! A browser lets any page send requests to any address, so a node on `localhost` or in a private
-//! network is within reach of every page that somebody there opens. Two rules, both answered with
-//! a line of text:
+//! A browser lets any page send requests to any address. A node on `localhost` or in a private
+//! network is therefore reachable from every page that a user on that network opens. Two checks
+//! prevent this, and each rejects a request with a plain-text error:
 //!
-//! * **Origin (403).** A request that says it comes from another site (`Origin`, or
-//!   `Sec-Fetch-Site: cross-site` or `same-site`) is refused, unless that origin is the value of
-//!   `-http-allow-origin`, or that value is `*`. Links to the console from elsewhere work.
-//! * **Host (421).** Against DNS rebinding, where a foreign name is made to point here and the
-//!   browser takes the page and this node for one site: the host that was asked for must be an IP
-//!   address, a name that no stranger can register (one without a dot, or below a domain for
-//!   private use), the name in `-http-addr` or `-http-adv-addr`, or one of `-http-allow-host`.
-//!   The rule applies to requests with one of the marks above, which only browsers set, and to
-//!   all requests where the node listens on loopback only. It does not apply to users whose
-//!   password is known to be right, which a browser tells to no other name, nor to the files of
-//!   the console, which are no secret: so the page opens by any name, and can say what is wrong.
+//! * **Origin (403).** A cross-site request (identified by `Origin`, or by `Sec-Fetch-Site` with
+//!   `cross-site` or `same-site`) is rejected unless `-http-allow-origin` is its origin or `*`.
+//!   Links from other sites to the console still work.
+//! * **Host (421).** In DNS rebinding, an attacker points a domain at this node, so that the
+//!   browser treats the attacker's page and the node as one site. The requested host must therefore
+//!   be an IP address, a name that an attacker cannot register (a single label, or a name in a
+//!   private-use domain), the name in `-http-addr` or `-http-adv-addr`, or a name in
+//!   `-http-allow-host`. This check applies to requests with either header above, which only
+//!   browsers set, and to all requests if the node listens on loopback only. Authenticated users
+//!   are exempt, because a browser does not send their password to another host. The console's
+//!   files are exempt too: they are public, and the page can then load under any name and display
+//!   the error.
 //!
-//! Everything else sends neither `Origin` nor `Sec-Fetch-Site`: curl and client libraries reach a
-//! node by whatever name leads to it, such as a service name of Kubernetes, as with rqlite. What
-//! that leaves open is a rebound GET to a node on an address that is not loopback: browsers mark
-//! those only over TLS. Such a node needs users or TLS anyway, and start-up says so.
+//! Other clients send neither `Origin` nor `Sec-Fetch-Site`. As with rqlite, curl and client
+//! libraries can use any name that resolves to the node, such as a Kubernetes service name. The
+//! remaining gap is a rebound GET to a node on a non-loopback address, because browsers add the
+//! headers to such requests only over TLS. Such a node needs authentication or TLS anyway, and logs
+//! a warning at startup.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -28,9 +30,9 @@ use http::header::{HOST, HeaderName, ORIGIN};
 use http::uri::Authority;
 use http::{HeaderMap, Method, Request, StatusCode};
 
-/// Domains that are reserved for private use, or that nobody can get (RFC 6761, RFC 6762 appendix
+/// Domains that are reserved for private use or cannot be registered (RFC 6761, RFC 6762 appendix
 /// G, RFC 8375).
-const PRIVATE: [&str; 11] = [
+const PRIVATE_DOMAINS: [&str; 11] = [
     "corp",
     "home",
     "home.arpa",
@@ -44,33 +46,33 @@ const PRIVATE: [&str; 11] = [
     "test",
 ];
 
-/// The one name that turns the rule about hosts off.
+/// The wildcard that allows every host or origin.
 const ANY: &str = "*";
 
-/// Whom this node takes itself for, and whose pages it serves.
+/// The host names and the origin that this node accepts.
 #[derive(Debug)]
-pub(crate) struct Origins {
+pub(crate) struct OriginPolicy {
     hosts: HashSet<String>,
     allow_origin: Option<String>,
     is_loopback: bool,
 }
 
-/// Why a request is refused.
+/// Why the origin policy rejected a request.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
-pub(crate) enum Foreign {
-    /// By the rule about hosts.
+pub(crate) enum OriginError {
+    /// The requested host is not allowed.
     #[error(
-        "this node does not know itself by the name in the Host header, which might be somebody \
-         else's; use its IP address or its advertised name, start it with -http-allow-host NAME, \
-         or give it users with -auth"
+        "the name in the Host header is not allowed (DNS rebinding protection); use the node's IP \
+         address or advertised name, start the node with -http-allow-host NAME, or enable \
+         authentication with -auth"
     )]
     Host,
-    /// By the rule about origins.
-    #[error("requests from other web sites are refused; allow one with -http-allow-origin")]
+    /// The request comes from an origin that is not allowed.
+    #[error("cross-origin requests are rejected; allow an origin with -http-allow-origin")]
     Origin,
 }
 
-impl Foreign {
+impl OriginError {
     pub(crate) fn status(self) -> StatusCode {
         match self {
             Self::Host => StatusCode::MISDIRECTED_REQUEST,
@@ -79,54 +81,58 @@ impl Foreign {
     }
 }
 
-impl Origins {
-    /// `hosts` may have ports, which do not matter; `is_loopback`: nobody else can connect.
+impl OriginPolicy {
+    /// Ports in `hosts` are ignored. `is_loopback` is true if the node listens on loopback only.
     pub(crate) fn new<'a>(
         hosts: impl IntoIterator<Item = &'a str>,
         allow_origin: Option<&str>,
         is_loopback: bool,
     ) -> Self {
         Self {
-            hosts: hosts.into_iter().map(name).collect(),
+            hosts: hosts.into_iter().map(normalize_host).collect(),
             allow_origin: allow_origin.map(str::to_owned),
             is_loopback,
         }
     }
 
-    /// Applies both rules. `is_page`: what is asked for is meant to be opened by links. `is_user`:
-    /// whether the caller's password is known to be right.
+    /// Applies the host check and the origin check. `is_page` is true if the route is a page that
+    /// links may open. `is_user` returns whether the client is authenticated.
     pub(crate) fn check<B>(
         &self,
         request: &Request<B>,
         is_page: bool,
         is_user: impl FnOnce() -> bool,
-    ) -> Result<(), Foreign> {
+    ) -> Result<(), OriginError> {
         let headers = request.headers();
-        let is_marked = headers.contains_key(ORIGIN) || headers.contains_key(FETCH_SITE);
-        if !is_page && (is_marked || self.is_loopback) && !self.is_ours(request) && !is_user() {
-            return Err(Foreign::Host);
+        let is_browser = headers.contains_key(ORIGIN) || headers.contains_key(FETCH_SITE);
+        if !is_page
+            && (is_browser || self.is_loopback)
+            && !self.is_allowed_host(request)
+            && !is_user()
+        {
+            return Err(OriginError::Host);
         }
-        if is_marked && self.is_from_elsewhere(request, is_page) {
-            return Err(Foreign::Origin);
+        if is_browser && self.is_cross_origin(request, is_page) {
+            return Err(OriginError::Origin);
         }
         Ok(())
     }
 
-    /// Whether every host that the request names is one of ours.
-    fn is_ours<B>(&self, request: &Request<B>) -> bool {
+    /// Whether every host that the request names is allowed.
+    fn is_allowed_host<B>(&self, request: &Request<B>) -> bool {
         if self.hosts.contains(ANY) {
             return true;
         }
         let authority = request.uri().authority().map(Authority::as_str);
         let headers = request.headers().get_all(HOST).iter();
-        let named = headers.map(|host| host.to_str().unwrap_or_default());
-        authority.into_iter().chain(named).all(|host| {
-            let host = name(host);
+        let hosts = headers.map(|host| host.to_str().unwrap_or_default());
+        authority.into_iter().chain(hosts).all(|host| {
+            let host = normalize_host(host);
             is_private(&host) || host.parse::<IpAddr>().is_ok() || self.hosts.contains(&host)
         })
     }
 
-    fn is_from_elsewhere<B>(&self, request: &Request<B>, is_page: bool) -> bool {
+    fn is_cross_origin<B>(&self, request: &Request<B>, is_page: bool) -> bool {
         let headers = request.headers();
         let origins: Vec<&str> = headers
             .get_all(ORIGIN)
@@ -138,10 +144,10 @@ impl Origins {
             if allowed == Some(ANY) || allowed == Some(origin) {
                 return false;
             }
-            // A request that contradicts itself is not one of ours.
+            // Reject a request whose `Origin` and `Sec-Fetch-Site` headers contradict each other.
             let site = text(headers, &FETCH_SITE);
-            let is_claimed = site.is_empty() || site == "same-origin" || site == "none";
-            return !(is_claimed && is_same(origin, asked_for(request)));
+            let is_same_site = site.is_empty() || site == "same-origin" || site == "none";
+            return !(is_same_site && is_same_origin(origin, request_authority(request)));
         }
         if !origins.is_empty() {
             return true;
@@ -155,25 +161,25 @@ impl Origins {
     }
 }
 
-/// Whether no stranger can make this name point anywhere.
+/// Whether the name is one that an attacker cannot register in the public DNS.
 fn is_private(host: &str) -> bool {
     let is_below = |domain: &&str| {
         let rest = host.strip_suffix(*domain);
         rest.is_some_and(|rest| rest.ends_with('.'))
     };
-    !host.is_empty() && (!host.contains('.') || PRIVATE.iter().any(is_below))
+    !host.is_empty() && (!host.contains('.') || PRIVATE_DOMAINS.iter().any(is_below))
 }
 
-/// The host and port that were asked for.
-fn asked_for<B>(request: &Request<B>) -> &str {
+/// The host and port that the request is addressed to.
+fn request_authority<B>(request: &Request<B>) -> &str {
     match request.uri().authority() {
         Some(authority) => authority.as_str(),
         None => text(request.headers(), &HOST),
     }
 }
 
-/// Whether an origin is this host. The scheme is left out: a proxy may have taken TLS off.
-fn is_same(origin: &str, host: &str) -> bool {
+/// Whether `origin` names `host`. The scheme is ignored because a proxy may terminate TLS.
+fn is_same_origin(origin: &str, host: &str) -> bool {
     let Some((scheme, site)) = origin.split_once("://") else {
         return false;
     };
@@ -182,10 +188,10 @@ fn is_same(origin: &str, host: &str) -> bool {
     !site.is_empty() && plain(site) == plain(host)
 }
 
-/// A host without port, brackets and the dot at its end, in small letters.
-fn name(host: &str) -> String {
+/// Lowercases a host and strips its port, brackets and trailing dot.
+fn normalize_host(host: &str) -> String {
     let bare = match host.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-        // Whatever follows the brackets other than a port makes it another name.
+        // Text other than a port after the brackets makes this a different name.
         Some((address, port)) if port.is_empty() || port.starts_with(':') => address,
         Some(_) => host,
         None => host.split(':').next().unwrap_or_default(),
@@ -205,8 +211,8 @@ const FETCH_MODE: HeaderName = HeaderName::from_static("sec-fetch-mode");
 mod tests {
     use super::*;
 
-    /// The verdict on a request with these headers.
-    fn verdict(origins: &Origins, headers: &[(&str, &str)]) -> Result<(), Foreign> {
+    /// Checks a request with these headers.
+    fn outcome(origins: &OriginPolicy, headers: &[(&str, &str)]) -> Result<(), OriginError> {
         let mut request = Request::builder().uri("/db/query");
         for (name, value) in headers {
             request = request.header(*name, *value);
@@ -214,13 +220,13 @@ mod tests {
         origins.check(&request.body(()).unwrap(), false, || false)
     }
 
-    const HOST_REFUSED: Result<(), Foreign> = Err(Foreign::Host);
-    const ORIGIN_REFUSED: Result<(), Foreign> = Err(Foreign::Origin);
+    const HOST_REJECTED: Result<(), OriginError> = Err(OriginError::Host);
+    const ORIGIN_REJECTED: Result<(), OriginError> = Err(OriginError::Origin);
 
     #[test]
-    fn a_plain_client_may_use_any_name_unless_only_loopback_is_served() {
-        let open = Origins::new(["db.example:4001"], None, false);
-        let local = Origins::new(["db.example:4001"], None, true);
+    fn host_check_applies_to_browsers_and_loopback() {
+        let open = OriginPolicy::new(["db.example:4001"], None, false);
+        let local = OriginPolicy::new(["db.example:4001"], None, true);
         for (host, on_loopback) in [
             ("127.0.0.1:4001", Ok(())),
             ("[::1]:4001", Ok(())),
@@ -230,42 +236,42 @@ mod tests {
             ("db.example", Ok(())),
             ("db1:4001", Ok(())),
             ("wallaby.default.svc.cluster.local:4001", Ok(())),
-            ("evillocal.example", HOST_REFUSED),
-            (".", HOST_REFUSED),
-            ("localhost.evil.example", HOST_REFUSED),
-            ("127.0.0.1.evil.example", HOST_REFUSED),
-            ("", HOST_REFUSED),
+            ("evillocal.example", HOST_REJECTED),
+            (".", HOST_REJECTED),
+            ("localhost.evil.example", HOST_REJECTED),
+            ("127.0.0.1.evil.example", HOST_REJECTED),
+            ("", HOST_REJECTED),
         ] {
-            assert_eq!(verdict(&open, &[("host", host)]), Ok(()), "{host}");
-            assert_eq!(verdict(&local, &[("host", host)]), on_loopback, "{host}");
-            let marked = [("host", host), ("sec-fetch-site", "same-origin")];
-            assert_eq!(verdict(&open, &marked), on_loopback, "{host} in a browser");
+            assert_eq!(outcome(&open, &[("host", host)]), Ok(()), "{host}");
+            assert_eq!(outcome(&local, &[("host", host)]), on_loopback, "{host}");
+            let browser = [("host", host), ("sec-fetch-site", "same-origin")];
+            assert_eq!(outcome(&open, &browser), on_loopback, "{host} in a browser");
         }
         let two = [("host", "localhost"), ("host", "evil.example")];
-        assert_eq!(verdict(&local, &two), HOST_REFUSED);
-        let any = Origins::new(["*"], None, true);
-        assert_eq!(verdict(&any, &[("host", "evil.example")]), Ok(()));
+        assert_eq!(outcome(&local, &two), HOST_REJECTED);
+        let any = OriginPolicy::new(["*"], None, true);
+        assert_eq!(outcome(&any, &[("host", "evil.example")]), Ok(()));
     }
 
     #[test]
-    fn other_sites_are_refused_unless_allowed() {
+    fn cross_origin_requests_are_rejected_unless_allowed() {
         let host = ("host", "localhost:4001");
         let with = |allowed: Option<&str>, headers: &[(&str, &str)]| {
-            let origins = Origins::new([], allowed, false);
-            verdict(&origins, &[&[host], headers].concat())
+            let origins = OriginPolicy::new([], allowed, false);
+            outcome(&origins, &[&[host], headers].concat())
         };
         for (headers, expected) in [
             (&[("origin", "http://localhost:4001")][..], Ok(())),
             (&[("origin", "https://localhost:4001")], Ok(())),
-            (&[("origin", "http://localhost:3000")], ORIGIN_REFUSED),
-            (&[("origin", "http://localhost")], ORIGIN_REFUSED),
-            (&[("origin", "https://app.example")], ORIGIN_REFUSED),
-            (&[("origin", "null")], ORIGIN_REFUSED),
-            (&[("origin", "")], ORIGIN_REFUSED),
+            (&[("origin", "http://localhost:3000")], ORIGIN_REJECTED),
+            (&[("origin", "http://localhost")], ORIGIN_REJECTED),
+            (&[("origin", "https://app.example")], ORIGIN_REJECTED),
+            (&[("origin", "null")], ORIGIN_REJECTED),
+            (&[("origin", "")], ORIGIN_REJECTED),
             (&[("sec-fetch-site", "same-origin")], Ok(())),
             (&[("sec-fetch-site", "none")], Ok(())),
-            (&[("sec-fetch-site", "same-site")], ORIGIN_REFUSED),
-            (&[("sec-fetch-site", "cross-site")], ORIGIN_REFUSED),
+            (&[("sec-fetch-site", "same-site")], ORIGIN_REJECTED),
+            (&[("sec-fetch-site", "cross-site")], ORIGIN_REJECTED),
             (&[("sec-fetch-mode", "cors")], Ok(())),
         ] {
             assert_eq!(with(None, headers), expected, "{headers:?}");
@@ -276,12 +282,12 @@ mod tests {
         ];
         assert_eq!(with(Some("https://app.example"), &app), Ok(()));
         assert_eq!(with(Some("*"), &app), Ok(()));
-        assert_eq!(with(Some("https://other.example"), &app), ORIGIN_REFUSED);
+        assert_eq!(with(Some("https://other.example"), &app), ORIGIN_REJECTED);
     }
 
     #[test]
-    fn links_from_elsewhere_open_pages_and_nothing_else() {
-        let origins = Origins::new([], None, false);
+    fn cross_site_links_open_only_pages() {
+        let origins = OriginPolicy::new([], None, false);
         let request = |method: &str| {
             let request = Request::builder().method(method).uri("/console/");
             let request = request.header("host", "localhost:4001");
@@ -293,16 +299,16 @@ mod tests {
         };
         let check = |method, is_page| origins.check(&request(method), is_page, || false);
         assert_eq!(check("GET", true), Ok(()));
-        assert_eq!(check("GET", false), ORIGIN_REFUSED);
-        assert_eq!(check("POST", true), ORIGIN_REFUSED);
+        assert_eq!(check("GET", false), ORIGIN_REJECTED);
+        assert_eq!(check("POST", true), ORIGIN_REJECTED);
     }
 
     #[test]
-    fn under_a_foreign_name_there_is_the_page_and_what_users_may() {
-        let origins = Origins::new([], None, true);
+    fn pages_and_authenticated_users_skip_host_check() {
+        let origins = OriginPolicy::new([], None, true);
         let request = Request::builder().uri("/console/main.js");
         let request = request.header("host", "db.example").body(()).unwrap();
-        assert_eq!(origins.check(&request, false, || false), HOST_REFUSED);
+        assert_eq!(origins.check(&request, false, || false), HOST_REJECTED);
         assert_eq!(origins.check(&request, false, || true), Ok(()));
         assert_eq!(origins.check(&request, true, || false), Ok(()));
     }

@@ -1,73 +1,85 @@
 //! Password hashes: argon2id in PHC text form, `$argon2id$v=19$m=...,t=...,p=...$salt$hash`.
 
-use argon2::password_hash::{PasswordHash, PasswordHasher, PasswordVerifier, SaltString};
+use argon2::password_hash::{self, PasswordHash, PasswordHasher, PasswordVerifier, SaltString};
 use argon2::{Algorithm, Argon2, Params};
 
-/// How every hash of this family begins.
-const FAMILY: &str = "$argon2";
+/// The prefix of all Argon2 hashes in PHC format.
+const ARGON2_PREFIX: &str = "$argon2";
 
-/// Why a hash cannot be used or made.
+/// Why a password hash cannot be parsed or created.
 #[derive(Debug, thiserror::Error)]
 pub enum PasswordError {
-    /// Not the text of a hash, or of a kind that is not supported.
-    #[error("the password looks like a hash and is none that can be used: {0}")]
-    Hash(String),
-    /// There is nothing to hash.
+    /// The hash is not in PHC format, or its parameters are out of range.
+    #[error("invalid password hash: {0}")]
+    Malformed(password_hash::Error),
+    /// The hash uses argon2i or argon2d.
+    #[error("invalid password hash: only argon2id is supported")]
+    UnsupportedAlgorithm,
+    /// The hash uses an unknown version of Argon2.
+    #[error("invalid password hash: the version must be 16 or 19")]
+    UnsupportedVersion,
+    /// The salt or the digest is missing.
+    #[error("invalid password hash: the salt or the digest is missing")]
+    Incomplete,
+    /// Verifying the hash would take too much memory or time during a request.
+    #[error("invalid password hash: the cost exceeds the limit of m=262144, t=16, p=16")]
+    TooExpensive,
+    /// Argon2 failed to hash the password.
+    #[error("cannot hash the password: {0}")]
+    Hashing(password_hash::Error),
+    /// The password is empty.
     #[error("the password is empty")]
     Empty,
-    /// The operating system gives no random numbers.
-    #[error("no random numbers: {0}")]
-    Random(String),
+    /// The operating system's random number generator failed.
+    #[error("cannot generate a random salt: {0}")]
+    Random(getrandom::Error),
 }
 
 /// Hashes a password with a fresh salt and the parameters that OWASP recommends (19 MiB, two
 /// passes).
 ///
 /// # Errors
-/// An empty password, or no random numbers.
+/// Fails if the password is empty, no random salt is available, or Argon2 reports an error.
 pub fn hash(password: &str) -> Result<String, PasswordError> {
     if password.is_empty() {
         return Err(PasswordError::Empty);
     }
     let mut salt = [0; SALT_BYTES];
-    getrandom::fill(&mut salt).map_err(|error| PasswordError::Random(error.to_string()))?;
-    let salt = SaltString::encode_b64(&salt).expect("16 bytes are a salt of allowed length");
+    getrandom::fill(&mut salt).map_err(PasswordError::Random)?;
+    let salt = SaltString::encode_b64(&salt).expect("16 bytes is a valid salt length");
     let hash = Argon2::default().hash_password(password.as_bytes(), &salt);
-    let hash = hash.map_err(|error| PasswordError::Hash(error.to_string()))?;
+    let hash = hash.map_err(PasswordError::Hashing)?;
     Ok(hash.to_string())
 }
 
-/// A hash that was checked: of the right kind, and cheap enough to be computed on request.
+/// A validated argon2id hash that is cheap enough to verify during a request.
 #[derive(Clone)]
 pub(crate) struct Hash {
     text: String,
-    /// Memory times passes: what one check costs.
+    /// The cost of one verification: memory in KiB times the number of passes.
     pub(crate) cost: u64,
 }
 
 impl Hash {
-    /// The hash that the password of a users file is, if it is one.
+    /// Parses the `password` field of a users file. Returns `None` for a plaintext password.
     pub(crate) fn parse(password: &str) -> Result<Option<Self>, PasswordError> {
-        if !password.starts_with(FAMILY) {
+        if !password.starts_with(ARGON2_PREFIX) {
             return Ok(None);
         }
-        let unusable = |why: &str| PasswordError::Hash(why.to_owned());
-        let parsed = PasswordHash::new(password).map_err(|error| unusable(&error.to_string()))?;
+        let parsed = PasswordHash::new(password).map_err(PasswordError::Malformed)?;
         if parsed.algorithm.as_str() != Algorithm::Argon2id.as_str() {
-            return Err(unusable("only argon2id is supported"));
+            return Err(PasswordError::UnsupportedAlgorithm);
         }
         if !matches!(parsed.version, None | Some(16 | 19)) {
-            return Err(unusable("its version is neither 16 nor 19"));
+            return Err(PasswordError::UnsupportedVersion);
         }
         if parsed.salt.is_none() || parsed.hash.is_none() {
-            return Err(unusable("it has no salt, or ends before the hash"));
+            return Err(PasswordError::Incomplete);
         }
-        let params = Params::try_from(&parsed).map_err(|error| unusable(&error.to_string()))?;
+        let params = Params::try_from(&parsed).map_err(PasswordError::Malformed)?;
         let (kib, passes, lanes) = (params.m_cost(), params.t_cost(), params.p_cost());
         if kib > MEMORY_KIB_MAX || passes > PASSES_MAX || lanes > LANES_MAX {
-            return Err(unusable(
-                "it asks for more than m=262144, t=16 or p=16, too much to check on request",
-            ));
+            return Err(PasswordError::TooExpensive);
         }
         Ok(Some(Self {
             text: password.to_owned(),
@@ -75,9 +87,9 @@ impl Hash {
         }))
     }
 
-    /// Whether this is the hash of the password. Takes milliseconds and tens of MiB.
+    /// Whether `password` matches this hash. Takes milliseconds and tens of MiB of memory.
     pub(crate) fn verifies(&self, password: &str) -> bool {
-        let parsed = PasswordHash::new(&self.text).expect("it was parsed before");
+        let parsed = PasswordHash::new(&self.text).expect("the hash was validated by `parse`");
         let verified = Argon2::default().verify_password(password.as_bytes(), &parsed);
         verified.is_ok()
     }
@@ -92,11 +104,11 @@ const LANES_MAX: u32 = 16;
 mod tests {
     use super::*;
 
-    /// Cheap on purpose: the text form is what is tested.
+    /// Uses minimal cost parameters, because only the format is under test.
     const CHEAP: &str = "$argon2id$v=19$m=8,t=1,p=1$c2FsdHNhbHQ$";
 
     #[test]
-    fn a_hash_made_here_verifies_its_password_only() {
+    fn hash_verifies_only_its_password() {
         let text = hash("secret").unwrap();
         assert_ne!(text, hash("secret").unwrap(), "salts differ");
         let hash = Hash::parse(&text).unwrap().unwrap();
@@ -106,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_usable_hash_is_refused() {
+    fn invalid_hashes_are_rejected() {
         assert!(Hash::parse("secret").unwrap().is_none());
         assert!(Hash::parse("$2b$12$abcdef").unwrap().is_none());
         let digest = "x7cO0xR8XH0l3pZ9mMzq4Q";

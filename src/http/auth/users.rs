@@ -1,4 +1,4 @@
-//! The users file (`-auth`): who may do what, in rqlite's form.
+//! The users file (`-auth`), which lists users and their permissions in rqlite's format.
 //!
 //! ```json
 //! [
@@ -9,16 +9,17 @@
 //!
 //! | Field | Meaning |
 //! |---|---|
-//! | `username` | the name; `*` is everybody, callers without credentials included |
-//! | `password` | an argon2id hash (`wallaby hash-password`), or the password itself as in rqlite |
+//! | `username` | the name; `*` matches all clients, including those without credentials |
+//! | `password` | an argon2id hash (`wallaby hash-password`), or plaintext as in rqlite |
 //! | `perms` | names of [`Permission`], `all`, or `join-read-replica` for `join-read-only` |
 //!
-//! Other fields are ignored. Of two entries with one name the later one counts.
+//! Other fields are ignored. If two entries have the same name, the later one wins.
 //!
-//! Passwords are compared by their HMAC under a key that this process draws at random: in constant
-//! time, and without keeping them. The HMAC of a password that has passed its argon2id hash is
-//! remembered, so that only the first request pays for it. A caller who fails pays for one hash if
-//! the file has any, whether the user exists or not, so that time does not tell who is a user.
+//! Passwords are compared by their HMAC under a random per-process key, so the comparison takes
+//! constant time and no plaintext is retained. Once a password has matched its argon2id hash, its
+//! HMAC is cached, and only the first request pays for the hash. If the file contains any hash,
+//! every failed login computes one, whether or not the user exists. Response times therefore do not
+//! reveal which usernames exist.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -32,73 +33,115 @@ use ring::hmac;
 use serde::Deserialize;
 use serde_json::error::Category;
 
-use node::{Authority, Credentials, Permission, Watched};
+use node::{CredentialStore, Credentials, FileWatcher, Permission};
 
 use crate::auth::password::{Hash, PasswordError};
 
 /// Why a users file cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum UsersError {
-    /// An entry that cannot be used; counted from 1.
-    #[error("users file {file}, entry {entry} (user {username:?}): {why}")]
+    /// An entry is invalid.
+    #[error("users file {file}, entry {entry} (user {username:?}): {reason}")]
     Entry {
-        /// The file.
+        /// The path of the users file.
         file: PathBuf,
-        /// Which one.
+        /// The position of the entry, starting at 1.
         entry: usize,
-        /// Its name.
+        /// The username in the entry.
         username: String,
-        /// What is wrong.
-        why: String,
+        /// Why the entry is invalid.
+        reason: EntryError,
     },
-    /// It cannot be read.
+    /// The file cannot be read.
     #[error("users file {file} cannot be read: {source}")]
     Io {
-        /// The file.
+        /// The path of the users file.
         file: PathBuf,
-        /// The reason.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
-    /// Not the JSON described above.
-    #[error("users file {file} is damaged at line {line}, column {column}: {why}")]
+    /// The file is not JSON in the format described in the module documentation.
+    #[error("users file {file} is invalid at line {line}, column {column}: {reason}")]
     Json {
-        /// The file.
+        /// The path of the users file.
         file: PathBuf,
-        /// Counted from 1.
+        /// The line of the error, starting at 1.
         line: usize,
-        /// Counted from 1.
+        /// The column of the error, starting at 1.
         column: usize,
-        /// What is wrong, without repeating what stands there: it may be a password.
-        why: &'static str,
+        /// The kind of error.
+        reason: FormatError,
     },
-    /// No random numbers for the key under which passwords are compared.
-    #[error("no random numbers")]
+    /// The key for comparing passwords could not be generated.
+    #[error("cannot generate a random key for comparing passwords")]
     Random,
-    /// Longer than any real one.
-    #[error("users file {file} has more than {what}")]
+    /// The file exceeds the size limit.
+    #[error("users file {file} is larger than {} MiB", FILE_BYTES_MAX >> 20)]
     TooLarge {
-        /// The file.
+        /// The path of the users file.
         file: PathBuf,
-        /// Which bound.
-        what: &'static str,
+    },
+    /// The file has too many entries.
+    #[error("users file {file} has more than {USERS_MAX} users")]
+    TooManyUsers {
+        /// The path of the users file.
+        file: PathBuf,
     },
 }
 
-/// The users of a node.
+/// Why an entry of a users file is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum EntryError {
+    /// Basic authentication cannot carry this username.
+    #[error("the username must not be empty or contain a colon")]
+    InvalidUsername,
+    /// The password is missing or empty.
+    #[error("the user has no password; set one, or use the username \"*\" for anonymous access")]
+    MissingPassword,
+    /// The password starts like an Argon2 hash but is not a usable one.
+    #[error("{0}; create one with `wallaby hash-password`")]
+    InvalidHash(PasswordError),
+    /// `-join-as` names a user whose password is stored only as a hash.
+    #[error(
+        "joining needs the plaintext password, but the entry has a hash; pass the password with \
+         -join-as-password-file"
+    )]
+    PlaintextRequired,
+}
+
+/// Why a users file cannot be parsed. Never quotes the file, which may contain passwords.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+pub enum FormatError {
+    /// The JSON is incomplete.
+    #[error("unexpected end of file")]
+    Truncated,
+    /// The file is not JSON.
+    #[error("invalid JSON")]
+    Syntax,
+    /// The file is JSON with the wrong structure.
+    #[error(
+        "expected an array of objects with the strings `username` and `password` and the string \
+         array `perms`"
+    )]
+    Structure,
+}
+
+/// The credential store of a node, backed by a users file that is reloaded when it changes.
 pub struct Users {
     path: PathBuf,
     key: hmac::Key,
     table: RwLock<Arc<Table>>,
-    watched: Mutex<Watched>,
+    watched: Mutex<FileWatcher>,
 }
 
 /// One version of the file.
 struct Table {
     users: HashMap<String, User>,
-    everybody: Permissions,
-    /// Checked in vain where no hash of the user's own is: the costliest in the file.
+    anonymous: Permissions,
+    /// The most expensive hash in the file. Verified in place of the user's own hash when there is
+    /// none, to equalize timing.
     decoy: Option<Hash>,
-    /// Passwords in clear text.
+    /// The number of plaintext passwords.
     plain: usize,
 }
 
@@ -112,7 +155,7 @@ enum Secret {
     Plain([u8; TAG_BYTES]),
     Hashed {
         hash: Hash,
-        /// The HMAC of the password, once it was verified.
+        /// The HMAC of the password, cached after the first successful verification.
         verified: OnceLock<[u8; TAG_BYTES]>,
     },
 }
@@ -121,7 +164,7 @@ enum Secret {
 #[derive(Clone, Copy, Default)]
 struct Permissions(u32);
 
-/// One entry as it stands in the file.
+/// One entry as it appears in the file.
 #[derive(Deserialize)]
 struct Entry {
     #[serde(default)]
@@ -136,23 +179,24 @@ impl Users {
     /// Reads a users file.
     ///
     /// # Errors
-    /// [`UsersError`] names the file, and the line or the entry.
+    /// Fails if the file is unreadable, too large or malformed, or has an invalid entry. The error
+    /// names the file and the line or entry.
     pub fn open(path: &Path) -> Result<Arc<Self>, UsersError> {
         let random = ring::rand::SystemRandom::new();
         let key = hmac::Key::generate(hmac::HMAC_SHA256, &random);
         let key = key.map_err(|_| UsersError::Random)?;
-        let watched = Watched::new([path]);
+        let watched = FileWatcher::new([path]);
         let table = Table::new(path, &read(path)?, &key)?;
         if table.plain > 0 {
             tracing::warn!(file = %path.display(), users = table.plain,
-                "the users file has passwords in clear text; hash them with \
+                "the users file contains plaintext passwords; hash them with \
                  `wallaby hash-password`");
         }
-        // Some ways of handing secrets to a container cannot do better, so it is not refused.
+        // Only a warning: some container secret mounts cannot restrict the file mode.
         let metadata = std::fs::metadata(path);
         if metadata.is_ok_and(|metadata| metadata.permissions().mode() & 0o077 != 0) {
             let file = path.display();
-            tracing::warn!(%file, "others may read the users file; set its mode to 0600");
+            tracing::warn!(%file, "the users file is accessible to others; set its mode to 0600");
         }
         Ok(Arc::new(Self {
             path: path.to_owned(),
@@ -162,8 +206,8 @@ impl Users {
         }))
     }
 
-    /// Reads the file again if it has changed. One that cannot be used is logged, and changes
-    /// nothing.
+    /// Reloads the file if it has changed. If the new file is invalid, logs the error and keeps the
+    /// current users.
     pub(crate) fn refresh(&self) {
         let mut watched = self.watched.lock();
         if !watched.have_changed() {
@@ -173,21 +217,39 @@ impl Users {
         let table = entries.and_then(|entries| Table::new(&self.path, &entries, &self.key));
         match table {
             Ok(table) => {
-                tracing::info!(users = table.users.len(), "the users file was read again");
+                tracing::info!(users = table.users.len(), "reloaded the users file");
                 let mut current = self.table.write();
                 *current = Arc::new(table);
             }
             Err(error) => {
-                tracing::error!(%error, "the users file was not read again; the old users stay");
+                tracing::error!(%error, "cannot reload the users file; keeping the current users");
             }
         }
     }
 
-    /// Whether a caller is a user whose password was found right, as far as that is known already.
-    pub(crate) fn know(&self, caller: &Credentials) -> bool {
+    /// Whether the credentials are known to be valid. Never computes a password hash, so a hashed
+    /// password counts only after its first verification.
+    pub(crate) fn is_authenticated(&self, caller: &Credentials) -> bool {
         let table = self.table();
         let user = table.users.get(&caller.username);
-        user.is_some_and(|user| user.is_known_by(&self.key, &caller.password))
+        user.is_some_and(|user| user.has_verified_password(&self.key, &caller.password))
+    }
+
+    /// Returns the `required` permissions that the user lacks, or `None` if the credentials are
+    /// not known to be valid (see [`Self::is_authenticated`]).
+    pub(crate) fn missing_permissions(
+        &self,
+        caller: &Credentials,
+        required: &[Permission],
+    ) -> Option<Vec<Permission>> {
+        let table = self.table();
+        let user = table.users.get(&caller.username)?;
+        let is_missing = |permission: &Permission| {
+            let required = Permissions::of(&[*permission]).without(table.anonymous);
+            !required.without(user.permissions).is_empty()
+        };
+        user.has_verified_password(&self.key, &caller.password)
+            .then(|| required.iter().copied().filter(is_missing).collect())
     }
 
     fn table(&self) -> Arc<Table> {
@@ -200,32 +262,32 @@ impl Users {
     }
 }
 
-impl Authority for Users {
-    fn permits_at_once(
+impl CredentialStore for Users {
+    fn permits_cached(
         &self,
         caller: Option<&Credentials>,
         permissions: &[Permission],
     ) -> Option<bool> {
         let table = self.table();
-        let wanted = Permissions::of(permissions).without(table.everybody);
-        if wanted.is_empty() {
+        let required = Permissions::of(permissions).without(table.anonymous);
+        if required.is_empty() {
             return Some(true);
         }
         let Some(caller) = caller else {
             return Some(false);
         };
         match table.users.get(&caller.username) {
-            Some(user) if user.is_known_by(&self.key, &caller.password) => {
-                Some(wanted.without(user.permissions).is_empty())
+            Some(user) if user.has_verified_password(&self.key, &caller.password) => {
+                Some(required.without(user.permissions).is_empty())
             }
-            // Nobody's password takes time here.
+            // The file has no hashes, so an immediate rejection reveals nothing.
             _ if table.decoy.is_none() => Some(false),
             _ => None,
         }
     }
 
     fn permits(&self, caller: Option<&Credentials>, permissions: &[Permission]) -> bool {
-        if let Some(known) = self.permits_at_once(caller, permissions) {
+        if let Some(known) = self.permits_cached(caller, permissions) {
             return known;
         }
         let (table, Some(caller)) = (self.table(), caller) else {
@@ -236,20 +298,20 @@ impl Authority for Users {
             && let Secret::Hashed { hash, verified } = &user.secret
         {
             if hash.verifies(&caller.password) {
-                // Set already, by another request with the same password.
+                // Fails harmlessly if a concurrent request has cached the same password.
                 let _ = verified.set(self.tag(&caller.password));
-                let wanted = Permissions::of(permissions).without(table.everybody);
-                return wanted.without(user.permissions).is_empty();
+                let required = Permissions::of(permissions).without(table.anonymous);
+                return required.without(user.permissions).is_empty();
             }
         } else if let Some(decoy) = &table.decoy {
-            // Only for the time it takes.
+            // The result is irrelevant; this only equalizes the response time.
             let _ = decoy.verifies(&caller.password);
         }
         false
     }
 }
 
-/// Shows nothing that is secret.
+/// Omits all secrets.
 impl fmt::Debug for Users {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Users")
@@ -259,8 +321,8 @@ impl fmt::Debug for Users {
 }
 
 impl User {
-    /// Whether this is the password, as far as that can be told without checking a hash.
-    fn is_known_by(&self, key: &hmac::Key, password: &str) -> bool {
+    /// Whether `password` matches the plaintext or cached password. Never computes a hash.
+    fn has_verified_password(&self, key: &hmac::Key, password: &str) -> bool {
         let tag = match &self.secret {
             Secret::Plain(tag) => Some(tag),
             Secret::Hashed { verified, .. } => verified.get(),
@@ -273,37 +335,31 @@ impl Table {
     fn new(file: &Path, entries: &[Entry], key: &hmac::Key) -> Result<Self, UsersError> {
         let mut table = Self {
             users: HashMap::new(),
-            everybody: Permissions::default(),
+            anonymous: Permissions::default(),
             decoy: None,
             plain: 0,
         };
         for (position, entry) in (1..).zip(entries) {
-            let failed = |why: String| UsersError::Entry {
+            let failed = |reason| UsersError::Entry {
                 file: file.to_owned(),
                 entry: position,
                 username: entry.username.clone(),
-                why,
+                reason,
             };
             let permissions = permissions(file, position, entry);
-            if entry.username == EVERYBODY {
-                table.everybody = permissions;
+            if entry.username == WILDCARD_USER {
+                table.anonymous = permissions;
                 continue;
             }
             if entry.username.is_empty() || entry.username.contains(':') {
-                let why = "a user needs a name, without a colon";
-                return Err(failed(why.to_owned()));
+                return Err(failed(EntryError::InvalidUsername));
             }
             let password = entry.password.as_deref().unwrap_or_default();
             if password.is_empty() {
-                return Err(failed(
-                    "it has no password, so anybody could log in; give it one, or name it \"*\" \
-                     to mean everybody"
-                        .to_owned(),
-                ));
+                return Err(failed(EntryError::MissingPassword));
             }
-            let hash = Hash::parse(password).map_err(|error: PasswordError| {
-                failed(format!("{error}; make one with `wallaby hash-password`"))
-            })?;
+            let hash = Hash::parse(password);
+            let hash = hash.map_err(|error| failed(EntryError::InvalidHash(error)))?;
             let secret = if let Some(hash) = hash {
                 if table
                     .decoy
@@ -325,7 +381,7 @@ impl Table {
             if table.users.insert(entry.username.clone(), user).is_some() {
                 let username = &entry.username;
                 tracing::warn!(file = %file.display(), entry = position, username,
-                    "a user stands twice in the users file; the later entry counts");
+                    "duplicate user in the users file; using the later entry");
             }
         }
         Ok(table)
@@ -349,10 +405,10 @@ impl Permissions {
     }
 }
 
-/// The password of a user, for `-join-as`. `None`: no such user.
+/// Returns the plaintext password of a user for `-join-as`, or `None` if there is no such user.
 ///
 /// # Errors
-/// As for [`Users::open`]; also a password that is there only as its hash.
+/// Fails if the file is unreadable, too large or malformed, or stores only a hash of the password.
 pub fn password_of(path: &Path, username: &str) -> Result<Option<String>, UsersError> {
     let entries = read(path)?;
     let found = (1..).zip(&entries).filter(|(_, e)| e.username == username);
@@ -365,16 +421,14 @@ pub fn password_of(path: &Path, username: &str) -> Result<Option<String>, UsersE
             file: path.to_owned(),
             entry: position,
             username: username.to_owned(),
-            why: "joining needs the password itself, and this is its hash; give the file that \
-                  has it with -join-as-password-file"
-                .to_owned(),
+            reason: EntryError::PlaintextRequired,
         });
     }
     Ok(Some(password))
 }
 
-/// The permissions of an entry. A name that nobody knows grants nothing, as in rqlite, but is
-/// logged: it is likely a typing error.
+/// The permissions that an entry grants. As in rqlite, an unknown name grants nothing. It is logged
+/// because it is probably a typo.
 fn permissions(file: &Path, position: usize, entry: &Entry) -> Permissions {
     let mut granted = Permissions::default();
     for name in entry.perms.iter().flatten() {
@@ -385,7 +439,7 @@ fn permissions(file: &Path, position: usize, entry: &Entry) -> Permissions {
             (None, "join-read-replica") => Permissions::of(&[Permission::JoinReadOnly]).0,
             (None, _) => {
                 tracing::warn!(file = %file.display(), entry = position, permission = name,
-                    "the users file names an unknown permission, which grants nothing");
+                    "ignoring an unknown permission in the users file");
                 0
             }
         };
@@ -393,39 +447,36 @@ fn permissions(file: &Path, position: usize, entry: &Entry) -> Permissions {
     granted
 }
 
-/// Reads and parses the file, within bounds.
+/// Reads and parses the file, enforcing the limits on its size and number of users.
 fn read(path: &Path) -> Result<Vec<Entry>, UsersError> {
     let failed = |source| UsersError::Io {
         file: path.to_owned(),
         source,
-    };
-    let too_large = |what| UsersError::TooLarge {
-        file: path.to_owned(),
-        what,
     };
     let file = std::fs::File::open(path).map_err(failed)?;
     let mut bytes = Vec::new();
     let mut bounded = file.take(FILE_BYTES_MAX + 1);
     bounded.read_to_end(&mut bytes).map_err(failed)?;
     if bytes.len() as u64 > FILE_BYTES_MAX {
-        return Err(too_large("4 MiB"));
+        return Err(UsersError::TooLarge {
+            file: path.to_owned(),
+        });
     }
     let parsed = serde_json::from_slice(&bytes);
     let entries: Vec<Entry> = parsed.map_err(|error: serde_json::Error| UsersError::Json {
         file: path.to_owned(),
         line: error.line(),
         column: error.column(),
-        why: match error.classify() {
-            Category::Eof => "it ends too early",
-            Category::Syntax | Category::Io => "it is not JSON",
-            Category::Data => {
-                "it must be an array of objects with the texts `username` and `password`, and \
-                 `perms`, an array of texts"
-            }
+        reason: match error.classify() {
+            Category::Eof => FormatError::Truncated,
+            Category::Syntax | Category::Io => FormatError::Syntax,
+            Category::Data => FormatError::Structure,
         },
     })?;
     if entries.len() > USERS_MAX {
-        return Err(too_large("10000 users"));
+        return Err(UsersError::TooManyUsers {
+            file: path.to_owned(),
+        });
     }
     Ok(entries)
 }
@@ -436,8 +487,8 @@ fn tag(key: &hmac::Key, password: &str) -> [u8; TAG_BYTES] {
     *bytes.expect("HMAC-SHA256 has 32 bytes")
 }
 
-/// The user that every caller is.
-const EVERYBODY: &str = "*";
+/// The username whose permissions apply to every client.
+const WILDCARD_USER: &str = "*";
 const TAG_BYTES: usize = 32;
 const FILE_BYTES_MAX: u64 = 4 << 20;
 const USERS_MAX: usize = 10_000;
@@ -446,7 +497,7 @@ const USERS_MAX: usize = 10_000;
 mod tests {
     use super::*;
 
-    /// Of "secret"; cheap on purpose.
+    /// A hash of "secret" with minimal cost parameters.
     fn cheap_hash() -> String {
         use argon2::password_hash::{PasswordHasher, SaltString};
         let params = argon2::Params::new(8, 1, 1, None).unwrap();
@@ -456,7 +507,7 @@ mod tests {
         hash.to_string()
     }
 
-    /// The users of this text.
+    /// Opens a temporary users file with this content.
     fn users(name: &str, text: &str) -> Arc<Users> {
         let name = format!("wallaby-users-{name}-{}", std::process::id());
         let path = std::env::temp_dir().join(name);
@@ -466,36 +517,40 @@ mod tests {
         users
     }
 
-    fn at_once(users: &Users, username: &str, password: &str) -> Option<bool> {
+    fn cached_decision(users: &Users, username: &str, password: &str) -> Option<bool> {
         let caller = Credentials {
             username: username.to_owned(),
             password: password.to_owned(),
         };
-        users.permits_at_once(Some(&caller), &[Permission::Query])
+        users.permits_cached(Some(&caller), &[Permission::Query])
     }
 
     #[test]
-    fn time_does_not_tell_a_known_user_from_an_unknown_one() {
+    fn timing_does_not_reveal_usernames() {
         let hash = cheap_hash();
         let plain = r#"{"username":"bob","password":"plain","perms":["query"]}"#;
         let mixed = users(
             "mixed",
             &format!(r#"[{{"username":"ann","password":"{hash}","perms":["query"]}},{plain}]"#),
         );
-        // With hashes in the file, all who fail have one checked.
+        // If the file has hashes, every failed login needs a hash verification.
         for (username, password) in [("ann", "wrong"), ("bob", "wrong"), ("unknown", "wrong")] {
-            assert_eq!(at_once(&mixed, username, password), None, "{username}");
+            assert_eq!(
+                cached_decision(&mixed, username, password),
+                None,
+                "{username}"
+            );
         }
-        assert_eq!(at_once(&mixed, "bob", "plain"), Some(true));
-        // Without any, nobody has.
+        assert_eq!(cached_decision(&mixed, "bob", "plain"), Some(true));
+        // Without hashes, every failed login is rejected immediately.
         let plain = users("plain", &format!("[{plain}]"));
         for username in ["bob", "unknown"] {
-            assert_eq!(at_once(&plain, username, "wrong"), Some(false));
+            assert_eq!(cached_decision(&plain, username, "wrong"), Some(false));
         }
     }
 
     #[test]
-    fn a_password_is_checked_once_and_then_remembered() {
+    fn verified_password_is_cached() {
         let hash = cheap_hash();
         let text = format!(r#"[{{"username":"ann","password":"{hash}","perms":["query"]}}]"#);
         let users = users("remembered", &text);
@@ -503,16 +558,16 @@ mod tests {
             username: "ann".to_owned(),
             password: password.to_owned(),
         };
-        assert_eq!(at_once(&users, "ann", "secret"), None);
+        assert_eq!(cached_decision(&users, "ann", "secret"), None);
         assert!(!users.permits(Some(&caller("Secret")), &[Permission::Query]));
-        assert_eq!(at_once(&users, "ann", "secret"), None);
+        assert_eq!(cached_decision(&users, "ann", "secret"), None);
         assert!(users.permits(Some(&caller("secret")), &[Permission::Query]));
-        assert_eq!(at_once(&users, "ann", "secret"), Some(true));
-        assert_eq!(at_once(&users, "ann", "Secret"), None);
-        assert_eq!(at_once(&users, "ann", &hash), None);
+        assert_eq!(cached_decision(&users, "ann", "secret"), Some(true));
+        assert_eq!(cached_decision(&users, "ann", "Secret"), None);
+        assert_eq!(cached_decision(&users, "ann", &hash), None);
         let execute = [Permission::Query, Permission::Execute];
         assert_eq!(
-            users.permits_at_once(Some(&caller("secret")), &execute),
+            users.permits_cached(Some(&caller("secret")), &execute),
             Some(false)
         );
     }

@@ -1,68 +1,132 @@
-//! The manual: the pages of `src/manual`, and how the console shows them.
+//! The embedded manual (`src/manual`) and its HTML rendering for the console.
 
 use pulldown_cmark::{CowStr, Event, Options, Parser, html};
 
-/// Each page by its name, as text.
-pub const MANUAL: [(&str, &str); 23] = [
-    ("responses", include_str!("../../manual/responses.md")),
-    ("architecture", include_str!("../../manual/architecture.md")),
-    ("archive", include_str!("../../manual/archive.md")),
-    ("backup", include_str!("../../manual/backup.md")),
-    ("versions", include_str!("../../manual/versions.md")),
-    ("cluster", include_str!("../../manual/cluster.md")),
-    ("comparison", include_str!("../../manual/comparison.md")),
-    ("endpoints", include_str!("../../manual/endpoints.md")),
-    ("files", include_str!("../../manual/files.md")),
-    ("flags", include_str!("../../manual/flags.md")),
-    ("inspect", include_str!("../../manual/inspect.md")),
-    ("install", include_str!("../../manual/install.md")),
-    ("limits", include_str!("../../manual/limits.md")),
-    ("recovery", include_str!("../../manual/recovery.md")),
-    ("rqlite", include_str!("../../manual/rqlite.md")),
-    ("security", include_str!("../../manual/security.md")),
-    ("shell", include_str!("../../manual/shell.md")),
-    ("source", include_str!("../../manual/source.md")),
-    ("performance", include_str!("../../manual/performance.md")),
-    ("quickstart", include_str!("../../manual/quickstart.md")),
-    ("tests", include_str!("../../manual/tests.md")),
-    ("upgrade", include_str!("../../manual/upgrade.md")),
-    ("monitoring", include_str!("../../manual/monitoring.md")),
+/// A group of pages in the manual's index.
+#[derive(Clone, Copy, Debug)]
+pub struct Section {
+    /// The heading of the group.
+    pub title: &'static str,
+    /// The pages, in reading order.
+    pub pages: &'static [Page],
+}
+
+/// A page of the manual.
+#[derive(Clone, Copy, Debug)]
+pub struct Page {
+    /// The name in `wallaby help NAME` and in the console's URL.
+    pub name: &'static str,
+    /// The Markdown source.
+    pub text: &'static str,
+}
+
+impl Page {
+    /// Returns the page with this name.
+    #[must_use]
+    pub fn find(name: &str) -> Option<Self> {
+        let mut pages = MANUAL.iter().flat_map(|section| section.pages);
+        pages.find(|page| page.name == name).copied()
+    }
+
+    /// The heading on the page's first line.
+    #[must_use]
+    pub fn title(&self) -> &'static str {
+        let line = self.text.lines().next().unwrap_or_default();
+        line.trim_start_matches("# ")
+    }
+}
+
+macro_rules! embed {
+    ($name:literal) => {
+        Page {
+            name: $name,
+            text: include_str!(concat!("../../manual/", $name, ".md")),
+        }
+    };
+}
+
+/// The manual's table of contents.
+pub const MANUAL: &[Section] = &[
+    Section {
+        title: "Quick start",
+        pages: &[embed!("quickstart"), embed!("install")],
+    },
+    Section {
+        title: "Guides",
+        pages: &[
+            embed!("cluster"),
+            embed!("shell"),
+            embed!("security"),
+            embed!("monitoring"),
+            embed!("backup"),
+            embed!("archive"),
+            embed!("recovery"),
+            embed!("upgrade"),
+            embed!("rqlite"),
+        ],
+    },
+    Section {
+        title: "Reference",
+        pages: &[
+            embed!("endpoints"),
+            embed!("responses"),
+            embed!("consistency"),
+            embed!("flags"),
+            embed!("limits"),
+            embed!("versions"),
+            embed!("performance"),
+            embed!("comparison"),
+        ],
+    },
+    Section {
+        title: "Internals",
+        pages: &[
+            embed!("architecture"),
+            embed!("files"),
+            embed!("inspect"),
+            embed!("tests"),
+            embed!("source"),
+        ],
+    },
 ];
 
-/// A page as HTML; without a name the one to begin with. `None`: there is none of this name.
+/// Renders a page as HTML. An empty name selects the quick start. Returns `None` for an unknown
+/// name.
 pub(crate) fn page(name: &str) -> Option<String> {
-    let name = if name.is_empty() { "cluster" } else { name };
-    let text = text_of(name)?;
+    let name = if name.is_empty() { "quickstart" } else { name };
+    let text = Page::find(name)?.text;
     let mut body = String::new();
     let events = Parser::new_ext(text, Options::ENABLE_TABLES).map(linked);
     html::push_html(&mut body, events);
-    let entry = |(page, text): &(&str, &str)| {
-        let title = text.lines().next().unwrap_or_default();
-        let title = title.trim_start_matches("# ");
-        let current = if *page == name {
-            " aria-current=\"page\""
-        } else {
-            ""
-        };
-        format!("<a href=\"{page}\"{current}>{title}</a>")
-    };
-    let pages: String = MANUAL.iter().map(entry).collect();
-    let frame = include_str!("assets/manual.html");
-    Some(frame.replace("{pages}", &pages).replace("{text}", &body))
+    let frame = include_str!("assets/manual.html").replace("{pages}", &sidebar(name));
+    Some(frame.replace("{text}", &body))
 }
 
-fn text_of(name: &str) -> Option<&'static str> {
-    let page = MANUAL.iter().find(|(known, _)| *known == name);
-    page.map(|(_, text)| *text)
+/// Renders the table of contents, with the page named `current` highlighted.
+fn sidebar(current: &str) -> String {
+    let mut lines = Vec::new();
+    for section in MANUAL {
+        lines.push(format!("<h3>{}</h3>", section.title));
+        for page in section.pages {
+            let (name, title) = (page.name, page.title());
+            let mark = if name == current {
+                " aria-current=\"page\""
+            } else {
+                ""
+            };
+            lines.push(format!("<a href=\"{name}\"{mark}>{title}</a>"));
+        }
+    }
+    lines.join("\n")
 }
 
-/// `wallaby help PAGE` leads to that page.
+/// Turns the code span `wallaby help PAGE` into a link to that page.
 fn linked(event: Event<'_>) -> Event<'_> {
     let named = match &event {
         Event::Code(code) => code.strip_prefix("wallaby help "),
         _ => None,
     };
-    match named.filter(|name| text_of(name).is_some()) {
+    match named.filter(|name| Page::find(name).is_some()) {
         Some(name) => {
             let link = format!("<a href=\"{name}\"><code>wallaby help {name}</code></a>");
             Event::InlineHtml(CowStr::from(link))

@@ -1,40 +1,40 @@
-//! What is there to be looked at: `/`, the console, the licences, and why there are no profiles.
+//! Static endpoints: `/`, the console, `/licenses` and the `/debug/pprof` stub.
 //!
-//! The console is one page with its style and scripts, all compiled in. Its
-//! `Content-Security-Policy` lets it load nothing but these, talk to nobody but this node, and be
-//! shown in no other page.
+//! The console is a single page whose styles and scripts are compiled into the binary. Its
+//! `Content-Security-Policy` allows it to load only those files and to connect only to this node,
+//! and forbids embedding it in another page.
 
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, LOCATION, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderName, HeaderValue, Method, Response, StatusCode};
 
 use crate::console::manual;
 use crate::server::body::{self, Body};
-use crate::server::refusal::{self, PLAIN};
+use crate::server::respond::{self, PLAIN};
 
-/// `/`: leads to the console.
+/// Handles `/` by redirecting to the console.
 pub(crate) fn root(method: &Method) -> Response<Body> {
     redirect(StatusCode::FOUND, method)
 }
 
-/// `/console...`: the page and its files.
+/// Handles `/console` and the files and manual pages below it.
 pub(crate) fn console(path: &str, method: &Method) -> Response<Body> {
     let Some(name) = path.strip_prefix("/console/") else {
         return if path == "/console" {
             redirect(StatusCode::MOVED_PERMANENTLY, method)
         } else {
-            refusal::empty(StatusCode::NOT_FOUND)
+            respond::empty(StatusCode::NOT_FOUND)
         };
     };
     let (content_type, content) = if let Some(page) = name.strip_prefix("manual/") {
-        (HTML, manual::page(page).map(body::whole))
+        (HTML, manual::page(page).map(body::full))
     } else {
         let file = FILES.iter().find(|file| file.name == name);
         let content_type = file.map_or("", |file| file.content_type);
-        let content = file.map(|file| body::whole(file.content));
+        let content = file.map(|file| body::full(file.content));
         (HeaderValue::from_static(content_type), content)
     };
     let Some(content) = content else {
-        return refusal::empty(StatusCode::NOT_FOUND);
+        return respond::empty(StatusCode::NOT_FOUND);
     };
     let mut response = Response::new(content);
     let headers = response.headers_mut();
@@ -43,7 +43,7 @@ pub(crate) fn console(path: &str, method: &Method) -> Response<Body> {
         (CONTENT_SECURITY_POLICY, POLICY),
         (X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (REFERRER_POLICY, "no-referrer"),
-        // The next version of the node has other scripts.
+        // An upgrade of the node changes the scripts.
         (CACHE_CONTROL, "no-cache"),
     ] {
         headers.insert(name, HeaderValue::from_static(value));
@@ -51,25 +51,25 @@ pub(crate) fn console(path: &str, method: &Method) -> Response<Body> {
     response
 }
 
-/// `/licenses`: the licences of this program and of everything linked into it.
+/// Handles `/licenses`: the licences of Wallaby and of all code linked into it.
 pub(crate) fn licences() -> Response<Body> {
-    let mut response = Response::new(body::whole(LICENCES));
+    let mut response = Response::new(body::full(LICENCES));
     response.headers_mut().insert(CONTENT_TYPE, PLAIN);
     response
 }
 
-/// `/debug/pprof`: nothing of the kind.
+/// Handles `/debug/pprof`, which is specific to Go, with 501.
 pub(crate) fn profile() -> Response<Body> {
-    refusal::text(
+    respond::text(
         StatusCode::NOT_IMPLEMENTED,
-        "there is no Go runtime here to be profiled; use perf on the process instead",
+        "pprof is not available because there is no Go runtime; profile the process with perf",
     )
 }
 
-/// A redirect to the console, as Go's `http.Redirect` makes it, except that it is relative: a proxy
-/// may serve this node below a path of its own.
+/// Redirects to the console like Go's `http.Redirect`. The location is relative because a proxy may
+/// serve this node under a path prefix.
 fn redirect(status: StatusCode, method: &Method) -> Response<Body> {
-    let mut response = refusal::empty(status);
+    let mut response = respond::empty(status);
     let headers = response.headers_mut();
     headers.insert(LOCATION, HeaderValue::from_static("console/"));
     if method == Method::GET || method == Method::HEAD {
@@ -78,12 +78,12 @@ fn redirect(status: StatusCode, method: &Method) -> Response<Body> {
     if method == Method::GET {
         let reason = status.canonical_reason().unwrap_or_default();
         let page = format!("<a href=\"console/\">{reason}</a>.\n\n");
-        *response.body_mut() = body::whole(page);
+        *response.body_mut() = body::full(page);
     }
     response
 }
 
-/// A file of the console.
+/// A static file of the console.
 struct File {
     name: &'static str,
     content_type: &'static str,
@@ -112,7 +112,7 @@ const FILES: [File; 21] = [
     script("main.js", include_str!("assets/main.js")),
     script("members.js", include_str!("assets/members.js")),
     script("query.js", include_str!("assets/query.js")),
-    script("question.js", include_str!("assets/question.js")),
+    script("confirm.js", include_str!("assets/confirm.js")),
     script("result.js", include_str!("assets/result.js")),
     script("running.js", include_str!("assets/running.js")),
     script("schema.js", include_str!("assets/schema.js")),
@@ -130,7 +130,7 @@ const fn script(name: &'static str, content: &'static str) -> File {
     }
 }
 
-/// Made by `cargo run -p tools --bin licences`.
+/// Generated by `tools/packaging/licences/update`.
 const LICENCES: &str = include_str!("assets/licences.txt");
 
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; \

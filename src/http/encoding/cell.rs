@@ -1,5 +1,5 @@
-//! One value of a result row as JSON. What it becomes depends on its storage class and on the type
-//! of its column, as in rqlite:
+//! Encodes one value of a result row as JSON. As in rqlite, the encoding depends on the value's
+//! storage class and on the column type:
 //!
 //! | Column type | Stored | JSON |
 //! |---|---|---|
@@ -10,11 +10,12 @@
 //! | any | integer, real, text, NULL | number, number, string, `null` |
 //! | any | infinity | `null` |
 //!
-//! JSON has no text for an infinity. A null loses less than an error would: the other values of the
-//! answer arrive, and a write whose RETURNING yields one is not reported as failed.
+//! JSON cannot represent infinity. Encoding it as `null` loses less than an error would: the other
+//! values still reach the client, and a write whose RETURNING clause yields infinity is not
+//! reported as failed.
 //!
-//! The third rule is for declared types only. An expression that yields a BLOB after a text keeps
-//! all of its bytes.
+//! The third rule applies only to declared column types. An expression that yields text in one row
+//! and a BLOB in a later row therefore keeps all bytes of the BLOB.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -24,7 +25,7 @@ use node::{Rows, Value};
 use crate::encoding::date;
 use crate::encoding::json;
 
-/// What a column's type asks for.
+/// The encoding that a column's declared type selects.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Kind {
     Boolean,
@@ -33,7 +34,7 @@ enum Kind {
     Textual,
 }
 
-/// The rules for the columns of one result.
+/// Encodes the values of one result set.
 pub(crate) struct Cells {
     kinds: Vec<Kind>,
     blob_array: bool,

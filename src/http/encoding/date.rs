@@ -1,28 +1,32 @@
-//! What rqlite makes of values in DATE, DATETIME and TIMESTAMP columns: RFC 3339.
+//! Converts values of DATE, DATETIME and TIMESTAMP columns to RFC 3339, as rqlite does.
 //!
 //! | Stored | Becomes |
 //! |---|---|
 //! | integer, magnitude up to 1e12 | that many seconds after 1970, UTC |
 //! | larger integer | that many milliseconds after 1970, UTC |
-//! | text `YYYY-MM-DD`, then nothing or `T` or spaces and a time of day | the same, completed |
+//! | text `YYYY-MM-DD`, optionally followed by `T` or spaces and a time of day | that time |
 //! | time of day | `H:MM` or `HH:MM`, `:SS`, fraction after `.` or `,`, zone `+HH:MM` |
-//! | one `Z` at the end | dropped before reading; no zone means UTC |
+//! | one trailing `Z` | dropped before parsing; no zone means UTC |
 //! | any other text | `0001-01-01T00:00:00Z` |
 //!
-//! A zone is kept, not converted. Fractions lose trailing zeros and digits after the ninth.
+//! A zone offset is preserved, not converted. Fractions are truncated to nine digits and lose
+//! trailing zeros. `chrono` does the calendar arithmetic. The text is parsed here because chrono
+//! accepts a different grammar than Go.
 
 use std::fmt::Write;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// What a text that is no date becomes: Go's zero time.
+use chrono::{DateTime, Datelike, NaiveDate, Timelike};
+
+/// Go's zero time, which stands for any value that is not a valid date.
 const ZERO: &str = "0001-01-01T00:00:00Z";
 
-/// An integer of such a column as RFC 3339.
+/// Formats an integer of a date column as RFC 3339.
 #[must_use]
 pub fn from_integer(value: i64) -> String {
     const MILLISECONDS_ABOVE: u64 = 1_000_000_000_000;
     let (seconds, nanoseconds) = if value.unsigned_abs() > MILLISECONDS_ABOVE {
-        // Go multiplies in 64 bits and wraps; the bytes of absurd values are compatible too.
+        // Go's 64-bit multiplication wraps. Wrap too, so that extreme values also match rqlite.
         let nanoseconds = value.wrapping_mul(1_000_000);
         (
             nanoseconds.div_euclid(1_000_000_000),
@@ -34,8 +38,8 @@ pub fn from_integer(value: i64) -> String {
     from_unix(seconds, u32::try_from(nanoseconds).unwrap_or(0))
 }
 
-/// A moment as RFC 3339 in UTC.
-pub(crate) fn moment(time: SystemTime) -> String {
+/// Formats a point in time as RFC 3339 in UTC.
+pub(crate) fn timestamp(time: SystemTime) -> String {
     let since: Duration = time.duration_since(UNIX_EPOCH).unwrap_or_default();
     from_unix(
         i64::try_from(since.as_secs()).unwrap_or(i64::MAX),
@@ -43,37 +47,21 @@ pub(crate) fn moment(time: SystemTime) -> String {
     )
 }
 
-/// A moment in seconds and nanoseconds after 1970 as RFC 3339 in UTC.
+/// Formats a Unix time as RFC 3339 in UTC. Returns Go's zero time beyond chrono's range of about
+/// 262,000 years, which no column value reaches.
 #[must_use]
 pub fn from_unix(seconds: i64, nanoseconds: u32) -> String {
-    let (days, second) = (seconds.div_euclid(86_400), seconds.rem_euclid(86_400));
-    let (year, month, day) = civil(days);
-    let sign = if year < 0 { "-" } else { "" };
-    let (hour, minute, second) = (second / 3600, second / 60 % 60, second % 60);
-    let year = year.unsigned_abs();
+    let Some(time) = DateTime::from_timestamp(seconds, 0) else {
+        return ZERO.to_owned();
+    };
+    // Unlike chrono, Go writes no `+` before a year with more than four digits.
+    let sign = if time.year() < 0 { "-" } else { "" };
+    let (year, month, day) = (time.year().unsigned_abs(), time.month(), time.day());
+    let (hour, minute, second) = (time.hour(), time.minute(), time.second());
     let mut out = format!("{sign}{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}");
     fraction(&mut out, nanoseconds);
     out.push('Z');
     out
-}
-
-/// Year, month and day of a day counted from 1970-01-01, in the proleptic Gregorian calendar.
-/// Years are counted from March, so that the leap day is the last of its year; 400 of them have
-/// 146097 days.
-fn civil(days: i64) -> (i64, i64, i64) {
-    const DAYS_TO_MARCH_OF_YEAR_0: i64 = 719_468;
-    let days = days + DAYS_TO_MARCH_OF_YEAR_0;
-    let (era, day) = (days.div_euclid(146_097), days.rem_euclid(146_097));
-    let year = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;
-    let day = day - (365 * year + year / 4 - year / 100);
-    let month = (5 * day + 2) / 153;
-    let day = day - (153 * month + 2) / 5 + 1;
-    let (month, after) = if month < 10 {
-        (month + 3, 0)
-    } else {
-        (month - 9, 1)
-    };
-    (era * 400 + year + after, month, day)
 }
 
 fn fraction(out: &mut String, nanoseconds: u32) {
@@ -84,22 +72,20 @@ fn fraction(out: &mut String, nanoseconds: u32) {
     }
 }
 
-/// A text of such a column as RFC 3339.
+/// Converts text of a date column to RFC 3339.
 #[must_use]
 pub fn from_text(text: &[u8]) -> String {
     let text = text.strip_suffix(b"Z").unwrap_or(text);
-    parsed(&mut Cursor(text)).unwrap_or_else(|| ZERO.to_owned())
+    parse(&mut Cursor(text)).unwrap_or_else(|| ZERO.to_owned())
 }
 
-fn parsed(cursor: &mut Cursor<'_>) -> Option<String> {
-    let year = u32::from(cursor.two()?) * 100 + u32::from(cursor.two()?);
+fn parse(cursor: &mut Cursor<'_>) -> Option<String> {
+    let year = i32::from(cursor.two()?) * 100 + i32::from(cursor.two()?);
     cursor.literal(b'-')?;
-    let month = cursor.two().filter(|month| (1..=12).contains(month))?;
+    let month = cursor.two()?;
     cursor.literal(b'-')?;
-    let day = cursor
-        .two()
-        .filter(|&day| day >= 1 && day <= month_days(year, month))?;
-    let mut out = format!("{year:04}-{month:02}-{day:02}");
+    let day = cursor.two()?;
+    let mut out = NaiveDate::from_ymd_opt(year, month.into(), day.into())?.to_string();
     if cursor.0.is_empty() {
         out.push_str("T00:00:00Z");
         return Some(out);
@@ -123,23 +109,12 @@ fn parsed(cursor: &mut Cursor<'_>) -> Option<String> {
     Some(out)
 }
 
-fn month_days(year: u32, month: u8) -> u8 {
-    match month {
-        2 if year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400)) => {
-            29
-        }
-        2 => 28,
-        4 | 6 | 9 | 11 => 30,
-        _ => 31,
-    }
-}
-
-/// The part of a date that has not been read yet.
+/// The unparsed remainder of a date.
 struct Cursor<'a>(&'a [u8]);
 
 impl Cursor<'_> {
-    fn literal(&mut self, wanted: u8) -> Option<()> {
-        self.0 = self.0.strip_prefix(&[wanted])?;
+    fn literal(&mut self, expected: u8) -> Option<()> {
+        self.0 = self.0.strip_prefix(&[expected])?;
         Some(())
     }
 
@@ -159,22 +134,23 @@ impl Cursor<'_> {
         Some(self.digit().map_or(first, |second| first * 10 + second))
     }
 
-    /// A fraction of a second if one follows. A separator without a digit after it is left alone,
-    /// and makes the text no date.
+    /// Parses an optional fraction of a second. A separator without a following digit is not
+    /// consumed, which makes the date invalid.
     fn nanoseconds(&mut self) -> u32 {
         let [b'.' | b',', b'0'..=b'9', ..] = self.0 else {
             return 0;
         };
         self.0 = &self.0[1..];
-        let (mut nanoseconds, mut place) = (0, 100_000_000);
+        let (mut nanoseconds, mut scale) = (0, 100_000_000);
         while let Some(digit) = self.digit() {
-            nanoseconds += u32::from(digit) * place;
-            place /= 10;
+            nanoseconds += u32::from(digit) * scale;
+            scale /= 10;
         }
         nanoseconds
     }
 
-    /// The zone and the end of the text. Go lets 24 hours and 60 minutes pass.
+    /// Parses the optional zone offset, which must end the text. Go accepts 24 hours and 60
+    /// minutes.
     fn zone(&mut self) -> Option<String> {
         let Some((&sign, rest)) = self.0.split_first() else {
             return Some("Z".to_owned());

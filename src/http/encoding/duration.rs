@@ -1,11 +1,12 @@
-//! Durations as Go's `time` package reads and writes them: `100ms`, `1.5s`, `2m3s`, `-1h`, `0`.
+//! Parses and formats durations like Go's `time` package: `100ms`, `1.5s`, `2m3s`, `-1h`, `0`.
 
 use std::time::Duration;
 
 const NANOSECONDS_MAX: u64 = 1 << 63;
 
-/// Reads a duration. `None`: not one (no unit, unknown unit, no digits, or beyond about 292 years).
-/// A negative duration is well-formed in Go; waiting for it means not waiting, so it is zero here.
+/// Parses a duration. Returns `None` if the unit is missing or unknown, there are no digits, or the
+/// value exceeds about 292 years. A negative duration is valid in Go and means no waiting, so it is
+/// parsed as zero.
 #[must_use]
 pub fn parse(text: &str) -> Option<Duration> {
     let (negative, mut rest) = match text.as_bytes() {
@@ -33,7 +34,7 @@ pub fn parse(text: &str) -> Option<Duration> {
     (total < NANOSECONDS_MAX).then(|| Duration::from_nanos(total))
 }
 
-/// One number with its unit, and what follows it.
+/// Parses one number with its unit. Returns the nanoseconds and the remaining text.
 fn term(text: &str) -> Option<(u64, &str)> {
     let digits_end = digits(text);
     let whole = match &text[..digits_end] {
@@ -66,7 +67,9 @@ fn term(text: &str) -> Option<(u64, &str)> {
         "h" => 3_600_000_000_000,
         _ => return None,
     };
-    let value = whole.checked_mul(unit)?.checked_add(part(fraction, unit))?;
+    let value = whole
+        .checked_mul(unit)?
+        .checked_add(fraction_nanoseconds(fraction, unit))?;
     (value <= NANOSECONDS_MAX).then_some((value, &rest[unit_end..]))
 }
 
@@ -75,9 +78,9 @@ fn digits(text: &str) -> usize {
         .unwrap_or(text.len())
 }
 
-/// `0.fraction` of a unit in whole nanoseconds. An hour has 13 decimal digits of them, so digits
-/// after the 18th cannot matter.
-fn part(fraction: &str, unit: u64) -> u64 {
+/// Converts `0.fraction` of a unit to whole nanoseconds. An hour in nanoseconds has 13 digits, so
+/// digits after the 18th are ignored.
+fn fraction_nanoseconds(fraction: &str, unit: u64) -> u64 {
     let fraction = &fraction[..fraction.len().min(18)];
     let mut scale = 1_u128;
     let mut value = 0_u128;
@@ -88,7 +91,7 @@ fn part(fraction: &str, unit: u64) -> u64 {
     u64::try_from(value * u128::from(unit) / scale).unwrap_or(0)
 }
 
-/// Writes a duration the way Go prints it: `33.149us` (with a micro sign), `1.5ms`, `2m3s`, `0s`.
+/// Formats a duration like Go: `33.149us` (with a micro sign), `1.5ms`, `2m3s`, `0s`.
 #[must_use]
 pub fn format(duration: Duration) -> String {
     let nanoseconds = duration.as_nanos();
@@ -102,12 +105,12 @@ pub fn format(duration: Duration) -> String {
         1..1_000 => format!("{nanoseconds}ns"),
         1_000..1_000_000 => format!("{}\u{b5}s", fraction(1_000)),
         1_000_000..1_000_000_000 => format!("{}ms", fraction(1_000_000)),
-        _ => long(duration),
+        _ => format_long(duration),
     }
 }
 
-/// A second and more: hours and minutes appear once anything above them is not zero.
-fn long(duration: Duration) -> String {
+/// Formats a duration of at least one second, omitting leading units that are zero.
+fn format_long(duration: Duration) -> String {
     let (seconds, rest) = (duration.as_secs(), duration.subsec_nanos());
     let last = format!("{}.{rest:09}", seconds % 60);
     let last = last.trim_end_matches('0').trim_end_matches('.');

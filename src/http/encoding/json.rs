@@ -1,11 +1,11 @@
-//! JSON text exactly as Go's `encoding/json` writes it, because rqlite's clients see those bytes.
+//! A JSON writer that matches Go's `encoding/json` byte for byte, as rqlite's clients expect.
 //!
 //! | Value | Text |
 //! |---|---|
 //! | integer | all digits, the full signed 64-bit range |
-//! | double, `1e-6 <= abs < 1e21`, or zero | fewest digits that read back equal, no exponent |
+//! | double, `1e-6 <= abs < 1e21`, or zero | shortest round-trip digits, no exponent |
 //! | any other finite double | the same digits with an exponent: `1e+21`, `1e-7` |
-//! | infinity, NaN | none; the caller decides |
+//! | infinity, NaN | `null` |
 //! | `"` and `\` | `\"` and `\\` |
 //! | backspace, form feed, newline, return, tab | `\b \f \n \r \t` |
 //! | other controls below 0x20 | `\u00xx`, lower-case hex |
@@ -19,28 +19,27 @@ use serde_json::Value;
 
 /// Appends a signed integer.
 pub fn integer(out: &mut Vec<u8>, value: i64) {
-    write!(out, "{value}").expect("writing to memory does not fail");
+    write!(out, "{value}").expect("writing to a Vec cannot fail");
 }
 
 /// Appends an unsigned integer.
 pub fn unsigned(out: &mut Vec<u8>, value: u64) {
-    write!(out, "{value}").expect("writing to memory does not fail");
+    write!(out, "{value}").expect("writing to a Vec cannot fail");
 }
 
-/// Appends a double. JSON has no text for infinities and NaN; those are written as `null`, and a
-/// caller to whom the difference matters looks first.
+/// Appends a double. JSON cannot represent infinity and NaN, so they are written as `null`.
 pub fn number(out: &mut Vec<u8>, value: f64) {
     let size = value.abs();
     if !value.is_finite() {
         out.extend_from_slice(b"null");
     } else if size == 0.0 || (1e-6..1e21).contains(&size) {
-        // Rust's plain notation is Go's: shortest digits, padded with zeros, the sign of -0 kept.
-        write!(out, "{value}").expect("writing to memory does not fail");
+        // Rust's plain notation matches Go's: shortest digits, zero padding, and a signed -0.
+        write!(out, "{value}").expect("writing to a Vec cannot fail");
     } else {
         let text = format!("{value:e}");
         let (digits, exponent) = text.split_once('e').unwrap_or((&text, "0"));
         let sign = if exponent.starts_with('-') { "" } else { "+" };
-        write!(out, "{digits}e{sign}{exponent}").expect("writing to memory does not fail");
+        write!(out, "{digits}e{sign}{exponent}").expect("writing to a Vec cannot fail");
     }
 }
 
@@ -63,7 +62,7 @@ pub fn text(out: &mut Vec<u8>, bytes: &[u8]) {
     out.push(b'"');
 }
 
-/// Copies runs that need no escape as they are; `bytes` is valid UTF-8.
+/// Appends `bytes`, which must be valid UTF-8, with escapes. Unescaped runs are copied in bulk.
 fn escaped(out: &mut Vec<u8>, bytes: &[u8]) {
     const HEX: &[u8; 16] = b"0123456789abcdef";
     let mut copied = 0;
@@ -106,8 +105,8 @@ fn escaped(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(&bytes[copied..]);
 }
 
-/// Appends a tree, its objects' keys in byte order as Go writes a map. For the status pages; query
-/// results are written without a tree.
+/// Appends a JSON tree with object keys in byte order, as Go writes a map. Used for the status
+/// endpoints; query results are written without building a tree.
 pub fn tree(out: &mut Vec<u8>, value: &Value) {
     match value {
         Value::Null => out.extend_from_slice(b"null"),
@@ -146,9 +145,8 @@ pub fn boolean(out: &mut Vec<u8>, value: bool) {
     out.extend_from_slice(if value { b"true" } else { b"false" });
 }
 
-/// Lays compact JSON out with four spaces per level, as `?pretty` asks. Empty objects and arrays
-/// stay on one line. The input is our own output, hence well-formed; anything else comes back
-/// laid out strangely but without a panic.
+/// Indents compact JSON by four spaces per level, for `?pretty`. Empty objects and arrays stay on
+/// one line. Malformed input yields unspecified output but does not panic.
 #[must_use]
 pub fn indent(compact: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(compact.len() * 2);

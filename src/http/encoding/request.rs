@@ -1,6 +1,6 @@
-//! Request bodies: what a client sends becomes statements with parameters.
+//! Parses request bodies into statements with parameters.
 //!
-//! A body is one JSON array; what follows it is ignored. Each element is one statement:
+//! A body is one JSON array, and trailing data is ignored. Each element is one statement:
 //!
 //! | Element | Meaning |
 //! |---|---|
@@ -25,9 +25,10 @@ use serde_json::{Number, Value as Json};
 
 use node::{Parameter, Statement, Value};
 
-/// Why a body was refused; the text is rqlite's, the status 400.
+/// Why a request body is invalid. The status is 400, and the messages match rqlite's where rqlite
+/// has the same error.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
-pub enum RequestError {
+pub enum ParseError {
     /// Not JSON, or nested too deeply.
     #[error("invalid JSON body")]
     Json,
@@ -37,25 +38,25 @@ pub enum RequestError {
     /// A number beyond the range of a double.
     #[error("invalid number {0}")]
     Number(String),
-    /// JSON, but not the array described above.
+    /// Valid JSON, but not an array of statements.
     #[error("invalid request")]
-    Shape,
-    /// More values than the number given: statements, parameters, elements of arrays.
-    #[error("more than {0} values in one request; send several, and BLOBs as strings x'..'")]
+    RequestKind,
+    /// The total of statements, parameters and array elements exceeds this limit.
+    #[error("more than {0} values in one request; split it, and send BLOBs as x'..' strings")]
     TooMany(usize),
-    /// A value that cannot be bound; Go's name for its type, or the number.
+    /// A value cannot be bound. Holds Go's name for its type, or the out-of-range number.
     #[error("unsupported type {0}")]
     Type(String),
 }
 
-/// Whether a `Content-Type` says that the body is plain SQL.
+/// Whether a `Content-Type` marks the body as plain SQL.
 #[must_use]
 pub fn is_plain_text(content_type: &str) -> bool {
     let kind = content_type.split(';').next().unwrap_or_default();
     kind.trim().eq_ignore_ascii_case("text/plain")
 }
 
-/// The one statement of a plain text body.
+/// Converts a plain-text body into a single statement.
 #[must_use]
 pub fn plain_statement(body: &[u8]) -> Vec<Statement> {
     vec![Statement {
@@ -64,27 +65,27 @@ pub fn plain_statement(body: &[u8]) -> Vec<Statement> {
     }]
 }
 
-/// The statements of a JSON body.
+/// Parses the statements of a JSON body.
 ///
 /// # Errors
-/// See [`RequestError`]. Nesting beyond 128 levels counts as invalid JSON.
-pub fn parse_statements(body: &[u8]) -> Result<Vec<Statement>, RequestError> {
-    // No value is shorter than a byte.
+/// See [`ParseError`]. Nesting beyond 128 levels counts as invalid JSON.
+pub fn parse_statements(body: &[u8]) -> Result<Vec<Statement>, ParseError> {
+    // Every value takes at least one byte, so short bodies need no count.
     if body.len() > VALUES_MAX && value_count(body) > VALUES_MAX {
-        return Err(RequestError::TooMany(VALUES_MAX));
+        return Err(ParseError::TooMany(VALUES_MAX));
     }
     let elements = match first_value(body)? {
-        Json::Array(elements) if elements.is_empty() => return Err(RequestError::NoStatements),
+        Json::Array(elements) if elements.is_empty() => return Err(ParseError::NoStatements),
         Json::Array(elements) => elements,
-        _ => return Err(RequestError::Shape),
+        _ => return Err(ParseError::RequestKind),
     };
     elements.into_iter().map(statement).collect()
 }
 
-/// A value of two bytes of JSON takes a hundred in memory.
+/// Bounds memory use: a value that takes two bytes of JSON takes about a hundred once parsed.
 const VALUES_MAX: usize = 1_000_000;
 
-/// How many values the first JSON value of a body holds, itself included, or a few more.
+/// Returns an upper bound on the number of values in the body's first JSON value, including itself.
 fn value_count(body: &[u8]) -> usize {
     let (mut count, mut depth) = (1, 0_usize);
     let (mut in_string, mut is_escaped) = (false, false);
@@ -107,12 +108,12 @@ fn value_count(body: &[u8]) -> usize {
     count
 }
 
-/// The first JSON value of a body. As in Go, a byte that is not valid UTF-8, and an escape for half
-/// of a surrogate pair, count as U+FFFD rather than making the body invalid.
-fn first_value(body: &[u8]) -> Result<Json, RequestError> {
+/// Parses the first JSON value of a body. As in Go, invalid UTF-8 bytes and escapes of lone
+/// surrogates become U+FFFD instead of making the body invalid.
+fn first_value(body: &[u8]) -> Result<Json, ParseError> {
     let parse = |text: &str| {
         let mut source = serde_json::Deserializer::from_str(text);
-        Json::deserialize(&mut source).map_err(|_| RequestError::Json)
+        Json::deserialize(&mut source).map_err(|_| ParseError::Json)
     };
     let read = |text: &str| {
         parse(text).or_else(|error| parse(&without_lone_surrogates(text).ok_or(error)?))
@@ -128,7 +129,7 @@ fn first_value(body: &[u8]) -> Result<Json, RequestError> {
     read(&text)
 }
 
-/// The text with `\ufffd` in place of escapes for halves of surrogate pairs; `None` if it has none.
+/// Replaces escapes of lone surrogates with `\ufffd`. Returns `None` if there are none.
 fn without_lone_surrogates(text: &str) -> Option<String> {
     let unit = |at: usize| {
         let digits = text.get(at..at + 6)?.strip_prefix("\\u")?;
@@ -154,7 +155,7 @@ fn without_lone_surrogates(text: &str) -> Option<String> {
     (copied > 0).then_some(out)
 }
 
-fn statement(element: Json) -> Result<Statement, RequestError> {
+fn statement(element: Json) -> Result<Statement, ParseError> {
     let items = match element {
         Json::String(sql) => {
             return Ok(Statement {
@@ -163,11 +164,11 @@ fn statement(element: Json) -> Result<Statement, RequestError> {
             });
         }
         Json::Array(items) => items,
-        _ => return Err(RequestError::Shape),
+        _ => return Err(ParseError::RequestKind),
     };
     let mut items = items.into_iter();
     let Some(Json::String(sql)) = items.next() else {
-        return Err(RequestError::Shape);
+        return Err(ParseError::RequestKind);
     };
     let mut parameters = Vec::with_capacity(items.len());
     for item in items {
@@ -188,7 +189,7 @@ fn statement(element: Json) -> Result<Statement, RequestError> {
     Ok(Statement { sql, parameters })
 }
 
-fn value(json: Json) -> Result<Value, RequestError> {
+fn value(json: Json) -> Result<Value, ParseError> {
     Ok(match json {
         Json::Null => Value::Null,
         Json::Bool(truth) => Value::Integer(i64::from(truth)),
@@ -198,33 +199,34 @@ fn value(json: Json) -> Result<Value, RequestError> {
             None => Value::Text(text.into_bytes()),
         },
         Json::Array(items) => Value::Blob(items.iter().map(byte).collect::<Result<Vec<_>, _>>()?),
-        Json::Object(_) => return Err(RequestError::Type(type_name(&json))),
+        Json::Object(_) => return Err(ParseError::Type(type_name(&json))),
     })
 }
 
-fn numeric(number: &Number) -> Result<Value, RequestError> {
+fn numeric(number: &Number) -> Result<Value, ParseError> {
     let text = number.as_str();
     if let Ok(integer) = text.parse::<i64>() {
         return Ok(Value::Integer(integer));
     }
     match text.parse::<f64>() {
         Ok(real) if real.is_finite() => Ok(Value::Real(real)),
-        _ => Err(RequestError::Number(as_sent(text))),
+        _ => Err(ParseError::Number(original_notation(text))),
     }
 }
 
-/// The JSON reader puts a `+` into exponents that have no sign, which is how nearly all are sent.
-fn as_sent(number: &str) -> String {
+/// Removes the `+` that `serde_json` inserts into unsigned exponents, which most clients send.
+fn original_notation(number: &str) -> String {
     number.replacen("e+", "e", 1)
 }
 
-fn byte(item: &Json) -> Result<u8, RequestError> {
+fn byte(item: &Json) -> Result<u8, ParseError> {
     match item {
         Json::Number(number) => {
             let text = number.as_str();
-            text.parse().map_err(|_| RequestError::Type(as_sent(text)))
+            text.parse()
+                .map_err(|_| ParseError::Type(original_notation(text)))
         }
-        _ => Err(RequestError::Type(type_name(item))),
+        _ => Err(ParseError::Type(type_name(item))),
     }
 }
 
@@ -241,7 +243,7 @@ fn type_name(json: &Json) -> String {
     .to_owned()
 }
 
-/// The bytes of a BLOB literal; `None` if the text is anything else.
+/// Decodes a BLOB literal. Returns `None` for any other text.
 fn hexadecimal(text: &str) -> Option<Vec<u8>> {
     let digits = text
         .trim()

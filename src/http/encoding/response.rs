@@ -1,11 +1,11 @@
-//! The body of an answer to statements, byte for byte as rqlite writes it.
+//! Renders statement results as a response body that matches rqlite's byte for byte.
 //!
 //! | Field | When | Meaning |
 //! |---|---|---|
 //! | `results` | always | one object per statement that was run |
-//! | `error` | the request failed as a whole | why |
-//! | `time` | `timings` | seconds for the whole call |
-//! | `raft_index` | asked for, and written to the log | index of its log entry |
+//! | `error` | the request failed as a whole | the error message |
+//! | `time` | `timings` | seconds for the whole request |
+//! | `raft_index` | requested, and the write was logged | index of its log entry |
 //!
 //! | Result | Fields in order; absent when zero or empty unless noted |
 //! |---|---|
@@ -18,101 +18,101 @@
 //!
 use std::time::Duration;
 
-use node::{Answer, Outcome, Reply, Rows, Shape, Value};
+use node::{Outcome, Reply, RequestKind, Rows, StatementResult, Value};
 
 use crate::encoding::cell::Cells;
 use crate::encoding::json;
 
-/// The form of an answer, as the query parameters ask for it.
+/// The response format that the query parameters select.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Form {
-    /// Rows as objects.
+pub struct Format {
+    /// Render rows as objects.
     pub associative: bool,
-    /// BLOBs as arrays of integers, not base64.
+    /// Render BLOBs as arrays of integers instead of base64.
     pub blob_array: bool,
-    /// Laid out with four spaces per level.
+    /// Indent by four spaces per level.
     pub pretty: bool,
-    /// With the times that statements and call took.
+    /// Include the elapsed time of each statement and of the request.
     pub timings: bool,
 }
 
-/// What is rendered beside the results.
+/// The data other than results that is needed to render a response.
 #[derive(Clone, Copy, Debug)]
 pub struct Envelope {
-    /// The endpoint: failed statements look different on `/db/query`.
-    pub shape: Shape,
-    /// How long the call took so far; shown with `timings`.
+    /// The endpoint. Failed statements are rendered differently for `/db/query`.
+    pub kind: RequestKind,
+    /// The elapsed time of the request, rendered with `timings`.
     pub elapsed: Duration,
-    /// The index of the log entry, if it is to be shown.
+    /// The index of the log entry, if the client asked for it.
     pub raft_index: Option<u64>,
-    /// The form of the answer.
-    pub form: Form,
+    /// The response format.
+    pub format: Format,
 }
 
-/// An answer is longer than this many bytes. What it answers has been done nevertheless.
+/// A response exceeds this limit in bytes. The statements have been executed nevertheless.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 #[error(
-    "the answer is longer than {0} bytes, though the statements were run; select less, or raise \
-     the node's limit with -http-max-response"
+    "the statements were executed, but the response is larger than {0} bytes; select less data or \
+     raise -http-max-response"
 )]
-pub struct TooLong(pub usize);
+pub struct ResponseTooLarge(pub usize);
 
-/// Renders an answer of any length.
+/// Renders a response without a size limit.
 #[must_use]
 pub fn render(reply: &Reply, envelope: &Envelope) -> Vec<u8> {
-    render_within(reply, envelope, usize::MAX).expect("no text is longer than the memory")
+    render_within(reply, envelope, usize::MAX).expect("a response cannot exceed usize::MAX bytes")
 }
 
-/// Renders an answer of about this many bytes at most: a row is never cut, so its last value may
-/// exceed them.
+/// Renders a response of about `bytes_max` bytes at most. The limit is checked before each value,
+/// so the last value may exceed it.
 ///
 /// # Errors
-/// [`TooLong`].
+/// [`ResponseTooLarge`] if the limit is exceeded before the last value.
 pub fn render_within(
     reply: &Reply,
     envelope: &Envelope,
     bytes_max: usize,
-) -> Result<Vec<u8>, TooLong> {
+) -> Result<Vec<u8>, ResponseTooLarge> {
     let mut out = Vec::with_capacity(256);
-    let mut place = AnswerPlace::Begin;
-    while place != AnswerPlace::End {
-        place = place.write(&mut out, reply, envelope, (usize::MAX, bytes_max))?;
+    let mut position = Position::Begin;
+    while position != Position::End {
+        position = position.write(&mut out, reply, envelope, (usize::MAX, bytes_max))?;
     }
-    Ok(if envelope.form.pretty {
+    Ok(if envelope.format.pretty {
         json::indent(&out)
     } else {
         out
     })
 }
 
-/// An answer in pieces, each rendered when it is asked for, and its rows forgotten then: however
-/// long it is, it never stands in memory as a whole. Not for `pretty`.
+/// An iterator that renders a response chunk by chunk and frees each row once it is written. The
+/// full response is never held in memory. Does not support `pretty`.
 #[derive(Debug)]
-pub struct Pieces {
+pub struct Chunks {
     reply: Reply,
     envelope: Envelope,
-    place: AnswerPlace,
+    position: Position,
 }
 
-impl Pieces {
-    /// Nothing is rendered yet.
+impl Chunks {
+    /// Creates the iterator without rendering anything.
     #[must_use]
     pub const fn new(reply: Reply, envelope: Envelope) -> Self {
         Self {
             reply,
             envelope,
-            place: AnswerPlace::Begin,
+            position: Position::Begin,
         }
     }
 
-    /// Rows that are written are not needed any more.
-    fn forget(&mut self, before: AnswerPlace) {
-        let (AnswerPlace::Row(number, from), to) = (before, self.place) else {
+    /// Frees the rows that were written between `before` and the current position.
+    fn free_written_rows(&mut self, before: Position) {
+        let (Position::Row(number, from), to) = (before, self.position) else {
             return;
         };
-        if let Answer::Rows(rows) = &mut self.reply.outcomes[number].answer {
+        if let StatementResult::Rows(rows) = &mut self.reply.outcomes[number].result {
             let to = match to {
-                AnswerPlace::Row(_, to) => to,
+                Position::Row(_, to) => to,
                 _ => rows.values.len(),
             };
             rows.values[from..to].fill(Vec::new());
@@ -120,44 +120,44 @@ impl Pieces {
     }
 }
 
-impl Iterator for Pieces {
+impl Iterator for Chunks {
     type Item = Vec<u8>;
 
     fn next(&mut self) -> Option<Vec<u8>> {
-        let mut out = Vec::with_capacity(PIECE_BYTES + PIECE_BYTES / 4);
-        while self.place != AnswerPlace::End && out.len() < PIECE_BYTES {
-            let before = self.place;
-            let limits = (PIECE_BYTES, usize::MAX);
+        let mut out = Vec::with_capacity(CHUNK_BYTES + CHUNK_BYTES / 4);
+        while self.position != Position::End && out.len() < CHUNK_BYTES {
+            let before = self.position;
+            let limits = (CHUNK_BYTES, usize::MAX);
             let written = before.write(&mut out, &self.reply, &self.envelope, limits);
-            self.place = written.expect("no text is longer than the memory");
-            self.forget(before);
+            self.position = written.expect("a response cannot exceed usize::MAX bytes");
+            self.free_written_rows(before);
         }
         (!out.is_empty()).then_some(out)
     }
 }
 
-/// What is to be written next of an answer.
+/// The next part of a response to be written.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-enum AnswerPlace {
+enum Position {
     Begin,
-    /// The result of this number, or what follows the last one.
+    /// The result with this index, or the trailer after the last result.
     Result(usize),
-    /// Rows of this result from this one on.
+    /// The index of a result and of its next row.
     Row(usize, usize),
     End,
 }
 
-impl AnswerPlace {
-    /// Writes it, and rows until there are about as many bytes as the first limit says; returns
-    /// what follows. The second limit is that of the whole answer.
+impl Position {
+    /// Writes the part at this position and returns the next position. Rows are written until `out`
+    /// holds about `chunk_bytes`. `bytes_max` limits the whole response.
     fn write(
         self,
         out: &mut Vec<u8>,
         reply: &Reply,
         envelope: &Envelope,
-        (piece_bytes, bytes_max): (usize, usize),
-    ) -> Result<Self, TooLong> {
-        let form = &envelope.form;
+        (chunk_bytes, bytes_max): (usize, usize),
+    ) -> Result<Self, ResponseTooLarge> {
+        let format = &envelope.format;
         let outcome = |number: usize| reply.outcomes.get(number);
         Ok(match self {
             Self::Begin => {
@@ -173,33 +173,33 @@ impl AnswerPlace {
                     out.push(b',');
                 }
                 let mut fields = Fields::open(out);
-                if let Answer::Rows(rows) = &outcome.answer {
-                    head(&mut fields, rows, form);
-                    if form.associative || !rows.values.is_empty() {
-                        let name = if form.associative { "rows" } else { "values" };
+                if let StatementResult::Rows(rows) = &outcome.result {
+                    write_columns(&mut fields, rows, format);
+                    if format.associative || !rows.values.is_empty() {
+                        let name = if format.associative { "rows" } else { "values" };
                         fields.name(name).push(b'[');
                         return Ok(Self::Row(number, 0));
                     }
-                    fields.time(outcome, form);
+                    fields.time(outcome, format);
                 } else {
-                    without_rows(&mut fields, outcome, envelope);
+                    write_rowless_result(&mut fields, outcome, envelope);
                 }
                 fields.close();
                 Self::Result(number + 1)
             }
             Self::Row(number, from) => {
-                let Some((outcome, Answer::Rows(rows))) =
-                    outcome(number).map(|outcome| (outcome, &outcome.answer))
+                let Some((outcome, StatementResult::Rows(rows))) =
+                    outcome(number).map(|outcome| (outcome, &outcome.result))
                 else {
-                    unreachable!("a result with rows was begun");
+                    unreachable!("a row position always refers to a result with rows");
                 };
-                let next = write_rows(out, rows, form, from, (piece_bytes, bytes_max))?;
+                let next = write_rows(out, rows, format, from, (chunk_bytes, bytes_max))?;
                 if next < rows.values.len() {
                     return Ok(Self::Row(number, next));
                 }
                 out.push(b']');
                 let mut fields = Fields { out, empty: false };
-                fields.time(outcome, form);
+                fields.time(outcome, format);
                 fields.close();
                 Self::Result(number + 1)
             }
@@ -208,14 +208,14 @@ impl AnswerPlace {
     }
 }
 
-/// What follows the results.
+/// Writes the fields that follow the results, and closes the response.
 fn end(out: &mut Vec<u8>, reply: &Reply, envelope: &Envelope) {
     out.push(b']');
     if let Some(error) = reply.error.as_deref().filter(|error| !error.is_empty()) {
         out.extend_from_slice(b",\"error\":");
         json::string(out, error);
     }
-    if envelope.form.timings && !envelope.elapsed.is_zero() {
+    if envelope.format.timings && !envelope.elapsed.is_zero() {
         out.extend_from_slice(b",\"time\":");
         json::number(out, envelope.elapsed.as_secs_f64());
     }
@@ -226,16 +226,16 @@ fn end(out: &mut Vec<u8>, reply: &Reply, envelope: &Envelope) {
     out.push(b'}');
 }
 
-fn without_rows(fields: &mut Fields<'_>, outcome: &Outcome, envelope: &Envelope) {
-    let form = &envelope.form;
-    match &outcome.answer {
-        Answer::Failed(error) => {
-            if form.associative && envelope.shape == Shape::Query {
+fn write_rowless_result(fields: &mut Fields<'_>, outcome: &Outcome, envelope: &Envelope) {
+    let format = &envelope.format;
+    match &outcome.result {
+        StatementResult::Failed(error) => {
+            if format.associative && envelope.kind == RequestKind::Query {
                 fields.name("rows").extend_from_slice(b"[]");
             }
             json::string(fields.name("error"), error);
         }
-        Answer::Written {
+        StatementResult::Written {
             last_insert_id,
             rows_affected,
         } => {
@@ -245,18 +245,18 @@ fn without_rows(fields: &mut Fields<'_>, outcome: &Outcome, envelope: &Envelope)
             if *rows_affected != 0 {
                 json::integer(fields.name("rows_affected"), *rows_affected);
             }
-            fields.time(outcome, form);
-            if form.associative {
+            fields.time(outcome, format);
+            if format.associative {
                 fields.name("rows").extend_from_slice(b"null");
             }
         }
-        Answer::Rows(_) => unreachable!("they are written piece by piece"),
+        StatementResult::Rows(_) => unreachable!("rows are written by `write_rows`"),
     }
 }
 
-/// Columns and types as arrays; or types alone, as an object.
-fn head(fields: &mut Fields<'_>, rows: &Rows, form: &Form) {
-    if form.associative {
+/// Writes columns and types as arrays or, in associative format, the types as an object.
+fn write_columns(fields: &mut Fields<'_>, rows: &Rows, format: &Format) {
+    if format.associative {
         if !rows.types.is_empty() {
             let types = fields.name("types");
             sequence(types, *b"{}", names(rows), |out, (column, name)| {
@@ -275,8 +275,8 @@ fn head(fields: &mut Fields<'_>, rows: &Rows, form: &Form) {
     }
 }
 
-/// The columns in the order of an object's fields, with their names as JSON: in byte order, as Go
-/// writes a map; of columns with the same name the last one wins.
+/// Returns the index and JSON-encoded name of each column, in byte order as Go writes a map. Among
+/// columns with the same name, the last one wins.
 fn names(rows: &Rows) -> Vec<(usize, Vec<u8>)> {
     let mut order: Vec<usize> = (0..rows.columns.len()).collect();
     order.sort_by(|&a, &b| rows.columns[a].cmp(&rows.columns[b]).then(b.cmp(&a)));
@@ -290,58 +290,58 @@ fn names(rows: &Rows) -> Vec<(usize, Vec<u8>)> {
     escaped.collect()
 }
 
-/// Writes rows from one on, as arrays or as objects, until there are as many bytes; returns the
-/// number of the next.
+/// Writes rows starting at `from` until `out` holds `chunk_bytes`. Returns the index of the next
+/// row.
 fn write_rows(
     out: &mut Vec<u8>,
     rows: &Rows,
-    form: &Form,
+    format: &Format,
     from: usize,
-    (piece_bytes, bytes_max): (usize, usize),
-) -> Result<usize, TooLong> {
-    let cells = Cells::new(rows, form.blob_array);
-    // Each row repeats the names: they are escaped once.
-    let names = if form.associative {
+    (chunk_bytes, bytes_max): (usize, usize),
+) -> Result<usize, ResponseTooLarge> {
+    let cells = Cells::new(rows, format.blob_array);
+    // Every row repeats the names, so escape them only once.
+    let names = if format.associative {
         names(rows)
     } else {
         Vec::new()
     };
     for (number, row) in rows.values.iter().enumerate().skip(from) {
-        if number > from && out.len() >= piece_bytes {
+        if number > from && out.len() >= chunk_bytes {
             return Ok(number);
         }
         if number > 0 {
             out.push(b',');
         }
-        out.push(if form.associative { b'{' } else { b'[' });
-        let columns = if form.associative {
+        out.push(if format.associative { b'{' } else { b'[' });
+        let columns = if format.associative {
             names.len()
         } else {
             row.len()
         };
-        for place in 0..columns {
-            within(out, bytes_max)?;
-            if place > 0 {
+        for position in 0..columns {
+            check_size(out, bytes_max)?;
+            if position > 0 {
                 out.push(b',');
             }
-            let column = match names.get(place) {
+            let column = match names.get(position) {
                 Some((column, name)) => {
                     out.extend_from_slice(name);
                     *column
                 }
-                None => place,
+                None => position,
             };
             cells.write(out, column, row.get(column).unwrap_or(&Value::Null));
         }
-        out.push(if form.associative { b'}' } else { b']' });
+        out.push(if format.associative { b'}' } else { b']' });
     }
     Ok(rows.values.len())
 }
 
-/// Fails once an answer is too long.
-fn within(out: &[u8], bytes_max: usize) -> Result<(), TooLong> {
+/// Fails if the response has exceeded its size limit.
+fn check_size(out: &[u8], bytes_max: usize) -> Result<(), ResponseTooLarge> {
     if out.len() > bytes_max {
-        return Err(TooLong(bytes_max));
+        return Err(ResponseTooLarge(bytes_max));
     }
     Ok(())
 }
@@ -363,7 +363,7 @@ fn sequence<T>(
     out.push(brackets[1]);
 }
 
-/// An object under construction, whose fields appear in the order in which they are named.
+/// A JSON object being written. Fields appear in the order in which they are added.
 struct Fields<'a> {
     out: &'a mut Vec<u8>,
     empty: bool,
@@ -375,7 +375,7 @@ impl<'a> Fields<'a> {
         Self { out, empty: true }
     }
 
-    /// Starts a field; its value is to be written next.
+    /// Writes a field name. The caller writes the value next.
     fn name(&mut self, name: &str) -> &mut Vec<u8> {
         if !self.empty {
             self.out.push(b',');
@@ -386,8 +386,8 @@ impl<'a> Fields<'a> {
         self.out
     }
 
-    fn time(&mut self, outcome: &Outcome, form: &Form) {
-        if form.timings && !outcome.elapsed.is_zero() {
+    fn time(&mut self, outcome: &Outcome, format: &Format) {
+        if format.timings && !outcome.elapsed.is_zero() {
             json::number(self.name("time"), outcome.elapsed.as_secs_f64());
         }
     }
@@ -397,5 +397,5 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// Rendered in a moment, and as much as a connection takes at once.
-pub(crate) const PIECE_BYTES: usize = 64 << 10;
+/// Small enough to render without delaying other tasks, and about the size of one socket write.
+pub(crate) const CHUNK_BYTES: usize = 64 << 10;

@@ -1,18 +1,18 @@
-//! `GET /db/backup`: a copy of the database.
+//! `GET /db/backup`: downloads a backup of the database.
 //!
-//! | Parameter | Copy |
+//! | Parameter | Backup |
 //! |---|---|
 //! | none | a SQLite file in WAL mode |
 //! | `fmt=delete` | a SQLite file in rollback mode |
 //! | `vacuum` | the same, compacted |
-//! | `fmt=sql` | SQL; `tables=a,b` of these tables only |
-//! | `compress` | any of them through gzip, with the same content type |
-//! | `noleader` | of what this node has, without asking the leader |
+//! | `fmt=sql` | an SQL dump; `tables=a,b` restricts it to these tables |
+//! | `compress` | any of the above, gzip-compressed, with the same content type |
+//! | `noleader` | this node's local data, without contacting the leader |
 //!
-//! A copy that is cut off is told from a whole one: a file by its `Content-Length`, the others by
-//! the end of the chunked body, which is missing. HTTP/1.0, which nginx speaks to its upstreams by
-//! default, has no chunks, so there every form gets a `Content-Length`. That costs a second pass
-//! over the data, but no disk space.
+//! A client can detect a truncated backup: a file by its `Content-Length`, and the other formats by
+//! the missing terminator of the chunked body. HTTP/1.0, which nginx uses for upstreams by default,
+//! has no chunked encoding, so there every format gets a `Content-Length`. Computing the length
+//! costs a second pass over the data, but no disk space.
 
 use std::io::{self, Write};
 
@@ -24,20 +24,20 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::{Duration, timeout};
 
-use node::{Backup, BackupForm, BackupRequest, Credentials, Refusal, blocking};
+use node::{Backup, BackupFormat, BackupRequest, Credentials, RequestError, blocking};
 
 use crate::server::body::{Body, streamed};
 use crate::server::parameters::Parameters;
 use crate::server::redirect;
-use crate::server::refusal;
+use crate::server::respond;
 use crate::server::state::Server;
 
-/// Sent at once.
+/// The size of one body chunk.
 const CHUNK_BYTES: usize = 64 * 1024;
-/// Chunks that wait for the client.
+/// The number of chunks buffered for the client.
 const CHUNKS_MAX: usize = 4;
 
-pub(crate) async fn answer(
+pub(crate) async fn handle(
     server: &Server,
     parameters: &Parameters,
     uri: &Uri,
@@ -46,26 +46,26 @@ pub(crate) async fn answer(
 ) -> Response<Body> {
     if parameters.flag("redirect")
         && !parameters.flag("noleader")
-        && let Some(elsewhere) = redirect::to_leader(server, uri)
+        && let Some(redirect) = redirect::to_leader(server, uri)
     {
-        return elsewhere;
+        return redirect;
     }
     let is_sql = parameters
         .text("fmt")
         .is_some_and(|form| form.eq_ignore_ascii_case("sql"));
     if !is_sql && !parameters.tables().is_empty() {
-        let why = "`tables` chooses what becomes SQL: add fmt=sql; a SQLite file has all tables";
-        return refusal::text(StatusCode::BAD_REQUEST, why);
+        let message = "`tables` requires fmt=sql; a binary backup always contains all tables";
+        return respond::text(StatusCode::BAD_REQUEST, message);
     }
     let Some(form) = form(parameters) else {
-        return refusal::text(StatusCode::INTERNAL_SERVER_ERROR, "invalid backup format");
+        return respond::text(StatusCode::INTERNAL_SERVER_ERROR, "invalid backup format");
     };
     let content_type = match form {
-        BackupForm::Sql(_) => HeaderValue::from_static("application/sql"),
+        BackupFormat::Sql(_) => HeaderValue::from_static("application/sql"),
         _ => HeaderValue::from_static("application/octet-stream"),
     };
     let request = BackupRequest {
-        form,
+        format: form,
         is_compressed: parameters.flag("compress"),
         is_local: parameters.flag("noleader"),
         timeout: parameters.timeout,
@@ -73,21 +73,21 @@ pub(crate) async fn answer(
     };
     let backup = match server.node.backup(request).await {
         Ok(backup) => backup,
-        Err(refusal) => return refusal::plain(&refusal),
+        Err(error) => return respond::plain_error(&error),
     };
     let (length, backup) = if version >= Version::HTTP_11 {
         (backup.bytes(), backup)
     } else {
         let measured = blocking(move || match backup.measure() {
             Ok(bytes) => Ok((Some(bytes), backup)),
-            Err(error) => Err(Refusal::Failed(format!("backup failed: {error}"))),
+            Err(error) => Err(RequestError::Failed(format!("backup failed: {error}"))),
         });
         match measured.await {
             Ok(measured) => measured,
-            Err(refusal) => return refusal::plain(&refusal),
+            Err(error) => return respond::plain_error(&error),
         }
     };
-    let mut response = Response::new(body(backup, server.options.write_pause_max));
+    let mut response = Response::new(body(backup, server.options.write_timeout));
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, content_type);
     if let Some(length) = length {
@@ -96,35 +96,35 @@ pub(crate) async fn answer(
     response
 }
 
-/// `None`: SQL cannot be compacted.
-fn form(parameters: &Parameters) -> Option<BackupForm> {
+/// Returns `None` for `fmt=sql` with `vacuum`, because a dump cannot be vacuumed.
+fn form(parameters: &Parameters) -> Option<BackupFormat> {
     let is_vacuumed = parameters.flag("vacuum");
     let form = parameters.text("fmt").map(str::to_ascii_lowercase);
     match form.as_deref() {
         Some("sql") if is_vacuumed => None,
-        Some("sql") => Some(BackupForm::Sql(parameters.tables())),
-        _ if is_vacuumed => Some(BackupForm::Vacuumed),
-        Some("delete") => Some(BackupForm::Delete),
-        _ => Some(BackupForm::Wal),
+        Some("sql") => Some(BackupFormat::Sql(parameters.tables())),
+        _ if is_vacuumed => Some(BackupFormat::Vacuumed),
+        Some("delete") => Some(BackupFormat::Delete),
+        _ => Some(BackupFormat::Wal),
     }
 }
 
-/// Sends the copy as fast as the client takes it. The copy and its thread wait for a client that
-/// takes nothing for `pause_max` at most.
-fn body(backup: Backup, pause_max: Duration) -> Body {
+/// Streams the backup as fast as the client reads it. If the client reads nothing for
+/// `write_timeout`, the backup is aborted and its thread released.
+fn body(backup: Backup, write_timeout: Duration) -> Body {
     let (chunks, receiver) = mpsc::channel(CHUNKS_MAX);
     let runtime = Handle::current();
     tokio::task::spawn_blocking(move || {
-        let mut out = Chunks {
+        let mut out = ChunkWriter {
             buffer: Vec::with_capacity(CHUNK_BYTES),
             chunks,
-            pause_max,
+            write_timeout,
             runtime,
         };
         let written = backup.write_to(&mut out).and_then(|()| out.flush());
         if let Err(error) = written {
-            tracing::warn!(%error, "a backup was not sent to its end");
-            // The client may be gone; otherwise it must not take what it has for the whole.
+            tracing::warn!(%error, "backup download aborted");
+            // Fail the body, so that a client that is still connected detects the truncation.
             drop(out.chunks.blocking_send(Err(error)));
         }
     });
@@ -134,18 +134,18 @@ fn body(backup: Backup, pause_max: Duration) -> Body {
     }))
 }
 
-/// Turns what is written into the chunks of a body.
-struct Chunks {
+/// Splits written bytes into body chunks.
+struct ChunkWriter {
     buffer: Vec<u8>,
     chunks: mpsc::Sender<io::Result<Bytes>>,
-    pause_max: Duration,
+    write_timeout: Duration,
     runtime: Handle,
 }
 
-impl Write for Chunks {
+impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let room = CHUNK_BYTES - self.buffer.len();
-        let count = bytes.len().min(room);
+        let available = CHUNK_BYTES - self.buffer.len();
+        let count = bytes.len().min(available);
         self.buffer.extend_from_slice(&bytes[..count]);
         if self.buffer.len() == CHUNK_BYTES {
             self.flush()?;
@@ -158,13 +158,13 @@ impl Write for Chunks {
             return Ok(());
         }
         let full = std::mem::replace(&mut self.buffer, Vec::with_capacity(CHUNK_BYTES));
-        let sending = timeout(self.pause_max, self.chunks.send(Ok(Bytes::from(full))));
+        let sending = timeout(self.write_timeout, self.chunks.send(Ok(Bytes::from(full))));
         match self.runtime.block_on(sending) {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(_)) => Err(io::Error::other("the client has gone")),
+            Ok(Err(_)) => Err(io::Error::other("the client disconnected")),
             Err(_) => {
-                let what = format!("the client has taken nothing for {:?}", self.pause_max);
-                Err(io::Error::new(io::ErrorKind::TimedOut, what))
+                let message = format!("the client read no data for {:?}", self.write_timeout);
+                Err(io::Error::new(io::ErrorKind::TimedOut, message))
             }
         }
     }

@@ -1,11 +1,11 @@
-//! `GET /leader`: the leader, in the form of `/nodes`. `POST /leader`: it is to step down.
+//! `GET /leader` returns the leader in the format of `/nodes`; `POST /leader` transfers leadership.
 //!
 //! | POST | Status | Body |
 //! |---|---|---|
-//! | agreed or, with `wait`, another node leads | 200 | none |
-//! | `Content-Type: application/json` and not JSON | 400 | `invalid JSON: ...` |
-//! | nobody can take over, or not that one | 500 | `stepdown: ...` |
-//! | nobody leads | 503 | `leader not found` |
+//! | accepted or, with `wait`, another node has become leader | 200 | none |
+//! | `Content-Type: application/json` with an invalid body | 400 | `invalid JSON: ...` |
+//! | no node, or not the named node, can take over | 500 | `stepdown: ...` |
+//! | there is no leader | 503 | `leader not found` |
 //!
 //! The body may name the successor: `{"id":"node2"}`.
 
@@ -13,17 +13,17 @@ use http::header::CONTENT_TYPE;
 use http::{Method, Request, Response, StatusCode};
 use serde_json::{Value, error::Category};
 
-use node::{Credentials, Refusal};
+use node::{Credentials, RequestError};
 
 use crate::encoding::json;
 use crate::handlers::nodes;
 use crate::server::body;
 use crate::server::body::Body;
 use crate::server::parameters::Parameters;
-use crate::server::refusal;
+use crate::server::respond;
 use crate::server::state::Server;
 
-pub(crate) async fn answer(
+pub(crate) async fn handle(
     server: &Server,
     parameters: &Parameters,
     request: Request<Body>,
@@ -36,61 +36,75 @@ pub(crate) async fn answer(
     let is_json = content_type
         .and_then(|value| value.to_str().ok())
         .is_some_and(|value| value.trim_start().starts_with("application/json"));
-    let (body, _share) = match body::read(server, request, BODY_BYTES_MAX).await {
+    let (body, _lease) = match body::read(server, request, BODY_BYTES_MAX).await {
         Ok(read) => read,
-        Err(error) => return refusal::text(error.status(), &error.to_string()),
+        Err(error) => return respond::text(error.status(), &error.to_string()),
     };
     let named = if is_json { successor(&body) } else { Ok(None) };
     let to = match named {
         Ok(to) => to,
-        Err(problem) => {
-            let text = format!("invalid JSON: {problem}");
-            return refusal::text(StatusCode::BAD_REQUEST, &text);
+        Err(error) => {
+            let text = format!("invalid JSON: {error}");
+            return respond::text(StatusCode::BAD_REQUEST, &text);
         }
     };
     if server.node.leader().is_none() {
-        return refusal::plain(&Refusal::LeaderNotFound);
+        return respond::plain_error(&RequestError::LeaderNotFound);
     }
     let (wait, timeout) = (parameters.flag("wait"), parameters.timeout);
     match server.node.step_down(to, wait, timeout, caller).await {
-        Ok(()) => refusal::json(StatusCode::OK, Vec::new()),
-        Err(refusal) => refusal::plain(&refusal),
+        Ok(()) => respond::json(StatusCode::OK, Vec::new()),
+        Err(error) => respond::plain_error(&error),
     }
 }
 
 async fn show(server: &Server, parameters: &Parameters) -> Response<Body> {
-    let Some(leader) = server.node.leader_asked(parameters.timeout).await else {
-        return refusal::plain(&Refusal::LeaderNotFound);
+    let Some(leader) = server.node.probe_leader(parameters.timeout).await else {
+        return respond::plain_error(&RequestError::LeaderNotFound);
     };
     let mut body = nodes::render_one(&leader, server.scheme());
     if parameters.flag("pretty") {
         body = json::indent(&body);
     }
-    refusal::json(StatusCode::OK, body)
+    respond::json(StatusCode::OK, body)
 }
 
-/// The name in the body, if there is one; the errors are Go's as far as their place is known.
-fn successor(body: &[u8]) -> Result<Option<String>, String> {
+/// Why the body of `POST /leader` is invalid. The messages match those of Go's `encoding/json`.
+#[derive(Debug, thiserror::Error)]
+enum JsonError {
+    #[error("unexpected end of JSON input")]
+    Truncated,
+    #[error("invalid character '{found}' {context}")]
+    InvalidCharacter { found: char, context: &'static str },
+    /// The body has this JSON type instead of being an object.
+    #[error("json: cannot unmarshal {0} into Go value of type struct")]
+    NotAnObject(&'static str),
+    /// `id` has this JSON type instead of being a string.
+    #[error("json: cannot unmarshal {0} into Go struct field .id of type string")]
+    IdNotAString(&'static str),
+}
+
+/// Parses the optional name of the successor from the body.
+fn successor(body: &[u8]) -> Result<Option<String>, JsonError> {
     if body.is_empty() {
         return Ok(None);
     }
-    let parsed: Value = serde_json::from_slice(body).map_err(|error| problem(body, &error))?;
-    let kind = match parsed {
-        Value::Null => return Ok(None),
+    let parsed: Value = serde_json::from_slice(body).map_err(|error| syntax_error(body, &error))?;
+    match parsed {
+        Value::Null => Ok(None),
         Value::Object(mut fields) => match fields.remove("id") {
-            None | Some(Value::Null) => return Ok(None),
-            Some(Value::String(name)) => return Ok(Some(name).filter(|name| !name.is_empty())),
-            Some(other) => format!("{} into Go struct field .id of type string", kind(&other)),
+            None | Some(Value::Null) => Ok(None),
+            Some(Value::String(name)) => Ok(Some(name).filter(|name| !name.is_empty())),
+            Some(other) => Err(JsonError::IdNotAString(kind(&other))),
         },
-        other => format!("{} into Go value of type struct", kind(&other)),
-    };
-    Err(format!("json: cannot unmarshal {kind}"))
+        other => Err(JsonError::NotAnObject(kind(&other))),
+    }
 }
 
-/// What Go says about the same damage.
-fn problem(body: &[u8], error: &serde_json::Error) -> String {
+/// Approximates the error that Go reports for the same input, from the position of `error`.
+fn syntax_error(body: &[u8], error: &serde_json::Error) -> JsonError {
     if error.classify() == Category::Eof && body.last() != Some(&b'{') {
-        return "unexpected end of JSON input".to_owned();
+        return JsonError::Truncated;
     }
     let lines = body.split_inclusive(|&byte| byte == b'\n');
     let before: usize = lines
@@ -99,16 +113,19 @@ fn problem(body: &[u8], error: &serde_json::Error) -> String {
         .sum();
     let at = (before + error.column()).saturating_sub(1);
     let Some(found) = body.get(at).copied().filter(u8::is_ascii_graphic) else {
-        return "unexpected end of JSON input".to_owned();
+        return JsonError::Truncated;
     };
     let last = body[..at].iter().rfind(|byte| !byte.is_ascii_whitespace());
-    let place = match last {
+    let context = match last {
         Some(b'{') => "looking for beginning of object key string",
         None | Some(b':' | b'[') => "looking for beginning of value",
         Some(b'}' | b']') => "after top-level value",
         Some(_) => "after object key:value pair",
     };
-    format!("invalid character '{}' {place}", char::from(found))
+    JsonError::InvalidCharacter {
+        found: char::from(found),
+        context,
+    }
 }
 
 fn kind(value: &Value) -> &'static str {
@@ -122,5 +139,5 @@ fn kind(value: &Value) -> &'static str {
     }
 }
 
-/// A name has at most 255 bytes.
+/// The limit for bodies that name a node. A node name has at most 255 bytes.
 pub(crate) const BODY_BYTES_MAX: usize = 64 * 1024;

@@ -1,5 +1,6 @@
-//! `POST /db/load` and `POST /boot`: a SQLite file in place of the database, or SQL. What it is
-//! shows in its first bytes, whatever its content type says; gzip is undone.
+//! `POST /db/load` and `POST /boot`: load a SQLite file or an SQL dump into the database. The
+//! format is detected from the first bytes, regardless of the content type, and gzip is
+//! decompressed.
 
 use std::time::{Duration, Instant};
 
@@ -7,28 +8,28 @@ use http::header::CONTENT_TYPE;
 use http::{Request, Response, StatusCode};
 use http_body_util::BodyExt as _;
 
-use node::{Content, Credentials, LoadOptions, Refusal, Shape, Upload, WriteKey};
+use node::{Content, Credentials, IdempotencyKey, LoadOptions, RequestError, RequestKind, Upload};
 
-use crate::encoding::response::{self, Envelope, Form};
-use crate::handlers::write_key;
-use crate::server::activity::Visit;
-use crate::server::body::{self, BodyError, Pace};
+use crate::encoding::response::{self, Envelope, Format};
+use crate::handlers::idempotency_key;
+use crate::server::activity::RequestContext;
+use crate::server::body::{self, BodyError, ProgressTimer};
 use crate::server::body::{Body, BodyStream};
-use crate::server::budget::Share;
+use crate::server::budget::Lease;
 use crate::server::parameters::Parameters;
 use crate::server::redirect;
-use crate::server::refusal;
+use crate::server::respond;
 use crate::server::state::Server;
 
-/// What `/boot` looks at before it takes anything: rqlite's length of a header.
+/// The number of bytes that `/boot` inspects before accepting an upload, as in rqlite.
 const BOOT_HEADER_BYTES: usize = 32;
-/// How a SQLite file begins, as far as rqlite looks.
+/// The prefix of the SQLite header that rqlite checks.
 const BOOT_MAGIC: &[u8] = b"SQLite format 3";
-/// The unit in which room on the disk is given out.
+/// The granularity of disk space reservations.
 const UNIT_BYTES: usize = 1 << 20;
 
-/// Answers `/db/load`.
-pub(crate) async fn answer(
+/// Handles `/db/load`.
+pub(crate) async fn handle(
     server: &Server,
     parameters: &Parameters,
     caller: Option<Credentials>,
@@ -36,118 +37,129 @@ pub(crate) async fn answer(
 ) -> Response<Body> {
     let started = Instant::now();
     let uri = request.uri().clone();
-    let name = match write_key::name(request.headers()) {
-        Ok(name) => name,
+    let raw_key = match idempotency_key::from_headers(request.headers()) {
+        Ok(raw_key) => raw_key,
         Err(error) => {
             body::ignore(request).await;
-            return refusal::text(StatusCode::BAD_REQUEST, &error.to_string());
+            return respond::text(StatusCode::BAD_REQUEST, &error.to_string());
         }
     };
     let options = match options(parameters) {
         Ok(options) => options,
-        Err(why) => {
+        Err(error) => {
             body::ignore(request).await;
-            return refusal::text(StatusCode::BAD_REQUEST, why);
+            return respond::text(StatusCode::BAD_REQUEST, &error.to_string());
         }
     };
-    let visit = Visit::of(&request);
-    let room = server
+    let context = RequestContext::of(&request);
+    let lease = server
         .uploads
-        .share(server.guest(&request), visit.standing());
+        .lease(server.client_id(&request), context.holder());
     let mut stream = request.into_body().into_data_stream();
     if parameters.flag("redirect")
-        && let Some(elsewhere) = redirect::to_leader(server, &uri)
+        && let Some(redirect) = redirect::to_leader(server, &uri)
     {
         body::discard(&mut stream).await;
-        return elsewhere;
+        return redirect;
     }
-    let pace = Pace::new(&visit, server.options.body_pause_max);
-    let (upload, _room) = match receive(server, &mut stream, pace, room, Vec::new()).await {
+    let progress = ProgressTimer::new(&context, server.options.body_read_timeout);
+    let (upload, _lease) = match receive(server, &mut stream, progress, lease, Vec::new()).await {
         Ok(received) => received,
         Err(response) => return response,
     };
     let mut envelope = Envelope {
-        shape: Shape::Execute,
+        kind: RequestKind::Execute,
         elapsed: Duration::ZERO,
         raft_index: None,
-        form: Form {
+        format: Format {
             pretty: parameters.flag("pretty"),
             timings: parameters.flag("timings"),
-            ..Form::default()
+            ..Format::default()
         },
     };
     let content = upload.digest();
-    let key = name.map(|name| WriteKey::new(caller.as_ref(), name.as_bytes(), &[&content]));
+    let key = raw_key
+        .map(|raw_key| IdempotencyKey::new(caller.as_ref(), raw_key.as_bytes(), &[&content]));
     let loading = server
         .node
         .load(upload, options, key, parameters.timeout, caller);
     let served = loading.await;
     envelope.elapsed = started.elapsed();
     match served {
-        Ok(served) => sniffed(response::render(&served.reply, &envelope)),
-        Err(refusal) => refusal::refused(&refusal, &envelope),
+        Ok(served) => plain_text_json(response::render(&served.reply, &envelope)),
+        Err(error) => respond::error(&error, &envelope),
     }
 }
 
-fn options(parameters: &Parameters) -> Result<LoadOptions, &'static str> {
+/// Why the query parameters of `/db/load` are invalid.
+#[derive(Debug, thiserror::Error)]
+enum OptionsError {
+    #[error("`tables` is empty; list the tables to load, or omit it to replace the whole database")]
+    EmptyTables,
+    #[error("`replace` must be true or false")]
+    InvalidReplace,
+}
+
+fn options(parameters: &Parameters) -> Result<LoadOptions, OptionsError> {
     let tables = parameters.tables();
     if parameters.flag("tables") && tables.is_empty() {
-        return Err("`tables` names none; without it the whole database is replaced");
+        return Err(OptionsError::EmptyTables);
     }
     let replace = match parameters.text("replace") {
         None => None,
         Some("" | "true") => Some(true),
         Some("false") => Some(false),
-        Some(_) => return Err("`replace` must be true or false"),
+        Some(_) => return Err(OptionsError::InvalidReplace),
     };
     Ok(LoadOptions { tables, replace })
 }
 
-/// rqlite leaves the content type of this one to be guessed, and JSON is guessed to be text.
-fn sniffed(body: Vec<u8>) -> Response<Body> {
-    let mut response = refusal::json(StatusCode::OK, body);
-    response.headers_mut().insert(CONTENT_TYPE, refusal::PLAIN);
+/// Sends JSON as `text/plain`. rqlite sets no content type here, and Go sniffs JSON as text.
+fn plain_text_json(body: Vec<u8>) -> Response<Body> {
+    let mut response = respond::json(StatusCode::OK, body);
+    response.headers_mut().insert(CONTENT_TYPE, respond::PLAIN);
     response
 }
 
-/// Answers `/boot`: rqlite's way to fill a node that is alone, without its log. Here it is a load
-/// that accepts nothing but a SQLite file, and only on such a node.
+/// Handles `/boot`. In rqlite this initializes a single node and bypasses the Raft log. Here it is
+/// a load that accepts only a SQLite file, and only in a single-node cluster.
 pub(crate) async fn boot(
     server: &Server,
     parameters: &Parameters,
     caller: Option<Credentials>,
     request: Request<Body>,
 ) -> Response<Body> {
-    let visit = Visit::of(&request);
-    let room = server
+    let context = RequestContext::of(&request);
+    let lease = server
         .uploads
-        .share(server.guest(&request), visit.standing());
+        .lease(server.client_id(&request), context.holder());
     let mut stream = request.into_body().into_data_stream();
-    let mut pace = Pace::new(&visit, server.options.body_pause_max);
-    let head = match head(&mut stream, &mut pace).await {
+    let mut progress = ProgressTimer::new(&context, server.options.body_read_timeout);
+    let head = match head(&mut stream, &mut progress).await {
         Ok(head) => head,
-        Err(error) => return refusal::text(error.status(), &error.to_string()),
+        Err(error) => return respond::text(error.status(), &error.to_string()),
     };
     if head.len() < BOOT_HEADER_BYTES {
-        return refusal::text(StatusCode::SERVICE_UNAVAILABLE, "EOF");
+        return respond::text(StatusCode::SERVICE_UNAVAILABLE, "EOF");
     }
-    let refused = if head.starts_with(BOOT_MAGIC) {
-        let alone = server.node.leads_alone();
-        alone.map_err(|why| refusal::text(StatusCode::SERVICE_UNAVAILABLE, &why))
+    let rejected = if head.starts_with(BOOT_MAGIC) {
+        let alone = server.node.check_single_node_leader();
+        alone
+            .map_err(|message| respond::text(StatusCode::SERVICE_UNAVAILABLE, &message.to_string()))
     } else {
-        let why = "invalid SQLite data";
-        Err(refusal::text(StatusCode::BAD_REQUEST, why))
+        let message = "invalid SQLite data";
+        Err(respond::text(StatusCode::BAD_REQUEST, message))
     };
-    if let Err(response) = refused {
+    if let Err(response) = rejected {
         body::discard(&mut stream).await;
         return response;
     }
-    let (upload, _room) = match receive(server, &mut stream, pace, room, head).await {
+    let (upload, _lease) = match receive(server, &mut stream, progress, lease, head).await {
         Ok(received) => received,
         Err(response) => return response,
     };
     if upload.content() != Ok(Content::Database) {
-        return refusal::text(StatusCode::BAD_REQUEST, "invalid SQLite data");
+        return respond::text(StatusCode::BAD_REQUEST, "invalid SQLite data");
     }
     let loading = server.node.load(
         upload,
@@ -157,16 +169,19 @@ pub(crate) async fn boot(
         caller,
     );
     match loading.await {
-        Ok(_) => refusal::empty(StatusCode::OK),
-        Err(refusal) => refusal::plain(&refusal),
+        Ok(_) => respond::empty(StatusCode::OK),
+        Err(error) => respond::plain_error(&error),
     }
 }
 
-/// The first bytes of a body, as they arrive, until there are enough for a header.
-async fn head(stream: &mut BodyStream, pace: &mut Pace<'_>) -> Result<Vec<u8>, BodyError> {
+/// Reads the start of a body until it holds at least `BOOT_HEADER_BYTES` or the body ends.
+async fn head(
+    stream: &mut BodyStream,
+    progress: &mut ProgressTimer<'_>,
+) -> Result<Vec<u8>, BodyError> {
     let mut head = Vec::new();
     while head.len() < BOOT_HEADER_BYTES {
-        match pace.next(stream).await? {
+        match progress.next(stream).await? {
             Some(chunk) => head.extend_from_slice(&chunk),
             None => break,
         }
@@ -174,52 +189,60 @@ async fn head(stream: &mut BodyStream, pace: &mut Pace<'_>) -> Result<Vec<u8>, B
     Ok(head)
 }
 
-/// Receives a body into a file, and returns it with its share of the disk. What comes after an
-/// error is read and thrown away for a while, so that the client gets to see the answer.
+/// Writes a body to a file and returns the upload with its lease of disk space. After an error, the
+/// rest of the body is discarded for a limited time so that the client receives the response.
 async fn receive(
     server: &Server,
     stream: &mut BodyStream,
-    mut pace: Pace<'_>,
-    mut room: Share,
+    mut progress: ProgressTimer<'_>,
+    mut lease: Lease,
     head: Vec<u8>,
-) -> Result<(Upload, Share), Response<Body>> {
+) -> Result<(Upload, Lease), Response<Body>> {
     let received = async {
-        let refused = |refusal| refusal::plain(&refusal);
-        let mut upload = server.node.upload().await.map_err(refused)?;
-        upload = upload.push(&head).await.map_err(refused)?;
+        let rejected = |error| respond::plain_error(&error);
+        let mut upload = server.node.upload().await.map_err(rejected)?;
+        upload = upload.push(&head).await.map_err(rejected)?;
         let mut bytes = head.len();
         loop {
-            let chunk = pace.next(stream).await;
-            let broken = |error: BodyError| refusal::text(error.status(), &error.to_string());
-            let Some(chunk) = chunk.map_err(broken)? else {
-                return upload.finish().await.map_err(refused);
+            let chunk = progress.next(stream).await;
+            let body_error = |error: BodyError| respond::text(error.status(), &error.to_string());
+            let Some(chunk) = chunk.map_err(body_error)? else {
+                return upload.finish().await.map_err(rejected);
             };
             bytes += chunk.len();
-            take(server, &mut room, bytes).await.map_err(refused)?;
-            upload = upload.push(&chunk).await.map_err(refused)?;
+            reserve_disk_space(server, &mut lease, bytes)
+                .await
+                .map_err(rejected)?;
+            upload = upload.push(&chunk).await.map_err(rejected)?;
         }
     };
     match received.await {
-        Ok(upload) => Ok((upload, room)),
-        Err(refused) => {
-            drop(room);
+        Ok(upload) => Ok((upload, lease)),
+        Err(rejected) => {
+            drop(lease);
             body::discard(stream).await;
-            Err(refused)
+            Err(rejected)
         }
     }
 }
 
-/// Has a share of the disk cover so much of an upload.
-async fn take(server: &Server, room: &mut Share, bytes: usize) -> Result<(), Refusal> {
-    // Little data is in nobody's way.
-    if bytes <= UNIT_BYTES || room.covers(bytes) {
+/// Grows the lease of disk space to cover `bytes` of an upload.
+async fn reserve_disk_space(
+    server: &Server,
+    lease: &mut Lease,
+    bytes: usize,
+) -> Result<(), RequestError> {
+    // Small uploads need no reservation.
+    if bytes <= UNIT_BYTES || lease.covers(bytes) {
         return Ok(());
     }
-    server.uploads.measured(server.node.upload_room().await?);
-    let taken = room.cover(bytes, UNIT_BYTES).await;
+    server
+        .uploads
+        .set_available(server.node.upload_capacity().await?);
+    let taken = lease.cover(bytes, UNIT_BYTES).await;
     taken.map_err(|_| {
-        let why = "the disk has no room for further data to be loaded; load it again later, or \
-                   make room in the data directory";
-        Refusal::Busy(why.to_owned())
+        let message = "not enough disk space for the upload; retry later, or free up space in the \
+                       data directory";
+        RequestError::Busy(message.to_owned())
     })
 }

@@ -1,9 +1,12 @@
 //! The handlers of the data and administration endpoints.
 
+pub(crate) mod active_requests;
 pub(crate) mod backup;
-pub(crate) mod image;
+pub(crate) mod download_snapshot;
+pub(crate) mod idempotency_key;
 pub(crate) mod leader;
 pub(crate) mod load;
+pub(crate) mod maintenance;
 pub mod nodes;
 pub(crate) mod promotion;
 pub(crate) mod queue;
@@ -12,6 +15,3 @@ pub(crate) mod readiness;
 pub(crate) mod removal;
 pub(crate) mod statements;
 pub(crate) mod syntax;
-pub(crate) mod under_way;
-pub(crate) mod upkeep;
-pub(crate) mod write_key;

@@ -1,32 +1,33 @@
-//! `GET /nodes`: the members of the cluster, each asked whether it is there.
+//! `GET /nodes`: lists the cluster members and probes whether each is reachable.
 //!
 //! | Field | When | Meaning |
 //! |---|---|---|
 //! | `id` | always | `-node-id` |
 //! | `api_addr`, `addr` | known | URL of its HTTP interface; its Raft address |
-//! | `version` | always | empty if it did not answer |
+//! | `version` | always | empty if the member is unreachable |
 //! | `voter`, `reachable`, `leader` | always | |
-//! | `time`, `time_s` | it answered | how long that took, in seconds and as Go prints it |
-//! | `error` | it did not answer | why |
-//! | `wallaby` | always | what rqlite does not have; see below |
+//! | `time`, `time_s` | reachable | duration of the probe, in seconds and in Go's format |
+//! | `error` | unreachable | why the probe failed |
+//! | `wallaby` | always | fields that rqlite does not have; see below |
 //!
-//! In `wallaby`, where the values of a node that does not answer are those of its last contact, and
-//! only `role` is there if there was none:
+//! For an unreachable member, `wallaby` holds the values from the last contact, or only `role` if
+//! there has been no contact:
 //!
 //! | Field | Meaning |
 //! |---|---|
-//! | `catch_up` | while it receives the database: `percent`, and `bytes_per_second` of pages |
-//! | `role` | `leader`, `voter`, `replica`, `joining` (to vote, not caught up), `removed` |
-//! | `applied_index` | the last log entry that it has applied |
-//! | `lag_entries` | entries that are committed and not applied there |
-//! | `lag_bytes` | their bytes, as far as the log of the node that answers has them |
-//! | `data_index` | the last entry that changed its database |
-//! | `database_hash` | since then; with equal indexes, all nodes have equal hashes |
-//! | `lacks_room` | true: its disk is almost full; else it is left out |
-//! | `last_contact` | when it was last heard; not for the node that answers |
-//! | `silent_since` | if it does not answer: since when |
+//! | `catch_up` | while receiving a snapshot: `percent`, and `bytes_per_second` of pages |
+//! | `role` | `leader`, `voter`, `replica`, `joining` (a future voter catching up), `removed` |
+//! | `applied_index` | the last log entry that the member has applied |
+//! | `lag_entries` | committed entries that the member has not applied |
+//! | `lag_bytes` | the size of those entries that are still in the responding node's log |
+//! | `data_index` | the last entry that changed the member's database |
+//! | `database_hash` | the hash at `data_index`; equal on all nodes at the same index |
+//! | `low_disk_space` | true if the member's disk is almost full; otherwise omitted |
+//! | `last_contact` | the time of the last contact; omitted for the responding node |
+//! | `unreachable_since` | when the member stopped responding; omitted if it is reachable |
 //!
-//! An object by id; with `ver=2` `{"nodes":[...]}`, sorted by id. Without `nonvoters` only voters.
+//! The response is an object keyed by id or, with `ver=2`, `{"nodes":[...]}` sorted by id.
+//! Non-voters are included only with `nonvoters`.
 
 use http::{Response, StatusCode};
 use serde_json::{Value, json};
@@ -38,15 +39,16 @@ use crate::encoding::duration;
 use crate::encoding::json;
 use crate::server::body::Body;
 use crate::server::parameters::Parameters;
-use crate::server::refusal;
+use crate::server::respond;
 use crate::server::state::Server;
 
-pub(crate) async fn answer(server: &Server, parameters: &Parameters) -> Response<Body> {
+pub(crate) async fn handle(server: &Server, parameters: &Parameters) -> Response<Body> {
     let mut members = server.node.members(parameters.timeout).await;
-    // A node that was removed shows nothing but itself.
-    let alone = members.len() == 1;
+    // A removed node lists only itself.
+    let is_only_member = members.len() == 1;
     if !parameters.flag("nonvoters") {
-        let is_removed = |member: &MemberStatus| alone && member.role == MemberRole::Removed;
+        let is_removed =
+            |member: &MemberStatus| is_only_member && member.role == MemberRole::Removed;
         members.retain(|member| member.voter || is_removed(member));
     }
     let array = parameters.text("ver") == Some("2");
@@ -54,11 +56,11 @@ pub(crate) async fn answer(server: &Server, parameters: &Parameters) -> Response
     if parameters.flag("pretty") {
         body = json::indent(&body);
     }
-    refusal::json(StatusCode::OK, body)
+    respond::json(StatusCode::OK, body)
 }
 
-/// Renders members as `/nodes` shows them, as an array if `array`, else as an object by id. The
-/// scheme is that of their HTTP interfaces.
+/// Renders the body of `/nodes`: an array if `array` is set, otherwise an object keyed by id.
+/// `scheme` is the URL scheme of the members' HTTP interfaces.
 #[must_use]
 pub fn render(members: &mut [MemberStatus], array: bool, scheme: &str) -> Vec<u8> {
     members.sort_by(|a, b| a.name.cmp(&b.name));
@@ -72,24 +74,24 @@ pub fn render(members: &mut [MemberStatus], array: bool, scheme: &str) -> Vec<u8
             json::string(&mut out, &member.name);
             out.push(b':');
         }
-        node(&mut out, member, scheme);
-        additions(&mut out, member);
+        write_member(&mut out, member, scheme);
+        write_extensions(&mut out, member);
         out.push(b'}');
     }
     out.extend_from_slice(if array { b"]}" } else { b"}" });
     out
 }
 
-/// Renders one member, as `/leader` shows it.
+/// Renders one member for `/leader`.
 pub(crate) fn render_one(member: &MemberStatus, scheme: &str) -> Vec<u8> {
     let mut out = Vec::new();
-    node(&mut out, member, scheme);
+    write_member(&mut out, member, scheme);
     out.push(b'}');
     out
 }
 
-/// All but the closing brace.
-fn node(out: &mut Vec<u8>, member: &MemberStatus, scheme: &str) {
+/// Writes rqlite's fields of a member, without the closing brace.
+fn write_member(out: &mut Vec<u8>, member: &MemberStatus, scheme: &str) {
     out.extend_from_slice(b"{\"id\":");
     json::string(out, &member.name);
     let prefix = format!("{scheme}://");
@@ -132,12 +134,12 @@ fn node(out: &mut Vec<u8>, member: &MemberStatus, scheme: &str) {
     }
 }
 
-fn additions(out: &mut Vec<u8>, member: &MemberStatus) {
+fn write_extensions(out: &mut Vec<u8>, member: &MemberStatus) {
     out.extend_from_slice(b",\"wallaby\":");
     json::tree(out, &report(member));
 }
 
-/// What a member is and how far, as `/nodes` and `/status` show it.
+/// The role and replication progress of a member, for `/nodes` and `/status`.
 pub(crate) fn report(member: &MemberStatus) -> Value {
     let mut report = json!({ "role": member.role.name() });
     if let Some(catch_up) = member.catch_up {
@@ -154,14 +156,14 @@ pub(crate) fn report(member: &MemberStatus) -> Value {
     report["lag_bytes"] = json!(progress.lag_bytes);
     report["data_index"] = json!(progress.data_index);
     report["database_hash"] = json!(progress.database_hash);
-    if progress.lacks_room {
-        report["lacks_room"] = json!(true);
+    if progress.is_low_on_disk {
+        report["low_disk_space"] = json!(true);
     }
     if let Some(at) = progress.last_contact {
-        report["last_contact"] = json!(date::moment(at));
+        report["last_contact"] = json!(date::timestamp(at));
     }
-    if let Some(since) = progress.silent_since {
-        report["silent_since"] = json!(date::moment(since));
+    if let Some(since) = progress.unreachable_since {
+        report["unreachable_since"] = json!(date::timestamp(since));
     }
     report
 }

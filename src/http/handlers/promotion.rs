@@ -1,11 +1,11 @@
-//! `POST /promote` with `{"id":"node4"}`: gives a replica a vote, through any node.
+//! `POST /promote` with `{"id":"node4"}`: promotes a non-voter to a voter. Works on any node.
 //!
 //! | Case | Status | Body |
 //! |---|---|---|
-//! | it has a vote | 200 | none |
-//! | any other body | 400 | what is expected |
-//! | no such member, or it is too far behind | 500 | why, and what to do |
-//! | nobody leads | 503 | `leader not found` |
+//! | the member is now a voter | 200 | none |
+//! | invalid body | 400 | the expected format |
+//! | the member is unknown or too far behind | 500 | the cause and the remedy |
+//! | there is no leader | 503 | `leader not found` |
 
 use http::{Request, Response, StatusCode};
 
@@ -15,26 +15,26 @@ use crate::handlers::leader::BODY_BYTES_MAX;
 use crate::handlers::removal;
 use crate::server::body::{self, Body};
 use crate::server::parameters::Parameters;
-use crate::server::refusal;
+use crate::server::respond;
 use crate::server::state::Server;
 
-pub(crate) async fn answer(
+pub(crate) async fn handle(
     server: &Server,
     parameters: &Parameters,
     request: Request<Body>,
     caller: Option<Credentials>,
 ) -> Response<Body> {
-    let (body, _share) = match body::read(server, request, BODY_BYTES_MAX).await {
+    let (body, _lease) = match body::read(server, request, BODY_BYTES_MAX).await {
         Ok(read) => read,
-        Err(error) => return refusal::text(error.status(), &error.to_string()),
+        Err(error) => return respond::text(error.status(), &error.to_string()),
     };
     let Some((name, _)) = removal::target(&body) else {
-        let why = "name the member: {\"id\":\"node4\"}";
-        return refusal::text(StatusCode::BAD_REQUEST, why);
+        let message = "the request body must name the member to promote: {\"id\":\"node4\"}";
+        return respond::text(StatusCode::BAD_REQUEST, message);
     };
     let promoted = server.node.promote_member(name, parameters.timeout, caller);
     match promoted.await {
-        Ok(()) => refusal::empty(StatusCode::OK),
-        Err(refusal) => refusal::plain(&refusal),
+        Ok(()) => respond::empty(StatusCode::OK),
+        Err(error) => respond::plain_error(&error),
     }
 }

@@ -1,16 +1,16 @@
-//! Queued writes: `/db/execute?queue` puts them here, and they are sent to the leader in batches.
+//! The write queue behind `/db/execute?queue`, which sends writes to the leader in batches.
 //!
-//! * The writes of this node reach the database in the order in which they were accepted. What is
-//!   in the queue is in memory only: a node that crashes loses it, as in rqlite.
-//! * Each request of a batch is run by itself: one that is refused, or whose statements fail,
-//!   leaves the others alone. It is logged and counted.
-//! * With `transaction` a batch is one transaction. If a statement fails, nothing of it is kept,
-//!   and its requests are run again one by one, each a transaction of its own, so that a good
-//!   request never depends on who else was in the queue.
-//! * A batch holds requests of one caller, whose credentials travel with it.
-//! * What is not known to be committed is sent again, until the node stops. Each request has a key,
-//!   its client's or one that is drawn here, so it is done once. Only one with a VACUUM has none,
-//!   and is not sent again if it may be committed.
+//! * Writes queued on one node reach the database in the order in which they were accepted. The
+//!   queue is in memory only, so a crash loses its content, as in rqlite.
+//! * Each request in a batch runs independently. A request that is rejected or has failing
+//!   statements is logged and counted, and does not affect the others.
+//! * With `transaction`, a batch runs as one transaction. If a statement fails, the batch is rolled
+//!   back and each request is rerun in its own transaction. A valid request therefore never fails
+//!   because of another request in the queue.
+//! * A batch holds requests of a single user, whose credentials are forwarded with it.
+//! * A request that is not known to be committed is retried until the node stops. Each request has
+//!   an idempotency key, supplied by the client or generated here, so it is applied at most once. A
+//!   request with a VACUUM has no key and is not retried if its outcome is unknown.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -22,17 +22,17 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use node::{Credentials, Node, Refusal, Request, Shape, WriteBrief, WriteKey};
+use node::{Credentials, IdempotencyKey, Node, Request, RequestError, RequestKind, WriteSummary};
 
-/// How writes are queued.
+/// The configuration of the write queue.
 #[derive(Clone, Copy, Debug)]
 pub struct QueueOptions {
-    /// Requests that the queue holds; further ones wait for room.
+    /// The maximum number of queued requests. Further requests wait for capacity.
     pub capacity: usize,
-    /// Requests of one batch.
+    /// The maximum number of requests in one batch.
     pub batch_size: usize,
-    /// The longest that a request waits for others to share its batch.
-    pub batch_time_max: Duration,
+    /// How long a request waits for more requests to join its batch.
+    pub batch_timeout: Duration,
     /// Whether a batch is one transaction.
     pub transaction: bool,
 }
@@ -42,7 +42,7 @@ impl Default for QueueOptions {
         Self {
             capacity: 1024,
             batch_size: 128,
-            batch_time_max: Duration::from_millis(50),
+            batch_timeout: Duration::from_millis(50),
             transaction: false,
         }
     }
@@ -52,39 +52,39 @@ impl Default for QueueOptions {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct QueueStatus {
     pub(crate) options: QueueOptions,
-    /// The number of the last request accepted.
+    /// The sequence number of the last accepted request.
     pub(crate) sequence_number: u64,
-    /// Requests accepted whose fate is open.
+    /// Accepted requests that have not completed yet.
     pub(crate) waiting: u64,
-    /// Statements that failed or were refused since the node started.
+    /// Statements that failed or were rejected since the node started.
     pub(crate) statements_failed: u64,
-    /// Requests given up since the node started: of unknown outcome, or never accepted by the
-    /// leader.
+    /// Requests dropped since the node started, because their outcome is unknown or the leader
+    /// never accepted them.
     pub(crate) requests_lost: u64,
 }
 
-/// Why a request was not queued: there was no room in time.
+/// The queue had no capacity before the timeout, or is closed.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 #[error("queue is full; send the request again later")]
-pub(crate) struct Full;
+pub(crate) struct QueueFull;
 
 /// The outcome of a request with `wait`. `Ok(Some(_))` describes writes that were not applied.
-pub(crate) type Fate = Result<Option<String>, Refusal>;
+pub(crate) type QueueOutcome = Result<Option<String>, RequestError>;
 
-/// The entrance of the queue.
+/// The handle through which requests are queued.
 pub(crate) struct Queue {
     options: QueueOptions,
-    entrance: Mutex<Entrance>,
+    producer: Mutex<Producer>,
     requests: Arc<Semaphore>,
     bytes: Arc<Semaphore>,
     counts: Arc<Counts>,
-    courier: Mutex<Option<JoinHandle<()>>>,
+    worker: Mutex<Option<JoinHandle<()>>>,
 }
 
-struct Entrance {
+struct Producer {
     sequence_number: u64,
     /// `None` once closed.
-    line: Option<mpsc::UnboundedSender<Queued>>,
+    sender: Option<mpsc::UnboundedSender<Queued>>,
 }
 
 #[derive(Default)]
@@ -98,22 +98,22 @@ struct Counts {
 
 /// A request in the queue.
 struct Queued {
-    /// Without statements it only waits for those before it.
+    /// A request without statements is a flush: it only waits for the requests before it.
     request: Request,
-    key: Option<WriteKey>,
+    key: Option<IdempotencyKey>,
     bytes: usize,
     caller: Option<Credentials>,
     sequence_number: u64,
-    done: Option<oneshot::Sender<Fate>>,
-    _room: [OwnedSemaphorePermit; 2],
+    done: Option<oneshot::Sender<QueueOutcome>>,
+    _permits: [OwnedSemaphorePermit; 2],
 }
 
 impl Queue {
-    /// Starts a queue in front of a node.
+    /// Creates a queue and starts its worker task.
     pub(crate) fn start(node: Node, options: QueueOptions) -> Self {
-        let (line, queue) = mpsc::unbounded_channel();
+        let (sender, queue) = mpsc::unbounded_channel();
         let counts = Arc::new(Counts::default());
-        let courier = Courier {
+        let worker = Worker {
             node,
             options,
             counts: Arc::clone(&counts),
@@ -122,40 +122,40 @@ impl Queue {
         let started = started.map_or(0, |since| since.as_nanos());
         Self {
             options,
-            entrance: Mutex::new(Entrance {
-                // As in rqlite: numbers go on rising over restarts.
+            producer: Mutex::new(Producer {
+                // As in rqlite, starting from the clock keeps numbers increasing across restarts.
                 sequence_number: u64::try_from(started).unwrap_or(0),
-                line: Some(line),
+                sender: Some(sender),
             }),
             requests: Arc::new(Semaphore::new(options.capacity)),
             bytes: Arc::new(Semaphore::new(BYTES_MAX)),
             counts,
-            courier: Mutex::new(Some(tokio::spawn(courier.run(queue)))),
+            worker: Mutex::new(Some(tokio::spawn(worker.run(queue)))),
         }
     }
 
-    /// Queues a request, as soon as there is room, and returns its number. `done` is told what came
-    /// of it.
+    /// Queues a request once there is capacity and returns its sequence number. `done` receives the
+    /// outcome.
     pub(crate) async fn push(
         &self,
-        (request, key): (Request, Option<WriteKey>),
+        (request, key): (Request, Option<IdempotencyKey>),
         caller: Option<Credentials>,
-        done: Option<oneshot::Sender<Fate>>,
-        patience: Duration,
-    ) -> Result<u64, Full> {
+        done: Option<oneshot::Sender<QueueOutcome>>,
+        enqueue_timeout: Duration,
+    ) -> Result<u64, QueueFull> {
         let bytes = request.weight().min(BYTES_MAX);
         let permits = u32::try_from(bytes).expect("capped by the queue");
-        let room = async {
-            let place = Arc::clone(&self.requests).acquire_owned().await.ok()?;
+        let capacity = async {
+            let slot = Arc::clone(&self.requests).acquire_owned().await.ok()?;
             let bytes = Arc::clone(&self.bytes).acquire_many_owned(permits).await;
-            Some([place, bytes.ok()?])
+            Some([slot, bytes.ok()?])
         };
-        let Ok(Some(room)) = timeout(patience, room).await else {
-            return Err(Full);
+        let Ok(Some(capacity)) = timeout(enqueue_timeout, capacity).await else {
+            return Err(QueueFull);
         };
-        // Numbers are given in the order of the queue.
-        let mut entrance = self.entrance.lock();
-        let sequence_number = entrance.sequence_number + 1;
+        // Assign the number under the lock, so that numbers follow the queue order.
+        let mut producer = self.producer.lock();
+        let sequence_number = producer.sequence_number + 1;
         let queued = Queued {
             request,
             key,
@@ -163,37 +163,34 @@ impl Queue {
             caller,
             sequence_number,
             done,
-            _room: room,
+            _permits: capacity,
         };
-        let line = entrance.line.as_ref().ok_or(Full)?;
-        line.send(queued).map_err(|_| Full)?;
+        let sender = producer.sender.as_ref().ok_or(QueueFull)?;
+        sender.send(queued).map_err(|_| QueueFull)?;
         self.counts.waiting.fetch_add(1, Ordering::Relaxed);
-        entrance.sequence_number = sequence_number;
+        producer.sequence_number = sequence_number;
         Ok(sequence_number)
     }
 
-    /// Accepts nothing more, and waits until what is queued has been sent, or for the deadline.
+    /// Stops accepting requests and waits until the queue is drained or the deadline passes.
     pub(crate) async fn close(&self, deadline: Instant) {
-        self.entrance.lock().line = None;
-        let Some(mut courier) = self.courier.lock().take() else {
+        self.producer.lock().sender = None;
+        let Some(mut worker) = self.worker.lock().take() else {
             return;
         };
-        if timeout_at(deadline, &mut courier).await.is_err() {
-            courier.abort();
+        if timeout_at(deadline, &mut worker).await.is_err() {
+            worker.abort();
             let requests = self.counts.waiting.load(Ordering::Relaxed);
-            tracing::error!(
-                requests,
-                "queued writes could not be sent before the node stopped"
-            );
+            tracing::error!(requests, "queued writes could not be sent before shutdown");
         }
     }
 
-    /// The state now.
+    /// Returns the current state of the queue.
     pub(crate) fn status(&self) -> QueueStatus {
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         QueueStatus {
             options: self.options,
-            sequence_number: self.entrance.lock().sequence_number,
+            sequence_number: self.producer.lock().sequence_number,
             waiting: count(&self.counts.waiting),
             statements_failed: count(&self.counts.statements_failed),
             requests_lost: count(&self.counts.requests_lost),
@@ -201,14 +198,14 @@ impl Queue {
     }
 }
 
-/// Takes requests out of the queue and to the leader.
-struct Courier {
+/// The task that takes requests from the queue and sends them to the leader.
+struct Worker {
     node: Node,
     options: QueueOptions,
     counts: Arc<Counts>,
 }
 
-impl Courier {
+impl Worker {
     async fn run(self, mut queue: mpsc::UnboundedReceiver<Queued>) {
         let mut next = None;
         loop {
@@ -219,82 +216,82 @@ impl Courier {
                     None => return,
                 },
             };
-            let mut batch = self.gather(first, &mut queue, &mut next).await;
+            let mut batch = self.collect_batch(first, &mut queue, &mut next).await;
             if self.options.transaction {
                 for queued in &mut batch {
                     queued.request.transaction = true;
                 }
-                // What may have been sent before stays what it was.
+                // A request with a key may be a retry, so it must not be merged with others.
                 let is_new = batch.iter().all(|queued| queued.key.is_none());
                 if is_new && batch.len() > 1 {
-                    batch = self.deliver_as_one(batch).await;
+                    batch = self.send_as_transaction(batch).await;
                 }
             }
-            self.deliver(batch).await;
+            self.send(batch).await;
         }
     }
 
-    /// Adds to the first request those that may share its batch. Somebody who waits is not kept
-    /// waiting for others to come.
-    async fn gather(
+    /// Collects the requests that can share a batch with `first`. Once a client is waiting for the
+    /// batch, only requests that are already queued are added.
+    async fn collect_batch(
         &self,
         first: Queued,
         queue: &mut mpsc::UnboundedReceiver<Queued>,
         next: &mut Option<Queued>,
     ) -> Vec<Queued> {
-        let deadline = Instant::now() + self.options.batch_time_max;
+        let deadline = Instant::now() + self.options.batch_timeout;
         let mut awaited = first.done.is_some();
         let mut bytes = first.bytes;
         let mut batch = vec![first];
         while batch.len() < self.options.batch_size {
-            let come = if awaited {
+            let queued = if awaited {
                 queue.try_recv().ok()
             } else {
                 timeout_at(deadline, queue.recv()).await.ok().flatten()
             };
-            let Some(come) = come else { break };
-            bytes += come.bytes;
-            if come.caller != batch[0].caller || bytes > BATCH_BYTES_MAX {
-                *next = Some(come);
+            let Some(queued) = queued else { break };
+            bytes += queued.bytes;
+            if queued.caller != batch[0].caller || bytes > BATCH_BYTES_MAX {
+                *next = Some(queued);
                 break;
             }
-            awaited |= come.done.is_some();
-            batch.push(come);
+            awaited |= queued.done.is_some();
+            batch.push(queued);
         }
         batch
     }
 
-    /// Runs a batch as one transaction. Returns the requests if it failed.
-    async fn deliver_as_one(&self, batch: Vec<Queued>) -> Vec<Queued> {
+    /// Runs a batch as one transaction. If that fails, returns the requests to be run one by one.
+    async fn send_as_transaction(&self, batch: Vec<Queued>) -> Vec<Queued> {
         let statements = batch.iter().flat_map(|queued| &queued.request.statements);
-        let whole = Request {
+        let combined = Request {
             statements: statements.cloned().collect(),
             transaction: true,
-            shape: Shape::Execute,
-            statement_time_max: batch[0].request.statement_time_max,
+            kind: RequestKind::Execute,
+            statement_timeout: batch[0].request.statement_timeout,
             qualify_columns: false,
         };
-        let key = self.node.draw_key(&whole);
-        let fate = loop {
-            let (sent, caller) = (vec![(whole.clone(), key)], batch[0].caller.clone());
-            let sent = self.node.execute_all(sent, ATTEMPT, caller).await;
-            let missing = || Ok(WriteBrief::default());
-            match sent.and_then(|mut fates| fates.pop().unwrap_or_else(missing)) {
-                Err(Refusal::Unknown(_)) if key.is_some() => sleep(PAUSE).await,
-                Err(Refusal::AnswerLost(_)) => break Ok(WriteBrief::default()),
-                fate => break fate,
+        let key = self.node.generate_key(&combined);
+        let outcome = loop {
+            let (sent, caller) = (vec![(combined.clone(), key)], batch[0].caller.clone());
+            let sent = self.node.execute_all(sent, ATTEMPT_TIMEOUT, caller).await;
+            let missing = || Ok(WriteSummary::default());
+            match sent.and_then(|mut outcomes| outcomes.pop().unwrap_or_else(missing)) {
+                Err(RequestError::Unknown(_)) if key.is_some() => sleep(RETRY_DELAY).await,
+                Err(RequestError::ReplyNotCached(_)) => break Ok(WriteSummary::default()),
+                outcome => break outcome,
             }
         };
-        match fate {
-            Ok(brief) if brief.failed == 0 && !brief.refused => {
+        match outcome {
+            Ok(summary) if summary.failed == 0 && !summary.rejected => {
                 for queued in batch {
-                    self.conclude(queued, Ok(WriteBrief::default()));
+                    self.complete(queued, Ok(WriteSummary::default()));
                 }
                 Vec::new()
             }
-            Err(refusal @ (Refusal::NotPermitted(_) | Refusal::Unknown(_))) => {
+            Err(error @ (RequestError::NotPermitted(_) | RequestError::Unknown(_))) => {
                 for queued in batch {
-                    self.conclude(queued, Err(refusal.clone()));
+                    self.complete(queued, Err(error.clone()));
                 }
                 Vec::new()
             }
@@ -302,20 +299,22 @@ impl Courier {
         }
     }
 
-    /// Sends requests until the fate of each is known. Each has its own: what is committed is never
-    /// sent again, whatever became of those before it.
-    async fn deliver(&self, mut batch: Vec<Queued>) {
+    /// Sends requests until each has a final outcome. Outcomes are tracked per request, so a
+    /// committed request is never resent, even if an earlier one is retried.
+    async fn send(&self, mut batch: Vec<Queued>) {
         for queued in &mut batch {
-            queued.key = queued.key.or_else(|| self.node.draw_key(&queued.request));
+            queued.key = queued
+                .key
+                .or_else(|| self.node.generate_key(&queued.request));
         }
         let mut waiting = VecDeque::from(batch);
         let mut run_length = waiting.len();
-        // How often the request that is first now was refused.
-        let mut refusals = 0;
+        // The weighted number of rejections of the request at the front.
+        let mut rejections = 0;
         while let Some(first) = waiting.front() {
             if first.request.statements.is_empty() {
                 if let Some(flush) = waiting.pop_front() {
-                    self.conclude(flush, Ok(WriteBrief::default()));
+                    self.complete(flush, Ok(WriteSummary::default()));
                 }
                 continue;
             }
@@ -324,107 +323,119 @@ impl Courier {
             let writes = waiting.iter().take(run_length);
             let writes = writes.take_while(|it| !it.request.statements.is_empty());
             let sent: Vec<_> = waiting.drain(..writes.count()).collect();
-            let keyed = sent.iter().map(|it| (it.request.clone(), it.key));
-            let requests = keyed.collect();
             let start = Instant::now();
-            let fates = match self.node.execute_all(requests, ATTEMPT, caller).await {
-                Ok(fates) => fates,
-                // Nothing was done with any of them, or nobody knows.
-                Err(refusal) => vec![Err(refusal); sent.len()],
-            };
-            let missing = || Err(Refusal::Unknown("the leader has not said".to_owned()));
-            let fates = fates.into_iter().chain(std::iter::repeat_with(missing));
-            let mut put_back = Vec::new();
-            for (queued, fate) in sent.into_iter().zip(fates) {
-                match fate {
-                    Err(Refusal::AnswerLost(_)) => {
-                        self.conclude(queued, Ok(WriteBrief::default()));
+            let outcomes = self.attempt(&sent, caller).await;
+            let mut retries = Vec::new();
+            for (queued, outcome) in sent.into_iter().zip(outcomes) {
+                match outcome {
+                    Err(RequestError::ReplyNotCached(_)) => {
+                        self.complete(queued, Ok(WriteSummary::default()));
                     }
-                    Err(refusal) if !is_final(&refusal, queued.key) => {
-                        put_back.push((queued, refusal));
+                    Err(error) if !is_final(&error, queued.key) => {
+                        retries.push((queued, error));
                     }
-                    fate => self.conclude(queued, fate),
+                    outcome => self.complete(queued, outcome),
                 }
             }
-            let Some((first, refusal)) = put_back.first() else {
-                refusals = 0;
+            let Some((first, error)) = retries.first() else {
+                rejections = 0;
                 continue;
             };
-            let refusal = refusal.clone();
+            let error = error.clone();
             if first.sequence_number != number {
-                refusals = 0;
+                rejections = 0;
             }
-            for (queued, _) in put_back.into_iter().rev() {
+            for (queued, _) in retries.into_iter().rev() {
                 waiting.push_front(queued);
             }
-            sleep(PAUSE).await;
-            if !is_its_own(&refusal) {
-                // Nobody leads, or not well: that passes.
+            sleep(RETRY_DELAY).await;
+            if !is_request_specific(&error) {
+                // There is no working leader. That is temporary, so retry without limit.
                 continue;
             }
-            // One of them may be what no leader ever takes; alone it is found out.
+            // One request may be unacceptable to every leader. Send them singly to isolate it.
             let was_alone = run_length == 1;
             run_length = 1;
-            refusals += weight(&refusal, start.elapsed());
-            let is_too_long = was_alone && start.elapsed() >= ATTEMPT;
-            if (is_too_long || refusals > REFUSALS_MAX)
+            rejections += weight(&error, start.elapsed());
+            let is_too_long = was_alone && start.elapsed() >= ATTEMPT_TIMEOUT;
+            if (is_too_long || rejections > REJECTIONS_MAX)
                 && let Some(queued) = waiting.pop_front()
             {
-                self.conclude(queued, Err(refusal));
-                refusals = 0;
+                self.complete(queued, Err(error));
+                rejections = 0;
             }
         }
     }
 
-    /// Counts, logs and answers. No SQL and no texts of errors (they quote SQL) in the log.
-    fn conclude(&self, queued: Queued, fate: Result<WriteBrief, Refusal>) {
+    /// Sends requests once, and returns exactly one outcome for each.
+    async fn attempt(
+        &self,
+        sent: &[Queued],
+        caller: Option<Credentials>,
+    ) -> Vec<Result<WriteSummary, RequestError>> {
+        let requests = sent.iter().map(|it| (it.request.clone(), it.key)).collect();
+        let result = self
+            .node
+            .execute_all(requests, ATTEMPT_TIMEOUT, caller)
+            .await;
+        // An error means that the whole batch was rejected, or that its outcome is unknown.
+        let mut outcomes = result.unwrap_or_else(|error| vec![Err(error); sent.len()]);
+        let missing = || RequestError::Unknown("the leader reported no outcome".to_owned());
+        outcomes.resize_with(sent.len(), || Err(missing()));
+        outcomes
+    }
+
+    /// Counts, logs and reports the outcome of a request. SQL is never logged, and statement
+    /// errors, which quote SQL, are logged only at debug level.
+    fn complete(&self, queued: Queued, outcome: Result<WriteSummary, RequestError>) {
         let sequence_number = queued.sequence_number;
         let statements = queued.request.statements.len() as u64;
-        match &fate {
-            Ok(brief) if brief.failed > 0 || brief.refused => {
-                let failed = if brief.refused {
+        match &outcome {
+            Ok(summary) if summary.failed > 0 || summary.rejected => {
+                let failed = if summary.rejected {
                     statements
                 } else {
-                    brief.failed
+                    summary.failed
                 };
                 let counter = &self.counts.statements_failed;
                 counter.fetch_add(failed, Ordering::Relaxed);
-                // Why a request is refused as a whole quotes no SQL.
-                let refusal = brief.error.as_deref().filter(|_| brief.refused);
+                // The reason for rejecting a whole request contains no SQL.
+                let reason = summary.error.as_deref().filter(|_| summary.rejected);
                 tracing::warn!(
                     sequence_number,
                     failed,
                     statements,
-                    refusal,
+                    reason,
                     "queued statements failed"
                 );
-                tracing::debug!(sequence_number, error = ?brief.error, "the first error");
+                tracing::debug!(sequence_number, error = ?summary.error, "first statement error");
             }
             Ok(_) => {}
-            Err(refusal) => {
+            Err(error) => {
                 self.counts.requests_lost.fetch_add(1, Ordering::Relaxed);
-                tracing::error!(sequence_number, %refusal, "a queued write was given up");
+                tracing::error!(sequence_number, %error, "dropped a queued write");
             }
         }
         self.counts.waiting.fetch_sub(1, Ordering::Relaxed);
-        self.respond(queued, fate);
+        self.respond(queued, outcome);
     }
 
     /// Reports the outcome to the waiting client. Without one, the next flush reports a drop.
-    fn respond(&self, queued: Queued, fate: Result<WriteBrief, Refusal>) {
+    fn respond(&self, queued: Queued, outcome: Result<WriteSummary, RequestError>) {
         let statements = queued.request.statements.len();
         let unreported = &self.counts.unreported;
-        let (dropped, outcome) = match fate {
-            Err(refusal) => (1, Err(refusal)),
-            Ok(brief) if brief.refused => {
-                (1, Err(Refusal::Failed(brief.error.unwrap_or_default())))
-            }
+        let (dropped, outcome) = match outcome {
+            Err(error) => (1, Err(error)),
+            Ok(summary) if summary.rejected => (
+                1,
+                Err(RequestError::Failed(summary.error.unwrap_or_default())),
+            ),
             Ok(_) if statements == 0 => {
                 let count = unreported.swap(0, Ordering::Relaxed);
                 let error = format!("{count} earlier queued requests were dropped; see the log");
                 (count, Ok((count > 0).then_some(error)))
             }
-            Ok(WriteBrief { failed, error, .. }) => {
+            Ok(WriteSummary { failed, error, .. }) => {
                 let describe =
                     |first| format!("{failed} of {statements} statements failed: {first}");
                 (0, Ok(error.map(describe)))
@@ -436,58 +447,61 @@ impl Courier {
     }
 }
 
-/// Whether a request with this refusal must not, or need not, be sent again.
-fn is_final(refusal: &Refusal, key: Option<WriteKey>) -> bool {
-    match refusal {
-        Refusal::NotPermitted(_) | Refusal::KeyReused | Refusal::Unfit(_) => true,
-        Refusal::Unknown(_) => key.is_none(),
+/// Whether a request that failed with this error must not or need not be retried.
+fn is_final(error: &RequestError, key: Option<IdempotencyKey>) -> bool {
+    match error {
+        RequestError::NotPermitted(_) | RequestError::KeyReused | RequestError::InvalidInput(_) => {
+            true
+        }
+        RequestError::Unknown(_) => key.is_none(),
         _ => false,
     }
 }
 
-/// Whether another request might be taken where this one is not.
-fn is_its_own(refusal: &Refusal) -> bool {
+/// Whether the error may be specific to this request, so that other requests could succeed.
+fn is_request_specific(error: &RequestError) -> bool {
     matches!(
-        refusal,
-        Refusal::Busy(_) | Refusal::Damaged(_) | Refusal::NotCommitted(_)
+        error,
+        RequestError::Busy(_) | RequestError::Corrupt(_) | RequestError::NotCommitted(_)
     )
 }
 
-/// For how many refusals one counts. That there is no space is found out after the request has run,
-/// with the leader's only writer: a slow one gets three attempts and not twenty.
-fn weight(refusal: &Refusal, took: Duration) -> u32 {
-    match refusal {
-        Refusal::Busy(_) => {
-            let pauses = u32::try_from(took.as_millis() / PAUSE.as_millis());
-            1 + pauses.unwrap_or(u32::MAX).min(REFUSALS_MAX / 3)
+/// How many rejections this error counts for. A lack of disk space is detected only after the
+/// request has run on the leader's single writer thread, so a slow request gets 3 attempts instead
+/// of 21.
+fn weight(error: &RequestError, elapsed: Duration) -> u32 {
+    match error {
+        RequestError::Busy(_) => {
+            let pauses = u32::try_from(elapsed.as_millis() / RETRY_DELAY.as_millis());
+            1 + pauses.unwrap_or(u32::MAX).min(REJECTIONS_MAX / 3)
         }
         _ => 1,
     }
 }
 
-/// Of all requests together.
+/// The total size of all queued requests.
 const BYTES_MAX: usize = 128 << 20;
-/// One group of the leader's write path takes as much.
+/// Matches the size of one group-commit batch on the leader.
 const BATCH_BYTES_MAX: usize = 4 << 20;
-/// Nobody is in a hurry here, and what times out while it waits for the quorum is of unknown
-/// outcome, and lost: as long as it may take until a quorum is back.
-const ATTEMPT: Duration = Duration::from_secs(3600);
-const PAUSE: Duration = Duration::from_millis(250);
-/// With the pause: five seconds of refusals for one and the same request.
-const REFUSALS_MAX: u32 = 20;
+/// Long enough for a lost quorum to return. A request that times out while waiting for the quorum
+/// has an unknown outcome and may be dropped.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3600);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// With `RETRY_DELAY`, a request is dropped after about five seconds of rejections.
+const REJECTIONS_MAX: u32 = 20;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn only_a_slow_request_without_space_is_given_up_after_few_attempts() {
-        let attempts = |kind: fn(String) -> Refusal, seconds| {
-            let refusal = kind(String::new());
-            REFUSALS_MAX / weight(&refusal, Duration::from_secs(seconds)) + 1
+    fn slow_request_without_disk_space_gets_few_attempts() {
+        let attempts = |kind: fn(String) -> RequestError, seconds| {
+            let error = kind(String::new());
+            REJECTIONS_MAX / weight(&error, Duration::from_secs(seconds)) + 1
         };
-        assert_eq!(attempts(Refusal::Busy, 0), 21);
-        assert_eq!(attempts(Refusal::Busy, 30), 3);
-        assert_eq!(attempts(Refusal::NotCommitted, 30), 21);
+        assert_eq!(attempts(RequestError::Busy, 0), 21);
+        assert_eq!(attempts(RequestError::Busy, 30), 3);
+        assert_eq!(attempts(RequestError::NotCommitted, 30), 21);
     }
 }

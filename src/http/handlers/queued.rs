@@ -1,13 +1,13 @@
-//! `/db/execute?queue`: answered when the write is queued or, with `wait`, when it has been sent.
+//! `/db/execute?queue`: responds once the write is queued or, with `wait`, once it has been sent.
 //!
 //! | Case | Status | Body |
 //! |---|---|---|
 //! | queued, or sent | 200 | `{"results":[],"sequence_number":1795331158022035915}` |
 //! | no leader, and not `noleader` | 503 | `leader not found` |
-//! | no room within `timeout` | 503 | `queue is full...` |
+//! | no capacity within `timeout` | 503 | `queue is full...` |
 //! | `wait`, and not sent within `timeout` | 408 | `queue wait timeout`; the write stays queued |
-//! | `wait`, and given up | as without `queue` | as without `queue` |
-//! | `wait`, and refused as a whole | 500 | why |
+//! | `wait`, and the write was dropped | as without `queue` | as without `queue` |
+//! | `wait`, and the whole request was rejected | 500 | the reason |
 //! | `wait`, and a statement failed | 200 | as when sent, with a top-level `error` |
 //!
 //! `[]` with `wait` queues nothing and waits for everything before it. Its response has a
@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use node::{Credentials, Refusal, Request, WriteKey};
+use node::{Credentials, IdempotencyKey, Request, RequestError};
 
 use crate::encoding::duration;
 use crate::encoding::json;
@@ -28,10 +28,10 @@ use crate::encoding::response::Envelope;
 use crate::handlers::queue::QueueStatus;
 use crate::server::body::Body;
 use crate::server::parameters::Parameters;
-use crate::server::refusal;
+use crate::server::respond;
 use crate::server::state::Server;
 
-/// The queue in `/status`: rqlite's keys, and ours for what is waiting and what went wrong.
+/// The queue's section of `/status`: rqlite's keys, plus counts of pending and failed requests.
 pub(crate) fn report(status: &QueueStatus) -> Value {
     json!({
         "_default": {
@@ -40,60 +40,60 @@ pub(crate) fn report(status: &QueueStatus) -> Value {
             "requests_lost": status.requests_lost,
             "sequence_number": status.sequence_number,
             "statements_failed": status.statements_failed,
-            "timeout": duration::format(status.options.batch_time_max),
+            "timeout": duration::format(status.options.batch_timeout),
             "transaction": status.options.transaction,
             "waiting": status.waiting,
         }
     })
 }
 
-pub(crate) async fn answer(
+pub(crate) async fn handle(
     server: &Server,
     parameters: &Parameters,
-    (mut request, key): (Request, Option<WriteKey>),
+    (mut request, key): (Request, Option<IdempotencyKey>),
     caller: Option<Credentials>,
     mut envelope: Envelope,
 ) -> Response<Body> {
     let started = Instant::now();
     if !parameters.flag("noleader") && server.node.leader().is_none() {
-        return refusal::refused(&Refusal::LeaderNotFound, &envelope);
+        return respond::error(&RequestError::LeaderNotFound, &envelope);
     }
-    if let Err(refusal) = server.node.check_restored() {
-        return refusal::refused(&refusal, &envelope);
+    if let Err(error) = server.node.check_restored() {
+        return respond::error(&error, &envelope);
     }
     if let Some(key) = key
-        && let Err(refusal) = server.node.check_key(&request, key)
-        && !matches!(refusal, Refusal::AnswerLost(_))
+        && let Err(error) = server.node.check_key(&request, key)
+        && !matches!(error, RequestError::ReplyNotCached(_))
     {
-        return refusal::refused(&refusal, &envelope);
+        return respond::error(&error, &envelope);
     }
-    let (done, fate) = if parameters.flag("wait") {
-        let (done, fate) = oneshot::channel();
-        (Some(done), Some(fate))
+    let (done, outcome) = if parameters.flag("wait") {
+        let (done, outcome) = oneshot::channel();
+        (Some(done), Some(outcome))
     } else {
         (None, None)
     };
-    let patience = parameters.timeout;
-    // Nobody waits for it, so nobody's going away would end it.
-    request.statement_time_max.get_or_insert(patience);
+    let queue_timeout = parameters.timeout;
+    // A client disconnect cannot cancel a queued write, so its statements need a timeout.
+    request.statement_timeout.get_or_insert(queue_timeout);
     let pushed = server
         .queue
-        .push((request, key), caller, done, patience)
+        .push((request, key), caller, done, queue_timeout)
         .await;
     let sequence_number = match pushed {
         Ok(sequence_number) => sequence_number,
-        Err(full) => return refusal::text(StatusCode::SERVICE_UNAVAILABLE, &full.to_string()),
+        Err(full) => return respond::text(StatusCode::SERVICE_UNAVAILABLE, &full.to_string()),
     };
     let mut error = None;
-    if let Some(fate) = fate {
-        match timeout(patience.saturating_sub(started.elapsed()), fate).await {
+    if let Some(outcome) = outcome {
+        match timeout(queue_timeout.saturating_sub(started.elapsed()), outcome).await {
             Ok(Ok(Ok(failure))) => error = failure,
-            Ok(Ok(Err(refusal))) => return refusal::refused(&refusal, &envelope),
+            Ok(Ok(Err(error))) => return respond::error(&error, &envelope),
             Ok(Err(_)) => {
-                let why = "the node is shutting down".to_owned();
-                return refusal::refused(&Refusal::Unknown(why), &envelope);
+                let reason = "the node is shutting down".to_owned();
+                return respond::error(&RequestError::Unknown(reason), &envelope);
             }
-            Err(_) => return refusal::text(StatusCode::REQUEST_TIMEOUT, "queue wait timeout"),
+            Err(_) => return respond::text(StatusCode::REQUEST_TIMEOUT, "queue wait timeout"),
         }
     }
     envelope.elapsed += started.elapsed();
@@ -101,15 +101,15 @@ pub(crate) async fn answer(
     if let Some(error) = error {
         body.extend_from_slice(format!(",\"error\":{}", json!(error)).as_bytes());
     }
-    if envelope.form.timings {
+    if envelope.format.timings {
         body.extend_from_slice(b",\"time\":");
         json::number(&mut body, envelope.elapsed.as_secs_f64());
     }
     body.extend_from_slice(b",\"sequence_number\":");
     json::unsigned(&mut body, sequence_number);
     body.push(b'}');
-    if envelope.form.pretty {
+    if envelope.format.pretty {
         body = json::indent(&body);
     }
-    refusal::json(StatusCode::OK, body)
+    respond::json(StatusCode::OK, body)
 }

@@ -1,14 +1,14 @@
-//! `GET /readyz`: whether this node can serve. One line per check, the first failed one last.
+//! `GET /readyz`: the readiness probe. The body has one line per check, up to the first failure.
 
 use http::header::CONTENT_TYPE;
 use http::{Response, StatusCode};
 
 use crate::server::body::{self, Body};
 use crate::server::parameters::Parameters;
-use crate::server::refusal::{self, PLAIN};
+use crate::server::respond::{self, PLAIN};
 use crate::server::state::Server;
 
-pub(crate) async fn answer(server: &Server, parameters: &Parameters) -> Response<Body> {
+pub(crate) async fn handle(server: &Server, parameters: &Parameters) -> Response<Body> {
     let mut lines = vec!["[+]node ok".to_owned()];
     let failure = if parameters.flag("noleader") {
         None
@@ -25,33 +25,33 @@ pub(crate) async fn answer(server: &Server, parameters: &Parameters) -> Response
         StatusCode::SERVICE_UNAVAILABLE
     };
     lines.extend(failure);
-    let mut response = refusal::empty(status);
-    *response.body_mut() = body::whole(lines.join("\n"));
+    let mut response = respond::empty(status);
+    *response.body_mut() = body::full(lines.join("\n"));
     response.headers_mut().insert(CONTENT_TYPE, PLAIN);
     response
 }
 
-/// Adds the checks that passed, and returns the line of the first one that did not.
+/// Appends a line for each check that passes, and returns the line of the first that fails.
 async fn failure(
     server: &Server,
     parameters: &Parameters,
     lines: &mut Vec<String>,
 ) -> Option<String> {
     let status = server.status().await;
-    // Before the leader: such a node takes no part in Raft any more, and knows none.
+    // Checked first: an out-of-service node has left Raft and would only report a missing leader.
     if let Some(reason) = status.out_of_service {
         return Some(format!("[+]db not ok: ({reason})"));
     }
     if let Some(reason) = status.removed {
         return Some(format!("[+]not a member: {reason}"));
     }
-    if let Some(why) = status.start_blocked {
-        return Some(format!("[+]store not ready: {why}"));
+    if let Some(reason) = status.start_blocked {
+        return Some(format!("[+]store not ready: {reason}"));
     }
     if status.leader.is_none() {
         return Some("[+]leader does not exist".to_owned());
     }
-    if let Err(error) = server.node.leader_answers(parameters.timeout).await {
+    if let Err(error) = server.node.check_leader_reachable(parameters.timeout).await {
         return Some(format!("[+]leader not contactable: {error}"));
     }
     lines.push("[+]leader ok".to_owned());

@@ -1,59 +1,59 @@
-//! `DELETE /remove` with `{"id":"node3"}`: takes a member out of the cluster, through any node.
+//! `DELETE /remove` with `{"id":"node3"}`: removes a member from the cluster. Works on any node.
 //!
 //! | Case | Status | Body |
 //! |---|---|---|
 //! | removed, or no such member | 200 | none |
-//! | any other body | 400 | none |
-//! | it is the last voter, or too few of the others can be reached | 500 | why, and what to do |
-//! | nobody leads | 503 | `leader not found` |
+//! | invalid body | 400 | none |
+//! | it is the last voter, or too few others are reachable | 500 | the cause and the remedy |
+//! | there is no leader | 503 | `leader not found` |
 //!
-//! `"force":true` beside the id skips the check that the others are there.
+//! Adding `"force":true` to the body skips the check that the other members are reachable.
 
 use http::{Request, Response, StatusCode, Uri};
 use serde_json::Value;
 
-use node::{Credentials, Refusal};
+use node::{Credentials, RequestError};
 
 use crate::handlers::leader::BODY_BYTES_MAX;
 use crate::server::body;
 use crate::server::body::Body;
 use crate::server::parameters::Parameters;
 use crate::server::redirect;
-use crate::server::refusal;
+use crate::server::respond;
 use crate::server::state::Server;
 
-pub(crate) async fn answer(
+pub(crate) async fn handle(
     server: &Server,
     parameters: &Parameters,
     request: Request<Body>,
     caller: Option<Credentials>,
 ) -> Response<Body> {
     let uri: Uri = request.uri().clone();
-    let (body, _share) = match body::read(server, request, BODY_BYTES_MAX).await {
+    let (body, _lease) = match body::read(server, request, BODY_BYTES_MAX).await {
         Ok(read) => read,
-        Err(error) => return refusal::text(error.status(), &error.to_string()),
+        Err(error) => return respond::text(error.status(), &error.to_string()),
     };
     let Some((name, force)) = target(&body) else {
-        return refusal::empty(StatusCode::BAD_REQUEST);
+        return respond::empty(StatusCode::BAD_REQUEST);
     };
     if server.node.leader().is_none() {
-        return refusal::plain(&Refusal::LeaderNotFound);
+        return respond::plain_error(&RequestError::LeaderNotFound);
     }
     if parameters.flag("redirect")
-        && let Some(elsewhere) = redirect::to_leader(server, &uri)
+        && let Some(redirect) = redirect::to_leader(server, &uri)
     {
-        return elsewhere;
+        return redirect;
     }
     let removed = server
         .node
         .remove_member(name, force, parameters.timeout, caller);
     match removed.await {
-        Ok(()) => refusal::empty(StatusCode::OK),
-        Err(refusal) => refusal::plain(&refusal),
+        Ok(()) => respond::empty(StatusCode::OK),
+        Err(error) => respond::plain_error(&error),
     }
 }
 
-/// The name, and whether force is asked for; `None` for anything else.
+/// Parses the member name and the `force` flag. Returns `None` for an invalid body.
 pub(crate) fn target(body: &[u8]) -> Option<(String, bool)> {
     let Ok(Value::Object(mut fields)) = serde_json::from_slice(body) else {
         return None;

@@ -1,8 +1,8 @@
-//! `/db/execute`, `/db/query` and `/db/request`: from body to statements to results.
+//! `/db/execute`, `/db/query` and `/db/request`: parse statements, run them and return the results.
 //!
-//! With the parameter `raft_index` the answer to a write carries its index in the log. A read that
-//! brings one along, as the value of that parameter or in the header `X-Wallaby-Raft-Index`, sees
-//! at least that: the later one if it brings both.
+//! With the `raft_index` parameter, the response to a write includes its log index. A read can pass
+//! such an index as the value of that parameter or in the `X-Wallaby-Raft-Index` header, and then
+//! sees at least that write. If both are given, the higher index applies.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,103 +14,103 @@ use http::{
 
 use node::blocking;
 use node::{
-    Asked, Credentials, Level, ReadRequest, Refusal, Request, Served, Shape, Statement, WriteKey,
-    WriteRequest,
+    Credentials, IdempotencyKey, Level, ReadRequest, Request, RequestError, RequestInfo,
+    RequestKind, SqlResponse, Statement, WriteRequest,
 };
 
-use crate::encoding::request::{self, RequestError};
-use crate::encoding::response::{Envelope, Form};
+use crate::encoding::request::{self, ParseError};
+use crate::encoding::response::{Envelope, Format};
+use crate::handlers::active_requests;
+use crate::handlers::idempotency_key;
 use crate::handlers::queued;
-use crate::handlers::under_way;
-use crate::handlers::write_key;
-use crate::server::activity::Visit;
+use crate::server::activity::RequestContext;
 use crate::server::body;
 use crate::server::body::Body;
-use crate::server::budget::Share;
+use crate::server::budget::Lease;
 use crate::server::delivery;
-use crate::server::parameters::{self, LevelAsked, ParameterError, Parameters};
+use crate::server::parameters::{self, ParameterError, Parameters, RequestedLevel};
 use crate::server::redirect;
-use crate::server::refusal;
+use crate::server::respond;
 use crate::server::state::Server;
 use crate::telemetry::counters::HttpCounter;
-use crate::telemetry::slow_call;
+use crate::telemetry::slow_request;
 
 const SERVED_BY: HeaderName = HeaderName::from_static("x-rqlite-served-by");
 const RAFT_INDEX: HeaderName = HeaderName::from_static("x-wallaby-raft-index");
 
-/// Longer bodies are converted on a blocking thread: they would hold up every other call on this
-/// worker for milliseconds.
+/// Larger bodies are parsed on a blocking thread, because they would stall the other requests on
+/// this runtime worker for milliseconds.
 const INLINE_BODY_BYTES_MAX: usize = 256 * 1024;
 
-pub(crate) async fn answer(
+pub(crate) async fn handle(
     server: &Arc<Server>,
-    shape: Shape,
+    kind: RequestKind,
     mut parameters: Parameters,
     caller: Option<Credentials>,
     http_request: HttpRequest<Body>,
 ) -> Response<Body> {
     let started = Instant::now();
-    match index_of(http_request.headers()) {
+    match raft_index_header(http_request.headers()) {
         Ok(index) => parameters.index_min = parameters.index_min.max(index),
         Err(error) => {
             body::ignore(http_request).await;
-            return refusal::text(StatusCode::BAD_REQUEST, &error.to_string());
+            return respond::text(StatusCode::BAD_REQUEST, &error.to_string());
         }
     }
     let uri = http_request.uri().clone();
-    let visit = Visit::of(&http_request);
-    let name = under_way::name(http_request.headers());
-    let received = statements(server, shape, &parameters, caller.as_ref(), http_request).await;
-    let (statements, key, share) = match received {
+    let context = RequestContext::of(&http_request);
+    let name = active_requests::request_id(http_request.headers());
+    let received = statements(server, kind, &parameters, caller.as_ref(), http_request).await;
+    let (statements, key, lease) = match received {
         Ok(received) => received,
         Err(response) => return response,
     };
-    count(server, shape, statements.len());
-    let mut envelope = envelope(shape, &parameters);
+    count(server, kind, statements.len());
+    let mut envelope = envelope(kind, &parameters);
     let request = Request {
         statements,
         transaction: parameters.flag("transaction"),
-        shape,
-        statement_time_max: parameters.statement_time_max,
-        qualify_columns: shape != Shape::Execute && parameters.flag("qualify_columns"),
+        kind,
+        statement_timeout: parameters.statement_timeout,
+        qualify_columns: kind != RequestKind::Execute && parameters.flag("qualify_columns"),
     };
-    if is_queued(shape, &parameters) {
+    if is_queued(kind, &parameters) {
         envelope.elapsed = started.elapsed();
-        return queued::answer(server, &parameters, (request, key), caller, envelope).await;
+        return queued::handle(server, &parameters, (request, key), caller, envelope).await;
     }
-    let asked = under_way::asked(&request, caller.as_ref(), &visit, name);
+    let info = active_requests::describe(&request, caller.as_ref(), &context, name);
     let level = level(server, &parameters);
-    // Whatever may be answered from the local database is.
-    let is_local = shape != Shape::Execute && level == Level::None;
+    // A request that can be served from the local database is never redirected.
+    let is_local = kind != RequestKind::Execute && level == Level::None;
     if parameters.flag("redirect")
         && !is_local
-        && let Some(elsewhere) = redirect::to_leader(server, &uri)
+        && let Some(redirect) = redirect::to_leader(server, &uri)
     {
-        return elsewhere;
+        return redirect;
     }
-    let serving = serve(server, &visit, level, &parameters, (request, key), caller);
-    let served = while_listed(server, asked, (shape, started), serving).await;
+    let serving = serve(server, &context, level, &parameters, (request, key), caller);
+    let served = run_cancellable(server, info, (kind, started), serving).await;
     envelope.elapsed = started.elapsed();
     let served = match served {
         Ok(served) => served,
-        Err(refusal) => {
-            if refusal == Refusal::LeaderNotFound {
+        Err(error) => {
+            if error == RequestError::LeaderNotFound {
                 server.counters.count(HttpCounter::LeaderNotFound);
             }
-            return refusal::refused(&refusal, &envelope);
+            return respond::error(&error, &envelope);
         }
     };
-    if let Some(index) = served.raft_index.filter(|_| shape != Shape::Query) {
-        server.history.wrote(envelope.elapsed);
-        // A key of the client's own cannot say that its group is to be traced.
-        if let (Some(call), None) = (&visit.traced, key) {
-            call.wrote(index);
+    if let Some(index) = served.raft_index.filter(|_| kind != RequestKind::Query) {
+        server.history.record_write(envelope.elapsed);
+        // A client-supplied idempotency key cannot mark its batch for tracing.
+        if let (Some(trace), None) = (&context.traced, key) {
+            trace.wrote(index);
         }
     }
     envelope.raft_index = served.raft_index.filter(|_| parameters.flag("raft_index"));
     let served_by = HeaderValue::from_str(&served.served_by);
     let failed = served.reply.error.is_some();
-    let mut response = delivery::answer(server, &share, served.reply, envelope).await;
+    let mut response = delivery::response(server, &lease, served.reply, envelope).await;
     // rqlite names the node only where statements were run.
     if let (false, Ok(served_by)) = (failed, served_by) {
         response.headers_mut().insert(SERVED_BY, served_by);
@@ -118,26 +118,27 @@ pub(crate) async fn answer(
     response
 }
 
-/// Has a call served. Meanwhile it is listed, and somebody may end it.
-async fn while_listed(
+/// Runs a request while it is listed in `/statements`, where a user can cancel it.
+async fn run_cancellable(
     server: &Server,
-    asked: Asked,
-    (shape, started): (Shape, Instant),
-    serving: impl Future<Output = Result<Served, Refusal>>,
-) -> Result<Served, Refusal> {
-    let (call, served) = server.node.under_way().serve(asked, serving).await;
-    let served = served.unwrap_or_else(|| under_way::ended(shape, call.may_be_done()));
-    slow_call::log(server, &call.asked, started.elapsed(), served.as_ref());
+    info: RequestInfo,
+    (kind, started): (RequestKind, Instant),
+    serving: impl Future<Output = Result<SqlResponse, RequestError>>,
+) -> Result<SqlResponse, RequestError> {
+    let (active, served) = server.node.active_requests().serve(info, serving).await;
+    let served =
+        served.unwrap_or_else(|| active_requests::cancelled(kind, active.may_have_committed()));
+    slow_request::log(server, &active.info, started.elapsed(), served.as_ref());
     served
 }
 
-/// What an answer is to look like; its time and place in the log are yet to come.
-fn envelope(shape: Shape, parameters: &Parameters) -> Envelope {
+/// Builds the envelope of the response. The caller fills in the elapsed time and the log index.
+fn envelope(kind: RequestKind, parameters: &Parameters) -> Envelope {
     Envelope {
-        shape,
+        kind,
         elapsed: Duration::ZERO,
         raft_index: None,
-        form: Form {
+        format: Format {
             associative: parameters.flag("associative"),
             blob_array: parameters.flag("blob_array"),
             pretty: parameters.flag("pretty"),
@@ -146,92 +147,95 @@ fn envelope(shape: Shape, parameters: &Parameters) -> Envelope {
     }
 }
 
-/// The index in the headers of a request; 0 if there is none.
-fn index_of(headers: &HeaderMap) -> Result<u64, ParameterError> {
+/// Parses the `X-Wallaby-Raft-Index` header. Returns 0 if it is absent.
+fn raft_index_header(headers: &HeaderMap) -> Result<u64, ParameterError> {
     let Some(value) = headers.get(RAFT_INDEX) else {
         return Ok(0);
     };
     parameters::index(value.to_str().unwrap_or_default(), "X-Wallaby-Raft-Index")
 }
 
-fn count(server: &Server, shape: Shape, statements: usize) {
-    let (call, each) = match shape {
-        Shape::Execute => (HttpCounter::Executions, HttpCounter::ExecuteStatements),
-        Shape::Query => (HttpCounter::Queries, HttpCounter::QueryStatements),
-        Shape::Unified => (HttpCounter::Requests, HttpCounter::RequestStatements),
+fn count(server: &Server, kind: RequestKind, statements: usize) {
+    let (requests, each) = match kind {
+        RequestKind::Execute => (HttpCounter::Executions, HttpCounter::ExecuteStatements),
+        RequestKind::Query => (HttpCounter::Queries, HttpCounter::QueryStatements),
+        RequestKind::Unified => (HttpCounter::Requests, HttpCounter::RequestStatements),
     };
-    server.counters.count(call);
+    server.counters.count(requests);
     server.counters.add(each, statements as u64);
 }
 
-/// The statements of a call, its key, and what it takes of the budget of bodies; or the answer that
-/// refuses the call.
+/// Reads the statements of a request, with its idempotency key and its lease on the body budget.
+/// The error is the response that rejects the request.
 async fn statements(
     server: &Arc<Server>,
-    shape: Shape,
+    kind: RequestKind,
     parameters: &Parameters,
     caller: Option<&Credentials>,
     http_request: HttpRequest<Body>,
-) -> Result<(Vec<Statement>, Option<WriteKey>, Share), Response<Body>> {
+) -> Result<(Vec<Statement>, Option<IdempotencyKey>, Lease), Response<Body>> {
     if http_request.method() == Method::GET {
-        // No `q` is an empty statement, which has no result.
+        // A missing `q` is an empty statement, which has no result.
         let sql = parameters.text("q").unwrap_or_default().to_owned();
         let statement = Statement {
             sql,
             parameters: Vec::new(),
         };
-        let (guest, visit) = (server.guest(&http_request), Visit::of(&http_request));
-        let share = server.bodies.share(guest, visit.standing());
-        return Ok((vec![statement], None, share));
+        let (client, context) = (
+            server.client_id(&http_request),
+            RequestContext::of(&http_request),
+        );
+        let lease = server.bodies.lease(client, context.holder());
+        return Ok((vec![statement], None, lease));
     }
-    let refuse = |error: String| refusal::text(StatusCode::BAD_REQUEST, &error);
-    let name = match write_key::name(http_request.headers()) {
+    let bad_request = |error: String| respond::text(StatusCode::BAD_REQUEST, &error);
+    let name = match idempotency_key::from_headers(http_request.headers()) {
         Ok(name) => name,
         Err(error) => {
             body::ignore(http_request).await;
-            return Err(refuse(error.to_string()));
+            return Err(bad_request(error.to_string()));
         }
     };
     let content_type = http_request.headers().get(CONTENT_TYPE);
     let content_type = content_type
         .and_then(|value| value.to_str().ok())
         .unwrap_or_default();
-    let is_queued = is_queued(shape, parameters);
-    let plain = shape != Shape::Unified && !is_queued && request::is_plain_text(content_type);
+    let is_queued = is_queued(kind, parameters);
+    let plain = kind != RequestKind::Unified && !is_queued && request::is_plain_text(content_type);
     let body = body::read(server, http_request, server.options.body_bytes_max).await;
-    let (body, share) = body.map_err(|error| refusal::text(error.status(), &error.to_string()))?;
-    // How long it may take, and how the answer looks, is not part of what is asked for.
-    let is_execution = shape == Shape::Execute;
-    let kind = [plain, is_execution, parameters.flag("transaction")].map(u8::from);
-    let key = name.map(|name| WriteKey::new(caller, name.as_bytes(), &[&kind, &body]));
+    let (body, lease) = body.map_err(|error| respond::text(error.status(), &error.to_string()))?;
+    // Timeouts and the response format are not part of the request's identity.
+    let is_execution = kind == RequestKind::Execute;
+    let variant = [plain, is_execution, parameters.flag("transaction")].map(u8::from);
+    let key = name.map(|name| IdempotencyKey::new(caller, name.as_bytes(), &[&variant, &body]));
     if plain {
-        return Ok((request::plain_statement(&body), key, share));
+        return Ok((request::plain_statement(&body), key, lease));
     }
-    match parsed(body).await {
-        Ok(statements) => Ok((statements, key, share)),
-        // Waits for what is queued already.
-        Err(RequestError::NoStatements) if is_queued && parameters.flag("wait") => {
-            Ok((Vec::new(), None, share))
+    match parse_body(body).await {
+        Ok(statements) => Ok((statements, key, lease)),
+        // An empty queued request with `wait` is a flush.
+        Err(ParseError::NoStatements) if is_queued && parameters.flag("wait") => {
+            Ok((Vec::new(), None, lease))
         }
-        Err(error) => Err(refuse(error.to_string())),
+        Err(error) => Err(bad_request(error.to_string())),
     }
 }
 
-/// Whether a call is to be answered before it is run.
-fn is_queued(shape: Shape, parameters: &Parameters) -> bool {
-    shape == Shape::Execute && parameters.flag("queue")
+/// Whether the request goes through the write queue.
+fn is_queued(kind: RequestKind, parameters: &Parameters) -> bool {
+    kind == RequestKind::Execute && parameters.flag("queue")
 }
 
-/// The guarantee for the reads of a call.
+/// The read consistency level of a request.
 fn level(server: &Server, parameters: &Parameters) -> Level {
     match parameters.level() {
-        LevelAsked::Fixed(level) => level,
-        LevelAsked::Auto if !server.node.is_replica() => Level::Weak,
-        LevelAsked::Auto => Level::None,
+        RequestedLevel::Fixed(level) => level,
+        RequestedLevel::Auto if !server.node.is_replica() => Level::Weak,
+        RequestedLevel::Auto => Level::None,
     }
 }
 
-async fn parsed(body: Vec<u8>) -> Result<Vec<Statement>, RequestError> {
+async fn parse_body(body: Vec<u8>) -> Result<Vec<Statement>, ParseError> {
     if body.len() <= INLINE_BODY_BYTES_MAX {
         return request::parse_statements(&body);
     }
@@ -240,14 +244,14 @@ async fn parsed(body: Vec<u8>) -> Result<Vec<Statement>, RequestError> {
 
 async fn serve(
     server: &Server,
-    visit: &Visit,
+    context: &RequestContext,
     level: Level,
     parameters: &Parameters,
-    (request, key): (Request, Option<WriteKey>),
+    (request, key): (Request, Option<IdempotencyKey>),
     caller: Option<Credentials>,
-) -> Result<Served, Refusal> {
-    let (shape, timeout) = (request.shape, parameters.timeout);
-    if shape == Shape::Execute {
+) -> Result<SqlResponse, RequestError> {
+    let (kind, timeout) = (request.kind, parameters.timeout);
+    if kind == RequestKind::Execute {
         let write = WriteRequest {
             caller,
             key,
@@ -263,18 +267,18 @@ async fn serve(
         confirm_timeout: (level == Level::Linearizable).then_some(parameters.linearizable_timeout),
         ..ReadRequest::new(request, level, timeout)
     };
-    if shape == Shape::Query {
-        let served = visit.unless_ended(server.node.query(read)).await;
-        return served.unwrap_or_else(|| Err(Refusal::Busy(refusal::NEEDED.to_owned())));
+    if kind == RequestKind::Query {
+        let served = context.unless_evicted(server.node.query(read)).await;
+        return served.unwrap_or_else(|| Err(RequestError::Busy(respond::EVICTED.to_owned())));
     }
     let serving = server.node.request(read);
     if parameters.index_min == 0 {
         return serving.await;
     }
-    // Whoever waits for an index most likely reads, but that is not certain.
-    let served = visit.unless_ended(serving).await;
+    // A request that waits for an index is probably a read, but it may also write.
+    let served = context.unless_evicted(serving).await;
     served.unwrap_or_else(|| {
-        let why = "this node had too many calls at a time".to_owned();
-        Err(Refusal::Unknown(why))
+        let reason = "the request was evicted because this node is overloaded".to_owned();
+        Err(RequestError::Unknown(reason))
     })
 }

@@ -1,78 +1,79 @@
-//! `/db/sql`: how rqlite would rewrite statements before it replicates them. Here pages are
-//! replicated and nothing is rewritten, so both texts of each result are the same; what is not SQL
-//! has an error in place of the second.
+//! `/db/sql`: rqlite's endpoint for previewing how statements are rewritten before replication.
+//!
+//! Wallaby replicates pages and rewrites nothing, so `rewritten` always equals `original`. For
+//! invalid SQL, the result has `error` instead of `rewritten`.
 
 use std::sync::Arc;
 
 use http::{Method, Request, Response, StatusCode};
 
-use node::Syntax;
+use node::SyntaxChecker;
 use node::blocking;
 
 use crate::encoding::json;
 use crate::encoding::request;
 use crate::server::body;
 use crate::server::body::Body;
-use crate::server::budget::Share;
+use crate::server::budget::Lease;
 use crate::server::parameters::Parameters;
-use crate::server::refusal;
+use crate::server::respond;
 use crate::server::state::Server;
 
-pub(crate) async fn answer(
+pub(crate) async fn handle(
     server: &Arc<Server>,
     parameters: &Parameters,
     http_request: Request<Body>,
 ) -> Response<Body> {
-    let (texts, _share) = match texts(server, parameters, http_request).await {
+    let (texts, _lease) = match texts(server, parameters, http_request).await {
         Ok(received) => received,
         Err(response) => return response,
     };
     let is_pretty = parameters.flag("pretty");
-    let rendering = move || Syntax::new().map(|syntax| render(&texts, &syntax, is_pretty));
+    let rendering = move || SyntaxChecker::new().map(|syntax| render(&texts, &syntax, is_pretty));
     match blocking(rendering).await {
-        Ok(body) => refusal::json(StatusCode::OK, body),
-        Err(error) => refusal::text(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
+        Ok(body) => respond::json(StatusCode::OK, body),
+        Err(error) => respond::text(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
     }
 }
 
-/// The SQL texts of a call and what they take of the budget of bodies, or the answer that refuses
-/// the call.
+/// Reads the SQL texts of a request, with its lease on the body budget. The error is the response
+/// that rejects the request.
 async fn texts(
     server: &Arc<Server>,
     parameters: &Parameters,
     http_request: Request<Body>,
-) -> Result<(Vec<String>, Option<Share>), Response<Body>> {
+) -> Result<(Vec<String>, Option<Lease>), Response<Body>> {
     if http_request.method() == Method::GET {
         return match parameters.text("q") {
             Some(sql) => Ok((vec![sql.to_owned()], None)),
-            None => Err(refusal::text(
+            None => Err(respond::text(
                 StatusCode::BAD_REQUEST,
                 "query not specified",
             )),
         };
     }
     let body = body::read(server, http_request, server.options.body_bytes_max).await;
-    let (body, share) = body.map_err(|error| refusal::text(error.status(), &error.to_string()))?;
+    let (body, lease) = body.map_err(|error| respond::text(error.status(), &error.to_string()))?;
     let statements = request::parse_statements(&body)
-        .map_err(|error| refusal::text(StatusCode::BAD_REQUEST, &error.to_string()))?;
+        .map_err(|error| respond::text(StatusCode::BAD_REQUEST, &error.to_string()))?;
     let texts = statements.into_iter().map(|statement| statement.sql);
-    Ok((texts.collect(), Some(share)))
+    Ok((texts.collect(), Some(lease)))
 }
 
-fn render(texts: &[String], syntax: &Syntax, is_pretty: bool) -> Vec<u8> {
+fn render(texts: &[String], syntax: &SyntaxChecker, is_pretty: bool) -> Vec<u8> {
     let mut out = b"{\"results\":[".to_vec();
     for (position, sql) in texts.iter().enumerate() {
         out.extend_from_slice(if position > 0 { b",{" } else { b"{" });
         out.extend_from_slice(b"\"original\":");
         json::string(&mut out, sql);
-        match syntax.error(sql) {
-            None => {
+        match syntax.check(sql) {
+            Ok(()) => {
                 out.extend_from_slice(b",\"rewritten\":");
                 json::string(&mut out, sql);
             }
-            Some(error) => {
+            Err(error) => {
                 out.extend_from_slice(b",\"error\":");
-                json::string(&mut out, &error);
+                json::string(&mut out, &error.to_string());
             }
         }
         out.push(b'}');

@@ -1,18 +1,19 @@
-//! What a connection is doing, so that one that does nothing, or too slowly, can be ended.
+//! Tracks the activity of a connection, to enforce timeouts and to decide when it is evictable.
 //!
-//! | State | Ends after |
+//! | State | Timeout |
 //! |---|---|
-//! | some bytes of a request's head have arrived, and not all | `header_time_max` |
-//! | no call under way, and nothing on its way out | `idle_time_max` |
-//! | the client does not take what is sent to it | `write_pause_max` |
+//! | the headers of a request have arrived in part | `header_timeout` |
+//! | no request is active, and no data is waiting to be sent | `idle_timeout` |
+//! | the client is not reading the response | `write_timeout` |
 //!
-//! The body of a request has its own limit, where it is read. Over HTTP/2 bytes between calls may
-//! be anything, so there only the others count; and a client can keep a response back there without
-//! keeping the stream, so it is also asked when a response last went on.
+//! The request body has its own timeout, in [`crate::server::body`]. In HTTP/2, bytes between
+//! requests may be control frames, so the header timeout does not apply. An HTTP/2 client can also
+//! stall a response through flow control without blocking the socket, so the write timeout also
+//! covers the time since a response last made progress.
 //!
-//! When something is short a connection may have to end for others ([`crate::server::budget`]). That is
-//! harmless while it rests: it has no call, or all it does is to wait for a request's body, to read
-//! from the database, or to send what its client does not take.
+//! When a [`crate::server::budget`] is exhausted, a connection may be evicted in favour of another.
+//! A connection is evictable only while that is harmless: it has no active request, or its requests
+//! are only receiving a body, reading from the database, or sending a response.
 
 use std::io;
 use std::net::IpAddr;
@@ -30,32 +31,43 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::server::body::{Body, BoxError};
-use crate::server::budget::Standing;
+use crate::server::budget::Holder;
 use crate::server::options::HttpOptions;
-use crate::telemetry::otlp::TracedCall;
+use crate::telemetry::otlp::TracedRequest;
 
-/// Once the server stops: until when calls under way may finish.
-pub(crate) type Stopping = tokio::sync::watch::Receiver<Option<tokio::time::Instant>>;
+/// Becomes `Some` at shutdown, with the deadline for active requests.
+pub(crate) type ShutdownSignal = tokio::sync::watch::Receiver<Option<tokio::time::Instant>>;
 
-/// Shared by a connection's stream, its calls, and whoever watches it.
+/// The timeout that a connection has exceeded.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+pub(crate) enum ConnectionTimeout {
+    #[error("timed out reading the request headers")]
+    Header,
+    #[error("timed out waiting for the client to read the response")]
+    Write,
+    #[error("idle timeout")]
+    Idle,
+}
+
+/// The state of one connection, shared by its stream, its requests and its timeout check.
 #[derive(Debug)]
 pub(crate) struct Activity {
     address: IpAddr,
-    standing: Arc<Standing>,
-    stopping: Stopping,
+    holder: Arc<Holder>,
+    shutdown: ShutdownSignal,
     state: Mutex<ActivityState>,
 }
 
 #[derive(Debug)]
 struct ActivityState {
-    /// Calls under way, and those of them whose response has begun.
-    calls: usize,
-    answering: usize,
-    /// Calls that can be ended without harm.
-    resting: usize,
-    /// When a call last began, or its body or response last went on.
-    moved_at: Instant,
-    /// When the last call ended, or when the stream last took something after that.
+    /// The number of active requests, and of those among them whose response has started.
+    requests: usize,
+    responding: usize,
+    /// The number of requests that can be evicted without harm.
+    evictable: usize,
+    /// When a request last started, or a request body or response last made progress.
+    progressed_at: Instant,
+    /// When the last request finished, or when data was last written after that.
     idle_since: Instant,
     head_since: Option<Instant>,
     blocked_since: Option<Instant>,
@@ -63,15 +75,15 @@ struct ActivityState {
 }
 
 impl Activity {
-    /// A connection that was just accepted from this address.
-    pub(crate) fn new(address: IpAddr, standing: Arc<Standing>, stopping: Stopping) -> Arc<Self> {
+    /// Starts tracking a newly accepted connection from `address`.
+    pub(crate) fn new(address: IpAddr, holder: Arc<Holder>, shutdown: ShutdownSignal) -> Arc<Self> {
         let now = Instant::now();
-        standing.rest(Some(now));
+        holder.set_evictable_since(Some(now));
         let state = ActivityState {
-            calls: 0,
-            answering: 0,
-            resting: 0,
-            moved_at: now,
+            requests: 0,
+            responding: 0,
+            evictable: 0,
+            progressed_at: now,
             idle_since: now,
             head_since: None,
             blocked_since: None,
@@ -79,14 +91,14 @@ impl Activity {
         };
         Arc::new(Self {
             address,
-            standing,
-            stopping,
+            holder,
+            shutdown,
             state: Mutex::new(state),
         })
     }
 
-    /// The protocol was agreed on.
-    pub(crate) fn speaks_h2(&self) {
+    /// Records that the TLS handshake negotiated HTTP/2.
+    pub(crate) fn set_h2(&self) {
         self.state.lock().is_h2 = true;
     }
 
@@ -94,82 +106,82 @@ impl Activity {
         self.state.lock().is_h2
     }
 
-    /// Why the connection should end now, if it should. One that has to make room for others has
-    /// no time left for a client that does not take its last answer.
-    pub(crate) fn overdue(&self, options: &HttpOptions) -> Option<&'static str> {
+    /// Returns the timeout that the connection has exceeded, if any. An evicted connection has a
+    /// shorter write timeout for its last response.
+    pub(crate) fn expired_timeout(&self, options: &HttpOptions) -> Option<ConnectionTimeout> {
         let state = self.state.lock();
-        let write_pause_max = if self.standing.has_ended() {
-            options.write_pause_max.min(LAST_PAUSE_MAX)
+        let write_timeout = if self.holder.is_evicted() {
+            options.write_timeout.min(EVICTED_WRITE_TIMEOUT)
         } else {
-            options.write_pause_max
+            options.write_timeout
         };
-        let longer = |since: Option<Instant>, max| since.is_some_and(|at| at.elapsed() > max);
-        let is_idle = state.calls == 0 && state.blocked_since.is_none();
+        let exceeds = |since: Option<Instant>, max| since.is_some_and(|at| at.elapsed() > max);
+        let is_idle = state.requests == 0 && state.blocked_since.is_none();
         let idle_since = is_idle.then_some(state.idle_since);
-        let is_held = state.is_h2 && state.answering > 0 && state.answering == state.calls;
-        let held_since = is_held.then_some(state.moved_at);
-        if longer(state.head_since, options.header_time_max) {
-            Some("the head of a request did not arrive in time")
-        } else if longer(state.blocked_since, write_pause_max)
-            || longer(held_since, write_pause_max)
+        let is_stalled = state.is_h2 && state.responding > 0 && state.responding == state.requests;
+        let stalled_since = is_stalled.then_some(state.progressed_at);
+        if exceeds(state.head_since, options.header_timeout) {
+            Some(ConnectionTimeout::Header)
+        } else if exceeds(state.blocked_since, write_timeout)
+            || exceeds(stalled_since, write_timeout)
         {
-            Some("the client does not read what it is sent")
-        } else if longer(idle_since, options.idle_time_max) {
-            Some("idle for too long")
+            Some(ConnectionTimeout::Write)
+        } else if exceeds(idle_since, options.idle_timeout) {
+            Some(ConnectionTimeout::Idle)
         } else {
             None
         }
     }
 
-    /// Ready once the connection has to make room for others.
-    pub(crate) async fn ended(&self) {
-        self.standing.ended().await;
+    /// Completes when the connection is evicted.
+    pub(crate) async fn evicted(&self) {
+        self.holder.evicted().await;
     }
 
-    /// Waits until the server stops, and returns how long calls may go on. A sender that is gone
-    /// means that it has stopped.
-    pub(crate) async fn stops(&self) -> tokio::time::Instant {
-        let mut stopping = self.stopping.clone();
-        let until = stopping.wait_for(Option::is_some).await;
+    /// Waits for shutdown and returns the deadline for active requests. If the sender has been
+    /// dropped, the server has already stopped and the deadline is now.
+    pub(crate) async fn shutdown_deadline(&self) -> tokio::time::Instant {
+        let mut shutdown = self.shutdown.clone();
+        let until = shutdown.wait_for(Option::is_some).await;
         let until = until.ok().and_then(|until| *until);
         until.unwrap_or_else(tokio::time::Instant::now)
     }
 
-    /// A call begins; it lasts until what is returned is dropped.
-    pub(crate) fn call(self: &Arc<Self>) -> Call {
-        self.change(|state| {
-            state.calls += 1;
+    /// Starts a request, which stays active until the returned guard is dropped.
+    pub(crate) fn begin_request(self: &Arc<Self>) -> RequestGuard {
+        self.update(|state| {
+            state.requests += 1;
             state.head_since = None;
-            state.moved_at = Instant::now();
+            state.progressed_at = Instant::now();
         });
-        let visit = Visit {
+        let context = RequestContext {
             activity: Arc::clone(self),
-            rests: Arc::default(),
+            is_evictable: Arc::default(),
             traced: None,
         };
-        Call {
-            visit,
-            is_answering: false,
+        RequestGuard {
+            context,
+            is_responding: false,
         }
     }
 
     fn received(&self) {
         let mut state = self.state.lock();
-        if state.calls == 0 && !state.is_h2 && state.head_since.is_none() {
+        if state.requests == 0 && !state.is_h2 && state.head_since.is_none() {
             state.head_since = Some(Instant::now());
         }
     }
 
-    /// Something was sent, or everything is out.
+    /// Records a successful write or flush.
     fn sent(&self, bytes: usize) {
-        self.change(|state| {
+        self.update(|state| {
             let was_blocked = state.blocked_since.take().is_some();
             if was_blocked || bytes > 0 {
                 state.idle_since = Instant::now();
             }
-            // Over HTTP/2 it may be anything.
+            // In HTTP/2 the bytes may be control frames, which are not progress.
             if bytes > 0 && !state.is_h2 {
-                state.moved_at = state.idle_since;
+                state.progressed_at = state.idle_since;
             }
         });
     }
@@ -179,97 +191,97 @@ impl Activity {
         state.blocked_since.get_or_insert_with(Instant::now);
     }
 
-    /// Changes the state, and takes note of whether the connection rests then.
-    fn change(&self, change: impl FnOnce(&mut ActivityState)) {
+    /// Updates the state and recomputes whether the connection is evictable.
+    fn update(&self, update: impl FnOnce(&mut ActivityState)) {
         let mut state = self.state.lock();
-        change(&mut state);
-        self.standing.rest(match state.calls {
+        update(&mut state);
+        self.holder.set_evictable_since(match state.requests {
             0 => Some(state.idle_since),
-            calls => (calls == state.resting).then_some(state.moved_at),
+            requests => (requests == state.evictable).then_some(state.progressed_at),
         });
     }
 }
 
-/// A call, for those who serve it.
+/// A handler's view of its request and connection. Stored in the request's extensions.
 #[derive(Clone, Debug)]
-pub(crate) struct Visit {
+pub(crate) struct RequestContext {
     activity: Arc<Activity>,
-    rests: Arc<AtomicBool>,
-    /// If the call is traced.
-    pub(crate) traced: Option<Arc<TracedCall>>,
+    is_evictable: Arc<AtomicBool>,
+    /// The trace of the request, if it is sampled.
+    pub(crate) traced: Option<Arc<TracedRequest>>,
 }
 
-/// The call rests until this is dropped.
-pub(crate) struct Rest<'a> {
-    visit: &'a Visit,
+/// Keeps a request evictable until dropped.
+pub(crate) struct EvictableGuard<'a> {
+    context: &'a RequestContext,
     before: bool,
 }
 
-impl Visit {
-    /// That of a request.
+impl RequestContext {
+    /// Returns the context of a request.
     pub(crate) fn of(request: &Request<Body>) -> Self {
-        let visit = request.extensions().get().cloned();
-        visit.expect("requests come over connections, which add it")
+        let context = request.extensions().get().cloned();
+        context.expect("the connection adds a context to every request")
     }
 
-    /// Where the client calls from.
+    /// The client's IP address.
     pub(crate) fn address(&self) -> IpAddr {
         self.activity.address
     }
 
-    /// Whether its connection rests and ends: so does whatever the call takes a share of.
-    pub(crate) fn standing(&self) -> &Arc<Standing> {
-        &self.activity.standing
+    /// The connection's eviction state, which all leases of this request share.
+    pub(crate) fn holder(&self) -> &Arc<Holder> {
+        &self.activity.holder
     }
 
-    /// The call can be ended without harm until the returned value is dropped: nothing was changed
-    /// yet, or nothing will be. Who says so waits for [`Self::ended`] beside it.
-    pub(crate) fn rest(&self) -> Rest<'_> {
-        Rest {
-            visit: self,
-            before: self.set_rest(true),
+    /// Marks the request as evictable until the guard is dropped. The request must not have changed
+    /// anything yet, and the caller must also wait for [`Self::evicted`].
+    pub(crate) fn evictable(&self) -> EvictableGuard<'_> {
+        EvictableGuard {
+            context: self,
+            before: self.set_evictable(true),
         }
     }
 
-    /// The call can be ended without harm from now on.
-    pub(crate) fn rest_to_the_end(&self) {
-        self.set_rest(true);
+    /// Marks the request as evictable for the rest of its lifetime.
+    pub(crate) fn make_evictable(&self) {
+        self.set_evictable(true);
     }
 
-    /// The body of the request went on.
-    pub(crate) fn moved(&self) {
+    /// Records that the request body or the response made progress.
+    pub(crate) fn record_progress(&self) {
         self.activity
-            .change(|state| state.moved_at = Instant::now());
+            .update(|state| state.progressed_at = Instant::now());
     }
 
-    /// Ready once the call has to make room for others.
-    pub(crate) async fn ended(&self) {
-        self.activity.ended().await;
+    /// Completes when the request's connection is evicted.
+    pub(crate) async fn evicted(&self) {
+        self.activity.evicted().await;
     }
 
-    /// Ready when the call has no time left, because the server stops.
-    pub(crate) async fn late(&self) {
-        tokio::time::sleep_until(self.activity.stops().await).await;
+    /// Completes when the server is shutting down and the deadline for requests has passed.
+    pub(crate) async fn shutdown_timed_out(&self) {
+        tokio::time::sleep_until(self.activity.shutdown_deadline().await).await;
     }
 
-    /// Does what changes nothing; `None`: it had to make room for others.
-    pub(crate) async fn unless_ended<T>(&self, work: impl Future<Output = T>) -> Option<T> {
-        let _rest = self.rest();
+    /// Runs read-only `work` while the request is evictable. Returns `None` on eviction.
+    pub(crate) async fn unless_evicted<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        let _evictable = self.evictable();
         tokio::select! {
             biased;
             done = work => Some(done),
-            () = self.ended() => None,
+            () = self.evicted() => None,
         }
     }
 
-    fn set_rest(&self, rests: bool) -> bool {
-        let before = self.rests.swap(rests, Ordering::Relaxed);
-        if before != rests {
-            self.activity.change(|state| {
-                if rests {
-                    state.resting += 1;
+    fn set_evictable(&self, is_evictable: bool) -> bool {
+        let before = self.is_evictable.swap(is_evictable, Ordering::Relaxed);
+        if before != is_evictable {
+            self.activity.update(|state| {
+                if is_evictable {
+                    state.evictable += 1;
                 } else {
-                    state.resting -= 1;
+                    state.evictable -= 1;
                 }
             });
         }
@@ -277,49 +289,55 @@ impl Visit {
     }
 }
 
-impl Drop for Rest<'_> {
+impl Drop for EvictableGuard<'_> {
     fn drop(&mut self) {
-        self.visit.set_rest(self.before);
+        self.context.set_evictable(self.before);
     }
 }
 
-/// A call under way.
+/// Counts a request as active until dropped.
 #[derive(Debug)]
-pub(crate) struct Call {
-    visit: Visit,
-    is_answering: bool,
+pub(crate) struct RequestGuard {
+    context: RequestContext,
+    is_responding: bool,
 }
 
-impl Call {
-    /// For those who serve it.
-    pub(crate) fn visit(&self) -> Visit {
-        self.visit.clone()
+impl RequestGuard {
+    /// Returns the context for the request's handler.
+    pub(crate) fn context(&self) -> RequestContext {
+        self.context.clone()
     }
 
-    /// Lasts until the response is handed over to be sent.
+    /// Moves the guard into the response body, so the request stays active while it is sent.
     pub(crate) fn until_sent(mut self, response: Response<Body>) -> Response<Body> {
-        self.is_answering = true;
-        // Whatever was to be done is done.
-        let rested = self.visit.rests.swap(true, Ordering::Relaxed);
-        self.visit.activity.change(|state| {
-            state.resting += usize::from(!rested);
-            state.answering += 1;
-            state.moved_at = Instant::now();
+        self.is_responding = true;
+        // The handler has finished, so eviction can no longer interrupt a write.
+        let was_evictable = self.context.is_evictable.swap(true, Ordering::Relaxed);
+        self.context.activity.update(|state| {
+            state.evictable += usize::from(!was_evictable);
+            state.responding += 1;
+            state.progressed_at = Instant::now();
         });
-        response.map(|body| Answering { body, call: self }.boxed_unsync())
+        response.map(|body| {
+            TrackedBody {
+                body,
+                request: self,
+            }
+            .boxed_unsync()
+        })
     }
 }
 
-impl Drop for Call {
+impl Drop for RequestGuard {
     fn drop(&mut self) {
-        let rested = self.visit.rests.swap(false, Ordering::Relaxed);
-        self.visit.activity.change(|state| {
-            state.resting -= usize::from(rested);
-            state.calls -= 1;
-            state.answering -= usize::from(self.is_answering);
-            state.idle_since = if self.is_answering {
-                // The last of the answer is sent right after this, which is noted as well.
-                state.idle_since.max(state.moved_at)
+        let was_evictable = self.context.is_evictable.swap(false, Ordering::Relaxed);
+        self.context.activity.update(|state| {
+            state.evictable -= usize::from(was_evictable);
+            state.requests -= 1;
+            state.responding -= usize::from(self.is_responding);
+            state.idle_since = if self.is_responding {
+                // The final bytes are written right after this, which updates `idle_since` again.
+                state.idle_since.max(state.progressed_at)
             } else {
                 Instant::now()
             };
@@ -327,13 +345,13 @@ impl Drop for Call {
     }
 }
 
-/// The body of a response, and the call that it ends.
-struct Answering {
+/// A response body that records its progress and owns the request's guard.
+struct TrackedBody {
     body: Body,
-    call: Call,
+    request: RequestGuard,
 }
 
-impl http_body::Body for Answering {
+impl http_body::Body for TrackedBody {
     type Data = Bytes;
     type Error = BoxError;
 
@@ -342,9 +360,9 @@ impl http_body::Body for Answering {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let frame = Pin::new(&mut self.body).poll_frame(context);
-        // The last frame is the end of the call.
+        // The last frame is not recorded, because it finishes the request.
         if frame.is_ready() && !self.body.is_end_stream() {
-            self.call.visit.moved();
+            self.request.context.record_progress();
         }
         frame
     }
@@ -358,19 +376,19 @@ impl http_body::Body for Answering {
     }
 }
 
-/// A connection's stream that notes what passes.
-pub(crate) struct Noted<S> {
+/// A stream that records its reads and writes in an [`Activity`].
+pub(crate) struct TrackedStream<S> {
     stream: S,
     activity: Arc<Activity>,
 }
 
-impl<S> Noted<S> {
+impl<S> TrackedStream<S> {
     pub(crate) fn new(stream: S, activity: Arc<Activity>) -> Self {
         Self { stream, activity }
     }
 
-    /// Notes an attempt to write so many bytes, or to flush.
-    fn noted<T>(
+    /// Records the result of a write, flush or shutdown.
+    fn track<T>(
         &self,
         written: Poll<io::Result<T>>,
         bytes: impl Fn(&T) -> usize,
@@ -384,7 +402,7 @@ impl<S> Noted<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Noted<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for TrackedStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -399,24 +417,24 @@ impl<S: AsyncRead + Unpin> AsyncRead for Noted<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Noted<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for TrackedStream<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(context, bytes);
-        self.noted(written, |bytes| *bytes)
+        self.track(written, |bytes| *bytes)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let flushed = Pin::new(&mut self.stream).poll_flush(context);
-        self.noted(flushed, |()| 0)
+        self.track(flushed, |()| 0)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let ended = Pin::new(&mut self.stream).poll_shutdown(context);
-        self.noted(ended, |()| 0)
+        let closed = Pin::new(&mut self.stream).poll_shutdown(context);
+        self.track(closed, |()| 0)
     }
 
     fn poll_write_vectored(
@@ -425,7 +443,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Noted<S> {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
-        self.noted(written, |bytes| *bytes)
+        self.track(written, |bytes| *bytes)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -433,5 +451,5 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Noted<S> {
     }
 }
 
-/// How long a client that has to make room for others may take nothing of its last answer.
-const LAST_PAUSE_MAX: Duration = Duration::from_secs(30);
+/// The upper bound on the write timeout of an evicted connection.
+const EVICTED_WRITE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -1,16 +1,18 @@
-//! Something of which there is only so much, and the guests who share it.
+//! A bounded resource pool with per-client eviction.
 //!
-//! A guest may take all of it while nobody else asks: an application behind one address has the
-//! house to itself. Only when nothing is left does a share end in favour of the one that asks, and
-//! only one that rests: whoever holds it has changed nothing yet, or never will.
+//! A single client may use the whole budget while there is no contention, so an application behind
+//! one address is not limited by a quota. Only when the budget is exhausted is a lease evicted in
+//! favour of a new request. The lease must be evictable: its holder has not changed anything yet,
+//! or never will.
 //!
-//! | Whose share | Ends after a rest of | If |
+//! | Lease of | Must be evictable for | Condition |
 //! |---|---|---|
-//! | another guest's | [`Patience::others`] | that guest holds more than the one who asks would |
-//! | another guest's | [`Patience::own`] | it holds as much: both may have one connection |
-//! | one's own | [`Patience::own`] | it is no smaller than the one that grows |
+//! | another client | [`EvictionDelay::other_client`] | it holds more than the requester would |
+//! | another client | [`EvictionDelay::same_client`] | it holds as much, such as one connection |
+//! | the requester | [`EvictionDelay::same_client`] | the lease is no smaller than the new one |
 //!
-//! Of several, one of the guest who holds the most ends: the largest, or the one longest at rest.
+//! Among the candidates, the victim belongs to the client that holds the most. That client's
+//! largest lease is evicted, and among equals the one that has been evictable the longest.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -22,17 +24,18 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
-/// Whom a share is counted for.
+/// The client to which a lease is charged.
 #[derive(Clone, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
-pub(crate) enum Guest {
-    /// Whoever calls from there.
+pub(crate) enum ClientId {
+    /// All unauthenticated requests from this address.
     Address(IpAddr),
-    /// A user who has shown the right password.
+    /// An authenticated user.
     User(String),
 }
 
-impl Guest {
-    /// Of an IPv6 address the network counts: one machine may have all of it.
+impl ClientId {
+    /// Identifies a client by address. IPv6 addresses are grouped by /64, because one host may own
+    /// the whole prefix.
     pub(crate) fn at(address: IpAddr) -> Self {
         Self::Address(match address.to_canonical() {
             IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
@@ -41,234 +44,245 @@ impl Guest {
     }
 }
 
-/// How long a share must have rested before it ends.
+/// How long a lease must have been evictable before it is evicted.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Patience {
-    /// In favour of another guest.
-    pub(crate) others: Duration,
-    /// In favour of the same one.
-    pub(crate) own: Duration,
+pub(crate) struct EvictionDelay {
+    /// The delay for an eviction in favour of another client.
+    pub(crate) other_client: Duration,
+    /// The delay for an eviction in favour of the same client.
+    pub(crate) same_client: Duration,
 }
 
-/// Nothing is left, and nobody can do without a share.
+/// The budget is exhausted and no lease can be evicted, or the requester itself was evicted.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) struct Short;
+pub(crate) struct Exhausted;
 
-/// Whether the holder of shares can do without them; they rest and end together.
+/// The eviction state of a lease holder, which is a connection. All its leases share this state.
 #[derive(Debug)]
-pub(crate) struct Standing {
-    rests_since: Mutex<Option<Instant>>,
-    /// Has no permits; closed when the shares end, which wakes all who wait for that.
-    end: Semaphore,
+pub(crate) struct Holder {
+    evictable_since: Mutex<Option<Instant>>,
+    /// Has no permits. Closed on eviction, which wakes all waiters.
+    eviction: Semaphore,
 }
 
-impl Standing {
-    /// Of somebody who cannot do without.
+impl Holder {
+    /// Creates a holder that is not evictable.
     pub(crate) fn new() -> Arc<Self> {
         Arc::new(Self {
-            rests_since: Mutex::new(None),
-            end: Semaphore::new(0),
+            evictable_since: Mutex::new(None),
+            eviction: Semaphore::new(0),
         })
     }
 
-    /// Takes note of since when the holder can do without; `None`: it cannot.
-    pub(crate) fn rest(&self, since: Option<Instant>) {
-        *self.rests_since.lock() = since;
+    /// Records since when the holder has been evictable. `None` means that it is not evictable.
+    pub(crate) fn set_evictable_since(&self, since: Option<Instant>) {
+        *self.evictable_since.lock() = since;
     }
 
-    /// Ready once the holder has to do without.
-    pub(crate) async fn ended(&self) {
-        // Fails when it is closed, which is what is waited for.
-        drop(self.end.acquire().await);
+    /// Completes when the holder is evicted.
+    pub(crate) async fn evicted(&self) {
+        // `acquire` returns only when the semaphore is closed.
+        drop(self.eviction.acquire().await);
     }
 
-    /// Whether it has.
-    pub(crate) fn has_ended(&self) -> bool {
-        self.end.is_closed()
+    /// Whether the holder has been evicted.
+    pub(crate) fn is_evicted(&self) -> bool {
+        self.eviction.is_closed()
     }
 
-    fn rested(&self, rest_min: Duration, now: Instant) -> Option<Duration> {
-        let since = *self.rests_since.lock();
-        let rested = now.saturating_duration_since(since?);
-        (rested >= rest_min).then_some(rested)
+    fn evictable_for(&self, idle_min: Duration, now: Instant) -> Option<Duration> {
+        let since = *self.evictable_since.lock();
+        let idle = now.saturating_duration_since(since?);
+        (idle >= idle_min).then_some(idle)
     }
 }
 
-/// What there is, and who has how much of it.
+/// A limited amount of a resource, with the usage of each client.
 pub(crate) struct Budget(Arc<Pool>);
 
 struct Pool {
-    patience: Patience,
-    numbers: AtomicU64,
+    delay: EvictionDelay,
+    next_id: AtomicU64,
     state: Mutex<BudgetState>,
 }
 
 struct BudgetState {
-    left: usize,
-    guests: HashMap<Guest, Holding>,
+    available: usize,
+    clients: HashMap<ClientId, ClientUsage>,
 }
 
-/// All shares of a guest, by their numbers.
+/// The total that one client holds, and its allocations by lease id.
 #[derive(Default)]
-struct Holding {
-    taken: usize,
-    parts: HashMap<u64, Part>,
+struct ClientUsage {
+    held: usize,
+    allocations: HashMap<u64, Allocation>,
 }
 
-struct Part {
-    taken: usize,
-    standing: Arc<Standing>,
+struct Allocation {
+    held: usize,
+    holder: Arc<Holder>,
 }
 
-/// A share of a budget; given back when it is dropped.
-pub(crate) struct Share {
+/// A portion of a budget, released on drop.
+pub(crate) struct Lease {
     pool: Arc<Pool>,
-    number: u64,
-    guest: Guest,
-    standing: Arc<Standing>,
-    taken: usize,
+    id: u64,
+    client: ClientId,
+    holder: Arc<Holder>,
+    held: usize,
 }
 
 impl Budget {
-    pub(crate) fn new(total: usize, patience: Patience) -> Self {
+    pub(crate) fn new(total: usize, delay: EvictionDelay) -> Self {
         Self(Arc::new(Pool {
-            patience,
-            numbers: AtomicU64::new(0),
+            delay,
+            next_id: AtomicU64::new(0),
             state: Mutex::new(BudgetState {
-                left: total,
-                guests: HashMap::new(),
+                available: total,
+                clients: HashMap::new(),
             }),
         }))
     }
 
-    /// A share of which nothing is taken yet.
-    pub(crate) fn share(&self, guest: Guest, standing: &Arc<Standing>) -> Share {
-        Share {
+    /// Creates an empty lease.
+    pub(crate) fn lease(&self, client: ClientId, holder: &Arc<Holder>) -> Lease {
+        Lease {
             pool: Arc::clone(&self.0),
-            number: self.0.numbers.fetch_add(1, Ordering::Relaxed),
-            guest,
-            standing: Arc::clone(standing),
-            taken: 0,
+            id: self.0.next_id.fetch_add(1, Ordering::Relaxed),
+            client,
+            holder: Arc::clone(holder),
+            held: 0,
         }
     }
 
-    /// One for the holder of a share of another budget; again nothing is taken yet.
-    pub(crate) fn share_beside(&self, other: &Share) -> Share {
-        self.share(other.guest.clone(), &other.standing)
+    /// Creates an empty lease with the client and holder of `other`, which may belong to another
+    /// budget.
+    pub(crate) fn lease_for_same_holder(&self, other: &Lease) -> Lease {
+        self.lease(other.client.clone(), &other.holder)
     }
 
-    /// Takes note of how much is left, where others take of it as well.
-    pub(crate) fn measured(&self, left: usize) {
-        self.0.state.lock().left = left;
+    /// Sets the available amount, for a resource such as disk space that has other consumers.
+    pub(crate) fn set_available(&self, available: usize) {
+        self.0.state.lock().available = available;
     }
 }
 
-impl Share {
-    /// Takes more, if there is so much, or if others can do without.
-    pub(crate) fn take(&mut self, amount: usize) -> Result<(), Short> {
+impl Lease {
+    /// Grows the lease by `amount`, evicting other leases if necessary.
+    pub(crate) fn acquire(&mut self, amount: usize) -> Result<(), Exhausted> {
         let mut state = self.pool.state.lock();
-        // Looked at under the lock, under which it ends.
-        if self.standing.has_ended() {
-            return Err(Short);
+        // Checked under the lock, because evictions happen under the lock.
+        if self.holder.is_evicted() {
+            return Err(Exhausted);
         }
-        while state.left < amount {
-            let (guest, number) = state
-                .debtor(self, amount, self.pool.patience)
-                .ok_or(Short)?;
-            if let Some(part) = state.remove(&guest, number) {
-                part.standing.end.close();
+        while state.available < amount {
+            let (client, id) = state
+                .eviction_victim(self, amount, self.pool.delay)
+                .ok_or(Exhausted)?;
+            if let Some(allocation) = state.remove(&client, id) {
+                allocation.holder.eviction.close();
             }
         }
-        state.left -= amount;
-        let holding = state.guests.entry(self.guest.clone()).or_default();
-        holding.taken += amount;
-        let part = holding.parts.entry(self.number).or_insert_with(|| Part {
-            taken: 0,
-            standing: Arc::clone(&self.standing),
-        });
-        part.taken += amount;
-        self.taken += amount;
+        state.available -= amount;
+        let usage = state.clients.entry(self.client.clone()).or_default();
+        usage.held += amount;
+        let allocation = usage
+            .allocations
+            .entry(self.id)
+            .or_insert_with(|| Allocation {
+                held: 0,
+                holder: Arc::clone(&self.holder),
+            });
+        allocation.held += amount;
+        self.held += amount;
         Ok(())
     }
 
-    /// The same. What is short may not be for long, so it is asked for again for a moment.
-    pub(crate) async fn take_soon(&mut self, amount: usize) -> Result<(), Short> {
+    /// Like [`Self::acquire`], but retries briefly, because exhaustion is often temporary.
+    pub(crate) async fn acquire_with_retry(&mut self, amount: usize) -> Result<(), Exhausted> {
         for _ in 0..ATTEMPTS {
-            if self.take(amount).is_ok() {
+            if self.acquire(amount).is_ok() {
                 return Ok(());
             }
             sleep(ATTEMPT_INTERVAL).await;
         }
-        self.take(amount)
+        self.acquire(amount)
     }
 
-    /// Whether so much is taken already.
+    /// Whether the lease holds at least `amount`.
     pub(crate) fn covers(&self, amount: usize) -> bool {
-        amount <= self.taken
+        amount <= self.held
     }
 
-    /// Has the share cover so much, in units of which one is enough for most.
-    pub(crate) async fn cover(&mut self, amount: usize, unit: usize) -> Result<(), Short> {
+    /// Grows the lease to at least `amount`, rounded up to `unit` so that most leases grow only
+    /// once.
+    pub(crate) async fn cover(&mut self, amount: usize, unit: usize) -> Result<(), Exhausted> {
         if self.covers(amount) {
             return Ok(());
         }
-        self.take_soon(amount.next_multiple_of(unit) - self.taken)
+        self.acquire_with_retry(amount.next_multiple_of(unit) - self.held)
             .await
     }
 }
 
-impl Drop for Share {
+impl Drop for Lease {
     fn drop(&mut self) {
-        if self.taken > 0 {
-            // Not there any more if it has ended.
-            drop(self.pool.state.lock().remove(&self.guest, self.number));
+        if self.held > 0 {
+            // An evicted lease has already been removed.
+            drop(self.pool.state.lock().remove(&self.client, self.id));
         }
     }
 }
 
 impl BudgetState {
-    /// Who has to do without, by the table above.
-    fn debtor(&self, asker: &Share, amount: usize, patience: Patience) -> Option<(Guest, u64)> {
-        let holding = self.guests.get(&asker.guest);
-        let wanted = holding.map_or(0, |holding| holding.taken) + amount;
+    /// Chooses the lease to evict, by the table in the module documentation.
+    fn eviction_victim(
+        &self,
+        requester: &Lease,
+        amount: usize,
+        delay: EvictionDelay,
+    ) -> Option<(ClientId, u64)> {
+        let usage = self.clients.get(&requester.client);
+        let requested = usage.map_or(0, |usage| usage.held) + amount;
         let now = Instant::now();
-        let mut first = None;
-        for (guest, holding) in &self.guests {
-            let (rest_min, taken_min) = if *guest == asker.guest {
-                (patience.own, asker.taken + amount)
-            } else if holding.taken > wanted {
-                (patience.others, 0)
-            } else if holding.taken == wanted {
-                (patience.own, 0)
+        let mut victim = None;
+        for (client, usage) in &self.clients {
+            let (idle_min, held_min) = if *client == requester.client {
+                (delay.same_client, requester.held + amount)
+            } else if usage.held > requested {
+                (delay.other_client, 0)
+            } else if usage.held == requested {
+                (delay.same_client, 0)
             } else {
                 continue;
             };
-            for (number, part) in &holding.parts {
-                if part.taken < taken_min || Arc::ptr_eq(&part.standing, &asker.standing) {
+            for (id, allocation) in &usage.allocations {
+                if allocation.held < held_min || Arc::ptr_eq(&allocation.holder, &requester.holder)
+                {
                     continue;
                 }
-                if let Some(rested) = part.standing.rested(rest_min, now) {
-                    let rank = (holding.taken, part.taken, rested);
-                    first = first.max(Some((rank, *number, guest)));
+                if let Some(idle) = allocation.holder.evictable_for(idle_min, now) {
+                    let rank = (usage.held, allocation.held, idle);
+                    victim = victim.max(Some((rank, *id, client)));
                 }
             }
         }
-        first.map(|(_, number, guest)| (guest.clone(), number))
+        victim.map(|(_, id, client)| (client.clone(), id))
     }
 
-    fn remove(&mut self, guest: &Guest, number: u64) -> Option<Part> {
-        let holding = self.guests.get_mut(guest)?;
-        let part = holding.parts.remove(&number)?;
-        holding.taken -= part.taken;
-        if holding.parts.is_empty() {
-            self.guests.remove(guest);
+    fn remove(&mut self, client: &ClientId, id: u64) -> Option<Allocation> {
+        let usage = self.clients.get_mut(client)?;
+        let allocation = usage.allocations.remove(&id)?;
+        usage.held -= allocation.held;
+        if usage.allocations.is_empty() {
+            self.clients.remove(client);
         }
-        self.left += part.taken;
-        Some(part)
+        self.available += allocation.held;
+        Some(allocation)
     }
 }
 
-/// Together a little longer than the patience with shares that hold up those of the same guest.
+/// The retries last slightly longer than the same-client eviction delay of request bodies.
 const ATTEMPTS: u32 = 6;
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -277,72 +291,74 @@ mod tests {
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
-    const PATIENCE: Patience = Patience {
-        others: SECOND,
-        own: Duration::from_secs(5),
+    const DELAY: EvictionDelay = EvictionDelay {
+        other_client: SECOND,
+        same_client: Duration::from_secs(5),
     };
 
-    /// A guest's share of so much, which has rested for so long.
-    fn taken(budget: &Budget, name: &str, amount: usize, rested: Option<Duration>) -> Share {
-        let standing = Standing::new();
-        let mut share = budget.share(Guest::User(name.to_owned()), &standing);
-        share.take(amount).expect("there is enough");
-        standing.rest(rested.map(|rested| Instant::now().checked_sub(rested).unwrap()));
-        share
+    /// Creates a lease of `amount` that has been evictable for `idle`.
+    fn lease_of(budget: &Budget, name: &str, amount: usize, idle: Option<Duration>) -> Lease {
+        let holder = Holder::new();
+        let mut lease = budget.lease(ClientId::User(name.to_owned()), &holder);
+        lease
+            .acquire(amount)
+            .expect("the budget has enough capacity");
+        holder.set_evictable_since(idle.map(|idle| Instant::now().checked_sub(idle).unwrap()));
+        lease
     }
 
-    fn asking(budget: &Budget, name: &str) -> Share {
-        budget.share(Guest::User(name.to_owned()), &Standing::new())
+    fn empty_lease(budget: &Budget, name: &str) -> Lease {
+        budget.lease(ClientId::User(name.to_owned()), &Holder::new())
     }
 
     #[test]
-    fn a_guest_may_take_all_until_another_one_asks() {
-        let budget = Budget::new(100, PATIENCE);
-        let large = taken(&budget, "greedy", 60, Some(2 * SECOND));
-        let small = taken(&budget, "greedy", 40, Some(3 * SECOND));
-        let mut modest = asking(&budget, "modest");
-        assert_eq!(modest.take(10), Ok(()));
-        assert!(large.standing.has_ended() && !small.standing.has_ended());
-        // What ended is given back once.
+    fn client_uses_whole_budget_until_contended() {
+        let budget = Budget::new(100, DELAY);
+        let large = lease_of(&budget, "greedy", 60, Some(2 * SECOND));
+        let small = lease_of(&budget, "greedy", 40, Some(3 * SECOND));
+        let mut modest = empty_lease(&budget, "modest");
+        assert_eq!(modest.acquire(10), Ok(()));
+        assert!(large.holder.is_evicted() && !small.holder.is_evicted());
+        // An evicted lease is released only once.
         drop(large);
-        assert_eq!(modest.take(50), Ok(()));
-        assert!(!small.standing.has_ended());
+        assert_eq!(modest.acquire(50), Ok(()));
+        assert!(!small.holder.is_evicted());
         drop(small);
-        assert_eq!(modest.take(41), Err(Short));
-        assert_eq!(modest.take(40), Ok(()));
+        assert_eq!(modest.acquire(41), Err(Exhausted));
+        assert_eq!(modest.acquire(40), Ok(()));
     }
 
     #[test]
-    fn what_does_not_rest_or_belongs_to_a_smaller_guest_goes_on() {
-        let budget = Budget::new(100, PATIENCE);
-        let busy = taken(&budget, "busy", 50, None);
-        let lately = taken(&budget, "busy", 20, Some(SECOND / 4));
-        let modest = taken(&budget, "modest", 30, Some(9 * SECOND));
-        let mut other = asking(&budget, "other");
-        assert_eq!(other.take(31), Err(Short));
-        let held = [&busy, &lately, &modest];
-        assert!(held.iter().all(|share| !share.standing.has_ended()));
-        assert_eq!(other.take(30), Ok(()));
-        assert!(modest.standing.has_ended());
+    fn busy_leases_and_smaller_clients_are_not_evicted() {
+        let budget = Budget::new(100, DELAY);
+        let busy = lease_of(&budget, "busy", 50, None);
+        let recent = lease_of(&budget, "busy", 20, Some(SECOND / 4));
+        let modest = lease_of(&budget, "modest", 30, Some(9 * SECOND));
+        let mut other = empty_lease(&budget, "other");
+        assert_eq!(other.acquire(31), Err(Exhausted));
+        let held = [&busy, &recent, &modest];
+        assert!(held.iter().all(|lease| !lease.holder.is_evicted()));
+        assert_eq!(other.acquire(30), Ok(()));
+        assert!(modest.holder.is_evicted());
     }
 
     #[test]
-    fn a_guests_own_shares_have_more_time_and_only_the_larger_ones_end() {
-        let budget = Budget::new(100, PATIENCE);
-        let lately = taken(&budget, "only", 60, Some(2 * SECOND));
-        let long = taken(&budget, "only", 40, Some(9 * SECOND));
-        let mut other = asking(&budget, "only");
-        assert_eq!(other.take(41), Err(Short));
-        assert_eq!(other.take(40), Ok(()));
-        assert!(long.standing.has_ended() && !lately.standing.has_ended());
-        drop(lately);
-        other.standing.end.close();
-        assert_eq!(other.take(1), Err(Short), "it has ended itself");
+    fn own_leases_are_evicted_later_and_only_if_larger() {
+        let budget = Budget::new(100, DELAY);
+        let recent = lease_of(&budget, "only", 60, Some(2 * SECOND));
+        let long = lease_of(&budget, "only", 40, Some(9 * SECOND));
+        let mut other = empty_lease(&budget, "only");
+        assert_eq!(other.acquire(41), Err(Exhausted));
+        assert_eq!(other.acquire(40), Ok(()));
+        assert!(long.holder.is_evicted() && !recent.holder.is_evicted());
+        drop(recent);
+        other.holder.eviction.close();
+        assert_eq!(other.acquire(1), Err(Exhausted), "the requester is evicted");
     }
 
     #[test]
-    fn an_ipv6_network_is_one_guest() {
-        let at = |address: &str| Guest::at(address.parse().unwrap());
+    fn ipv6_prefix_is_one_client() {
+        let at = |address: &str| ClientId::at(address.parse().unwrap());
         assert_eq!(at("2001:db8::1"), at("2001:db8::ffff:0:0:1"));
         assert_ne!(at("2001:db8::1"), at("2001:db8:0:1::1"));
         assert_ne!(at("192.0.2.1"), at("192.0.2.2"));

@@ -1,4 +1,4 @@
-//! One connection, from the handshake to its end.
+//! Serves one HTTP connection: admission, TLS handshake, requests, timeouts and shutdown.
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -18,20 +18,20 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
-use crate::server::activity::{Activity, Noted, Stopping};
-use crate::server::budget::{Budget, Guest, Patience, Share, Standing};
+use crate::server::activity::{Activity, ConnectionTimeout, ShutdownSignal, TrackedStream};
+use crate::server::budget::{Budget, ClientId, EvictionDelay, Holder, Lease};
 use crate::server::router;
 use crate::server::state::Server;
 use crate::server::tls::H2;
 
-/// What all connections of a server have in common.
+/// The state shared by all connections of a server.
 pub(crate) struct Connections {
     pub(crate) server: Arc<Server>,
-    /// One for each connection that is served.
-    places: Budget,
-    /// One for each that waits for a place. So those of one client do not keep others from being
-    /// accepted, who may well get one.
-    entrance: Budget,
+    /// One unit per connection being served.
+    slots: Budget,
+    /// One unit per connection waiting for a slot. The limit keeps one client's waiting connections
+    /// from crowding out other clients, which may be entitled to a slot.
+    backlog: Budget,
     http1: Builder<TokioExecutor>,
     http2: Builder<TokioExecutor>,
 }
@@ -40,8 +40,8 @@ impl Connections {
     pub(crate) fn new(server: Arc<Server>) -> Arc<Self> {
         let http1 = Builder::new(TokioExecutor::new()).http1_only();
         let mut http2 = Builder::new(TokioExecutor::new()).http2_only();
-        // What a client may have under way or cause at a time. The library's own bounds on resets
-        // and on continuations hold too.
+        // Limit the concurrent work that one client can cause. The `h2` crate's own limits on
+        // resets and CONTINUATION frames apply too.
         http2
             .http2()
             .timer(TokioTimer::new())
@@ -50,84 +50,85 @@ impl Connections {
             .max_pending_accept_reset_streams(RESETS_MAX)
             .max_local_error_reset_streams(ERRORS_MAX)
             .max_send_buf_size(SEND_BYTES_MAX);
-        let patience = Patience {
-            others: REST_MIN,
-            own: server.options.header_time_max,
+        let delay = EvictionDelay {
+            other_client: IDLE_EVICTION_DELAY,
+            same_client: server.options.header_timeout,
         };
-        let entrance_patience = Patience {
-            others: Duration::ZERO,
-            own: Duration::MAX,
+        let backlog_delay = EvictionDelay {
+            other_client: Duration::ZERO,
+            same_client: Duration::MAX,
         };
         Arc::new(Self {
-            places: Budget::new(server.options.connections_max, patience),
-            entrance: Budget::new(WAITING_MAX, entrance_patience),
+            slots: Budget::new(server.options.connections_max, delay),
+            backlog: Budget::new(BACKLOG_MAX, backlog_delay),
             server,
             http1,
             http2,
         })
     }
 
-    /// Serves one connection; once the server stops, to the end of the call under way.
+    /// Serves one connection until it closes. At shutdown, active requests are completed first.
     pub(crate) async fn serve(
         self: Arc<Self>,
         stream: TcpStream,
         address: IpAddr,
-        mut stopping: Stopping,
+        mut shutdown: ShutdownSignal,
     ) {
-        let standing = Standing::new();
+        let holder = Holder::new();
         let admitted = tokio::select! {
             biased;
-            admitted = self.admit(address, &standing) => admitted,
-            _ = stopping.wait_for(Option::is_some) => None,
+            admitted = self.admit(address, &holder) => admitted,
+            _ = shutdown.wait_for(Option::is_some) => None,
         };
-        let Some(_place) = admitted else {
-            tracing::debug!(%address, "there is no place for an HTTP connection");
+        let Some(_slot) = admitted else {
+            tracing::debug!(%address, "HTTP connection rejected: connection limit reached");
             return;
         };
-        let activity = Activity::new(address, standing, stopping);
+        let activity = Activity::new(address, holder, shutdown);
         if let Err(error) = stream.set_nodelay(true) {
-            tracing::debug!(%error, "an HTTP connection was gone before it was served");
+            tracing::debug!(%error, "HTTP connection closed before it was served");
             return;
         }
         let Some(tls) = &self.server.options.tls else {
-            return self.exchange(stream, &activity).await;
+            return self.serve_stream(stream, &activity).await;
         };
         let handshake = TlsAcceptor::from(tls.config()).accept(stream);
-        match timeout(self.server.options.header_time_max, handshake).await {
+        match timeout(self.server.options.header_timeout, handshake).await {
             Ok(Ok(stream)) => {
                 if stream.get_ref().1.alpn_protocol() == Some(H2) {
-                    activity.speaks_h2();
+                    activity.set_h2();
                 }
-                self.exchange(stream, &activity).await;
+                self.serve_stream(stream, &activity).await;
             }
-            Ok(Err(error)) => tracing::debug!(%error, "a TLS handshake failed"),
-            Err(_) => tracing::debug!("a TLS handshake took too long"),
+            Ok(Err(error)) => tracing::debug!(%error, "TLS handshake failed"),
+            Err(_) => tracing::debug!("TLS handshake timed out"),
         }
     }
 
-    /// Waits for a place. `None`: there is none, and others who hold less wait for one too.
-    async fn admit(&self, address: IpAddr, standing: &Arc<Standing>) -> Option<Share> {
-        let guest = Guest::at(address);
-        let mut place = self.places.share(guest.clone(), standing);
-        if place.take(1).is_ok() {
-            return Some(place);
+    /// Waits for a connection slot. Returns `None` if the backlog is full, or if this connection is
+    /// evicted from it in favour of a client that holds less.
+    async fn admit(&self, address: IpAddr, holder: &Arc<Holder>) -> Option<Lease> {
+        let client = ClientId::at(address);
+        let mut slot = self.slots.lease(client.clone(), holder);
+        if slot.acquire(1).is_ok() {
+            return Some(slot);
         }
-        standing.rest(Some(Instant::now().into_std()));
-        let mut waiting = self.entrance.share(guest, standing);
-        waiting.take(1).ok()?;
+        holder.set_evictable_since(Some(Instant::now().into_std()));
+        let mut waiting = self.backlog.lease(client, holder);
+        waiting.acquire(1).ok()?;
         loop {
             tokio::select! {
-                () = standing.ended() => return None,
+                () = holder.evicted() => return None,
                 () = sleep(ADMISSION_INTERVAL) => {}
             }
-            if place.take(1).is_ok() {
-                return Some(place);
+            if slot.acquire(1).is_ok() {
+                return Some(slot);
             }
         }
     }
 
-    /// Requests and responses over a stream that is ready for them.
-    async fn exchange(
+    /// Serves requests on an established stream.
+    async fn serve_stream(
         &self,
         stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
         activity: &Arc<Activity>,
@@ -137,74 +138,77 @@ impl Connections {
         } else {
             &self.http1
         };
-        let stream = TokioIo::new(Noted::new(stream, Arc::clone(activity)));
+        let stream = TokioIo::new(TrackedStream::new(stream, Arc::clone(activity)));
         let service = service_fn(|request: Request<Incoming>| {
-            let (server, call) = (Arc::clone(&self.server), activity.call());
+            let (server, guard) = (Arc::clone(&self.server), activity.begin_request());
             async move {
                 let mut request = request.map(|body| body.map_err(Into::into).boxed_unsync());
-                request.extensions_mut().insert(call.visit());
-                let response = router::answer(&server, request).await;
-                Ok::<_, Infallible>(call.until_sent(response))
+                request.extensions_mut().insert(guard.context());
+                let response = router::handle(&server, request).await;
+                Ok::<_, Infallible>(guard.until_sent(response))
             }
         });
         let connection = builder.serve_connection(stream, service);
         tokio::pin!(connection);
-        // Each is looked at only when it is ready, and not whenever a byte arrives.
-        let mut ends = FuturesUnordered::from_iter([
-            self.overdue(activity).boxed(),
-            activity.stops().map(|_| End::Soon).boxed(),
-            activity.ended().map(|()| End::Soon).boxed(),
+        // `FuturesUnordered` polls each signal only when it is woken, not on every received byte.
+        let mut close_signals = FuturesUnordered::from_iter([
+            self.timed_out(activity).boxed(),
+            activity
+                .shutdown_deadline()
+                .map(|_| Close::Graceful)
+                .boxed(),
+            activity.evicted().map(|()| Close::Graceful).boxed(),
         ]);
-        let ended = loop {
+        let result = loop {
             tokio::select! {
                 biased;
-                ended = connection.as_mut() => break ended,
-                Some(end) = ends.next() => match end {
-                    End::Now(why) => {
-                        tracing::debug!(why, "an HTTP connection is ended");
+                result = connection.as_mut() => break result,
+                Some(close) = close_signals.next() => match close {
+                    Close::Now(reason) => {
+                        tracing::debug!(%reason, "closing HTTP connection");
                         return;
                     }
-                    End::Soon => connection.as_mut().graceful_shutdown(),
+                    Close::Graceful => connection.as_mut().graceful_shutdown(),
                 },
             }
         };
-        if let Err(error) = ended {
-            tracing::debug!(%error, "an HTTP connection ended early");
+        if let Err(error) = result {
+            tracing::debug!(%error, "HTTP connection failed");
         }
     }
 
-    /// Ready when the connection should end.
-    async fn overdue(&self, activity: &Activity) -> End {
+    /// Completes when the connection exceeds one of its timeouts.
+    async fn timed_out(&self, activity: &Activity) -> Close {
         loop {
-            sleep(LOOK_INTERVAL).await;
-            if let Some(why) = activity.overdue(&self.server.options) {
-                return End::Now(why);
+            sleep(TIMEOUT_CHECK_INTERVAL).await;
+            if let Some(reason) = activity.expired_timeout(&self.server.options) {
+                return Close::Now(reason);
             }
         }
     }
 }
 
-/// How a connection has to end.
-enum End {
-    /// At once, and why.
-    Now(&'static str),
-    /// After the calls that are under way.
-    Soon,
+/// How to close a connection.
+enum Close {
+    /// Immediately, because of this timeout.
+    Now(ConnectionTimeout),
+    /// After the active requests have completed.
+    Graceful,
 }
 
-/// Between two calls a connection that is in use rests for less, mostly.
-const REST_MIN: Duration = Duration::from_secs(1);
-/// Connections that wait for a place, of all clients.
-const WAITING_MAX: usize = 64;
+/// A connection in active use is rarely idle for this long between requests.
+const IDLE_EVICTION_DELAY: Duration = Duration::from_secs(1);
+/// The maximum number of connections waiting for a slot, across all clients.
+const BACKLOG_MAX: usize = 64;
 const ADMISSION_INTERVAL: Duration = Duration::from_millis(100);
-/// How often a connection is looked at.
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
-/// Calls at a time over one HTTP/2 connection, as Go's server has it.
+/// How often a connection is checked for expired timeouts.
+const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Concurrent requests per HTTP/2 connection; the same limit as in Go's server.
 const STREAMS_MAX: u32 = 250;
-/// Bytes of the headers of one HTTP/2 request; a statement may be in its path.
+/// The header size limit of an HTTP/2 request. Generous because the URL may contain a statement.
 const HEAD_BYTES_MAX: u32 = 256 << 10;
-/// Calls that a client takes back before they were begun, and errors of its own making.
+/// Limits on streams that a client resets before they are accepted, and on its protocol errors.
 const RESETS_MAX: usize = 50;
 const ERRORS_MAX: usize = 100;
-/// Bytes of one HTTP/2 response that wait to be sent.
+/// The send buffer of one HTTP/2 response.
 const SEND_BYTES_MAX: usize = 256 << 10;

@@ -1,6 +1,8 @@
-//! The way of results to their client. Long ones are rendered as the client takes them, and stand
-//! for as much in the budget of answers until all is sent: whoever asks for much and takes nothing
-//! is cut off when others need that memory.
+//! Sends statement results to the client.
+//!
+//! Large results are rendered as the client reads them, and are charged to the response budget
+//! until fully sent. A client that requests a large result and does not read it is evicted when
+//! other clients need the memory.
 
 use std::convert::Infallible;
 use std::iter;
@@ -11,70 +13,72 @@ use futures_util::stream;
 use http::{Response, StatusCode};
 
 use node::blocking;
-use node::{Answer, Reply, Shape, Value};
+use node::{Reply, RequestKind, StatementResult, Value};
 
-use crate::encoding::response::{self, Envelope, PIECE_BYTES, Pieces};
+use crate::encoding::response::{self, CHUNK_BYTES, Chunks, Envelope};
 use crate::server::body::{Body, streamed};
-use crate::server::budget::Share;
-use crate::server::refusal;
+use crate::server::budget::Lease;
+use crate::server::respond;
 use crate::server::state::Server;
 
-/// Results that take more than this are rendered on a blocking thread, or piece by piece: they
-/// would hold up every other call on this worker for milliseconds.
+/// Larger results are rendered in chunks or on a blocking thread, because they would stall the
+/// other requests on this runtime worker for milliseconds.
 const INLINE_BYTES_MAX: usize = 512 << 10;
 
-/// The answer to a call that was served. `call` is any share of whoever made it.
-pub(crate) async fn answer(
+/// Builds the response to a completed request. `body_lease` identifies the client to charge.
+pub(crate) async fn response(
     server: &Server,
-    call: &Share,
+    body_lease: &Lease,
     reply: Reply,
     envelope: Envelope,
 ) -> Response<Body> {
     let bytes_max = server.options.response_bytes_max;
-    let weight = weight(&reply);
-    if weight <= INLINE_BYTES_MAX {
+    let estimated_bytes = estimated_bytes(&reply);
+    if estimated_bytes <= INLINE_BYTES_MAX {
         return match response::render_within(&reply, &envelope, bytes_max) {
-            Ok(body) => refusal::json(StatusCode::OK, body),
-            Err(error) => refusal::text(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
+            Ok(body) => respond::json(StatusCode::OK, body),
+            Err(error) => respond::text(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
         };
     }
-    let mut room = server.answers.share_beside(call);
-    let taken = room.take_soon(weight.min(bytes_max)).await;
-    // What a write answers is said in any case: it is done.
-    if taken.is_err() && envelope.shape == Shape::Query {
-        return refusal::text(StatusCode::SERVICE_UNAVAILABLE, CROWDED);
+    let mut lease = server.responses.lease_for_same_holder(body_lease);
+    let acquired = lease
+        .acquire_with_retry(estimated_bytes.min(bytes_max))
+        .await;
+    // A write has already been applied, so its response is sent even without budget.
+    if acquired.is_err() && envelope.kind == RequestKind::Query {
+        return respond::text(StatusCode::SERVICE_UNAVAILABLE, BUDGET_EXHAUSTED);
     }
-    if !envelope.form.pretty {
-        let pieces = Pieces::new(reply, envelope).map(Bytes::from);
-        return refusal::json_of(held(pieces, room));
+    if !envelope.format.pretty {
+        let chunks = Chunks::new(reply, envelope).map(Bytes::from);
+        return respond::json_stream(with_lease(chunks, lease));
     }
     match blocking(move || response::render_within(&reply, &envelope, bytes_max)).await {
         Ok(body) => {
             let mut rest = Bytes::from(body);
-            let pieces = iter::from_fn(move || {
-                let piece = rest.split_to(rest.len().min(PIECE_BYTES));
-                (!piece.is_empty()).then_some(piece)
+            let chunks = iter::from_fn(move || {
+                let chunk = rest.split_to(rest.len().min(CHUNK_BYTES));
+                (!chunk.is_empty()).then_some(chunk)
             });
-            refusal::json_of(held(pieces, room))
+            respond::json_stream(with_lease(chunks, lease))
         }
-        Err(error) => refusal::text(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
+        Err(error) => respond::text(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
     }
 }
 
-/// A body that keeps its share until the last piece is sent.
-fn held(pieces: impl Iterator<Item = Bytes> + Send + 'static, room: Share) -> Body {
-    let pieces = pieces.zip(iter::repeat(Arc::new(room)));
+/// Creates a body that keeps `lease` until the last chunk is sent.
+fn with_lease(chunks: impl Iterator<Item = Bytes> + Send + 'static, lease: Lease) -> Body {
+    let chunks = chunks.zip(iter::repeat(Arc::new(lease)));
     streamed(stream::iter(
-        pieces.map(|(piece, _)| Ok::<_, Infallible>(piece)),
+        chunks.map(|(chunk, _)| Ok::<_, Infallible>(chunk)),
     ))
 }
 
-/// What results hold in memory, in bytes, roughly.
-fn weight(reply: &Reply) -> usize {
+/// Estimates the memory that the results occupy.
+fn estimated_bytes(reply: &Reply) -> usize {
     let outcomes = reply.outcomes.iter();
-    let rows = outcomes.filter_map(|outcome| match &outcome.answer {
-        Answer::Rows(rows) => Some(&rows.values),
-        Answer::Failed(_) | Answer::Written { .. } => None,
+    let rows = outcomes.filter_map(|outcome| match &outcome.result {
+        StatementResult::Rows(rows) => Some(&rows.values),
+        StatementResult::Failed(_) | StatementResult::Written { .. } => None,
     });
     let bytes = rows.flatten().flatten().map(|value| match value {
         Value::Blob(bytes) | Value::Text(bytes) => size_of::<Value>() + bytes.len(),
@@ -83,5 +87,5 @@ fn weight(reply: &Reply) -> usize {
     bytes.sum()
 }
 
-const CROWDED: &str = "too many long answers wait for clients that have not taken them yet; send \
-    the request again later, or select less at a time";
+const BUDGET_EXHAUSTED: &str = "too many large responses are waiting for clients to read them; \
+    retry later, or select less data";

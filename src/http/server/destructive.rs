@@ -37,11 +37,11 @@ pub(crate) fn validate(
         Endpoint::Snapshot => "trailing_logs",
         Endpoint::Reap => "no parameters",
         Endpoint::Leader if method != Method::GET => "wait, timeout",
-        Endpoint::UnderWay if method != Method::GET => "timeout",
+        Endpoint::ActiveRequests if method != Method::GET => "timeout",
         _ => return Ok(()),
     };
     // Routes match by prefix, which would accept `/db/load&tables=p`.
-    if route.endpoint != Endpoint::UnderWay && path.trim_end_matches('/') != route.path {
+    if route.endpoint != Endpoint::ActiveRequests && path.trim_end_matches('/') != route.path {
         return Err(UrlError::PathSuffix(route.path));
     }
     let mut has_tables = false;
@@ -52,7 +52,9 @@ pub(crate) fn validate(
             }
             "tables" if has_tables => return Err(UrlError::TablesRepeated),
             "tables" => has_tables = true,
-            name if !RQLITE.contains(&name) && !used.split(", ").any(|it| it == name) => {
+            name if !RQLITE_PARAMETERS.contains(&name)
+                && !used.split(", ").any(|it| it == name) =>
+            {
                 return Err(UrlError::Unknown(name.to_owned(), used));
             }
             _ if value.contains('=') => return Err(UrlError::Separator(name.clone())),
@@ -65,7 +67,7 @@ pub(crate) fn validate(
 /// The parameters that rqlite defines for any endpoint. Client libraries add some of them to every
 /// request.
 #[rustfmt::skip]
-const RQLITE: [&str; 31] = [
+const RQLITE_PARAMETERS: [&str; 31] = [
     "associative", "blob_array", "bypass", "compress", "db_timeout", "fmt", "freshness",
     "freshness_strict", "key", "level", "linearizable_timeout", "noleader", "nonvoters", "noparse",
     "norwrandom", "norwtime", "pretty", "q", "qualify_columns", "queue", "raft_index", "redirect",

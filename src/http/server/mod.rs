@@ -9,7 +9,7 @@ pub(crate) mod destructive;
 pub(crate) mod options;
 pub mod parameters;
 pub(crate) mod redirect;
-pub(crate) mod refusal;
+pub(crate) mod respond;
 pub(crate) mod router;
 pub mod routes;
 pub(crate) mod serve;

@@ -1,4 +1,4 @@
-//! How the HTTP interface is set up.
+//! The configuration of the HTTP server.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,50 +9,48 @@ use crate::server::tls::Tls;
 use crate::telemetry::otlp::OtlpOptions;
 use crate::telemetry::report::Report;
 
-/// Who is served over HTTP, and within which limits.
+/// Access control, limits and timeouts of the HTTP server.
 #[derive(Clone, Debug)]
 pub struct HttpOptions {
-    /// Names, besides IP addresses and `localhost`, under which browsers may reach this node; a
-    /// port behind one does not matter. `*`: any name.
+    /// Host names, besides IP addresses and `localhost`, that browsers may use to reach this node.
+    /// Ports are ignored, and `*` allows any name.
     pub allow_hosts: Vec<String>,
-    /// The origin whose pages may use this node, or `*`; `None`: only its own.
+    /// The origin allowed to make cross-origin requests, or `*` for any. `None` allows none.
     pub allow_origin: Option<String>,
-    /// The longest request body in bytes; longer ones are answered 413.
+    /// The maximum size of a request body in bytes. Larger requests get 413.
     pub body_bytes_max: usize,
-    /// Bytes of all request bodies held at a time; beyond it some are answered 503, those of the
-    /// clients first that hold the most.
+    /// The maximum total size of buffered request bodies in bytes. Beyond it, requests get 503,
+    /// starting with the clients that hold the most.
     pub body_bytes_total_max: usize,
-    /// How long next to nothing of a request body may arrive before the call is given up.
-    pub body_pause_max: Duration,
-    /// Connections served at a time; some further ones wait until others end.
+    /// How long a request body may make almost no progress before the request gets 408.
+    pub body_read_timeout: Duration,
+    /// The maximum number of concurrent connections. A limited number more can wait for a slot.
     pub connections_max: usize,
-    /// How long a client may take for a TLS handshake, and to send the headers of a request once
-    /// it has begun.
-    pub header_time_max: Duration,
-    /// How long a connection may be without a call.
-    pub idle_time_max: Duration,
-    /// The OpenTelemetry collector that is told what happens; `None`: there is none.
+    /// The timeout for the TLS handshake, and for a request's headers once they start to arrive.
+    pub header_timeout: Duration,
+    /// How long a connection may stay open without a request.
+    pub idle_timeout: Duration,
+    /// The OpenTelemetry collector to export to, if any.
     pub otlp: Option<OtlpOptions>,
-    /// How queued writes are batched.
+    /// The configuration of the write queue.
     pub queue: QueueOptions,
-    /// Further parts of `/status`.
+    /// Additional sections of `/status`.
     pub reports: Vec<Report>,
-    /// The longest answer to statements in bytes. Twice as much is kept for clients that have not
-    /// taken their answers yet; beyond it the ones that take nothing are cut off.
+    /// The maximum size of a statement response in bytes. Twice this amount is budgeted for unread
+    /// responses. Beyond that, clients that are not reading are evicted.
     pub response_bytes_max: usize,
-    /// Calls whose statements take longer are logged; `None`: none.
-    pub slow_call: Option<Duration>,
-    /// How long calls under way and queued writes may take to finish once the server is told to
-    /// stop.
-    pub stop_time_max: Duration,
-    /// The longest `timeout` that a client is granted; a longer one is cut to it.
+    /// Requests whose statements take at least this long are logged. `None` disables the log.
+    pub slow_request_threshold: Option<Duration>,
+    /// How long active requests and queued writes may take to finish at shutdown.
+    pub shutdown_timeout: Duration,
+    /// The maximum `timeout` that a client can request. Longer values are clamped.
     pub timeout_max: Duration,
-    /// Certificate and demands on clients; `None`: no TLS.
+    /// The server certificate and client verification settings. `None` disables TLS.
     pub tls: Option<Arc<Tls>>,
-    /// The users whose file is to be looked after. Who may do what is the node's to say.
+    /// The users file, which the server reloads when it changes. The node checks the permissions.
     pub users: Option<Arc<Users>>,
-    /// How long a client may take nothing of what it is sent.
-    pub write_pause_max: Duration,
+    /// How long a client may go without reading any of a response.
+    pub write_timeout: Duration,
 }
 
 impl Default for HttpOptions {
@@ -62,20 +60,20 @@ impl Default for HttpOptions {
             allow_origin: None,
             body_bytes_max: 256 * 1024 * 1024,
             body_bytes_total_max: 512 * 1024 * 1024,
-            body_pause_max: Duration::from_secs(30),
+            body_read_timeout: Duration::from_secs(30),
             connections_max: 4096,
-            header_time_max: Duration::from_secs(5),
-            idle_time_max: Duration::from_secs(120),
+            header_timeout: Duration::from_secs(5),
+            idle_timeout: Duration::from_secs(120),
             otlp: None,
             queue: QueueOptions::default(),
             reports: Vec::new(),
             response_bytes_max: 256 * 1024 * 1024,
-            slow_call: None,
-            stop_time_max: Duration::from_secs(2),
+            slow_request_threshold: None,
+            shutdown_timeout: Duration::from_secs(2),
             timeout_max: Duration::from_secs(60 * 60),
             tls: None,
             users: None,
-            write_pause_max: Duration::from_secs(120),
+            write_timeout: Duration::from_secs(120),
         }
     }
 }

@@ -1,46 +1,48 @@
-//! Query parameters of a URL, checked before routing as rqlite does.
+//! Parses and validates URL query parameters. As in rqlite, this happens before routing.
 //!
 //! | Parameter | Kind | Default | Meaning |
 //! |---|---|---|---|
-//! | `transaction` | flag | off | all statements stand or fall together |
-//! | `level` | one of five | `weak` | guarantee of a read; any case |
+//! | `transaction` | flag | off | run all statements in one transaction |
+//! | `level` | one of five | `weak` | read consistency level; case-insensitive |
 //! | `fmt` | one of three | `binary` | `/db/backup` |
 //! | `tables` | text | all | `/db/backup` as SQL, `/db/load`: these only |
 //! | `replace` | `true`, `false` | by content | `/db/load`: whether existing data is replaced |
 //! | `qualify_columns` | flag | off | `table.column` for columns that come from a table |
-//! | `timings`, `pretty`, `associative` | flag | off | form of the answer |
-//! | `raft_index`, `blob_array` | flag | off | form of the answer |
-//! | `raft_index` | number | 0 | the log index that a read has to see; waited for |
-//! | `timeout` | duration | 30 s | how long the client waits; then its statements are ended |
-//! | `linearizable_timeout` | duration | 10 s | how long finding the leader may take |
-//! | `db_timeout` | duration | none | longest run of one statement; zero means none |
-//! | `freshness` | duration | none | longest time without the leader, for level `none` |
-//! | `freshness_strict` | flag | off | limits the age of the data by the same time as well |
-//! | `redirect` | flag | off | sends the client to the leader rather than passing the call on |
+//! | `timings`, `pretty`, `associative` | flag | off | response format |
+//! | `raft_index`, `blob_array` | flag | off | response format |
+//! | `raft_index` | number | 0 | a read waits until this log index is applied |
+//! | `timeout` | duration | 30 s | request timeout; the statements are then cancelled |
+//! | `linearizable_timeout` | duration | 10 s | timeout for confirming the leader |
+//! | `db_timeout` | duration | none | timeout for each statement; zero means none |
+//! | `freshness` | duration | none | maximum time since leader contact, for level `none` |
+//! | `freshness_strict` | flag | off | also limit the age of the data to `freshness` |
+//! | `redirect` | flag | off | redirect to the leader instead of forwarding the request |
 //! | `retries` | integer | 0 | no effect: see below |
-//! | `trailing_logs` | integer | | checked here |
-//! | `queue`, `wait` | flag | off | `/db/execute`: answer before, or only after, it was sent |
-//! | `wait` | flag | off | `POST /leader`: answer when another node leads |
+//! | `trailing_logs` | integer | | `/snapshot`: log entries to keep |
+//! | `queue`, `wait` | flag | off | `/db/execute`: respond before, or after, the write is sent |
+//! | `wait` | flag | off | `POST /leader`: respond once another node is the leader |
 //! | `q` | text | | the statement of a GET |
 //! | `noparse`, `norwrandom`, `norwtime` | flag | | accepted: no statement is rewritten |
 //! | `sync` | flag | off | `/readyz` |
-//! | `noleader` | flag | off | `/readyz` and queued writes: do without one |
+//! | `noleader` | flag | off | `/readyz` and queued writes: do not require a leader |
 //! | `nonvoters`, `ver` | flag, text | | `/nodes` |
-//! | `key` | text | | `/status`: one part of it, names joined by dots |
+//! | `key` | text | | `/status`: the dot-separated path of one section |
 //!
-//! rqlite passes a call on once, and `retries` times again if it fails. Here it is passed on again
-//! and again until `timeout` while somebody leads and it is certain that nothing was done with it,
-//! and when it may have been only with a key; so there is nothing left to retry.
+//! rqlite forwards a request once and retries it `retries` times. Wallaby retries until `timeout`,
+//! as long as there is a leader and the request was certainly not applied or has an idempotency
+//! key. `retries` is therefore unnecessary.
 //!
-//! No time-out is longer than the node grants (`-http-max-timeout`); a longer one is cut to that.
+//! Timeouts are clamped to `-http-max-timeout`.
 //!
-//! A value that is none of those there are is refused. rqlite takes it for the default, and whoever
-//! mistypes `linearizable` reads old data without knowing it.
+//! An unknown value of `level` or `fmt` is rejected. rqlite falls back to the default, so a client
+//! that misspells `linearizable` silently reads stale data.
 //!
 //! Keys are case-sensitive, the first value counts, a flag is on whatever its value, and unknown
 //! parameters are ignored, except by destructive endpoints (see `destructive`).
 
 use std::time::Duration;
+
+use percent_encoding::percent_decode_str;
 
 use node::{Freshness, Level};
 
@@ -49,58 +51,56 @@ use crate::encoding::duration;
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 const LINEARIZABLE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 
-/// The guarantee a client asked for.
+/// The read consistency level that a client requested.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum LevelAsked {
-    /// `none` on a node without a vote, `weak` on one with.
+pub enum RequestedLevel {
+    /// `none` on a non-voter, `weak` on a voter.
     Auto,
-    /// One of the four.
+    /// An explicit level.
     Fixed(Level),
 }
 
-/// Why a query string was refused; the text is rqlite's, the status 400.
+/// Why a query string is invalid. The status is 400, and the messages match rqlite's where rqlite
+/// has the same error.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum ParameterError {
-    /// A percent sign without two hexadecimal digits; the offending characters.
+    /// A percent sign is not followed by two hexadecimal digits. Holds the offending characters.
     #[error("invalid URL escape \"{0}\"")]
     Escape(String),
-    /// `freshness_strict` says how to apply `freshness`, which is missing.
+    /// `freshness_strict` is set without `freshness`.
     #[error("freshness_strict requires freshness")]
     FreshnessMissing,
-    /// Not a duration with a unit; the parameter's name.
+    /// The named parameter is not a duration with a unit.
     #[error("{0} is not a valid duration")]
     NotDuration(&'static str),
-    /// Not an integer; the parameter's name.
+    /// The named parameter is not an integer.
     #[error("{0} is not a valid integer")]
     NotInteger(&'static str),
-    /// Neither a log index nor one of the values that flags are given.
-    #[error(
-        "{0} is not a log index: give the number that came with the answer to a write, and a read \
-         waits until the node that serves it has applied the log up to there"
-    )]
+    /// The named parameter or header is not a log index.
+    #[error("{0} is not a log index; pass the raft_index from the response to a write")]
     NotIndex(&'static str),
-    /// None of the values that there are: the parameter's name, the value, and those.
-    #[error("{0} cannot be \"{1}\": it is one of {2}")]
+    /// A value is not allowed. Holds the parameter's name, the value and the allowed values.
+    #[error("{0} cannot be \"{1}\"; valid values are {2}")]
     Unknown(&'static str, String, String),
-    /// `q` is there, and empty.
+    /// `q` is present but empty.
     #[error("query parameter not set")]
     QueryEmpty,
-    /// A `;` where only `&` separates parameters.
+    /// The query contains a `;`, but only `&` may separate parameters.
     #[error("invalid semicolon separator in query")]
     Semicolon,
 }
 
-/// The query parameters of one call.
+/// The query parameters of one request.
 #[derive(Clone, Debug)]
 pub struct Parameters {
-    /// Few, mostly none. The first of a name counts.
+    /// A list, because there are usually few or none. The first value of a name wins.
     values: Vec<(String, String)>,
     /// `timeout`.
     pub timeout: Duration,
     /// `linearizable_timeout`.
     pub linearizable_timeout: Duration,
     /// `db_timeout`.
-    pub statement_time_max: Option<Duration>,
+    pub statement_timeout: Option<Duration>,
     /// `freshness` and `freshness_strict`; zero means none.
     pub freshness: Option<Freshness>,
     /// The value of `raft_index`; 0 if it is only a flag.
@@ -108,10 +108,10 @@ pub struct Parameters {
 }
 
 impl Parameters {
-    /// Reads a query string.
+    /// Parses and validates a query string.
     ///
     /// # Errors
-    /// The first rule that it breaks.
+    /// Returns the first violation found; see [`ParameterError`].
     pub fn parse(query: &str) -> Result<Self, ParameterError> {
         let values = pairs(query)?;
         let read = |name: &'static str| -> Result<Option<Duration>, ParameterError> {
@@ -125,7 +125,7 @@ impl Parameters {
         };
         let timeout = read("timeout")?.unwrap_or(TIMEOUT_DEFAULT);
         let freshness = read("freshness")?.filter(|max| !max.is_zero());
-        let statement_time_max = read("db_timeout")?.filter(|time| !time.is_zero());
+        let statement_timeout = read("db_timeout")?.filter(|time| !time.is_zero());
         let linearizable_timeout =
             read("linearizable_timeout")?.unwrap_or(LINEARIZABLE_TIMEOUT_DEFAULT);
         for name in ["retries", "trailing_logs"] {
@@ -134,7 +134,7 @@ impl Parameters {
             }
         }
         let index_min = match value_of(&values, "raft_index").unwrap_or_default() {
-            // What some clients give to flags.
+            // Some clients pass these values for flags.
             "" | "false" | "true" => 0,
             text => index(text, "raft_index")?,
         };
@@ -161,12 +161,12 @@ impl Parameters {
             values,
             timeout,
             linearizable_timeout,
-            statement_time_max,
+            statement_timeout,
             index_min,
         })
     }
 
-    /// The same, with no time that is longer than this: whoever waits takes something from others.
+    /// Clamps the timeouts to `timeout_max`, because a waiting request holds shared resources.
     #[must_use]
     pub fn within(self, timeout_max: Duration) -> Self {
         Self {
@@ -181,19 +181,19 @@ impl Parameters {
         &self.values
     }
 
-    /// Whether a flag is there.
+    /// Whether a flag is present, with any value.
     #[must_use]
     pub fn flag(&self, name: &str) -> bool {
         self.text(name).is_some()
     }
 
-    /// The value of a text parameter, if it is there.
+    /// Returns the value of a parameter, if present.
     #[must_use]
     pub fn text(&self, name: &str) -> Option<&str> {
         value_of(&self.values, name)
     }
 
-    /// `tables`: names with commas between them.
+    /// Returns the comma-separated names in `tables`.
     #[must_use]
     pub fn tables(&self) -> Vec<String> {
         let names = self.text("tables").unwrap_or_default().split(',');
@@ -201,35 +201,35 @@ impl Parameters {
         names.map(str::to_owned).collect()
     }
 
-    /// `level`.
+    /// Returns the consistency level in `level`, which defaults to `weak`.
     #[must_use]
-    pub fn level(&self) -> LevelAsked {
+    pub fn level(&self) -> RequestedLevel {
         match self
             .text("level")
             .unwrap_or_default()
             .to_ascii_lowercase()
             .as_str()
         {
-            "auto" => LevelAsked::Auto,
-            "linearizable" => LevelAsked::Fixed(Level::Linearizable),
-            "none" => LevelAsked::Fixed(Level::None),
-            "strong" => LevelAsked::Fixed(Level::Strong),
-            _ => LevelAsked::Fixed(Level::Weak),
+            "auto" => RequestedLevel::Auto,
+            "linearizable" => RequestedLevel::Fixed(Level::Linearizable),
+            "none" => RequestedLevel::Fixed(Level::None),
+            "strong" => RequestedLevel::Fixed(Level::Strong),
+            _ => RequestedLevel::Fixed(Level::Weak),
         }
     }
 }
 
 const LEVELS: [&str; 5] = ["none", "weak", "linearizable", "strong", "auto"];
 
-/// A log index; `name` is where it was found.
+/// Parses a log index. `name` is the parameter or header that it came from.
 ///
 /// # Errors
-/// [`ParameterError::NotIndex`].
+/// [`ParameterError::NotIndex`] if `text` is not an unsigned integer.
 pub(crate) fn index(text: &str, name: &'static str) -> Result<u64, ParameterError> {
     text.parse().map_err(|_| ParameterError::NotIndex(name))
 }
 
-/// The first value of a name.
+/// Returns the first value of a parameter.
 fn value_of<'a>(values: &'a [(String, String)], name: &str) -> Option<&'a str> {
     let mut named = values.iter().filter(|(known, _)| known == name);
     named.next().map(|(_, value)| value.as_str())
@@ -248,41 +248,27 @@ fn pairs(query: &str) -> Result<Vec<(String, String)>, ParameterError> {
     Ok(values)
 }
 
-/// Undoes percent encoding, and `+` for a space where `plus_is_space`. Bytes that are not UTF-8
-/// become U+FFFD: SQL texts and names are text.
+/// Decodes percent-encoding and, if `plus_is_space`, `+` as a space. Invalid UTF-8 becomes U+FFFD,
+/// because SQL and names must be text.
 ///
 /// # Errors
-/// A percent sign without two hexadecimal digits.
+/// [`ParameterError::Escape`] if a percent sign is not followed by two hexadecimal digits.
 pub fn unescape(text: &str, plus_is_space: bool) -> Result<String, ParameterError> {
-    if !text.contains(['%', '+']) {
-        return Ok(text.to_owned());
-    }
-    let mut out = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((&byte, after)) = rest.split_first() {
-        rest = after;
-        match byte {
-            b'%' => {
-                let digit = |at: usize| {
-                    after
-                        .get(at)
-                        .and_then(|&byte| char::from(byte).to_digit(16))
-                };
-                let (Some(high), Some(low)) = (digit(0), digit(1)) else {
-                    let shown = &after[..after.len().min(2)];
-                    let shown = String::from_utf8_lossy(shown).replace('\\', "\\\\");
-                    return Err(ParameterError::Escape(format!(
-                        "%{}",
-                        shown.replace('"', "\\\"")
-                    )));
-                };
-                out.push(u8::try_from(high * 16 + low).unwrap_or_default());
-                rest = &after[2..];
-            }
-            b'+' if plus_is_space => out.push(b' '),
-            _ => out.push(byte),
+    // Go rejects malformed escapes, whereas `percent_decode_str` passes them through.
+    for (at, _) in text.match_indices('%') {
+        let after = &text.as_bytes()[at + 1..];
+        let digits = &after[..after.len().min(2)];
+        if digits.len() < 2 || !digits.iter().all(u8::is_ascii_hexdigit) {
+            let quoted = String::from_utf8_lossy(digits)
+                .replace('\\', "\\\\")
+                .replace('"', "\\\"");
+            return Err(ParameterError::Escape(format!("%{quoted}")));
         }
     }
-    Ok(String::from_utf8(out)
-        .unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned()))
+    let decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
+    Ok(if plus_is_space && text.contains('+') {
+        decode(&text.replace('+', " "))
+    } else {
+        decode(text)
+    })
 }

@@ -1,33 +1,33 @@
-//! `?redirect`: instead of passing a call on to the leader, tells the client where the leader is.
+//! The `redirect` parameter: redirects the client to the leader instead of forwarding the request.
 
 use http::header::LOCATION;
 use http::{HeaderValue, Response, StatusCode, Uri};
 
 use crate::server::body::Body;
-use crate::server::refusal;
+use crate::server::respond;
 use crate::server::state::Server;
 
-/// The answer that sends a client to the leader, with the same path and query; `None` if this node
-/// leads, so that it can serve the call itself. 503 `leader not found` if nobody does.
+/// Returns a redirect to the same path and query on the leader, or 503 if there is no leader.
+/// Returns `None` if this node is the leader and should serve the request itself.
 pub(crate) fn to_leader(server: &Server, uri: &Uri) -> Option<Response<Body>> {
     let leader = match server.node.leader_elsewhere() {
         Ok(leader) => leader?,
-        Err(refusal) => {
-            let text = refusal.to_string();
-            return Some(refusal::text(StatusCode::SERVICE_UNAVAILABLE, &text));
+        Err(error) => {
+            let text = error.to_string();
+            return Some(respond::text(StatusCode::SERVICE_UNAVAILABLE, &text));
         }
     };
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
     let url = format!("{}{path}", server.url(&leader.http_addr));
-    // Addresses are checked where they are configured, and a URI is ASCII.
+    // Unlikely to fail: addresses are validated when configured, and a URI is ASCII.
     let Ok(location) = HeaderValue::from_str(&url) else {
-        return Some(refusal::text(
+        return Some(respond::text(
             StatusCode::INTERNAL_SERVER_ERROR,
-            "the leader's HTTP address cannot be put into a header",
+            "cannot redirect: the leader's HTTP address is not a valid Location header",
         ));
     };
-    // rqlite announces JSON here, and sends no body.
-    let mut response = refusal::json(StatusCode::MOVED_PERMANENTLY, Vec::new());
+    // rqlite declares JSON here but sends no body.
+    let mut response = respond::json(StatusCode::MOVED_PERMANENTLY, Vec::new());
     response.headers_mut().insert(LOCATION, location);
     Some(response)
 }

@@ -1,10 +1,11 @@
-//! Every call starts here: headers that all answers carry, where it comes from, query parameters,
-//! path, permission, method.
+//! The entry point of every request. Checks the origin, query parameters, path, permissions and
+//! method, in that order, then calls the handler and adds the common response headers.
 //!
-//! Where a path leads, by which methods and for whom is in [`crate::server::routes`].
+//! [`crate::server::routes`] defines the methods and permissions of each path.
 //!
-//! Any path answers OPTIONS with 200 and no body. Callers without permission get 401, before their
-//! method is looked at; other methods get 405 and other paths 404. All three have no body.
+//! OPTIONS on any path gets 200 with no body. An unknown path gets 404. An unauthorized request
+//! gets 401, whatever its method, with a body that gives the reason (rqlite sends none). An
+//! unsupported method gets 405 with no body.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -15,28 +16,30 @@ use http::header::{
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 
-use node::{Credentials, Refusal};
+use node::{Credentials, RequestError};
 
-use crate::auth::caller;
+use crate::auth::basic;
+use crate::auth::error::AuthError;
+use crate::auth::origin::OriginError;
 use crate::console::web;
+use crate::handlers::active_requests;
 use crate::handlers::backup;
-use crate::handlers::image;
+use crate::handlers::download_snapshot;
 use crate::handlers::leader;
 use crate::handlers::load;
+use crate::handlers::maintenance;
 use crate::handlers::nodes;
 use crate::handlers::promotion;
 use crate::handlers::readiness;
 use crate::handlers::removal;
 use crate::handlers::statements;
 use crate::handlers::syntax;
-use crate::handlers::under_way;
-use crate::handlers::upkeep;
-use crate::server::activity::Visit;
+use crate::server::activity::RequestContext;
 use crate::server::body;
 use crate::server::body::Body;
 use crate::server::destructive;
-use crate::server::parameters::{self, Parameters};
-use crate::server::refusal::{self, JSON};
+use crate::server::parameters::{self, ParameterError, Parameters};
+use crate::server::respond::{self, JSON};
 use crate::server::routes::{self, Endpoint, Route};
 use crate::server::state::Server;
 use crate::telemetry::counters::HttpCounter;
@@ -44,61 +47,61 @@ use crate::telemetry::metrics;
 use crate::telemetry::status;
 use crate::telemetry::variables;
 
-/// Where there are users, every answer asks for one, as in rqlite.
+/// As in rqlite, every response carries this challenge when authentication is enabled.
 const CHALLENGE: &str = "Basic realm=\"rqlite\"";
 const VERSION: HeaderName = HeaderName::from_static("x-rqlite-version");
 
-/// Answers one call, at the latest when the server stops.
-pub(crate) async fn answer(server: &Arc<Server>, mut request: Request<Body>) -> Response<Body> {
+/// Handles one request. Always returns by the shutdown deadline.
+pub(crate) async fn handle(server: &Arc<Server>, mut request: Request<Body>) -> Response<Body> {
     let is_get = request.method() == Method::GET;
-    let only_reads = is_get || request.uri().path().starts_with("/db/query");
-    let mut visit = Visit::of(&request);
-    let (uri, begun) = (request.uri().clone(), Instant::now());
+    let is_read_only = is_get || request.uri().path().starts_with("/db/query");
+    let mut context = RequestContext::of(&request);
+    let (uri, started) = (request.uri().clone(), Instant::now());
     if let Some(traced) = &server.traced {
-        visit.traced = traced.begin(&request);
-        request.extensions_mut().insert(visit.clone());
+        context.traced = traced.begin(&request);
+        request.extensions_mut().insert(context.clone());
     }
-    if only_reads {
-        // It changes nothing, so it can end at any time.
-        visit.rest_to_the_end();
+    if is_read_only {
+        // A read changes nothing, so it can be evicted at any time.
+        context.make_evictable();
     }
     let mut response = tokio::select! {
-        // Most answers are there at once, and then nothing else needs a look.
+        // Most responses are ready immediately, and the other branches are then never polled.
         biased;
         response = dispatch(server, request) => response,
-        () = visit.ended(), if is_get => {
-            refusal::text(StatusCode::SERVICE_UNAVAILABLE, refusal::NEEDED)
+        () = context.evicted(), if is_get => {
+            respond::text(StatusCode::SERVICE_UNAVAILABLE, respond::EVICTED)
         }
-        () = visit.late() => refusal::plain(&stopped(only_reads)),
+        () = context.shutdown_timed_out() => respond::plain_error(&shutdown_error(is_read_only)),
     };
-    let (status, took) = (response.status(), begun.elapsed());
-    server.calls.answered(uri.path(), status, took);
-    if let (Some(traced), Some(call)) = (&server.traced, &visit.traced) {
-        traced.answered(call, status, took);
+    let (status, elapsed) = (response.status(), started.elapsed());
+    server.latency.record(uri.path(), status, elapsed);
+    if let (Some(traced), Some(trace)) = (&server.traced, &context.traced) {
+        traced.finish(trace, status, elapsed);
     }
-    common(response.headers_mut(), server);
+    add_common_headers(response.headers_mut(), server);
     response
 }
 
-/// Why a call was not finished. A connection that just ends would be taken for one that never
-/// reached the server, and what it asked for would be written twice.
-fn stopped(only_reads: bool) -> Refusal {
-    let why = "this node is shutting down".to_owned();
-    if only_reads {
-        Refusal::OutOfService(why)
+/// The error for a request that shutdown interrupts. If the connection were simply closed, the
+/// client could assume that the request never arrived, retry it, and apply a write twice.
+fn shutdown_error(is_read_only: bool) -> RequestError {
+    let reason = "this node is shutting down".to_owned();
+    if is_read_only {
+        RequestError::OutOfService(reason)
     } else {
-        Refusal::Unknown(why)
+        RequestError::Unknown(reason)
     }
 }
 
-fn common(headers: &mut HeaderMap, server: &Server) {
+fn add_common_headers(headers: &mut HeaderMap, server: &Server) {
     headers.insert(VERSION, HeaderValue::from_static(env!("CARGO_PKG_VERSION")));
     let methods = HeaderValue::from_static("OPTIONS, GET, POST");
     headers.insert(ACCESS_CONTROL_ALLOW_METHODS, methods);
     let allow_origin = server.options.allow_origin.as_deref();
-    let allow_headers = if server.node.has_authority() {
+    let allow_headers = if server.node.has_credential_store() {
         headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static(CHALLENGE));
-        // Never together with `*`: any page could then use what the browser remembers.
+        // Never combined with `*`, which would let any page use the browser's saved credentials.
         if allow_origin != Some("*") {
             let yes = HeaderValue::from_static("true");
             headers.insert(ACCESS_CONTROL_ALLOW_CREDENTIALS, yes);
@@ -115,30 +118,29 @@ fn common(headers: &mut HeaderMap, server: &Server) {
 }
 
 async fn dispatch(server: &Arc<Server>, request: Request<Body>) -> Response<Body> {
-    let call = match found(server, &request) {
-        Ok(call) => call,
-        Err((status, why)) => {
+    let routed = match route_request(server, &request) {
+        Ok(routed) => routed,
+        Err(error) => {
             body::ignore(request).await;
-            return why.map_or_else(|| refusal::empty(status), |why| refusal::text(status, &why));
+            return error.response();
         }
     };
-    let (route, caller) = (call.route, call.caller.as_ref());
-    let refusal = if !server.node.permits(caller, route.permissions).await {
-        Some(StatusCode::UNAUTHORIZED)
-    } else if !route.methods.is_empty() && !route.methods.contains(&request.method().as_str()) {
-        Some(StatusCode::METHOD_NOT_ALLOWED)
-    } else {
-        None
-    };
-    if let Some(status) = refusal {
+    let (route, caller) = (routed.route, routed.caller.as_ref());
+    if !server.node.permits(caller, route.permissions).await {
+        let error = AuthError::explain(server.options.users.as_deref(), caller, route.permissions);
         body::ignore(request).await;
-        return refused(route, status);
+        return unauthorized(route, &error);
     }
-    if let Err(error) = destructive::validate(route, request.method(), &call.path, &call.parameters)
+    if !route.methods.is_empty() && !route.methods.contains(&request.method().as_str()) {
+        body::ignore(request).await;
+        return rejection(route, StatusCode::METHOD_NOT_ALLOWED);
+    }
+    if let Err(error) =
+        destructive::validate(route, request.method(), &routed.path, &routed.parameters)
     {
         body::ignore(request).await;
         let message = format!("request rejected, nothing was changed: {error}");
-        return refusal::text(StatusCode::BAD_REQUEST, &message);
+        return respond::text(StatusCode::BAD_REQUEST, &message);
     }
     if let Some(counter) = HttpCounter::of(route.endpoint) {
         server.counters.count(counter);
@@ -148,51 +150,71 @@ async fn dispatch(server: &Arc<Server>, request: Request<Body>) -> Response<Body
     } else {
         body::ignore(request).await
     };
-    if let Endpoint::Statements(shape) = route.endpoint {
-        return statements::answer(server, shape, call.parameters, call.caller, request).await;
+    if let Endpoint::Statements(kind) = route.endpoint {
+        return statements::handle(server, kind, routed.parameters, routed.caller, request).await;
     }
-    // On the heap: else each call would carry as many bytes around as the largest of them takes.
-    Box::pin(others(server, call, request)).await
+    // Boxed so that the future of every request is not as large as that of the largest handler.
+    Box::pin(dispatch_other(server, routed, request)).await
 }
 
-/// A call that leads somewhere.
-struct Found {
+/// A request that matched a route.
+struct Routed {
     path: String,
     route: &'static Route,
     parameters: Parameters,
     caller: Option<Credentials>,
 }
 
-/// Where a call leads; or what it is answered, if that is nowhere.
-fn found(server: &Server, request: &Request<Body>) -> Result<Found, (StatusCode, Option<String>)> {
+/// Why a request is not dispatched to a handler.
+#[derive(Debug, thiserror::Error)]
+enum Unrouted {
+    #[error(transparent)]
+    Origin(#[from] OriginError),
+    /// An OPTIONS request, which succeeds on every path.
+    #[error("CORS preflight request")]
+    Preflight,
+    #[error(transparent)]
+    InvalidUrl(#[from] ParameterError),
+    #[error(
+        "no endpoint at {0}; the endpoints are {paths}",
+        paths = routes::ROUTES.map(|route| route.path).join(" ")
+    )]
+    NotFound(String),
+}
+
+impl Unrouted {
+    fn response(&self) -> Response<Body> {
+        let status = match self {
+            Self::Origin(error) => error.status(),
+            Self::Preflight => return respond::empty(StatusCode::OK),
+            Self::InvalidUrl(_) => StatusCode::BAD_REQUEST,
+            Self::NotFound(_) => StatusCode::NOT_FOUND,
+        };
+        respond::text(status, &self.to_string())
+    }
+}
+
+/// Checks the origin and URL of a request and finds its route.
+fn route_request(server: &Server, request: &Request<Body>) -> Result<Routed, Unrouted> {
     let path = parameters::unescape(request.uri().path(), false);
     let route = path.as_ref().ok().and_then(|path| routes::find(path));
     let is_page = route.is_some_and(Route::is_page);
-    let caller = caller::credentials(request.headers());
+    let caller = basic::credentials(request.headers());
     let is_user = || {
         let users = server.options.users.as_ref().zip(caller.as_ref());
-        users.is_some_and(|(users, caller)| users.know(caller))
+        users.is_some_and(|(users, caller)| users.is_authenticated(caller))
     };
-    if let Err(foreign) = server.origins.check(request, is_page, is_user) {
-        return Err((foreign.status(), Some(foreign.to_string())));
-    }
+    server.origins.check(request, is_page, is_user)?;
     if request.method() == Method::OPTIONS {
-        return Err((StatusCode::OK, None));
+        return Err(Unrouted::Preflight);
     }
-    let parameters = Parameters::parse(request.uri().query().unwrap_or_default())
-        .map(|parameters| parameters.within(server.options.timeout_max));
-    let (path, parameters) = match (path, parameters) {
-        (Ok(path), Ok(parameters)) => (path, parameters),
-        (Err(error), _) | (_, Err(error)) => {
-            return Err((StatusCode::BAD_REQUEST, Some(error.to_string())));
-        }
-    };
+    let path = path?;
+    let parameters = Parameters::parse(request.uri().query().unwrap_or_default())?;
+    let parameters = parameters.within(server.options.timeout_max);
     let Some(route) = route else {
-        let paths = routes::ROUTES.map(|route| route.path).join(" ");
-        let why = format!("there is nothing at {path}; there are {paths}");
-        return Err((StatusCode::NOT_FOUND, Some(why)));
+        return Err(Unrouted::NotFound(path));
     };
-    Ok(Found {
+    Ok(Routed {
         path,
         route,
         parameters,
@@ -200,45 +222,60 @@ fn found(server: &Server, request: &Request<Body>) -> Result<Found, (StatusCode,
     })
 }
 
-/// Answers what is asked for now and then, and not thousands of times a second.
-async fn others(server: &Arc<Server>, call: Found, request: Request<Body>) -> Response<Body> {
-    let (parameters, caller) = (&call.parameters, call.caller);
-    match call.route.endpoint {
+/// Dispatches to the endpoints that are not on the hot path.
+async fn dispatch_other(
+    server: &Arc<Server>,
+    routed: Routed,
+    request: Request<Body>,
+) -> Response<Body> {
+    let (parameters, caller) = (&routed.parameters, routed.caller);
+    match routed.route.endpoint {
         Endpoint::Backup => {
-            backup::answer(server, parameters, request.uri(), request.version(), caller).await
+            backup::handle(server, parameters, request.uri(), request.version(), caller).await
         }
         Endpoint::Boot => load::boot(server, parameters, caller, request).await,
-        Endpoint::Console => web::console(&call.path, request.method()),
-        Endpoint::History => refusal::json(StatusCode::OK, server.history.shown()),
-        Endpoint::Image => image::answer(server).await,
-        Endpoint::Leader => leader::answer(server, parameters, request, caller).await,
+        Endpoint::Console => web::console(&routed.path, request.method()),
+        Endpoint::History => respond::json(StatusCode::OK, server.history.to_json()),
+        Endpoint::DownloadSnapshot => download_snapshot::handle(server).await,
+        Endpoint::Leader => leader::handle(server, parameters, request, caller).await,
         Endpoint::Licenses => web::licences(),
-        Endpoint::Load => load::answer(server, parameters, caller, request).await,
-        Endpoint::Metrics => metrics::answer(server).await,
-        Endpoint::Nodes => nodes::answer(server, parameters).await,
+        Endpoint::Load => load::handle(server, parameters, caller, request).await,
+        Endpoint::Metrics => metrics::handle(server).await,
+        Endpoint::Nodes => nodes::handle(server, parameters).await,
         Endpoint::Profile => web::profile(),
-        Endpoint::Promote => promotion::answer(server, parameters, request, caller).await,
-        Endpoint::Ready => readiness::answer(server, parameters).await,
-        Endpoint::Reap => upkeep::reap(server).await,
-        Endpoint::Remove => removal::answer(server, parameters, request, caller).await,
+        Endpoint::Promote => promotion::handle(server, parameters, request, caller).await,
+        Endpoint::Ready => readiness::handle(server, parameters).await,
+        Endpoint::Reap => maintenance::reap(server).await,
+        Endpoint::Remove => removal::handle(server, parameters, request, caller).await,
         Endpoint::Root => web::root(request.method()),
-        Endpoint::Snapshot => upkeep::snapshot(server, parameters).await,
-        Endpoint::Sql => syntax::answer(server, parameters, request).await,
-        Endpoint::Statements(shape) => {
-            statements::answer(server, shape, call.parameters, caller, request).await
+        Endpoint::Snapshot => maintenance::snapshot(server, parameters).await,
+        Endpoint::Sql => syntax::handle(server, parameters, request).await,
+        Endpoint::Statements(kind) => {
+            statements::handle(server, kind, routed.parameters, caller, request).await
         }
-        Endpoint::Status => status::answer(server, parameters).await,
-        Endpoint::UnderWay => {
-            let asked = (request.method(), call.path.as_str());
-            under_way::answer(server, parameters, asked, caller).await
+        Endpoint::Status => status::handle(server, parameters).await,
+        Endpoint::ActiveRequests => {
+            let target = (request.method(), routed.path.as_str());
+            active_requests::handle(server, parameters, target, caller).await
         }
-        Endpoint::Variables => variables::answer(server, parameters).await,
+        Endpoint::Variables => variables::handle(server, parameters).await,
     }
 }
 
-/// A refusal without a body, which says what the content would have been as rqlite does.
-fn refused(route: &Route, status: StatusCode) -> Response<Body> {
-    let mut response = refusal::empty(status);
+/// A 401 response with rqlite's headers. The body is JSON on the routes where rqlite declares JSON,
+/// and otherwise a line of text.
+fn unauthorized(route: &Route, error: &AuthError) -> Response<Body> {
+    let body = if route.is_json {
+        serde_json::json!({ "error": error.to_string() }).to_string()
+    } else {
+        format!("{error}\n")
+    };
+    rejection(route, StatusCode::UNAUTHORIZED).map(|_| body::full(body))
+}
+
+/// A response without a body. As in rqlite, some routes declare a JSON content type anyway.
+fn rejection(route: &Route, status: StatusCode) -> Response<Body> {
+    let mut response = respond::empty(status);
     if route.is_json {
         response.headers_mut().insert(CONTENT_TYPE, JSON);
     }

@@ -1,34 +1,35 @@
-//! The table of routes: path, methods, and what a caller needs. The router follows it, and the
-//! tests of the permissions are made from it.
+//! The routing table: the path, methods and required permissions of each endpoint. Both the router
+//! and the permission tests are driven by this table.
 //!
-//! Prefixes match anything that begins with them, as in rqlite: `/db/execute/x` is `/db/execute`.
+//! As in rqlite, a prefix route matches any path that starts with it: `/db/execute/x` is handled as
+//! `/db/execute`.
 
-use node::{Permission, Shape};
+use node::{Permission, RequestKind};
 
-/// One row of the table.
+/// One entry of the routing table.
 #[derive(Clone, Copy, Debug)]
 pub struct Route {
-    /// The path, or how it begins.
+    /// The path or path prefix.
     pub path: &'static str,
-    /// Whether longer paths that begin with it match too.
+    /// Whether longer paths that start with `path` match too.
     pub is_prefix: bool,
-    /// The methods that are served; others get 405. Empty: any.
+    /// The allowed methods; others get 405. An empty list allows all methods.
     pub methods: &'static [&'static str],
-    /// What a caller needs, all of it.
+    /// The permissions that a user needs, all of which are required.
     pub permissions: &'static [Permission],
-    /// Whether a 405 says that the content would have been JSON, as rqlite does on some paths.
+    /// Whether 401 and 405 responses declare a JSON content type, as in rqlite.
     pub is_json: bool,
     pub(crate) endpoint: Endpoint,
 }
 
-/// What answers.
+/// The handler of a route.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Endpoint {
     Backup,
     Boot,
     Console,
     History,
-    Image,
+    DownloadSnapshot,
     Leader,
     Licenses,
     Load,
@@ -42,9 +43,9 @@ pub(crate) enum Endpoint {
     Root,
     Snapshot,
     Sql,
-    Statements(Shape),
+    Statements(RequestKind),
     Status,
-    UnderWay,
+    ActiveRequests,
     Variables,
 }
 
@@ -84,12 +85,12 @@ impl Route {
         }
     }
 
-    /// Whether it is a page that people open by a link.
+    /// Whether the route is a page that users open through a link.
     pub(crate) fn is_page(&self) -> bool {
         matches!(self.endpoint, Endpoint::Console | Endpoint::Root)
     }
 
-    /// Whether its answer depends on what is sent with the call.
+    /// Whether the handler reads the request body.
     pub(crate) fn reads_body(&self) -> bool {
         matches!(
             self.endpoint,
@@ -112,9 +113,9 @@ impl Route {
     }
 }
 
-const EXECUTE: Endpoint = Endpoint::Statements(Shape::Execute);
-const QUERY: Endpoint = Endpoint::Statements(Shape::Query);
-const UNIFIED: Endpoint = Endpoint::Statements(Shape::Unified);
+const EXECUTE: Endpoint = Endpoint::Statements(RequestKind::Execute);
+const QUERY: Endpoint = Endpoint::Statements(RequestKind::Query);
+const UNIFIED: Endpoint = Endpoint::Statements(RequestKind::Unified);
 
 /// All routes, in the order in which they are tried.
 #[rustfmt::skip]
@@ -132,7 +133,7 @@ pub const ROUTES: [Route; 24] = [
     exact("/reap", &["POST"], &[Permission::Snapshot], Endpoint::Reap).json(),
     prefix("/remove", &["DELETE"], &[Permission::Remove], Endpoint::Remove),
     exact("/promote", &["POST"], &[Permission::Join], Endpoint::Promote),
-    prefix("/statements", &["GET", "DELETE"], &[], Endpoint::UnderWay).json(),
+    prefix("/statements", &["GET", "DELETE"], &[], Endpoint::ActiveRequests).json(),
     prefix("/status", &["GET"], &[Permission::Status], Endpoint::Status).json(),
     prefix("/nodes", &["GET"], &[Permission::Status], Endpoint::Nodes).json(),
     exact("/leader", &["GET", "POST"], &[Permission::LeaderOps], Endpoint::Leader).json(),
@@ -142,15 +143,15 @@ pub const ROUTES: [Route; 24] = [
     exact("/debug/vars", &["GET"], &[Permission::Status], Endpoint::Variables).json(),
     prefix("/debug/pprof", &[], &[Permission::Status], Endpoint::Profile),
     exact("/wallaby/history", &["GET"], &[Permission::Status], Endpoint::History).json(),
-    exact("/wallaby/image", &["GET"], &[Permission::Backup], Endpoint::Image),
+    exact("/wallaby/image", &["GET"], &[Permission::Backup], Endpoint::DownloadSnapshot),
 ];
 
-/// Where a path leads.
+/// Returns the route that matches a path.
 pub(crate) fn find(path: &str) -> Option<&'static Route> {
-    place(path).map(|place| &ROUTES[place])
+    position(path).map(|position| &ROUTES[position])
 }
 
-/// The place in the table of the route that a path leads to.
-pub(crate) fn place(path: &str) -> Option<usize> {
+/// Returns the index in [`ROUTES`] of the route that matches a path.
+pub(crate) fn position(path: &str) -> Option<usize> {
     ROUTES.iter().position(|route| route.matches(path))
 }

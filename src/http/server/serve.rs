@@ -1,5 +1,5 @@
-//! The listener: accepts connections up to a limit, and lets those under way finish when it is
-//! told to stop. Beside it, users and certificates are read again when their files change.
+//! The HTTP listener: accepts connections, shuts down gracefully, and runs the background tasks
+//! that reload users and certificates and sample the history.
 
 use std::io;
 use std::sync::Arc;
@@ -11,47 +11,47 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout_at};
 
-use crate::auth::origin::Origins;
+use crate::auth::origin::OriginPolicy;
 use crate::handlers::queue::Queue;
 use crate::server::body::UNIT_BYTES;
-use crate::server::budget::{Budget, Patience};
+use crate::server::budget::{Budget, EvictionDelay};
 use crate::server::connection::Connections;
 use crate::server::options::HttpOptions;
 use crate::server::state::Server;
-use crate::telemetry::calls::Calls;
 use crate::telemetry::history::{self, History};
-use crate::telemetry::otlp::{Pushing, TracedCalls};
+use crate::telemetry::latency::RequestLatency;
+use crate::telemetry::otlp::{Exporter, RequestTracer};
 use node::blocking;
 use node::{Counters, Node};
 
-/// After a failed accept (usually: out of descriptors) the next attempt waits this long.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// The delay after a failed accept, which usually means that file descriptors are exhausted.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// So many connections may wait to be accepted, or as many as the system allows. All clients of a
-/// busy node may come at once, and one that finds no room tries again only after seconds.
-const UNACCEPTED_MAX: i32 = 4096;
+/// The listen backlog, which the kernel may cap. All clients of a busy node may connect at once,
+/// and a client that finds the backlog full retries only after seconds.
+const LISTEN_BACKLOG: i32 = 4096;
 
-/// How often the files of users and certificates are looked at.
+/// How often the users file and the certificate files are checked for changes.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Nothing was done yet with a body that is arriving, so others need not wait.
-const BODY_PATIENCE: Patience = Patience {
-    others: Duration::ZERO,
-    own: Duration::from_secs(1),
+/// A request whose body is still arriving has had no effect, so other clients can evict it at once.
+const BODY_EVICTION_DELAY: EvictionDelay = EvictionDelay {
+    other_client: Duration::ZERO,
+    same_client: Duration::from_secs(1),
 };
 
-/// A client that takes its answer does so more often than this, also a slow one: the system says
-/// that there is room for more only when much of its buffer is sent.
-const ANSWER_PATIENCE: Patience = Patience {
-    others: Duration::from_secs(30),
-    own: Duration::from_secs(30),
+/// Long enough for a slow client to show progress: the kernel reports a socket as writable only
+/// after much of its buffer has been sent.
+const RESPONSE_EVICTION_DELAY: EvictionDelay = EvictionDelay {
+    other_client: Duration::from_secs(30),
+    same_client: Duration::from_secs(30),
 };
 
-/// Serves the HTTP interface of a node until `stop` is ready, then lets the calls under way finish
-/// within [`HttpOptions::stop_time_max`]. The others are told that the node stops.
+/// Serves the HTTP API of a node until `stop` completes. Active requests then have
+/// [`HttpOptions::shutdown_timeout`] to finish, and the remaining ones get a shutdown error.
 ///
 /// # Errors
-/// The listener has no address, which means that it is not bound.
+/// Fails if the listener's address cannot be read or its backlog cannot be set.
 pub fn serve(
     node: Node,
     listener: TcpListener,
@@ -68,36 +68,36 @@ async fn serve_until(
     mut stop: BoxFuture<'static, ()>,
 ) -> io::Result<()> {
     let bound = listener.local_addr()?;
-    // Asked for a second time, only this number changes.
-    rustix::net::listen(&listener, UNACCEPTED_MAX)?;
+    // Calling `listen` again on a listening socket only changes the backlog.
+    rustix::net::listen(&listener, LISTEN_BACKLOG)?;
     let hosts = options.allow_hosts.iter().map(String::as_str);
     let hosts = hosts.chain([node.http_addr()]);
     let allow_origin = options.allow_origin.as_deref();
     let server = Arc::new(Server {
-        origins: Origins::new(hosts, allow_origin, bound.ip().is_loopback()),
-        answers: Budget::new(
+        origins: OriginPolicy::new(hosts, allow_origin, bound.ip().is_loopback()),
+        responses: Budget::new(
             options.response_bytes_max.saturating_mul(2),
-            ANSWER_PATIENCE,
+            RESPONSE_EVICTION_DELAY,
         ),
         bodies: Budget::new(
             options.body_bytes_total_max.next_multiple_of(UNIT_BYTES),
-            BODY_PATIENCE,
+            BODY_EVICTION_DELAY,
         ),
-        uploads: Budget::new(0, BODY_PATIENCE),
+        uploads: Budget::new(0, BODY_EVICTION_DELAY),
         bind_addr: bound.to_string(),
         started: SystemTime::now(),
         counters: Counters::default(),
-        calls: Calls::default(),
+        latency: RequestLatency::default(),
         history: History::default(),
         queue: Queue::start(node.clone(), options.queue),
-        traced: TracedCalls::of(&options),
+        traced: RequestTracer::of(&options),
         node,
         options,
     });
-    let (stopping, watching) = watch::channel(None);
+    let (shutdown, signal) = watch::channel(None);
     let refreshing = tokio::spawn(refresh(Arc::clone(&server)));
-    let remembering = tokio::spawn(remember(Arc::clone(&server)));
-    let pushing = Pushing::start(&server);
+    let sampling = tokio::spawn(sample_history(Arc::clone(&server)));
+    let exporter = Exporter::start(&server);
     let serving = Connections::new(Arc::clone(&server));
     let mut connections = JoinSet::new();
     loop {
@@ -108,36 +108,36 @@ async fn serve_until(
                 match accepted {
                     Ok((stream, client)) => {
                         let serving = Arc::clone(&serving);
-                        connections.spawn(serving.serve(stream, client.ip(), watching.clone()));
+                        connections.spawn(serving.serve(stream, client.ip(), signal.clone()));
                     }
                     Err(error) => {
-                        tracing::warn!(%error, "an HTTP connection could not be accepted");
-                        sleep(ACCEPT_PAUSE).await;
+                        tracing::warn!(%error, "cannot accept an HTTP connection");
+                        sleep(ACCEPT_RETRY_DELAY).await;
                     }
                 }
             }
         }
     }
     refreshing.abort();
-    remembering.abort();
+    sampling.abort();
     drop(listener);
-    // First the calls, then their last answers, then what they have queued.
-    let (begun, patience) = (Instant::now(), server.options.stop_time_max);
-    stopping.send_replace(Some(begun + patience * 8 / 10));
+    // Requests get 80% of the timeout, their last responses 10%, and queued writes the rest.
+    let (started, timeout) = (Instant::now(), server.options.shutdown_timeout);
+    shutdown.send_replace(Some(started + timeout * 8 / 10));
     let finished = async { while connections.join_next().await.is_some() {} };
-    if timeout_at(begun + patience * 9 / 10, finished)
+    if timeout_at(started + timeout * 9 / 10, finished)
         .await
         .is_err()
     {
-        tracing::info!("HTTP calls still under way were cut off");
+        tracing::info!("shutdown timeout expired; aborting the remaining HTTP requests");
     }
-    tokio::join!(server.queue.close(begun + patience), pushing.finish());
+    tokio::join!(server.queue.close(started + timeout), exporter.finish());
     Ok(())
 }
 
-/// Adds to the history that charts are made of.
-async fn remember(server: Arc<Server>) {
-    let mut ticks = interval(history::EVERY);
+/// Periodically adds a point to the history for the console's charts.
+async fn sample_history(server: Arc<Server>) {
+    let mut ticks = interval(history::INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut before = None;
     loop {
@@ -151,7 +151,7 @@ async fn remember(server: Arc<Server>) {
     }
 }
 
-/// Reads users and certificates again when their files change.
+/// Reloads users and certificates when their files change.
 async fn refresh(server: Arc<Server>) {
     if server.options.users.is_none() && server.options.tls.is_none() {
         return;

@@ -1,23 +1,23 @@
-//! What every call can reach: the node, the options, and what callers share.
+//! The server state shared by all requests: the node, the options, the budgets and the counters.
 
 use std::time::SystemTime;
 
 use http::Request;
 
-use crate::auth::caller;
-use crate::auth::origin::Origins;
+use crate::auth::basic;
+use crate::auth::origin::OriginPolicy;
 use crate::handlers::queue::{Queue, QueueStatus};
-use crate::server::activity::Visit;
+use crate::server::activity::RequestContext;
 use crate::server::body::Body;
-use crate::server::budget::{Budget, Guest};
+use crate::server::budget::{Budget, ClientId};
 use crate::server::options::HttpOptions;
-use crate::telemetry::calls::Calls;
 use crate::telemetry::counters::HttpCounter;
 use crate::telemetry::history::History;
-use crate::telemetry::otlp::TracedCalls;
+use crate::telemetry::latency::RequestLatency;
+use crate::telemetry::otlp::RequestTracer;
 use node::{Count, Counters, Node, NodeStatus, blocking};
 
-/// What every call can reach.
+/// The state that every handler can access.
 pub(crate) struct Server {
     pub(crate) node: Node,
     pub(crate) options: HttpOptions,
@@ -25,34 +25,35 @@ pub(crate) struct Server {
     pub(crate) bind_addr: String,
     pub(crate) started: SystemTime,
     pub(crate) counters: Counters<HttpCounter>,
-    pub(crate) calls: Calls,
+    pub(crate) latency: RequestLatency,
     pub(crate) history: History,
-    pub(crate) origins: Origins,
-    /// Bytes of long answers that are not sent yet.
-    pub(crate) answers: Budget,
-    /// Bytes of request bodies.
+    pub(crate) origins: OriginPolicy,
+    /// The budget for large responses that are not fully sent, in bytes.
+    pub(crate) responses: Budget,
+    /// The budget for request bodies, in bytes.
     pub(crate) bodies: Budget,
-    /// `None`: nobody is told of any trace.
-    pub(crate) traced: Option<TracedCalls>,
-    /// Bytes on the disk of data to be loaded.
+    /// `None` if tracing is disabled.
+    pub(crate) traced: Option<RequestTracer>,
+    /// The budget for the disk space of uploads, in bytes.
     pub(crate) uploads: Budget,
-    /// Writes that were accepted and are yet to be sent.
+    /// Accepted writes that have not been sent to the leader yet.
     pub(crate) queue: Queue,
 }
 
 impl Server {
-    /// For whom the shares of a call are counted.
-    pub(crate) fn guest(&self, request: &Request<Body>) -> Guest {
+    /// The client to which a request's leases are charged: its user if authenticated, otherwise its
+    /// address.
+    pub(crate) fn client_id(&self, request: &Request<Body>) -> ClientId {
         if let Some(users) = &self.options.users
-            && let Some(caller) = caller::credentials(request.headers())
-            && users.know(&caller)
+            && let Some(caller) = basic::credentials(request.headers())
+            && users.is_authenticated(&caller)
         {
-            return Guest::User(caller.username);
+            return ClientId::User(caller.username);
         }
-        Guest::at(Visit::of(request).address())
+        ClientId::at(RequestContext::of(request).address())
     }
 
-    /// How URLs of this node begin, and those of its peers: TLS is on everywhere or nowhere.
+    /// The URL scheme of this node and its peers. TLS must be enabled on all nodes or on none.
     pub(crate) fn scheme(&self) -> &'static str {
         if self.options.tls.is_some() {
             "https"
@@ -66,13 +67,13 @@ impl Server {
         format!("{}://{http_addr}", self.scheme())
     }
 
-    /// What the node says of itself. It looks at files for that, and a disk may hang.
+    /// Returns the node's status. Runs on a blocking thread, because it accesses the disk.
     pub(crate) async fn status(&self) -> NodeStatus {
         let node = self.node.clone();
         blocking(move || node.status()).await
     }
 
-    /// Everything that is counted, here and by the node.
+    /// Returns all counters of the HTTP server and the node.
     pub(crate) fn counts(&self, status: &NodeStatus) -> Vec<Count> {
         let mut counts = self.counters.all();
         counts.extend(self.node.counters().all());
@@ -80,13 +81,13 @@ impl Server {
         counts.push(Count {
             map: "cluster",
             name: "num_client_force_new_conn",
-            about: "Connections to peers that were found closed, and made again.",
+            about: "Total peer connections that were found closed and re-established.",
             value: status.redialed,
         });
         counts
     }
 
-    /// The state of the queue of writes.
+    /// Returns the state of the write queue.
     pub(crate) fn queue_status(&self) -> QueueStatus {
         self.queue.status()
     }

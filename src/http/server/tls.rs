@@ -1,8 +1,8 @@
 //! TLS for HTTP: rqlited's flags `-http-cert`, `-http-key`, `-http-ca-cert`, `-http-verify-client`
 //! and `-http-verify-common-name`.
 //!
-//! TLS 1.2 and later. HTTP/2 and HTTP/1.1 are offered, in that order. All files are read again
-//! when they change; connections that exist keep what they began with.
+//! Supports TLS 1.2 and later, and offers HTTP/2 and HTTP/1.1 in that order. All files are reloaded
+//! when they change; existing connections keep their settings.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -14,68 +14,69 @@ use rustls::crypto::CryptoProvider;
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
 
-use node::{NamedClient, Watched, pem};
+use node::{CommonNameClientVerifier, FileWatcher, pem};
 
-/// The files, and what clients must show.
+/// The certificate files and the requirements for client certificates.
 #[derive(Clone, Debug, Default)]
 pub struct TlsOptions {
-    /// The certificate and those that lead to its authority, PEM.
+    /// The PEM file with the server certificate and its intermediate certificates.
     pub certificate: PathBuf,
-    /// Its private key, PEM.
+    /// The PEM file with the private key.
     pub key: PathBuf,
-    /// Authorities of client certificates, PEM.
-    pub client_authorities: Option<PathBuf>,
-    /// Whether every client must show a certificate of one of those authorities.
+    /// The PEM file with the CA certificates for verifying clients.
+    pub client_ca: Option<PathBuf>,
+    /// Whether every client must present a certificate issued by one of those CAs.
     pub verify_client: bool,
-    /// The common name that a client's certificate must have, exactly; empty: any.
+    /// The exact common name required in a client certificate. Empty allows any name.
     pub client_common_name: String,
 }
 
 /// Why TLS cannot be set up.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// A file cannot be read, or has nothing of what it should have.
-    #[error("-{flag} {file}: {why}")]
+    /// A file is unreadable or lacks the expected certificate or key.
+    #[error("-{flag} {file}: {source}")]
     File {
-        /// The flag that names it.
+        /// The flag that names the file, without the leading dash.
         flag: &'static str,
-        /// The file.
+        /// The path of the file.
         file: PathBuf,
-        /// What is wrong.
-        why: String,
+        /// Why the file is unusable.
+        source: pem::PemError,
     },
-    /// A certificate and its key do not fit together; their flags begin so.
+    /// The certificate and key were rejected, usually because they do not match. Holds the prefix
+    /// of their flags.
     #[error("-{0}-cert and -{0}-key cannot be used: {1}")]
-    Settings(&'static str, String),
+    Settings(&'static str, rustls::Error),
 }
 
 impl TlsError {
-    /// What is wrong with the file that this flag names.
-    pub(crate) fn of_file(flag: &'static str, file: &Path) -> impl FnOnce(String) -> Self {
+    /// Returns a function that wraps an error about the file that `flag` names.
+    pub(crate) fn of_file(flag: &'static str, file: &Path) -> impl FnOnce(pem::PemError) -> Self {
         let file = file.to_owned();
-        move |why| Self::File { flag, file, why }
+        move |source| Self::File { flag, file, source }
     }
 }
 
-/// The TLS settings of the HTTP interface, always as the files say.
+/// The TLS configuration of the HTTP server, reloaded when its files change.
 pub struct Tls {
     options: TlsOptions,
     config: RwLock<Arc<ServerConfig>>,
-    watched: Mutex<Watched>,
+    watched: Mutex<FileWatcher>,
 }
 
 impl Tls {
-    /// Reads the files.
+    /// Loads the certificate, key and CA files.
     ///
     /// # Errors
-    /// [`TlsError`] names the flag and the file.
+    /// Fails if a file is unreadable or invalid, or the key does not match the certificate.
     pub fn open(options: TlsOptions) -> Result<Arc<Self>, TlsError> {
         let files = [
             Some(options.certificate.as_path()),
             Some(options.key.as_path()),
-            options.client_authorities.as_deref(),
+            options.client_ca.as_deref(),
         ];
-        let watched = Watched::new(files.into_iter().flatten());
+        let watched = FileWatcher::new(files.into_iter().flatten());
         let config = server_config(&options)?;
         Ok(Arc::new(Self {
             options,
@@ -84,24 +85,24 @@ impl Tls {
         }))
     }
 
-    /// Whether every client has to show a certificate.
+    /// Whether every client must present a certificate.
     #[must_use]
     pub fn verifies_clients(&self) -> bool {
         self.options.verify_client
     }
 
-    /// What was asked for.
+    /// The options that this configuration was loaded from.
     pub(crate) fn options(&self) -> &TlsOptions {
         &self.options
     }
 
-    /// The settings for the next connection.
+    /// The current configuration, for a new connection.
     pub(crate) fn config(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.config.read())
     }
 
-    /// Reads the files again if they have changed. A certificate that does not fit its key is
-    /// often seen for a moment, while both are replaced: then the old ones stay.
+    /// Reloads the files if they have changed. On failure the current configuration is kept,
+    /// because certificate and key often mismatch briefly while both are being replaced.
     pub(crate) fn refresh(&self) {
         let mut watched = self.watched.lock();
         if !watched.have_changed() {
@@ -109,12 +110,12 @@ impl Tls {
         }
         match server_config(&self.options) {
             Ok(config) => {
-                tracing::info!("the certificate of the HTTP interface was read again");
+                tracing::info!("reloaded the HTTP certificate");
                 let mut current = self.config.write();
                 *current = Arc::new(config);
             }
             Err(error) => {
-                tracing::warn!(%error, "the certificate was not read again; the old one stays");
+                tracing::warn!(%error, "cannot reload the HTTP certificate; keeping the old one");
             }
         }
     }
@@ -129,7 +130,7 @@ impl fmt::Debug for Tls {
 }
 
 fn server_config(options: &TlsOptions) -> Result<ServerConfig, TlsError> {
-    let settings = |error: rustls::Error| TlsError::Settings("http", error.to_string());
+    let settings = |error: rustls::Error| TlsError::Settings("http", error);
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let chain = pem::certificates(&options.certificate)
         .map_err(TlsError::of_file("http-cert", &options.certificate))?;
@@ -138,7 +139,7 @@ fn server_config(options: &TlsOptions) -> Result<ServerConfig, TlsError> {
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
         .map_err(settings)?;
-    let builder = match (&options.client_authorities, options.verify_client) {
+    let builder = match (&options.client_ca, options.verify_client) {
         (Some(file), true) => {
             let verifier = client_verifier(options, file, provider)?;
             builder.with_client_cert_verifier(verifier)
@@ -156,18 +157,18 @@ fn client_verifier(
     provider: Arc<CryptoProvider>,
 ) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
     let failed = || TlsError::of_file("http-ca-cert", file);
-    let roots = pem::authorities(file).map_err(failed())?;
+    let roots = pem::root_store(file).map_err(failed())?;
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build();
-    let verifier = verifier.map_err(|error| failed()(error.to_string()))?;
+    let verifier = verifier.map_err(|error| failed()(pem::PemError::Verifier(error)))?;
     if options.client_common_name.is_empty() {
         return Ok(verifier);
     }
-    Ok(Arc::new(NamedClient {
+    Ok(Arc::new(CommonNameClientVerifier {
         verifier,
         common_name: options.client_common_name.clone(),
     }))
 }
 
-/// The names of the protocols in the handshake.
+/// The ALPN protocol identifiers.
 pub(crate) const H2: &[u8] = b"h2";
 const HTTP_1_1: &[u8] = b"http/1.1";

@@ -1,47 +1,48 @@
-//! What the HTTP interface counts, as `/debug/vars` shows it, in rqlite's words.
+//! The HTTP server's counters, under the names that rqlite uses in `/debug/vars`.
 
 use node::counted;
 
 use crate::server::routes::Endpoint;
 
 counted! {
-    /// What the HTTP interface counts.
+    /// A counter of the HTTP server.
     pub(crate) enum HttpCounter {
-        /// Calls of `/db/backup`.
+        /// Total requests to `/db/backup`.
         Backups = ("http", "backups"),
-        /// Calls of `/boot`.
+        /// Total requests to `/boot`.
         Boots = ("http", "boot"),
-        /// Calls of `/db/execute`.
+        /// Total requests to `/db/execute`.
         Executions = ("http", "executions"),
-        /// Statements in them.
+        /// Total statements received by `/db/execute`.
         ExecuteStatements = ("http", "execute_stmts_rx"),
-        /// Calls that found no leader.
+        /// Total requests that failed because there was no leader.
         LeaderNotFound = ("http", "leader_not_found"),
-        /// Calls of `/db/load`.
+        /// Total requests to `/db/load`.
         Loads = ("http", "loads"),
-        /// Calls of `/db/query`.
+        /// Total requests to `/db/query`.
         Queries = ("http", "queries"),
-        /// Statements in them.
+        /// Total statements received by `/db/query`.
         QueryStatements = ("http", "query_stmts_rx"),
-        /// Calls of `/readyz`.
+        /// Total requests to `/readyz`.
         Readyz = ("http", "num_readyz"),
-        /// Calls of `/reap`.
+        /// Total requests to `/reap`.
         Reaps = ("http", "user_reaps"),
-        /// Calls of `/db/request`.
+        /// Total requests to `/db/request`.
         Requests = ("http", "requests"),
-        /// Statements in them.
+        /// Total statements received by `/db/request`.
         RequestStatements = ("http", "request_stmts_rx"),
-        /// Calls of `/snapshot`.
+        /// Total requests to `/snapshot`.
         Snapshots = ("http", "user_snapshots"),
-        /// Spans that no OpenTelemetry collector took: it was away, or there were too many.
+        /// Total spans dropped because the collector was unavailable or the buffer was full.
         SpansLost = ("wallaby", "spans_lost"),
-        /// Calls of `/status`.
+        /// Total requests to `/status`.
         Status = ("http", "num_status"),
     }
 }
 
 impl HttpCounter {
-    /// What a call of an endpoint counts as, besides what the endpoint counts itself.
+    /// The counter that the router increments for an endpoint. Statement handlers count their own
+    /// requests.
     pub(crate) fn of(endpoint: Endpoint) -> Option<Self> {
         match endpoint {
             Endpoint::Backup => Some(Self::Backups),

@@ -8,7 +8,7 @@ use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 use serde_json::{Value, json};
 
-use crate::encoding::date::moment;
+use crate::encoding::date::timestamp;
 use node::{ArchiveSummary, ClusterHealth, Severity};
 
 #[derive(Clone, Debug, EncodeLabelSet, Eq, Hash, PartialEq)]
@@ -39,7 +39,7 @@ pub(crate) fn section(health: &ClusterHealth) -> Value {
 }
 
 fn archive(archive: &ArchiveSummary) -> Value {
-    let time = |micros| moment(UNIX_EPOCH + Duration::from_micros(micros));
+    let time = |micros| timestamp(UNIX_EPOCH + Duration::from_micros(micros));
     let window = archive.recovery_window_us;
     json!({
         "url": archive.url,

@@ -1,13 +1,13 @@
-//! `GET /wallaby/history`: the last quarter of an hour as this node saw it, for charts.
+//! `GET /wallaby/history`: this node's metrics for the last 15 minutes, for the console's charts.
 //!
 //! | Field | Meaning |
 //! |---|---|
-//! | `every_s` | seconds from one point to the next |
-//! | `points` | the oldest first |
-//! | `at` | the end of those seconds, since 1970 |
-//! | `writes` | transactions of the whole cluster; writes that arrive together share one |
-//! | `write_ms_p50`, `write_ms_p99` | of this node's clients; null without any |
-//! | `lag_entries` | of the member that is furthest behind, of those that answer |
+//! | `every_s` | the sampling interval in seconds |
+//! | `points` | the samples, oldest first |
+//! | `at` | the end of the interval, as Unix time |
+//! | `writes` | transactions in the whole cluster; a batch of writes counts as one |
+//! | `write_ms_p50`, `write_ms_p99` | write latency for this node's clients; null without writes |
+//! | `lag_entries` | the largest replication lag among the reachable members |
 
 use std::array;
 use std::collections::VecDeque;
@@ -19,16 +19,15 @@ use serde_json::{Value, json};
 
 use node::NodeStatus;
 
-/// From one point to the next.
-pub(crate) const EVERY: Duration = Duration::from_secs(10);
+/// The sampling interval.
+pub(crate) const INTERVAL: Duration = Duration::from_secs(10);
 const POINTS_MAX: usize = 90;
-/// Writes are counted by how long they took: four buckets to each doubling of the microseconds, so
-/// a bound is at most a quarter too high.
+/// The latency histogram has four buckets per doubling, so a quantile is at most 25% too high.
 const BUCKETS: usize = 72;
-/// 2 to this power are the microseconds where the first bucket begins.
+/// The first bucket starts at 2 to this power, in microseconds.
 const FIRST_OCTAVE: u32 = 6;
 
-/// What the points are made of.
+/// The recorded points, and the write latency histogram of the current interval.
 pub(crate) struct History {
     writes: [AtomicU32; BUCKETS],
     points: Mutex<VecDeque<Value>>,
@@ -44,25 +43,25 @@ impl Default for History {
 }
 
 impl History {
-    /// A write was answered.
-    pub(crate) fn wrote(&self, took: Duration) {
-        self.writes[bucket(took)].fetch_add(1, Ordering::Relaxed);
+    /// Records the latency of a write.
+    pub(crate) fn record_write(&self, latency: Duration) {
+        self.writes[bucket(latency)].fetch_add(1, Ordering::Relaxed);
     }
 
-    /// What `/wallaby/history` answers.
-    pub(crate) fn shown(&self) -> Vec<u8> {
+    /// Renders the body of `/wallaby/history`.
+    pub(crate) fn to_json(&self) -> Vec<u8> {
         let points = self.points.lock().clone();
-        let shown = json!({ "every_s": EVERY.as_secs(), "points": points });
-        shown.to_string().into_bytes()
+        let history = json!({ "every_s": INTERVAL.as_secs(), "points": points });
+        history.to_string().into_bytes()
     }
 
-    /// Adds a point. `writes`: the transactions since the last one.
+    /// Adds a point. `writes` is the number of transactions since the previous point.
     pub(crate) fn add(&self, status: &NodeStatus, writes: u64) {
-        let took = array::from_fn(|at| self.writes[at].swap(0, Ordering::Relaxed));
+        let latency = array::from_fn(|at| self.writes[at].swap(0, Ordering::Relaxed));
         let lags = status.members.iter().filter_map(|member| {
             let progress = member.progress.as_ref()?;
             progress
-                .silent_since
+                .unreachable_since
                 .is_none()
                 .then_some(progress.lag_entries)
         });
@@ -72,8 +71,8 @@ impl History {
         let point = json!({
             "at": at.as_secs(),
             "writes": writes,
-            "write_ms_p50": quantile(&took, 50),
-            "write_ms_p99": quantile(&took, 99),
+            "write_ms_p50": quantile(&latency, 50),
+            "write_ms_p99": quantile(&latency, 99),
             "lag_entries": lags.max().unwrap_or(0),
         });
         let mut points = self.points.lock();
@@ -84,8 +83,8 @@ impl History {
     }
 }
 
-fn bucket(took: Duration) -> usize {
-    let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+fn bucket(latency: Duration) -> usize {
+    let micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
     let micros = micros.max(1 << FIRST_OCTAVE);
     let octave = micros.ilog2();
     let quarter = (micros >> (octave - 2)) & 3;
@@ -93,14 +92,14 @@ fn bucket(took: Duration) -> usize {
     usize::try_from(bucket).map_or(BUCKETS - 1, |bucket| bucket.min(BUCKETS - 1))
 }
 
-/// The milliseconds within which so many percent of the writes were done.
-fn quantile(took: &[u32; BUCKETS], percent: u64) -> Option<f64> {
-    let all: u64 = took.iter().map(|count| u64::from(*count)).sum();
-    let wanted = (all * percent).div_ceil(100);
+/// Returns the latency in milliseconds at a percentile, or `None` if there were no writes.
+fn quantile(latency: &[u32; BUCKETS], percent: u64) -> Option<f64> {
+    let all: u64 = latency.iter().map(|count| u64::from(*count)).sum();
+    let rank = (all * percent).div_ceil(100);
     let mut seen = 0;
-    let bucket = took.iter().position(|count| {
+    let bucket = latency.iter().position(|count| {
         seen += u64::from(*count);
-        all > 0 && seen >= wanted
+        all > 0 && seen >= rank
     })?;
     let micros = (5 + bucket as u64 % 4) << (bucket as u64 / 4 + u64::from(FIRST_OCTAVE) - 2);
     Some(micros as f64 / 1000.0)
@@ -111,14 +110,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantiles_are_a_quarter_too_high_at_most() {
-        let mut took = [0; BUCKETS];
-        assert_eq!(quantile(&took, 50), None);
+    fn quantile_error_is_at_most_25_percent() {
+        let mut latency = [0; BUCKETS];
+        assert_eq!(quantile(&latency, 50), None);
         for ms in 1..=100 {
-            took[bucket(Duration::from_millis(ms))] += 1;
+            latency[bucket(Duration::from_millis(ms))] += 1;
         }
         for (percent, ms) in [(50, 50.0), (99, 99.0), (1, 1.0)] {
-            let found = quantile(&took, percent).unwrap();
+            let found = quantile(&latency, percent).unwrap();
             assert!((ms..=ms * 1.25).contains(&found), "{percent}: {found}");
         }
         assert_eq!(bucket(Duration::ZERO), 0);

@@ -1,25 +1,22 @@
-//! `GET /metrics`: what Prometheus asks for, in its text format; `otlp` sends the same elsewhere.
+//! `GET /metrics`: this node's metrics in the OpenMetrics text format.
 //!
-//! Whatever `/debug/vars` counts is there as `wallaby_<map>_<name>_total`; besides it, what is
-//! measured in this file. Everything is of this node, also what it knows of the other members. The
-//! manual's page on watching says what to look at and when to wake somebody.
+//! Every counter of `/debug/vars` appears as `wallaby_<map>_<name>_total`. This file adds the
+//! gauges and histograms. `wallaby help monitoring` explains which metrics to alert on.
 
-use std::fmt;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
 use http::header::CONTENT_TYPE;
-use http::{HeaderValue, Response, StatusCode};
+use http::{HeaderValue, Response};
 use prometheus_client::encoding::{EncodeLabelSet, text};
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 
-use node::{ArchiveProof, MemberStatus, NodeStatus, blocking};
+use node::{ArchiveVerification, MemberStatus, NodeStatus, blocking};
 
 use crate::server::body::{self, Body};
-use crate::server::refusal;
 use crate::server::state::Server;
 use crate::telemetry::health;
 
@@ -33,66 +30,61 @@ struct Build {
     version: &'static str,
 }
 
-pub(crate) async fn answer(server: &Server) -> Response<Body> {
-    let metrics = match text(server, &server.status().await).await {
-        Ok(metrics) => metrics,
-        Err(error) => {
-            return refusal::text(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string());
-        }
-    };
-    let mut response = Response::new(body::whole(metrics));
+pub(crate) async fn handle(server: &Server) -> Response<Body> {
+    let mut metrics = String::new();
+    text::encode(&mut metrics, &collect(server).await).expect("writing to a string cannot fail");
+    let mut response = Response::new(body::full(metrics));
     let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(kind));
     response
 }
 
-/// All metrics as they are now, in OpenMetrics' text format.
-pub(crate) async fn text(server: &Server, status: &NodeStatus) -> Result<String, fmt::Error> {
+/// Reads the current value of every metric.
+pub(crate) async fn collect(server: &Server) -> Registry {
+    let status = server.status().await;
     let dir = status.data_dir.clone();
     let machine = blocking(move || machine(Path::new(&dir))).await;
-    let mut metrics = String::new();
-    text::encode(&mut metrics, &registry(server, status, machine))?;
-    Ok(metrics)
+    registry(server, &status, machine)
 }
 
-/// Name, meaning, value.
-type Figure = (&'static str, &'static str, f64);
+/// A gauge's name, help text and value.
+type GaugeValue = (&'static str, &'static str, f64);
 
-fn registry(server: &Server, status: &NodeStatus, machine: Vec<Figure>) -> Registry {
+fn registry(server: &Server, status: &NodeStatus, machine: Vec<GaugeValue>) -> Registry {
     let mut registry = Registry::with_prefix("wallaby");
     for count in server.counts(status) {
         let name = count.name.to_ascii_lowercase();
         let name = format!("{}_{}", count.map, name.trim_start_matches("num_"));
-        // Every name begins so.
+        // The registry adds this prefix to every name.
         let name = name.trim_start_matches("wallaby_");
-        let about = count.about.trim().trim_end_matches('.');
-        registry.register(name, about, ConstCounter::new(count.value));
+        let help = count.about.trim().trim_end_matches('.');
+        registry.register(name, help, ConstCounter::new(count.value));
     }
-    for (name, about, value) in totals(status) {
-        registry.register(name, about, ConstCounter::new(value));
+    for (name, help, value) in totals(status) {
+        registry.register(name, help, ConstCounter::new(value));
     }
     let queued = server.queue_status().waiting as f64;
     let queue = (
         "http_queued_requests",
-        "Queued writes that are yet to be sent",
+        "Queued writes waiting to be executed",
         queued,
     );
-    for (name, about, value) in figures(status).into_iter().chain(machine).chain([queue]) {
-        registry.register(name, about, ConstGauge::new(value));
+    for (name, help, value) in gauges(status).into_iter().chain(machine).chain([queue]) {
+        registry.register(name, help, ConstGauge::new(value));
     }
-    for (name, about, measured) in server.node.distributions() {
-        registry.register(name, about, measured);
+    for (name, help, measured) in server.node.histograms() {
+        registry.register(name, help, measured);
     }
-    let about = "Seconds until the answer to a call began, by route and status";
+    let help = "Time until the response headers were ready, by route and status";
     registry.register(
         "http_request_duration_seconds",
-        about,
-        server.calls.measured(),
+        help,
+        server.latency.histograms(),
     );
-    if let Some(seconds) = processor_seconds() {
-        let about = "Processor time of this process";
-        registry.register("process_cpu_seconds", about, ConstCounter::new(seconds));
+    if let Some(seconds) = cpu_seconds() {
+        let help = "Total CPU time of this process";
+        registry.register("process_cpu_seconds", help, ConstCounter::new(seconds));
     }
     health::register(&mut registry, &server.node.health());
     archive(&mut registry, status);
@@ -100,47 +92,51 @@ fn registry(server: &Server, status: &NodeStatus, machine: Vec<Figure>) -> Regis
     let build = Family::<Build, Gauge>::default();
     let version = env!("CARGO_PKG_VERSION");
     build.get_or_create(&Build { version }).set(1);
-    registry.register("build_info", "The version of this node", build);
+    registry.register(
+        "build_info",
+        "Always 1; the label holds the version of this node",
+        build,
+    );
     registry
 }
 
-/// What only grows, besides the counters.
+/// Counters that come from the node status.
 fn totals(status: &NodeStatus) -> [(&'static str, &'static str, u64); 6] {
     [
         (
             "raft_proposals_committed",
-            "Committed log entries",
+            "Index of the last committed Raft entry",
             status.committed_index,
         ),
         (
             "raft_proposals_applied",
-            "Applied log entries",
+            "Index of the last applied Raft entry",
             status.applied_index,
         ),
         (
             "raft_log_written_bytes",
-            "Bytes written to the log",
+            "Total bytes written to the Raft log",
             status.log_written,
         ),
         (
             "raft_log_cut_off_entries",
-            "Entries that another leader replaced",
+            "Uncommitted Raft entries that a new leader truncated",
             status.log_cut_off,
         ),
         (
             "page_faults_found",
-            "Pages found to be damaged",
+            "Corrupt pages detected",
             status.repair.found,
         ),
         (
             "page_faults_repaired",
-            "Damaged pages that were replaced",
+            "Corrupt pages repaired",
             status.repair.repaired,
         ),
     ]
 }
 
-fn figures(status: &NodeStatus) -> Vec<Figure> {
+fn gauges(status: &NodeStatus) -> Vec<GaugeValue> {
     let yes = |is: bool| f64::from(u8::from(is));
     let pages = u64::from(status.page_count) * u64::from(status.page_size);
     let leads = status
@@ -148,22 +144,30 @@ fn figures(status: &NodeStatus) -> Vec<Figure> {
         .as_ref()
         .is_some_and(|it| it.raft_id == status.raft_id);
     vec![
-        ("ready", "1 while this node serves", yes(status.ready)),
+        (
+            "ready",
+            "1 if this node is ready to serve requests",
+            yes(status.ready),
+        ),
         (
             "raft_has_leader",
-            "1 while this node knows a leader",
+            "1 if this node knows a leader",
             yes(status.leader.is_some()),
         ),
-        ("raft_is_leader", "1 on the leader", yes(leads)),
+        ("raft_is_leader", "1 if this node is the leader", yes(leads)),
         (
             "raft_term",
-            "The term; it grows with every election",
+            "Current Raft term, which increases with every election",
             status.term as f64,
         ),
-        ("raft_log_bytes", "Size of the log", status.log_bytes as f64),
+        (
+            "raft_log_bytes",
+            "Size of the Raft log",
+            status.log_bytes as f64,
+        ),
         (
             "data_index",
-            "The log entry that the database was last changed by",
+            "Index of the last Raft entry that changed the database",
             status.data_index as f64,
         ),
         ("database_bytes", "Size of the database", pages as f64),
@@ -175,63 +179,63 @@ fn figures(status: &NodeStatus) -> Vec<Figure> {
         (
             "data_dir_bytes",
             "Size of the data directory",
-            status.footprint.dir_bytes as f64,
+            status.disk_usage.dir_bytes as f64,
         ),
         (
             "readers_busy",
-            "Threads that run a query",
+            "Reader threads that are running a query",
             status.readers.busy as f64,
         ),
         (
             "readers_waiting",
-            "Queries that wait for such a thread",
+            "Queries waiting for a reader thread",
             status.readers.waiting as f64,
         ),
         (
             "pages_damaged",
-            "Pages that are damaged now",
-            status.repair.damaged.len() as f64,
+            "Corrupt pages that are not yet repaired",
+            status.repair.corrupt_pages.len() as f64,
         ),
         (
             "database_transfers",
-            "Transfers of the whole database that go on",
+            "Snapshot transfers in progress",
             status.transfers.len() as f64,
         ),
     ]
 }
 
-/// What is known of the archive, if there is one.
+/// Adds the archive metrics, if this node has an archive.
 fn archive(registry: &mut Registry, status: &NodeStatus) {
     let Some(archive) = &status.archive else {
         return;
     };
-    let mut figures = vec![(
+    let mut gauges = vec![(
         "archive_index",
-        "The archive has the log up to this entry",
+        "Index of the last archived Raft entry",
         archive.index as f64,
     )];
-    if let Some(ArchiveProof { at, result }) = &archive.proof {
+    if let Some(ArchiveVerification { at, result }) = &archive.verification {
         let at = at.duration_since(UNIX_EPOCH).unwrap_or_default();
-        let about = "When a restore was last tried, since 1970";
-        figures.push(("archive_proof_timestamp_seconds", about, at.as_secs_f64()));
-        let about = "1 if it failed";
+        let help = "Unix time of the last archive verification";
+        gauges.push(("archive_proof_timestamp_seconds", help, at.as_secs_f64()));
+        let help = "1 if the last archive verification failed";
         let failed = f64::from(u8::from(result.is_err()));
-        figures.push(("archive_proof_failed", about, failed));
+        gauges.push(("archive_proof_failed", help, failed));
         if let Ok((_, duration)) = result {
-            let about = "How long it took";
-            figures.push((
+            let help = "Duration of the last archive verification";
+            gauges.push((
                 "archive_proof_duration_seconds",
-                about,
+                help,
                 duration.as_secs_f64(),
             ));
         }
     }
-    for (name, about, value) in figures {
-        registry.register(name, about, ConstGauge::new(value));
+    for (name, help, value) in gauges {
+        registry.register(name, help, ConstGauge::new(value));
     }
 }
 
-/// What this node last heard of each member, itself included.
+/// Adds the last reported state of each member, including this node.
 fn members(registry: &mut Registry, status: &NodeStatus) {
     let [up, entries, bytes, equal] = [(); 4].map(|()| Family::<Member, Gauge>::default());
     for MemberStatus { name, progress, .. } in &status.members {
@@ -240,7 +244,7 @@ fn members(registry: &mut Registry, status: &NodeStatus) {
         };
         let is_up = progress
             .as_ref()
-            .is_some_and(|it| it.silent_since.is_none());
+            .is_some_and(|it| it.unreachable_since.is_none());
         up.get_or_create(&member).set(is_up.into());
         let Some(progress) = progress else { continue };
         let whole = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
@@ -256,28 +260,36 @@ fn members(registry: &mut Registry, status: &NodeStatus) {
             equal.get_or_create(&member).set(is_equal.into());
         }
     }
-    registry.register("member_up", "1 while the member answers", up);
+    registry.register("member_up", "1 if the member responds to this node", up);
     registry.register(
         "member_lag_entries",
-        "Committed entries that it has not applied",
+        "Committed Raft entries that the member has not applied",
         entries,
     );
-    registry.register("member_lag_bytes", "Their size in the log", bytes);
-    let about = "1 where its database equals this node's, after the same log entry";
-    registry.register("member_equal", about, equal);
+    registry.register(
+        "member_lag_bytes",
+        "Size of the committed Raft entries that the member has not applied",
+        bytes,
+    );
+    let help = "1 if the member's database hash equals this node's at the same Raft index";
+    registry.register("member_equal", help, equal);
 }
 
-/// The room on the disk, which may hang, and the memory of the process.
-fn machine(dir: &Path) -> Vec<Figure> {
-    let mut figures = Vec::new();
+/// Reads disk space and memory use. Blocks if the disk hangs.
+fn machine(dir: &Path) -> Vec<GaugeValue> {
+    let mut gauges = Vec::new();
     if let Ok(disk) = rustix::fs::statvfs(dir) {
         let free = (disk.f_bavail * disk.f_frsize) as f64;
         let size = (disk.f_blocks * disk.f_frsize) as f64;
-        let about = "Room left on the disk of the data directory";
-        figures.push(("disk_free_bytes", about, free));
-        figures.push(("disk_size_bytes", "Size of that disk", size));
+        let help = "Free space on the data directory's file system";
+        gauges.push(("disk_free_bytes", help, free));
+        gauges.push((
+            "disk_size_bytes",
+            "Size of the data directory's file system",
+            size,
+        ));
     }
-    // The second number is that of the pages in memory, as proc(5) says.
+    // The second field is the resident set size in pages; see proc(5).
     let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
     if let Some(pages) = statm
         .split(' ')
@@ -285,16 +297,16 @@ fn machine(dir: &Path) -> Vec<Figure> {
         .and_then(|it| it.parse::<f64>().ok())
     {
         let bytes = pages * rustix::param::page_size() as f64;
-        let about = "Memory of this process";
-        figures.push(("process_resident_memory_bytes", about, bytes));
+        let help = "Resident memory of this process";
+        gauges.push(("process_resident_memory_bytes", help, bytes));
     }
-    figures
+    gauges
 }
 
-/// Processor time of this process.
-fn processor_seconds() -> Option<f64> {
+/// The user and system CPU time of this process.
+fn cpu_seconds() -> Option<f64> {
     let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
-    // After the name, which may have spaces: the state, and with the twelfth utime and stime.
+    // The name may contain spaces. utime and stime are the 12th and 13th fields after it.
     let fields = stat.rsplit_once(") ")?.1.split(' ').skip(11).take(2);
     let ticks: u64 = fields.filter_map(|field| field.parse::<u64>().ok()).sum();
     Some(ticks as f64 / rustix::param::clock_ticks_per_second() as f64)

@@ -1,12 +1,12 @@
 //! Status, health, metrics and traces.
 
-pub(crate) mod calls;
 pub(crate) mod counters;
 pub(crate) mod health;
 pub(crate) mod history;
+pub(crate) mod latency;
 pub(crate) mod metrics;
 pub(crate) mod otlp;
 pub(crate) mod report;
-pub(crate) mod slow_call;
+pub(crate) mod slow_request;
 pub(crate) mod status;
 pub(crate) mod variables;

@@ -1,11 +1,11 @@
-//! Parts of `/status` about what stands beside the node.
+//! Additional `/status` sections, supplied by components outside the node such as discovery.
 
 use std::fmt;
 use std::sync::Arc;
 
 use serde_json::Value;
 
-/// One part of `/status`, asked anew for each call.
+/// One section of `/status`, computed for each request.
 #[derive(Clone)]
 pub struct Report {
     pub(crate) key: &'static str,
@@ -13,7 +13,7 @@ pub struct Report {
 }
 
 impl Report {
-    /// The part under a top-level key.
+    /// Creates a section under the top-level `key`.
     pub fn new(key: &'static str, value: impl Fn() -> Value + Send + Sync + 'static) -> Self {
         Self {
             key,

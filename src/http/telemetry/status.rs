@@ -1,17 +1,18 @@
-//! `GET /status`: what this node knows about itself. rqlite's keys where clients read them, our own
-//! under `wallaby`. `?key=store.raft.state` selects one part; an unknown key selects `{}`.
+//! `GET /status`: the state of this node. Keys that clients read match rqlite's, and Wallaby's own
+//! are under `wallaby`. `?key=store.raft.state` selects one section; an unknown key yields `{}`.
 //!
-//! Every value is measured or is the setting in force; what has no counterpart here is left out:
+//! Every value is a measurement or an effective setting. rqlite's keys without a counterpart are
+//! omitted:
 //!
-//! | Left out | Because |
+//! | Omitted | Reason |
 //! |---|---|
-//! | `mux`, `network`, `http.cluster` | nodes talk QUIC, without multiplexer and connection pools |
-//! | `build.commit`, `build_time` | the same sources make the same program at any time |
+//! | `mux`, `network`, `http.cluster` | nodes use QUIC, without multiplexer or connection pools |
+//! | `build.commit`, `build_time` | builds are reproducible |
 //! | `runtime.num_goroutine`, `version` | there is no Go runtime |
-//! | `store.raft.bolt`, `transport`, `protocol_version...` | of rqlite's Raft library |
-//! | `store.trailing_logs` | the log is kept by bytes |
-//! | `store.sqlite3.mem_stats`, `ro_dsn`, `rw_dsn` | connections are not opened by such names |
-//! | `store.request_marshaler`, `observer`, `snapshot_cas` | parts that do not exist |
+//! | `store.raft.bolt`, `transport`, `protocol_version...` | specific to rqlite's Raft library |
+//! | `store.trailing_logs` | log retention is measured in bytes |
+//! | `store.sqlite3.mem_stats`, `ro_dsn`, `rw_dsn` | connections are not opened by DSN |
+//! | `store.request_marshaler`, `observer`, `snapshot_cas` | these components do not exist |
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -19,23 +20,23 @@ use std::time::{Duration, SystemTime};
 use http::{Response, StatusCode};
 use serde_json::{Value, json};
 
-use node::{ArchiveStatus, MemberStatus, NodeOptions, NodeStatus, RepairStatus, SqliteFacts};
+use node::{ArchiveStatus, MemberStatus, NodeOptions, NodeStatus, RepairStatus, SqliteInfo};
 
-use crate::encoding::date::moment;
+use crate::encoding::date::timestamp;
 use crate::encoding::duration;
 use crate::encoding::json;
 use crate::handlers::nodes;
 use crate::handlers::queued;
 use crate::server::body::Body;
 use crate::server::parameters::Parameters;
-use crate::server::refusal;
+use crate::server::respond;
 use crate::server::state::Server;
 use crate::telemetry::health;
 
-pub(crate) async fn answer(server: &Server, parameters: &Parameters) -> Response<Body> {
+pub(crate) async fn handle(server: &Server, parameters: &Parameters) -> Response<Body> {
     let status = server.status().await;
-    let facts = server.node.sqlite_facts().await;
-    let mut whole = json!({
+    let facts = server.node.sqlite_info().await;
+    let mut tree = json!({
         "build": { "version": env!("CARGO_PKG_VERSION"), "compiler_toolchain": "rustc" },
         "cluster": {
             "addr": status.raft_addr,
@@ -46,7 +47,7 @@ pub(crate) async fn answer(server: &Server, parameters: &Parameters) -> Response
         "health": health::section(&server.node.health()),
         "http": {
             "allow_origin": server.options.allow_origin.as_deref().unwrap_or_default(),
-            "auth": if server.node.has_authority() { "enabled" } else { "disabled" },
+            "auth": if server.node.has_credential_store() { "enabled" } else { "disabled" },
             "bind_addr": server.bind_addr,
             "queue": queued::report(&server.queue_status()),
             "tls": tls(server),
@@ -58,11 +59,11 @@ pub(crate) async fn answer(server: &Server, parameters: &Parameters) -> Response
         "wallaby": wallaby(server, &status),
     });
     for report in &server.options.reports {
-        whole[report.key] = (report.value)();
+        tree[report.key] = (report.value)();
     }
     let selected = match parameters.text("key") {
-        Some(key) => select(&whole, key),
-        None => Some(&whole),
+        Some(key) => select(&tree, key),
+        None => Some(&tree),
     };
     let mut body = Vec::new();
     match selected {
@@ -72,15 +73,15 @@ pub(crate) async fn answer(server: &Server, parameters: &Parameters) -> Response
     if parameters.flag("pretty") {
         body = json::indent(&body);
     }
-    refusal::json(StatusCode::OK, body)
+    respond::json(StatusCode::OK, body)
 }
 
-/// The part of a tree that a dotted key names.
-fn select<'a>(whole: &'a Value, key: &str) -> Option<&'a Value> {
-    key.split('.').try_fold(whole, |part, name| part.get(name))
+/// Returns the subtree at a dot-separated path.
+fn select<'a>(tree: &'a Value, key: &str) -> Option<&'a Value> {
+    key.split('.').try_fold(tree, |part, name| part.get(name))
 }
 
-/// rqlite's keys and words for the TLS settings.
+/// The TLS settings, with rqlite's keys and values.
 fn tls(server: &Server) -> Value {
     let Some(tls) = &server.options.tls else {
         return json!({ "enabled": "false" });
@@ -91,7 +92,7 @@ fn tls(server: &Server) -> Value {
     } else {
         "NoClientCert"
     };
-    let authorities = options.client_authorities.as_deref();
+    let authorities = options.client_ca.as_deref();
     json!({
         "ca_file": authorities.unwrap_or_else(|| Path::new("")).to_string_lossy(),
         "cert_file": options.certificate.to_string_lossy(),
@@ -106,8 +107,8 @@ fn process(server: &Server) -> Value {
     let now = SystemTime::now();
     let uptime = now.duration_since(server.started).unwrap_or_default();
     json!({
-        "current_time": moment(now),
-        "start_time": moment(server.started),
+        "current_time": timestamp(now),
+        "start_time": timestamp(server.started),
         "uptime": duration::format(uptime),
     })
 }
@@ -123,24 +124,24 @@ fn operating_system() -> Value {
     })
 }
 
-/// Go's names for the platform, which is what rqlite's clients compare with.
+/// The platform under Go's names, which rqlite's clients expect.
 fn runtime() -> Value {
     let architecture = match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
         other => other,
     };
-    let processors = std::thread::available_parallelism().map_or(1, usize::from);
+    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     json!({
         "GOARCH": architecture,
-        "GOMAXPROCS": processors,
+        "GOMAXPROCS": cpus,
         "GOOS": std::env::consts::OS,
         "kubernetes_hint": std::env::var_os("KUBERNETES_SERVICE_HOST").is_some(),
-        "num_cpu": processors,
+        "num_cpu": cpus,
     })
 }
 
-fn store(options: &NodeOptions, status: &NodeStatus, facts: &SqliteFacts) -> Value {
+fn store(options: &NodeOptions, status: &NodeStatus, facts: &SqliteInfo) -> Value {
     let leader = status.leader.as_ref();
     let nodes: Vec<_> = status
         .members
@@ -158,7 +159,7 @@ fn store(options: &NodeOptions, status: &NodeStatus, facts: &SqliteFacts) -> Val
         "db_applied_index": status.data_index,
         "db_conf": { "fk_constraints": status.foreign_keys },
         "dir": status.data_dir,
-        "dir_size": status.footprint.dir_bytes,
+        "dir_size": status.disk_usage.dir_bytes,
         "election_timeout": duration::format(options.election_min()),
         "fsm_index": status.applied_index,
         "fsm_term": status.applied_term,
@@ -181,20 +182,20 @@ fn store(options: &NodeOptions, status: &NodeStatus, facts: &SqliteFacts) -> Val
         "sqlite3": sqlite(options, status, facts),
     });
     if let Some(applied_at) = status.applied_at {
-        store["fsm_update_time"] = json!(moment(applied_at));
+        store["fsm_update_time"] = json!(timestamp(applied_at));
     }
     store
 }
 
-/// The database is the snapshot, so there is one as soon as it has been checkpointed.
+/// The database file is the snapshot, so one snapshot exists after the first checkpoint.
 fn snapshot_store(status: &NodeStatus) -> Value {
     let (term, index) = (status.checkpoint_term, status.checkpoint_index);
     let newest = (index > 0).then(|| format!("{term}-{index}"));
     json!({ "dir": status.data_dir, "snapshots": newest.as_slice() })
 }
 
-/// `db_size` is the database's, `size` that of its main file, which may lag behind the WAL.
-fn sqlite(options: &NodeOptions, status: &NodeStatus, facts: &SqliteFacts) -> Value {
+/// `db_size` is the size of the database. `size` is that of the main file, without the WAL.
+fn sqlite(options: &NodeOptions, status: &NodeStatus, facts: &SqliteInfo) -> Value {
     let mut sqlite = json!({
         "compile_options": facts.compile_options,
         "conn_pool_stats": {
@@ -204,12 +205,12 @@ fn sqlite(options: &NodeOptions, status: &NodeStatus, facts: &SqliteFacts) -> Va
         "db_size": u64::from(status.page_count) * u64::from(status.page_size),
         "path": status.database_path,
         "pragmas": { "ro": pragmas(&facts.readers), "rw": pragmas(&facts.writer) },
-        "size": status.footprint.database_bytes,
+        "size": status.disk_usage.database_bytes,
         "version": facts.version,
         "wal_size": status.wal_bytes,
     });
-    if let Some(modified) = status.footprint.modified {
-        sqlite["last_modified"] = json!(moment(modified));
+    if let Some(modified) = status.disk_usage.modified {
+        sqlite["last_modified"] = json!(timestamp(modified));
     }
     sqlite
 }
@@ -222,7 +223,7 @@ fn pragmas(pragmas: &[(String, String)]) -> Value {
         .into()
 }
 
-/// Numbers as strings, as rqlite's Raft library reports them.
+/// The Raft state. Numbers are strings, as in rqlite's Raft library.
 fn raft(status: &NodeStatus) -> Value {
     let voters = status.members.iter().filter(|member| member.voter).count();
     let votes = status
@@ -244,16 +245,16 @@ fn raft(status: &NodeStatus) -> Value {
     })
 }
 
-/// A member as this node last heard of it; nobody is asked.
+/// The last known state of a member. The member is not contacted.
 fn member(member: &MemberStatus) -> Value {
-    let mut shown = nodes::report(member);
-    shown["id"] = json!(member.name);
-    shown
+    let mut report = nodes::report(member);
+    report["id"] = json!(member.name);
+    report
 }
 
 fn repair(repair: &RepairStatus) -> Value {
     let mut value = json!({
-        "damaged": repair.damaged,
+        "corrupt_pages": repair.corrupt_pages,
         "found": repair.found,
         "repaired": repair.repaired,
         "scrub": {
@@ -263,7 +264,7 @@ fn repair(repair: &RepairStatus) -> Value {
         },
     });
     if let Some(completed) = repair.scrub_completed_at {
-        value["scrub"]["last_complete"] = json!(moment(completed));
+        value["scrub"]["last_complete"] = json!(timestamp(completed));
     }
     value
 }
@@ -285,7 +286,7 @@ fn wallaby(server: &Server, status: &NodeStatus) -> Value {
         "lag_bytes": status.progress.as_ref().map(|progress| progress.lag_bytes),
         "lag_entries": status.progress.as_ref().map(|progress| progress.lag_entries),
         "log_bytes": status.log_bytes,
-        "log_cut_off": status.log_cut_off,
+        "log_truncated_entries": status.log_cut_off,
         "log_written": status.log_written,
         "nodes": members.into_iter().map(member).collect::<Vec<_>>(),
         "out_of_service": status.out_of_service,
@@ -296,35 +297,35 @@ fn wallaby(server: &Server, status: &NodeStatus) -> Value {
         "repair": repair(&status.repair),
         "replication": counted(server, "replication"),
         "role": status.role.name(),
-        "shortage": status.shortage,
+        "low_disk_space": status.low_disk_space,
         "snapshots": snapshots(server, status),
         "stages": stages,
         "wal_bytes": status.wal_bytes,
     })
 }
 
-/// What is known of the archive. `complete_at` is there on the leader only, which writes it.
+/// The state of the archive. Only the leader, which writes the archive, reports `complete_at`.
 fn archive(archive: &ArchiveStatus) -> Value {
-    let proof = archive.proof.as_ref().map(|proof| {
-        let (index, duration) = proof.result.as_ref().copied().unwrap_or_default();
+    let verification = archive.verification.as_ref().map(|verification| {
+        let (index, duration) = verification.result.as_ref().copied().unwrap_or_default();
         json!({
-            "at": moment(proof.at),
+            "at": timestamp(verification.at),
             "duration": duration::format(duration),
-            "failure": proof.result.as_ref().err(),
+            "failure": verification.result.as_ref().err().map(ToString::to_string),
             "index": index,
         })
     });
     json!({
-        "complete_at": archive.complete_at.map(moment),
+        "complete_at": archive.complete_at.map(timestamp),
         "failure": archive.failure,
-        "hole_after": archive.hole_after,
+        "gap_after": archive.gap_after,
         "index": archive.index,
-        "proof": proof,
+        "verification": verification,
     })
 }
 
-/// How the WAL gets into the main file. `index` is that of the entry from which the next start goes
-/// on; `longest_us` is the longest that a step has kept writes waiting.
+/// The state of checkpointing. `index` is the log entry from which recovery resumes. `longest_us`
+/// is the longest time that a checkpoint step has blocked writes.
 fn checkpoint(server: &Server, status: &NodeStatus) -> Value {
     let mut value = json!({
         "blocked": status.checkpoint_blocked,
@@ -334,14 +335,14 @@ fn checkpoint(server: &Server, status: &NodeStatus) -> Value {
     for count in server.node.counters().all() {
         match count.name {
             "checkpoints" => value["completed"] = json!(count.value),
-            "checkpoint_pieces" => value["pieces"] = json!(count.value),
+            "checkpoint_pieces" => value["chunks"] = json!(count.value),
             _ => {}
         }
     }
     value
 }
 
-/// What nodes that were behind the log were sent, or this one was.
+/// Snapshot transfers from and to this node.
 fn snapshots(server: &Server, status: &NodeStatus) -> Value {
     let name = |peer: u64| {
         let mut members = status.members.iter();

@@ -1,7 +1,7 @@
-//! `GET /debug/vars`: counters since the start of the process, laid out as Go's `expvar` does.
+//! `GET /debug/vars`: counters since process start, in the format of Go's `expvar`.
 //!
-//! Maps and names are rqlite's where rqlite counts the same; the map `wallaby` holds the stages of
-//! a write. What Go tells about its own memory has no counterpart. `?key=http` selects one entry.
+//! Maps and names match rqlite's where rqlite has the same counter. The `wallaby` map holds the
+//! stages of a write. Go's memory statistics have no counterpart. `?key=http` selects one entry.
 
 use std::collections::BTreeMap;
 
@@ -12,19 +12,19 @@ use node::Count;
 use crate::encoding::json;
 use crate::server::body::Body;
 use crate::server::parameters::Parameters;
-use crate::server::refusal;
+use crate::server::respond;
 use crate::server::state::Server;
 
-pub(crate) async fn answer(server: &Server, parameters: &Parameters) -> Response<Body> {
+pub(crate) async fn handle(server: &Server, parameters: &Parameters) -> Response<Body> {
     let mut entries = maps(&server.counts(&server.status().await));
     entries.insert("cmdline".to_owned(), command_line(std::env::args_os()));
     if let Some(key) = parameters.text("key") {
         entries.retain(|name, _| name == key);
     }
-    refusal::json(StatusCode::OK, lay_out(&entries))
+    respond::json(StatusCode::OK, render(&entries))
 }
 
-/// Each map of counters, rendered.
+/// Groups the counters by map and renders each map.
 fn maps(counts: &[Count]) -> BTreeMap<String, Vec<u8>> {
     let mut maps: BTreeMap<&str, BTreeMap<String, u64>> = BTreeMap::new();
     for count in counts {
@@ -68,8 +68,8 @@ fn command_line(arguments: impl Iterator<Item = std::ffi::OsString>) -> Vec<u8> 
     out
 }
 
-/// All entries, one a line.
-fn lay_out(entries: &BTreeMap<String, Vec<u8>>) -> Vec<u8> {
+/// Renders all entries, one per line.
+fn render(entries: &BTreeMap<String, Vec<u8>>) -> Vec<u8> {
     let mut out = b"{\n".to_vec();
     for (position, (name, value)) in entries.iter().enumerate() {
         if position > 0 {
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_are_laid_out_as_go_does() {
+    fn output_matches_go_expvar() {
         let map = BTreeMap::from([("b".to_owned(), 2), ("a".to_owned(), 1)]);
         let words = ["wallaby", "a<b"].into_iter().map(Into::into);
         let entries = BTreeMap::from([
@@ -97,7 +97,7 @@ mod tests {
         ]);
         let expected = "{\n\"cmdline\": [\"wallaby\",\"a\\u003cb\"],\n\
                         \"http\": {\"a\": 1, \"b\": 2}\n}\n";
-        assert_eq!(String::from_utf8(lay_out(&entries)).unwrap(), expected);
-        assert_eq!(lay_out(&BTreeMap::new()), b"{\n\n}\n");
+        assert_eq!(String::from_utf8(render(&entries)).unwrap(), expected);
+        assert_eq!(render(&BTreeMap::new()), b"{\n\n}\n");
     }
 }

@@ -1,54 +1,54 @@
-//! Counters: how often something has happened since the process started.
+//! Event counters, cumulative since the process started.
 //!
-//! What is counted is an enum made by `counted!`, one line for each: its name in the code, and
-//! where `/debug/vars` shows it, in rqlite's words where rqlite counts the same.
+//! The `counted!` macro declares a set of counters as an enum. Each variant specifies its map and
+//! name in `/debug/vars`, using rqlite's names where rqlite has the same counter. The variant's doc
+//! comment is the metric's help text.
 
 use std::marker::PhantomData;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// An enum of things that are counted; made by `counted!`.
+/// An enum whose variants are counters. Implemented by `counted!`.
 pub trait Counted: Copy + 'static {
-    /// The map and the name under which each is shown, and what it means, in the order of the
-    /// places.
+    /// The map, name and help text of each counter, in variant order.
     const NAMES: &'static [(&'static str, &'static str, &'static str)];
 
-    /// Its place in [`Counted::NAMES`].
-    fn place(self) -> usize;
+    /// The counter's index in [`Counted::NAMES`].
+    fn index(self) -> usize;
 }
 
-/// The counters of one enum; shared by reference.
+/// The atomic values of all counters of one enum.
 #[derive(Debug)]
 pub struct Counters<C> {
     counts: Box<[AtomicU64]>,
     of: PhantomData<fn(C)>,
 }
 
-/// One counter as it is shown.
+/// A counter's name and current value.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Count {
-    /// The map that it is in.
+    /// The `/debug/vars` map that contains the counter.
     pub map: &'static str,
-    /// Its name there.
+    /// The counter's name within the map.
     pub name: &'static str,
-    /// What is counted, in a sentence.
+    /// The metric's help text.
     pub about: &'static str,
-    /// How often it has happened.
+    /// The current value.
     pub value: u64,
 }
 
 impl<C: Counted> Counters<C> {
-    /// Counts one.
+    /// Increments a counter by one.
     pub fn count(&self, what: C) {
         self.add(what, 1);
     }
 
-    /// Counts several.
+    /// Increments a counter by `times`.
     pub fn add(&self, what: C, times: u64) {
-        // Counters order nothing.
-        self.counts[what.place()].fetch_add(times, Ordering::Relaxed);
+        // Relaxed, because counters do not synchronize other memory.
+        self.counts[what.index()].fetch_add(times, Ordering::Relaxed);
     }
 
-    /// All counters as they are now.
+    /// Returns the current values of all counters.
     #[must_use]
     pub fn all(&self) -> Vec<Count> {
         let named = C::NAMES.iter().zip(&self.counts);
@@ -72,7 +72,8 @@ impl<C: Counted> Default for Counters<C> {
     }
 }
 
-/// Declares an enum of things that are counted: `Variant = ("map", "name")`, each documented.
+/// Declares an enum of counters. Each entry is a doc comment, which becomes the metric's help text,
+/// followed by `Variant = ("map", "name")`.
 #[macro_export]
 macro_rules! counted {
     (
@@ -90,7 +91,7 @@ macro_rules! counted {
             const NAMES: &'static [(&'static str, &'static str, &'static str)] =
                 &[$(($map, $shown, concat!($($about_one),+)),)*];
 
-            fn place(self) -> usize {
+            fn index(self) -> usize {
                 self as usize
             }
         }
@@ -98,110 +99,109 @@ macro_rules! counted {
 }
 
 counted! {
-    /// What a node counts.
+    /// The counters of a node.
     pub enum NodeCounter {
-        /// Automatic backups that arrived.
+        /// Automatic backups uploaded successfully.
         UploadsDone = ("uploader", "num_uploads_ok"),
-        /// Those that did not.
+        /// Automatic backups that failed.
         UploadsFailed = ("uploader", "num_uploads_fail"),
-        /// Those that were not due because nothing had changed.
+        /// Automatic backups skipped because the database had not changed.
         UploadsSkipped = ("uploader", "num_uploads_skipped"),
-        /// Those that were there, sent by an earlier leader.
+        /// Automatic backups skipped because a previous leader had already uploaded them.
         UploadsKnown = ("uploader", "num_uploads_skipped_id"),
-        /// Batches of the log that this node has sent to the archive.
+        /// Log batches that this node uploaded to the archive.
         ArchivedBatches = ("archive", "batches"),
-        /// Their bytes.
+        /// Total bytes of log batches uploaded to the archive.
         ArchivedBytes = ("archive", "bytes"),
-        /// Times that the archive's store did not take something.
+        /// Failed uploads to the archive's object store.
         ArchiveFailures = ("archive", "failures"),
-        /// Times that the log did not go back to where the archive ended: there is a hole.
-        ArchiveHoles = ("archive", "holes"),
-        /// Restores from the archive that were made as a proof, and were one.
-        ArchiveProofs = ("archive", "proofs"),
-        /// Those that failed.
-        ArchiveProofsFailed = ("archive", "proofs_failed"),
-        /// Statements that `-auto-optimize-int` had this node run.
+        /// Archive gaps caused by the log being purged before it was archived.
+        ArchiveGaps = ("archive", "holes"),
+        /// Successful verification restores from the archive.
+        ArchiveVerifications = ("archive", "proofs"),
+        /// Failed verification restores from the archive.
+        ArchiveVerificationsFailed = ("archive", "proofs_failed"),
+        /// Runs of PRAGMA optimize triggered by `-auto-optimize-int`.
         AutoOptimizes = ("store", "num_auto_optimizes"),
-        /// Of those, the failed ones.
+        /// Failed runs of PRAGMA optimize triggered by `-auto-optimize-int`.
         AutoOptimizesFailed = ("store", "num_auto_optimizes_failed"),
-        /// Rounds in which this node asked a quorum whether it leads.
-        Confirmations = ("store", "read_index_rounds"),
-        /// Questions to the leader what a read has to see; many reads share one.
-        ReadIndexQuestions = ("store", "read_index_questions"),
-        /// Statements that `-auto-vacuum-int` had this node run.
+        /// ReadIndex rounds in which this node confirmed its leadership with a quorum.
+        ReadIndexRounds = ("store", "read_index_rounds"),
+        /// ReadIndex requests sent to the leader; concurrent reads share one request.
+        ReadIndexRequests = ("store", "read_index_questions"),
+        /// Runs of VACUUM triggered by `-auto-vacuum-int`.
         AutoVacuums = ("store", "num_auto_vacuums"),
-        /// Of those, the failed ones.
+        /// Failed runs of VACUUM triggered by `-auto-vacuum-int`.
         AutoVacuumsFailed = ("store", "num_auto_vacuums_failed"),
-        /// Times that SQLite's WAL went into the main file, all of it.
+        /// Checkpoints that copied the whole WAL into the database file.
         Checkpoints = ("db", "checkpoints"),
-        /// Pieces of it that went before the rest.
-        CheckpointPieces = ("db", "checkpoint_pieces"),
-        /// Times that a reader or a transfer was in the way of that.
+        /// Incremental checkpoint steps that copied part of the WAL into the database file.
+        CheckpointChunks = ("db", "checkpoint_pieces"),
+        /// Checkpoints that a reader or a snapshot transfer prevented from completing.
         CheckpointsIncomplete = ("db", "checkpoints_incomplete"),
-        /// Changes of the leader, or of its term, as this node saw them.
+        /// Changes of the leader or its term observed by this node.
         LeaderChanges = ("store", "leader_changes_observed"),
-        /// Databases received from the leader because this node was too far behind.
-        ImagesInstalled = ("store", "num_restores"),
-        /// Checkpoint records made durable: what rqlite's snapshots are for.
-        Records = ("store", "num_snapshots"),
-        /// Nodes that this one, as leader, took into the cluster.
+        /// Snapshots installed because this node was too far behind the leader's log.
+        SnapshotsInstalled = ("store", "num_restores"),
+        /// Checkpoint records written durably, the equivalent of rqlite's snapshots.
+        CheckpointRecords = ("store", "num_snapshots"),
+        /// Nodes that this node added to the cluster as leader.
         Joins = ("store", "num_joins"),
-        /// Requests to join by nodes that were members already.
+        /// Join requests from nodes that were already members.
         JoinsIgnored = ("store", "num_ignored_joins"),
-        /// Members that a node of the same name replaced because it came back without its data, or
-        /// that came back at another address.
+        /// Members replaced because a node with the same name rejoined without its data or at
+        /// another address.
         RemovedBeforeJoins = ("store", "num_removed_before_joins"),
-        /// Members that this node, as leader, removed because they were silent for too long.
+        /// Unreachable members that this node removed automatically as leader.
         Reaped = ("store", "nodes_reaped_ok"),
-        /// Attempts at that which failed.
+        /// Failed attempts to remove an unreachable member automatically.
         ReapsFailed = ("store", "nodes_reaped_failed"),
-        /// Requests of other nodes to run statements that may write.
+        /// Execute requests forwarded to this node.
         ExecutesReceived = ("cluster", "num_execute_req"),
-        /// Requests of other nodes to run queries.
+        /// Query requests forwarded to this node.
         QueriesReceived = ("cluster", "num_query_req"),
-        /// Requests of other nodes to run a mix of both.
+        /// Unified read/write requests forwarded to this node.
         RequestsReceived = ("cluster", "num_request_req"),
-        /// Requests of other nodes to join.
+        /// Join requests received from other nodes.
         JoinsReceived = ("cluster", "num_join_req"),
-        /// Questions of other nodes who this one is.
+        /// Requests from other nodes for this node's identity.
         GreetingsReceived = ("cluster", "num_get_node_api_req"),
-        /// Changes to the database that this node has seen committed: each is the work of a group
-        /// of requests, or a part of it.
+        /// Committed deltas; each holds the page changes of a write batch, or one chunk of them.
         Deltas = ("replication", "deltas"),
-        /// Pages that they change.
+        /// Pages changed by committed deltas.
         DeltaPages = ("replication", "pages"),
-        /// What these pages have.
+        /// Total uncompressed bytes of the pages changed by committed deltas.
         DeltaImageBytes = ("replication", "page_bytes"),
-        /// What is stored of these pages: what changed in them, or all of it compressed.
+        /// Total bytes of page data in committed deltas, after diffing or compression.
         DeltaStoredBytes = ("replication", "stored_bytes"),
-        /// The same with the headers of the changes and their tables of pages.
+        /// Total bytes of committed deltas, including headers and page tables.
         DeltaBytes = ("replication", "delta_bytes"),
-        /// What entries took on their way to other nodes, before encryption.
+        /// Total bytes of log entries sent to other nodes, before encryption.
         AppendBytesSent = ("replication", "bytes_sent"),
-        /// Pages sent to nodes that were behind the log.
+        /// Snapshot pages sent to other nodes.
         PagesSent = ("snapshots", "pages_sent"),
-        /// Pages that such nodes had already.
+        /// Snapshot pages not sent because the receiver already had them.
         PagesSkipped = ("snapshots", "pages_skipped"),
-        /// Pages received from the leader.
+        /// Snapshot pages received from the leader.
         PagesReceived = ("snapshots", "pages_received"),
-        /// What the pages sent took on the way, compressed.
+        /// Total compressed bytes of snapshot pages sent.
         SnapshotBytesSent = ("snapshots", "bytes_sent"),
-        /// What the pages received took on the way, compressed.
+        /// Total compressed bytes of snapshot pages received.
         SnapshotBytesReceived = ("snapshots", "bytes_received"),
-        /// Transfers, sent or received, that went on with pages in the receiver's spool: of one
-        /// that was cut off, or of a database that was set aside.
+        /// Snapshot transfers, sent or received, that reused pages from an interrupted transfer or
+        /// from a database that was moved aside.
         TransfersResumed = ("snapshots", "transfers_resumed"),
-        /// Writes handed to the leader.
+        /// Execute requests forwarded to the leader.
         RemoteExecutions = ("proxy", "remote_executions"),
-        /// Of those, the ones that did not come back with results.
+        /// Forwarded execute requests that failed.
         RemoteExecutionsFailed = ("proxy", "remote_executions_failed"),
-        /// Queries handed to the leader.
+        /// Query requests forwarded to the leader.
         RemoteQueries = ("proxy", "remote_queries"),
-        /// Of those, the ones that did not come back with results.
+        /// Forwarded query requests that failed.
         RemoteQueriesFailed = ("proxy", "remote_queries_failed"),
-        /// Mixes of both handed to the leader.
+        /// Unified read/write requests forwarded to the leader.
         RemoteRequests = ("proxy", "remote_requests"),
-        /// Of those, the ones that did not come back with results.
+        /// Forwarded unified read/write requests that failed.
         RemoteRequestsFailed = ("proxy", "remote_requests_failed"),
     }
 }
@@ -211,7 +211,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_counter_counts_under_its_own_name() {
+    fn counters_are_independent() {
         let counters = Counters::<NodeCounter>::default();
         counters.count(NodeCounter::Joins);
         counters.add(NodeCounter::RemoteRequestsFailed, 3);
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn no_two_counters_are_shown_under_one_name() {
+    fn counter_names_are_unique() {
         let shown = NodeCounter::NAMES.iter();
         let mut names: Vec<_> = shown.map(|&(map, name, _)| (map, name)).collect();
         names.sort_unstable();

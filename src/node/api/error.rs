@@ -1,4 +1,4 @@
-//! Why a node could not be opened, or has to stop.
+//! Errors that prevent a node from starting or force it to stop.
 
 use std::io;
 use std::path::PathBuf;
@@ -6,28 +6,28 @@ use std::path::PathBuf;
 use raft::log::LogError;
 use transport::TransportError;
 
-/// A failure of the node itself; requests have [`crate::api::Refusal`].
+/// A failure of the node itself. Failed requests return [`crate::api::RequestError`] instead.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The options contradict each other or the data directory.
     #[error("{0}")]
     Configuration(String),
-    /// A file of ours does not read as we wrote it.
-    #[error("{file} is damaged: {what}; {advice}")]
+    /// A file in the data directory is corrupt.
+    #[error("{file} is corrupt: {what}; {advice}")]
     Corrupt {
         /// What is wrong.
         what: String,
-        /// Which file.
+        /// The corrupt file.
         file: PathBuf,
-        /// What the operator can do.
+        /// What the operator should do.
         advice: &'static str,
     },
-    /// The operating system refused something.
+    /// An I/O operation failed.
     #[error("{context}: {source}")]
     Io {
-        /// What was attempted.
+        /// The operation that failed.
         context: String,
-        /// The refusal.
+        /// The underlying error.
         source: io::Error,
     },
     /// The log could not be opened or has failed.
@@ -36,7 +36,7 @@ pub enum Error {
     /// Raft stopped.
     #[error("Raft: {0}")]
     Raft(String),
-    /// A connection could not be set up.
+    /// A SQLite connection could not be set up.
     #[error(transparent)]
     Setup(#[from] sql::SetupError),
     /// The database could not be opened or has failed.
@@ -48,13 +48,14 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether a disk was full. What failed then may be tried again once it is not.
-    pub(crate) fn is_for_room(&self) -> bool {
+    /// Whether the cause is a full disk or an exceeded quota. The operation can be retried once
+    /// space is available.
+    pub(crate) fn is_disk_full(&self) -> bool {
         let mut cause = std::error::Error::source(self);
         while let Some(error) = cause {
-            let refusal = error.downcast_ref().map(io::Error::kind);
+            let kind = error.downcast_ref().map(io::Error::kind);
             if matches!(
-                refusal,
+                kind,
                 Some(io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
             ) {
                 return true;
@@ -64,13 +65,13 @@ impl Error {
         false
     }
 
-    /// An I/O error with what was attempted.
+    /// Returns a function that wraps an I/O error with a description of the failed operation.
     pub(crate) fn io(context: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
         let context = context.into();
         move |source| Self::Io { context, source }
     }
 }
 
-/// What to do about a damaged node: its peers have everything.
+/// The advice for a node with corrupt files. Its peers have a complete copy of the data.
 pub(crate) const REBUILD: &str = "rebuild the node from its peers: stop it, move its data \
      directory away, and start it again with -join and the address of a peer";

@@ -1,14 +1,14 @@
-//! Whether the node still serves. It stops once, for one reason, and for good: it has failed, which
-//! ends the process, or the cluster has removed it, which does not.
+//! Tracks whether the node is in service. A node leaves service permanently, either by failing,
+//! which terminates the process, or by being removed from the cluster, which does not.
 
 use tokio::sync::watch;
 
 use super::reported::Reported;
 
-/// The node's health; shared by everything that can fail.
+/// The node's service state, shared by every component that can fail.
 pub(crate) struct Health {
     failure: watch::Sender<Option<String>>,
-    dismissal: watch::Sender<Option<String>>,
+    removal_reason: watch::Sender<Option<String>>,
     /// Problems that leave the node in service.
     pub(crate) reported: Reported,
 }
@@ -17,18 +17,18 @@ impl Default for Health {
     fn default() -> Self {
         Self {
             failure: watch::Sender::new(None),
-            dismissal: watch::Sender::new(None),
+            removal_reason: watch::Sender::new(None),
             reported: Reported::default(),
         }
     }
 }
 
 impl Health {
-    /// Takes the node out of service. The first reason stays.
-    pub(crate) fn fail(&self, why: String) {
-        let set = set_once(&self.failure, why);
-        if let Some(why) = set {
-            tracing::error!(reason = why, "this node stops serving");
+    /// Takes the node out of service. Only the first reason is kept.
+    pub(crate) fn fail(&self, message: String) {
+        let set = set_once(&self.failure, message);
+        if let Some(message) = set {
+            tracing::error!(reason = message, "this node has failed and stops serving");
         }
     }
 
@@ -37,36 +37,33 @@ impl Health {
         self.failure.borrow().clone()
     }
 
-    /// A watch on the failure.
+    /// Subscribes to the failure reason.
     pub(crate) fn watch(&self) -> watch::Receiver<Option<String>> {
         self.failure.subscribe()
     }
 
-    /// Takes the node out of service because it is no member any more.
-    pub(crate) fn dismiss(&self, why: String) {
-        let set = set_once(&self.dismissal, why);
-        if let Some(why) = set {
-            tracing::warn!(
-                reason = why,
-                "this node is no member of its cluster any more"
-            );
+    /// Takes the node out of service because it was removed from the cluster.
+    pub(crate) fn mark_removed(&self, message: String) {
+        let set = set_once(&self.removal_reason, message);
+        if let Some(message) = set {
+            tracing::warn!(reason = message, "this node was removed from its cluster");
         }
     }
 
-    /// That the node is no member any more, in a sentence for whoever asks it for something.
-    pub(crate) fn dismissal(&self) -> Option<String> {
-        self.dismissal.borrow().clone()
+    /// The message for clients, if the node was removed from the cluster.
+    pub(crate) fn removal_reason(&self) -> Option<String> {
+        self.removal_reason.borrow().clone()
     }
 }
 
-/// Sets a reason unless there is one; the reason if it was set.
-fn set_once(reason: &watch::Sender<Option<String>>, why: String) -> Option<String> {
+/// Stores the reason if none is stored yet, and returns it in that case.
+fn set_once(reason: &watch::Sender<Option<String>>, message: String) -> Option<String> {
     let set = reason.send_if_modified(|reason| {
         let is_first = reason.is_none();
         if is_first {
-            *reason = Some(why.clone());
+            *reason = Some(message.clone());
         }
         is_first
     });
-    set.then_some(why)
+    set.then_some(message)
 }

@@ -1,11 +1,11 @@
-//! How control messages between nodes are encoded: by bincode, with a limit on their bytes.
+//! The encoding of control messages between nodes: bincode with a size limit.
 
 use bincode::config::{Configuration, Limit, LittleEndian, Varint};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The kinds of requests and streams; what each carries is in `peers/wire`,
-/// and of `CALLS` in `node/under_way`.
+/// The kinds of peer requests and streams. `peers::wire` documents their payloads, except for
+/// `ACTIVE_REQUESTS` (`service::active_requests`) and `FOREIGN_KEYS` (`service::foreign_keys`).
 pub(crate) mod kind {
     pub(crate) const VOTE: u8 = 1;
     pub(crate) const PRE_VOTE: u8 = 2;
@@ -13,15 +13,15 @@ pub(crate) mod kind {
     pub(crate) const HEARTBEAT: u8 = 4;
     pub(crate) const APPEND: u8 = 5;
     pub(crate) const SNAPSHOT: u8 = 6;
-    pub(crate) const LEADER_CALL: u8 = 7;
+    pub(crate) const FORWARD: u8 = 7;
     pub(crate) const GREETING: u8 = 8;
     pub(crate) const JOIN: u8 = 9;
     pub(crate) const ADOPT: u8 = 10;
     pub(crate) const LOAD: u8 = 13;
-    pub(crate) const RELAY: u8 = 14;
+    pub(crate) const FORWARD_STREAM: u8 = 14;
     pub(crate) const PAGES: u8 = 20;
     pub(crate) const PROGRESS: u8 = 21;
-    pub(crate) const CALLS: u8 = 22;
+    pub(crate) const ACTIVE_REQUESTS: u8 = 22;
     pub(crate) const FOREIGN_KEYS: u8 = 24;
 }
 
@@ -31,7 +31,7 @@ pub(crate) fn encode<T: Serialize>(message: &T) -> Vec<u8> {
         .expect("control messages have no unsupported types and fit the limit")
 }
 
-/// Encodes a message if it has no more bytes than this; what is longer is not looked at further.
+/// Encodes a message, or returns `None` as soon as it exceeds `bytes_max`.
 pub(crate) fn encode_within<T: Serialize>(message: &T, bytes_max: usize) -> Option<Vec<u8>> {
     let mut bytes = vec![0; bytes_max];
     let length = bincode::serde::encode_into_slice(message, &mut bytes, CONFIG).ok()?;
@@ -39,11 +39,23 @@ pub(crate) fn encode_within<T: Serialize>(message: &T, bytes_max: usize) -> Opti
     Some(bytes)
 }
 
-/// Decodes a message; anything left over is damage.
+/// Why a control message could not be decoded.
+#[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
+pub(crate) enum DecodeError {
+    /// The input continues after a complete message.
+    #[error("trailing bytes after a control message")]
+    TrailingBytes,
+    /// bincode rejected the input, for the given reason.
+    #[error("malformed control message: {0}")]
+    Malformed(String),
+}
+
+/// Decodes a message, which must use all of `bytes`.
 ///
-/// bincode makes room for a text before it looks whether the message is as long as the text is said
-/// to be; only the limit holds it back. So a short message has a low one.
-pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
+/// bincode allocates a string before it checks that the input is as long as the length prefix
+/// claims, and only the configured limit bounds that allocation. Short messages are therefore
+/// decoded with a low limit.
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
     let decoded = if bytes.len() <= SHORT_BYTES {
         let config = CONFIG.with_limit::<{ SHORT_BYTES * WIDEST }>();
         bincode::serde::decode_from_slice(bytes, config)
@@ -55,18 +67,19 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     };
     match decoded {
         Ok((message, length)) if length == bytes.len() => Ok(message),
-        Ok(_) => Err("bytes are left over after a control message".to_owned()),
-        Err(error) => Err(format!("unreadable control message: {error}")),
+        Ok(_) => Err(DecodeError::TrailingBytes),
+        Err(error) => Err(DecodeError::Malformed(error.to_string())),
     }
 }
 
-/// Forwarded requests and their answers are the largest; a frame has the same cap.
+/// Forwarded requests and their replies are the largest messages. Frames have the same limit.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
-/// Most messages are not longer than this.
+/// Most messages are at most this long.
 const SHORT_BYTES: usize = 64 << 10;
 const MEDIUM_BYTES: usize = 2 << 20;
 
-/// Against the limit every number counts with its full width, of which it may take one byte.
+/// bincode counts each integer at its full width against the limit, although a varint may take only
+/// one byte. The widest integer has 16 bytes.
 const WIDEST: usize = 16;
 
 const CONFIG: Configuration<LittleEndian, Varint, Limit<MESSAGE_BYTES_MAX>> =
@@ -77,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_limit_of_a_short_message_leaves_room_for_numbers_of_any_width() {
+    fn short_message_limit_allows_widest_integers() {
         let widest = vec![1_u128; SHORT_BYTES - 3];
         let bytes = encode(&widest);
         assert_eq!(bytes.len(), SHORT_BYTES);

@@ -1,10 +1,10 @@
-//! What a node is told when it is opened.
+//! The configuration of a node, with its defaults and validation.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::caller::{Authority, Credentials};
+use super::auth::{CredentialStore, Credentials};
 use super::error::Error;
 use super::health_report::BackupSettings;
 use crate::api::Discovery;
@@ -16,107 +16,109 @@ use transport::{CertificateOptions, Sockets, SystemSockets};
 /// The options of a node; `wallaby serve` fills them from its flags.
 #[derive(Clone, Debug)]
 pub struct NodeOptions {
-    /// Where everything durable lives.
+    /// The directory for all durable state.
     pub data_dir: PathBuf,
-    /// The node's name; `None`: the advertised Raft address. Fixed once the directory exists.
+    /// The node's name; defaults to the advertised Raft address. It cannot change once the data
+    /// directory exists.
     pub name: Option<String>,
     /// The address that QUIC listens on, `host:port`.
     pub raft_addr: String,
-    /// The address that other nodes dial; `None`: `raft_addr`.
+    /// The Raft address advertised to other nodes; defaults to `raft_addr`.
     pub raft_adv_addr: Option<String>,
-    /// The HTTP address that is told to others.
+    /// The HTTP address advertised to clients and other nodes.
     pub http_adv_addr: String,
-    /// Raft addresses of nodes to join or, with `bootstrap_expect`, to start a cluster with.
+    /// Raft addresses of nodes to join or, with `bootstrap_expect`, to bootstrap a cluster with.
     pub join: Vec<String>,
-    /// Who knows of further nodes, and may let this one start a cluster alone.
+    /// Finds further peers, and may allow this node to bootstrap a cluster alone.
     pub discovery: Option<Arc<dyn Discovery>>,
-    /// How many nodes start a new cluster together; 0: none.
+    /// The number of nodes that bootstrap a new cluster together; 0 disables this.
     pub bootstrap_expect: u64,
-    /// The nodes that are to go on as a cluster of their own, named by an operator.
+    /// The members for a manual cluster recovery, if the operator requested one.
     pub recovery: Option<Recovery>,
     /// Whether foreign keys are enforced, until a client sets that for the cluster.
     pub foreign_keys: bool,
     /// The file with the cluster key.
     pub cluster_key: Option<PathBuf>,
-    /// Certificates of the operator's own, in place of the cluster key.
+    /// The operator's own certificates, used instead of the cluster key.
     pub node_certificates: Option<CertificateOptions>,
-    /// Whether to talk to peers on other machines without authentication.
+    /// Whether to allow unauthenticated connections to peers on other machines.
     pub insecure_cluster: bool,
-    /// Threads that serve reads, at most.
+    /// The maximum number of reader threads.
     pub readers: usize,
     /// Bytes that SQLite may allocate in this process; 0: half of the machine's memory.
     pub heap_bytes_max: u64,
-    /// How long to wait for another process to let go of the database file.
-    pub open_wait: Duration,
-    /// Bytes of SQLite's WAL that start a checkpoint.
+    /// How long to wait for another process to release the database file.
+    pub open_timeout: Duration,
+    /// The WAL size, in bytes, that triggers a checkpoint.
     pub checkpoint_wal_bytes: u64,
-    /// Log entries that start a checkpoint; 0: none do.
+    /// The number of log entries that triggers a checkpoint; 0 disables this trigger.
     pub checkpoint_entries: u64,
-    /// How often the number of log entries is looked at.
+    /// How often `checkpoint_entries` is checked.
     pub checkpoint_interval: Duration,
-    /// Whether the leadership is handed over before the node closes.
-    pub hands_over: bool,
-    /// How long a node without a cluster looks for one before it gives up.
-    pub settle_time_max: Duration,
+    /// Whether a leader transfers leadership before it shuts down.
+    pub transfers_leadership_on_close: bool,
+    /// How long a node without a cluster tries to find or bootstrap one.
+    pub bootstrap_timeout: Duration,
     /// The backup flags, which the health checks compare between members.
     pub backups: BackupSettings,
-    /// Whether there is an archive, which needs the log until it has it.
+    /// Whether an archive is configured, so that log entries are retained until they are archived.
     pub is_archived: bool,
-    /// Whether the database is still to come from a backup: until then nothing but a load writes.
+    /// Whether the database must first be restored from a backup. Until then only a load can write.
     pub awaits_restore: bool,
-    /// How often a node that never was a member asks to be one before it gives up; one that starts
-    /// a cluster with others asks for at least `settle_time_max`.
+    /// The number of join attempts of a node that has never been a member. A node that bootstraps
+    /// with others keeps trying for at least `bootstrap_timeout`.
     pub join_attempts: u32,
-    /// Time between these attempts.
+    /// The time between join attempts.
     pub join_interval: Duration,
-    /// Whether the node holds a copy and never votes. Decided when it first joins: later the
-    /// cluster's own record of it counts.
+    /// Whether the node joins as a non-voter (read replica). After the first join, the cluster's
+    /// membership configuration decides.
     pub replica: bool,
-    /// Whether the node stops its Raft when it finds that the cluster has removed it.
+    /// Whether the node stops Raft when it learns that it was removed from the cluster.
     pub stops_when_removed: bool,
-    /// Whether the node has itself removed from the cluster before it closes.
-    pub leaves: bool,
-    /// How long a voter may be silent before the leader removes it; zero: for ever.
+    /// Whether the node removes itself from the cluster before it shuts down.
+    pub leaves_on_close: bool,
+    /// How long a voter may be unreachable before the leader removes it; zero disables removal.
     pub reap_voters: Duration,
-    /// The same for a replica.
+    /// Like `reap_voters`, for non-voters.
     pub reap_replicas: Duration,
     /// Time between heartbeats; `None`: 90 ms.
     pub heartbeat: Option<Duration>,
-    /// Shortest election time-out; the longest is 1.6 times this. `None`: 250 ms.
+    /// The minimum election timeout; the maximum is 1.6 times this. `None`: 250 ms.
     pub election: Option<Duration>,
-    /// Largest log entry; a larger transaction travels in parts.
+    /// The maximum size of a log entry. A larger transaction is replicated in chunks.
     pub entry_bytes_max: usize,
-    /// Largest transaction; a larger one is refused and rolled back.
+    /// The maximum size of a transaction. A larger one is rejected and rolled back.
     pub transaction_bytes_max: u64,
-    /// Memory for the pages of one transaction; above it they go to a spool file.
+    /// The memory limit for the pages of one transaction. Further pages go to a spool file.
     pub spool_bytes_max: u64,
-    /// Bytes of purged-able log that are kept for followers that lag.
+    /// Bytes of checkpointed log that are retained for lagging followers.
     pub log_tail_bytes: u64,
-    /// Bytes of log beyond that tail that are kept for nodes that are catching up just now.
+    /// Additional bytes of log that are retained while a node is actively catching up.
     pub log_catch_up_bytes: u64,
-    /// Bytes by which SQLite's WAL may grow while the database is frozen for a transfer or a
-    /// backup; then the freeze is given up.
+    /// Bytes by which the WAL may grow while the database is frozen for a snapshot transfer or a
+    /// backup. Beyond this, the snapshot is abandoned.
     pub snapshot_wal_bytes_max: u64,
-    /// Bytes of a segment of the log; the log is purged by whole segments.
+    /// The size of a log segment. The log is purged in whole segments.
     pub log_segment_bytes: u64,
-    /// The SQLite extensions that all connections of clients load.
+    /// The SQLite extensions loaded into every connection that runs client statements.
     pub extensions: Extensions,
-    /// Who may do what; `None`: everybody everything. Asked about what other nodes hand on.
-    pub authority: Option<Arc<dyn Authority>>,
-    /// The user as whom this node asks others to join or to start a cluster, where they have an
-    /// authority.
+    /// Authorizes requests, including forwarded ones. `None` allows every request.
+    pub credential_store: Option<Arc<dyn CredentialStore>>,
+    /// The credentials with which this node joins or bootstraps a cluster that requires
+    /// authentication.
     pub join_as: Option<Credentials>,
-    /// The most bytes of result rows for one request, as they are held in memory.
+    /// The memory limit for the result rows of one request.
     pub result_bytes_max: usize,
-    /// Bytes per second of the database file that are read and compared in the background; 0: none.
+    /// The rate, in bytes per second, of the background scrub, which verifies the checksums of the
+    /// database file; 0 disables it.
     pub scrub_rate: u64,
-    /// Time from the beginning of one reading of the whole file to that of the next.
+    /// The time between the starts of two scrub passes.
     pub scrub_interval: Duration,
-    /// Whether it is noted what becomes of writes that are traced, for `Node::traced`.
+    /// Whether to record the stages of traced writes, for `Node::traced`.
     pub traces: bool,
-    /// Where the socket for other nodes comes from.
+    /// Creates the socket for peer connections.
     pub sockets: Arc<dyn Sockets>,
-    /// What the log is kept in; `None`: the directory `log` in the data directory.
+    /// The storage for the Raft log; defaults to the directory `log` in the data directory.
     pub log_files: Option<Arc<dyn Files>>,
 }
 
@@ -140,12 +142,12 @@ impl NodeOptions {
             insecure_cluster: false,
             readers: READERS,
             heap_bytes_max: 0,
-            open_wait: Duration::from_secs(10),
+            open_timeout: Duration::from_secs(10),
             checkpoint_wal_bytes: CHECKPOINT_WAL_BYTES,
             checkpoint_entries: CHECKPOINT_ENTRIES,
             checkpoint_interval: CHECKPOINT_INTERVAL,
-            hands_over: true,
-            settle_time_max: JOIN_INTERVAL * JOIN_ATTEMPTS,
+            transfers_leadership_on_close: true,
+            bootstrap_timeout: JOIN_INTERVAL * JOIN_ATTEMPTS,
             backups: BackupSettings::default(),
             is_archived: false,
             awaits_restore: false,
@@ -153,7 +155,7 @@ impl NodeOptions {
             join_interval: JOIN_INTERVAL,
             replica: false,
             stops_when_removed: false,
-            leaves: false,
+            leaves_on_close: false,
             reap_voters: Duration::ZERO,
             reap_replicas: Duration::ZERO,
             heartbeat: None,
@@ -166,7 +168,7 @@ impl NodeOptions {
             snapshot_wal_bytes_max: SNAPSHOT_WAL_BYTES_MAX,
             log_segment_bytes: LogOptions::default().segment_bytes,
             extensions: Extensions::default(),
-            authority: None,
+            credential_store: None,
             join_as: None,
             result_bytes_max: Limits::default().result_bytes_max,
             scrub_rate: SCRUB_RATE,
@@ -177,7 +179,7 @@ impl NodeOptions {
         }
     }
 
-    /// The address that other nodes dial.
+    /// The Raft address advertised to other nodes.
     #[must_use]
     pub fn advertised_raft_addr(&self) -> &str {
         self.raft_adv_addr.as_deref().unwrap_or(&self.raft_addr)
@@ -189,41 +191,41 @@ impl NodeOptions {
         self.heartbeat.unwrap_or(HEARTBEAT)
     }
 
-    /// Shortest election time-out.
+    /// The minimum election timeout.
     #[must_use]
     pub fn election_min(&self) -> Duration {
         self.election.unwrap_or(ELECTION_MIN)
     }
 
-    /// Longest election time-out, which is also the leader's lease.
+    /// The maximum election timeout, which is also the duration of the leader's lease.
     #[must_use]
     pub fn election_max(&self) -> Duration {
         self.election_min().mul_f64(1.6)
     }
 }
 
-/// 8 MiB/s: a thousandth of what memory gives, a hundredth of what a disk does; 100 GiB in less
+/// 8 MiB/s is about 0.1% of memory bandwidth and 1% of disk bandwidth, and covers 100 GiB in less
 /// than four hours.
 pub(super) const SCRUB_RATE: u64 = 8 << 20;
 
 /// Once a day.
 const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Read threads: most of them only run while slow queries occupy the others.
+/// Most reader threads run only while slow queries occupy the others.
 pub(super) const READERS: usize = 64;
 
 /// 4 MiB: about a thousand pages, checkpointed within milliseconds.
 pub(super) const CHECKPOINT_WAL_BYTES: u64 = 4 << 20;
 
-/// As many entries as rqlite lets its log grow by, and as often as it looks.
+/// rqlite's defaults for the snapshot threshold and interval.
 const CHECKPOINT_ENTRIES: u64 = 8192;
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Five attempts, three seconds apart, as rqlite.
+/// rqlite's defaults.
 const JOIN_ATTEMPTS: u32 = 5;
 const JOIN_INTERVAL: Duration = Duration::from_secs(3);
 
-/// 2 MiB: bounds the flush that a heartbeat acknowledgement may have to wait for.
+/// 2 MiB bounds the log flush that a heartbeat acknowledgement may have to wait for.
 pub(super) const ENTRY_BYTES_MAX: usize = 2 << 20;
 
 /// 4 GiB for one transaction.
@@ -232,7 +234,7 @@ pub(super) const TRANSACTION_BYTES_MAX: u64 = 4 << 30;
 /// 64 MiB of page images in memory.
 pub(super) const SPOOL_BYTES_MAX: u64 = 64 << 20;
 
-/// 1 GiB: what a busy cluster writes in the minute in which a node installs what it received.
+/// 1 GiB: about what a busy cluster writes in the minute that a node needs to install a snapshot.
 const LOG_CATCH_UP_BYTES: u64 = 1 << 30;
 
 /// 1 GiB.
@@ -241,40 +243,40 @@ const SNAPSHOT_WAL_BYTES_MAX: u64 = 1 << 30;
 /// 256 MiB: four segments.
 pub(super) const LOG_TAIL_BYTES: u64 = 256 << 20;
 
-/// See design: fail-over is the lease plus one random election time-out.
+/// Failover takes the lease plus one randomized election timeout.
 const HEARTBEAT: Duration = Duration::from_millis(90);
 const ELECTION_MIN: Duration = Duration::from_millis(250);
 
-/// Checks what cannot be checked where the options are parsed.
+/// Validates the constraints that flag parsing does not check.
 pub(crate) fn check(options: &NodeOptions) -> Result<(), Error> {
-    let refuse = |what: String| Err(Error::Configuration(what));
+    let invalid = |what: String| Err(Error::Configuration(what));
     if options.heartbeat() * 2 > options.election_min() {
-        return refuse(format!(
-            "the heartbeat interval ({:?}) must be at most half of the election time-out ({:?})",
+        return invalid(format!(
+            "the heartbeat interval ({:?}) must be at most half of the election timeout ({:?})",
             options.heartbeat(),
             options.election_min()
         ));
     }
     if options.entry_bytes_max < ENTRY_BYTES_MIN {
-        return refuse(format!(
-            "log entries must be allowed to have {ENTRY_BYTES_MIN} bytes"
+        return invalid(format!(
+            "the maximum log entry size must be at least {ENTRY_BYTES_MIN} bytes"
         ));
     }
     if options.entry_bytes_max > ENTRY_BYTES_LIMIT {
-        return refuse(format!(
-            "log entries of more than {ENTRY_BYTES_LIMIT} bytes would hold up heartbeats"
+        return invalid(format!(
+            "log entries of more than {ENTRY_BYTES_LIMIT} bytes would delay heartbeats"
         ));
     }
     if options.bootstrap_expect > 0 && options.replica {
-        return refuse("bootstrapping only applicable to voting nodes".to_owned());
+        return invalid("bootstrapping only applicable to voting nodes".to_owned());
     }
     if options.bootstrap_expect > 1 && options.join.is_empty() && options.discovery.is_none() {
-        return refuse("-bootstrap-expect needs the addresses of the nodes in -join".to_owned());
+        return invalid("-bootstrap-expect needs the addresses of the nodes in -join".to_owned());
     }
     Ok(())
 }
 
-/// One page of 64 KiB and its head must fit.
+/// An entry must fit one 64 KiB page and its header.
 const ENTRY_BYTES_MIN: usize = 128 << 10;
-/// Half of what one frame between nodes carries.
+/// Half of the maximum frame size between nodes.
 const ENTRY_BYTES_LIMIT: usize = 32 << 20;

@@ -1,43 +1,43 @@
-//! What clients ask of a node, and how it answers.
+//! Client requests, their responses, and their errors.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::caller::Credentials;
-use super::write_key::WriteKey;
+use super::auth::Credentials;
+use super::idempotency_key::IdempotencyKey;
 use sql::{Reply, Request};
 
-/// The guarantee a read asks for.
+/// The consistency level of a read.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 pub enum Level {
-    /// Answered by the node that received it, once it has applied what the leader had committed
-    /// when a quorum confirmed it (ReadIndex).
+    /// Served by the receiving node, after it has applied the leader's commit index as confirmed by
+    /// a quorum (ReadIndex).
     Linearizable,
-    /// Answered from the local database, whatever its age.
+    /// Served from the local database, however stale.
     None,
-    /// Like linearizable, with an entry written to the log first, as rqlite does.
+    /// Like `Linearizable`, but writes an entry to the log first, as rqlite does.
     Strong,
-    /// Answered by the leader after a look at its own state.
+    /// Served by the leader, which checks its lease without contacting other nodes.
     #[default]
     Weak,
 }
 
-/// A write, or a mix of reads and writes, with its delivery options.
+/// A request that may write, with its options.
 #[derive(Clone, Debug)]
 pub struct WriteRequest {
     /// The statements.
     pub request: Request,
-    /// How long the client is willing to wait.
+    /// The client's timeout.
     pub timeout: Duration,
-    /// On whose behalf; asked again by the authority of the node that executes it.
+    /// The client's credentials. The node that executes the request authorizes them again.
     pub caller: Option<Credentials>,
-    /// By which it is known if it was sent before: then it is answered as it was then.
-    pub key: Option<WriteKey>,
+    /// Identifies a retry of the same write, which receives the cached reply.
+    pub key: Option<IdempotencyKey>,
 }
 
 impl WriteRequest {
-    /// A write on nobody's behalf, and without a key.
+    /// Creates a write without credentials or an idempotency key.
     #[must_use]
     pub fn new(request: Request, timeout: Duration) -> Self {
         Self {
@@ -49,39 +49,39 @@ impl WriteRequest {
     }
 }
 
-/// A read with its delivery options.
+/// A read request with its options.
 #[derive(Clone, Debug)]
 pub struct ReadRequest {
-    /// The statements; `Shape::Query` (or `Shape::Unified` when all are reads).
+    /// The statements; `RequestKind::Query` (or `RequestKind::Unified` when all are reads).
     pub request: Request,
-    /// The guarantee asked for.
+    /// The consistency level.
     pub level: Level,
-    /// How long the client is willing to wait; then the statements are ended.
+    /// The client's timeout, after which the statements are cancelled.
     pub timeout: Duration,
-    /// How long it may take to find a leader that is confirmed, if less than that.
+    /// A shorter timeout for obtaining a confirmed read index from the leader.
     pub confirm_timeout: Option<Duration>,
-    /// The log index that the data must have reached at least, as from the answer to an earlier
-    /// write; 0: any. Waited for on the node that serves the read; a write has no use for it.
+    /// The minimum log index that the serving node waits to apply, typically from the response to
+    /// an earlier write; 0 for no minimum. Ignored if the request writes.
     pub index_min: u64,
-    /// On whose behalf; asked again by the authority of the node that executes it.
+    /// The client's credentials. The node that executes the request authorizes them again.
     pub caller: Option<Credentials>,
-    /// How old the data may be; only for [`Level::None`], and not on the leader.
+    /// The staleness bound. Applies only to [`Level::None`], and not on the leader.
     pub freshness: Option<Freshness>,
-    /// As for a [`WriteRequest`], if it turns out to be one.
-    pub key: Option<WriteKey>,
+    /// The idempotency key, used if the request turns out to write.
+    pub key: Option<IdempotencyKey>,
 }
 
-/// How old the data of a read without guarantee may be at most.
+/// The staleness bound of a read at [`Level::None`].
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Freshness {
-    /// The leader was heard within this time.
+    /// The node must have heard from the leader within this time.
     pub max: Duration,
-    /// Besides, all that was committed at a moment within this time is applied here.
+    /// The node must also have applied everything that was committed at some point within `max`.
     pub strict: bool,
 }
 
 impl ReadRequest {
-    /// A read on nobody's behalf.
+    /// Creates a read without credentials.
     #[must_use]
     pub fn new(request: Request, level: Level, timeout: Duration) -> Self {
         Self {
@@ -97,78 +97,84 @@ impl ReadRequest {
     }
 }
 
-/// What came of a request that was served.
+/// The response to a request that was executed.
 #[derive(Clone, Debug, Deserialize, Serialize)]
-pub struct Served {
+pub struct SqlResponse {
     /// The results.
     pub reply: Reply,
-    /// The log index of the entry that carried it; `None` if nothing was written to the log.
+    /// The index of the request's log entry; `None` if nothing was written to the log.
     pub raft_index: Option<u64>,
-    /// The node that executed it: its HTTP address if this one, the leader's Raft address if
-    /// forwarded.
+    /// The node that executed the request: this node's HTTP address, or the leader's Raft address
+    /// if the request was forwarded.
     pub served_by: String,
 }
 
-/// What came of one of several writes, without its results.
+/// The outcome of one write of [`Node::execute_all`](crate::Node::execute_all), without its
+/// results.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
-pub struct WriteBrief {
-    /// Whether it was refused as a whole, so that none of its statements was run.
-    pub refused: bool,
+pub struct WriteSummary {
+    /// Whether the whole write was rejected, so that none of its statements ran.
+    pub rejected: bool,
     /// How many statements failed.
     pub failed: u64,
-    /// Why it was refused, or the error of the first statement that failed.
+    /// The reason for the rejection, or the error of the first statement that failed.
     pub error: Option<String>,
 }
 
-/// Why a request was not served. For writes the three outcomes are kept apart: everything but
-/// `Unknown` is certainly not committed and may be sent again.
+/// Why a request failed. A write that fails did not commit and can be retried, except where a
+/// variant says otherwise: `Unknown`, `ReplyNotCached` and `TimedOut`.
+///
+/// This is a wire format, so the order and fields of the variants must not change.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize, thiserror::Error)]
-pub enum Refusal {
-    /// The write was not appended to the log, for the reason given; it may be sent again.
+pub enum RequestError {
+    /// The write was not appended to the log, for the given reason. It can be retried.
     #[error("not committed: {0}; it is safe to send the request again")]
     NotCommitted(String),
-    /// The authority of the node that was to serve it does not permit it; the text says what.
+    /// The leader's credential store denied a forwarded request. Contains the operation's name.
     #[error("remote {0} not authorized")]
     NotPermitted(String),
-    /// The node cannot do it now, for want of room; nothing was done.
+    /// The node lacks capacity or disk space at the moment. Nothing was done.
     #[error("{0}")]
     Busy(String),
-    /// It failed or cannot be done, and nothing was changed; the text says what can be done.
+    /// The operation failed or is impossible, and changed nothing. The message suggests a remedy.
     #[error("{0}")]
     Failed(String),
-    /// The statement needs a page of this node's files that is damaged; the text says which, and
-    /// what to do. Nothing was done.
+    /// The statement needs a corrupt page on this node. The message names the page and the remedy.
+    /// Nothing was done.
     #[error("{0}")]
-    Damaged(String),
-    /// What was sent cannot be taken, such as data that is no database, or a damaged one; nothing
-    /// was changed.
+    Corrupt(String),
+    /// The input is invalid, such as an upload that is not a database or is corrupt. Nothing was
+    /// changed.
     #[error("{0}")]
-    Unfit(String),
-    /// The write is done, at this log index, since it was sent before with the same key.
+    InvalidInput(String),
+    /// An earlier attempt with the same idempotency key committed at this log index, but its reply
+    /// was not cached.
     #[error(
-        "this write was committed when it was sent before, at log index {0}, and the answer to it \
-         was too long to be kept"
+        "an earlier attempt of this write was committed at log index {0}, but its response was \
+         too large to be cached"
     )]
-    AnswerLost(u64),
-    /// Another write was sent with this key before; nothing was done.
+    ReplyNotCached(u64),
+    /// A different write already used this idempotency key. Nothing was done.
     #[error("this Idempotency-Key was used for another request; give each write a key of its own")]
     KeyReused,
-    /// The data is more than is taken; nothing was changed.
+    /// The data exceeds a size limit. Nothing was changed.
     #[error("{0}")]
     TooLarge(String),
     /// No leader is known; nothing was done.
     #[error("leader not found")]
     LeaderNotFound,
-    /// The database does not exist yet: the cluster has no leader that created it.
+    /// The node cannot serve yet: it has no cluster, or the database has not been created or
+    /// restored.
     #[error("not ready: {0}")]
     NotReady(String),
-    /// The queue of writes is full.
+    /// A request queue or cache is full.
     #[error("too many writes are waiting ({0}); send the request again later")]
     Overloaded(String),
-    /// The node stopped serving, and says why.
+    /// The node has stopped serving, for the given reason.
     #[error("this node has stopped serving: {0}")]
     OutOfService(String),
-    /// The read could not be confirmed in time; or a write with a key, which may be sent again.
+    /// The request timed out. A write with an idempotency key may have committed, and can be
+    /// retried with the same key.
     #[error("timed out: {0}")]
     TimedOut(String),
     /// The write may or may not have been committed; the server does not know and does not retry.
@@ -176,8 +182,30 @@ pub enum Refusal {
     Unknown(String),
 }
 
-/// A request that this node does not lead: `None` means "route it again, nothing was done".
-pub(crate) type NotLed = Option<Refusal>;
+/// Why an operation that only the leader can perform failed.
+///
+/// This is a wire format. bincode encodes it exactly like `Option<RequestError>`, which older nodes
+/// use, so the order of the variants must not change.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize, thiserror::Error)]
+pub(crate) enum LeaderError {
+    /// The node is not the leader, or no longer is. Nothing was done, so the request can be routed
+    /// again.
+    #[error("not leader")]
+    NotLeader,
+    /// The request failed for a reason that is reported to the client.
+    #[error(transparent)]
+    Rejected(#[from] RequestError),
+}
+
+impl LeaderError {
+    /// Converts the error for a request that is not routed again.
+    pub(crate) fn into_request_error(self) -> RequestError {
+        match self {
+            Self::NotLeader => RequestError::LeaderNotFound,
+            Self::Rejected(error) => error,
+        }
+    }
+}
 
 /// What a load takes from its data, and what it may overwrite.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
@@ -187,4 +215,23 @@ pub struct LoadOptions {
     /// Whether the database, or the selected tables, are replaced. By default a SQLite file and
     /// selected tables replace what exists, and SQL text is added to it.
     pub replace: Option<bool>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::message::encode;
+
+    #[test]
+    fn leader_error_is_encoded_like_the_option_of_older_nodes() {
+        assert_eq!(
+            encode(&LeaderError::NotLeader),
+            encode(&None::<RequestError>)
+        );
+        let error = RequestError::Unknown("reason".to_owned());
+        assert_eq!(
+            encode(&LeaderError::Rejected(error.clone())),
+            encode(&Some(error))
+        );
+    }
 }

@@ -1,5 +1,7 @@
-//! What a node says of itself and of the others, to whoever looks at it.
+//! Status types that describe a node and the other cluster members.
 
+use std::error::Error;
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use serde::{Deserialize, Serialize};
@@ -7,24 +9,24 @@ use serde::{Deserialize, Serialize};
 use super::counters::Count;
 use sql::ReadersLoad;
 
-/// What a member does in the cluster.
+/// A member's role in the cluster.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub enum MemberRole {
-    /// It is to vote, and has not caught up yet.
+    /// Will become a voter once it has caught up.
     #[default]
     Joining,
-    /// It leads.
+    /// The leader.
     Leader,
-    /// It is no member any more, or on its way out.
+    /// Removed from the cluster, or being removed.
     Removed,
-    /// It holds a copy and never votes.
+    /// A non-voter (read replica).
     Replica,
-    /// It votes.
+    /// A voter other than the leader.
     Voter,
 }
 
 impl MemberRole {
-    /// Its name, as `/status` and `/nodes` show it.
+    /// The name shown in `/status` and `/nodes`.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -48,55 +50,55 @@ pub struct MemberStatus {
     pub raft_addr: String,
     /// Advertised HTTP address, `host:port`.
     pub http_addr: String,
-    /// What it does in the cluster.
+    /// The member's role.
     pub role: MemberRole,
-    /// Whether it votes.
+    /// Whether the member is a voter.
     pub voter: bool,
-    /// Whether it is the leader.
+    /// Whether the member is the leader.
     pub leader: bool,
-    /// Whether it answered just now.
+    /// Whether the member replied to the probe.
     pub reachable: bool,
-    /// How long its answer took.
+    /// The round-trip time of the probe.
     pub elapsed: Duration,
-    /// Its version, if it answered.
+    /// The member's version, if it replied.
     pub version: String,
-    /// Why it did not answer.
+    /// Why the probe failed.
     pub error: Option<String>,
-    /// How far it is, or was when it was last heard; `None`: it never was.
+    /// The member's last known replication progress; `None` if it has never reported any.
     pub progress: Option<Progress>,
-    /// The transfer of the database that it receives, if it said so.
+    /// The progress of a snapshot that the member reports to be receiving.
     pub catch_up: Option<CatchUp>,
 }
 
-/// How far a node is that receives the database.
+/// The progress of a node that is receiving a snapshot.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct CatchUp {
-    /// How far, of 100.
+    /// The completed share of the transfer, from 0 to 100.
     pub percent: u8,
-    /// How fast pages arrive.
+    /// The current transfer rate.
     pub bytes_per_second: u64,
 }
 
-/// What a node knows of damage to its database files.
+/// The state of corruption detection and repair on a node.
 #[derive(Clone, Debug, Default)]
 pub struct RepairStatus {
-    /// What is damaged now, and not served: page, file and offset of each.
-    pub damaged: Vec<String>,
-    /// How many damaged pages were found since the node started.
+    /// The page number, file and offset of each page that is currently corrupt and not served.
+    pub corrupt_pages: Vec<String>,
+    /// The number of corrupt pages found since the node started.
     pub found: u64,
-    /// How many of them were repaired.
+    /// The number of those pages that were repaired.
     pub repaired: u64,
     /// Pages of the database file that the scrub has read in this pass.
     pub scrubbed_pages: u32,
-    /// Pages that it reads in this pass.
+    /// The total number of pages in this scrub pass.
     pub scrub_pages: u32,
-    /// Bytes that it reads per second at most; 0: it is off.
+    /// The scrub's rate limit in bytes per second; 0 if it is disabled.
     pub scrub_rate: u64,
-    /// When it was last at the end of the file.
+    /// When the last scrub pass completed.
     pub scrub_completed_at: Option<SystemTime>,
 }
 
-/// What a node knows of the archive outside the cluster.
+/// A node's view of the archive.
 #[derive(Clone, Debug, Default)]
 pub struct ArchiveStatus {
     /// The archive's URL, without credentials.
@@ -107,28 +109,28 @@ pub struct ArchiveStatus {
     pub recovery_window: Option<(SystemTime, SystemTime)>,
     /// When the oldest unarchived commit was made; `None` if there is none. Set on the leader.
     pub unarchived_since: Option<Instant>,
-    /// The archive has the log up to this entry; a node that does not lead looks now and then.
+    /// The last archived log index. A follower refreshes it periodically.
     pub index: u64,
-    /// When nothing was missing there, as far as this node saw while it led.
+    /// When the archive was last up to date, as observed while this node was the leader.
     pub complete_at: Option<SystemTime>,
-    /// Behind this entry the archive has a hole, which this node has found.
-    pub hole_after: Option<u64>,
-    /// Why nothing is archived now.
+    /// The log index after which this node found a gap in the archive.
+    pub gap_after: Option<u64>,
+    /// Why archiving currently fails.
     pub failure: Option<String>,
-    /// What came of the last restore that was made as a proof.
-    pub proof: Option<ArchiveProof>,
+    /// The result of the last verification restore.
+    pub verification: Option<ArchiveVerification>,
 }
 
-/// What came of a restore that was made as a proof.
+/// The result of a test restore that verifies the archive.
 #[derive(Clone, Debug)]
-pub struct ArchiveProof {
-    /// When it ended.
+pub struct ArchiveVerification {
+    /// When the verification finished.
     pub at: SystemTime,
-    /// The last entry in the state that came back, and how long that took; or what is wrong.
-    pub result: Result<(u64, Duration), String>,
+    /// The last restored log index and the duration of the restore, or the archiver's error.
+    pub result: Result<(u64, Duration), Arc<dyn Error + Send + Sync>>,
 }
 
-/// A node's own state.
+/// The status of a node.
 #[derive(Clone, Debug, Default)]
 pub struct NodeStatus {
     /// The archive, if there is one.
@@ -153,7 +155,7 @@ pub struct NodeStatus {
     pub committed_index: u64,
     /// The last applied index.
     pub applied_index: u64,
-    /// The term of the last applied entry; 0 if none.
+    /// The term of the last applied entry; 0 if there is none.
     pub applied_term: u64,
     /// When an entry was last applied; `None` if none was since the node started.
     pub applied_at: Option<SystemTime>,
@@ -165,17 +167,17 @@ pub struct NodeStatus {
     pub checkpoint_index: u64,
     /// The term of that record; 0 if there is none.
     pub checkpoint_term: u64,
-    /// Index of the entry that made the members what they are.
+    /// The index of the current membership configuration.
     pub membership_index: u64,
     /// The database's main file.
     pub database_path: String,
-    /// What the data directory takes on the disk; no more than a second old.
-    pub footprint: Footprint,
+    /// The size of the data directory, at most one second old.
+    pub disk_usage: DiskUsage,
     /// Database hash, 32 hex digits.
     pub database_hash: String,
     /// Pages of the database.
     pub page_count: u32,
-    /// Bytes per page; 0 before the genesis.
+    /// Bytes per page; 0 before the database is created.
     pub page_size: u32,
     /// Bytes of SQLite's WAL.
     pub wal_bytes: u64,
@@ -183,68 +185,68 @@ pub struct NodeStatus {
     pub log_bytes: u64,
     /// Bytes written to the Raft log since the node started.
     pub log_written: u64,
-    /// Entries cut off the end of the Raft log since the node started, because another leader
-    /// replaced them.
+    /// Entries truncated from the Raft log since the node started, because a new leader replaced
+    /// them.
     pub log_cut_off: u64,
     /// Whether foreign keys are enforced.
     pub foreign_keys: bool,
     /// Whether the database exists, everything recovered is applied, and the node is in service.
     pub ready: bool,
-    /// How far this node is.
+    /// This node's replication progress.
     pub progress: Option<Progress>,
-    /// What room is short on the disk, if it is.
-    pub shortage: Option<String>,
+    /// Describes the lack of disk space, if any.
+    pub low_disk_space: Option<String>,
     /// What the node waits for before it starts.
     pub start_blocked: Option<String>,
     /// Why the node stopped serving, if it did.
     pub out_of_service: Option<String>,
-    /// What this node does in the cluster.
+    /// This node's role.
     pub role: MemberRole,
-    /// That the cluster has removed this node, in a sentence, if it has.
+    /// The message for clients, if this node was removed from the cluster.
     pub removed: Option<String>,
     /// What keeps checkpoints from completing, if anything.
     pub checkpoint_blocked: Option<String>,
-    /// How busy the threads are that read.
+    /// The load of the reader threads.
     pub readers: ReadersLoad,
-    /// Damaged pages, and how they are looked for.
+    /// Corrupt pages and scrub progress.
     pub repair: RepairStatus,
-    /// Transfers of the database that are going on.
+    /// Snapshot transfers in progress.
     pub transfers: Vec<TransferStatus>,
-    /// The longest time that freezing the database for a transfer has kept writes waiting.
+    /// The longest time that freezing the database for a snapshot has blocked writes.
     pub freeze_longest: Duration,
-    /// The longest time that a checkpoint has.
+    /// The longest time that a checkpoint has blocked writes.
     pub checkpoint_longest: Duration,
-    /// How often a connection to a peer was found closed, and another was made for the request.
+    /// How often a request found its peer connection closed and reconnected.
     pub redialed: u64,
-    /// Five counters by stage name: Grouped, Executed, Appended, Committed, Applied.
+    /// One counter for each [`Stage`](crate::Stage) of the write path.
     pub stages: Vec<Count>,
     /// The data directory.
     pub data_dir: String,
-    /// Advertised addresses.
+    /// Advertised Raft address.
     pub raft_addr: String,
     /// Advertised HTTP address.
     pub http_addr: String,
 }
 
-/// How far a member is; `cluster/progress` asks for it.
+/// A member's replication progress, as polled by `cluster::progress`.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Progress {
-    /// The last entry that it has applied.
+    /// The last index that the member has applied.
     pub applied_index: u64,
-    /// Entries that are committed, as far as is known here, and not applied there.
+    /// The number of entries that this node knows to be committed and the member has not applied.
     pub lag_entries: u64,
-    /// Their bytes, as far as this node's log has them: those that were purged do not count.
+    /// The size of those entries, excluding any that were purged from this node's log.
     pub lag_bytes: u64,
-    /// The entry that its database was last changed by.
+    /// The index of the last entry that changed the member's database.
     pub data_index: u64,
-    /// The hash of its database after that entry, 32 hex digits.
+    /// The hash of the member's database after that entry, 32 hex digits.
     pub database_hash: String,
-    /// Whether its disk is almost full.
-    pub lacks_room: bool,
-    /// When it was last heard; `None` for this node itself.
+    /// Whether the member's disk is almost full.
+    pub is_low_on_disk: bool,
+    /// When the member last replied; `None` for this node itself.
     pub last_contact: Option<SystemTime>,
-    /// Since when it does not answer.
-    pub silent_since: Option<SystemTime>,
+    /// When the member stopped replying.
+    pub unreachable_since: Option<SystemTime>,
 }
 
 impl Progress {
@@ -256,28 +258,28 @@ impl Progress {
     }
 }
 
-/// A transfer as it is shown.
+/// The status of a snapshot transfer.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct TransferStatus {
     /// Raft id of the other node.
     pub peer: u64,
-    /// Whether this node sends.
+    /// Whether this node is the sender.
     pub is_sending: bool,
-    /// What is going on: `preparing`, `comparing`, `verifying` or `installing`.
+    /// The current phase: `preparing`, `comparing`, `verifying` or `installing`.
     pub phase: &'static str,
-    /// The log index that the database is sent at; 0: not known yet.
+    /// The log index of the snapshot; 0 if it is not known yet.
     pub index: u64,
-    /// How far the phase is.
+    /// The completed share of the phase, from 0 to 100.
     pub percent: u8,
-    /// Bytes of pages sent or received, as they travel.
+    /// Compressed bytes of pages sent or received.
     pub bytes: u64,
-    /// Of them, in the last second or so.
+    /// The transfer rate over about the last second.
     pub bytes_per_second: u64,
 }
 
-/// What the data directory takes on the disk at one moment.
+/// The disk usage of the data directory.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Footprint {
+pub struct DiskUsage {
     /// Bytes of everything in the data directory.
     pub dir_bytes: u64,
     /// Bytes of the database's main file.
@@ -286,11 +288,11 @@ pub struct Footprint {
     pub modified: Option<SystemTime>,
 }
 
-/// What a checkpoint that was asked for did.
+/// The result of a manual checkpoint.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-pub struct Checkpointed {
-    /// Whether there was a WAL to move into the main file.
+pub struct CheckpointResult {
+    /// Whether WAL frames were copied into the database file.
     pub has_moved_wal: bool,
-    /// Whether the durable record of what the main file contains went forward.
+    /// Whether the durable checkpoint record advanced.
     pub has_recorded: bool,
 }

@@ -1,8 +1,9 @@
-//! The leader's side of joining: learner first, voter when it has caught up.
+//! The leader's side of a join: adds the node as a learner, and as a voter once it has caught up.
 //!
-//! A change of voters is two log entries, driven by whoever asked for it. If that one goes away in
-//! between, the joint configuration stays, in which a majority of the old and of the new voters is
-//! needed. So changes run in tasks of their own, and every leader finishes what it finds.
+//! A change of voters takes two log entries and is driven by the future that requested it. If that
+//! future is cancelled in between, the cluster stays in the joint configuration, which requires
+//! majorities of both the old and the new voters. Changes therefore run in their own tasks, and
+//! every leader completes any unfinished change that it finds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
@@ -12,24 +13,25 @@ use bytes::Bytes;
 use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver as _;
 
+use super::error::{MemberChangeError, ProposeError};
 use super::rounds;
 use crate::api::counters::{Counters, NodeCounter};
 use crate::peers::quorum::Quorum;
-use crate::peers::wire::{self, Greeting, Introduction, Joined, Joining, kind};
+use crate::peers::wire::{self, Greeting, GreetingReply, JoinReply, JoinRequest, kind};
 use crate::store::Raft;
-use crate::store::members::{is_settled, leader_addr, membership, staying};
+use crate::store::members::{active_member, is_fully_joined, leader_addr, membership};
 use raft::{Member, Membership, Role};
 use transport::{Endpoint, Priority};
 
-/// Takes nodes in, one at a time.
+/// Handles join requests and serializes membership changes.
 pub(crate) struct MemberChanges {
     raft: Arc<OnceLock<Raft>>,
     quorum: Quorum,
     endpoint: Endpoint,
     raft_id: u64,
     counters: Arc<Counters<NodeCounter>>,
-    /// Held by whoever changes the membership or hands the leadership over.
-    pub(crate) changing: tokio::sync::Mutex<()>,
+    /// Held during a membership change or a leadership transfer.
+    pub(crate) change_lock: tokio::sync::Mutex<()>,
 }
 
 impl MemberChanges {
@@ -46,118 +48,126 @@ impl MemberChanges {
             endpoint: endpoint.clone(),
             raft_id,
             counters: Arc::clone(counters),
-            changing: tokio::sync::Mutex::default(),
+            change_lock: tokio::sync::Mutex::default(),
         })
     }
 
-    /// The answer to whoever asks to join where this node does not lead.
-    pub(crate) fn leads_elsewhere(&self) -> Option<Joined> {
+    /// Returns the reply to a join request if this node is not the leader.
+    pub(crate) fn redirect_to_leader(&self) -> Option<JoinReply> {
         match self.raft.get() {
-            None => Some(Joined::NotLeader(None)),
-            Some(raft) if !raft.is_leader() => Some(Joined::NotLeader(leader_addr(raft))),
+            None => Some(JoinReply::NotLeader(None)),
+            Some(raft) if !raft.is_leader() => Some(JoinReply::NotLeader(leader_addr(raft))),
             Some(_) => None,
         }
     }
 
-    /// Takes a node in. It goes on when the asker gives up; asking again is harmless.
-    pub(crate) async fn welcome(self: Arc<Self>, joining: Joining) -> Joined {
-        if let Some(elsewhere) = self.leads_elsewhere() {
+    /// Handles a join request. The change continues if the request is cancelled, and the request is
+    /// safe to retry.
+    pub(crate) async fn handle_join(self: Arc<Self>, request: JoinRequest) -> JoinReply {
+        if let Some(elsewhere) = self.redirect_to_leader() {
             return elsewhere;
         }
         let Some(raft) = self.raft.get().cloned() else {
-            return Joined::NotLeader(None);
+            return JoinReply::NotLeader(None);
         };
-        let id = joining.raft_id;
-        let still = raft.clone();
+        let id = request.raft_id;
+        let raft_handle = raft.clone();
         let admitted = tokio::spawn(async move {
-            let begun = {
-                let _one = self.changing.lock().await;
-                self.take_in(&raft, joining).await?
+            let started = {
+                let _guard = self.change_lock.lock().await;
+                self.begin_join(&raft, request).await?
             };
-            if let Some(answer) = begun {
-                return Ok(answer);
+            if let Some(reply) = started {
+                return Ok(reply);
             }
-            // As long as the database is large; others may come and go meanwhile.
-            if !caught_up(&raft, id).await {
-                return Ok(Joined::CatchingUp);
+            // Catching up takes time proportional to the database size, so the lock is released.
+            if !wait_until_caught_up(&raft, id).await {
+                return Ok(JoinReply::CatchingUp);
             }
-            let _one = self.changing.lock().await;
-            self.complete(&raft, id).await
+            let _guard = self.change_lock.lock().await;
+            self.complete_join(&raft, id).await
         });
         match admitted.await {
             Ok(Ok(joined)) => joined,
-            Ok(Err(_)) if !still.is_leader() => Joined::NotLeader(leader_addr(&still)),
-            Ok(Err(why)) => Joined::Refused(why),
-            Err(error) => Joined::Refused(error.to_string()),
+            Ok(Err(_)) if !raft_handle.is_leader() => {
+                JoinReply::NotLeader(leader_addr(&raft_handle))
+            }
+            Ok(Err(error)) => JoinReply::Rejected(error.to_string()),
+            Err(error) => JoinReply::Rejected(error.to_string()),
         }
     }
 
-    /// Whether a node is a member that stays one.
-    pub(crate) fn knows(&self, id: u64) -> bool {
+    /// Returns whether `id` is a member that is not being removed.
+    pub(crate) fn is_member(&self, id: u64) -> bool {
         let config = self.raft.get().map(membership);
-        config.is_some_and(|config| staying(&config, id).is_some())
+        config.is_some_and(|config| active_member(&config, id).is_some())
     }
 
-    /// Brings a node in as far as it goes before it has caught up; `None`: the rest is left to do.
-    async fn take_in(&self, raft: &Raft, joining: Joining) -> Result<Option<Joined>, String> {
-        let id = joining.raft_id;
+    /// Performs the steps of a join that precede catch-up. Returns the final reply, or `None` if
+    /// the join must be completed after the node has caught up.
+    async fn begin_join(
+        &self,
+        raft: &Raft,
+        request: JoinRequest,
+    ) -> Result<Option<JoinReply>, MemberChangeError> {
+        let id = request.raft_id;
         let config = membership(raft);
-        let Some(known) = staying(&config, id).cloned() else {
-            if joining.returns {
-                return gone(raft, &self.quorum, id).await.map(Some);
+        let Some(known) = active_member(&config, id).cloned() else {
+            if request.is_returning {
+                return confirm_removed(raft, &self.quorum, id).await.map(Some);
             }
-            let member = Member::from(joining.member);
+            let member = Member::from(request.member);
             return self.add(raft, &config, id, &member).await.map(|()| None);
         };
-        // What it is a member for was decided when it joined.
+        // A member keeps the role that it joined with.
         let member = Member {
             role: known.role,
-            ..Member::from(joining.member)
+            ..Member::from(request.member)
         };
-        let stays = known.is_at_the_place_of(&member);
-        if !stays {
-            self.note_move(raft, id, &known, &member).await?;
+        let is_unchanged = known.has_same_name_and_addrs(&member);
+        if !is_unchanged {
+            self.update_address(raft, id, &known, &member).await?;
         }
-        if is_settled(&config, id) {
-            if stays {
+        if is_fully_joined(&config, id) {
+            if is_unchanged {
                 self.counters.count(NodeCounter::JoinsIgnored);
             }
-            return Ok(Some(Joined::Welcome));
+            return Ok(Some(JoinReply::Accepted));
         }
         Ok(None)
     }
 
-    /// Makes a node a member that receives the log and does not vote.
+    /// Adds a node as a learner, which receives the log but does not vote.
     async fn add(
         &self,
         raft: &Raft,
         config: &Membership,
         id: u64,
         member: &Member,
-    ) -> Result<(), String> {
-        self.namesakes(config, id, member).await?;
-        self.check_place(id, member).await?;
+    ) -> Result<(), MemberChangeError> {
+        self.same_name_members(config, id, member).await?;
+        self.check_reachable(id, member).await?;
         if config.get_node(&id).is_some() {
-            // Its removal was left half done, and it is to come back.
+            // The node is rejoining after a removal that was not completed.
             let left = ChangeMembers::RemoveNodes(BTreeSet::from([id]));
             change(raft, left, false).await?;
         }
         let added = raft.add_learner(id, member.clone(), false).await;
-        added.map(drop).map_err(|error| error.to_string())
+        added.map(drop).map_err(|error| Box::new(error).into())
     }
 
-    async fn note_move(
+    async fn update_address(
         &self,
         raft: &Raft,
         id: u64,
         from: &Member,
         to: &Member,
-    ) -> Result<(), String> {
+    ) -> Result<(), MemberChangeError> {
         if from.name != to.name {
-            return Err(format!("it is known here as {:?}", from.name));
+            return Err(MemberChangeError::NameMismatch(from.name.clone()));
         }
         if id != self.raft_id {
-            self.check_place(id, to).await?;
+            self.check_reachable(id, to).await?;
         }
         let nodes = BTreeMap::from([(id, to.clone())]);
         change(raft, ChangeMembers::SetNodes(nodes), false).await?;
@@ -168,20 +178,22 @@ impl MemberChanges {
             name = to.name,
             addr = to.raft_addr,
             http_addr = to.http_addr,
-            "a node has moved"
+            "member address updated"
         );
         Ok(())
     }
 
-    /// Gives a member that has caught up the vote, if it is to have one, and removes those whose
-    /// place it takes.
-    async fn complete(&self, raft: &Raft, id: u64) -> Result<Joined, String> {
+    /// Completes the join of a member that has caught up: makes it a voter if that is its role, and
+    /// removes the members that it replaces.
+    async fn complete_join(&self, raft: &Raft, id: u64) -> Result<JoinReply, MemberChangeError> {
         let config = membership(raft);
-        let member = staying(&config, id).ok_or("it was removed meanwhile")?;
-        let namesakes = self.namesakes(&config, id, member).await?;
+        let member = active_member(&config, id).ok_or(MemberChangeError::RemovedWhileJoining)?;
+        let same_name_members = self.same_name_members(&config, id, member).await?;
         let voters: BTreeSet<u64> = config.voter_ids().collect();
-        let replaced = namesakes.len() as u64;
-        let (old_voters, learners) = namesakes.into_iter().partition(|old| voters.contains(old));
+        let replaced = same_name_members.len() as u64;
+        let (old_voters, learners) = same_name_members
+            .into_iter()
+            .partition(|old| voters.contains(old));
         let mut changes = vec![
             ChangeMembers::RemoveVoters(old_voters),
             ChangeMembers::RemoveNodes(learners),
@@ -198,44 +210,42 @@ impl MemberChanges {
             name = member.name,
             addr = member.raft_addr,
             role = ?member.role,
-            "a node has joined"
+            "node joined the cluster"
         );
-        Ok(Joined::Welcome)
+        Ok(JoinReply::Accepted)
     }
 
-    /// A node that cannot be reached where it says that it is would be a member in name only.
-    async fn check_place(&self, id: u64, member: &Member) -> Result<(), String> {
+    /// Checks that the node is reachable at its advertised address, as replication requires.
+    async fn check_reachable(&self, id: u64, member: &Member) -> Result<(), MemberChangeError> {
         if self.is_alive(id, member).await {
             return Ok(());
         }
-        Err(format!(
-            "the leader does not reach it at {}, the address that it advertises (-raft-adv-addr)",
-            member.raft_addr
-        ))
+        Err(MemberChangeError::Unreachable(member.raft_addr.clone()))
     }
 
-    /// Members of the same name, which the newcomer replaces: it lost its data directory. One that
-    /// is alive is not replaced; then two nodes were given one name.
-    async fn namesakes(
+    /// Returns the members with the same name as the joining node, which replaces them because it
+    /// has lost its data directory. Fails if such a member is alive, because two nodes were then
+    /// given the same name.
+    async fn same_name_members(
         &self,
         config: &Membership,
         id: u64,
         member: &Member,
-    ) -> Result<BTreeSet<u64>, String> {
-        let namesakes = config
+    ) -> Result<BTreeSet<u64>, MemberChangeError> {
+        let same_name_members = config
             .nodes()
             .filter(|(other, node)| **other != id && node.name == member.name);
         let mut replaced = BTreeSet::new();
-        for (old, node) in namesakes {
+        for (old, node) in same_name_members {
             if *old == self.raft_id || self.is_alive(*old, node).await {
-                return Err(format!(
-                    "a node named {:?} is alive at {}; start this one with another -node-id",
-                    node.name, node.raft_addr
-                ));
+                return Err(MemberChangeError::DuplicateName {
+                    name: node.name.clone(),
+                    addr: node.raft_addr.clone(),
+                });
             }
             tracing::info!(
                 name = node.name,
-                "a node returns with an empty data directory"
+                "node is rejoining with an empty data directory"
             );
             replaced.insert(*old);
         }
@@ -252,33 +262,33 @@ impl MemberChanges {
         let body = Bytes::from(wire::encode(&greeting));
         let peer = self.endpoint.peer(&node.raft_addr, Some(id));
         let reply = peer
-            .request(kind::GREETING, Priority::Control, body, GREETING_PATIENCE)
+            .request(kind::GREETING, Priority::Control, body, GREETING_TIMEOUT)
             .await;
         reply.is_ok_and(|reply| {
-            wire::decode::<Introduction>(&reply).is_ok_and(|answer| answer.raft_id == id)
+            wire::decode::<GreetingReply>(&reply).is_ok_and(|reply| reply.raft_id == id)
         })
     }
 
-    /// Whenever this node leads and finds a change of the members that nobody is working on,
-    /// finishes it: a joint configuration, or a member that has lost its vote to be removed.
+    /// Completes interrupted membership changes whenever this node is the leader: leaves a joint
+    /// configuration, and removes members that are marked as leaving. Runs until Raft stops.
     pub(crate) async fn finish_changes(self: Arc<Self>) {
         let Some(raft) = self.raft.get() else { return };
         let mut metrics = raft.server_metrics();
         loop {
-            let is_left = {
+            let is_unfinished = {
                 let metrics = metrics.borrow_and_update();
                 let config = metrics.membership_config.membership();
-                metrics.state.is_leader() && rest_of_change(config).is_some()
+                metrics.state.is_leader() && remaining_change(config).is_some()
             };
-            if is_left {
-                let _one = self.changing.lock().await;
-                if let Some(rest) = rest_of_change(&membership(raft)) {
+            if is_unfinished {
+                let _guard = self.change_lock.lock().await;
+                if let Some(rest) = remaining_change(&membership(raft)) {
                     match change(raft, rest, false).await {
-                        Ok(()) => tracing::info!("a membership change that was left is finished"),
-                        Err(why) => {
-                            let what = "a membership change that was left is not finished";
-                            tracing::warn!(why, "{what}");
-                            tokio::time::sleep(RETRY).await;
+                        Ok(()) => tracing::info!("completed an interrupted membership change"),
+                        Err(error) => {
+                            let message = "failed to complete an interrupted membership change";
+                            tracing::warn!(%error, "{message}; retrying");
+                            tokio::time::sleep(RETRY_DELAY).await;
                             continue;
                         }
                     }
@@ -291,8 +301,8 @@ impl MemberChanges {
     }
 }
 
-/// What completes a change that was begun.
-fn rest_of_change(config: &Membership) -> Option<ChangeMembers<u64, Member>> {
+/// Returns the change that completes an interrupted membership change, if there is one.
+fn remaining_change(config: &Membership) -> Option<ChangeMembers<u64, Member>> {
     if let [_, .., last] = &config.get_joint_config()[..] {
         return Some(ChangeMembers::ReplaceAllVoters(last.clone()));
     }
@@ -303,21 +313,25 @@ fn rest_of_change(config: &Membership) -> Option<ChangeMembers<u64, Member>> {
     (!leaving.is_empty()).then_some(ChangeMembers::RemoveNodes(leaving))
 }
 
-/// The answer to a node that takes itself for a member and is none. It will act on it, so it must
-/// come from a leader that is one, and about something that is committed.
-async fn gone(raft: &Raft, quorum: &Quorum, id: u64) -> Result<Joined, String> {
-    rounds::confirmed(raft, quorum, CONFIRM_PATIENCE).await?;
+/// Returns the reply to a returning node that is not a member. The node stops serving when it
+/// receives this reply, so leadership must be confirmed and the removal must be committed.
+async fn confirm_removed(
+    raft: &Raft,
+    quorum: &Quorum,
+    id: u64,
+) -> Result<JoinReply, MemberChangeError> {
+    rounds::confirmed(raft, quorum, CONFIRM_TIMEOUT).await?;
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
     let committed = &metrics.committed_membership_config;
-    if staying(committed.membership(), id).is_some() {
-        return Err("it is being removed".to_owned());
+    if active_member(committed.membership(), id).is_some() {
+        return Err(MemberChangeError::RemovalPending);
     }
-    Ok(Joined::Removed)
+    Ok(JoinReply::Removed)
 }
 
-/// Waits a while until a learner's log is close to ours.
-pub(crate) async fn caught_up(raft: &Raft, id: u64) -> bool {
+/// Waits until a learner's log is close to the leader's. Returns `false` on timeout.
+pub(crate) async fn wait_until_caught_up(raft: &Raft, id: u64) -> bool {
     let mut metrics = raft.metrics();
     let near = metrics.wait_until(|metrics| {
         let matched = metrics
@@ -327,24 +341,24 @@ pub(crate) async fn caught_up(raft: &Raft, id: u64) -> bool {
         let matched = matched.copied().flatten().map_or(0, |id| id.index);
         matched + CAUGHT_UP_ENTRIES >= metrics.last_log_index.unwrap_or(0) && matched > 0
     });
-    let waited = tokio::time::timeout(CATCH_UP_PATIENCE, near).await;
+    let waited = tokio::time::timeout(CATCH_UP_TIMEOUT, near).await;
     matches!(waited, Ok(Ok(_)))
 }
 
-/// Changes the membership; `retain`: who loses the vote stays as a learner.
+/// Changes the membership. With `retain`, removed voters remain as learners.
 pub(crate) async fn change(
     raft: &Raft,
     change: ChangeMembers<u64, Member>,
     retain: bool,
-) -> Result<(), String> {
+) -> Result<(), ProposeError> {
     let changed = raft.change_membership(change, retain).await;
-    changed.map(drop).map_err(|error| error.to_string())
+    changed.map(drop).map_err(Box::new)
 }
 
-/// A machine that is busy answers late, and one that is alive must not be taken for dead.
-const GREETING_PATIENCE: Duration = Duration::from_secs(3);
-const CONFIRM_PATIENCE: Duration = Duration::from_secs(2);
-const RETRY: Duration = Duration::from_millis(500);
-const CATCH_UP_PATIENCE: Duration = Duration::from_secs(10);
-/// Close enough to become a voter: some heartbeats' worth of groups.
+/// Generous, so that a busy node is not mistaken for a dead one.
+const GREETING_TIMEOUT: Duration = Duration::from_secs(3);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The maximum lag at which a learner becomes a voter: the batches of a few heartbeat intervals.
 const CAUGHT_UP_ENTRIES: u64 = 64;

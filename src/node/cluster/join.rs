@@ -1,20 +1,20 @@
-//! Being a member: a node's own side of it, from its first request to join to its removal.
+//! A node's side of its own membership, from the first join request to its removal.
 //!
 //! ```text
-//!            -join                    the leader said so
-//!   Absent ---------> asks to join ----------------------> Settled
-//!     |                    |  attempts used up                |  silence, another address,
-//!     |                    v                                  |  or no place in the membership
-//!     |                  fails                                v
-//!     +-------------------------------------------------> asks whether it still is a member
-//!                                                             |  no
+//!            -join                   accepted by the leader
+//!   Absent ---------> join request ------------------------> Settled
+//!     |                    |  attempts exhausted              |  no leader contact, new address,
+//!     |                    v                                  |  or missing from the membership
+//!     |                node fails                             v
+//!     +-------------------------------------------------> membership check
+//!                                                             |  not a member
 //!                                                             v
-//!                                          dismissed; right after a start with -join: joins again
+//!                                       removed; rejoins only right after a start with -join
 //! ```
 //!
-//! Nobody tells a node that it was removed: others stop talking to it. So whoever hears nothing, or
-//! finds no place for itself in the membership, asks all that it knows until a leader that is
-//! confirmed to be one has answered. The same question tells the leader where the node is now.
+//! A removed node is not notified; its peers just stop contacting it. A node that loses contact
+//! with the leader or is missing from the membership therefore queries every known peer until a
+//! confirmed leader replies. The same request reports the node's current address to the leader.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,242 +23,266 @@ use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver as _;
 
 use super::Cluster;
-use crate::api::Found;
-use crate::peers::wire::{self, Joined, Joining, kind};
-use crate::store::members::{is_settled, membership};
+use crate::api::DiscoveryResult;
+use crate::peers::wire::{self, JoinReply, JoinRequest, kind};
+use crate::store::members::{is_fully_joined, membership};
 use raft::Role;
 use transport::Priority;
 
-/// What the membership that this node has says about it.
+/// This node's status in its local copy of the membership.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-enum MemberPlace {
-    /// Nothing; `nobody`: there is no membership at all.
-    Absent { nobody: bool },
-    /// It is a member on its way in or out, or at another address.
-    Amiss,
-    /// It is a member, as it should be.
+enum MembershipState {
+    /// Not a member. `is_empty` is set if the membership is empty.
+    Absent { is_empty: bool },
+    /// A member that is joining, is leaving, or is recorded with a different address.
+    Unsettled,
+    /// A full member with its current addresses.
     Settled,
 }
 
-/// What this node still may do, and what it has tried.
-struct Attempts {
-    /// It may ask to become a member: right after a start with -join, and never later, or a node
-    /// that is removed would come back by itself.
-    may_join: bool,
-    /// The leader has said that this node, which was a member, is none.
-    was_removed: bool,
-    made: u32,
-    /// How often nobody knew a leader.
-    leaderless: u32,
-    begun: Instant,
-    /// Why the last one failed.
-    last: String,
+/// Why a join attempt failed. Reasons given by a peer arrive as text on the wire.
+#[derive(Debug, thiserror::Error)]
+enum JoinFailure {
+    #[error("no node replied")]
+    NoReply,
+    #[error("the nodes that replied have no leader")]
+    NoLeader,
+    #[error("{0}")]
+    Unauthorized(String),
+    #[error("{addr}: {reason}")]
+    Rejected { addr: String, reason: String },
 }
 
-/// Keeps this node a member, until it fails or is removed.
-pub(crate) async fn attend(cluster: Arc<Cluster>) {
+/// The state of this node's attempts to join.
+struct Attempts {
+    /// Whether the node may request to join. This holds only right after a start with -join;
+    /// otherwise a removed node would rejoin by itself.
+    may_join: bool,
+    /// Whether the leader has confirmed that this former member was removed.
+    was_removed: bool,
+    made: u32,
+    /// The number of attempts in which no peer knew a leader.
+    leaderless: u32,
+    started: Instant,
+    /// The most recent reason for a failed attempt.
+    last: JoinFailure,
+}
+
+/// Joins the cluster if necessary and monitors the membership until this node fails or is removed.
+pub(crate) async fn maintain_membership(cluster: Arc<Cluster>) {
     let mut attempts = Attempts {
-        may_join: !cluster.membership.search.is_idle(),
+        may_join: !cluster.membership.search.is_unconfigured(),
         was_removed: false,
         made: 0,
         leaderless: 0,
-        begun: Instant::now(),
-        last: "none of them answered".to_owned(),
+        started: Instant::now(),
+        last: JoinFailure::NoReply,
     };
-    // Before Raft has answered once, its metrics say nothing.
+    // Raft's metrics are not valid until it has handled one request.
     if cluster.raft.with_raft_state(|_| ()).await.is_err() {
         return;
     }
-    // A membership from an earlier life: whether it still holds is asked first.
+    // A membership from a previous run is checked with the leader before any join request.
     let mut first = true;
-    while cluster.health.failure().is_none() && cluster.health.dismissal().is_none() {
-        let place = cluster.place();
-        attempts.may_join &= !cluster.membership.was_taken_in();
-        if place == MemberPlace::Settled && cluster.is_in_touch() {
+    while cluster.health.failure().is_none() && cluster.health.removal_reason().is_none() {
+        let state = cluster.membership_state();
+        attempts.may_join &= !cluster.membership.was_admitted();
+        if state == MembershipState::Settled && cluster.has_leader_contact() {
             attempts.may_join = false;
-            tokio::time::sleep(LOOK_INTERVAL).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
             continue;
         }
-        let asks_to_join = match place {
-            MemberPlace::Absent { nobody: true } => attempts.may_join,
-            MemberPlace::Absent { nobody: false } => {
+        let should_join = match state {
+            MembershipState::Absent { is_empty: true } => attempts.may_join,
+            MembershipState::Absent { is_empty: false } => {
                 attempts.may_join && (attempts.was_removed || !first)
             }
-            MemberPlace::Amiss | MemberPlace::Settled => attempts.may_join && attempts.was_removed,
+            MembershipState::Unsettled | MembershipState::Settled => {
+                attempts.may_join && attempts.was_removed
+            }
         };
         first = false;
-        if place == MemberPlace::Settled && attempts.begun.elapsed() < SILENCE_MAX {
-            // It may well hear from its leader yet.
-        } else if asks_to_join {
+        if state == MembershipState::Settled && attempts.started.elapsed() < LEADER_CONTACT_TIMEOUT
+        {
+            // The node has just started and may still hear from the leader.
+        } else if should_join {
             cluster.try_to_join(&mut attempts).await;
             continue;
-        } else if place != (MemberPlace::Absent { nobody: true }) {
-            cluster.report(&mut attempts).await;
+        } else if state != (MembershipState::Absent { is_empty: true }) {
+            cluster.check_membership(&mut attempts).await;
         }
-        cluster.pause(place, LOOK_INTERVAL).await;
+        cluster.wait_for_state_change(state, CHECK_INTERVAL).await;
     }
     cluster.withdraw().await;
 }
 
 impl Attempts {
-    fn are_used_up(&self, cluster: &Cluster) -> bool {
+    fn are_exhausted(&self, cluster: &Cluster) -> bool {
         let search = &cluster.membership.search;
-        // Those who start a cluster together have agreed on how long they wait for each other.
-        let waits = search.bootstrap_expect > 0 && self.begun.elapsed() < search.time_max;
+        // During bootstrap, keep trying until the bootstrap timeout has also expired.
+        let waits = search.bootstrap_expect > 0 && self.started.elapsed() < search.timeout;
         self.made >= search.attempts && !waits
     }
 }
 
 impl Cluster {
-    fn place(&self) -> MemberPlace {
+    fn membership_state(&self) -> MembershipState {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let config = metrics.membership_config.membership();
         match config.get_node(&metrics.id) {
-            None => MemberPlace::Absent {
-                nobody: config.nodes().next().is_none(),
+            None => MembershipState::Absent {
+                is_empty: config.nodes().next().is_none(),
             },
             Some(known)
-                if known.is_at_the_place_of(self.member()) && is_settled(config, metrics.id) =>
+                if known.has_same_name_and_addrs(self.member())
+                    && is_fully_joined(config, metrics.id) =>
             {
-                MemberPlace::Settled
+                MembershipState::Settled
             }
-            Some(_) => MemberPlace::Amiss,
+            Some(_) => MembershipState::Unsettled,
         }
     }
 
-    /// Whether this node leads, or has heard its leader not long ago.
-    fn is_in_touch(&self) -> bool {
-        let heard = self.contact.silence();
-        self.raft.is_leader() || heard.is_some_and(|silence| silence < SILENCE_MAX)
+    /// Returns whether this node is the leader or has recently heard from the leader.
+    fn has_leader_contact(&self) -> bool {
+        let since_contact = self.contact.since_contact();
+        self.raft.is_leader()
+            || since_contact.is_some_and(|elapsed| elapsed < LEADER_CONTACT_TIMEOUT)
     }
 
-    /// Waits until this node was a member.
-    async fn is_taken_in(&self) {
-        while !self.membership.was_taken_in() {
-            tokio::time::sleep(TAKEN_IN_INTERVAL).await;
+    /// Waits until this node has applied an entry that makes it a member.
+    async fn wait_until_admitted(&self) {
+        while !self.membership.was_admitted() {
+            tokio::time::sleep(ADMISSION_POLL_INTERVAL).await;
         }
     }
 
-    /// Asks once to become a member, and gives up when that was the last attempt.
+    /// Makes one join attempt, and stops the node if the last allowed attempt fails.
     async fn try_to_join(&self, attempts: &mut Attempts) {
-        let place = self.place();
-        // What is not answered yet is forgotten once this node is a member without it: the node may
-        // have been removed when the next one is asked, and the question would undo that.
-        let answer = tokio::select! {
-            answer = self.ask_around(false, &mut attempts.last) => answer,
-            () = self.is_taken_in() => return,
+        let state = self.membership_state();
+        // Cancel the attempt as soon as this node becomes a member. The node could be removed
+        // before the next peer is tried, and a late join request would undo the removal.
+        let reply = tokio::select! {
+            reply = self.send_join_request(false) => reply,
+            () = self.wait_until_admitted() => return,
         };
-        match answer {
-            Some(Joined::Welcome) => {
+        match reply {
+            Ok(JoinReply::Accepted) => {
                 attempts.may_join = false;
                 tracing::info!("joined the cluster");
                 self.check_role();
-                // The news is on its way here.
-                return self.pause(place, LOOK_INTERVAL).await;
+                // Wait for the new membership to be replicated to this node.
+                return self.wait_for_state_change(state, CHECK_INTERVAL).await;
             }
-            Some(Joined::CatchingUp) => return,
-            // The cluster is there, and nobody leads it now.
-            Some(Joined::NotLeader(_)) => {
-                NO_LEADER.clone_into(&mut attempts.last);
+            Ok(JoinReply::CatchingUp) => return,
+            // The cluster exists but has no leader. This does not count as an attempt.
+            Err(JoinFailure::NoLeader) | Ok(JoinReply::NotLeader(_)) => {
+                attempts.last = JoinFailure::NoLeader;
                 attempts.leaderless += 1;
                 if attempts
                     .leaderless
                     .is_multiple_of(LEADERLESS_BEFORE_WARNING)
                 {
                     tracing::warn!(
-                        "no leader has taken this node in yet; a majority of the cluster's voters \
-                         must be running, and know what they have acknowledged"
+                        "cannot join yet: the cluster has no leader; a majority of its voters \
+                         must be running with their acknowledged log entries intact"
                     );
                 }
-                return self.pause(place, self.membership.search.interval).await;
+                return self
+                    .wait_for_state_change(state, self.membership.search.interval)
+                    .await;
             }
-            _ => attempts.made += 1,
+            // An earlier, more specific reason is more useful to the operator.
+            Ok(_) | Err(JoinFailure::NoReply) => attempts.made += 1,
+            Err(failure) => {
+                attempts.last = failure;
+                attempts.made += 1;
+            }
         }
-        if !attempts.are_used_up(self) {
-            return self.pause(place, self.membership.search.interval).await;
+        if !attempts.are_exhausted(self) {
+            return self
+                .wait_for_state_change(state, self.membership.search.interval)
+                .await;
         }
         attempts.may_join = false;
         if attempts.was_removed {
-            return self.health.dismiss(REMOVED.to_owned());
+            return self.health.mark_removed(REMOVED.to_owned());
         }
         self.health.fail(format!(
-            "it could not join the cluster in {} attempts (-join-attempts, -join-interval): {}",
+            "failed to join the cluster after {} attempts (-join-attempts, -join-interval): {}",
             attempts.made, attempts.last
         ));
     }
 
-    /// Asks whether this node still is a member, and tells where it is.
-    async fn report(&self, attempts: &mut Attempts) {
-        let mut why = String::new();
-        match self.ask_around(true, &mut why).await {
-            // Heard from its leader: removed after this start, not before it.
-            Some(Joined::Removed) if attempts.may_join && self.contact.silence().is_none() => {
+    /// Asks the leader whether this node is still a member, and reports its current address.
+    async fn check_membership(&self, attempts: &mut Attempts) {
+        match self.send_join_request(true).await {
+            // Rejoin only if the removal preceded this start. Any contact with a leader since the
+            // start means that the node was removed afterwards.
+            Ok(JoinReply::Removed)
+                if attempts.may_join && self.contact.since_contact().is_none() =>
+            {
                 attempts.was_removed = true;
-                let what = "the cluster has removed this node, which asks to be taken in again \
-                            because it was started with -join";
-                tracing::warn!("{what}");
+                tracing::warn!(
+                    "this node was removed from the cluster; rejoining because -join is set"
+                );
             }
-            Some(Joined::Removed) => self.health.dismiss(REMOVED.to_owned()),
-            Some(Joined::Welcome) => self.check_role(),
+            Ok(JoinReply::Removed) => self.health.mark_removed(REMOVED.to_owned()),
+            Ok(JoinReply::Accepted) => self.check_role(),
             _ => {}
         }
     }
 
-    /// Asks the leader, wherever it is. `NotLeader`: those that answered know none. `None`: nobody
-    /// has answered, or only with a reason against it, which is `why`.
-    async fn ask_around(&self, returns: bool, why: &mut String) -> Option<Joined> {
-        let joining = Joining {
+    /// Sends a join request to the known peers, following redirects, and returns the leader's
+    /// reply. With `is_returning`, the request is only a membership check.
+    async fn send_join_request(&self, is_returning: bool) -> Result<JoinReply, JoinFailure> {
+        let request = JoinRequest {
             raft_id: self.membership.raft_id(),
             member: self.member().clone().into(),
-            returns,
+            is_returning,
             caller: self.membership.search.caller.clone(),
         };
         if self.raft.is_leader() {
-            return Some(Arc::clone(&self.member_changes).welcome(joining).await);
+            return Ok(Arc::clone(&self.member_changes).handle_join(request).await);
         }
-        let body = Bytes::from(wire::encode(&joining));
-        let mut asked: Vec<String> = Vec::new();
-        let mut next = self.acquaintances(returns).await;
-        let mut leaderless = false;
+        let body = Bytes::from(wire::encode(&request));
+        let mut tried: Vec<String> = Vec::new();
+        let mut next = self.candidate_addrs(is_returning).await;
+        let mut failure = JoinFailure::NoReply;
         while let Some(addr) = next.pop() {
-            if asked.contains(&addr) || asked.len() >= ASKED_MAX {
+            if tried.contains(&addr) || tried.len() >= ADDRS_MAX {
                 continue;
             }
-            asked.push(addr.clone());
+            tried.push(addr.clone());
             let peer = self.endpoint.peer(&addr, None);
-            let reply = peer.request(kind::JOIN, Priority::Control, body.clone(), JOIN_PATIENCE);
-            let answer = match reply.await {
-                Ok(reply) => wire::decode::<Joined>(&reply),
-                Err(error) => Err(error.to_string()),
-            };
-            match answer {
-                Ok(Joined::NotLeader(leader)) => {
-                    leaderless = true;
+            let reply = peer.request(kind::JOIN, Priority::Control, body.clone(), JOIN_TIMEOUT);
+            match wire::decode_reply(reply.await) {
+                Ok(JoinReply::NotLeader(leader)) => {
+                    failure = JoinFailure::NoLeader;
                     next.extend(leader);
                 }
-                Ok(Joined::Unauthorized(reason)) => {
-                    self.membership.note_refusal(&addr, Some(&reason));
-                    *why = reason;
-                    return None;
+                Ok(JoinReply::Unauthorized(reason)) => {
+                    self.membership.record_rejection(&addr, Some(&reason));
+                    return Err(JoinFailure::Unauthorized(reason));
                 }
-                Ok(Joined::Refused(reason)) => {
-                    self.membership.note_refusal(&addr, Some(&reason));
-                    *why = format!("{addr}: {reason}");
-                    return None;
+                Ok(JoinReply::Rejected(reason)) => {
+                    self.membership.record_rejection(&addr, Some(&reason));
+                    return Err(JoinFailure::Rejected { addr, reason });
                 }
-                Ok(answer) => {
-                    self.membership.forget_refusals();
-                    return Some(answer);
+                Ok(reply) => {
+                    self.membership.clear_rejections();
+                    return Ok(reply);
                 }
-                Err(error) => tracing::debug!(addr, error, "cannot be asked"),
+                Err(error) => tracing::debug!(addr, %error, "join request failed"),
             }
         }
-        leaderless.then_some(Joined::NotLeader(None))
+        Err(failure)
     }
 
-    /// Whoever may know the leader, the best to ask last. A member does not need others to find it.
-    async fn acquaintances(&self, returns: bool) -> Vec<String> {
+    /// Returns the addresses to try, with the most promising last. A returning member does not use
+    /// service discovery.
+    async fn candidate_addrs(&self, is_returning: bool) -> Vec<String> {
         let me = self.membership.raft_id();
         let config = membership(&self.raft);
         let others = config.nodes().filter(|(id, _)| **id != me);
@@ -266,12 +290,12 @@ impl Cluster {
             .map(|(id, member)| self.addresses.of(*id, &member.raft_addr))
             .collect();
         let search = &self.membership.search;
-        let given = if returns {
+        let given = if is_returning {
             search.join.clone()
         } else {
             match search.look(false).await {
-                Found::Nodes(given) => given,
-                Found::Alone | Found::Silence => Vec::new(),
+                DiscoveryResult::Nodes(given) => given,
+                DiscoveryResult::Bootstrap | DiscoveryResult::Unavailable => Vec::new(),
             }
         };
         known.extend(given.into_iter().rev());
@@ -279,22 +303,22 @@ impl Cluster {
         known
     }
 
-    /// Waits until this node's place changes, but not longer than this.
-    async fn pause(&self, place: MemberPlace, at_most: Duration) {
+    /// Waits until this node's membership status differs from `state`, for at most `at_most`.
+    async fn wait_for_state_change(&self, state: MembershipState, at_most: Duration) {
         let mut metrics = self.raft.server_metrics();
         let changed = async {
-            while self.place() == place {
-                // Raft has stopped: there is nothing to wait for.
+            while self.membership_state() == state {
+                // Raft has stopped, so the status cannot change. Wait for the timeout.
                 if metrics.changed().await.is_err() {
                     return std::future::pending().await;
                 }
             }
         };
-        // Either way it is time to look again.
+        // The caller checks the status again in either case.
         let _ = tokio::time::timeout(at_most, changed).await;
     }
 
-    /// Says so if the flags want another role than the cluster has on record: it counts.
+    /// Warns if the flags request a different role than the membership has. The membership wins.
     fn check_role(&self) {
         let config = membership(&self.raft);
         let known = config.get_node(&self.membership.raft_id());
@@ -302,40 +326,39 @@ impl Cluster {
             return;
         };
         let what = if known.role == Role::Replica {
-            "this node is a replica although -raft-non-voter is not given; to change that, remove \
-             it from the cluster and start it with -join"
+            "this node is a non-voter although -raft-non-voter is not set; to change its role, \
+             remove it from the cluster and restart it with -join"
         } else {
-            "this node votes although -raft-non-voter is given; to change that, remove it from the \
-             cluster and start it with -join"
+            "this node is a voter although -raft-non-voter is set; to change its role, remove it \
+             from the cluster and restart it with -join"
         };
         tracing::warn!("{what}");
     }
 
-    /// Takes a node that was removed out of what the others do.
+    /// Stops a removed node from taking part in Raft.
     async fn withdraw(&self) {
-        if self.health.dismissal().is_none() {
+        if self.health.removal_reason().is_none() {
             return;
         }
-        // It would ask for votes for ever.
+        // Otherwise the node would request votes forever.
         self.raft.runtime_config().elect(false);
         if self.options.stops_when_removed
             && let Err(error) = self.raft.shutdown().await
         {
-            tracing::warn!(%error, "Raft did not stop in order");
+            tracing::warn!(%error, "Raft did not shut down cleanly");
         }
     }
 }
 
 const LEADERLESS_BEFORE_WARNING: u32 = 3;
-const NO_LEADER: &str = "they know no leader";
-const REMOVED: &str = "it was removed from the cluster; start it again with -join to have it \
-                       taken in again, or give it an empty data directory";
-/// The leader answers a join when the newcomer has caught up, or after this minus a margin.
-const JOIN_PATIENCE: Duration = Duration::from_secs(15);
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
-/// Far shorter than an address that does not answer is waited for.
-const TAKEN_IN_INTERVAL: Duration = Duration::from_millis(50);
-/// A leader is heard several times a second, and another one elected within one or two.
-const SILENCE_MAX: Duration = Duration::from_secs(3);
-/// Redirects included.
-const ASKED_MAX: usize = 64;
+const REMOVED: &str = "removed from the cluster; restart the node with -join to rejoin, or with \
+     an empty data directory";
+/// Longer than the leader waits for the joining node to catch up before it replies.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Much shorter than the timeout of a request to an unresponsive address.
+const ADMISSION_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Heartbeats arrive several times per second, and an election takes one or two seconds.
+const LEADER_CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The maximum number of addresses tried in one attempt, including redirects.
+const ADDRS_MAX: usize = 64;

@@ -1,78 +1,81 @@
-//! When this node last heard from its leader, and how old what it has applied may be.
+//! Tracks the last contact with the leader and bounds the staleness of the local database.
 //!
-//! Every append and heartbeat says what the leader knows to be committed. Once that much is applied
-//! here, the database contains everything that was committed when the message arrived. So the age
-//! of the data is bounded by this node's own clock alone: no two clocks are compared, and the
-//! leader has to send nothing for it.
+//! Every append and heartbeat carries the leader's commit index. Once that index is applied
+//! locally, the database contains everything that was committed when the message arrived. The
+//! staleness bound therefore uses only the local clock: it compares no clocks between nodes and
+//! needs no additional messages.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// What is remembered of the messages of the leader.
+/// The arrival times of messages from the leader.
 #[derive(Debug, Default)]
-pub(crate) struct Contact(Mutex<Heard>);
+pub(crate) struct LeaderContact(Mutex<ContactState>);
 
 #[derive(Debug, Default)]
-struct Heard {
-    /// When anything came from a node that takes itself for the leader, and from which.
+struct ContactState {
+    /// The arrival time and sender of the last message from a node that claims to be the leader.
     arrived: Option<(Instant, u64)>,
+    /// The arrival time of the last accepted message.
     last: Option<Instant>,
-    /// Everything committed up to this moment is applied here.
+    /// Everything that was committed by this time is applied locally.
     current: Option<Instant>,
-    /// Moments, and the index that must be applied before they become `current`; oldest first.
+    /// Arrival times, oldest first, each with the index that must be applied before the time
+    /// becomes `current`.
     pending: VecDeque<(Instant, u64)>,
 }
 
-impl Contact {
-    /// Notes a message of the leader that arrived at `at` and was accepted; `committed` is the last
-    /// index that it said to be committed.
-    pub(crate) fn heard(&self, at: Instant, committed: u64, applied: u64) {
-        let mut heard = self.0.lock();
-        heard.last = heard.last.max(Some(at));
-        heard.settle(applied);
+impl LeaderContact {
+    /// Records an accepted message from the leader that arrived at `at` with the commit index
+    /// `committed`.
+    pub(crate) fn record_accepted(&self, at: Instant, committed: u64, applied: u64) {
+        let mut state = self.0.lock();
+        state.last = state.last.max(Some(at));
+        state.advance(applied);
         if committed <= applied {
-            heard.current = heard.current.max(Some(at));
+            state.current = state.current.max(Some(at));
             return;
         }
-        // Under load there are thousands a second. What is not noted makes the data look older than
-        // it is, never younger.
-        let newest = heard.pending.back().map(|(noted, _)| *noted);
-        let is_near = newest.is_some_and(|noted| at.saturating_duration_since(noted) < GRAIN);
-        if !is_near && heard.pending.len() < PENDING_MAX {
-            heard.pending.push_back((at, committed));
+        // Under load, thousands of messages arrive per second. Skipping some is safe, because it
+        // can only overestimate staleness.
+        let newest = state.pending.back().map(|(recorded, _)| *recorded);
+        let is_near =
+            newest.is_some_and(|recorded| at.saturating_duration_since(recorded) < GRANULARITY);
+        if !is_near && state.pending.len() < PENDING_MAX {
+            state.pending.push_back((at, committed));
         }
     }
 
-    /// Notes that a message of a node that takes itself for the leader arrived, before anything is
-    /// done about it: an answer waits for the disk.
-    pub(crate) fn arrived(&self, at: Instant, from: u64) {
+    /// Records the arrival of a message from a node that claims to be the leader. Called before the
+    /// message is processed, because processing waits for the disk.
+    pub(crate) fn record_contact(&self, at: Instant, from: u64) {
         self.0.lock().arrived = Some((at, from));
     }
 
-    /// How long ago something came from this node as the leader; `None`: something came from
-    /// another one since, or never.
-    pub(crate) fn silence_of(&self, leader: u64) -> Option<Duration> {
+    /// Returns the time since the last message from `leader` arrived, or `None` if no message has
+    /// arrived or the last one came from another node.
+    pub(crate) fn since_contact_with(&self, leader: u64) -> Option<Duration> {
         let (at, from) = self.0.lock().arrived?;
         (from == leader).then(|| at.elapsed())
     }
 
-    /// How long ago the leader was last heard; `None`: never.
-    pub(crate) fn silence(&self) -> Option<Duration> {
+    /// Returns the time since the last accepted message from a leader, if there was one.
+    pub(crate) fn since_contact(&self) -> Option<Duration> {
         self.0.lock().last.map(|last| last.elapsed())
     }
 
-    /// The greatest age that what is applied here can have; `None`: unknown.
+    /// Returns an upper bound on the staleness of the database at index `applied`, if known.
     pub(crate) fn age(&self, applied: u64) -> Option<Duration> {
-        let mut heard = self.0.lock();
-        heard.settle(applied);
-        heard.current.map(|current| current.elapsed())
+        let mut state = self.0.lock();
+        state.advance(applied);
+        state.current.map(|current| current.elapsed())
     }
 }
 
-impl Heard {
-    fn settle(&mut self, applied: u64) {
+impl ContactState {
+    fn advance(&mut self, applied: u64) {
         while let Some((at, committed)) = self.pending.front().copied() {
             if committed > applied {
                 return;
@@ -83,9 +86,9 @@ impl Heard {
     }
 }
 
-/// Finer than any freshness that makes sense over a network.
-const GRAIN: Duration = Duration::from_millis(5);
-/// With the grain: at least a third of a second of messages that are not applied yet.
+/// Finer than any freshness limit that is useful over a network.
+const GRANULARITY: Duration = Duration::from_millis(5);
+/// At this granularity, covers at least 320 ms of messages that are not applied yet.
 const PENDING_MAX: usize = 64;
 
 #[cfg(test)]
@@ -93,33 +96,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn data_is_as_old_as_the_last_message_of_which_everything_is_applied() {
-        let contact = Contact::default();
-        assert_eq!((contact.silence(), contact.age(9)), (None, None));
+    fn staleness_follows_last_fully_applied_message() {
+        let contact = LeaderContact::default();
+        assert_eq!((contact.since_contact(), contact.age(9)), (None, None));
         let begin = Instant::now();
-        let moment = |ms| begin + Duration::from_millis(ms);
-        contact.heard(moment(0), 5, 5);
-        contact.heard(moment(100), 7, 5);
-        contact.heard(moment(200), 9, 5);
+        let at_ms = |ms| begin + Duration::from_millis(ms);
+        contact.record_accepted(at_ms(0), 5, 5);
+        contact.record_accepted(at_ms(100), 7, 5);
+        contact.record_accepted(at_ms(200), 9, 5);
         let current = |applied| {
-            let mut heard = contact.0.lock();
-            heard.settle(applied);
-            heard.current
+            let mut state = contact.0.lock();
+            state.advance(applied);
+            state.current
         };
-        assert_eq!(current(6), Some(moment(0)));
-        assert_eq!(current(7), Some(moment(100)));
-        assert_eq!(current(8), Some(moment(100)));
-        contact.heard(moment(300), 9, 9);
-        assert_eq!(current(9), Some(moment(300)));
-        assert_eq!(contact.0.lock().last, Some(moment(300)));
+        assert_eq!(current(6), Some(at_ms(0)));
+        assert_eq!(current(7), Some(at_ms(100)));
+        assert_eq!(current(8), Some(at_ms(100)));
+        contact.record_accepted(at_ms(300), 9, 9);
+        assert_eq!(current(9), Some(at_ms(300)));
+        assert_eq!(contact.0.lock().last, Some(at_ms(300)));
     }
 
     #[test]
-    fn a_node_that_lags_does_not_remember_more_and_more() {
-        let contact = Contact::default();
+    fn pending_queue_is_bounded() {
+        let contact = LeaderContact::default();
         let begin = Instant::now();
         for message in 0..10_000 {
-            contact.heard(begin + Duration::from_millis(message), 7 + message, 5);
+            contact.record_accepted(begin + Duration::from_millis(message), 7 + message, 5);
         }
         assert_eq!(contact.0.lock().pending.len(), PENDING_MAX);
         assert_eq!(contact.age(5), None);

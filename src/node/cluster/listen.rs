@@ -1,4 +1,4 @@
-//! Where a node listens for the others, and how they prove who they are.
+//! Opens the Raft listener with the configured peer authentication.
 
 use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::time::Duration;
@@ -8,7 +8,7 @@ use crate::api::options::NodeOptions;
 use crate::store::identity::Identity;
 use transport::{ClusterKey, Endpoint, EndpointOptions, Security};
 
-/// Opens the node's Raft address.
+/// Binds the node's Raft address.
 pub(crate) fn listen(options: &NodeOptions, identity: &Identity) -> Result<Endpoint, Error> {
     let security = match (&options.cluster_key, &options.node_certificates) {
         (Some(file), _) => Security::Key(ClusterKey::read(file)?),
@@ -23,8 +23,8 @@ pub(crate) fn listen(options: &NodeOptions, identity: &Identity) -> Result<Endpo
     {
         tracing::warn!(
             raft_addr = options.raft_addr,
-            "without -node-verify-client anyone who can reach this address can act as a node of \
-             the cluster, and read and change the database"
+            "-node-verify-client is not set: anyone who can reach this address can act as a \
+             cluster node and read or modify the database"
         );
     }
     let opened = EndpointOptions {
@@ -40,18 +40,17 @@ pub(crate) fn listen(options: &NodeOptions, identity: &Identity) -> Result<Endpo
 }
 
 fn resolve(addr: &str) -> Result<SocketAddr, Error> {
-    let wrong = |why: String| {
+    let wrong = |reason: &dyn std::fmt::Display| {
         Error::Configuration(format!(
-            "-raft-addr {addr:?} is not an address to listen on: {why}"
+            "invalid listen address {addr:?} (-raft-addr): {reason}"
         ))
     };
-    let mut addrs = addr
-        .to_socket_addrs()
-        .map_err(|error| wrong(error.to_string()))?;
+    let mut addrs = addr.to_socket_addrs().map_err(|error| wrong(&error))?;
     addrs
         .next()
-        .ok_or_else(|| wrong("it has no address".to_owned()))
+        .ok_or_else(|| wrong(&"the name resolves to no address"))
 }
 
-/// A busy machine may not run us for this long; dropping the connection would cost more.
+/// The minimum idle timeout. A busy machine can pause the process for almost this long, and
+/// reconnecting costs more than waiting.
 const IDLE_MIN: Duration = Duration::from_millis(800);

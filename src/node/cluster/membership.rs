@@ -1,9 +1,10 @@
-//! Finding a cluster, starting one, and joining one.
+//! Finds an existing cluster or bootstraps a new one.
 //!
-//! A node without a cluster greets the addresses it was given. It adopts the cluster of a peer that
-//! has one, or agrees with enough peers in the same position to start one: the node with the
-//! smallest Raft id draws the cluster id, has every other one adopt it for good, and only then
-//! initialises Raft. A node never belongs to two clusters, so two starts at once cannot split it.
+//! A node without a cluster sends a greeting to each configured address. It adopts the cluster id
+//! of a peer that has one. Otherwise, once enough peers are waiting to bootstrap, the node with the
+//! lowest Raft id generates a cluster id, has every other node adopt it durably, and only then
+//! initializes Raft. A node never adopts a second cluster id, so concurrent bootstraps cannot cause
+//! a split brain.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -16,11 +17,13 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::recover_cluster::recovered_from;
-use super::search::Search;
-use crate::api::Found;
+use super::search::ClusterSearch;
+use crate::api::DiscoveryResult;
 use crate::api::error::Error;
 use crate::api::health::Health;
-use crate::peers::wire::{self, Adopted, Adoption, Greeting, Introduction, MemberMirror, kind};
+use crate::peers::wire::{
+    self, AdoptReply, AdoptRequest, ControlError, Greeting, GreetingReply, WireMember, kind,
+};
 use crate::store::Raft;
 use crate::store::identity::{Identity, random_u64};
 use crate::store::members::{leader_addr, membership};
@@ -28,33 +31,50 @@ use raft::{Member, Role};
 use transport::{Endpoint, Priority, TransportError};
 use wal::ClusterId;
 
-/// What this node knows of its own and of others' membership.
+/// Why this node cannot adopt a cluster id.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum AdoptError {
+    #[error("cluster id must not be zero")]
+    ZeroId,
+    #[error("this node belongs to cluster {0}")]
+    OtherCluster(ClusterId),
+    /// The identity file could not be written.
+    #[error(transparent)]
+    Save(#[from] Error),
+}
+
+impl From<AdoptError> for Error {
+    fn from(error: AdoptError) -> Self {
+        Self::Configuration(error.to_string())
+    }
+}
+
+/// This node's identity, and the state of cluster discovery and bootstrap.
 pub(crate) struct Membership {
     dir: PathBuf,
     identity: Mutex<Identity>,
     pub(crate) member: Member,
-    pub(crate) search: Search,
+    pub(crate) search: ClusterSearch,
     raft: Arc<OnceLock<Raft>>,
-    /// Why peers will not start a cluster with this node, by their Raft address; each is logged
-    /// once.
-    refused: Mutex<BTreeMap<String, String>>,
-    /// What the last greeting failed with that nobody answered.
-    unanswered: Mutex<Option<String>>,
-    /// Nodes that want to start a cluster, by Raft address: one that comes back with an empty
-    /// directory is another node at the same address.
-    heard: Mutex<BTreeMap<String, Heard>>,
+    /// The reasons for which peers rejected this node, by Raft address. Each is logged once.
+    rejections: Mutex<BTreeMap<String, String>>,
+    /// The error of the last greeting that received no reply.
+    last_greeting_error: Mutex<Option<TransportError>>,
+    /// The nodes that want to bootstrap. The key is the Raft address, because a node that restarts
+    /// with an empty data directory has a new Raft id at the same address.
+    bootstrap_peers: Mutex<BTreeMap<String, BootstrapPeer>>,
     assigned: watch::Sender<Option<ClusterId>>,
     health: Arc<Health>,
-    /// Set by the entry that makes this node a member. Whoever only looks now and then may miss
-    /// that it was one, between its admission and its removal.
-    taken_in: Arc<AtomicBool>,
+    /// Set when the entry that makes this node a member is applied. Polling the membership could
+    /// miss a short period between admission and removal.
+    admitted_flag: Arc<AtomicBool>,
 }
 
-/// What [`Membership::settle`] found.
-pub(crate) enum Settled {
-    /// This node is to initialise Raft with these members.
-    Initialise(BTreeMap<u64, Member>),
-    /// The cluster exists, or another node will initialise it.
+/// What a node must do after [`Membership::find_or_bootstrap`].
+pub(crate) enum BootstrapAction {
+    /// This node must initialize Raft with these members.
+    Initialize(BTreeMap<u64, Member>),
+    /// The cluster exists, or another node will initialize it.
     Wait,
 }
 
@@ -63,7 +83,7 @@ impl Membership {
         dir: PathBuf,
         identity: Identity,
         member: Member,
-        search: Search,
+        search: ClusterSearch,
         raft: Arc<OnceLock<Raft>>,
         health: Arc<Health>,
     ) -> Arc<Self> {
@@ -74,38 +94,42 @@ impl Membership {
             member,
             search,
             raft,
-            refused: Mutex::default(),
-            unanswered: Mutex::default(),
-            heard: Mutex::default(),
+            rejections: Mutex::default(),
+            last_greeting_error: Mutex::default(),
+            bootstrap_peers: Mutex::default(),
             assigned,
             health,
-            taken_in: Arc::default(),
+            admitted_flag: Arc::default(),
         })
     }
 
-    /// To be set when an entry was applied after which this node is a member as it should be.
-    pub(crate) fn taken_in(&self) -> Arc<AtomicBool> {
-        Arc::clone(&self.taken_in)
+    /// Returns the flag that the state machine sets when this node becomes a full member.
+    pub(crate) fn admitted_flag(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.admitted_flag)
     }
 
-    /// Whether such an entry was applied since this process started.
-    pub(crate) fn was_taken_in(&self) -> bool {
-        self.taken_in.load(Ordering::Acquire)
+    /// Returns whether this node has become a full member since the process started.
+    pub(crate) fn was_admitted(&self) -> bool {
+        self.admitted_flag.load(Ordering::Acquire)
     }
 
-    /// Answers a greeting, and remembers who wants to start a cluster and was not `refused`.
-    pub(crate) fn introduce(&self, greeting: &Greeting, refused: Option<String>) -> Introduction {
-        if greeting.bootstrap_expect > 0 && refused.is_none() {
-            let mut heard = self.heard.lock();
-            heard.retain(|_, heard| heard.at.elapsed() < HEARD_FOR);
-            // Bounded: strangers must not fill our memory.
-            if heard.len() < HEARD_MAX {
+    /// Replies to a greeting. Remembers a sender that wants to bootstrap, unless it is rejected.
+    pub(crate) fn handle_greeting(
+        &self,
+        greeting: &Greeting,
+        rejection: Option<String>,
+    ) -> GreetingReply {
+        if greeting.bootstrap_expect > 0 && rejection.is_none() {
+            let mut bootstrap_peers = self.bootstrap_peers.lock();
+            bootstrap_peers.retain(|_, peer| peer.at.elapsed() < BOOTSTRAP_PEER_TTL);
+            // Bound the map, so that unknown peers cannot exhaust memory.
+            if bootstrap_peers.len() < BOOTSTRAP_PEERS_MAX {
                 let addr = greeting.member.raft_addr.clone();
                 let at = Instant::now();
                 let (raft_id, member) = (greeting.raft_id, greeting.member.clone());
-                heard.insert(
+                bootstrap_peers.insert(
                     addr,
-                    Heard {
+                    BootstrapPeer {
                         raft_id,
                         member,
                         at,
@@ -114,169 +138,183 @@ impl Membership {
             }
         }
         let identity = self.identity.lock();
-        Introduction {
+        GreetingReply {
             raft_id: identity.raft_id,
             member: self.member.clone().into(),
             cluster: identity.cluster.map(|id| id.0),
             leader: self.raft.get().and_then(leader_addr),
             bootstrap_expect: self.search.bootstrap_expect,
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            refused,
+            rejection,
             catch_up: None,
         }
     }
 
-    /// Becomes part of a peer's cluster, durably and for good.
-    pub(crate) fn adopt(&self, cluster: u128) -> Adopted {
-        self.belong(cluster, false)
+    /// Adopts a peer's cluster id, durably and permanently.
+    pub(crate) fn adopt(&self, cluster: u128) -> Result<(), AdoptError> {
+        self.assign_cluster(cluster, false)
     }
 
-    fn belong(&self, cluster: u128, founder: bool) -> Adopted {
+    fn assign_cluster(&self, cluster: u128, is_bootstrapper: bool) -> Result<(), AdoptError> {
         if cluster == 0 {
-            return Err("a cluster id is never zero".to_owned());
+            return Err(AdoptError::ZeroId);
         }
         let cluster = ClusterId(cluster);
         let mut identity = self.identity.lock();
         match identity.cluster {
             Some(mine) if mine == cluster => Ok(()),
-            Some(mine) => Err(format!("this node belongs to cluster {mine}")),
+            Some(mine) => Err(AdoptError::OtherCluster(mine)),
             None => {
                 let adopted = Identity {
                     cluster: Some(cluster),
-                    founder,
+                    is_bootstrapper,
                     ..identity.clone()
                 };
-                adopted.save(&self.dir).map_err(|error| error.to_string())?;
+                adopted.save(&self.dir)?;
                 *identity = adopted;
                 drop(identity);
-                tracing::info!(%cluster, "this node now belongs to a cluster");
+                tracing::info!(%cluster, "cluster id assigned");
                 self.assigned.send_replace(Some(cluster));
                 Ok(())
             }
         }
     }
 
-    /// Waits until this node belongs to a cluster, and says whether it has to initialise it.
-    /// `pristine`: nothing was ever written to the log.
-    pub(crate) async fn settle(
+    /// Waits until this node has a cluster id, and returns whether it must initialize Raft.
+    /// `pristine` means that the log has never been written.
+    pub(crate) async fn find_or_bootstrap(
         &self,
         endpoint: &Endpoint,
         pristine: bool,
-    ) -> Result<(ClusterId, Settled), Error> {
+    ) -> Result<(ClusterId, BootstrapAction), Error> {
         let Identity {
-            cluster, founder, ..
+            cluster,
+            is_bootstrapper,
+            ..
         } = self.identity.lock().clone();
         if let Some(cluster) = cluster
-            && !(pristine && founder)
+            && !(pristine && is_bootstrapper)
         {
-            return Ok((cluster, Settled::Wait));
+            return Ok((cluster, BootstrapAction::Wait));
         }
         if self.search.is_alone(&self.member.raft_addr) {
             if self.member.role == Role::Replica {
-                return Err(Error::Configuration(NO_START.to_owned()));
+                return Err(Error::Configuration(NON_VOTER_CANNOT_BOOTSTRAP.to_owned()));
             }
             let cluster = match cluster {
                 Some(cluster) => cluster,
-                None => self.draw()?,
+                None => self.generate_cluster_id()?,
             };
-            return Ok((cluster, self.alone()));
+            return Ok((cluster, self.single_node()));
         }
         tracing::info!(peers = ?self.search.join, "looking for a cluster");
-        let mut begun = Instant::now();
+        let mut started = Instant::now();
         loop {
             let targets = match self.search.look(true).await {
-                Found::Nodes(targets) => targets,
-                Found::Silence => {
-                    begun = Instant::now();
+                DiscoveryResult::Nodes(targets) => targets,
+                DiscoveryResult::Unavailable => {
+                    started = Instant::now();
                     Vec::new()
                 }
-                Found::Alone => match self.found()? {
+                DiscoveryResult::Bootstrap => match self.own_cluster_id()? {
                     Some(cluster) => {
                         endpoint.assign(cluster)?;
-                        return Ok((cluster, self.alone()));
+                        return Ok((cluster, self.single_node()));
                     }
                     None => Vec::new(),
                 },
             };
-            let met = self.greet_all(endpoint, &targets).await;
-            if let Some(found) = self.look_around(endpoint, &met).await? {
+            let replies = self.greet_all(endpoint, &targets).await;
+            if let Some(found) = self.evaluate_replies(endpoint, &replies).await? {
                 return Ok(found);
             }
-            if begun.elapsed() > self.search.time_max {
-                return Err(self.lonely(&targets));
+            if started.elapsed() > self.search.timeout {
+                return Err(self.search_timeout_error(&targets));
             }
             let mut assigned = self.assigned.subscribe();
-            // Either somebody adopts us, or we look again.
+            // Retry after the interval, or as soon as a peer assigns a cluster id.
             let _ = tokio::time::timeout(GREETING_INTERVAL, assigned.changed()).await;
         }
     }
 
-    /// The cluster that this node starts, unless another one has taken it in meanwhile.
-    fn found(&self) -> Result<Option<ClusterId>, Error> {
+    /// Returns the id of the cluster that this node bootstraps, or `None` if it has meanwhile
+    /// adopted another node's cluster id.
+    fn own_cluster_id(&self) -> Result<Option<ClusterId>, Error> {
         let Identity {
-            cluster, founder, ..
+            cluster,
+            is_bootstrapper,
+            ..
         } = self.identity.lock().clone();
         match cluster {
-            None => self.draw().map(Some),
-            Some(mine) => Ok(founder.then_some(mine)),
+            None => self.generate_cluster_id().map(Some),
+            Some(mine) => Ok(is_bootstrapper.then_some(mine)),
         }
     }
 
-    /// To start a cluster of this node alone.
-    fn alone(&self) -> Settled {
-        let alone = BTreeMap::from([(self.raft_id(), self.member.clone())]);
-        Settled::Initialise(alone)
+    /// Returns the action that bootstraps a single-node cluster.
+    fn single_node(&self) -> BootstrapAction {
+        let single_node = BTreeMap::from([(self.raft_id(), self.member.clone())]);
+        BootstrapAction::Initialize(single_node)
     }
 
-    /// Why the node gives up looking for a cluster.
-    fn lonely(&self, targets: &[String]) -> Error {
-        let (who, flags) = if self.search.bootstrap_expect > 0 {
+    /// Returns the error for a search that has timed out.
+    fn search_timeout_error(&self, targets: &[String]) -> Error {
+        let (subject, flags) = if self.search.bootstrap_expect > 0 {
             ("too few nodes", "-bootstrap-expect-timeout")
         } else {
-            ("no node of a cluster", "-join-attempts and -join-interval")
+            ("no cluster member", "-join-attempts and -join-interval")
         };
-        let last = self.unanswered.lock();
-        let last = last.as_deref().unwrap_or("no answer");
+        let last = self.last_greeting_error.lock();
+        let last = last
+            .as_ref()
+            .map_or_else(|| "no reply".to_owned(), ToString::to_string);
         Error::Configuration(format!(
-            "{who} answered at {} within {:?} ({flags}): {last}. -join takes the Raft address of a \
+            "{subject} replied at {} within {:?} ({flags}): {last}. -join takes the \
+             Raft address of a \
              node (port 4002, UDP); its HTTP address is written http://HOST:4001",
             targets.join(", "),
-            self.search.time_max
+            self.search.timeout
         ))
     }
 
-    /// One round of [`Membership::settle`].
-    async fn look_around(
+    /// Evaluates one round of greetings for [`Membership::find_or_bootstrap`].
+    async fn evaluate_replies(
         &self,
         endpoint: &Endpoint,
-        met: &Met,
-    ) -> Result<Option<(ClusterId, Settled)>, Error> {
+        replies: &GreetingReplies,
+    ) -> Result<Option<(ClusterId, BootstrapAction)>, Error> {
         let Identity {
             cluster: mine,
-            founder,
+            is_bootstrapper,
             ..
         } = self.identity.lock().clone();
-        let founders = self.founders(&met.peers);
-        let first = founders.keys().next() == Some(&self.raft_id());
-        match (mine, met.cluster()) {
-            (Some(mine), Some(theirs)) if mine != theirs => Err(elsewhere(mine, theirs)),
+        let bootstrap_members = self.bootstrap_members(&replies.peers);
+        let first = bootstrap_members.keys().next() == Some(&self.raft_id());
+        match (mine, replies.cluster()) {
+            (Some(mine), Some(theirs)) if mine != theirs => Err(other_cluster(mine, theirs)),
             (None, Some(theirs)) => {
-                self.adopt(theirs.0).map_err(Error::Configuration)?;
+                self.adopt(theirs.0)?;
                 endpoint.assign(theirs)?;
-                Ok(Some((theirs, Settled::Wait)))
+                Ok(Some((theirs, BootstrapAction::Wait)))
             }
-            (Some(mine), _) if !founder => {
+            (Some(mine), _) if !is_bootstrapper => {
                 endpoint.assign(mine)?;
-                Ok(Some((mine, Settled::Wait)))
+                Ok(Some((mine, BootstrapAction::Wait)))
             }
-            (mine, _) if first && founders.len() as u64 >= self.search.bootstrap_expect.max(2) => {
+            (mine, _)
+                if first
+                    && bootstrap_members.len() as u64 >= self.search.bootstrap_expect.max(2) =>
+            {
                 let cluster = match mine {
                     Some(cluster) => cluster,
-                    None => self.draw()?,
+                    None => self.generate_cluster_id()?,
                 };
                 endpoint.assign(cluster)?;
-                if self.all_adopt(endpoint, cluster, &founders).await {
-                    Ok(Some((cluster, Settled::Initialise(founders))))
+                if self.all_adopt(endpoint, cluster, &bootstrap_members).await {
+                    Ok(Some((
+                        cluster,
+                        BootstrapAction::Initialize(bootstrap_members),
+                    )))
                 } else {
                     Ok(None)
                 }
@@ -285,19 +323,19 @@ impl Membership {
         }
     }
 
-    /// The nodes that would start a cluster together; empty unless that was asked for.
-    fn founders(&self, peers: &[Introduction]) -> BTreeMap<u64, Member> {
+    /// Returns the nodes that are ready to bootstrap together. Empty without `-bootstrap-expect`.
+    fn bootstrap_members(&self, peers: &[GreetingReply]) -> BTreeMap<u64, Member> {
         if self.search.bootstrap_expect == 0 {
             return BTreeMap::new();
         }
         let mut by_addr = BTreeMap::new();
-        for heard in self.heard.lock().values() {
-            if heard.at.elapsed() < HEARD_FOR {
-                let found = (heard.raft_id, heard.member.clone());
-                by_addr.insert(heard.member.raft_addr.clone(), found);
+        for peer in self.bootstrap_peers.lock().values() {
+            if peer.at.elapsed() < BOOTSTRAP_PEER_TTL {
+                let found = (peer.raft_id, peer.member.clone());
+                by_addr.insert(peer.member.raft_addr.clone(), found);
             }
         }
-        let willing = |peer: &&Introduction| peer.bootstrap_expect > 0 && peer.refused.is_none();
+        let willing = |peer: &&GreetingReply| peer.bootstrap_expect > 0 && peer.rejection.is_none();
         for peer in peers.iter().filter(willing) {
             let found = (peer.raft_id, peer.member.clone());
             by_addr.insert(peer.member.raft_addr.clone(), found);
@@ -310,8 +348,8 @@ impl Membership {
             .collect()
     }
 
-    /// Greets every address but the own one.
-    async fn greet_all(&self, endpoint: &Endpoint, targets: &[String]) -> Met {
+    /// Sends a greeting to every address in `targets` except this node's own.
+    async fn greet_all(&self, endpoint: &Endpoint, targets: &[String]) -> GreetingReplies {
         let mine = self.raft_id();
         let greeting = Greeting {
             raft_id: mine,
@@ -320,81 +358,86 @@ impl Membership {
             caller: self.search.caller.clone(),
         };
         let body = Bytes::from(wire::encode(&greeting));
-        let mut met = Met::default();
+        let mut replies = GreetingReplies::default();
         for addr in targets
             .iter()
             .filter(|addr| **addr != self.member.raft_addr)
         {
             let peer = endpoint.peer(addr, None);
-            let reply = peer.request(kind::GREETING, Priority::Control, body.clone(), PATIENCE);
+            let reply = peer.request(
+                kind::GREETING,
+                Priority::Control,
+                body.clone(),
+                REQUEST_TIMEOUT,
+            );
             match reply.await {
-                Ok(reply) => match wire::decode::<Introduction>(&reply) {
+                Ok(reply) => match wire::decode::<GreetingReply>(&reply) {
                     Ok(peer) if peer.raft_id != mine => {
-                        self.note_refusal(addr, peer.refused.as_deref());
-                        met.peers.push(peer);
+                        self.record_rejection(addr, peer.rejection.as_deref());
+                        replies.peers.push(peer);
                     }
                     Ok(_) => {}
-                    Err(what) => tracing::warn!(addr, what, "a peer's introduction is unreadable"),
+                    Err(error) => tracing::warn!(addr, %error, "invalid greeting reply from peer"),
                 },
-                Err(TransportError::Refused {
+                Err(TransportError::Rejected {
                     cluster: Some(theirs),
                     ..
-                }) => met.elsewhere = Some(theirs),
+                }) => replies.other_cluster = Some(theirs),
                 Err(error) => {
-                    tracing::debug!(addr, %error, "no peer there yet");
-                    *self.unanswered.lock() = Some(error.to_string());
+                    tracing::debug!(addr, %error, "peer is not reachable yet");
+                    *self.last_greeting_error.lock() = Some(error);
                 }
             }
         }
-        met
+        replies
     }
 
-    /// Why a peer does not want this node, if one does not.
-    pub(crate) fn refusal(&self) -> Option<String> {
-        let refused = self.refused.lock();
-        let (addr, why) = refused.iter().next()?;
-        Some(format!("{addr} does not take this node in: {why}"))
+    /// Describes why a peer rejected this node, if any peer did.
+    pub(crate) fn join_rejection(&self) -> Option<String> {
+        let rejections = self.rejections.lock();
+        let (addr, reason) = rejections.iter().next()?;
+        Some(format!("{addr} rejected the join request: {reason}"))
     }
 
-    /// Notes that the leader has answered, whatever others said before.
-    pub(crate) fn forget_refusals(&self) {
-        self.refused.lock().clear();
+    /// Clears the recorded rejections after the leader has replied.
+    pub(crate) fn clear_rejections(&self) {
+        self.rejections.lock().clear();
     }
 
-    /// Logs why a peer does not want this node, once per reason.
-    pub(crate) fn note_refusal(&self, addr: &str, why: Option<&str>) {
-        let mut refused = self.refused.lock();
-        match why {
-            None => drop(refused.remove(addr)),
-            Some(why) if refused.get(addr).is_some_and(|known| known == why) => {}
-            Some(why) => {
-                tracing::warn!(addr, why, "this node was refused");
-                refused.insert(addr.to_owned(), why.to_owned());
+    /// Records or clears a peer's reason for rejecting this node. Logs each new reason once.
+    pub(crate) fn record_rejection(&self, addr: &str, reason: Option<&str>) {
+        let mut rejections = self.rejections.lock();
+        match reason {
+            None => drop(rejections.remove(addr)),
+            Some(reason) if rejections.get(addr).is_some_and(|known| known == reason) => {}
+            Some(reason) => {
+                tracing::warn!(addr, reason, "peer rejected this node");
+                rejections.insert(addr.to_owned(), reason.to_owned());
             }
         }
     }
 
-    /// A node of one cluster that is told to join another would silently stay where it is. Ends the
-    /// node if that is what its flags say, and returns once a peer of its own cluster has answered.
-    pub(crate) async fn check_targets(self: Arc<Self>, endpoint: Endpoint) {
+    /// Fails the node if the `-join` addresses belong to another cluster; otherwise the flag would
+    /// be silently ignored. Returns once a peer of this node's own cluster has replied.
+    pub(crate) async fn verify_join_targets(self: Arc<Self>, endpoint: Endpoint) {
         let mut pause = JOIN_INTERVAL;
         while let Some(mine) = self.cluster() {
-            let met = self.greet_all(&endpoint, &self.search.join).await;
-            match met.cluster() {
+            let replies = self.greet_all(&endpoint, &self.search.join).await;
+            match replies.cluster() {
                 Some(theirs) if theirs != mine => {
                     if matches!(recovered_from(&self.dir, mine), Ok(Some(_))) {
-                        let why = "a node given by -join was not founded anew with this one";
-                        return tracing::warn!(cluster = %mine, theirs = %theirs, why);
+                        let reason = "a -join node is not part of the recovered cluster";
+                        return tracing::warn!(cluster = %mine, theirs = %theirs, reason);
                     }
-                    let error = elsewhere(mine, theirs).to_string();
+                    let error = other_cluster(mine, theirs).to_string();
                     return self.health.fail(if self.is_alone() {
-                        format!("{ALONE} ({error})")
+                        format!("{SINGLE_NODE_CANNOT_JOIN} ({error})")
                     } else {
                         error
                     });
                 }
                 Some(_) => return,
-                // Down, or still looking for a cluster: no reason to stop serving ours.
+                // The peers are down or have no cluster yet. Keep serving and retry.
                 None => tokio::time::sleep(pause).await,
             }
             pause = (pause * 2).min(CHECK_INTERVAL_MAX);
@@ -405,44 +448,51 @@ impl Membership {
         &self,
         endpoint: &Endpoint,
         cluster: ClusterId,
-        founders: &BTreeMap<u64, Member>,
+        bootstrap_members: &BTreeMap<u64, Member>,
     ) -> bool {
-        let body = Bytes::from(wire::encode(&Adoption {
+        let body = Bytes::from(wire::encode(&AdoptRequest {
             cluster: cluster.0,
             caller: self.search.caller.clone(),
         }));
-        for (id, member) in founders.iter().filter(|(id, _)| **id != self.raft_id()) {
+        for (id, member) in bootstrap_members
+            .iter()
+            .filter(|(id, _)| **id != self.raft_id())
+        {
             let peer = endpoint.peer(&member.raft_addr, Some(*id));
             let reply = peer
-                .request(kind::ADOPT, Priority::Control, body.clone(), PATIENCE)
+                .request(
+                    kind::ADOPT,
+                    Priority::Control,
+                    body.clone(),
+                    REQUEST_TIMEOUT,
+                )
                 .await;
-            let adopted = match reply {
-                Ok(reply) => wire::decode::<Adopted>(&reply).and_then(|adopted| adopted),
-                Err(error) => Err(error.to_string()),
-            };
-            if let Err(why) = adopted {
-                // Asked again soon; `/readyz` says what the node waits for.
-                tracing::info!(peer = %member.raft_addr, why, "a founder does not agree yet");
+            let adopted = wire::decode_reply::<AdoptReply>(reply)
+                .and_then(|adopted| adopted.map_err(ControlError::Rejected));
+            if let Err(error) = adopted {
+                // The next round retries. `/readyz` reports what the node is waiting for.
+                let peer = &member.raft_addr;
+                tracing::info!(%peer, %error, "bootstrap peer has not adopted the cluster id yet");
                 return false;
             }
         }
         true
     }
 
-    /// Draws the id of a new cluster and adopts it.
-    fn draw(&self) -> Result<ClusterId, Error> {
+    /// Generates a random cluster id and adopts it as the bootstrapping node.
+    fn generate_cluster_id(&self) -> Result<ClusterId, Error> {
         let cluster = u128::from(random_u64()?) << 64 | u128::from(random_u64()?);
-        self.belong(cluster, true).map_err(Error::Configuration)?;
+        self.assign_cluster(cluster, true)?;
         Ok(ClusterId(cluster))
     }
 
-    /// Whether this node is the only member of its cluster.
+    /// Returns whether this node is the only member of its cluster.
     fn is_alone(&self) -> bool {
         let config = self.raft.get().map(membership);
         config.is_some_and(|config| config.nodes().map(|(id, _)| *id).eq([self.raft_id()]))
     }
 
-    /// The cluster this node belongs to.
+    /// Returns this node's cluster id, if it has one.
     pub(crate) fn cluster(&self) -> Option<ClusterId> {
         self.identity.lock().cluster
     }
@@ -452,45 +502,46 @@ impl Membership {
     }
 }
 
-/// A node that has greeted us and wants to start a cluster.
-struct Heard {
+/// A node that has sent a greeting and wants to bootstrap.
+struct BootstrapPeer {
     raft_id: u64,
-    member: MemberMirror,
+    member: WireMember,
     at: Instant,
 }
 
-/// Who answered the greetings.
+/// The replies to one round of greetings.
 #[derive(Default)]
-struct Met {
-    peers: Vec<Introduction>,
-    /// The cluster of a peer that refused us because it belongs to another one than we do.
-    elsewhere: Option<ClusterId>,
+struct GreetingReplies {
+    peers: Vec<GreetingReply>,
+    /// The cluster id of a peer that rejected the connection because it is in another cluster.
+    other_cluster: Option<ClusterId>,
 }
 
-impl Met {
-    /// The cluster that the peers belong to; those that talk to us decide before those that do not.
+impl GreetingReplies {
+    /// Returns the peers' cluster id, preferring peers that replied to those that rejected the
+    /// connection.
     fn cluster(&self) -> Option<ClusterId> {
         let cluster = self.peers.iter().find_map(|peer| peer.cluster);
-        cluster.map(ClusterId).or(self.elsewhere)
+        cluster.map(ClusterId).or(self.other_cluster)
     }
 }
 
-fn elsewhere(mine: ClusterId, theirs: ClusterId) -> Error {
+fn other_cluster(mine: ClusterId, theirs: ClusterId) -> Error {
     Error::Configuration(format!(
-        "this node belongs to cluster {mine}, the nodes given by -join to {theirs}; start it \
-         without -join, or with an empty data directory to move it"
+        "this node belongs to cluster {mine}, but the -join addresses belong to cluster {theirs}; \
+         start it without -join, or with an empty data directory to move it"
     ))
 }
 
-/// rqlite's words.
-const ALONE: &str = "node is the only node in a single-node cluster, joining other clusters not \
-                     supported";
-const NO_START: &str = "cannot create a new non-voting node without joining it to an existing \
-                        cluster";
-const HEARD_MAX: usize = 64;
-/// Whoever still wants to start a cluster greets again long before.
-const HEARD_FOR: Duration = Duration::from_secs(10);
+/// This message and the next match rqlite's.
+const SINGLE_NODE_CANNOT_JOIN: &str = "node is the only node in a single-node cluster, joining \
+    other clusters not supported";
+const NON_VOTER_CANNOT_BOOTSTRAP: &str = "cannot create a new non-voting node without joining it \
+    to an existing cluster";
+const BOOTSTRAP_PEERS_MAX: usize = 64;
+/// A node that still wants to bootstrap repeats its greeting much sooner than this.
+const BOOTSTRAP_PEER_TTL: Duration = Duration::from_secs(10);
 const GREETING_INTERVAL: Duration = Duration::from_millis(300);
-const PATIENCE: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 const JOIN_INTERVAL: Duration = Duration::from_secs(1);
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(30);

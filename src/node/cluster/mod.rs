@@ -1,38 +1,42 @@
-//! Who belongs to the cluster, who leads it, and where its members are.
+//! Cluster membership and leadership.
 //!
-//! | file | what |
+//! | Module | Responsibility |
 //! |---|---|
-//! | `search`, `listen`, `membership` | finding a cluster, or starting one |
-//! | `join`, `add_member`, `join_gate` | being a member, and taking others in |
-//! | `handover`, `remove_member`, `reaping` | changing the cluster |
-//! | `recover_cluster`, `recall` | going on with fewer, or without one's own files |
-//! | `scrutiny` | which messages of Raft, and which entries in them, a node takes |
-//! | `leader_contact`, `notices`, `rounds` | hearing from the leader, and whether this node is it |
-//! | `roster`, `progress`, `room`, `quorum_room` | how far each member is; room on their disks |
-//! | `scrub` | looking for damage before anybody meets it |
+//! | `search`, `listen`, `membership`, `raft_config` | finding or bootstrapping a cluster |
+//! | `join`, `add_member`, `join_auth` | joining, on the new node and on the leader |
+//! | `promote_member`, `remove_member`, `reaping` | other membership changes |
+//! | `leadership_transfer` | stepping down in favor of another voter |
+//! | `error` | errors of membership changes and leadership transfer |
+//! | `recover_cluster`, `rebuild_tasks` | recovery from the loss of quorum or of local data |
+//! | `validation` | validation of incoming Raft messages |
+//! | `leader_contact`, `monitor`, `rounds` | leader contact, leader changes, ReadIndex |
+//! | `member_status`, `progress` | the reachability and progress of each member |
+//! | `disk_monitor`, `quorum_space` | disk space on this node and on a quorum |
+//! | `scrub` | background detection of corrupt pages |
 
 pub(crate) mod add_member;
-pub(crate) mod handover;
+pub(crate) mod disk_monitor;
+pub(crate) mod error;
 pub(crate) mod join;
-pub(crate) mod join_gate;
+pub(crate) mod join_auth;
 pub(crate) mod leader_contact;
+pub(crate) mod leadership_transfer;
 pub(crate) mod listen;
+pub(crate) mod member_status;
 pub(crate) mod membership;
-pub(crate) mod notices;
+pub(crate) mod monitor;
 pub(crate) mod progress;
 mod promote_member;
-pub(crate) mod quorum_room;
+pub(crate) mod quorum_space;
 pub(crate) mod raft_config;
 pub(crate) mod reaping;
-pub(crate) mod recall;
+pub(crate) mod rebuild_tasks;
 pub(crate) mod recover_cluster;
 pub(crate) mod remove_member;
-pub(crate) mod room;
-pub(crate) mod roster;
 pub(crate) mod rounds;
 pub(crate) mod scrub;
-pub(crate) mod scrutiny;
 pub(crate) mod search;
+pub(crate) mod validation;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -43,9 +47,9 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use add_member::MemberChanges;
-use leader_contact::Contact;
+use leader_contact::LeaderContact;
 use membership::Membership;
-use notices::Led;
+use monitor::LeaderView;
 use progress::MembersProgress;
 use rounds::Confirmations;
 
@@ -57,17 +61,17 @@ use crate::peers::addresses::Addresses;
 use crate::peers::quorum::Quorum;
 use crate::peers::transfers::Transfers;
 use crate::store::Raft;
-use crate::store::disk_space::Room;
-use crate::store::flight::Flights;
-use crate::store::frontier::Frontier;
-use crate::store::outlets::Watches;
+use crate::store::applied_state::AppliedStateTracker;
+use crate::store::disk_space::DiskSpace;
+use crate::store::in_flight::InFlight;
 use crate::store::repair::Repairs;
+use crate::store::watches::Watches;
 use crate::store::write::Leadership;
 use raft::log::Log;
 use raft::{LeaderId, Member};
 use transport::{BoxFuture, Endpoint};
 
-/// This node's place in its cluster, and what it knows of the others.
+/// This node's cluster state and its view of the other members.
 pub(crate) struct Cluster {
     pub(crate) options: NodeOptions,
     pub(crate) membership: Arc<Membership>,
@@ -75,38 +79,41 @@ pub(crate) struct Cluster {
     pub(crate) endpoint: Endpoint,
     pub(crate) raft: Raft,
     pub(crate) log: Log,
-    pub(crate) flights: Arc<Flights>,
-    pub(crate) frontier: Arc<Frontier>,
+    pub(crate) in_flight: Arc<InFlight>,
+    pub(crate) applied_state: Arc<AppliedStateTracker>,
     pub(crate) counters: Arc<Counters<NodeCounter>>,
     pub(crate) confirmations: Confirmations,
-    /// Follows who leads.
-    pub(crate) led: watch::Sender<Led>,
-    /// Up to when this node is known to lead.
+    /// Publishes leader changes.
+    pub(crate) leader_view: watch::Sender<LeaderView>,
+    /// When a quorum last acknowledged this node as the leader.
     pub(crate) quorum: Quorum,
     pub(crate) watches: Watches,
     pub(crate) member_changes: Arc<MemberChanges>,
     pub(crate) addresses: Arc<Addresses>,
-    /// When the leader was last heard.
-    pub(crate) contact: Contact,
-    /// Room on the disk.
-    pub(crate) room: Arc<Room>,
-    /// How far the others are.
+    /// When this node last heard from the leader.
+    pub(crate) contact: LeaderContact,
+    /// This node's disk space accounting.
+    pub(crate) disk_space: Arc<DiskSpace>,
+    /// The last reported progress of the other members.
     pub(crate) progress: MembersProgress,
-    /// The term in which this node hands its leadership over, and begins no group; 0: none.
-    pub(crate) handed_over_term: AtomicU64,
-    /// What is known of the archive; `None`: there is none.
+    /// The term in which this node is transferring leadership and starts no new batch, or 0.
+    pub(crate) transfer_term: AtomicU64,
+    /// The status of the archive, or `None` if archiving is not configured.
     pub(crate) archive: Option<Mutex<ArchiveStatus>>,
-    /// What mends damaged pages.
+    /// Repairs corrupt pages.
     pub(crate) repairs: Arc<Repairs>,
-    /// How far transfers of the database are.
+    /// The progress of snapshot transfers.
     pub(crate) transfers: Arc<Transfers>,
-    /// Set when the node is closed: no group begins any more.
+    /// Set when the node starts to shut down. No new batch starts afterwards.
     pub(crate) is_closing: AtomicBool,
 }
 
 impl Cluster {
-    /// The leadership under which this node may execute: Raft says it leads, an entry of this term
-    /// is applied (so everything before it is), and the database exists.
+    /// Returns this node's leader id if it may execute writes.
+    ///
+    /// Raft must report the node as leader, an entry of the current term must be applied (and with
+    /// it all earlier entries), and the database must exist. Returns `None` during shutdown or
+    /// leadership transfer, and after a failure.
     pub(crate) fn leading(&self) -> Option<LeaderId> {
         if self.is_closing.load(Ordering::Acquire) {
             return None;
@@ -116,17 +123,17 @@ impl Cluster {
         let vote = metrics.vote;
         let leads = metrics.state.is_leader() && vote.committed;
         let leader = vote.leader_id;
-        let reached = self.frontier.reached();
+        let reached = self.applied_state.positions();
         let applied = reached.applied?;
         let caught_up = (applied.term, applied.node) == (leader.term, leader.node_id);
-        if self.handed_over_term.load(Ordering::Acquire) == leader.term {
+        if self.transfer_term.load(Ordering::Acquire) == leader.term {
             return None;
         }
         (leads && caught_up && reached.data.is_some() && self.health.failure().is_none())
             .then_some(leader)
     }
 
-    /// This node as the others know it.
+    /// Returns this node's name, addresses and role as advertised to its peers.
     pub(crate) fn member(&self) -> &Member {
         &self.membership.member
     }
@@ -137,7 +144,7 @@ impl Leadership for Cluster {
         self.leading()
     }
 
-    fn confirm(&self, patience: Duration) -> BoxFuture<'_, bool> {
-        Box::pin(async move { self.confirmations.confirm(patience).await.is_some() })
+    fn confirm(&self, timeout: Duration) -> BoxFuture<'_, bool> {
+        Box::pin(async move { self.confirmations.confirm(timeout).await.is_some() })
     }
 }

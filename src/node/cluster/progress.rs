@@ -1,6 +1,7 @@
-//! How far each member is: what it said of itself when it was last heard. Every node asks every
-//! other one from time to time, so that the last known values of one that is gone are known
-//! everywhere. The same poll fetches each member's health report.
+//! Polls the replication progress and health report of every member.
+//!
+//! Each node polls every other node, so the last known state of a failed member is available on all
+//! nodes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,26 +18,26 @@ use crate::api::MemberStatus;
 use crate::api::Progress;
 use crate::api::health_report::HealthReport;
 use crate::peers::wire::{self, kind};
-use crate::store::need::{Left, Need};
+use crate::store::reservation::{FreeSpace, Reservation};
 use transport::Priority;
 
-/// What a node says of itself.
+/// A node's report of its own progress.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
 pub(crate) struct ProgressReport {
     committed: u64,
     applied: u64,
     data: u64,
     hash: u128,
-    /// Its disk is almost full.
-    lacks_room: bool,
-    /// What it has for transactions.
-    offered: Left,
+    /// Whether the node's disk is almost full.
+    is_low_on_disk: bool,
+    /// The disk space that the node has available for transactions.
+    offered: FreeSpace,
 }
 
-/// What is known of the others, by Raft id.
+/// The last reports of the other members, by Raft id.
 #[derive(Debug, Default)]
 pub(crate) struct MembersProgress {
-    heard: Mutex<BTreeMap<u64, Heard>>,
+    polled: Mutex<BTreeMap<u64, PolledProgress>>,
     health: Mutex<BTreeMap<u64, PeerHealth>>,
 }
 
@@ -56,127 +57,136 @@ pub(crate) type ProgressWithHealth = Option<(ProgressReport, HealthReport)>;
 pub(crate) const WITH_HEALTH: &[u8] = &[1];
 
 #[derive(Clone, Copy, Debug)]
-struct Heard {
-    stand: ProgressReport,
+struct PolledProgress {
+    progress: ProgressReport,
     at: SystemTime,
-    /// What was known to be committed when it was asked. With what is committed by now, a busy
-    /// cluster would seem to lag by all that was written since.
+    /// The commit index at the time of the poll. Measuring lag against the current commit index
+    /// would count everything written since the poll as lag.
     committed: u64,
-    silent_since: Option<SystemTime>,
+    unreachable_since: Option<SystemTime>,
 }
 
 impl MembersProgress {
-    /// Notes what a member said just now.
-    fn note(&self, id: u64, stand: ProgressReport, report: Option<HealthReport>, committed: u64) {
+    /// Records a member's report.
+    fn record(
+        &self,
+        id: u64,
+        progress: ProgressReport,
+        report: Option<HealthReport>,
+        committed: u64,
+    ) {
         let health = PeerHealth {
             is_unreachable: false,
             report,
         };
         self.health.lock().insert(id, health);
         let at = SystemTime::now();
-        let heard = Heard {
-            stand,
+        let polled = PolledProgress {
+            progress,
             at,
             committed,
-            silent_since: None,
+            unreachable_since: None,
         };
-        self.heard.lock().insert(id, heard);
+        self.polled.lock().insert(id, polled);
     }
 
-    /// Notes that a member did not answer.
-    fn miss(&self, id: u64) {
+    /// Records that a member did not reply.
+    fn record_failure(&self, id: u64) {
         self.health.lock().entry(id).or_default().is_unreachable = true;
-        if let Some(heard) = self.heard.lock().get_mut(&id) {
-            heard.silent_since.get_or_insert_with(SystemTime::now);
+        if let Some(polled) = self.polled.lock().get_mut(&id) {
+            polled.unreachable_since.get_or_insert_with(SystemTime::now);
         }
     }
 
-    /// Forgets all but these.
+    /// Drops the state of nodes that are not in `members`.
     fn retain(&self, members: &[MemberStatus]) {
         let is_member = |id: u64| members.iter().any(|member| member.raft_id == id);
-        self.heard.lock().retain(|id, _| is_member(*id));
+        self.polled.lock().retain(|id, _| is_member(*id));
         self.health.lock().retain(|id, _| is_member(*id));
     }
 
-    /// What the last poll found out about a member's health.
+    /// Returns the outcome of the last health poll of a member.
     pub(crate) fn health(&self, id: u64) -> PeerHealth {
         self.health.lock().get(&id).cloned().unwrap_or_default()
     }
 
-    fn of(&self, id: u64) -> Option<Heard> {
-        self.heard.lock().get(&id).copied()
+    fn of(&self, id: u64) -> Option<PolledProgress> {
+        self.polled.lock().get(&id).copied()
     }
 
-    /// Whether a member said that its disk is not almost full.
-    pub(crate) fn has_room(&self, id: u64) -> bool {
-        self.of(id).is_some_and(|heard| !heard.stand.lacks_room)
+    /// Returns whether a member has reported, and its disk is not almost full.
+    pub(crate) fn has_disk_space(&self, id: u64) -> bool {
+        self.of(id)
+            .is_some_and(|polled| !polled.progress.is_low_on_disk)
     }
 
-    /// Whether none of them said that its disk is almost full.
-    pub(crate) fn have_room(&self) -> bool {
-        let heard = self.heard.lock();
-        heard.values().all(|heard| !heard.stand.lacks_room)
+    /// Returns whether no member has reported an almost full disk.
+    pub(crate) fn all_have_disk_space(&self) -> bool {
+        let polled = self.polled.lock();
+        polled
+            .values()
+            .all(|polled| !polled.progress.is_low_on_disk)
     }
 
-    /// What a member has for further transactions, less what was proposed since it said so; `None`
-    /// if it is silent.
-    pub(crate) fn offered(&self, id: u64) -> Option<Left> {
-        let heard = self.of(id)?;
-        let is_there = heard.silent_since.is_none();
-        is_there.then_some(heard.stand.offered)
+    /// Returns a member's reported disk space minus what was proposed since the report, or `None`
+    /// if the member is not responding.
+    pub(crate) fn offered(&self, id: u64) -> Option<FreeSpace> {
+        let polled = self.of(id)?;
+        let is_responding = polled.unreachable_since.is_none();
+        is_responding.then_some(polled.progress.offered)
     }
 
-    /// Notes that all of them are about to be sent something that needs this.
-    pub(crate) fn spend(&self, need: Need) {
-        for heard in self.heard.lock().values_mut() {
-            heard.stand.offered = heard.stand.offered.without(need);
+    /// Deducts the disk space of a new proposal from every member's last report.
+    pub(crate) fn spend(&self, required: Reservation) {
+        for polled in self.polled.lock().values_mut() {
+            polled.progress.offered = polled.progress.offered.without(required);
         }
     }
 
-    /// The greatest index that any of them knew to be committed.
+    /// Returns the highest commit index that any member has reported.
     fn committed(&self) -> u64 {
-        let heard = self.heard.lock();
-        let committed = heard.values().map(|heard| heard.stand.committed);
+        let polled = self.polled.lock();
+        let committed = polled.values().map(|polled| polled.progress.committed);
         committed.max().unwrap_or(0)
     }
 }
 
-/// Asks the other members how far they are, again and again.
-pub(crate) async fn follow(cluster: Arc<Cluster>) {
+/// Polls the other members periodically until the node fails.
+pub(crate) async fn poll_members(cluster: Arc<Cluster>) {
     while cluster.health.failure().is_none() {
         cluster.progress.retain(&cluster.known_members());
         // Concurrently, so that a dead member does not delay the reports of the others.
-        let next_poll = tokio::time::sleep(ASK_INTERVAL);
-        tokio::join!(cluster.ask_all_stands(ANSWER_TIME_MAX), next_poll);
+        let next_poll = tokio::time::sleep(POLL_INTERVAL);
+        tokio::join!(cluster.poll_all_progress(POLL_TIMEOUT), next_poll);
     }
 }
 
 impl Cluster {
-    /// How far this node is.
-    pub(crate) fn stand(&self) -> ProgressReport {
-        let extent = *self.watches.extent.borrow();
+    /// Returns this node's own progress.
+    pub(crate) fn progress_report(&self) -> ProgressReport {
+        let db_stats = *self.watches.db_stats.borrow();
         ProgressReport {
             committed: self.known_committed(),
-            applied: self.frontier.reached().index(),
-            data: extent.data_index,
-            hash: extent.hash,
-            lacks_room: self.room.shortage().is_some(),
+            applied: self.applied_state.positions().index(),
+            data: db_stats.data_index,
+            hash: db_stats.hash,
+            is_low_on_disk: self.disk_space.low_space_warning().is_some(),
             offered: self.offered(),
         }
     }
 
-    /// Asks all other members how far they are.
-    pub(crate) async fn ask_all_stands(self: &Arc<Self>, timeout: Duration) {
-        let mut asked = tokio::task::JoinSet::new();
+    /// Polls all other members concurrently.
+    pub(crate) async fn poll_all_progress(self: &Arc<Self>, timeout: Duration) {
+        let mut polls = tokio::task::JoinSet::new();
         for member in self.known_members() {
             let cluster = Arc::clone(self);
-            asked.spawn(async move { cluster.ask_stand(&member, timeout).await });
+            polls.spawn(async move { cluster.poll_progress(&member, timeout).await });
         }
-        while asked.join_next().await.is_some() {}
+        while polls.join_next().await.is_some() {}
     }
 
-    /// Asks a member how far it is, and takes note of the answer or of its absence.
-    pub(crate) async fn ask_stand(&self, member: &MemberStatus, timeout: Duration) {
+    /// Polls one member and records its report or its failure to reply.
+    pub(crate) async fn poll_progress(&self, member: &MemberStatus, timeout: Duration) {
         if member.raft_id == self.membership.raft_id() {
             return;
         }
@@ -185,50 +195,55 @@ impl Cluster {
         let (id, body) = (member.raft_id, Bytes::from_static(WITH_HEALTH));
         let reply = peer.request(kind::PROGRESS, Priority::Control, body, timeout);
         let reply = reply.await.unwrap_or_default();
-        if let Ok(Some((stand, health))) = wire::decode::<ProgressWithHealth>(&reply) {
-            self.progress.note(id, stand, Some(health), committed);
-        } else if let Ok(Some(stand)) = wire::decode(&reply) {
-            self.progress.note(id, stand, None, committed);
+        if let Ok(Some((progress, health))) = wire::decode::<ProgressWithHealth>(&reply) {
+            self.progress.record(id, progress, Some(health), committed);
+        } else if let Ok(Some(progress)) = wire::decode(&reply) {
+            self.progress.record(id, progress, None, committed);
         } else {
             // This includes a node that responds but has not started Raft, and so cannot vote.
-            self.progress.miss(id);
+            self.progress.record_failure(id);
         }
     }
 
-    /// How far a member is, as far as that is known.
+    /// Returns the last known progress of a member.
     pub(crate) fn progress_of(&self, id: u64) -> Option<Progress> {
         if id == self.membership.raft_id() {
-            return Some(self.progress(self.stand(), self.committed(), None, None));
+            return Some(self.progress(self.progress_report(), self.committed(), None, None));
         }
-        let heard = self.progress.of(id)?;
-        let contact = self.heard_by_raft(id).max(Some(heard.at));
-        let committed = match heard.silent_since {
-            None => heard.committed,
+        let polled = self.progress.of(id)?;
+        let contact = self.last_raft_contact(id).max(Some(polled.at));
+        let committed = match polled.unreachable_since {
+            None => polled.committed,
             Some(_) => self.committed(),
         };
-        Some(self.progress(heard.stand, committed, contact, heard.silent_since))
+        Some(self.progress(
+            polled.progress,
+            committed,
+            contact,
+            polled.unreachable_since,
+        ))
     }
 
     fn progress(
         &self,
-        stand: ProgressReport,
+        progress: ProgressReport,
         committed: u64,
         last_contact: Option<SystemTime>,
-        silent_since: Option<SystemTime>,
+        unreachable_since: Option<SystemTime>,
     ) -> Progress {
         Progress {
-            applied_index: stand.applied,
-            lag_entries: committed.saturating_sub(stand.applied),
-            lag_bytes: self.log.bytes_between(stand.applied, committed),
-            data_index: stand.data,
-            database_hash: format!("{:032x}", stand.hash),
-            lacks_room: stand.lacks_room,
+            applied_index: progress.applied,
+            lag_entries: committed.saturating_sub(progress.applied),
+            lag_bytes: self.log.bytes_between(progress.applied, committed),
+            data_index: progress.data,
+            database_hash: format!("{:032x}", progress.hash),
+            is_low_on_disk: progress.is_low_on_disk,
             last_contact,
-            silent_since,
+            unreachable_since,
         }
     }
 
-    /// The greatest index that is known to be committed, here or by another member.
+    /// Returns the highest commit index known to this node or reported by another member.
     fn committed(&self) -> u64 {
         self.progress.committed().max(self.known_committed())
     }
@@ -239,19 +254,20 @@ impl Cluster {
         metrics.cluster_committed.map_or(0, |id| id.index)
     }
 
-    /// When Raft last heard a member: the leader its followers, and they the leader.
-    fn heard_by_raft(&self, id: u64) -> Option<SystemTime> {
+    /// Returns the time of the last Raft contact with a member. The leader has one for each
+    /// follower, and a follower only for the leader.
+    fn last_raft_contact(&self, id: u64) -> Option<SystemTime> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let silence = match &metrics.heartbeat {
-            Some(heard) => heard.get(&id).copied().flatten()?.elapsed(),
-            None if metrics.current_leader == Some(id) => self.contact.silence()?,
+        let since_contact = match &metrics.heartbeat {
+            Some(polled) => polled.get(&id).copied().flatten()?.elapsed(),
+            None if metrics.current_leader == Some(id) => self.contact.since_contact()?,
             None => return None,
         };
-        SystemTime::now().checked_sub(silence)
+        SystemTime::now().checked_sub(since_contact)
     }
 }
 
-/// Often enough for somebody who looks at it, and nothing beside the heartbeats.
-const ASK_INTERVAL: Duration = Duration::from_secs(2);
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(1);
+/// Frequent enough for monitoring, and negligible compared with the heartbeats.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const POLL_TIMEOUT: Duration = Duration::from_secs(1);

@@ -1,4 +1,4 @@
-//! The leader's side of giving a replica a vote.
+//! The leader's side of promoting a non-voter to a voter.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -6,44 +6,39 @@ use std::sync::Arc;
 use openraft::ChangeMembers;
 
 use super::Cluster;
-use super::add_member::{caught_up, change};
-use super::remove_member::failed;
-use crate::api::NotLed;
+use super::add_member::{change, wait_until_caught_up};
+use super::error::MemberChangeError;
 use crate::store::members::membership;
 use raft::{Member, Role};
 
 impl Cluster {
-    /// Gives the member of this name a vote, once it has caught up. Goes on when the asker gives
-    /// up.
-    pub(crate) async fn promote(self: &Arc<Self>, name: String) -> Result<(), NotLed> {
+    /// Promotes the named member to a voter once it has caught up. The change continues if the
+    /// request is cancelled.
+    pub(crate) async fn promote(self: &Arc<Self>, name: String) -> Result<(), MemberChangeError> {
         if self.leading().is_none() {
-            return Err(None);
+            return Err(MemberChangeError::NotLeader);
         }
         let cluster = Arc::clone(self);
-        let promoted = tokio::spawn(async move { cluster.give_vote(&name).await });
-        match promoted.await {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(_)) if !self.raft.is_leader() => Err(None),
-            Ok(Err(why)) => failed(why),
-            Err(error) => failed(error.to_string()),
+        let promoted = tokio::spawn(async move { cluster.make_voter(&name).await });
+        match promoted.await? {
+            Err(_) if !self.raft.is_leader() => Err(MemberChangeError::NotLeader),
+            result => result,
         }
     }
 
-    async fn give_vote(&self, name: &str) -> Result<(), String> {
-        let _one = self.member_changes.changing.lock().await;
+    async fn make_voter(&self, name: &str) -> Result<(), MemberChangeError> {
+        let _guard = self.member_changes.change_lock.lock().await;
         let config = membership(&self.raft);
         let found = config
             .nodes()
             .find(|(_, node)| node.name == name && node.role != Role::Leaving);
-        let (&id, member) = found.ok_or_else(|| format!("{name:?} is no member"))?;
+        let (&id, member) = found.ok_or_else(|| MemberChangeError::NotMember(name.to_owned()))?;
         if config.voter_ids().any(|voter| voter == id) {
             return Ok(());
         }
-        // With a vote it counts for the majority, which must not have to wait for it.
-        if !caught_up(&self.raft, id).await {
-            return Err(format!(
-                "{name} does not answer, or has not caught up with the log; ask again when it has"
-            ));
+        // A voter counts toward the quorum, so a lagging voter could delay commits.
+        if !wait_until_caught_up(&self.raft, id).await {
+            return Err(MemberChangeError::NotCaughtUp(name.to_owned()));
         }
         let voter = Member {
             role: Role::Voter,
@@ -54,7 +49,7 @@ impl Cluster {
             ChangeMembers::AddVoterIds(BTreeSet::from([id])),
         ];
         change(&self.raft, ChangeMembers::Batch(changes), false).await?;
-        tracing::info!(name, "a replica has a vote now");
+        tracing::info!(name, "non-voter promoted to voter");
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! How openraft is set.
+//! The openraft configuration.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use openraft::{Config, SnapshotPolicy};
 use crate::api::error::Error;
 use crate::api::options::NodeOptions;
 
-/// openraft's settings; the reasons are in the design, section 11.
+/// Builds openraft's configuration from the node options.
 pub(crate) fn raft_config(options: &NodeOptions) -> Result<Config, Error> {
     let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let config = Config {
@@ -16,12 +16,12 @@ pub(crate) fn raft_config(options: &NodeOptions) -> Result<Config, Error> {
         election_timeout_min: ms(options.election_min()),
         election_timeout_max: ms(options.election_max()),
         enable_pre_vote: Some(true),
-        // A restarted leader becomes one again only by an election, so that leading implies a new
-        // term, whose first entry proves that everything before it is applied.
+        // A restarted leader must win a new election. Leadership then implies a new term, and
+        // applying the first entry of that term proves that all earlier entries are applied.
         enable_leader_restore: Some(false),
         quorum_loss_probe_interval: Some(ms(options.election_max() * 2)),
         max_payload_entries: 512,
-        // Snapshots and purges follow our own checkpoint records, by bytes: see `tasks`.
+        // Snapshots and purges are driven by checkpoint records and log size: see `service::tasks`.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         backoff: RECONNECT_BACKOFF.to_owned(),
@@ -32,5 +32,5 @@ pub(crate) fn raft_config(options: &NodeOptions) -> Result<Config, Error> {
         .map_err(|error| Error::Configuration(error.to_string()))
 }
 
-/// Short first, because most interruptions are restarts on the same machine.
+/// Starts short, because most disconnects are restarts on the same machine.
 const RECONNECT_BACKOFF: &str = "50ms 100ms ...1s";

@@ -1,9 +1,9 @@
-//! The leader removes members that have been silent for too long, if it is told to.
+//! Automatic removal (reaping) of unresponsive members by the leader, if configured.
 //!
-//! The clock of a member starts when it was last heard by this leader, or when it became a member
-//! under this leader, whichever is later: a leader knows nothing of what others have heard, and
-//! who joins is not heard at once. The last majority is
-//! never removed, because a removal needs the answers of a majority of those that would remain.
+//! A member's timeout starts at its last contact with this leader, or when this leader first saw it
+//! in the membership, whichever is later. A new leader does not know about earlier contacts, and a
+//! new member does not respond immediately. Reaping never costs the cluster its quorum, because a
+//! removal requires replies from a majority of the remaining voters.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,44 +17,45 @@ use crate::api::counters::NodeCounter;
 use crate::store::members::membership;
 use raft::Role;
 
-/// Looks after the members for as long as the node runs.
+/// Reaps unresponsive members whenever this node is the leader. Returns at once if reaping is
+/// disabled.
 pub(crate) async fn reap(cluster: Arc<Cluster>) {
     let limits = [cluster.options.reap_voters, cluster.options.reap_replicas];
     let shortest = limits.into_iter().filter(|limit| !limit.is_zero()).min();
     let Some(shortest) = shortest else { return };
-    let interval = (shortest / 4).clamp(LOOK_INTERVAL_MIN, LOOK_INTERVAL_MAX);
-    let mut led: Option<(u64, Known)> = None;
+    let interval = (shortest / 4).clamp(CHECK_INTERVAL_MIN, CHECK_INTERVAL_MAX);
+    let mut leader_state: Option<(u64, FirstSeen)> = None;
     loop {
         tokio::time::sleep(interval).await;
         let Some(term) = cluster.leading().map(|leader| leader.term) else {
-            led = None;
+            leader_state = None;
             continue;
         };
-        let mut known = match led.take() {
+        let mut known = match leader_state.take() {
             Some((before, known)) if before == term => known,
-            _ => Known::new(),
+            _ => FirstSeen::new(),
         };
-        let silent = cluster.silent_for_too_long(&mut known);
-        led = Some((term, known));
-        for id in silent {
+        let expired = cluster.expired_members(&mut known);
+        leader_state = Some((term, known));
+        for id in expired {
             if !cluster.reap_one(id).await {
-                // What is in the way will not be gone at once, and one line about it is enough.
-                tokio::time::sleep(RETRY).await;
+                // The cause is unlikely to clear immediately. Back off to avoid flooding the log.
+                tokio::time::sleep(RETRY_DELAY).await;
                 break;
             }
         }
     }
 }
 
-/// Since when the members are members under this leader.
-type Known = BTreeMap<u64, Instant>;
+/// When this leader first saw each member.
+type FirstSeen = BTreeMap<u64, Instant>;
 
 impl Cluster {
-    /// The members whose time is up.
-    fn silent_for_too_long(&self, known: &mut Known) -> Vec<u64> {
+    /// Returns the members whose reap timeout has expired.
+    fn expired_members(&self, known: &mut FirstSeen) -> Vec<u64> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let Some(heard) = &metrics.heartbeat else {
+        let Some(last_ack) = &metrics.heartbeat else {
             return Vec::new();
         };
         let config = metrics.membership_config.membership();
@@ -62,28 +63,28 @@ impl Cluster {
         for (id, _) in config.nodes() {
             known.entry(*id).or_insert_with(Instant::now);
         }
-        let is_silent = |id: &u64, limit: Duration| {
-            let heard = heard.get(id).copied().flatten();
-            let silence = heard.map_or(Duration::MAX, |heard| heard.elapsed());
+        let is_expired = |id: &u64, limit: Duration| {
+            let last_ack = last_ack.get(id).copied().flatten();
+            let since_contact = last_ack.map_or(Duration::MAX, |last_ack| last_ack.elapsed());
             let known = known.get(id).map_or(Duration::ZERO, Instant::elapsed);
-            !limit.is_zero() && silence.min(known) > limit
+            !limit.is_zero() && since_contact.min(known) > limit
         };
-        let silent = config.nodes().filter(|(id, member)| {
+        let expired = config.nodes().filter(|(id, member)| {
             let limit = match member.role {
                 Role::Replica => self.options.reap_replicas,
-                // Also one on its way in: it may never come.
+                // Includes voters that are still joining and may never finish.
                 Role::Voter => self.options.reap_voters,
                 Role::Leaving => Duration::ZERO,
             };
-            **id != metrics.id && is_silent(id, limit)
+            **id != metrics.id && is_expired(id, limit)
         });
-        silent.map(|(id, _)| *id).collect()
+        expired.map(|(id, _)| *id).collect()
     }
 
-    /// Whether the member is gone.
+    /// Removes one member. Returns whether it is no longer a member.
     async fn reap_one(self: &Arc<Self>, id: u64) -> bool {
         let name = self.name_of(id);
-        let _one = self.member_changes.changing.lock().await;
+        let _guard = self.member_changes.change_lock.lock().await;
         if !membership(&self.raft)
             .nodes()
             .any(|(member, _)| *member == id)
@@ -93,18 +94,18 @@ impl Cluster {
         match self.remove_one(id, false).await {
             Ok(()) => {
                 self.counters.count(NodeCounter::Reaped);
-                tracing::warn!(name, "a member was silent for too long and is removed");
+                tracing::warn!(name, "reaped unresponsive member");
                 true
             }
-            Err(why) => {
+            Err(error) => {
                 self.counters.count(NodeCounter::ReapsFailed);
-                tracing::warn!(name, ?why, "a silent member is not removed");
+                tracing::warn!(name, %error, "failed to reap unresponsive member");
                 false
             }
         }
     }
 }
 
-const RETRY: Duration = Duration::from_secs(10);
-const LOOK_INTERVAL_MIN: Duration = Duration::from_millis(100);
-const LOOK_INTERVAL_MAX: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(100);
+const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(10);

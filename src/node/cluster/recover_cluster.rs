@@ -1,40 +1,41 @@
-//! Founding a cluster anew from the nodes that are left. An operator names them, on each of them
-//! alike, when the majority is lost for ever or when all addresses have changed at once.
+//! Recovers a cluster from its surviving nodes, as listed in `peers.json`.
 //!
-//! The named nodes become **another cluster with the same history**: a new cluster id, computed
-//! from the old one and from what was named, and the same entries at the same log ids. Why not the
-//! same cluster with another membership: then a node that was not told would still take part by the
-//! old rules, could be voted for by those that were told, and would put its own entries where they
-//! have put others. A node of another cluster is refused in the handshake, as is one that was told
-//! something else (its cluster id comes out differently). A forgotten node that comes back is thus
-//! asked to join with an empty directory, whatever it has.
+//! The operator places the same file on every surviving node after the quorum is permanently lost,
+//! or after all addresses have changed at once.
 //!
-//! What each node does by itself is the same function of what it has, so that nodes whose logs have
-//! different lengths still agree wherever both have an entry:
+//! The listed nodes form **a new cluster with the same history**. The new cluster id is derived
+//! from the old id and the file's content, and the entries keep their log ids. Changing only the
+//! membership would be unsafe: a node without the file would still follow the old configuration,
+//! could win votes from recovered nodes, and could overwrite their entries. With a new cluster id,
+//! the handshake rejects such a node, and also a node with a different file, whose derived id
+//! differs. An unlisted node that returns must therefore join with an empty data directory.
 //!
-//! * Entries keep log id and pages. Deltas get the new cluster id in their header.
-//! * **Every** membership, in the checkpoint record and in each entry of the log behind it, becomes
-//!   the new one. No entry is added: two nodes of different lengths would add different ones at the
-//!   same place.
-//! * The uncommitted tail stays: it may have been acknowledged by nodes that are gone. The vote
-//!   stays, so that nobody votes twice in one term. The durable `committed` stays too.
+//! Each node applies the same transformation to its own log, so logs of different lengths still
+//! agree at every index that they share:
 //!
-//! **The longest log wins**, for certain and not by luck: a majority of the named nodes need not
-//! have what a majority of the old members acknowledged (of five, two of the three that are left
-//! may lack it). So the new membership is a joint one with each voter as a set of its own, besides
-//! the set of all of them: the first leader needs the vote of *every* named voter, and nobody votes
-//! for a shorter log than its own. That leader then finishes the joint configuration as it does
-//! with any that it finds (`add_member`), and majorities decide from there on. Until every
-//! named voter has been started, nothing is served; whoever cannot be started must not be named.
+//! * Entries keep their log ids and pages. Deltas get the new cluster id in their header.
+//! * **Every** membership, in the checkpoint record and in the log after it, is replaced by the new
+//!   one. No entry is appended, because logs of different lengths would then conflict.
+//! * The uncommitted tail is kept, because lost nodes may have acknowledged it. The vote is kept,
+//!   so that no node votes twice in one term. The durable commit index is also kept.
 //!
-//! Raft ids are never reused or invented: a name must be known, in what this node has of the log,
-//! as that of one node. A node that has to be named although it is unknown here can join
-//! afterwards.
+//! **The longest log always wins.** A majority of the listed nodes may lack an entry that a
+//! majority of the old members acknowledged: with three survivors out of five, two may lack it. The
+//! new membership is therefore a joint configuration with one set per voter, plus the set of all
+//! voters. The first leader needs the vote of *every* listed voter, and no node votes for a log
+//! shorter than its own. That leader then leaves the joint configuration as usual (see
+//! `add_member`), and normal majorities apply. The cluster serves nothing until every listed voter
+//! is running, so a node that cannot be started must not be listed.
 //!
-//! Doing it again is harmless. What is named already is left alone, and naming other nodes before
-//! the first leader was elected starts from the cluster before, so that it does not matter which
-//! nodes were told twice. `switch` makes all of it durable at one moment.
+//! Raft ids are never reused or invented. Each listed name must identify exactly one node in the
+//! local log. Any other node can join after the recovery.
+//!
+//! Recovery is idempotent: a file that matches the current membership changes nothing. If a
+//! different file is applied before the first election, the new id is derived from the original
+//! cluster id, so it does not matter which nodes saw both files. `switch` makes the change atomic
+//! and durable.
 
+mod error;
 mod switch;
 
 pub(crate) use switch::recovered_from;
@@ -53,13 +54,17 @@ use crate::store::identity::Identity;
 use crate::store::rebuild;
 use crate::store::recovery::{Recovered, reconcile, recover};
 use crate::store::replay::READ_BYTES;
+use error::RecoveryError;
 use raft::{Member, Membership, Role};
 use switch::Switch;
 use wal::ClusterId;
 
-/// Makes this node one of the cluster that the options name, if they do, and finishes what a crash
-/// has interrupted. Whatever is wrong with what they name leaves everything as it was.
-pub(crate) async fn refound(options: &NodeOptions, identity: Identity) -> Result<Identity, Error> {
+/// Completes any recovery that a crash interrupted, then performs the recovery requested in
+/// `options`, if any. An invalid peers file leaves the data directory unchanged.
+pub(crate) async fn recover_from_peers_file(
+    options: &NodeOptions,
+    identity: Identity,
+) -> Result<Identity, Error> {
     let identity = blocking({
         let options = options.clone();
         move || switch::finish_interrupted(&options, identity)
@@ -68,20 +73,16 @@ pub(crate) async fn refound(options: &NodeOptions, identity: Identity) -> Result
     let Some(recovery) = options.recovery.clone() else {
         return Ok(identity);
     };
-    let complain = |what: String| complaint(&recovery, &what);
-    recovery.check(&identity.name, options).map_err(complain)?;
+    let invalid = |error: RecoveryError| configuration_error(&recovery, &error);
+    recovery.check(&identity.name, options).map_err(invalid)?;
     let Some(cluster) = identity.cluster else {
-        return Err(complain(
-            "this node has no data to go on with; remove the file, and have the node join the \
-             others with -join when they run"
-                .to_owned(),
-        ));
+        return Err(invalid(RecoveryError::NoData));
     };
     let (from, raft_id) = (options.clone(), identity.raft_id);
     let recovered = blocking(move || recover(&from, cluster, raft_id)).await;
     let recovered = recovered.map_err(|error| {
-        if rebuild::is_damage(&error) {
-            complain(format!("{}; {DAMAGED}", rebuild::what(&error)))
+        if rebuild::is_corruption(&error) {
+            invalid(RecoveryError::Corrupt(rebuild::describe(&error)))
         } else {
             error
         }
@@ -90,25 +91,25 @@ pub(crate) async fn refound(options: &NodeOptions, identity: Identity) -> Result
     let memberships = memberships(&recovered).await?;
     let members = recovery
         .members(&memberships, &identity, options)
-        .map_err(complain)?;
+        .map_err(invalid)?;
     let identity = if memberships
         .last()
         .is_some_and(|last| is_same(last, &members, &recovery))
     {
-        tracing::info!(file = %recovery.file.display(), "these are the members already");
+        tracing::info!(file = %recovery.file.display(), "membership is already up to date");
         close(recovered).await?;
         identity
     } else {
-        let membership = unanimous(&members, &recovery).map_err(complain)?;
+        let membership = unanimous(&members, &recovery).map_err(invalid)?;
         let last = recovered.log.last();
         let before = switch::cluster_before(&options.data_dir, memberships.last(), last)?;
-        let to = successor(before.unwrap_or(cluster), &members, &recovery);
+        let to = derive_cluster_id(before.unwrap_or(cluster), &members, &recovery);
         tracing::warn!(
             from = %cluster,
             to = %to,
             last = %last.map_or_else(String::new, |last| last.to_string()),
-            "founding the cluster anew with the nodes of {}; all its {} voters must be started \
-             with the same file before any of them serves",
+            "recovering the cluster with the nodes in {}; all {} voters must be started with the \
+             same file before the cluster serves requests",
             recovery.file.display(),
             membership.voter_ids().count()
         );
@@ -120,55 +121,48 @@ pub(crate) async fn refound(options: &NodeOptions, identity: Identity) -> Result
         };
         switch.prepare(options, raft_id, &recovered).await?;
         let (dir, lock) = (options.data_dir.clone(), close(recovered).await?);
-        blocking(move || switch.carry_out(&dir, &lock, identity)).await?
+        blocking(move || switch.commit(&dir, &lock, identity)).await?
     };
     rename(&recovery)?;
     Ok(identity)
 }
 
 impl Recovery {
-    /// What can be said without looking at the log.
-    fn check(&self, own_name: &str, options: &NodeOptions) -> Result<(), String> {
+    /// Validates the parts of the peers file that do not depend on the log.
+    fn check(&self, own_name: &str, options: &NodeOptions) -> Result<(), RecoveryError> {
         let mut names = BTreeSet::new();
         let mut addrs = BTreeSet::new();
         for member in &self.members {
             if !names.insert(&member.name) {
-                return Err(format!("node {:?} is in it twice", member.name));
+                return Err(RecoveryError::DuplicateName(member.name.clone()));
             }
             if !addrs.insert(&member.raft_addr) {
-                return Err(format!(
-                    "two nodes in it have the address {}",
-                    member.raft_addr
-                ));
+                return Err(RecoveryError::DuplicateAddress(member.raft_addr.clone()));
             }
         }
         if !self.members.iter().any(|member| member.voter) {
-            return Err("none of the nodes in it votes; at least one has to".to_owned());
+            return Err(RecoveryError::NoVoter);
         }
         let Some(own) = self.members.iter().find(|member| member.name == own_name) else {
-            return Err(format!(
-                "this node, {own_name:?}, is not in it; add it, or remove the file and have the \
-                 node join the others with an empty data directory"
-            ));
+            return Err(RecoveryError::NotListed(own_name.to_owned()));
         };
         let advertised = options.advertised_raft_addr();
         if own.raft_addr != advertised {
-            return Err(format!(
-                "it gives this node the address {}, but the node is started with {advertised} \
-                 (-raft-adv-addr or -raft-addr); make them the same",
-                own.raft_addr
-            ));
+            return Err(RecoveryError::AddressMismatch {
+                listed: own.raft_addr.clone(),
+                advertised: advertised.to_owned(),
+            });
         }
         Ok(())
     }
 
-    /// The members with their Raft ids.
+    /// Resolves the listed nodes to members, by Raft id.
     fn members(
         &self,
         known: &[Membership],
         own: &Identity,
         options: &NodeOptions,
-    ) -> Result<BTreeMap<u64, Member>, String> {
+    ) -> Result<BTreeMap<u64, Member>, RecoveryError> {
         let mut members = BTreeMap::new();
         for named in &self.members {
             let (id, mut member) = if named.name == own.name {
@@ -176,11 +170,7 @@ impl Recovery {
                     .iter()
                     .rev()
                     .find_map(|config| config.get_node(&own.raft_id));
-                let mut me = me.cloned().ok_or_else(|| {
-                    "this node was never a member of its cluster; remove the file, and have it \
-                     join the others with -join when they run"
-                        .to_owned()
-                })?;
+                let mut me = me.cloned().ok_or(RecoveryError::NeverMember)?;
                 me.http_addr.clone_from(&options.http_adv_addr);
                 (own.raft_id, me)
             } else {
@@ -204,28 +194,20 @@ impl Recovery {
     }
 }
 
-/// The node of a name and its Raft id: by the last membership that has it.
-fn find(known: &[Membership], name: &str) -> Result<(u64, Member), String> {
+/// Returns the Raft id and member for `name`, from the latest membership that contains it.
+fn find(known: &[Membership], name: &str) -> Result<(u64, Member), RecoveryError> {
     for config in known.iter().rev() {
         let mut found = config.nodes().filter(|(_, member)| member.name == name);
         match (found.next(), found.next()) {
             (Some((id, member)), None) => return Ok((*id, member.clone())),
-            (Some(_), Some(_)) => {
-                return Err(format!(
-                    "two nodes were called {name:?}, one in place of the other; leave it out, and \
-                     have it join with -join and an empty data directory when the others run"
-                ));
-            }
+            (Some(_), Some(_)) => return Err(RecoveryError::AmbiguousName(name.to_owned())),
             (None, _) => {}
         }
     }
-    Err(format!(
-        "a node called {name:?} is not known here; leave it out, and have it join with -join when \
-         the others run"
-    ))
+    Err(RecoveryError::UnknownNode(name.to_owned()))
 }
 
-/// Every membership from the checkpoint on, in the order of the log.
+/// Returns every membership from the checkpoint onward, in log order.
 async fn memberships(recovered: &Recovered) -> Result<Vec<Membership>, Error> {
     let (settled, log) = (recovered.fence.last_applied, recovered.log.clone());
     let mut found = Vec::new();
@@ -249,7 +231,7 @@ async fn memberships(recovered: &Recovered) -> Result<Vec<Membership>, Error> {
     .await
 }
 
-/// Whether a membership says the same as the file, no matter how far it has been carried out.
+/// Returns whether `config` matches the peers file, whether or not it is still joint.
 fn is_same(config: &Membership, members: &BTreeMap<u64, Member>, recovery: &Recovery) -> bool {
     let voters: BTreeSet<u64> = config.voter_ids().collect();
     let addressed = |(id, member): (&u64, &Member)| (*id, member.raft_addr.clone());
@@ -261,8 +243,11 @@ fn is_same(config: &Membership, members: &BTreeMap<u64, Member>, recovery: &Reco
         && members.iter().filter_map(named).eq(voters)
 }
 
-/// The membership under which only all voters together decide.
-fn unanimous(members: &BTreeMap<u64, Member>, recovery: &Recovery) -> Result<Membership, String> {
+/// Builds the joint configuration in which a quorum requires every voter.
+fn unanimous(
+    members: &BTreeMap<u64, Member>,
+    recovery: &Recovery,
+) -> Result<Membership, RecoveryError> {
     let voters: BTreeSet<u64> = members
         .iter()
         .filter(|(_, member)| recovery.votes(&member.name))
@@ -272,16 +257,20 @@ fn unanimous(members: &BTreeMap<u64, Member>, recovery: &Recovery) -> Result<Mem
     if voters.len() > 1 {
         sets.extend(voters.iter().map(|voter| BTreeSet::from([*voter])));
     }
-    // Last, because that is what a leader makes of a joint configuration.
+    // The full set comes last, because a leader resolves a joint configuration to its last set.
     sets.push(voters);
-    Membership::new(sets, members.clone()).map_err(|error| error.to_string())
+    Ok(Membership::new(sets, members.clone())?)
 }
 
-/// The id of the cluster that comes after another one with these members.
-fn successor(before: ClusterId, members: &BTreeMap<u64, Member>, recovery: &Recovery) -> ClusterId {
+/// Derives the id of the recovered cluster from the previous id and the new members.
+fn derive_cluster_id(
+    before: ClusterId,
+    members: &BTreeMap<u64, Member>,
+    recovery: &Recovery,
+) -> ClusterId {
     let mut named = b"cluster founded anew, 1".to_vec();
     named.extend_from_slice(&before.0.to_le_bytes());
-    // Not the HTTP addresses: each node knows its own one best.
+    // HTTP addresses are excluded, because each node sets its own from its flags.
     for (id, member) in members {
         named.extend_from_slice(&id.to_le_bytes());
         named.push(u8::from(recovery.votes(&member.name)));
@@ -293,7 +282,7 @@ fn successor(before: ClusterId, members: &BTreeMap<u64, Member>, recovery: &Reco
     ClusterId(xxh3_128(&named).max(1))
 }
 
-/// Closes the log, and keeps the lock: nobody else may touch the directory meanwhile.
+/// Closes the log but keeps the directory lock, so that no other process can interfere.
 async fn close(recovered: Recovered) -> Result<pages::StartLock, Error> {
     blocking(move || {
         recovered.log.close();
@@ -302,7 +291,7 @@ async fn close(recovered: Recovered) -> Result<pages::StartLock, Error> {
     .await
 }
 
-/// The file has been obeyed, and keeps its content for the operator to look at.
+/// Renames the applied peers file to `peers.info`, which keeps it for the operator to inspect.
 fn rename(recovery: &Recovery) -> Result<(), Error> {
     let file = &recovery.file;
     let rename = || {
@@ -318,16 +307,9 @@ fn rename(recovery: &Recovery) -> Result<(), Error> {
     )))
 }
 
-fn complaint(recovery: &Recovery, what: &str) -> Error {
+fn configuration_error(recovery: &Recovery, error: &RecoveryError) -> Error {
     Error::Configuration(format!(
-        "{}: {what}. Nothing was changed",
+        "{}: {error}. Nothing was changed",
         recovery.file.display()
     ))
 }
-
-/// What to do about damage: whoever founds a cluster anew counts on what this node has, so nothing
-/// is set aside.
-const DAMAGED: &str = "if another of the nodes that are left has its data whole, take this one out \
-     of the file on all of them, and have it join with -join and an empty data directory when they \
-     run; if this is the only copy, keep the data directory as it is, and restore the last backup: \
-     start the node with an empty one, and POST the backup to /db/load";

@@ -1,10 +1,11 @@
 //! The leader's side of removing a member.
 //!
-//! A member is marked as leaving and loses its vote first, and is removed when it had the time to
-//! know: a node that believes to have a vote would ask for the others' for ever. It would not get
-//! them (they ask before they raise a term, and hold on to a leader that they hear), so one that is
-//! down or cut off cannot disturb either when it comes back; it asks what has become of it. A
-//! leader that finds a member so marked finishes the removal.
+//! The member is first marked as leaving and loses its vote. It is removed only after it has had
+//! time to learn this, because a node that still considers itself a voter requests votes forever.
+//! Those requests cannot succeed: pre-vote prevents a term increase, and followers ignore
+//! candidates while they hear from a leader. A member that was down or partitioned during its
+//! removal is therefore harmless when it returns, and learns of the removal through its membership
+//! check. A leader that finds a member marked as leaving completes the removal.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,52 +16,47 @@ use openraft::async_runtime::WatchReceiver as _;
 
 use super::Cluster;
 use super::add_member::change;
-use crate::api::{NotLed, Refusal};
+use super::error::{MemberChangeError, ProposeError};
 use crate::store::Raft;
 use crate::store::members::membership;
 use raft::{Member, Membership, Role};
 
 impl Cluster {
-    /// Removes the members of this name. Goes on when the asker gives up.
-    pub(crate) async fn dismiss(
+    /// Removes every member with this name. The removal continues if the request is cancelled or
+    /// times out.
+    pub(crate) async fn remove_member(
         self: &Arc<Self>,
         name: String,
         force: bool,
         timeout: Duration,
-    ) -> Result<(), NotLed> {
+    ) -> Result<(), MemberChangeError> {
         let deadline = Instant::now() + timeout;
         if !self.raft.is_leader() {
-            return Err(None);
+            return Err(MemberChangeError::NotLeader);
         }
         let me = self.membership.raft_id();
         let config = membership(&self.raft);
         let own = config.get_node(&me).is_some_and(|node| node.name == name);
         if own {
-            if let Err(why) = self.check_majority(&config, me, force).await {
-                return failed(why);
-            }
+            self.check_majority(&config, me, force).await?;
             self.step_down(None, true, timeout).await?;
-            // Whoever leads now does the rest.
-            return Err(None);
+            // Route the request to the new leader, which performs the removal.
+            return Err(MemberChangeError::NotLeader);
         }
         let cluster = Arc::clone(self);
         let removal = tokio::spawn(async move { cluster.remove(&name, force).await });
         let left = deadline.saturating_duration_since(Instant::now());
         match tokio::time::timeout(left, removal).await {
-            Ok(Ok(removed)) => removed,
-            Ok(Err(error)) => failed(error.to_string()),
-            Err(_) => {
-                let why = "too few nodes have agreed to the removal so far; it goes on";
-                Err(Some(Refusal::TimedOut(why.to_owned())))
-            }
+            Ok(removed) => removed?,
+            Err(_) => Err(MemberChangeError::RemovalTimeout),
         }
     }
 
-    async fn remove(self: &Arc<Self>, name: &str, force: bool) -> Result<(), NotLed> {
-        let _one = self.member_changes.changing.lock().await;
-        // One that was just elected changes nothing before it has heard from a quorum.
+    async fn remove(self: &Arc<Self>, name: &str, force: bool) -> Result<(), MemberChangeError> {
+        let _guard = self.member_changes.change_lock.lock().await;
+        // A new leader must commit an entry of its own term before it changes the membership.
         if self.leading().is_none() {
-            return Err(None);
+            return Err(MemberChangeError::NotLeader);
         }
         let config = membership(&self.raft);
         let named = config.nodes().filter(|(_, node)| node.name == name);
@@ -70,28 +66,34 @@ impl Cluster {
         Ok(())
     }
 
-    /// Removes one member; to be called by whoever holds the lock on changes.
-    pub(crate) async fn remove_one(self: &Arc<Self>, id: u64, force: bool) -> Result<(), NotLed> {
+    /// Removes one member. The caller must hold the membership change lock.
+    pub(crate) async fn remove_one(
+        self: &Arc<Self>,
+        id: u64,
+        force: bool,
+    ) -> Result<(), MemberChangeError> {
         let config = membership(&self.raft);
         let Some(member) = config.get_node(&id) else {
             return Ok(());
         };
         if config.get_joint_config().len() > 1 {
-            let why = "another change of the cluster is under way";
-            return Err(Some(Refusal::NotCommitted(why.to_owned())));
+            return Err(MemberChangeError::ChangeInProgress);
         }
-        if let Err(why) = self.check_majority(&config, id, force).await {
-            return failed(why);
+        self.check_majority(&config, id, force).await?;
+        if let Err(source) = self.demote_and_remove(&config, id, member).await {
+            let name = member.name.clone();
+            return Err(MemberChangeError::RemovalFailed { name, source });
         }
-        if let Err(why) = self.let_go(&config, id, member).await {
-            let why = format!("{} could not be removed: {why}", member.name);
-            return Err(Some(Refusal::NotCommitted(why)));
-        }
-        tracing::info!(name = member.name, "a node was removed from the cluster");
+        tracing::info!(name = member.name, "node removed from the cluster");
         Ok(())
     }
 
-    async fn let_go(&self, config: &Membership, id: u64, member: &Member) -> Result<(), String> {
+    async fn demote_and_remove(
+        &self,
+        config: &Membership,
+        id: u64,
+        member: &Member,
+    ) -> Result<(), ProposeError> {
         let leaving = Member {
             role: Role::Leaving,
             ..member.clone()
@@ -101,23 +103,23 @@ impl Cluster {
             changes.push(ChangeMembers::RemoveVoters(BTreeSet::from([id])));
         }
         change(&self.raft, ChangeMembers::Batch(changes), true).await?;
-        if self.answers(id) {
-            // As long as it takes a node that is well, and no error if it is not.
-            let told = told(&self.raft, id);
-            let _ = tokio::time::timeout(FAREWELL, told).await;
+        if self.is_responsive(id) {
+            // Best effort: the removal proceeds even if the node does not catch up in time.
+            let replicated = wait_until_replicated(&self.raft, id);
+            let _ = tokio::time::timeout(NOTIFY_TIMEOUT, replicated).await;
         }
         let removed = ChangeMembers::RemoveNodes(BTreeSet::from([id]));
         change(&self.raft, removed, false).await
     }
 
-    /// Whether those that answer are a majority of the voters that would remain. They are asked
-    /// now: one that answered a moment ago may be the reason why somebody tidies up.
+    /// Checks that a majority of the remaining voters is reachable. The voters are probed now,
+    /// because a voter that responded recently may have failed just before this request.
     async fn check_majority(
         self: &Arc<Self>,
         config: &Membership,
         id: u64,
         force: bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), MemberChangeError> {
         let voters: BTreeSet<u64> = config.voter_ids().collect();
         if !voters.contains(&id) {
             return Ok(());
@@ -125,42 +127,33 @@ impl Cluster {
         let mut rest = self.known_members();
         rest.retain(|member| member.voter && member.raft_id != id);
         if rest.is_empty() {
-            return Err("the last voter cannot be removed".to_owned());
+            return Err(MemberChangeError::LastVoter);
         }
         if force {
             return Ok(());
         }
         let voters = rest.len();
-        let asked: Vec<_> = rest
+        let probes: Vec<_> = rest
             .into_iter()
             .map(|member| {
                 let cluster = Arc::clone(self);
-                tokio::spawn(async move { cluster.ask(member, ASKED).await })
+                tokio::spawn(async move { cluster.probe(member, PROBE_TIMEOUT).await })
             })
             .collect();
-        let mut answering = 0;
-        for answer in asked {
-            let there = answer.await.is_ok_and(|member| member.reachable);
-            answering += usize::from(there);
+        let mut reachable = 0;
+        for reply in probes {
+            let is_reachable = reply.await.is_ok_and(|member| member.reachable);
+            reachable += usize::from(is_reachable);
         }
-        if answering * 2 > voters {
+        if reachable * 2 > voters {
             return Ok(());
         }
-        Err(format!(
-            "of the {voters} voters that would remain only {answering} can be reached, which is \
-             no majority: the cluster would stop; bring the others up first, or add \
-             \"force\":true"
-        ))
+        Err(MemberChangeError::WouldLoseQuorum { reachable, voters })
     }
 }
 
-/// It cannot be done, for this reason.
-pub(super) fn failed(why: String) -> Result<(), NotLed> {
-    Err(Some(Refusal::Failed(why)))
-}
-
-/// Waits until a node has all of our log, and with it the news that it has no vote any more.
-async fn told(raft: &Raft, id: u64) {
+/// Waits until a node has the leader's whole log, including the entry that removes its vote.
+async fn wait_until_replicated(raft: &Raft, id: u64) {
     let mut metrics = raft.metrics();
     let last = metrics.borrow_watched().last_log_index;
     let has_all = metrics.wait_until(|metrics| {
@@ -168,10 +161,10 @@ async fn told(raft: &Raft, id: u64) {
         let matched = peers.and_then(|peers| peers.get(&id)).copied().flatten();
         matched.map(|at| at.index) >= last
     });
-    // An error means that Raft has stopped, which others notice.
+    // An error means that Raft has stopped, which the next membership change reports.
     let _ = has_all.await;
 }
 
-const FAREWELL: Duration = Duration::from_secs(1);
-/// Far longer than a node that is well takes to answer.
-const ASKED: Duration = Duration::from_secs(2);
+const NOTIFY_TIMEOUT: Duration = Duration::from_secs(1);
+/// Much longer than a healthy node takes to reply.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,6 +1,8 @@
-//! Questions that many ask at the same time: each round asks once, for everyone who was waiting
-//! when it began. Who comes later waits for the next round, because the answer may be older than
-//! his question.
+//! Coalesces concurrent identical requests into rounds, such as ReadIndex leadership checks.
+//!
+//! Each round performs the request once for all callers that were waiting when the round began. A
+//! caller that arrives later waits for the next round, because the result of the current round may
+//! predate its request.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -8,17 +10,30 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use openraft::ReadPolicy;
+use openraft::errors::{LinearizableReadError, RaftError};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
 use crate::api::counters::{Counters, NodeCounter};
-use crate::peers::quorum::Quorum;
+use crate::peers::quorum::{Quorum, QuorumError};
 use crate::store::Raft;
 use mutants::{self, Bug};
-use raft::position_of;
+use raft::{TypeConfig, position_of};
 use wal::Position;
 
-/// Asks questions of kind `Q`, each with rounds of its own, and hands out their answers.
+/// Why this node could not confirm that it is the leader.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ConfirmError {
+    #[error("timed out after {0:?} waiting for a quorum")]
+    Timeout(Duration),
+    #[error(transparent)]
+    Quorum(#[from] QuorumError),
+    #[error(transparent)]
+    ReadIndex(#[from] Box<RaftError<TypeConfig, LinearizableReadError<TypeConfig>>>),
+}
+
+/// Coalesces requests of type `Q` with results of type `A`. Each distinct request has its own
+/// sequence of rounds.
 pub(crate) struct Rounds<Q, A>(mpsc::UnboundedSender<(Q, oneshot::Sender<A>)>);
 
 impl<Q, A> Rounds<Q, A>
@@ -26,15 +41,15 @@ where
     Q: Clone + Eq + Hash + Send + 'static,
     A: Clone + Send + 'static,
 {
-    /// Starts the task that runs the rounds; `ask` asks once.
-    pub(crate) fn start<F>(ask: impl Fn(Q) -> F + Send + 'static) -> Self
+    /// Spawns the task that runs the rounds. `submit` performs one round.
+    pub(crate) fn start<F>(submit: impl Fn(Q) -> F + Send + 'static) -> Self
     where
         F: Future<Output = A> + Send + 'static,
     {
         let (sender, mut arriving) = mpsc::unbounded_channel::<(Q, oneshot::Sender<A>)>();
         tokio::spawn(async move {
-            // Those who wait for a round that has not begun. An entry without anybody stands for a
-            // question that is being asked.
+            // The callers waiting for the next round. A key is present, possibly with no callers,
+            // while a round for it is running.
             let mut waiting: HashMap<Q, Vec<oneshot::Sender<A>>> = HashMap::new();
             let mut running = JoinSet::new();
             loop {
@@ -43,32 +58,32 @@ where
                     arrived = arriving.recv() => {
                         let Some(first) = arrived else { return };
                         let more = std::iter::from_fn(|| arriving.try_recv().ok());
-                        for (question, waiter) in std::iter::once(first).chain(more) {
-                            waiting.entry(question.clone()).or_insert_with(|| {
-                                begin.push(question);
+                        for (request, waiter) in std::iter::once(first).chain(more) {
+                            waiting.entry(request.clone()).or_insert_with(|| {
+                                begin.push(request);
                                 Vec::new()
                             }).push(waiter);
                         }
                     }
-                    Some(Ok(question)) = running.join_next(), if !running.is_empty() => {
-                        begin.push(question);
+                    Some(Ok(request)) = running.join_next(), if !running.is_empty() => {
+                        begin.push(request);
                     }
                 }
-                for question in begin {
-                    let waiters = waiting.get_mut(&question).map(std::mem::take);
+                for request in begin {
+                    let waiters = waiting.get_mut(&request).map(std::mem::take);
                     let waiters = waiters.unwrap_or_default();
                     if waiters.iter().all(oneshot::Sender::is_closed) {
-                        waiting.remove(&question);
+                        waiting.remove(&request);
                         continue;
                     }
-                    let round = ask(question.clone());
+                    let round = submit(request.clone());
                     running.spawn(async move {
-                        let answer = round.await;
+                        let reply = round.await;
                         for waiter in waiters {
-                            // Somebody who gave up needs no answer.
-                            let _ = waiter.send(answer.clone());
+                            // The send fails only if the caller has timed out or was cancelled.
+                            let _ = waiter.send(reply.clone());
                         }
-                        question
+                        request
                     });
                 }
             }
@@ -76,65 +91,68 @@ where
         Self(sender)
     }
 
-    /// The answer of a round that begins after this moment; `None` if there was none in time.
-    pub(crate) async fn ask(&self, question: Q, patience: Duration) -> Option<A> {
-        let (answer, wait) = oneshot::channel();
-        self.0.send((question, answer)).ok()?;
-        tokio::time::timeout(patience, wait).await.ok()?.ok()
+    /// Returns the result of a round that begins after this call, or `None` on timeout.
+    pub(crate) async fn submit(&self, request: Q, timeout: Duration) -> Option<A> {
+        let (reply, wait) = oneshot::channel();
+        self.0.send((request, reply)).ok()?;
+        tokio::time::timeout(timeout, wait).await.ok()?.ok()
     }
 }
 
-/// The rounds in which a quorum confirms that this node leads (ReadIndex).
+/// The ReadIndex rounds in which a quorum confirms that this node is the leader.
 pub(crate) type Confirmations = Rounds<(), Option<Position>>;
 
 impl Confirmations {
-    /// Rounds of Raft once it runs, each of which may take this long.
+    /// Starts the ReadIndex rounds, each with the given timeout. Rounds fail until `raft` is set.
     pub(crate) fn of(
         raft: Arc<OnceLock<Raft>>,
         quorum: Quorum,
-        patience: Duration,
+        timeout: Duration,
         counters: Arc<Counters<NodeCounter>>,
     ) -> Self {
         Self::start(move |()| {
             let (raft, quorum, counters) =
                 (Arc::clone(&raft), quorum.clone(), Arc::clone(&counters));
             async move {
-                counters.count(NodeCounter::Confirmations);
-                let confirmed = confirmed(raft.get()?, &quorum, patience).await;
+                counters.count(NodeCounter::ReadIndexRounds);
+                let confirmed = confirmed(raft.get()?, &quorum, timeout).await;
                 let unconfirmed =
-                    |error: &String| tracing::debug!(error, "the leadership is not confirmed");
+                    |error: &ConfirmError| tracing::debug!(%error, "failed to confirm leadership");
                 confirmed.inspect_err(unconfirmed).ok()
             }
         })
     }
 
-    /// What must be applied before a read that starts now is linearizable, and under which
-    /// leadership that was confirmed; `None` if this node could not prove that it leads.
-    pub(crate) async fn confirm(&self, patience: Duration) -> Option<Position> {
-        self.ask((), patience).await?
+    /// Returns the read index and the confirmed leadership for a linearizable read that starts now,
+    /// or `None` if leadership could not be confirmed in time.
+    pub(crate) async fn confirm(&self, timeout: Duration) -> Option<Position> {
+        self.submit((), timeout).await?
     }
 }
 
-/// One round: what must be applied before a read that starts now is linearizable, and under which
-/// leadership that was confirmed. The error says why this node could not prove that it leads.
+/// Runs one ReadIndex round. Returns the position that must be applied before a read that starts
+/// now is linearizable, which also identifies the confirmed leadership.
 pub(crate) async fn confirmed(
     raft: &Raft,
     quorum: &Quorum,
-    patience: Duration,
-) -> Result<Position, String> {
+    timeout: Duration,
+) -> Result<Position, ConfirmError> {
     let round = async {
-        let begun = Instant::now();
+        let started = Instant::now();
         let linearizer = raft.get_read_linearizer(ReadPolicy::ReadIndex).await;
-        let index = linearizer.map_err(|error| error.to_string())?;
+        let index = linearizer.map_err(Box::new)?;
         let index = *index.read_log_id().log_id();
         if !mutants::is(Bug::AcknowledgedByIndex) {
-            // Nearly always it is known already.
-            quorum.follows(raft, index.leader_id, begun).await?;
+            // Usually returns at once, because the ReadIndex round has already collected the
+            // acknowledgements.
+            quorum
+                .wait_acknowledged(raft, index.leader_id, started)
+                .await?;
         }
         Ok(position_of(&index))
     };
-    let confirmed = tokio::time::timeout(patience, round).await;
-    confirmed.unwrap_or_else(|_| Err(format!("no quorum answered within {patience:?}")))
+    let confirmed = tokio::time::timeout(timeout, round).await;
+    confirmed.unwrap_or(Err(ConfirmError::Timeout(timeout)))
 }
 
 #[cfg(test)]
@@ -145,19 +163,19 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
-    /// Rounds that end only when the test lets them, and number themselves.
+    /// Creates rounds that finish only when the test releases them, and return their number.
     fn numbered() -> (Arc<Rounds<&'static str, usize>>, Arc<Semaphore>, Log) {
         let gate = Arc::new(Semaphore::new(0));
         let log = Log::default();
         let rounds = {
             let (gate, log) = (Arc::clone(&gate), Arc::clone(&log));
-            Rounds::start(move |question| {
+            Rounds::start(move |request| {
                 let gate = Arc::clone(&gate);
                 let number = {
                     let mut log = log.lock();
-                    log.push(question);
+                    log.push(request);
                     log.len()
                 };
                 async move {
@@ -178,15 +196,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_comes_while_a_round_runs_shares_the_next_one() {
+    async fn late_callers_share_next_round() {
         let (rounds, gate, log) = numbered();
-        let ask = |question| {
+        let submit = |request| {
             let rounds = Arc::clone(&rounds);
-            tokio::spawn(async move { rounds.ask(question, PATIENCE).await })
+            tokio::spawn(async move { rounds.submit(request, TIMEOUT).await })
         };
-        let first = ask("a");
+        let first = submit("a");
         settle().await;
-        let later: Vec<_> = (0..5).map(|_| ask("a")).collect();
+        let later: Vec<_> = (0..5).map(|_| submit("a")).collect();
         settle().await;
         assert_eq!(*log.lock(), ["a"], "the next round waits for this one");
         gate.add_permits(1);
@@ -194,29 +212,29 @@ mod tests {
         settle().await;
         assert_eq!(*log.lock(), ["a", "a"]);
         gate.add_permits(1);
-        for asked in later {
+        for waiter in later {
             assert_eq!(
-                asked.await.unwrap(),
+                waiter.await.unwrap(),
                 Some(2),
-                "one round for all who waited"
+                "all waiting callers share one round"
             );
         }
         settle().await;
-        assert_eq!(log.lock().len(), 2, "nobody waits, so nobody is asked");
+        assert_eq!(log.lock().len(), 2, "no round starts without a caller");
     }
 
     #[tokio::test]
-    async fn questions_do_not_wait_for_others_and_nobody_is_asked_for_who_gave_up() {
+    async fn requests_are_independent_and_cancelled_ones_skipped() {
         let (rounds, gate, log) = numbered();
-        let ask = |question, patience| {
+        let submit = |request, timeout| {
             let rounds = Arc::clone(&rounds);
-            tokio::spawn(async move { rounds.ask(question, patience).await })
+            tokio::spawn(async move { rounds.submit(request, timeout).await })
         };
-        let slow = ask("slow", PATIENCE);
+        let slow = submit("slow", TIMEOUT);
         settle().await;
-        let gone = ask("slow", Duration::ZERO);
-        assert_eq!(gone.await.unwrap(), None);
-        let other = ask("other", PATIENCE);
+        let timed_out = submit("slow", Duration::ZERO);
+        assert_eq!(timed_out.await.unwrap(), None);
+        let other = submit("other", TIMEOUT);
         settle().await;
         assert_eq!(*log.lock(), ["slow", "other"]);
         gate.add_permits(2);
@@ -224,12 +242,8 @@ mod tests {
         assert_eq!(other.await.unwrap(), Some(2));
         settle().await;
         assert_eq!(log.lock().len(), 2);
-        let again = ask("slow", PATIENCE);
+        let again = submit("slow", TIMEOUT);
         gate.add_permits(1);
-        assert_eq!(
-            again.await.unwrap(),
-            Some(3),
-            "a question can be asked again"
-        );
+        assert_eq!(again.await.unwrap(), Some(3), "a request can be repeated");
     }
 }

@@ -1,5 +1,6 @@
-//! The scrub: reads the whole main file, slowly, so that damage to pages that nobody reads is found
-//! while other nodes still have good copies of them.
+//! The scrub: a rate-limited background read that verifies every page of the main database file.
+//!
+//! It detects corruption in rarely read pages while other nodes still have intact copies.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -7,20 +8,20 @@ use std::time::{Duration, Instant, SystemTime};
 use super::Cluster;
 use crate::api::blocking::blocking;
 use crate::store::repair::ScrubState;
-use pages::{PageCheck, Scrubbed};
+use pages::{PageCheck, ScrubProgress};
 
-/// Goes through the main file again and again. The first time at once after the node did not stop
-/// in order: who knows what the disk has lost.
+/// Scrubs the database file periodically. After an unclean shutdown, which may have lost writes,
+/// the first pass starts immediately.
 pub(crate) async fn run(cluster: Arc<Cluster>, was_closed: bool) {
     let (rate, interval) = (cluster.options.scrub_rate, cluster.options.scrub_interval);
     if rate == 0 {
         return;
     }
     if was_closed {
-        tokio::time::sleep(interval.min(FIRST_AFTER)).await;
+        tokio::time::sleep(interval.min(INITIAL_DELAY)).await;
     }
     // The database may not exist yet.
-    let mut reached = cluster.frontier.watch();
+    let mut reached = cluster.applied_state.watch();
     if reached
         .wait_for(|reached| reached.data.is_some())
         .await
@@ -29,25 +30,25 @@ pub(crate) async fn run(cluster: Arc<Cluster>, was_closed: bool) {
         return;
     }
     loop {
-        let begun = Instant::now();
+        let started = Instant::now();
         if let Some(page_check) = cluster.repairs.page_check() {
             pass(&cluster, page_check, rate).await;
         }
-        tokio::time::sleep(interval.saturating_sub(begun.elapsed()).max(PAUSE_MIN)).await;
+        tokio::time::sleep(interval.saturating_sub(started.elapsed()).max(PAUSE_MIN)).await;
     }
 }
 
 async fn pass(cluster: &Cluster, page_check: &Arc<PageCheck>, rate: u64) {
-    let (before, begun) = (page_check.found(), Instant::now());
+    let (before, started) = (page_check.detected_count(), Instant::now());
     let slice = u32::try_from(SLICE_BYTES / page_check.page_size().len()).expect("few pages");
     let slice_time = Duration::from_secs_f64(SLICE_BYTES as f64 / rate as f64);
     let mut state = ScrubState {
-        at: Scrubbed { next: 1, pages: 0 },
+        at: ScrubProgress { next: 1, pages: 0 },
         completed: cluster.repairs.scrub_state().completed,
     };
     loop {
-        let (eye, from, started) = (Arc::clone(page_check), state.at.next, Instant::now());
-        let at = blocking(move || eye.scrub(from, slice)).await;
+        let (checker, from, started) = (Arc::clone(page_check), state.at.next, Instant::now());
+        let at = blocking(move || checker.scrub(from, slice)).await;
         state.at = at;
         if at.next > at.pages {
             state.completed = Some(SystemTime::now());
@@ -58,17 +59,17 @@ async fn pass(cluster: &Cluster, page_check: &Arc<PageCheck>, rate: u64) {
         }
         tokio::time::sleep(slice_time.saturating_sub(started.elapsed())).await;
     }
-    let damaged = page_check.found() - before;
+    let corrupt = page_check.detected_count() - before;
     tracing::debug!(
         pages = state.at.pages,
-        damaged,
-        elapsed = ?begun.elapsed(),
-        "the database file was read and compared"
+        corrupt,
+        elapsed = ?started.elapsed(),
+        "scrub completed"
     );
 }
 
-/// Read at once; a reader waits no longer for the disk than for this.
+/// The bytes read in one step, which bounds how long the scrub can delay a reader.
 const SLICE_BYTES: usize = 256 << 10;
-/// A node that was closed in order does not begin in the middle of its start.
-const FIRST_AFTER: Duration = Duration::from_secs(600);
+/// The delay of the first pass after a clean shutdown, so that it does not slow down startup.
+const INITIAL_DELAY: Duration = Duration::from_secs(600);
 const PAUSE_MIN: Duration = Duration::from_millis(10);

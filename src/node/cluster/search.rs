@@ -1,34 +1,34 @@
-//! How a node looks for its cluster: at addresses it was given, and wherever else somebody knows.
+//! Finds candidate peers through the `-join` addresses and service discovery.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::api::caller::Credentials;
+use crate::api::auth::Credentials;
 use crate::api::options::NodeOptions;
-use crate::api::{Discovery, Found};
+use crate::api::{Discovery, DiscoveryResult};
 
-/// How a node looks for its cluster.
-pub(crate) struct Search {
-    /// How long it looks before it gives up.
-    pub(crate) time_max: Duration,
-    /// Raft addresses to ask.
+/// The settings for finding and joining a cluster.
+pub(crate) struct ClusterSearch {
+    /// How long the node searches before it fails.
+    pub(crate) timeout: Duration,
+    /// The Raft addresses from `-join`.
     pub(crate) join: Vec<String>,
-    /// Who knows of further ones.
+    /// The source of further addresses, if configured.
     discovery: Option<Arc<dyn Discovery>>,
-    /// How many nodes start a cluster together; 0: none.
+    /// The number of nodes that bootstrap a cluster together, or 0 if not set.
     pub(crate) bootstrap_expect: u64,
-    /// How often it asks to become a member before it gives up; and the time in between.
+    /// The maximum number of join attempts, which are `interval` apart.
     pub(crate) attempts: u32,
     pub(crate) interval: Duration,
-    /// On whose behalf it asks, where the others have an authority.
+    /// The credentials to join with, for peers that have authentication enabled.
     pub(crate) caller: Option<Credentials>,
 }
 
-impl Search {
-    /// What the options say about it.
+impl ClusterSearch {
+    /// Takes the settings from the node options.
     pub(crate) fn of(options: &NodeOptions) -> Self {
         Self {
-            time_max: options.settle_time_max,
+            timeout: options.bootstrap_timeout,
             join: options.join.clone(),
             discovery: options.discovery.clone(),
             bootstrap_expect: options.bootstrap_expect,
@@ -38,24 +38,24 @@ impl Search {
         }
     }
 
-    /// Whether there is nowhere to look.
-    pub(crate) fn is_idle(&self) -> bool {
+    /// Returns whether neither join addresses nor service discovery are configured.
+    pub(crate) fn is_unconfigured(&self) -> bool {
         self.join.is_empty() && self.discovery.is_none()
     }
 
-    /// Whether a node at this address waits for nobody to start a cluster.
+    /// Returns whether the node at `raft_addr` bootstraps a cluster without waiting for peers.
     pub(crate) fn is_alone(&self, raft_addr: &str) -> bool {
         let others = self.join.iter().any(|addr| addr != raft_addr);
         self.bootstrap_expect <= 1 && !others && self.discovery.is_none()
     }
 
-    /// Looks once.
-    pub(crate) async fn look(&self, may_found: bool) -> Found {
+    /// Runs one discovery lookup, and adds the `-join` addresses to any nodes found.
+    pub(crate) async fn look(&self, may_bootstrap: bool) -> DiscoveryResult {
         match &self.discovery {
-            None => Found::Nodes(self.join.clone()),
-            Some(discovery) => match discovery.look(may_found).await {
-                Found::Nodes(found) => {
-                    Found::Nodes([self.join.as_slice(), found.as_slice()].concat())
+            None => DiscoveryResult::Nodes(self.join.clone()),
+            Some(discovery) => match discovery.discover(may_bootstrap).await {
+                DiscoveryResult::Nodes(found) => {
+                    DiscoveryResult::Nodes([self.join.as_slice(), found.as_slice()].concat())
                 }
                 other => other,
             },

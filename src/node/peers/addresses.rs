@@ -1,9 +1,9 @@
-//! Where the members are: as the membership says, or as they have said themselves since.
+//! Resolves members to Raft addresses, including address changes that are not committed yet.
 //!
-//! A member that comes back at another address needs a leader to have that recorded, and the leader
-//! may need that member's vote to be one. So whoever is told of the new address uses it at once.
-//! That is safe: the transport asks for the Raft id at the other end, so a wrong address leads to
-//! nobody.
+//! A member that restarts at a new address needs a leader to record the change, but electing a
+//! leader may need that member's vote. A node therefore uses an announced address immediately. This
+//! is safe because the transport verifies the Raft id of the remote end, so a connection to a wrong
+//! address fails.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -13,14 +13,14 @@ use parking_lot::Mutex;
 
 use crate::store::Raft;
 
-/// The addresses of the members.
+/// The Raft addresses of the members.
 pub(crate) struct Addresses {
     raft: Arc<OnceLock<Raft>>,
     moved: Mutex<BTreeMap<u64, Move>>,
 }
 
-/// What a member has said, and what the membership said at that time: once that changes, it is the
-/// newer of the two.
+/// An address change announced by a member. `from` is the address in the membership at that time.
+/// Once the membership has a different address, the membership takes precedence.
 struct Move {
     from: String,
     to: String,
@@ -34,7 +34,7 @@ impl Addresses {
         })
     }
 
-    /// Where a member is to be dialed; `fallback` if it is none.
+    /// Returns the address at which to dial `member`. `fallback` is used for a non-member.
     pub(crate) fn of(&self, member: u64, fallback: &str) -> String {
         let known = self.recorded(member);
         let known = known.unwrap_or_else(|| fallback.to_owned());
@@ -45,8 +45,8 @@ impl Addresses {
         }
     }
 
-    /// Takes note of where a member says that it is. Others are not remembered.
-    pub(crate) fn note(&self, member: u64, raft_addr: &str) {
+    /// Records the address that `member` announced. Announcements from non-members are ignored.
+    pub(crate) fn record(&self, member: u64, raft_addr: &str) {
         let Some(known) = self.recorded(member) else {
             return;
         };
@@ -55,7 +55,7 @@ impl Addresses {
             moved.remove(&member);
             return;
         }
-        // Bounded by the members that there are.
+        // Drop former members, so that the size of the membership bounds the map.
         moved.retain(|id, _| self.recorded(*id).is_some());
         let to = raft_addr.to_owned();
         moved.insert(member, Move { from: known, to });

@@ -1,10 +1,10 @@
-//! The sending half of an append stream: what Raft has for a peer, as far as the window allows.
+//! The sending half of an append stream, with flow control.
 //!
-//! Raft tells its followers at once how far the log is committed, in a message of its own when
-//! there are no entries to go with it. While clients write, the next entries follow within a
-//! moment, and such messages would double the number of packets, wake-ups and answers of every
-//! write. So they wait here for entries, a few milliseconds at most, and not at all once a follower
-//! is known to need them: a linearizable read there waits for exactly this.
+//! openraft announces a new commit index immediately, in an empty request if it has no entries to
+//! send. Under write load the next entries follow shortly, and these empty requests would double
+//! the packets, wake-ups and replies per write. An empty request is therefore delayed for a few
+//! milliseconds, so that the next request can replace it. It is not delayed if a follower is known
+//! to be waiting for the commit index, as it does during a linearizable read.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,13 +19,13 @@ use crate::api::counters::{Counters, NodeCounter};
 use raft::{LeaderId, LogId, TypeConfig};
 use transport::FrameWriter;
 
-/// The highest log index that some follower waits to apply, as far as this leader knows.
+/// The highest log index that the leader knows a follower is waiting to apply.
 #[derive(Clone, Default)]
-pub(crate) struct Awaited(Arc<watch::Sender<u64>>);
+pub(crate) struct AwaitedIndex(Arc<watch::Sender<u64>>);
 
-impl Awaited {
-    /// A follower was told that it needs this much.
-    pub(crate) fn note(&self, index: u64) {
+impl AwaitedIndex {
+    /// Records that a follower was told to wait for `index`.
+    pub(crate) fn record(&self, index: u64) {
         self.0.send_if_modified(|awaited| {
             let is_more = index > *awaited;
             *awaited = index.max(*awaited);
@@ -34,36 +34,36 @@ impl Awaited {
     }
 }
 
-/// What a sent append holds of the window until it is acknowledged.
+/// An unacknowledged append request. It holds its share of the window until it is dropped.
 pub(crate) struct InFlight {
     pub(crate) bytes: usize,
     pub(crate) leader: LeaderId,
-    /// The last entry that its receiver can acknowledge.
+    /// The highest log id that the reply may acknowledge.
     pub(crate) last: Option<LogId>,
     pub(crate) sent: Instant,
     _permits: [OwnedSemaphorePermit; 2],
 }
 
-/// Where appends to one peer go.
+/// Writes append requests to one peer's stream.
 pub(crate) struct AppendFeed {
     pub(crate) writer: FrameWriter,
-    /// One for each append, in order.
+    /// Passes one item per sent request, in order, to the receiving half.
     pub(crate) sent: mpsc::UnboundedSender<InFlight>,
     pub(crate) counters: Arc<Counters<NodeCounter>>,
-    pub(crate) awaited: Awaited,
+    pub(crate) awaited: AwaitedIndex,
 }
 
 impl AppendFeed {
-    /// Feeds the stream until either side ends it.
+    /// Sends the requests from `input` until either side closes the stream.
     pub(crate) async fn run<S>(mut self, input: S)
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
     {
         let requests = Arc::new(Semaphore::new(WINDOW_REQUESTS));
         let bytes = Arc::new(Semaphore::new(WINDOW_BYTES));
-        let mut source = Source::new(input, &self.awaited, COMMIT_HELD);
+        let mut source = Source::new(input, &self.awaited, COMMIT_DELAY);
         loop {
-            // The window opens before the request is drawn, so that it carries the newest commit.
+            // Wait for a window slot first, so that the request carries the newest commit index.
             let Ok(slot) = Arc::clone(&requests).acquire_owned().await else {
                 return;
             };
@@ -72,7 +72,7 @@ impl AppendFeed {
             };
             let weight = append_frame::weight(&request).clamp(1, WINDOW_BYTES);
             let permits = u32::try_from(weight).expect("clamped to the window");
-            let Ok(room) = Arc::clone(&bytes).acquire_many_owned(permits).await else {
+            let Ok(byte_permits) = Arc::clone(&bytes).acquire_many_owned(permits).await else {
                 return;
             };
             let (head, payloads) = append_frame::encode(&request);
@@ -84,7 +84,7 @@ impl AppendFeed {
                 leader: request.vote.leader_id,
                 last: append_frame::last(&request),
                 sent: Instant::now(),
-                _permits: [slot, room],
+                _permits: [slot, byte_permits],
             };
             if self.sent.send(in_flight).is_err()
                 || self.writer.send(&head, &payloads).await.is_err()
@@ -92,62 +92,62 @@ impl AppendFeed {
                 return;
             }
         }
-        // The other side may be gone already; then the reader sees it.
+        // If the peer has already disconnected, the receiving half reports the error.
         self.writer.finish();
     }
 }
 
-/// Raft's requests, without those that the next one makes superfluous.
+/// openraft's request stream, without the empty requests that a later request supersedes.
 struct Source<S: Stream> {
     input: futures_util::stream::Fuse<S>,
     awaited: watch::Receiver<u64>,
-    /// How long a request waits for the next one at most.
-    held: Duration,
-    /// The last commit index that was passed on.
-    told: u64,
+    /// The maximum delay of an empty request.
+    max_delay: Duration,
+    /// The commit index of the last request returned.
+    last_commit: u64,
 }
 
 impl<S> Source<S>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
 {
-    fn new(input: S, awaited: &Awaited, held: Duration) -> Self {
+    fn new(input: S, awaited: &AwaitedIndex, max_delay: Duration) -> Self {
         Self {
             input: input.fuse(),
             awaited: awaited.0.subscribe(),
-            held,
-            told: 0,
+            max_delay,
+            last_commit: 0,
         }
     }
 
     async fn next(&mut self) -> Option<AppendEntriesRequest<TypeConfig>> {
         let mut request = self.input.next().await?;
-        let latest = Instant::now() + self.held;
+        let latest = Instant::now() + self.max_delay;
         while request.entries.is_empty() {
-            let told = self.told;
-            // Each of these may be given up without losing anything.
+            let last_commit = self.last_commit;
+            // All three branches are cancel-safe.
             tokio::select! {
                 next = self.input.next() => match next {
-                    // It carries a commit at least as new, and its acknowledgement covers both.
+                    // The next request has a commit index at least as new, and its acknowledgement
+                    // covers both requests.
                     Some(next) => request = next,
                     None => break,
                 },
-                Ok(_) = self.awaited.wait_for(|awaited| *awaited > told) => break,
+                Ok(_) = self.awaited.wait_for(|awaited| *awaited > last_commit) => break,
                 () = tokio::time::sleep_until(latest.into()) => break,
             }
         }
-        self.told = request.leader_commit.map_or(0, |id| id.index);
+        self.last_commit = request.leader_commit.map_or(0, |id| id.index);
         Some(request)
     }
 }
 
-/// openraft's receiver buffers as many.
+/// Matches the buffer size of openraft's receiver.
 const WINDOW_REQUESTS: usize = 64;
-/// Bandwidth times delay of 1 Gbit/s at 100 ms is 12.5 MB.
+/// Covers the bandwidth-delay product of 1 Gbit/s at 100 ms, which is 12.5 MB.
 const WINDOW_BYTES: usize = 16 << 20;
-/// As long as clients take to send their next writes, and little beside the time between
-/// heartbeats.
-const COMMIT_HELD: Duration = Duration::from_millis(5);
+/// Long enough for clients to send their next writes, and short relative to the heartbeat interval.
+const COMMIT_DELAY: Duration = Duration::from_millis(5);
 
 #[cfg(test)]
 mod tests {
@@ -160,7 +160,7 @@ mod tests {
     /// Far longer than any test.
     const LONG: Duration = Duration::from_secs(3600);
 
-    /// A request with this commit, and an entry or none.
+    /// Builds a request with the given commit index and at most one entry.
     fn request(committed: u64, entry: Option<u64>) -> AppendEntriesRequest<TypeConfig> {
         let (term, node_id) = (1, 1);
         let leader_id = LeaderId { term, node_id };
@@ -180,48 +180,49 @@ mod tests {
         }
     }
 
-    /// Commit and entries of the next request, which must be there at once.
-    async fn drawn<S>(source: &mut Source<S>) -> Option<(u64, usize)>
+    /// Returns the commit index and entry count of the next request, which must not be delayed.
+    async fn next_request<S>(source: &mut Source<S>) -> Option<(u64, usize)>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
     {
         let next = tokio::time::timeout(LONG / 2, source.next()).await;
-        let next = next.expect("nothing to wait for")?;
+        let next = next.expect("request was delayed")?;
         Some((next.leader_commit.unwrap().index, next.entries.len()))
     }
 
     #[tokio::test]
-    async fn what_is_committed_goes_with_the_next_entries() {
+    async fn commit_index_is_sent_with_next_entries() {
         let requests = [(4, Some(5)), (5, None), (5, Some(6)), (6, None), (7, None)];
         let input = stream::iter(requests.map(|(committed, entry)| request(committed, entry)));
-        let mut source = Source::new(input, &Awaited::default(), LONG);
-        assert_eq!(drawn(&mut source).await, Some((4, 1)));
-        assert_eq!(drawn(&mut source).await, Some((5, 1)));
+        let mut source = Source::new(input, &AwaitedIndex::default(), LONG);
+        assert_eq!(next_request(&mut source).await, Some((4, 1)));
+        assert_eq!(next_request(&mut source).await, Some((5, 1)));
         assert_eq!(
-            drawn(&mut source).await,
+            next_request(&mut source).await,
             Some((7, 0)),
-            "the end has no entries"
+            "the last request is sent although it is empty"
         );
-        assert_eq!(drawn(&mut source).await, None);
+        assert_eq!(next_request(&mut source).await, None);
     }
 
     #[tokio::test]
-    async fn what_a_follower_waits_for_is_not_held() {
-        let awaited = Awaited::default();
+    async fn awaited_commit_is_not_delayed() {
+        let awaited = AwaitedIndex::default();
         let input = stream::iter([request(5, None)]).chain(stream::pending());
         let mut source = Source::new(input, &awaited, LONG);
-        awaited.note(5);
-        assert_eq!(drawn(&mut source).await, Some((5, 0)));
+        awaited.record(5);
+        assert_eq!(next_request(&mut source).await, Some((5, 0)));
         let input = stream::iter([request(6, None)]).chain(stream::pending());
         source.input = input.fuse();
-        let (drawn, ()) = tokio::join!(drawn(&mut source), async { awaited.note(6) });
-        assert_eq!(drawn, Some((6, 0)));
+        let (next_request, ()) =
+            tokio::join!(next_request(&mut source), async { awaited.record(6) });
+        assert_eq!(next_request, Some((6, 0)));
     }
 
     #[tokio::test]
-    async fn without_entries_it_is_told_after_a_while() {
+    async fn empty_request_is_sent_after_delay() {
         let input = stream::iter([request(5, None)]).chain(stream::pending());
-        let mut source = Source::new(input, &Awaited::default(), Duration::from_millis(1));
-        assert_eq!(drawn(&mut source).await, Some((5, 0)));
+        let mut source = Source::new(input, &AwaitedIndex::default(), Duration::from_millis(1));
+        assert_eq!(next_request(&mut source).await, Some((5, 0)));
     }
 }

@@ -1,109 +1,128 @@
-//! The append frame: Raft's AppendEntries on the wire, with the deltas carried unchanged.
+//! The wire format of Raft's AppendEntries request.
 //!
 //! | Size | Field | Meaning |
 //! |---|---|---|
-//! | 4 | head length | bytes of everything up to the payloads |
+//! | 4 | header length | bytes of everything before the payloads |
 //! | 4 | entry count | |
 //! | 17 | vote | term, node, committed |
 //! | 25 | previous log id | presence, term, node, index |
 //! | 25 | leader's commit | presence, term, node, index |
-//! | ... | entries | for each: kind (0 whole, 1 payload), length, then see below |
+//! | ... | entries | for each: kind (0 inline, 1 payload), length, then see below |
 //! | ... | payloads | of the entries of kind 1, in order, without padding |
 //!
-//! Entry of kind 0: `length` bytes as encoded for the log. Entry of kind 1 (normal entries): log id
-//! (term, node, index), and `length` bytes among the payloads, which are the encoded delta itself
-//! and are neither copied nor looked into. Integers are little-endian; the frame below carries the
-//! CRC.
+//! An entry of kind 0 continues with `length` bytes in the log's encoding. An entry of kind 1 (a
+//! normal entry) continues with its log id (term, node, index) and has `length` bytes in the
+//! payload section. A payload is the encoded delta, which is neither copied nor parsed here.
+//! Integers are little-endian. The enclosing transport frame carries the CRC.
 
 use bytes::{Buf as _, Bytes};
 use openraft::EntryPayload;
 use openraft::raft::AppendEntriesRequest;
 
-use raft::codec::{decode_entry, encode_entry};
+use raft::codec::{CodecError, decode_entry, encode_entry};
 use raft::{Entry, LeaderId, LogId, Payload, TypeConfig, Vote};
 
-/// Encodes the head; the payloads follow it unchanged.
-pub(crate) fn encode(request: &AppendEntriesRequest<TypeConfig>) -> (Vec<u8>, Vec<Bytes>) {
-    let mut head = Vec::with_capacity(FIXED_BYTES + request.entries.len() * 29);
-    let mut payloads = Vec::new();
-    head.extend_from_slice(&[0; 4]);
-    let count = u32::try_from(request.entries.len()).expect("a frame has few entries");
-    head.extend_from_slice(&count.to_le_bytes());
-    head.extend_from_slice(&request.vote.leader_id.term.to_le_bytes());
-    head.extend_from_slice(&request.vote.leader_id.node_id.to_le_bytes());
-    head.push(u8::from(request.vote.committed));
-    encode_log_id(&mut head, request.prev_log_id);
-    encode_log_id(&mut head, request.leader_commit);
-    for entry in &request.entries {
-        if let EntryPayload::Normal(Payload(payload)) = &entry.payload {
-            head.push(KIND_PAYLOAD);
-            push_length(&mut head, payload.len());
-            encode_id(&mut head, entry.log_id);
-            payloads.push(payload.clone());
-        } else {
-            let mut whole = Vec::new();
-            encode_entry(entry, &mut whole).expect("memberships are far below the limit");
-            head.push(KIND_WHOLE);
-            push_length(&mut head, whole.len());
-            head.extend_from_slice(&whole);
-        }
-    }
-    let head_bytes = u32::try_from(head.len()).expect("a head is small");
-    head[..4].copy_from_slice(&head_bytes.to_le_bytes());
-    (head, payloads)
+/// Why an append frame could not be decoded.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum AppendFrameError {
+    #[error("append frame is too short")]
+    TooShort,
+    #[error("append frame has an invalid header length")]
+    InvalidHeaderLength,
+    #[error("append frame has a truncated header")]
+    TruncatedHeader,
+    #[error("append frame has a truncated payload")]
+    TruncatedPayload,
+    #[error("append frame has an oversized inline entry")]
+    EntryTooLarge,
+    #[error("append frame has an entry of unknown kind {0}")]
+    UnknownEntryKind(u8),
+    #[error("append frame has trailing bytes")]
+    TrailingBytes,
+    #[error("append frame has non-consecutive entries")]
+    NonConsecutiveEntries,
+    #[error(transparent)]
+    Entry(#[from] CodecError),
 }
 
-/// Decodes a frame; payloads are slices of it.
-pub(crate) fn decode(frame: &Bytes) -> Result<AppendEntriesRequest<TypeConfig>, String> {
+/// Returns the encoded header, and the payloads to send unchanged after it.
+pub(crate) fn encode(request: &AppendEntriesRequest<TypeConfig>) -> (Vec<u8>, Vec<Bytes>) {
+    let mut header = Vec::with_capacity(FIXED_BYTES + request.entries.len() * 29);
+    let mut payloads = Vec::new();
+    header.extend_from_slice(&[0; 4]);
+    let count = u32::try_from(request.entries.len()).expect("entry count fits in u32");
+    header.extend_from_slice(&count.to_le_bytes());
+    header.extend_from_slice(&request.vote.leader_id.term.to_le_bytes());
+    header.extend_from_slice(&request.vote.leader_id.node_id.to_le_bytes());
+    header.push(u8::from(request.vote.committed));
+    encode_log_id(&mut header, request.prev_log_id);
+    encode_log_id(&mut header, request.leader_commit);
+    for entry in &request.entries {
+        if let EntryPayload::Normal(Payload(payload)) = &entry.payload {
+            header.push(KIND_PAYLOAD);
+            push_length(&mut header, payload.len());
+            encode_id(&mut header, entry.log_id);
+            payloads.push(payload.clone());
+        } else {
+            let mut inline = Vec::new();
+            encode_entry(entry, &mut inline).expect("memberships are far below the limit");
+            header.push(KIND_INLINE);
+            push_length(&mut header, inline.len());
+            header.extend_from_slice(&inline);
+        }
+    }
+    let header_bytes = u32::try_from(header.len()).expect("header length fits in u32");
+    header[..4].copy_from_slice(&header_bytes.to_le_bytes());
+    (header, payloads)
+}
+
+/// Decodes a frame. The payloads are slices of `frame`, not copies.
+pub(crate) fn decode(frame: &Bytes) -> Result<AppendEntriesRequest<TypeConfig>, AppendFrameError> {
     if frame.len() < FIXED_BYTES {
-        return Err("an append frame is too short".to_owned());
+        return Err(AppendFrameError::TooShort);
     }
-    let head_bytes = u32::from_le_bytes(frame[..4].try_into().expect("4 bytes")) as usize;
-    if head_bytes < FIXED_BYTES || head_bytes > frame.len() {
-        return Err("an append frame has a wrong head length".to_owned());
+    let header_bytes = u32::from_le_bytes(frame[..4].try_into().expect("4 bytes")) as usize;
+    if header_bytes < FIXED_BYTES || header_bytes > frame.len() {
+        return Err(AppendFrameError::InvalidHeaderLength);
     }
-    let mut payloads = frame.slice(head_bytes..);
-    let mut head = Head(frame.slice(4..head_bytes));
-    let count = head.u32()?;
+    let mut payloads = frame.slice(header_bytes..);
+    let mut header = Header(frame.slice(4..header_bytes));
+    let count = header.u32()?;
     let leader_id = LeaderId {
-        term: head.u64()?,
-        node_id: head.u64()?,
+        term: header.u64()?,
+        node_id: header.u64()?,
     };
     let vote = Vote {
         leader_id,
-        committed: head.u8()? != 0,
+        committed: header.u8()? != 0,
     };
-    let prev_log_id = head.optional_log_id()?;
-    let leader_commit = head.optional_log_id()?;
-    // No entry is shorter than its kind and length, so the count cannot make us allocate much.
-    let mut entries = Vec::with_capacity((count as usize).min(head.0.len() / 5));
+    let prev_log_id = header.optional_log_id()?;
+    let leader_commit = header.optional_log_id()?;
+    // Each entry takes at least 5 bytes (kind and length), which bounds the allocation.
+    let mut entries = Vec::with_capacity((count as usize).min(header.0.len() / 5));
     for _ in 0..count {
-        let kind = head.u8()?;
-        let length = head.u32()? as usize;
+        let kind = header.u8()?;
+        let length = header.u32()? as usize;
         entries.push(match kind {
-            KIND_WHOLE if length > WHOLE_BYTES_MAX => {
-                return Err("an append frame has members without end".to_owned());
+            KIND_INLINE if length > INLINE_BYTES_MAX => {
+                return Err(AppendFrameError::EntryTooLarge);
             }
-            KIND_WHOLE => decode_entry(head.take(length)?).map_err(|error| error.to_string())?,
+            KIND_INLINE => decode_entry(header.take(length)?)?,
             KIND_PAYLOAD => {
-                let log_id = head.log_id()?;
+                let log_id = header.log_id()?;
                 if length > payloads.len() {
-                    return Err("an append frame ends within a payload".to_owned());
+                    return Err(AppendFrameError::TruncatedPayload);
                 }
                 let payload = EntryPayload::Normal(Payload(payloads.split_to(length)));
                 Entry { log_id, payload }
             }
-            _ => {
-                return Err(format!(
-                    "an append frame has an entry of unknown kind {kind}"
-                ));
-            }
+            _ => return Err(AppendFrameError::UnknownEntryKind(kind)),
         });
     }
-    if !payloads.is_empty() || !head.0.is_empty() {
-        return Err("an append frame has bytes left over".to_owned());
+    if !payloads.is_empty() || !header.0.is_empty() {
+        return Err(AppendFrameError::TrailingBytes);
     }
-    // Raft and the log rely on it, and would stop the node.
+    // openraft and the log require consecutive indexes and would stop the node otherwise.
     let mut before = prev_log_id.map(|prev| prev.index);
     let mut follows = |entry: &Entry| {
         let index = before.map_or(Some(0), |before| before.checked_add(1));
@@ -111,7 +130,7 @@ pub(crate) fn decode(frame: &Bytes) -> Result<AppendEntriesRequest<TypeConfig>, 
         index == before
     };
     if !entries.iter().all(&mut follows) {
-        return Err("an append frame has entries that do not follow one another".to_owned());
+        return Err(AppendFrameError::NonConsecutiveEntries);
     }
     Ok(AppendEntriesRequest {
         vote,
@@ -121,13 +140,13 @@ pub(crate) fn decode(frame: &Bytes) -> Result<AppendEntriesRequest<TypeConfig>, 
     })
 }
 
-/// The last entry that the other side has if it accepts the request.
+/// Returns the last log id that the receiver has after accepting `request`.
 pub(crate) fn last(request: &AppendEntriesRequest<TypeConfig>) -> Option<LogId> {
     let last = request.entries.last().map(|entry| entry.log_id);
     last.or(request.prev_log_id)
 }
 
-/// Bytes of a request that count against a window.
+/// Returns the approximate size of `request` in bytes, for flow control.
 pub(crate) fn weight(request: &AppendEntriesRequest<TypeConfig>) -> usize {
     request
         .entries
@@ -139,13 +158,13 @@ pub(crate) fn weight(request: &AppendEntriesRequest<TypeConfig>) -> usize {
         .sum()
 }
 
-fn push_length(head: &mut Vec<u8>, length: usize) {
-    let length = u32::try_from(length).expect("entries are at most some MiB");
-    head.extend_from_slice(&length.to_le_bytes());
+fn push_length(header: &mut Vec<u8>, length: usize) {
+    let length = u32::try_from(length).expect("entry length fits in u32");
+    header.extend_from_slice(&length.to_le_bytes());
 }
 
-fn encode_log_id(head: &mut Vec<u8>, id: Option<LogId>) {
-    head.push(u8::from(id.is_some()));
+fn encode_log_id(header: &mut Vec<u8>, id: Option<LogId>) {
+    header.push(u8::from(id.is_some()));
     let nothing = LogId::new(
         LeaderId {
             term: 0,
@@ -153,40 +172,40 @@ fn encode_log_id(head: &mut Vec<u8>, id: Option<LogId>) {
         },
         0,
     );
-    encode_id(head, id.unwrap_or(nothing));
+    encode_id(header, id.unwrap_or(nothing));
 }
 
-fn encode_id(head: &mut Vec<u8>, id: LogId) {
+fn encode_id(header: &mut Vec<u8>, id: LogId) {
     let leader = id.committed_leader_id();
-    head.extend_from_slice(&leader.term.to_le_bytes());
-    head.extend_from_slice(&leader.node_id.to_le_bytes());
-    head.extend_from_slice(&id.index.to_le_bytes());
+    header.extend_from_slice(&leader.term.to_le_bytes());
+    header.extend_from_slice(&leader.node_id.to_le_bytes());
+    header.extend_from_slice(&id.index.to_le_bytes());
 }
 
-/// The part of the head that is still to be read.
-struct Head(Bytes);
+/// The unread remainder of the header.
+struct Header(Bytes);
 
-impl Head {
-    fn take(&mut self, length: usize) -> Result<Bytes, String> {
+impl Header {
+    fn take(&mut self, length: usize) -> Result<Bytes, AppendFrameError> {
         if length > self.0.len() {
-            return Err("an append frame ends within its head".to_owned());
+            return Err(AppendFrameError::TruncatedHeader);
         }
         Ok(self.0.split_to(length))
     }
 
-    fn u8(&mut self) -> Result<u8, String> {
+    fn u8(&mut self) -> Result<u8, AppendFrameError> {
         Ok(self.take(1)?.get_u8())
     }
 
-    fn u32(&mut self) -> Result<u32, String> {
+    fn u32(&mut self) -> Result<u32, AppendFrameError> {
         Ok(self.take(4)?.get_u32_le())
     }
 
-    fn u64(&mut self) -> Result<u64, String> {
+    fn u64(&mut self) -> Result<u64, AppendFrameError> {
         Ok(self.take(8)?.get_u64_le())
     }
 
-    fn log_id(&mut self) -> Result<LogId, String> {
+    fn log_id(&mut self) -> Result<LogId, AppendFrameError> {
         let leader = LeaderId {
             term: self.u64()?,
             node_id: self.u64()?,
@@ -194,18 +213,18 @@ impl Head {
         Ok(LogId::new(leader, self.u64()?))
     }
 
-    fn optional_log_id(&mut self) -> Result<Option<LogId>, String> {
+    fn optional_log_id(&mut self) -> Result<Option<LogId>, AppendFrameError> {
         let present = self.u8()? != 0;
         let id = self.log_id()?;
         Ok(present.then_some(id))
     }
 }
 
-const KIND_WHOLE: u8 = 0;
+const KIND_INLINE: u8 = 0;
 const KIND_PAYLOAD: u8 = 1;
 const FIXED_BYTES: usize = 4 + 4 + 17 + 25 + 25;
-/// Entries that are not payloads are members. Thousands of them fit.
-const WHOLE_BYTES_MAX: usize = 1 << 20;
+/// The size limit of an inline entry. Only memberships are large, and thousands of members fit.
+const INLINE_BYTES_MAX: usize = 1 << 20;
 
 #[cfg(test)]
 mod tests {
@@ -255,26 +274,26 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_reads_as_it_was_written() {
+    fn frame_round_trips() {
         let read = decode(&frame()).unwrap();
         assert_eq!(format!("{read:?}"), format!("{:?}", example()));
         let EntryPayload::Normal(payload) = &read.entries[0].payload else {
-            panic!("normal")
+            panic!("expected a normal entry")
         };
         assert_eq!(&payload.0[..], b"first");
     }
 
     #[test]
-    fn every_truncation_is_an_error_and_no_flipped_bit_panics() {
+    fn truncation_fails_and_bit_flips_do_not_panic() {
         let bytes = frame();
         for length in 0..bytes.len() {
             assert!(decode(&bytes.slice(..length)).is_err(), "{length} bytes");
         }
         for bit in 0..bytes.len() * 8 {
-            let mut damaged = bytes.to_vec();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            // The CRC of the frame below refuses it; here it only must not panic.
-            drop(decode(&Bytes::from(damaged)));
+            let mut corrupted = bytes.to_vec();
+            corrupted[bit / 8] ^= 1 << (bit % 8);
+            // The transport's CRC detects the corruption. The decoder only must not panic.
+            drop(decode(&Bytes::from(corrupted)));
         }
     }
 }

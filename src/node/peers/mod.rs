@@ -1,23 +1,26 @@
-//! What travels between nodes: the log, whole databases by their differences, and the messages
-//! that control a cluster.
+//! The peer protocol: log replication, snapshot transfer, forwarded requests and control messages.
 //!
-//! | file | what |
+//! | Module | Responsibility |
 //! |---|---|
-//! | `network`, `append_feed`, `append_frame` | the log on its way to other nodes |
-//! | `quorum` | up to when they are known to have followed |
-//! | `image_sender`, `image_receiver`, `snapshot_frame`, `transfers` | catch-up by difference |
-//! | `wire` | control messages, and the table of all kinds |
-//! | `leader_call` | what the leader is asked to do for clients |
-//! | `addresses` | where the others are |
+//! | `network`, `append_feed`, `append_frame` | Raft RPCs and log replication |
+//! | `quorum` | when a quorum last acknowledged this leader |
+//! | `snapshot_sender`, `snapshot_receiver` | differential snapshot transfer |
+//! | `snapshot_frame`, `snapshot_error`, `transfers` | its wire format, errors and progress |
+//! | `wire` | control messages, and the table of message kinds |
+//! | `invalid_message` | the error for a Raft message that fails validation |
+//! | `forward` | client requests forwarded to the leader |
+//! | `addresses` | the current Raft address of each member |
 
 pub(crate) mod addresses;
 pub(crate) mod append_feed;
 pub(crate) mod append_frame;
-pub(crate) mod image_receiver;
-pub(crate) mod image_sender;
-pub(crate) mod leader_call;
+pub(crate) mod forward;
+pub(crate) mod invalid_message;
 pub(crate) mod network;
 pub(crate) mod quorum;
+pub(crate) mod snapshot_error;
 pub(crate) mod snapshot_frame;
+pub(crate) mod snapshot_receiver;
+pub(crate) mod snapshot_sender;
 pub(crate) mod transfers;
 pub(crate) mod wire;

@@ -1,8 +1,10 @@
-//! openraft's network over our transport: three lanes to each peer.
+//! openraft's network interface, implemented on the QUIC transport.
 //!
-//! Heartbeats, votes and transfers are short control requests, appends share one pipelined stream
-//! with a window, snapshots have a bulk stream of their own. A heartbeat never queues behind data.
+//! Traffic to each peer uses three lanes, so that a heartbeat never queues behind data. Heartbeats,
+//! votes and leadership transfers are short control requests. Appends share one pipelined stream
+//! with flow control. Snapshots use a separate bulk stream.
 
+use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,43 +23,45 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use super::addresses::Addresses;
-use super::append_feed::{AppendFeed, Awaited, InFlight};
+use super::append_feed::{AppendFeed, AwaitedIndex, InFlight};
 use super::append_frame;
-use super::image_sender::ImageSender;
+use super::invalid_message::InvalidMessage;
 use super::quorum::Quorum;
+use super::snapshot_sender::SnapshotSender;
 use super::wire::{
-    self, AppendReply, TransferMessage, TransferReply, VoteAnswer, VoteMessage, VoteMirror,
-    VoteReply, kind,
+    self, AppendReply, TransferMessage, TransferReply, VoteMessage, VoteReply, VoteResult,
+    WireVote, kind,
 };
 use crate::store::apply::SnapshotData;
-use crate::store::hash_chain::{HashChain, Objection};
+use crate::store::hash_chain::{HashChain, HashConflict};
 use raft::{LeaderId, LogId, Member, Snapshot, TypeConfig, Vote, position_of};
 use transport::{Endpoint, FrameReader, Peer, Priority, TransportError};
 
-/// Says whether what members answer can be true.
-pub(crate) trait Judge: Send + Sync {
-    /// Looks at the vote in the answer of a member to a request under the vote `sent`.
+/// Validates Raft replies from peers before openraft sees them.
+pub(crate) trait ReplyValidator: Send + Sync {
+    /// Validates the vote in a reply from member `from` to a request sent under the vote `sent`.
     ///
     /// # Errors
     ///
-    /// Why it cannot be true; that is logged.
-    fn answer(&self, from: u64, sent: LeaderId, vote: &Vote) -> Result<(), String>;
+    /// Returns the violated rule if a correct peer could not have sent the vote. The validator logs
+    /// the error.
+    fn validate_reply(&self, from: u64, sent: LeaderId, vote: &Vote) -> Result<(), InvalidMessage>;
 }
 
-/// Makes links to the members of the cluster.
+/// Creates a [`Link`] to each member of the cluster.
 #[derive(Clone)]
 pub(crate) struct Network {
     pub(crate) endpoint: Endpoint,
-    pub(crate) images: ImageSender,
+    pub(crate) snapshots: SnapshotSender,
     pub(crate) addresses: Arc<Addresses>,
-    /// Who objects to what is sent.
+    /// Records the entries that peers reject because of a database hash mismatch.
     pub(crate) hash_chain: Arc<HashChain>,
-    pub(crate) scrutiny: Arc<dyn Judge>,
-    /// No acknowledgement for so long means that the peer is stuck.
+    pub(crate) validator: Arc<dyn ReplyValidator>,
+    /// A peer that sends no acknowledgement for this long is considered stalled.
     pub(crate) stall: Duration,
-    /// What the peers wait for.
-    pub(crate) awaited: Awaited,
-    /// What they have acknowledged.
+    /// The highest index that a follower is waiting for.
+    pub(crate) awaited: AwaitedIndex,
+    /// The latest acknowledgement from each peer.
     pub(crate) quorum: Quorum,
 }
 
@@ -67,10 +71,10 @@ impl Network {
             endpoint: self.endpoint.clone(),
             addresses: Arc::clone(&self.addresses),
             hash_chain: Arc::clone(&self.hash_chain),
-            scrutiny: Arc::clone(&self.scrutiny),
+            validator: Arc::clone(&self.validator),
             target,
             raft_addr: node.raft_addr.clone(),
-            images: self.images.clone(),
+            snapshots: self.snapshots.clone(),
             stall: self.stall,
             awaited: self.awaited.clone(),
             quorum: self.quorum.clone(),
@@ -91,26 +95,26 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     }
 }
 
-/// Which way appends of a link go.
+/// The lane that carries a link's append requests.
 #[derive(Clone, Copy, Eq, PartialEq)]
 enum Lane {
     Append,
     Heartbeat,
 }
 
-/// A cheap handle on one peer. Raft keeps it for as long as the peer is a member, wherever that
-/// peer moves to.
+/// A cheap handle to one peer. Raft keeps it while the peer is a member, even if the peer's address
+/// changes.
 pub(crate) struct Link {
     endpoint: Endpoint,
     addresses: Arc<Addresses>,
     hash_chain: Arc<HashChain>,
-    scrutiny: Arc<dyn Judge>,
+    validator: Arc<dyn ReplyValidator>,
     target: u64,
-    /// Where it was when the link was made.
+    /// The peer's address when the link was created.
     raft_addr: String,
-    images: ImageSender,
+    snapshots: SnapshotSender,
     stall: Duration,
-    awaited: Awaited,
+    awaited: AwaitedIndex,
     quorum: Quorum,
     lane: Lane,
 }
@@ -121,7 +125,7 @@ impl Link {
         self.endpoint.peer(&addr, Some(self.target))
     }
 
-    async fn ask<Q: serde::Serialize, A: serde::de::DeserializeOwned>(
+    async fn request_control<Q: serde::Serialize, A: serde::de::DeserializeOwned>(
         &self,
         kind: u8,
         message: &Q,
@@ -134,12 +138,12 @@ impl Link {
             .await;
         let reply = reply.map_err(|error| rpc_error(&error))?;
         if reply.is_empty() {
-            return Err(refused());
+            return Err(rejected());
         }
-        wire::decode(&reply).map_err(damaged)
+        wire::decode(&reply).map_err(protocol_error)
     }
 
-    async fn ask_vote(
+    async fn request_vote(
         &self,
         kind: u8,
         request: VoteRequest<TypeConfig>,
@@ -151,13 +155,15 @@ impl Link {
             last_log_id: request.last_log_id.map(Into::into),
             leadership_transfer: request.leadership_transfer,
         };
-        let reply: VoteReply = self.ask(kind, &message, option.hard_ttl()).await?;
-        let VoteAnswer {
+        let reply: VoteReply = self
+            .request_control(kind, &message, option.hard_ttl())
+            .await?;
+        let VoteResult {
             vote,
             granted,
             last_log_id,
         } = reply.ok_or_else(stopped)?;
-        let vote = self.credible(sent, vote)?;
+        let vote = self.validated_vote(sent, vote)?;
         Ok(VoteResponse::new(
             vote,
             last_log_id.map(Into::into),
@@ -165,9 +171,9 @@ impl Link {
         ))
     }
 
-    /// The vote in an answer to what was sent under another one, if openraft may see it.
-    fn credible(&self, sent: LeaderId, vote: VoteMirror) -> Result<Vote, RPCError<TypeConfig>> {
-        credible(&self.scrutiny, self.target, sent, vote)
+    /// Validates the vote in a reply to a request that was sent under the vote `sent`.
+    fn validated_vote(&self, sent: LeaderId, vote: WireVote) -> Result<Vote, RPCError<TypeConfig>> {
+        validated_vote(&self.validator, self.target, sent, vote)
     }
 }
 
@@ -195,7 +201,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
             )
             .await
             .map_err(|error| rpc_error(&error))?;
-        let reply = wire::decode(&reply).map_err(damaged)?;
+        let reply = wire::decode(&reply).map_err(protocol_error)?;
         let leader = request.vote.leader_id;
         check_acknowledged(&reply, last)?;
         if matches!(reply, AppendReply::Conflict(_) | AppendReply::Matching(_)) {
@@ -204,7 +210,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         match reply {
             AppendReply::Conflict(_) => Ok(AppendEntriesResponse::Conflict),
             AppendReply::HigherVote(vote) => {
-                let vote = self.credible(leader, vote)?;
+                let vote = self.validated_vote(leader, vote)?;
                 Ok(AppendEntriesResponse::HigherVote(vote))
             }
             AppendReply::Matching(upto) => {
@@ -215,9 +221,9 @@ impl RaftNetworkV2<TypeConfig> for Link {
                     AppendEntriesResponse::PartialSuccess(upto)
                 })
             }
-            // Only entries are objected to, and heartbeats have none.
-            AppendReply::Objects { .. } | AppendReply::Stopped => Err(stopped()),
-            AppendReply::Refused => Err(refused()),
+            // A base mismatch refers to an entry, and heartbeats carry no entries.
+            AppendReply::BaseMismatch { .. } | AppendReply::Stopped => Err(stopped()),
+            AppendReply::Rejected => Err(rejected()),
         }
     }
 
@@ -239,8 +245,8 @@ impl RaftNetworkV2<TypeConfig> for Link {
             return stream_append_sequential(self, input, option);
         }
         Box::pin(async move {
-            // The first request comes only when openraft has waited long enough since the last
-            // failure. A peer that refuses connections would be called without a pause otherwise.
+            // openraft yields the first request only after its backoff. Waiting for it prevents a
+            // tight reconnect loop when the peer rejects connections.
             let mut input = input.peekable();
             let _ = Pin::new(&mut input).peek().await;
             let opened = self
@@ -252,7 +258,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
             let feed = AppendFeed {
                 writer,
                 sent,
-                counters: Arc::clone(&self.images.counters),
+                counters: Arc::clone(&self.snapshots.counters),
                 awaited: self.awaited.clone(),
             };
             let sender = tokio::spawn(feed.run(input));
@@ -264,14 +270,14 @@ impl RaftNetworkV2<TypeConfig> for Link {
                 target: self.target,
                 quorum: self.quorum.clone(),
                 hash_chain: Arc::clone(&self.hash_chain),
-                scrutiny: Arc::clone(&self.scrutiny),
+                validator: Arc::clone(&self.validator),
             };
             let replies: BoxStream<'s, _> =
                 Box::pin(stream::unfold(Some(pipeline), |state| async {
                     let mut pipeline = state?;
                     let reply = pipeline.next().await?;
-                    let goes_on = matches!(reply, Ok(Ok(_)));
-                    Some((reply, goes_on.then_some(pipeline)))
+                    let continues = matches!(reply, Ok(Ok(_)));
+                    Some((reply, continues.then_some(pipeline)))
                 }));
             Ok(replies)
         })
@@ -282,7 +288,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask_vote(kind::VOTE, request, &option).await
+        self.request_vote(kind::VOTE, request, &option).await
     }
 
     async fn pre_vote(
@@ -290,7 +296,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask_vote(kind::PRE_VOTE, request, &option).await
+        self.request_vote(kind::PRE_VOTE, request, &option).await
     }
 
     async fn full_snapshot(
@@ -300,16 +306,16 @@ impl RaftNetworkV2<TypeConfig> for Link {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        // Raft goes on from here, even if what is sent is newer.
+        // Raft resumes replication from this index even if a newer snapshot is sent.
         let needed = snapshot.meta.last_log_id.map_or(0, |id| id.index);
         let (peer, sent_under) = (self.peer(), vote.leader_id);
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
-            sent = self.images.send(&peer, self.target, vote, needed) => match sent {
-                Ok(vote) => Ok(SnapshotResponse::new(self.credible(sent_under, vote)?)),
-                Err(why) => {
-                    tracing::debug!(peer = peer.addr(), why, "a snapshot is not sent");
-                    Err(StreamingError::Unreachable(Unreachable::from_string(why)))
+            sent = self.snapshots.send(&peer, self.target, vote, needed) => match sent {
+                Ok(vote) => Ok(SnapshotResponse::new(self.validated_vote(sent_under, vote)?)),
+                Err(error) => {
+                tracing::debug!(peer = peer.addr(), %error, "failed to send snapshot");
+                Err(StreamingError::Unreachable(Unreachable::from_string(error)))
                 }
             },
         }
@@ -326,11 +332,11 @@ impl RaftNetworkV2<TypeConfig> for Link {
             last_log_id: request.last_log_id().copied().map(Into::into),
         };
         let reply: TransferReply = self
-            .ask(kind::TRANSFER, &message, option.hard_ttl())
+            .request_control(kind::TRANSFER, &message, option.hard_ttl())
             .await?;
         reply
             .map(Ok)
-            .map_err(|why| RPCError::Unreachable(Unreachable::from_string(why)))
+            .map_err(|reason| RPCError::Unreachable(Unreachable::from_string(reason)))
     }
 }
 
@@ -343,22 +349,23 @@ struct Pipeline {
     target: u64,
     quorum: Quorum,
     hash_chain: Arc<HashChain>,
-    scrutiny: Arc<dyn Judge>,
+    validator: Arc<dyn ReplyValidator>,
 }
 
 impl Pipeline {
-    /// The answer to the oldest request without one; `None` when all are answered and no more come.
+    /// Returns the reply to the oldest outstanding request, or `None` once the input has ended and
+    /// every request has its reply.
     async fn next(
         &mut self,
     ) -> Option<Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>> {
         let in_flight = self.outstanding.recv().await?;
-        let patience = self.stall + transfer_time(in_flight.bytes);
-        let reply = match tokio::time::timeout(patience, self.reader.next()).await {
+        let timeout = self.stall + transfer_time(in_flight.bytes);
+        let reply = match tokio::time::timeout(timeout, self.reader.next()).await {
             Ok(Ok(Some(reply))) => reply,
-            Ok(Ok(None)) => return Some(Err(damaged("the append stream ended".to_owned()))),
+            Ok(Ok(None)) => return Some(Err(protocol_error("peer closed the append stream"))),
             Ok(Err(error)) => return Some(Err(rpc_error(&error))),
             Err(_) => {
-                let what = format!("no acknowledgement for {patience:?}");
+                let what = format!("timed out after {timeout:?} waiting for an acknowledgement");
                 return Some(Err(RPCError::Unreachable(Unreachable::from_string(what))));
             }
         };
@@ -376,20 +383,20 @@ impl Pipeline {
         Some(match reply {
             Ok(AppendReply::Conflict(id)) => Ok(Err(StreamAppendError::Conflict(id.into()))),
             Ok(AppendReply::HigherVote(vote)) => {
-                let vote = credible(&self.scrutiny, self.target, leader, vote);
+                let vote = validated_vote(&self.validator, self.target, leader, vote);
                 vote.map(|vote| Err(StreamAppendError::HigherVote(vote)))
             }
             Ok(AppendReply::Matching(upto)) => Ok(Ok(upto.map(Into::into))),
             Ok(AppendReply::Stopped) => Err(stopped()),
-            Ok(AppendReply::Refused) => Err(refused()),
-            Ok(AppendReply::Objects { entry, base }) => {
+            Ok(AppendReply::Rejected) => Err(rejected()),
+            Ok(AppendReply::BaseMismatch { entry, base }) => {
                 let [entry, base] = [entry, base].map(|id| position_of(&LogId::from(id)));
                 self.hash_chain
-                    .objected(self.target, Objection { entry, base });
-                let what = "the peer objects to an entry";
+                    .report_conflict(self.target, HashConflict { entry, base });
+                let what = "peer rejected an entry: database hash mismatch";
                 Err(RPCError::Unreachable(Unreachable::from_string(what)))
             }
-            Err(what) => Err(damaged(what)),
+            Err(what) => Err(protocol_error(what)),
         })
     }
 }
@@ -400,12 +407,13 @@ impl Drop for Pipeline {
     }
 }
 
-/// How long bytes may take on the slowest link we put up with.
+/// Returns the time needed to send `bytes` over the slowest supported link.
 fn transfer_time(bytes: usize) -> Duration {
     Duration::from_secs_f64(bytes as f64 / FLOOR_BYTES_PER_SECOND)
 }
 
-/// Failures to connect back off; failures of a stream are tried again at once.
+/// Maps a transport error so that openraft backs off after a connection failure, but retries
+/// immediately after a stream failure.
 fn rpc_error(error: &TransportError) -> RPCError<TypeConfig> {
     if error.nothing_was_delivered() {
         RPCError::Unreachable(Unreachable::new(error))
@@ -414,11 +422,12 @@ fn rpc_error(error: &TransportError) -> RPCError<TypeConfig> {
     }
 }
 
-fn damaged(what: String) -> RPCError<TypeConfig> {
+fn protocol_error(what: impl fmt::Display) -> RPCError<TypeConfig> {
     RPCError::Network(NetworkError::from_string(what))
 }
 
-/// openraft counts on from what a follower is said to have, and knows no conflict with nothing.
+/// Rejects a reply that refers to an entry beyond `last`, the last log id of the request. openraft
+/// trusts the acknowledged log id, and cannot handle a conflict for a request without any log id.
 fn check_acknowledged(
     reply: &AppendReply,
     last: Option<LogId>,
@@ -430,30 +439,30 @@ fn check_acknowledged(
     if last.is_some_and(|last| upto.index <= last.index && upto <= last) {
         return Ok(());
     }
-    Err(damaged(
-        "the peer answers to entries that were not sent".to_owned(),
+    Err(protocol_error(
+        "peer acknowledged entries that were not sent",
     ))
 }
 
-fn credible(
-    scrutiny: &Arc<dyn Judge>,
+fn validated_vote(
+    validator: &Arc<dyn ReplyValidator>,
     from: u64,
     sent: LeaderId,
-    vote: VoteMirror,
+    vote: WireVote,
 ) -> Result<Vote, RPCError<TypeConfig>> {
     let vote = Vote::from(vote);
-    let judged = scrutiny.answer(from, sent, &vote);
-    judged.map(|()| vote).map_err(damaged)
+    let validated = validator.validate_reply(from, sent, &vote);
+    validated.map(|()| vote).map_err(protocol_error)
 }
 
-fn refused() -> RPCError<TypeConfig> {
-    let what = "the peer refuses the message, and its log says why";
+fn rejected() -> RPCError<TypeConfig> {
+    let what = "peer rejected the message; see the peer's log for the reason";
     RPCError::Unreachable(Unreachable::from_string(what))
 }
 
 fn stopped() -> RPCError<TypeConfig> {
-    RPCError::Unreachable(Unreachable::from_string("Raft does not run on the peer"))
+    RPCError::Unreachable(Unreachable::from_string("Raft is not running on the peer"))
 }
 
-/// 1 MiB/s; anything slower cannot keep up with a cluster anyway.
+/// 1 MiB/s. A slower link cannot keep up with replication.
 const FLOOR_BYTES_PER_SECOND: f64 = 1_048_576.0;

@@ -1,15 +1,14 @@
-//! Up to which moment a quorum is known to have followed this node.
+//! Tracks the last time at which a quorum acknowledged this node as the leader.
 //!
-//! An acknowledgement proves that its sender sided with this leader when the request arrived there;
-//! so it proves something about every moment before that request was *sent*. How much later the
-//! acknowledgement is read says nothing.
+//! An acknowledgement proves that the peer accepted this leader when the request arrived. It is
+//! therefore evidence only for times up to when the request was *sent*, regardless of when the
+//! acknowledgement is read.
 //!
-//! openraft keeps such moments as well, but goes by log index: an acknowledgement counts for all
-//! requests up to that index, and a request without entries has the index of the one before it. A
-//! leader that was paused finds the followers' acknowledgements of earlier writes in its sockets,
-//! takes them for answers to what it has just sent, and would answer reads from a state that is
-//! long gone. So whoever needs to know asks here as well, where each answer belongs to its own
-//! request.
+//! openraft tracks these times too, but by log index: an acknowledgement counts for every request
+//! up to that index, and a request without entries has the index of the preceding request. A leader
+//! that resumes after a pause can find old acknowledgements in its socket buffers, attribute them
+//! to requests that it has just sent, and serve stale reads. Leadership checks therefore also
+//! consult this module, which matches each reply to its own request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,7 +20,16 @@ use tokio::sync::watch;
 use crate::store::Raft;
 use raft::{LeaderId, Membership};
 
-/// What each peer has acknowledged last. A cheap handle; all clones are the same.
+/// Why waiting for a quorum acknowledgement ended without one.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum QuorumError {
+    #[error("a new term has started")]
+    TermChanged,
+    #[error("Raft has stopped")]
+    RaftStopped,
+}
+
+/// The latest acknowledgement from each peer. Clones share the same state.
 #[derive(Clone, Default)]
 pub(crate) struct Quorum(Arc<watch::Sender<Acknowledged>>);
 
@@ -29,32 +37,35 @@ pub(crate) struct Quorum(Arc<watch::Sender<Acknowledged>>);
 struct Acknowledged(BTreeMap<u64, (LeaderId, Instant)>);
 
 impl Quorum {
-    /// Notes that a peer has accepted a request that this node sent at that moment, as the leader
-    /// of that term.
+    /// Records that `peer` accepted a request that this node sent at `sent` as `leader`.
     pub(crate) fn acknowledged(&self, peer: u64, leader: LeaderId, sent: Instant) {
         self.0.send_modify(|acknowledged| {
             let last = acknowledged.0.entry(peer).or_insert((leader, sent));
-            // Heartbeats and appends overtake each other.
+            // Heartbeats and appends use different lanes, so replies can arrive out of order.
             *last = (*last).max((leader, sent));
         });
     }
 
-    /// The last moment at which a quorum is known to have followed this leader; `None`: unknown.
-    pub(crate) fn followed(&self, leader: LeaderId, config: &Membership) -> Option<Instant> {
-        self.0.borrow().followed(leader, config)
+    /// Returns the last time at which a quorum is known to have accepted `leader`, if any.
+    pub(crate) fn last_acknowledged(
+        &self,
+        leader: LeaderId,
+        config: &Membership,
+    ) -> Option<Instant> {
+        self.0.borrow().last_acknowledged(leader, config)
     }
 
-    /// Waits until a quorum is known to have followed this leader after that moment.
+    /// Waits until a quorum has acknowledged a request that `leader` sent later than `after`.
     ///
     /// # Errors
     ///
-    /// When another term has begun.
-    pub(crate) async fn follows(
+    /// Fails if a new term starts or Raft stops first.
+    pub(crate) async fn wait_acknowledged(
         &self,
         raft: &Raft,
         leader: LeaderId,
         after: Instant,
-    ) -> Result<(), String> {
+    ) -> Result<(), QuorumError> {
         let mut changes = self.0.subscribe();
         let mut metrics = raft.server_metrics();
         loop {
@@ -62,45 +73,45 @@ impl Quorum {
             {
                 let metrics = metrics.borrow_watched();
                 if metrics.vote.leader_id != leader {
-                    return Err("another term has begun".to_owned());
+                    return Err(QuorumError::TermChanged);
                 }
                 let config = metrics.membership_config.membership();
-                if self.followed(leader, config) > Some(after) {
+                if self.last_acknowledged(leader, config) > Some(after) {
                     return Ok(());
                 }
             }
             tokio::select! {
                 _ = changes.changed() => {}
-                changed = metrics.changed() => changed.map_err(|_| "Raft has ended".to_owned())?,
+                changed = metrics.changed() => changed.map_err(|_| QuorumError::RaftStopped)?,
             }
         }
     }
 }
 
 impl Acknowledged {
-    fn followed(&self, leader: LeaderId, config: &Membership) -> Option<Instant> {
+    fn last_acknowledged(&self, leader: LeaderId, config: &Membership) -> Option<Instant> {
         let now = Instant::now();
-        let followed = |peer: &u64| match self.0.get(peer) {
+        let last_acknowledged = |peer: &u64| match self.0.get(peer) {
             _ if *peer == leader.node_id => Some(now),
             Some((of, sent)) if *of == leader => Some(*sent),
             _ => None,
         };
-        // A change of the members needs both quorums.
+        // A joint configuration requires a majority of each voter set.
         let configs = config.get_joint_config().iter();
         configs
-            .map(|voters| followed_by_most(voters, followed))
+            .map(|voters| majority_time(voters, last_acknowledged))
             .min()?
     }
 }
 
-/// The last moment at which more than half of them followed.
-fn followed_by_most(
+/// Returns the latest time that a majority of `voters` has acknowledged.
+fn majority_time(
     voters: &BTreeSet<u64>,
-    followed: impl Fn(&u64) -> Option<Instant>,
+    last_acknowledged: impl Fn(&u64) -> Option<Instant>,
 ) -> Option<Instant> {
-    let mut moments: Vec<_> = voters.iter().map(followed).collect();
-    moments.sort_unstable_by(|one, other| other.cmp(one));
-    *moments.get(voters.len() / 2)?
+    let mut times: Vec<_> = voters.iter().map(last_acknowledged).collect();
+    times.sort_unstable_by(|one, other| other.cmp(one));
+    *times.get(voters.len() / 2)?
 }
 
 #[cfg(test)]
@@ -111,36 +122,39 @@ mod tests {
     use raft::Member;
 
     #[test]
-    fn it_takes_more_than_half_of_each_configuration() {
+    fn requires_majority_of_each_voter_set() {
         let begin = Instant::now();
-        let at = |moment| begin + Duration::from_nanos(moment);
-        // So that all of them are in the past.
+        let at = |nanos| begin + Duration::from_nanos(nanos);
+        // Ensure that all of these instants are in the past.
         std::thread::sleep(Duration::from_millis(1));
         let leader = |term| LeaderId { term, node_id: 1 };
         let config = |voters: &[&[u64]]| {
             let voters = voters.iter().map(|ids| ids.iter().copied().collect());
             let nodes: BTreeMap<u64, Member> = (1..=5).map(|id| (id, Member::default())).collect();
-            Membership::new(voters.collect(), nodes).expect("they have voters")
+            Membership::new(voters.collect(), nodes).expect("valid membership")
         };
         let quorum = Quorum::default();
-        let followed = |voters| quorum.followed(leader(2), &config(voters));
-        assert_eq!(followed(&[&[1, 2, 3]]), None);
+        let last_acknowledged = |voters| quorum.last_acknowledged(leader(2), &config(voters));
+        assert_eq!(last_acknowledged(&[&[1, 2, 3]]), None);
         quorum.acknowledged(2, leader(2), at(5));
         quorum.acknowledged(2, leader(2), at(4));
         quorum.acknowledged(3, leader(1), at(9));
         assert_eq!(
-            followed(&[&[1, 2, 3]]),
+            last_acknowledged(&[&[1, 2, 3]]),
             Some(at(5)),
-            "the latest of this term"
+            "the latest acknowledgement of this term counts"
         );
         assert_eq!(
-            followed(&[&[1, 2, 3, 4]]),
+            last_acknowledged(&[&[1, 2, 3, 4]]),
             None,
-            "two of four are no majority"
+            "two of four are not a majority"
         );
         quorum.acknowledged(4, leader(2), at(3));
-        assert_eq!(followed(&[&[1, 2, 3], &[1, 4, 5]]), Some(at(3)));
-        assert_eq!(followed(&[&[1, 2, 3], &[3, 4, 5]]), None);
-        assert!(followed(&[&[1]]) > Some(at(0)), "alone it follows itself");
+        assert_eq!(last_acknowledged(&[&[1, 2, 3], &[1, 4, 5]]), Some(at(3)));
+        assert_eq!(last_acknowledged(&[&[1, 2, 3], &[3, 4, 5]]), None);
+        assert!(
+            last_acknowledged(&[&[1]]) > Some(at(0)),
+            "a single voter is a quorum"
+        );
     }
 }

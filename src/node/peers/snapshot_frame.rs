@@ -1,64 +1,91 @@
-//! What travels on the stream of a snapshot, hand-laid and little-endian, version 1.
+//! The wire format of a snapshot stream, version 1. Integers are little-endian.
 //!
 //! ```text
 //! sender                                 receiver
 //!   vote (opens the stream)  ------->
-//!                            <-------  ready: it has its own pages and what was kept at hand
+//!                            <-------  ready: local pages and any earlier spool are open
 //!   manifest                 ------->
-//!                            <-------  hashes of its pages, in runs, an empty run last
-//!   pages that differ        ------->  (while further runs are on their way)
-//!   receipts                 ------->
-//!                            <-------  taken: so many bytes of these are in files
+//!                            <-------  page hashes, in runs, ending with an empty run
+//!   differing pages          ------->  (while further runs are in transit)
+//!   cached replies           ------->
+//!                            <-------  acknowledged: bytes written to files so far
 //!   end                      ------->
-//!                            <-------  verdict: installed, or why not
+//!                            <-------  result: installed, or the error
 //! ```
 //!
 //! | Frame | Offset | Size | Field | Meaning |
 //! |---|---|---|---|---|
 //! | ready | 0 | 1 | tag | 1 |
 //! | | 1 | 4 | version | 1 |
-//! | | 5 | 4 | pages kept | of a transfer that was cut off; they will not be sent again |
+//! | | 5 | 4 | pages kept | pages spooled by an interrupted transfer; not sent again |
 //! | hashes | 0 | 1 | tag | 2 |
 //! | | 1 | 4 | first | page number |
-//! | | 5 | 16 n | hashes | of n pages in a row; zero: it has none |
-//! | verdict | 0 | 1 | tag | 3 |
+//! | | 5 | 16 n | hashes | of n consecutive pages; zero if the page is missing |
+//! | result | 0 | 1 | tag | 3 |
 //! | | 1 | | reply | `SnapshotReply` |
-//! | taken | 0 | 1 | tag | 7 |
-//! | | 1 | 8 | bytes | of all frames of pages and receipts so far |
+//! | acknowledged | 0 | 1 | tag | 7 |
+//! | | 1 | 8 | bytes | total size of the pages and cached replies frames so far |
 //! | manifest | 0 | 1 | tag | 4 |
 //! | | 1 | | manifest | see [`crate::store::manifest`] |
 //! | pages | 0 | 1 | tag | 5 |
 //! | | 1 | 1 | encoding | 0 raw, 1 zstd |
 //! | | 2 | 2 | reserved | zero |
 //! | | 4 | 4 | count | n pages |
-//! | | 8 | 4 | checksum | CRC-32 of the content as it is before it is compressed |
+//! | | 8 | 4 | checksum | CRC-32 of the uncompressed content |
 //! | | 12 | | content | n page numbers of 4 bytes, then n pages |
-//! | receipts | 0 | 1 | tag | 8 |
-//! | | 1 | | piece | as in the journals of [`crate::store::receipts`] |
+//! | cached replies | 0 | 1 | tag | 8 |
+//! | | 1 | | chunk | in the journal format of the reply cache |
 //! | end | 0 | 1 | tag | 6 |
+
+use std::io;
 
 use bytes::Bytes;
 
-use super::wire::{self, SnapshotReply};
+use super::wire::{self, DecodeError, SnapshotReply};
 use wal::{PageHash, PageNumber, PageSize};
 
-/// A frame of the receiver.
+/// Why a frame of a snapshot stream could not be decoded.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SnapshotFrameError {
+    #[error("empty snapshot frame")]
+    Empty,
+    #[error("unknown snapshot frame with tag {0}")]
+    UnknownTag(u8),
+    #[error("snapshot frame with tag {0} has an invalid length")]
+    InvalidLength(u8),
+    #[error("peer uses snapshot protocol version {0}, but this node supports version {VERSION}")]
+    UnsupportedVersion(u32),
+    #[error("reserved field of a pages frame is not zero")]
+    ReservedField,
+    #[error("invalid page count {0} in a pages frame")]
+    InvalidPageCount(usize),
+    #[error("unknown encoding {0} in a pages frame")]
+    UnknownEncoding(u8),
+    #[error("failed to decompress a pages frame: {0}")]
+    Decompress(#[source] io::Error),
+    #[error("checksum mismatch in a pages frame")]
+    ChecksumMismatch,
+    #[error(transparent)]
+    Message(#[from] DecodeError),
+}
+
+/// A frame sent by the receiver of a snapshot.
 #[derive(Debug)]
-pub(crate) enum Reply {
+pub(crate) enum ReceiverFrame {
     Ready {
         kept: u32,
     },
     Hashes {
         first: u32,
-        /// Empty: there are no more.
+        /// An empty run marks the end of the hashes.
         hashes: Vec<PageHash>,
     },
-    /// So many bytes of frames of pages will not have to be sent again.
-    Taken(u64),
-    Verdict(SnapshotReply),
+    /// The total frame bytes that the receiver has stored and does not need again.
+    Acknowledged(u64),
+    Result(SnapshotReply),
 }
 
-impl Reply {
+impl ReceiverFrame {
     pub(crate) fn encode(&self) -> Vec<u8> {
         match self {
             Self::Ready { kept } => {
@@ -76,21 +103,22 @@ impl Reply {
                 }
                 bytes
             }
-            Self::Taken(count) => {
-                let mut bytes = vec![TAKEN];
+            Self::Acknowledged(count) => {
+                let mut bytes = vec![ACKNOWLEDGED];
                 bytes.extend_from_slice(&count.to_le_bytes());
                 bytes
             }
-            Self::Verdict(reply) => {
-                let mut bytes = vec![VERDICT];
+            Self::Result(reply) => {
+                let mut bytes = vec![RESULT];
                 bytes.extend_from_slice(&wire::encode(reply));
                 bytes
             }
         }
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, String> {
-        let (tag, body) = bytes.split_first().ok_or("an empty frame")?;
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, SnapshotFrameError> {
+        let (tag, body) = bytes.split_first().ok_or(SnapshotFrameError::Empty)?;
+        let invalid_length = || SnapshotFrameError::InvalidLength(*tag);
         match *tag {
             READY => {
                 let (version, kept) = match body {
@@ -98,20 +126,18 @@ impl Reply {
                         u32::from_le_bytes([*a, *b, *c, *d]),
                         u32::from_le_bytes([*e, *f, *g, *h]),
                     ),
-                    _ => return Err("a wrong length of a frame that says ready".to_owned()),
+                    _ => return Err(invalid_length()),
                 };
                 if version != VERSION {
-                    return Err(format!(
-                        "the peer receives snapshots of version {version}; this is {VERSION}"
-                    ));
+                    return Err(SnapshotFrameError::UnsupportedVersion(version));
                 }
                 Ok(Self::Ready { kept })
             }
             HASHES => {
-                let (first, hashes) = body.split_first_chunk::<4>().ok_or("hashes cut short")?;
+                let (first, hashes) = body.split_first_chunk::<4>().ok_or_else(invalid_length)?;
                 let (hashes, rest) = hashes.as_chunks::<HASH_BYTES>();
                 if !rest.is_empty() || hashes.len() > HASHES_MAX {
-                    return Err("a wrong length of a run of hashes".to_owned());
+                    return Err(invalid_length());
                 }
                 let hash = |bytes: &[u8; HASH_BYTES]| PageHash(u128::from_le_bytes(*bytes));
                 Ok(Self::Hashes {
@@ -119,37 +145,39 @@ impl Reply {
                     hashes: hashes.iter().map(hash).collect(),
                 })
             }
-            TAKEN => {
-                let count = body.try_into().map_err(|_| "a wrong length of a count")?;
-                Ok(Self::Taken(u64::from_le_bytes(count)))
+            ACKNOWLEDGED => {
+                let count = body.try_into().map_err(|_| invalid_length())?;
+                Ok(Self::Acknowledged(u64::from_le_bytes(count)))
             }
-            VERDICT => Ok(Self::Verdict(wire::decode(body)?)),
-            _ => Err("an unknown frame from the receiver of a snapshot".to_owned()),
+            RESULT => Ok(Self::Result(wire::decode(body)?)),
+            tag => Err(SnapshotFrameError::UnknownTag(tag)),
         }
     }
 }
 
-/// A frame of the sender.
+/// A frame sent by the sender of a snapshot.
 #[derive(Debug)]
-pub(crate) enum Part {
+pub(crate) enum SenderFrame {
     /// An encoded manifest.
     Manifest(Bytes),
-    /// Pages, still encoded.
+    /// An encoded pages frame; see [`Pages::decode`].
     Pages(Bytes),
-    /// A piece of the receipts.
-    Receipts(Bytes),
-    /// All that differ were sent.
+    /// A chunk of the reply cache.
+    CachedReplies(Bytes),
+    /// All differing pages have been sent.
     End,
 }
 
-impl Part {
-    pub(crate) fn decode(bytes: &Bytes) -> Result<Self, String> {
+impl SenderFrame {
+    pub(crate) fn decode(bytes: &Bytes) -> Result<Self, SnapshotFrameError> {
         match bytes.first() {
             Some(&MANIFEST) => Ok(Self::Manifest(bytes.slice(1..))),
             Some(&PAGES) => Ok(Self::Pages(bytes.clone())),
-            Some(&RECEIPTS) => Ok(Self::Receipts(bytes.slice(1..))),
+            Some(&CACHED_REPLIES) => Ok(Self::CachedReplies(bytes.slice(1..))),
             Some(&END) if bytes.len() == 1 => Ok(Self::End),
-            _ => Err("an unknown frame from the sender of a snapshot".to_owned()),
+            Some(&END) => Err(SnapshotFrameError::InvalidLength(END)),
+            Some(&tag) => Err(SnapshotFrameError::UnknownTag(tag)),
+            None => Err(SnapshotFrameError::Empty),
         }
     }
 }
@@ -160,32 +188,33 @@ pub(crate) fn manifest(manifest: &[u8]) -> Vec<u8> {
     bytes
 }
 
-pub(crate) fn receipts(piece: &[u8]) -> Vec<u8> {
-    [&[RECEIPTS], piece].concat()
+pub(crate) fn cached_replies(chunk: &[u8]) -> Vec<u8> {
+    [&[CACHED_REPLIES], chunk].concat()
 }
 
 pub(crate) fn end() -> Vec<u8> {
     vec![END]
 }
 
-/// How many pages of this size one frame holds at most.
+/// Returns the maximum number of pages of this size in one frame.
 pub(crate) fn pages_max(size: PageSize) -> usize {
     (PAGES_BYTES / size.len()).max(1)
 }
 
-/// Encodes pages, compressed if that makes them smaller: `images` holds one after the other.
+/// Encodes a pages frame, compressed if that makes it smaller. `images` holds the concatenated page
+/// images.
 pub(crate) fn pages(numbers: &[PageNumber], images: &[u8]) -> Vec<u8> {
-    let count = u32::try_from(numbers.len()).expect("at most one run");
+    let count = u32::try_from(numbers.len()).expect("page count fits in u32");
     let mut content = Vec::with_capacity(numbers.len() * 4 + images.len());
     for number in numbers {
         content.extend_from_slice(&number.number().to_le_bytes());
     }
     content.extend_from_slice(images);
     let checksum = crc32fast::hash(&content);
-    let shrunk = zstd::bulk::compress(&content, ZSTD_LEVEL).ok();
-    let shrunk = shrunk.filter(|shrunk| shrunk.len() < content.len());
-    let (encoding, content) = match shrunk {
-        Some(shrunk) => (ENCODING_ZSTD, shrunk),
+    let compressed = zstd::bulk::compress(&content, ZSTD_LEVEL).ok();
+    let compressed = compressed.filter(|compressed| compressed.len() < content.len());
+    let (encoding, content) = match compressed {
+        Some(compressed) => (ENCODING_ZSTD, compressed),
         None => (ENCODING_RAW, content),
     };
     let mut bytes = Vec::with_capacity(PAGES_HEAD_BYTES + content.len());
@@ -196,7 +225,7 @@ pub(crate) fn pages(numbers: &[PageNumber], images: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Decoded pages, ascending.
+/// The decoded content of a pages frame.
 #[derive(Debug)]
 pub(crate) struct Pages {
     content: Vec<u8>,
@@ -205,31 +234,32 @@ pub(crate) struct Pages {
 }
 
 impl Pages {
-    /// Decodes and checks a frame of pages of this size.
-    pub(crate) fn decode(bytes: &[u8], size: PageSize) -> Result<Self, String> {
+    /// Decodes a pages frame and verifies its length and checksum.
+    pub(crate) fn decode(bytes: &[u8], size: PageSize) -> Result<Self, SnapshotFrameError> {
         let (head, stored) = bytes
             .split_first_chunk::<PAGES_HEAD_BYTES>()
-            .ok_or("a run of pages cut short")?;
+            .ok_or(SnapshotFrameError::InvalidLength(PAGES))?;
         let [_, encoding, 0, 0, c0, c1, c2, c3, s0, s1, s2, s3] = *head else {
-            return Err("a reserved field of a run of pages".to_owned());
+            return Err(SnapshotFrameError::ReservedField);
         };
         let count = u32::from_le_bytes([c0, c1, c2, c3]) as usize;
         if count == 0 || count > pages_max(size) {
-            return Err("an impossible number of pages in a run".to_owned());
+            return Err(SnapshotFrameError::InvalidPageCount(count));
         }
         let length = count * (4 + size.len());
         let content = match encoding {
             ENCODING_RAW => stored.to_vec(),
-            // It never writes beyond the capacity, whatever the frame claims.
-            ENCODING_ZSTD => zstd::bulk::decompress(stored, length)
-                .map_err(|error| format!("a run of pages cannot be decompressed: {error}"))?,
-            _ => return Err("an unknown encoding of pages".to_owned()),
+            // The output is capped at `length`, whatever size the zstd frame declares.
+            ENCODING_ZSTD => {
+                zstd::bulk::decompress(stored, length).map_err(SnapshotFrameError::Decompress)?
+            }
+            _ => return Err(SnapshotFrameError::UnknownEncoding(encoding)),
         };
         if content.len() != length {
-            return Err("a run of pages of the wrong length".to_owned());
+            return Err(SnapshotFrameError::InvalidLength(PAGES));
         }
         if crc32fast::hash(&content) != u32::from_le_bytes([s0, s1, s2, s3]) {
-            return Err("wrong checksum of a run of pages".to_owned());
+            return Err(SnapshotFrameError::ChecksumMismatch);
         }
         Ok(Self {
             content,
@@ -238,7 +268,7 @@ impl Pages {
         })
     }
 
-    /// The pages with their numbers, which are as the peer gave them.
+    /// Iterates over page numbers and page images. The page numbers are not validated.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (u32, &[u8])> {
         let (numbers, images) = self.content.split_at(self.count * 4);
         let numbers = numbers.as_chunks::<4>().0.iter();
@@ -251,21 +281,21 @@ impl Pages {
 const VERSION: u32 = 1;
 const READY: u8 = 1;
 const HASHES: u8 = 2;
-const VERDICT: u8 = 3;
+const RESULT: u8 = 3;
 const MANIFEST: u8 = 4;
 const PAGES: u8 = 5;
 const END: u8 = 6;
-const TAKEN: u8 = 7;
-const RECEIPTS: u8 = 8;
+const ACKNOWLEDGED: u8 = 7;
+const CACHED_REPLIES: u8 = 8;
 const ENCODING_RAW: u8 = 0;
 const ENCODING_ZSTD: u8 = 1;
 const PAGES_HEAD_BYTES: usize = 12;
 const HASH_BYTES: usize = 16;
-/// Hashes in one run at most: 256 KiB.
+/// The maximum number of hashes in one run (256 KiB).
 pub(crate) const HASHES_MAX: usize = 16 << 10;
-/// Bytes of pages in one run: long enough for the disk, short enough for one frame.
+/// The page bytes per frame: large enough for efficient disk I/O, and within the frame limit.
 const PAGES_BYTES: usize = 512 << 10;
-/// Pages of text and records shrink to a third or so even at the fastest.
+/// Even the fastest level compresses pages of text and records to about a third.
 const ZSTD_LEVEL: i32 = 1;
 
 #[cfg(test)]
@@ -287,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_are_read_as_they_were_written_and_shrink_where_they_can() {
+    fn pages_round_trip_and_compress() {
         let (noise, text) = (example(true), example(false));
         assert_eq!(noise.len(), PAGES_HEAD_BYTES + 2 * (4 + SIZE.len()));
         assert!(text.len() < 200, "{} bytes", text.len());
@@ -302,21 +332,21 @@ mod tests {
     }
 
     #[test]
-    fn every_cut_and_every_flipped_bit_of_pages_is_refused() {
+    fn truncated_or_corrupt_pages_are_rejected() {
         for frame in [example(true), example(false)] {
             for length in (0..frame.len()).step_by(if frame.len() > 999 { 37 } else { 1 }) {
                 assert!(Pages::decode(&frame[..length], SIZE).is_err(), "{length}");
             }
-            // The tag is the first byte; whoever calls has looked at it.
+            // Skip the first byte, the tag, which the caller of `decode` checks.
             for bit in (8..frame.len() * 8).step_by(if frame.len() > 999 { 61 } else { 1 }) {
-                let mut damaged = frame.clone();
-                damaged[bit / 8] ^= 1 << (bit % 8);
-                match Pages::decode(&damaged, SIZE) {
+                let mut corrupted = frame.clone();
+                corrupted[bit / 8] ^= 1 << (bit % 8);
+                match Pages::decode(&corrupted, SIZE) {
                     Err(_) => {}
-                    // zstd's header has bits that say nothing about the content.
+                    // Some bits of the zstd header do not affect the content.
                     Ok(pages) => {
-                        let sound = Pages::decode(&frame, SIZE).unwrap();
-                        assert_eq!(pages.content, sound.content, "bit {bit}");
+                        let intact = Pages::decode(&frame, SIZE).unwrap();
+                        assert_eq!(pages.content, intact.content, "bit {bit}");
                     }
                 }
             }
@@ -324,34 +354,35 @@ mod tests {
     }
 
     #[test]
-    fn a_run_that_claims_too_much_is_refused_before_it_is_held() {
+    fn oversized_run_is_rejected_before_allocation() {
         let mut frame = example(false);
         frame[4..8].copy_from_slice(&u32::MAX.to_le_bytes());
         assert!(Pages::decode(&frame, SIZE).is_err());
         let mut hashes = vec![HASHES, 1, 0, 0, 0];
         hashes.resize(5 + (HASHES_MAX + 1) * HASH_BYTES, 0);
-        assert!(Reply::decode(&hashes).is_err());
+        assert!(ReceiverFrame::decode(&hashes).is_err());
     }
 
     #[test]
-    fn replies_are_read_as_they_were_written_and_not_when_cut() {
+    fn replies_round_trip_and_reject_truncation() {
         let hashes = vec![PageHash(1), PageHash(u128::MAX)];
         for reply in [
-            Reply::Ready { kept: 7 },
-            Reply::Taken(1 << 40),
-            Reply::Hashes { first: 5, hashes },
-            Reply::Verdict(Err("full".to_owned())),
+            ReceiverFrame::Ready { kept: 7 },
+            ReceiverFrame::Acknowledged(1 << 40),
+            ReceiverFrame::Hashes { first: 5, hashes },
+            ReceiverFrame::Result(Err("full".to_owned())),
         ] {
             let bytes = reply.encode();
-            let read = Reply::decode(&bytes).unwrap();
+            let read = ReceiverFrame::decode(&bytes).unwrap();
             assert_eq!(format!("{read:?}"), format!("{reply:?}"));
             for length in 0..bytes.len() {
-                let cut = Reply::decode(&bytes[..length]);
-                let shorter = matches!(&cut, Ok(Reply::Hashes { hashes, .. }) if hashes.len() < 2);
+                let cut = ReceiverFrame::decode(&bytes[..length]);
+                let shorter =
+                    matches!(&cut, Ok(ReceiverFrame::Hashes { hashes, .. }) if hashes.len() < 2);
                 assert!(cut.is_err() || shorter, "{reply:?} cut to {length}");
             }
         }
-        assert!(Part::decode(&Bytes::new()).is_err());
-        assert!(Part::decode(&Bytes::from_static(&[END, 0])).is_err());
+        assert!(SenderFrame::decode(&Bytes::new()).is_err());
+        assert!(SenderFrame::decode(&Bytes::from_static(&[END, 0])).is_err());
     }
 }

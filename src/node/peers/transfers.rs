@@ -1,5 +1,5 @@
-//! Transfers of the database between nodes: how far each is, for `/status` and the log, and which
-//! part of the log the receivers will need next.
+//! Tracks the progress of snapshot transfers, for `/status` and the log, and the log entries that
+//! their receivers will need afterwards.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use crate::api::CatchUp;
 use crate::api::TransferStatus;
 
-/// All transfers of this node.
+/// The snapshot transfers that this node is sending or receiving.
 #[derive(Debug, Default)]
 pub(crate) struct Transfers {
     state: Mutex<TransfersState>,
@@ -20,20 +20,20 @@ pub(crate) struct Transfers {
 struct TransfersState {
     last: u64,
     running: BTreeMap<u64, Running>,
-    /// By receiver: it needs the log behind this index, until the moment.
-    needs: BTreeMap<u64, (u64, Option<Instant>)>,
+    /// By receiver: the index after which the log must be retained, and when that need expires.
+    retained_indexes: BTreeMap<u64, (u64, Option<Instant>)>,
 }
 
 #[derive(Debug)]
 struct Running {
-    shown: TransferStatus,
-    begun: Instant,
+    status: TransferStatus,
+    started: Instant,
     logged: Instant,
-    /// When the rate was taken last, and the bytes then.
-    rated: (Instant, u64),
+    /// The time and byte count of the last rate sample.
+    last_sample: (Instant, u64),
 }
 
-/// One transfer; it ends when this is dropped.
+/// A handle to a running transfer. Dropping it ends the transfer.
 #[derive(Debug)]
 pub(crate) struct Transfer {
     transfers: Arc<Transfers>,
@@ -46,17 +46,17 @@ impl Transfers {
         let mut state = self.state.lock();
         state.last += 1;
         let number = state.last;
-        let shown = TransferStatus {
+        let status = TransferStatus {
             peer,
             is_sending,
             phase: "preparing",
             ..TransferStatus::default()
         };
         let running = Running {
-            shown,
-            begun: now,
+            status,
+            started: now,
             logged: now,
-            rated: (now, 0),
+            last_sample: (now, 0),
         };
         state.running.insert(number, running);
         Transfer {
@@ -68,10 +68,10 @@ impl Transfers {
     pub(crate) fn all(&self) -> Vec<TransferStatus> {
         let state = self.state.lock();
         let running = state.running.values();
-        running.map(|running| running.shown.clone()).collect()
+        running.map(|running| running.status.clone()).collect()
     }
 
-    /// The transfer that this node receives, if any.
+    /// Returns the progress of the snapshot that this node is receiving, if any.
     pub(crate) fn catch_up(&self) -> Option<CatchUp> {
         let mut all = self.all().into_iter();
         let received = all.find(|transfer| !transfer.is_sending)?;
@@ -81,51 +81,55 @@ impl Transfers {
         })
     }
 
-    /// The lowest index behind which a receiver still needs the log.
+    /// Returns the lowest index after which a receiver still needs the log.
     pub(crate) fn needed(&self) -> Option<u64> {
         let mut state = self.state.lock();
         let now = Instant::now();
         state
-            .needs
+            .retained_indexes
             .retain(|_, (_, until)| until.is_none_or(|until| until > now));
-        state.needs.values().map(|(index, _)| *index).min()
+        state
+            .retained_indexes
+            .values()
+            .map(|(index, _)| *index)
+            .min()
     }
 }
 
 impl Transfer {
-    /// The database is sent at this index, and its receiver will need the log behind `needed`.
+    /// Records the snapshot's index, and that the receiver will need the log after `needed`.
     pub(crate) fn at(&self, index: u64, needed: Option<u64>) {
         let mut state = self.transfers.state.lock();
         let Some(running) = state.running.get_mut(&self.number) else {
             return;
         };
-        running.shown.index = index;
-        let peer = running.shown.peer;
+        running.status.index = index;
+        let peer = running.status.peer;
         if let Some(needed) = needed {
-            state.needs.insert(peer, (needed, None));
+            state.retained_indexes.insert(peer, (needed, None));
         }
     }
 
     pub(crate) fn phase(&self, phase: &'static str) {
-        self.change(|shown| {
-            shown.phase = phase;
-            shown.percent = 0;
+        self.change(|status| {
+            status.phase = phase;
+            status.percent = 0;
         });
     }
 
-    /// `done` of `all` pages are dealt with, and so many more bytes have travelled.
+    /// Records that `done` of `all` pages are processed and that `bytes` more were transferred.
     pub(crate) fn advance(&self, done: u64, all: u64, bytes: usize) {
-        self.change(|shown| {
+        self.change(|status| {
             let percent = done.saturating_mul(100) / all.max(1);
-            shown.percent = u8::try_from(percent.min(100)).unwrap_or(100);
-            shown.bytes += bytes as u64;
+            status.percent = u8::try_from(percent.min(100)).unwrap_or(100);
+            status.bytes += bytes as u64;
         });
     }
 
     pub(crate) fn bytes(&self) -> u64 {
         let state = self.transfers.state.lock();
         let running = state.running.get(&self.number);
-        running.map_or(0, |running| running.shown.bytes)
+        running.map_or(0, |running| running.status.bytes)
     }
 
     fn change(&self, change: impl FnOnce(&mut TransferStatus)) {
@@ -133,17 +137,17 @@ impl Transfer {
         let Some(running) = state.running.get_mut(&self.number) else {
             return;
         };
-        change(&mut running.shown);
+        change(&mut running.status);
         let now = Instant::now();
-        let (at, before) = running.rated;
+        let (at, before) = running.last_sample;
         let passed = now.duration_since(at);
-        if passed >= RATE_OVER {
-            running.shown.bytes_per_second = rate(running.shown.bytes - before, passed);
-            running.rated = (now, running.shown.bytes);
-        } else if now.duration_since(running.begun) < RATE_OVER {
-            running.shown.bytes_per_second = rate(running.shown.bytes, passed);
+        if passed >= RATE_WINDOW {
+            running.status.bytes_per_second = rate(running.status.bytes - before, passed);
+            running.last_sample = (now, running.status.bytes);
+        } else if now.duration_since(running.started) < RATE_WINDOW {
+            running.status.bytes_per_second = rate(running.status.bytes, passed);
         }
-        if now.duration_since(running.logged) >= LOG_EVERY {
+        if now.duration_since(running.logged) >= LOG_INTERVAL {
             running.logged = now;
             let TransferStatus {
                 peer,
@@ -153,7 +157,7 @@ impl Transfer {
                 percent,
                 bytes,
                 bytes_per_second,
-            } = running.shown;
+            } = running.status;
             tracing::info!(
                 peer,
                 is_sending,
@@ -162,7 +166,7 @@ impl Transfer {
                 percent,
                 bytes,
                 bytes_per_second,
-                "a transfer of the database goes on"
+                "snapshot transfer in progress"
             );
         }
     }
@@ -171,20 +175,20 @@ impl Transfer {
 impl Drop for Transfer {
     fn drop(&mut self) {
         let mut state = self.transfers.state.lock();
-        let Some(ended) = state.running.remove(&self.number) else {
+        let Some(finished) = state.running.remove(&self.number) else {
             return;
         };
-        if let Some((_, until)) = state.needs.get_mut(&ended.shown.peer) {
-            // Its replication goes on from there, or the transfer is tried again.
-            *until = Some(Instant::now() + NEEDED_FOR);
+        if let Some((_, until)) = state.retained_indexes.get_mut(&finished.status.peer) {
+            // Keep the log until replication resumes or the transfer is retried.
+            *until = Some(Instant::now() + LOG_RETENTION);
         }
     }
 }
 
-const RATE_OVER: Duration = Duration::from_secs(1);
-const LOG_EVERY: Duration = Duration::from_secs(10);
-/// A receiver that has the database asks for the entries behind it at once.
-const NEEDED_FOR: Duration = Duration::from_secs(5);
+const RATE_WINDOW: Duration = Duration::from_secs(1);
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// How long the log is retained after a transfer. Replication normally resumes immediately.
+const LOG_RETENTION: Duration = Duration::from_secs(5);
 
 /// Bytes per second.
 fn rate(bytes: u64, over: Duration) -> u64 {
@@ -197,21 +201,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_transfer_is_shown_while_it_runs_and_keeps_the_log_for_a_while_longer() {
+    fn transfer_reports_progress_and_retains_log() {
         let transfers = Arc::new(Transfers::default());
         let sending = transfers.begin(7, true);
         assert_eq!(transfers.needed(), None);
         sending.at(100, Some(90));
         sending.phase("comparing");
         sending.advance(1, 4, 512);
-        let [shown] = &transfers.all()[..] else {
-            panic!("one transfer");
+        let [status] = &transfers.all()[..] else {
+            panic!("expected one transfer");
         };
-        assert_eq!((shown.percent, shown.bytes, shown.index), (25, 512, 100));
+        assert_eq!((status.percent, status.bytes, status.index), (25, 512, 100));
         assert_eq!(transfers.catch_up(), None);
         let receiving = transfers.begin(8, false);
         receiving.advance(3, 4, 1);
-        assert_eq!(transfers.catch_up().map(|shown| shown.percent), Some(75));
+        assert_eq!(transfers.catch_up().map(|status| status.percent), Some(75));
         drop((sending, receiving));
         assert!(transfers.all().is_empty());
         assert_eq!(transfers.needed(), Some(90));

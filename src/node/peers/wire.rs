@@ -1,7 +1,8 @@
-//! The control messages between nodes: what each kind of request and stream carries.
+//! The control messages between nodes, and the content of each kind of request and stream.
 //!
-//! They are encoded by bincode with a byte limit, and never stored. Log ids and votes have mirror
-//! types here, so that openraft's own layouts stay out of the network.
+//! Messages are encoded with bincode under a size limit and are never stored. Log ids and votes
+//! have their own wire types, so that the protocol does not depend on openraft's layouts. Errors
+//! travel as text.
 //!
 //! | Kind | Lane | Request | Reply |
 //! |---|---|---|---|
@@ -10,38 +11,65 @@
 //! | 3 | request, control | [`TransferMessage`] | [`TransferReply`] |
 //! | 4 | request, control | a heartbeat: append frame without entries | [`AppendReply`] |
 //! | 5 | stream, data | append frames | one [`AppendReply`] for each, in order |
-//! | 6 | stream, bulk | [`VoteMirror`], then as in [`super::snapshot_frame`] | the same |
-//! | 7 | request, data | [`LeaderCall`] | [`LeaderAnswer`] |
-//! | 8 | request, control | [`Greeting`] | [`Introduction`] |
-//! | 9 | request, control | [`Joining`] | [`Joined`] |
-//! | 10 | request, control | [`Adoption`] | [`Adopted`] |
-//! | 13 | stream, bulk | a [`LeaderCall`] to load, then its bytes | [`LeaderAnswer`] |
-//! | 14 | stream, data | several [`LeaderCall`]: see `node::relay` | several [`LeaderAnswer`] |
-//! | 20 | request, data | `store::repair::Wanted` | page numbers and images |
-//! | 21 | request, control | nothing | `cluster::progress::ProgressReport`, if the node has one |
+//! | 6 | stream, bulk | [`WireVote`], then as in [`super::snapshot_frame`] | the same |
+//! | 7 | request, data | [`ForwardedRequest`] | [`ForwardedReply`] |
+//! | 8 | request, control | [`Greeting`] | [`GreetingReply`] |
+//! | 9 | request, control | [`JoinRequest`] | [`JoinReply`] |
+//! | 10 | request, control | [`AdoptRequest`] | [`AdoptReply`] |
+//! | 13 | stream, bulk | a [`ForwardedRequest`] to load, then the data | [`ForwardedReply`] |
+//! | 14 | stream, data | batches of [`ForwardedRequest`] | batches of [`ForwardedReply`] |
+//! | 20 | request, data | `store::repair::RepairRequest` | page numbers and images |
+//! | 21 | request, control | empty | `cluster::progress::ProgressReport`, if available |
 //! | 21 | request, control | the byte 1 | `cluster::progress::ProgressWithHealth` |
 //!
 //! Kinds 8 and 10 are the only ones that a peer without a cluster may send or receive.
 //!
-//! [`LeaderAnswer`]: super::leader_call::LeaderAnswer
-//! [`LeaderCall`]: super::leader_call::LeaderCall
+//! [`ForwardedReply`]: super::forward::LeaderAnswer
+//! [`ForwardedRequest`]: super::forward::LeaderCall
 
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::api::CatchUp;
-use crate::api::caller::Credentials;
-pub(crate) use crate::api::message::{decode, encode, kind};
+use crate::api::auth::Credentials;
+pub(crate) use crate::api::message::{DecodeError, decode, encode, kind};
 use raft::{LeaderId, LogId, Member, Role, Vote};
+use transport::TransportError;
 
-/// A log id.
+/// Why a control request to a peer produced no usable reply.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ControlError {
+    #[error(transparent)]
+    Transport(#[from] TransportError),
+    #[error(transparent)]
+    Decode(#[from] DecodeError),
+    /// The peer replied with an error. The text is the peer's error from the wire.
+    #[error("{0}")]
+    Rejected(String),
+}
+
+/// A member's name or one of its addresses exceeds the length limit.
+#[derive(Debug, Eq, PartialEq, thiserror::Error)]
+#[error("node name or address is longer than {TEXT_BYTES_MAX} bytes; use a shorter one")]
+pub(crate) struct MemberTooLong;
+
+/// Decodes the reply to a control request, or passes on the transport's error.
+pub(crate) fn decode_reply<T: DeserializeOwned>(
+    reply: Result<Bytes, TransportError>,
+) -> Result<T, ControlError> {
+    Ok(decode(&reply?)?)
+}
+
+/// The wire form of a log id.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
-pub(crate) struct LogIdMirror {
+pub(crate) struct WireLogId {
     term: u64,
     node: u64,
     index: u64,
 }
 
-impl From<LogId> for LogIdMirror {
+impl From<LogId> for WireLogId {
     fn from(id: LogId) -> Self {
         let leader = id.committed_leader_id();
         Self {
@@ -52,27 +80,27 @@ impl From<LogId> for LogIdMirror {
     }
 }
 
-impl From<LogIdMirror> for LogId {
-    fn from(mirror: LogIdMirror) -> Self {
+impl From<WireLogId> for LogId {
+    fn from(wire: WireLogId) -> Self {
         Self::new(
             LeaderId {
-                term: mirror.term,
-                node_id: mirror.node,
+                term: wire.term,
+                node_id: wire.node,
             },
-            mirror.index,
+            wire.index,
         )
     }
 }
 
-/// A vote.
+/// The wire form of a vote.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
-pub(crate) struct VoteMirror {
+pub(crate) struct WireVote {
     term: u64,
     node: u64,
     committed: bool,
 }
 
-impl From<Vote> for VoteMirror {
+impl From<Vote> for WireVote {
     fn from(vote: Vote) -> Self {
         let leader = vote.leader_id;
         Self {
@@ -83,168 +111,164 @@ impl From<Vote> for VoteMirror {
     }
 }
 
-impl From<VoteMirror> for Vote {
-    fn from(mirror: VoteMirror) -> Self {
+impl From<WireVote> for Vote {
+    fn from(wire: WireVote) -> Self {
         let leader_id = LeaderId {
-            term: mirror.term,
-            node_id: mirror.node,
+            term: wire.term,
+            node_id: wire.node,
         };
         Self {
             leader_id,
-            committed: mirror.committed,
+            committed: wire.committed,
         }
     }
 }
 
-/// A request for a vote or, as a pre-vote, the question whether it would be granted.
+/// A vote or pre-vote request.
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct VoteMessage {
-    pub(crate) vote: VoteMirror,
-    pub(crate) last_log_id: Option<LogIdMirror>,
+    pub(crate) vote: WireVote,
+    pub(crate) last_log_id: Option<WireLogId>,
     pub(crate) leadership_transfer: bool,
 }
 
-/// The answer to [`VoteMessage`]; `None` if Raft does not run on the peer.
-pub(crate) type VoteReply = Option<VoteAnswer>;
+/// The reply to [`VoteMessage`]. `None` if Raft is not running on the peer.
+pub(crate) type VoteReply = Option<VoteResult>;
 
-/// A granted or refused vote.
+/// Whether a vote was granted, with the voter's own vote and last log id.
 #[derive(Debug, Deserialize, Serialize)]
-pub(crate) struct VoteAnswer {
-    pub(crate) vote: VoteMirror,
+pub(crate) struct VoteResult {
+    pub(crate) vote: WireVote,
     pub(crate) granted: bool,
-    pub(crate) last_log_id: Option<LogIdMirror>,
+    pub(crate) last_log_id: Option<WireLogId>,
 }
 
-/// The leader asks a voter to take over.
+/// The leader's request that voter `to` take over leadership.
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct TransferMessage {
-    pub(crate) from: VoteMirror,
+    pub(crate) from: WireVote,
     pub(crate) to: u64,
-    pub(crate) last_log_id: Option<LogIdMirror>,
+    pub(crate) last_log_id: Option<WireLogId>,
 }
 
-/// Whether the peer took note of the [`TransferMessage`], or why not.
+/// The reply to [`TransferMessage`], with the peer's error message on failure.
 pub(crate) type TransferReply = Result<(), String>;
 
-/// The answer to one append frame.
+/// The reply to one append frame.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
 pub(crate) enum AppendReply {
-    /// The log does not have the entry before the first one.
-    Conflict(LogIdMirror),
+    /// The peer's log does not contain the request's previous log id.
+    Conflict(WireLogId),
     /// The peer has seen a higher vote.
-    HigherVote(VoteMirror),
-    /// Flushed up to here.
-    Matching(Option<LogIdMirror>),
-    /// Raft does not run on the peer.
+    HigherVote(WireVote),
+    /// The peer's log matches and is durable up to this log id.
+    Matching(Option<WireLogId>),
+    /// Raft is not running on the peer.
     Stopped,
-    /// The transaction in `entry` was not executed on the database that there is after `base`.
-    Objects {
-        entry: LogIdMirror,
-        base: LogIdMirror,
-    },
-    /// It cannot be true what the message says (see [`crate::cluster::scrutiny`]), or there is no
-    /// room for its entries. The leader sends it again after a pause.
-    Refused,
+    /// The delta in `entry` was not executed on the database state that the peer has after `base`.
+    BaseMismatch { entry: WireLogId, base: WireLogId },
+    /// The message failed validation (see [`crate::cluster::validation`]), or the peer lacks the
+    /// disk space for its entries. The leader retries after a backoff.
+    Rejected,
 }
 
-/// The answer to a snapshot: the receiver's vote, or why it was not installed.
-pub(crate) type SnapshotReply = Result<VoteMirror, String>;
+/// The reply to a snapshot: the receiver's vote, or the reason the snapshot was not installed.
+pub(crate) type SnapshotReply = Result<WireVote, String>;
 
-/// "Who are you, and what do you know?", asked by a node that looks for a cluster.
+/// A request for a peer's identity and cluster, used for discovery and as a liveness probe.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(crate) struct Greeting {
     pub(crate) raft_id: u64,
-    pub(crate) member: MemberMirror,
-    /// How many nodes the asker wants to start a cluster with; 0: none.
+    pub(crate) member: WireMember,
+    /// The number of nodes that the sender expects for bootstrap, or 0 if it is not bootstrapping.
     pub(crate) bootstrap_expect: u64,
-    /// On whose behalf, where the peer has an authority and the asker wants to start a cluster.
+    /// The sender's credentials. Required for bootstrap if the peer has authentication enabled.
     pub(crate) caller: Option<Credentials>,
 }
 
-/// The answer to [`Greeting`].
+/// The reply to [`Greeting`].
 #[derive(Clone, Debug, Deserialize, Serialize)]
-pub(crate) struct Introduction {
+pub(crate) struct GreetingReply {
     pub(crate) raft_id: u64,
-    pub(crate) member: MemberMirror,
-    /// The cluster that the peer belongs to, if it does.
+    pub(crate) member: WireMember,
+    /// The peer's cluster id, if it has one.
     pub(crate) cluster: Option<u128>,
     /// The leader's Raft address, if the peer knows it.
     pub(crate) leader: Option<String>,
-    /// How many nodes the peer wants to start a cluster with; 0: none.
+    /// The number of nodes that the peer expects for bootstrap, or 0 if it is not bootstrapping.
     pub(crate) bootstrap_expect: u64,
     pub(crate) version: String,
-    /// Why the peer will not start a cluster with the asker.
-    pub(crate) refused: Option<String>,
-    /// How far it is with a database that it receives.
+    /// The reason the peer will not bootstrap a cluster with the sender.
+    pub(crate) rejection: Option<String>,
+    /// The progress of the snapshot that the peer is receiving, if any.
     pub(crate) catch_up: Option<CatchUp>,
 }
 
-/// "Make me a member", or "this is where I am now".
+/// A request to join the cluster, or a member's report of its current address.
 #[derive(Clone, Debug, Deserialize, Serialize)]
-pub(crate) struct Joining {
+pub(crate) struct JoinRequest {
     pub(crate) raft_id: u64,
-    pub(crate) member: MemberMirror,
-    /// It takes itself for a member and does not ask to become one.
-    pub(crate) returns: bool,
-    /// On whose behalf, where the leader has an authority.
+    pub(crate) member: WireMember,
+    /// Set if the sender considers itself a member already. The leader then never adds it.
+    pub(crate) is_returning: bool,
+    /// The sender's credentials. Required if the leader has authentication enabled.
     pub(crate) caller: Option<Credentials>,
 }
 
-/// The answer to [`Joining`].
+/// The reply to [`JoinRequest`].
 #[derive(Clone, Debug, Deserialize, Serialize)]
-pub(crate) enum Joined {
-    /// It is a member without a vote until it has caught up: ask again.
+pub(crate) enum JoinReply {
+    /// The sender was added as a learner and is still catching up. It should retry.
     CatchingUp,
-    /// Ask this leader instead, if known.
+    /// The peer is not the leader. Holds the leader's Raft address, if known.
     NotLeader(Option<String>),
-    /// Not now, for this reason.
-    Refused(String),
-    /// Whoever returns is no member (any more).
+    /// The request failed for the given reason and may be retried.
+    Rejected(String),
+    /// The returning sender is not a member of the cluster.
     Removed,
-    /// Not for this caller, for this reason.
+    /// The sender's credentials do not allow it to join, for the given reason.
     Unauthorized(String),
-    Welcome,
+    /// The sender is a member.
+    Accepted,
 }
 
-/// "Be part of the cluster that I am about to start."
+/// A request to adopt the id of the cluster that the sender is about to bootstrap.
 #[derive(Clone, Debug, Deserialize, Serialize)]
-pub(crate) struct Adoption {
+pub(crate) struct AdoptRequest {
     pub(crate) cluster: u128,
-    /// On whose behalf, where the peer has an authority.
+    /// The sender's credentials. Required if the peer has authentication enabled.
     pub(crate) caller: Option<Credentials>,
 }
 
-/// The answer to [`Adoption`]: agreed for good, or the reason.
-pub(crate) type Adopted = Result<(), String>;
+/// The reply to [`AdoptRequest`]. `Ok` means that the peer has durably adopted the cluster id.
+pub(crate) type AdoptReply = Result<(), String>;
 
-/// A member's name and addresses, and whether it wants to be a replica.
+/// The wire form of a member: its name, its addresses, and whether it is a non-voter.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
-pub(crate) struct MemberMirror {
+pub(crate) struct WireMember {
     pub(crate) name: String,
     pub(crate) raft_addr: String,
     pub(crate) http_addr: String,
     pub(crate) replica: bool,
 }
 
-impl MemberMirror {
-    /// Its texts stand in every log, and are sent with every change of the members. One that did
-    /// not fit a frame would end all replication.
+impl WireMember {
+    /// Checks the lengths of the name and the addresses. They are part of every membership entry,
+    /// and an entry that does not fit in a frame would stop replication.
     ///
     /// # Errors
     ///
-    /// In a sentence, that one of them is too long.
-    pub(crate) fn check(&self) -> Result<(), String> {
+    /// Fails if a field is longer than [`TEXT_BYTES_MAX`].
+    pub(crate) fn check(&self) -> Result<(), MemberTooLong> {
         let texts = [&self.name, &self.raft_addr, &self.http_addr];
         if texts.iter().all(|text| text.len() <= TEXT_BYTES_MAX) {
             return Ok(());
         }
-        Err(format!(
-            "its name or an address is longer than {TEXT_BYTES_MAX} bytes; give it a shorter one"
-        ))
+        Err(MemberTooLong)
     }
 }
 
-impl From<Member> for MemberMirror {
+impl From<Member> for WireMember {
     fn from(member: Member) -> Self {
         let Member {
             name,
@@ -261,14 +285,14 @@ impl From<Member> for MemberMirror {
     }
 }
 
-impl From<MemberMirror> for Member {
-    fn from(mirror: MemberMirror) -> Self {
-        let MemberMirror {
+impl From<WireMember> for Member {
+    fn from(wire: WireMember) -> Self {
+        let WireMember {
             name,
             raft_addr,
             http_addr,
             replica,
-        } = mirror;
+        } = wire;
         let role = if replica { Role::Replica } else { Role::Voter };
         Self {
             name,
@@ -279,7 +303,7 @@ impl From<MemberMirror> for Member {
     }
 }
 
-/// As the identity file has it.
+/// Matches the limit in the identity file.
 const TEXT_BYTES_MAX: usize = 1024;
 
 #[cfg(test)]
@@ -287,10 +311,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_reads_as_it_was_written_and_no_truncation_does() {
+    fn message_round_trips_and_rejects_truncation() {
         let message = Greeting {
             raft_id: 7,
-            member: MemberMirror {
+            member: WireMember {
                 name: "n".to_owned(),
                 raft_addr: "a:1".to_owned(),
                 http_addr: "a:2".to_owned(),
@@ -311,25 +335,25 @@ mod tests {
     }
 
     #[test]
-    fn a_member_with_an_endless_name_is_refused() {
-        let named = |length| MemberMirror {
+    fn overlong_member_name_is_rejected() {
+        let named = |length| WireMember {
             name: "n".repeat(length),
-            ..MemberMirror::default()
+            ..WireMember::default()
         };
         assert_eq!(named(TEXT_BYTES_MAX).check(), Ok(()));
         assert!(named(TEXT_BYTES_MAX + 1).check().is_err());
     }
 
     #[test]
-    fn an_announced_length_beyond_the_limit_is_refused_before_it_is_allocated() {
-        // A text of nearly 2^63 bytes, and one of 2 MiB, in a message of some bytes.
+    fn oversized_length_is_rejected_before_allocation() {
+        // Short messages that declare strings of nearly 2^63 bytes and of 2 MiB.
         for length in [
             &[253, 255, 255, 255, 255, 255, 255, 255, 127][..],
             &[252, 0, 0, 32, 0],
         ] {
             let bytes = [&[7], length].concat();
             let error = decode::<Greeting>(&bytes).unwrap_err();
-            assert!(error.contains("LimitExceeded"), "{error}");
+            assert!(error.to_string().contains("LimitExceeded"), "{error}");
         }
     }
 }

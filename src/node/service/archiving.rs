@@ -1,25 +1,26 @@
-//! What the archive asks of a node: the log as far as it is applied, and that it is kept meanwhile.
+//! The interface used by the archiver: reading the applied log and retaining unarchived entries.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::EntryPayload;
 
-use super::running::Node;
-use crate::api::{ArchiveStatus, Refusal};
+use super::node::Node;
+use crate::api::LeaderError;
+use crate::api::{ArchiveStatus, RequestError};
 use crate::cluster::recover_cluster::recovered_from;
 use crate::store::disk_space::reserve;
-use crate::store::scratch::{Scratch, check_room_beside};
+use crate::store::scratch::{Scratch, check_space_with_reserve};
 use pages::{AutoVacuum, genesis_page};
 use raft::position_of;
 use wal::{ClusterId, CommitTime, DeltaHeader, PageSize, Position};
 
-/// Deltas that stand in the log one after the other.
+/// The deltas of a contiguous range of the log.
 #[derive(Debug)]
 pub struct Deltas {
-    /// Each with its place; those that took no effect too.
+    /// Each delta with its log position, including deltas that the fence rejected.
     pub entries: Vec<(Position, Bytes)>,
-    /// The last entry that was looked at.
+    /// The index of the last entry that was scanned.
     pub last: u64,
 }
 
@@ -41,20 +42,21 @@ pub struct AppliedState {
 }
 
 impl Node {
-    /// The deltas after an entry, up to another one or what this node has applied. After so many
-    /// bytes there are no more of them. `None`: the log does not go back so far any more. Blocks.
+    /// Reads the deltas after `index`, up to `upto` or the applied index, whichever is lower. Stops
+    /// early after about `bytes_max` bytes. Returns `None` if the entry after `index` has been
+    /// purged. Blocks.
     ///
     /// # Errors
     ///
-    /// `NotReady`, `Failed`.
+    /// `NotReady` or `OutOfService` if the node is not serving; `Failed` if the log cannot be read.
     pub fn deltas_after(
         &self,
         index: u64,
         upto: u64,
         bytes_max: usize,
-    ) -> Result<Option<Deltas>, Refusal> {
+    ) -> Result<Option<Deltas>, RequestError> {
         let inner = self.inner()?;
-        let upto = upto.min(inner.cluster.frontier.reached().index());
+        let upto = upto.min(inner.cluster.applied_state.positions().index());
         let mut deltas = Deltas {
             entries: Vec::new(),
             last: index,
@@ -63,7 +65,7 @@ impl Node {
             return Ok(Some(deltas));
         }
         let read = inner.cluster.log.read_blocking(index + 1, upto, bytes_max);
-        let read = read.map_err(|error| Refusal::Failed(error.to_string()))?;
+        let read = read.map_err(|error| RequestError::Failed(error.to_string()))?;
         if read.first().map(|entry| entry.log_id.index) != Some(index + 1) {
             return Ok(None);
         }
@@ -84,20 +86,20 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// `NotReady`.
-    pub fn applied_state(&self) -> Result<AppliedState, Refusal> {
+    /// `NotReady` or `OutOfService` if the node is not serving.
+    pub fn applied_state(&self) -> Result<AppliedState, RequestError> {
         let inner = self.inner()?;
-        let missing = || Refusal::NotReady("this node has no cluster yet".to_owned());
+        let missing = || RequestError::NotReady("this node has no cluster yet".to_owned());
         let cluster = inner.cluster.membership.cluster().ok_or_else(missing)?;
-        let frontier = &inner.cluster.frontier;
-        let reached = frontier.reached();
+        let applied_state = &inner.cluster.applied_state;
+        let reached = applied_state.positions();
         Ok(AppliedState {
             cluster,
             index: reached.index(),
             purged: inner.cluster.log.purged().map_or(0, |id| id.index),
             data: reached.data,
-            time: frontier.clock.last(),
-            is_clock_skewed: frontier.clock.is_skewed(),
+            time: applied_state.clock.last(),
+            is_clock_skewed: applied_state.clock.is_skewed(),
         })
     }
 
@@ -116,43 +118,43 @@ impl Node {
         previous.is_some_and(|it| it.base.is_none())
     }
 
-    /// The file of a database without tables.
+    /// The file content of an empty database.
     pub fn empty_database() -> Vec<u8> {
         genesis_page(PageSize::DEFAULT, AutoVacuum::None)
     }
 
     /// Commits an empty entry. Success proves that this node is the leader, and has applied
     /// everything that was committed before the call.
-    pub async fn barrier(&self, timeout: Duration) -> Result<(), Refusal> {
-        let committed = self.inner()?.mark(timeout).await;
-        committed
-            .map(drop)
-            .map_err(|error| error.unwrap_or(Refusal::LeaderNotFound))
+    pub async fn barrier(&self, timeout: Duration) -> Result<(), RequestError> {
+        let committed = self.inner()?.commit_empty_entry(timeout).await;
+        committed.map(drop).map_err(LeaderError::into_request_error)
     }
 
-    /// Notes what has become known of the archive. The log behind its last entry is kept, as long
-    /// as there is room for nodes that catch up.
-    pub fn note_archive(&self, note: impl FnOnce(&mut ArchiveStatus)) {
+    /// Updates the archive status. Log entries after the last archived index are retained, within
+    /// the size limit that also applies to lagging followers.
+    pub fn update_archive_status(&self, note: impl FnOnce(&mut ArchiveStatus)) {
         let cluster = self.inner().map(|inner| &inner.cluster).ok();
         if let Some(archive) = cluster.and_then(|cluster| cluster.archive.as_ref()) {
             note(&mut archive.lock());
         }
     }
 
-    /// A name for a database that is to be as large as this one, where there is room for it and for
-    /// what the log and the WAL may need meanwhile. The file goes with the name.
+    /// Reserves a temporary file name for a copy of the database, after checking that the disk has
+    /// space for the copy and for concurrent log and WAL growth. The file is deleted when the value
+    /// is dropped.
     ///
     /// # Errors
     ///
-    /// `NotReady`, `Busy`, `Failed`.
-    pub fn scratch(&self) -> Result<Scratch, Refusal> {
+    /// `NotReady` if the node is not serving, `Busy` if disk space is insufficient, and `Failed` if
+    /// no name can be generated.
+    pub fn scratch(&self) -> Result<Scratch, RequestError> {
         let inner = self.inner()?;
         let dir = &inner.cluster.options.data_dir;
-        let extent = *inner.cluster.watches.extent.borrow();
-        let bytes = u64::from(extent.page_count) * u64::from(extent.page_size);
+        let db_stats = *inner.cluster.watches.db_stats.borrow();
+        let bytes = u64::from(db_stats.page_count) * u64::from(db_stats.page_size);
         let options = &inner.cluster.options;
         let spare = options.snapshot_wal_bytes_max + options.log_catch_up_bytes;
-        check_room_beside(dir, bytes, reserve(options) + spare).map_err(Refusal::Busy)?;
-        Scratch::name(dir).map_err(|error| Refusal::Failed(error.to_string()))
+        check_space_with_reserve(dir, bytes, reserve(options) + spare)?;
+        Scratch::name(dir).map_err(|error| RequestError::Failed(error.to_string()))
     }
 }

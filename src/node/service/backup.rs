@@ -1,12 +1,11 @@
-//! Copies of the database for clients, from any node.
+//! Backups of the database, served by any node.
 //!
-//! A node that does not lead asks the leader for a read index, waits until it has applied that, and
-//! sends its own pages, which are equal to the leader's byte for byte: everything that was
-//! acknowledged before the question is in it, and the leader's disk and network have no part in it.
+//! A follower gets a read index from the leader, waits until it has applied that index, and sends
+//! its own pages, which are identical to the leader's. The backup therefore contains every write
+//! acknowledged before the request, without using the leader's disk or network.
 //!
-//! The pages are frozen only while they are copied to a file in the data directory; however slow
-//! the client is, checkpoints wait for a disk and never for a network. Conversions work on that
-//! file.
+//! The database is frozen only while its pages are copied to a temporary file in the data
+//! directory, so a slow client never delays checkpoints. Format conversions work on that file.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -18,62 +17,62 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::read_index::Asking;
-use super::running::Node;
-use crate::api::Refusal;
+use super::node::Node;
+use super::read_index::ReadIndexKey;
+use crate::api::RequestError;
+use crate::api::auth::Credentials;
 use crate::api::blocking::blocking;
-use crate::api::caller::Credentials;
-use crate::peers::leader_call::Purpose;
-use crate::store::image::FrozenImage;
-use crate::store::scratch::{Scratch, check_room};
+use crate::peers::forward::ReadPurpose;
+use crate::store::scratch::{Scratch, check_space};
+use crate::store::snapshot::PinnedSnapshot;
 use sql::{self, Extensions, JournalMode};
 use transport::BoxFuture;
 use wal::ClusterId;
 
-/// What a copy looks like.
+/// The format of a backup.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub enum BackupForm {
+pub enum BackupFormat {
     /// A SQLite file in rollback mode (`PRAGMA journal_mode=DELETE`).
     Delete,
-    /// SQL; of these tables, if there are any.
+    /// A SQL dump of the listed tables, or of the whole database if the list is empty.
     Sql(Vec<String>),
     /// A compacted SQLite file in rollback mode.
     Vacuumed,
-    /// A SQLite file in WAL mode, as it is here.
+    /// A SQLite file in WAL mode, identical to the node's database.
     Wal,
 }
 
-/// What is asked for.
+/// The parameters of a backup.
 #[derive(Clone, Debug)]
 pub struct BackupRequest {
-    /// What the copy looks like.
-    pub form: BackupForm,
-    /// Whether it is compressed by gzip.
+    /// The output format.
+    pub format: BackupFormat,
+    /// Whether to compress the output with gzip.
     pub is_compressed: bool,
-    /// Whether to send what is here, whatever its age, without asking the leader.
+    /// Whether to back up the local database, however stale, without contacting the leader.
     pub is_local: bool,
-    /// How long the client is willing to wait for the leader.
+    /// How long to wait for catching up with the leader.
     pub timeout: Duration,
-    /// On whose behalf; asked again by the authority of the leader.
+    /// The client's credentials. The leader authorizes them again.
     pub caller: Option<Credentials>,
 }
 
-/// A copy that is ready to be sent. It takes room on the disk until it is dropped.
+/// A backup that is ready to be sent. It uses disk space until it is dropped.
 #[derive(Debug)]
 pub struct Backup {
     file: Scratch,
-    form: BackupForm,
+    format: BackupFormat,
     is_compressed: bool,
     bytes: u64,
     extensions: Extensions,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Backup {
-    /// How many bytes will be written, where that is known beforehand.
+    /// The size of the output, if it is known in advance.
     #[must_use]
     pub fn bytes(&self) -> Option<u64> {
-        let is_file = !matches!(self.form, BackupForm::Sql(_));
+        let is_file = !matches!(self.format, BackupFormat::Sql(_));
         (is_file && !self.is_compressed).then_some(self.bytes)
     }
 
@@ -91,12 +90,11 @@ impl Backup {
         Ok(counter.0)
     }
 
-    /// Writes all of it; memory is bounded by the longest row. Blocks as long as `out` does.
+    /// Writes the backup to `out`. Memory use is bounded by the longest row. Blocks.
     ///
     /// # Errors
     ///
-    /// The copy cannot be read, or `out` does not take it. What was written by then is no whole
-    /// copy.
+    /// Reading the temporary file or writing to `out` failed. The output is then incomplete.
     pub fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
         if !self.is_compressed {
             return self.write_plain(out);
@@ -107,7 +105,7 @@ impl Backup {
     }
 
     fn write_plain(&self, out: &mut dyn Write) -> io::Result<()> {
-        if let BackupForm::Sql(tables) = &self.form {
+        if let BackupFormat::Sql(tables) = &self.format {
             return sql::dump(self.file.path(), tables, &self.extensions, out)
                 .map_err(io::Error::other);
         }
@@ -136,63 +134,70 @@ impl Write for ByteCounter {
 impl Node {
     /// The cluster id, the applied index, and whether the cluster created its database empty and
     /// has never loaded data. If so, it cannot be the continuation of another cluster's backup.
-    pub fn provenance(&self) -> Result<(ClusterId, u64, bool), Refusal> {
+    pub fn provenance(&self) -> Result<(ClusterId, u64, bool), RequestError> {
         let inner = self.inner()?;
-        let reached = inner.cluster.frontier.reached();
+        let reached = inner.cluster.applied_state.positions();
         let cluster = inner
             .cluster
             .membership
             .cluster()
-            .ok_or(Refusal::LeaderNotFound)?;
-        let started_empty = reached.data.is_none() || inner.receipts.started_empty(cluster);
+            .ok_or(RequestError::LeaderNotFound)?;
+        let started_empty = reached.data.is_none() || inner.reply_cache.started_empty(cluster);
         Ok((cluster, reached.index(), started_empty))
     }
 
-    /// Makes a copy of the database.
+    /// Creates a backup.
     ///
     /// # Errors
     ///
-    /// See [`Refusal`]; `Overloaded` if many are being sent already, or the disk has no room.
-    pub fn backup(&self, request: BackupRequest) -> BoxFuture<'_, Result<Backup, Refusal>> {
+    /// See [`RequestError`]; `Busy` if too many backups are in progress or disk space is
+    /// insufficient.
+    pub fn backup(&self, request: BackupRequest) -> BoxFuture<'_, Result<Backup, RequestError>> {
         Box::pin(async move {
             let inner = self.inner()?;
             inner.check_restored()?;
-            let place = Arc::clone(&inner.backups).try_acquire_owned();
-            let place = place.map_err(|_| {
-                Refusal::Busy(format!("{BACKUPS_MAX} backups are being sent already"))
+            let permit = Arc::clone(&inner.backups).try_acquire_owned();
+            let permit = permit.map_err(|_| {
+                RequestError::Busy(format!(
+                    "{BACKUPS_MAX} backups are already in progress; retry later"
+                ))
             })?;
             let deadline = Instant::now() + request.timeout;
             if request.is_local {
                 inner.check_locally_readable(deadline).await?;
             } else {
-                let asking = Asking {
-                    purpose: Purpose::Backup,
+                let index_key = ReadIndexKey {
+                    purpose: ReadPurpose::Backup,
                     caller: request.caller.clone(),
                 };
-                self.catch_up_with_leader(&asking, request.timeout, deadline)
+                self.catch_up_with_leader(&index_key, request.timeout, deadline)
                     .await?;
             }
-            let missing = || Refusal::NotReady("the database does not exist yet".to_owned());
-            if inner.cluster.frontier.reached().data.is_none() {
+            let missing = || RequestError::NotReady("the database does not exist yet".to_owned());
+            if inner.cluster.applied_state.positions().data.is_none() {
                 return Err(missing());
             }
-            let held = inner.owner.hold().await.ok_or_else(missing)?;
+            let pinned = inner
+                .writer_thread
+                .pin_snapshot()
+                .await
+                .ok_or_else(missing)?;
             let dir = inner.cluster.options.data_dir.clone();
             let extensions = inner.cluster.options.extensions.clone();
             let BackupRequest {
-                form,
+                format,
                 is_compressed,
                 ..
             } = request;
             blocking(move || {
-                let (file, bytes) = make(&dir, held, &form, &extensions)?;
+                let (file, bytes) = create_file(&dir, pinned, &format, &extensions)?;
                 Ok(Backup {
                     file,
-                    form,
+                    format,
                     is_compressed,
                     bytes,
                     extensions,
-                    _place: place,
+                    _permit: permit,
                 })
             })
             .await
@@ -200,60 +205,63 @@ impl Node {
     }
 }
 
-/// Copies the frozen pages, lets go of them, and gives the copy its form.
-fn make(
+/// Copies the frozen pages to a file, releases the snapshot, and converts the file to `format`.
+fn create_file(
     dir: &Path,
-    held: FrozenImage,
-    form: &BackupForm,
+    pinned: PinnedSnapshot,
+    format: &BackupFormat,
     extensions: &Extensions,
-) -> Result<(Scratch, u64), Refusal> {
-    let failed = |error: &dyn std::fmt::Display| {
-        Refusal::Failed(format!("the backup could not be made: {error}"))
-    };
-    let manifest = held.manifest().ok_or_else(|| failed(&"no database"))?;
+) -> Result<(Scratch, u64), RequestError> {
+    let failed =
+        |error: &dyn std::fmt::Display| RequestError::Failed(format!("backup failed: {error}"));
+    let manifest = pinned.manifest().ok_or_else(|| failed(&"no database"))?;
     let page_bytes = manifest.page_size.bytes();
     let bytes = u64::from(manifest.page_count.0) * u64::from(page_bytes);
-    let copies = if *form == BackupForm::Vacuumed { 2 } else { 1 };
-    check_room(dir, bytes * copies).map_err(Refusal::Busy)?;
+    let copies = if *format == BackupFormat::Vacuumed {
+        2
+    } else {
+        1
+    };
+    check_space(dir, bytes * copies)?;
     let file = Scratch::name(dir).map_err(|error| failed(&error))?;
-    copy_pages(&held, u64::from(manifest.page_count.0), &file).map_err(|error| failed(&error))?;
-    // From here on checkpoints run again.
-    drop(held);
-    if *form == BackupForm::Wal {
+    copy_pages(&pinned, u64::from(manifest.page_count.0), &file).map_err(|error| failed(&error))?;
+    // Releasing the snapshot lets checkpoints run again.
+    drop(pinned);
+    if *format == BackupFormat::Wal {
         return Ok((file, bytes));
     }
     sql::set_journal_mode(file.path(), JournalMode::Delete).map_err(|error| failed(&error))?;
-    if let BackupForm::Sql(tables) = form {
+    if let BackupFormat::Sql(tables) = format {
         let missing = sql::missing_table(file.path(), tables, extensions);
         if let Some(name) = missing.map_err(|error| failed(&error))? {
-            return Err(Refusal::Unfit(format!("no such table: {name}")));
+            return Err(RequestError::InvalidInput(format!("no such table: {name}")));
         }
     }
-    if *form != BackupForm::Vacuumed {
+    if *format != BackupFormat::Vacuumed {
         return Ok((file, bytes));
     }
     let compacted = Scratch::name(dir).map_err(|error| failed(&error))?;
-    // Made here, so that nobody else can read what SQLite writes into it.
+    // Created here with restrictive permissions, before SQLite writes to it.
     compacted.create().map_err(|error| failed(&error))?;
     let (from, into) = (file.path(), compacted.path());
-    sql::compact(from, into, page_bytes, extensions, VACUUM_TIME_MAX)
+    sql::compact(from, into, page_bytes, extensions, VACUUM_TIMEOUT)
         .map_err(|error| failed(&error))?;
     let metadata = std::fs::metadata(compacted.path()).map_err(|error| failed(&error))?;
     Ok((compacted, metadata.len()))
 }
 
-fn copy_pages(held: &FrozenImage, page_count: u64, file: &Scratch) -> io::Result<()> {
+fn copy_pages(pinned: &PinnedSnapshot, page_count: u64, file: &Scratch) -> io::Result<()> {
     let mut out = file.create()?;
     let mut next = 1;
     while next <= page_count {
-        let run = held.run(next)?;
-        next += held.pages_in(&run);
+        let run = pinned.run(next)?;
+        next += pinned.pages_in(&run);
         out.write_all(&run)?;
     }
     Ok(())
 }
 
-/// Each holds a copy of the database on the disk.
+/// The maximum number of concurrent backups. Each keeps a copy of the database on disk.
 pub(crate) const BACKUPS_MAX: usize = 4;
-/// Far more than the largest database takes.
-const VACUUM_TIME_MAX: Duration = Duration::from_secs(60 * 60);
+/// Far longer than the largest database needs.
+const VACUUM_TIMEOUT: Duration = Duration::from_secs(60 * 60);

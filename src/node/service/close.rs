@@ -1,9 +1,9 @@
-//! Closing a node, by a deadline that all steps share.
+//! Graceful shutdown of a node, with one deadline for all steps.
 //!
-//! What waits for somebody else, be it a quorum or a successor, has a share of what is left, mostly
-//! half of it. So there always is some time for the last steps, which close the files, and without
-//! a quorum the node closes as well. What is undecided then stays undecided: whoever waits for it
-//! is told that nobody knows.
+//! A step that waits for other nodes, such as a quorum or the next leader, gets only a share of the
+//! remaining time, usually half. That leaves time for closing the files, so the node shuts down
+//! even without a quorum. Writes that are still in flight at that point fail with an unknown
+//! outcome.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,30 +12,30 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout, timeout_at};
 
-use super::running::{Inner, Node};
+use super::node::{Inner, Node};
 use crate::api::blocking::blocking;
-use crate::store::owner::Job;
+use crate::store::writer_thread::Job;
 use transport::BoxFuture;
 
 impl Node {
-    /// Stops: hands over nothing that was acknowledged to anybody, checkpoints, and closes all
-    /// files. Waits for other nodes for some seconds at most.
+    /// Shuts the node down: transfers leadership if configured, checkpoints, and closes all files.
+    /// Waits at most a few seconds for other nodes.
     pub fn close(&self) -> BoxFuture<'_, ()> {
-        self.close_by(Instant::now() + CLOSE_TIME)
+        self.close_by(Instant::now() + CLOSE_TIMEOUT)
     }
 
-    /// The same with another limit. Only what the disk has to do may take longer.
+    /// Like [`Self::close`], with an explicit deadline. Only disk I/O may take longer.
     pub fn close_by(&self, deadline: Instant) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let shell = Arc::clone(&self.shell);
-            if shell.options.leaves && self.inner().is_ok() {
+            if shell.options.leaves_on_close && self.inner().is_ok() {
                 match timeout_at(share(deadline, 3).into(), self.leave()).await {
                     Ok(Ok(())) => tracing::info!("this node has left its cluster"),
                     Ok(Err(error)) => {
-                        tracing::warn!(%error, "this node stays a member of its cluster");
+                        tracing::warn!(%error, "failed to leave the cluster; still a member");
                     }
                     Err(_) => tracing::warn!(
-                        "this node may still be a member of its cluster, which did not answer"
+                        "timed out leaving the cluster; this node may still be a member"
                     ),
                 }
             }
@@ -45,8 +45,8 @@ impl Node {
             shell.endpoint.close().await;
             let runtime = shell.runtime.lock().take();
             if let Some(runtime) = runtime {
-                // Tasks that still run hold the socket; whoever opens the node again needs its
-                // port. They end at their next await; only work on files can take longer.
+                // Running tasks hold the socket, and reopening the node needs its port. Tasks stop
+                // at their next await; only file I/O can take longer.
                 let left = deadline.saturating_duration_since(Instant::now());
                 blocking(move || runtime.shutdown_timeout(left)).await;
             }
@@ -57,37 +57,38 @@ impl Node {
 impl Inner {
     async fn close(self: &Arc<Self>, deadline: Instant) {
         self.cluster.is_closing.store(true, Ordering::Release);
-        // The group in flight is finished if the quorum answers in time; else it stays undecided.
-        let answered_by = share(deadline, 2);
-        while self.cluster.flights.is_in_the_air() && Instant::now() < answered_by {
-            sleep(LOOK_INTERVAL).await;
+        // The in-flight batch completes if the quorum replies in time. Otherwise its outcome is
+        // unknown.
+        let respond_by = share(deadline, 2);
+        while self.cluster.in_flight.is_active() && Instant::now() < respond_by {
+            sleep(POLL_INTERVAL).await;
         }
-        if self.cluster.options.hands_over {
-            // Without an answer the others elect somebody by themselves.
-            let handed_over = self.cluster.hand_over_at_the_end();
-            let _ = timeout_at(answered_by.into(), handed_over).await;
+        if self.cluster.options.transfers_leadership_on_close {
+            // If the transfer times out, the other nodes hold an election.
+            let transferred = self.cluster.transfer_leadership_on_shutdown();
+            let _ = timeout_at(respond_by.into(), transferred).await;
         }
         if let Err(error) = self.cluster.raft.shutdown().await {
-            tracing::warn!(%error, "Raft did not stop in order");
+            tracing::warn!(%error, "Raft did not shut down cleanly");
         }
-        drop(self.cluster.flights.discard_any(WHY));
-        // What is being applied is finished, before the database is closed under it.
+        drop(self.cluster.in_flight.discard_any(SHUTDOWN_REASON));
+        // Let the current apply finish before the database is closed.
         let _ = timeout_at(
             share(deadline, 2).into(),
-            self.cluster.frontier.wait_final(),
+            self.cluster.applied_state.wait_stopped(),
         )
         .await;
         let (done, mut closed) = oneshot::channel();
-        self.owner.submit(Job::Close { done });
-        // An owner that is gone already has nothing to close. One that was busy may put another
-        // group into the air, which nobody would ever decide.
-        while timeout(LOOK_INTERVAL, &mut closed).await.is_err() {
-            drop(self.cluster.flights.discard_any(WHY));
+        self.writer_thread.submit(Job::Close { done });
+        // A writer thread that has already exited has nothing to close. A busy one may propose
+        // another batch, which would never be decided, so keep discarding proposals.
+        while timeout(POLL_INTERVAL, &mut closed).await.is_err() {
+            drop(self.cluster.in_flight.discard_any(SHUTDOWN_REASON));
         }
-        let (owner, log) = (Arc::clone(&self.owner), self.cluster.log.clone());
+        let (writer_thread, log) = (Arc::clone(&self.writer_thread), self.cluster.log.clone());
         let readers = Arc::clone(&self.cluster.watches.readers);
         blocking(move || {
-            owner.join();
+            writer_thread.join();
             if let Some(readers) = readers.get() {
                 readers.close();
             }
@@ -98,13 +99,13 @@ impl Inner {
     }
 }
 
-/// Until when a step may wait for somebody else: so many quarters of what is left.
+/// The deadline for a step that waits for other nodes: `quarters` / 4 of the remaining time.
 fn share(deadline: Instant, quarters: u32) -> Instant {
     let now = Instant::now();
     now + deadline.saturating_duration_since(now) * quarters / 4
 }
 
-/// A quorum that is there answers in milliseconds, and a successor takes over in a round of votes.
-const CLOSE_TIME: Duration = Duration::from_secs(5);
-const LOOK_INTERVAL: Duration = Duration::from_millis(5);
-const WHY: &str = "this node is shutting down";
+/// A reachable quorum replies in milliseconds, and a leadership transfer takes one round of votes.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const SHUTDOWN_REASON: &str = "this node is shutting down";

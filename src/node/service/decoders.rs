@@ -1,7 +1,7 @@
-//! What this layer reads from peers and from its own directory, decoder by decoder, in one place:
-//! the door through which tests give them any bytes. Nothing else comes in here.
+//! Entry points for fuzzing the decoders of peer messages and data directory files. Only tests use
+//! this module.
 //!
-//! Each decoder answers with what it read, written again, or with what is wrong.
+//! Each decoder returns its input encoded again, or the decoding error.
 
 use std::path::Path;
 
@@ -9,87 +9,93 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::relay;
+use super::forward_stream;
 use crate::cluster::progress::{ProgressReport, ProgressWithHealth};
 use crate::peers::append_frame;
-use crate::peers::leader_call::{LeaderAnswer, LeaderCall};
-use crate::peers::snapshot_frame::{self, Pages, Part, Reply};
+use crate::peers::forward::{ForwardedReply, ForwardedRequest};
+use crate::peers::snapshot_frame::{self, Pages, ReceiverFrame, SenderFrame};
 use crate::peers::wire::{
-    self, Adopted, Adoption, AppendReply, Greeting, Introduction, Joined, Joining, SnapshotReply,
-    TransferMessage, TransferReply, VoteMessage, VoteMirror, VoteReply,
+    self, AdoptReply, AdoptRequest, AppendReply, Greeting, GreetingReply, JoinReply, JoinRequest,
+    SnapshotReply, TransferMessage, TransferReply, VoteMessage, VoteReply, WireVote,
 };
 use crate::store::identity::Identity;
 use crate::store::manifest::Manifest;
-use crate::store::repair::Wanted;
-use crate::store::spool::{Incoming, Spool};
+use crate::store::repair::RepairRequest;
+use crate::store::spool::{IncomingPages, Spool};
 use wal::{PageNumber, PageSize};
 
-/// Reads bytes and writes again what they say.
-pub type Decoder = fn(&[u8]) -> Result<Vec<u8>, String>;
+/// The error of any decoder.
+pub type AnyError = Box<dyn std::error::Error>;
 
-/// The messages between nodes, by name.
+/// Decodes bytes and encodes the result again.
+pub type Decoder = fn(&[u8]) -> Result<Vec<u8>, AnyError>;
+
+/// The decoders of peer messages. The names are also file names in the fuzz corpus.
 pub const MESSAGES: [(&str, Decoder); 21] = [
     ("append frame", append),
     ("append reply", message::<AppendReply>),
     ("vote request", message::<VoteMessage>),
     ("vote reply", message::<VoteReply>),
-    ("vote of a leader", message::<VoteMirror>),
+    ("leader vote", message::<WireVote>),
     ("transfer", message::<TransferMessage>),
     ("transfer reply", message::<TransferReply>),
     ("greeting", message::<Greeting>),
-    ("introduction", message::<Introduction>),
-    ("joining", message::<Joining>),
-    ("joined", message::<Joined>),
-    ("adoption", message::<Adoption>),
-    ("adopted", message::<Adopted>),
-    ("call of the leader", message::<LeaderCall>),
-    ("answer of the leader", message::<LeaderAnswer>),
-    ("wanted pages", message::<Wanted>),
-    ("stand", message::<Option<ProgressReport>>),
-    ("snapshot verdict", message::<SnapshotReply>),
-    ("snapshot reply", |bytes| Ok(Reply::decode(bytes)?.encode())),
-    ("writes", writes),
+    ("greeting reply", message::<GreetingReply>),
+    ("join request", message::<JoinRequest>),
+    ("join reply", message::<JoinReply>),
+    ("adopt request", message::<AdoptRequest>),
+    ("adopt reply", message::<AdoptReply>),
+    ("forwarded request", message::<ForwardedRequest>),
+    ("forwarded reply", message::<ForwardedReply>),
+    ("repair request", message::<RepairRequest>),
+    ("progress report", message::<Option<ProgressReport>>),
+    ("snapshot reply", message::<SnapshotReply>),
+    ("snapshot receiver frame", |bytes| {
+        Ok(ReceiverFrame::decode(bytes)?.encode())
+    }),
+    ("forwarded writes", writes),
     ("health", message::<ProgressWithHealth>),
 ];
 
-fn message<T: DeserializeOwned + Serialize>(bytes: &[u8]) -> Result<Vec<u8>, String> {
+fn message<T: DeserializeOwned + Serialize>(bytes: &[u8]) -> Result<Vec<u8>, AnyError> {
     Ok(wire::encode(&wire::decode::<T>(bytes)?))
 }
 
-fn append(bytes: &[u8]) -> Result<Vec<u8>, String> {
+fn append(bytes: &[u8]) -> Result<Vec<u8>, AnyError> {
     let request = append_frame::decode(&Bytes::copy_from_slice(bytes))?;
     let (mut out, payloads) = append_frame::encode(&request);
     out.extend(payloads.iter().flatten());
     Ok(out)
 }
 
-fn writes(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    let parts = relay::decode(&Bytes::copy_from_slice(bytes))?;
-    let (mut out, bodies) = relay::encode(&parts);
+fn writes(bytes: &[u8]) -> Result<Vec<u8>, AnyError> {
+    let parts = forward_stream::decode(&Bytes::copy_from_slice(bytes))?;
+    let (mut out, bodies) = forward_stream::encode(&parts);
     out.extend(bodies.iter().flatten());
     Ok(out)
 }
 
-/// The head of a snapshot.
+/// Decodes a snapshot manifest.
 ///
 /// # Errors
 ///
-/// What is wrong with it.
-pub fn manifest(bytes: &[u8]) -> Result<Vec<u8>, String> {
+/// The manifest is malformed.
+pub fn manifest(bytes: &[u8]) -> Result<Vec<u8>, AnyError> {
     Ok(Manifest::decode(bytes)?.encode())
 }
 
-/// A frame of the sender of a snapshot whose pages have this size; how many pages it has.
+/// Decodes a frame from a snapshot sender, given the page size. Also returns the number of pages in
+/// the frame.
 ///
 /// # Errors
 ///
-/// What is wrong with it.
-pub fn snapshot_part(bytes: &Bytes, size: PageSize) -> Result<(Vec<u8>, usize), String> {
-    Ok(match Part::decode(bytes)? {
-        Part::Manifest(bytes) => (snapshot_frame::manifest(&manifest(&bytes)?), 0),
-        Part::End => (snapshot_frame::end(), 0),
-        Part::Receipts(piece) => (snapshot_frame::receipts(&piece), 0),
-        Part::Pages(bytes) => {
+/// The frame is malformed.
+pub fn snapshot_chunk(bytes: &Bytes, size: PageSize) -> Result<(Vec<u8>, usize), AnyError> {
+    Ok(match SenderFrame::decode(bytes)? {
+        SenderFrame::Manifest(bytes) => (snapshot_frame::manifest(&manifest(&bytes)?), 0),
+        SenderFrame::End => (snapshot_frame::end(), 0),
+        SenderFrame::CachedReplies(chunk) => (snapshot_frame::cached_replies(&chunk), 0),
+        SenderFrame::Pages(bytes) => {
             let pages = Pages::decode(&bytes, size)?;
             let (mut numbers, mut images) = (Vec::new(), Vec::new());
             for (number, image) in pages.iter() {
@@ -102,27 +108,28 @@ pub fn snapshot_part(bytes: &Bytes, size: PageSize) -> Result<(Vec<u8>, usize), 
     })
 }
 
-/// What a directory has of a snapshot that was received: how many pages of one that was cut off,
-/// and of one that is yet to be installed.
+/// Reads the snapshot spools in a directory. Returns the page counts of an interrupted transfer and
+/// of a snapshot that awaits installation.
 ///
 /// # Errors
 ///
-/// What is wrong with the second; the first has no more than can be read.
-pub fn spooled(dir: &Path) -> (Result<usize, String>, Result<Option<usize>, String>) {
-    let incoming = Incoming::resume(dir)
+/// The second result is an error if the pending snapshot is corrupt. An interrupted transfer counts
+/// only its readable pages.
+pub fn spooled(dir: &Path) -> (Result<usize, AnyError>, Result<Option<usize>, AnyError>) {
+    let incoming = IncomingPages::resume(dir)
         .map(|incoming| incoming.map_or(0, |incoming| incoming.len()))
-        .map_err(|error| error.to_string());
-    let pending = Spool::pending(dir).map_err(|error| error.to_string());
+        .map_err(AnyError::from);
+    let pending = Spool::pending(dir).map_err(AnyError::from);
     let pending = pending.and_then(|spool| {
         let Some(spool) = spool else {
             return Ok(None);
         };
         let mut pages = 0;
         for page in spool.pages() {
-            let (page, image) = page.map_err(|error| error.to_string())?;
+            let (page, image) = page?;
             let manifest = spool.manifest();
             if !manifest.page_count.contains(page) || image.len() != manifest.page_size.len() {
-                return Err(format!("page {page} does not fit the manifest"));
+                return Err(format!("page {page} does not fit the manifest").into());
             }
             pages += 1;
         }
@@ -131,12 +138,12 @@ pub fn spooled(dir: &Path) -> (Result<usize, String>, Result<Option<usize>, Stri
     (incoming, pending)
 }
 
-/// The identity in a directory that has one, written again in its place.
+/// Reads the identity file in a directory and writes it back.
 ///
 /// # Errors
 ///
-/// What is wrong with it.
-pub fn identity(dir: &Path) -> Result<(), String> {
-    let read = Identity::load_or_create(dir, None, "nobody").map_err(|error| error.to_string())?;
-    read.save(dir).map_err(|error| error.to_string())
+/// The file is corrupt or cannot be written.
+pub fn identity(dir: &Path) -> Result<(), AnyError> {
+    let read = Identity::load_or_create(dir, None, "nobody")?;
+    read.save(dir).map_err(AnyError::from)
 }

@@ -13,11 +13,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::task::JoinSet;
 
-use super::running::Inner;
+use super::node::Inner;
 use crate::api::checks::{Check, Problem};
-use crate::api::{NotLed, Refusal, WriteRequest};
+use crate::api::{LeaderError, RequestError, WriteRequest};
 use crate::peers::wire::{self, kind};
-use sql::{Request, Shape, Statement};
+use sql::{Request, RequestKind, Statement};
 use transport::Priority;
 
 /// Maintains the health check, and restores the flag on a cluster that receives no writes.
@@ -28,7 +28,7 @@ pub(super) async fn monitor(inner: Arc<Inner>) {
     loop {
         // A failure leaves the warning in place, and the next round retries.
         let _ = inner.restore_foreign_keys().await;
-        let problem = inner.receipts.foreign_keys().contradicts_flag().then(|| {
+        let problem = inner.reply_cache.foreign_keys().contradicts_flag().then(|| {
             Problem::warning(
                 "Foreign keys are not enforced despite -fk: a client ran PRAGMA foreign_keys=OFF.",
                 "Send PRAGMA foreign_keys=ON to /db/execute, or restart all voters with -fk. Then \
@@ -47,17 +47,17 @@ pub(super) async fn monitor(inner: Arc<Inner>) {
 impl Inner {
     /// Restores `-fk` if that is due. The leader calls this before each write, so that the first
     /// write after a restart is already checked.
-    pub(super) async fn restore_foreign_keys(&self) -> Result<(), NotLed> {
-        if !self.receipts.foreign_keys().is_stale() || self.cluster.leading().is_none() {
+    pub(super) async fn restore_foreign_keys(&self) -> Result<(), LeaderError> {
+        if !self.reply_cache.foreign_keys().is_stale() || self.cluster.leading().is_none() {
             return Ok(());
         }
         // Boxed, to keep the future of every write small.
         Box::pin(self.enable_if_all_restarted()).await
     }
 
-    async fn enable_if_all_restarted(&self) -> Result<(), NotLed> {
+    async fn enable_if_all_restarted(&self) -> Result<(), LeaderError> {
         // A client may set the pragma again while the peers are being asked.
-        if !self.have_voters_restarted().await || !self.receipts.foreign_keys().is_stale() {
+        if !self.have_voters_restarted().await || !self.reply_cache.foreign_keys().is_stale() {
             return Ok(());
         }
         let request = Request {
@@ -66,17 +66,21 @@ impl Inner {
                 parameters: Vec::new(),
             }],
             transaction: false,
-            shape: Shape::Execute,
-            statement_time_max: None,
+            kind: RequestKind::Execute,
+            statement_timeout: None,
             qualify_columns: false,
         };
         let written = self
             .writes
             .write(WriteRequest::new(request, WRITE_TIMEOUT))
             .await;
-        // Whatever became of the pragma, the client's own write has not started.
-        let failed = |_| Refusal::NotCommitted("enabling foreign keys (-fk) failed".to_owned());
-        written.map(drop).map_err(|error| error.map(failed))
+        // Regardless of the pragma's outcome, the client's own write has not started.
+        written.map(drop).map_err(|error| match error {
+            LeaderError::NotLeader => error,
+            LeaderError::Rejected(_) => {
+                RequestError::NotCommitted("enabling foreign keys (-fk) failed".to_owned()).into()
+            }
+        })
     }
 
     /// Whether a majority of the voters responds, and none of those predates the setting.

@@ -1,4 +1,4 @@
-//! What this node does with the requests and streams of its peers.
+//! Serves the requests and streams that this node receives from its peers.
 
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
@@ -11,48 +11,51 @@ use openraft::raft::{
 };
 use tokio::sync::mpsc;
 
-use super::relay;
-use super::running::Inner;
-use crate::api::Refusal;
+use super::forward_stream;
+use super::install_snapshot::install;
+use super::node::Inner;
+use super::peer_error::PeerError;
+use crate::api::LeaderError;
+use crate::api::RequestError;
+use crate::api::auth::Permission;
 use crate::api::blocking::blocking;
-use crate::api::caller::Permission;
 use crate::api::counters::{Counters, NodeCounter};
 use crate::cluster::add_member::MemberChanges;
-use crate::cluster::join_gate::JoinGate;
+use crate::cluster::join_auth::JoinAuthorizer;
 use crate::cluster::membership::Membership;
 use crate::cluster::progress::{ProgressWithHealth, WITH_HEALTH};
-use crate::cluster::scrutiny::{Scrutiny, agree};
+use crate::cluster::validation::MessageValidator;
 use crate::peers::addresses::Addresses;
 use crate::peers::append_frame;
-use crate::peers::image_receiver::ImageReceiver;
-use crate::peers::leader_call::{Call, LeaderAnswer, LeaderCall, Work};
-use crate::peers::snapshot_frame::Reply;
+use crate::peers::forward::{ForwardedReply, ForwardedRequest, Operation, SqlMode};
+use crate::peers::snapshot_error::SnapshotReceiveError;
+use crate::peers::snapshot_frame::ReceiverFrame;
+use crate::peers::snapshot_receiver::SnapshotReceiver;
 use crate::peers::transfers::Transfer;
 use crate::peers::wire::{
-    self, Adopted, Adoption, AppendReply, Greeting, Introduction, Joined, Joining, SnapshotReply,
-    TransferMessage, TransferReply, VoteAnswer, VoteMessage, VoteMirror, VoteReply, kind,
+    self, AdoptReply, AdoptRequest, AppendReply, Greeting, GreetingReply, JoinReply, JoinRequest,
+    TransferMessage, TransferReply, VoteMessage, VoteReply, VoteResult, WireVote, kind,
 };
 use crate::store::Raft;
-use crate::store::apply::SnapshotData;
-use crate::store::arrival::Arrival;
-use crate::store::hash_chain::{HashChain, Objection};
+use crate::store::hash_chain::{HashChain, HashConflict};
 use crate::store::manifest::Manifest;
-use crate::store::repair::Wanted;
-use raft::{Snapshot, SnapshotMeta, TypeConfig, Vote, log_id_of};
+use crate::store::repair::RepairRequest;
+use raft::{TypeConfig, Vote, log_id_of};
 use transport::{BoxFuture, FRAME_BYTES_MAX, FrameReader, FrameWriter, Handler, PeerIdentity};
 
-/// The handler behind the transport; it exists before Raft does.
+/// The state behind the transport's handler. It is created before Raft starts.
 pub(crate) struct Peers {
-    pub(crate) gate: JoinGate,
+    pub(crate) gate: JoinAuthorizer,
     pub(crate) membership: Arc<Membership>,
     pub(crate) member_changes: Arc<MemberChanges>,
     pub(crate) addresses: Arc<Addresses>,
     pub(crate) hash_chain: Arc<HashChain>,
-    pub(crate) scrutiny: Arc<Scrutiny>,
+    pub(crate) validator: Arc<MessageValidator>,
     pub(crate) raft: Arc<OnceLock<Raft>>,
     pub(crate) counters: Arc<Counters<NodeCounter>>,
-    pub(crate) images: Arc<ImageReceiver>,
-    /// Filled when the node is complete; weak, because the node owns the endpoint that owns us.
+    pub(crate) snapshots: Arc<SnapshotReceiver>,
+    /// Set when startup is complete. Weak, because the node owns the endpoint that owns this
+    /// handler.
     pub(crate) node: Arc<OnceLock<Weak<Inner>>>,
 }
 
@@ -60,15 +63,15 @@ impl Handler for Shared {
     fn request(&self, peer: PeerIdentity, kind: u8, body: Bytes) -> BoxFuture<'static, Bytes> {
         let peers = Arc::clone(&self.0);
         Box::pin(async move {
-            match peers.answer(&peer, kind, body).await {
+            match peers.serve_request(&peer, kind, body).await {
                 Ok(reply) => Bytes::from(reply),
-                // One that has just been started asks too early, and once more.
-                Err(what) if peer.cluster.is_none() => {
-                    tracing::debug!(peer = %peer.addr, kind, what, "a peer's request was refused");
+                // A peer that has just started sends requests too early, and retries them.
+                Err(error) if peer.cluster.is_none() => {
+                    tracing::debug!(peer = %peer.addr, kind, %error, "rejected a peer's request");
                     Bytes::new()
                 }
-                Err(what) => {
-                    tracing::warn!(peer = %peer.addr, kind, what, "a peer's request was refused");
+                Err(error) => {
+                    tracing::warn!(peer = %peer.addr, kind, %error, "rejected a peer's request");
                     Bytes::new()
                 }
             }
@@ -96,57 +99,74 @@ impl Handler for Shared {
                     let node = peers.node.get().and_then(Weak::upgrade);
                     receive_load(node, &first, frames, replies).await
                 }
-                (kind::RELAY, Some(_), Some(_)) => {
-                    relay::serve(frames, replies, |body| {
+                (kind::FORWARD_STREAM, Some(_), Some(_)) => {
+                    forward_stream::serve(frames, replies, |body| {
                         let peers = Arc::clone(&peers);
                         async move {
                             match wire::decode(&body) {
-                                Ok(call) => peers.passed_on(call).await,
-                                Err(what) => refused(Refusal::Unfit(what)),
+                                Ok(forwarded) => peers.serve_forwarded(forwarded).await,
+                                Err(error) => {
+                                    rejection(RequestError::InvalidInput(error.to_string()))
+                                }
                             }
                         }
                     })
                     .await
                 }
-                _ => Err("not served to this peer".to_owned()),
+                _ => Err(PeerError::StreamRejected),
             };
-            if let Err(what) = outcome {
-                tracing::debug!(peer = %peer.addr, kind, what, "a peer's stream ended early");
+            if let Err(error) = outcome {
+                tracing::debug!(peer = %peer.addr, kind, %error, "a peer's stream ended early");
             }
         })
     }
 }
 
-/// The handler in the form the transport wants it.
+/// Implements the transport's [`Handler`], whose futures must own their state.
 pub(crate) struct Shared(pub(crate) Arc<Peers>);
 
 impl Peers {
-    async fn answer(&self, peer: &PeerIdentity, kind: u8, body: Bytes) -> Result<Vec<u8>, String> {
+    async fn serve_request(
+        &self,
+        peer: &PeerIdentity,
+        kind: u8,
+        body: Bytes,
+    ) -> Result<Vec<u8>, PeerError> {
         match kind {
             kind::GREETING => {
                 let greeting: Greeting = wire::decode(&body)?;
                 self.counters.count(NodeCounter::GreetingsReceived);
-                return Ok(wire::encode(&self.greeted(&greeting).await));
+                return Ok(wire::encode(&self.handle_greeting(&greeting).await));
             }
             kind::ADOPT => {
-                let adoption: Adoption = wire::decode(&body)?;
+                let adoption: AdoptRequest = wire::decode(&body)?;
                 let caller = adoption.caller.as_ref();
                 let addr = peer.addr.to_string();
                 let admitted = self.gate.admit(&addr, caller, &[Permission::Join]).await;
-                let adopted: Adopted =
-                    admitted.and_then(|()| self.membership.adopt(adoption.cluster));
+                let adopt = |()| to_wire(self.membership.adopt(adoption.cluster));
+                let adopted: AdoptReply = to_wire(admitted).and_then(adopt);
                 return Ok(wire::encode(&adopted));
             }
-            _ if peer.cluster.is_none() => return Err("it belongs to no cluster yet".to_owned()),
+            _ if peer.cluster.is_none() => return Err(PeerError::NoCluster),
             _ => {}
         }
+        self.serve_member_request(peer, kind, body).await
+    }
+
+    /// Serves the requests that are accepted only from a peer that belongs to a cluster.
+    async fn serve_member_request(
+        &self,
+        peer: &PeerIdentity,
+        kind: u8,
+        body: Bytes,
+    ) -> Result<Vec<u8>, PeerError> {
         match kind {
             kind::VOTE | kind::PRE_VOTE => {
                 let message: VoteMessage = wire::decode(&body)?;
                 let last = message.last_log_id.map(Into::into);
-                match self.scrutiny.candidate(peer, &message.vote.into(), last) {
+                match self.validator.candidate(peer, &message.vote.into(), last) {
                     Ok(()) => Ok(wire::encode(&self.vote(kind, message).await)),
-                    Err(_) => Ok(REFUSED),
+                    Err(_) => Ok(REJECTED),
                 }
             }
             kind::TRANSFER => {
@@ -154,36 +174,36 @@ impl Peers {
                 Ok(wire::encode(&self.transfer(peer, message).await))
             }
             kind::HEARTBEAT => Ok(wire::encode(&self.heartbeat(peer, &body).await?)),
-            kind::LEADER_CALL => Ok(self.passed_on(wire::decode(&body)?).await),
+            kind::FORWARD => Ok(self.serve_forwarded(wire::decode(&body)?).await),
             kind::PROGRESS => Ok(self.progress(&body)),
             kind::FOREIGN_KEYS => {
                 let inner = self.node.get().and_then(Weak::upgrade);
                 let is_set =
-                    inner.is_some_and(|it| it.receipts.foreign_keys().is_set_since_start());
+                    inner.is_some_and(|it| it.reply_cache.foreign_keys().is_set_since_start());
                 Ok(wire::encode(&is_set))
             }
-            kind::CALLS => {
+            kind::ACTIVE_REQUESTS => {
                 let inner = self.node.get().and_then(Weak::upgrade);
-                let inner = inner.ok_or("the node is not complete yet")?;
+                let inner = inner.ok_or(PeerError::Starting)?;
                 Ok(wire::encode(
-                    &inner.report_calls(wire::decode(&body)?).await,
+                    &inner.report_active_requests(wire::decode(&body)?).await,
                 ))
             }
             kind::PAGES => {
-                let wanted: Wanted = wire::decode(&body)?;
+                let wanted: RepairRequest = wire::decode(&body)?;
                 let inner = self.node.get().and_then(Weak::upgrade);
-                let inner = inner.ok_or("the node is not complete yet")?;
+                let inner = inner.ok_or(PeerError::Starting)?;
                 Ok(blocking(move || inner.cluster.repairs.serve(&wanted)).await)
             }
             kind::JOIN => {
-                let joining: Joining = wire::decode(&body)?;
+                let joining: JoinRequest = wire::decode(&body)?;
                 self.counters.count(NodeCounter::JoinsReceived);
                 if joining.raft_id != peer.node {
-                    return Err("it asks to join as another node".to_owned());
+                    return Err(PeerError::JoinIdMismatch);
                 }
-                Ok(wire::encode(&self.joins(joining).await))
+                Ok(wire::encode(&self.handle_join(joining).await))
             }
-            _ => Err("unknown kind of request".to_owned()),
+            _ => Err(PeerError::UnknownKind),
         }
     }
 
@@ -191,63 +211,67 @@ impl Peers {
     fn progress(&self, body: &[u8]) -> Vec<u8> {
         let inner = self.node.get().and_then(Weak::upgrade);
         if body != WITH_HEALTH {
-            return wire::encode(&inner.map(|inner| inner.cluster.stand()));
+            return wire::encode(&inner.map(|inner| inner.cluster.progress_report()));
         }
-        let reply: ProgressWithHealth = inner.map(|it| (it.cluster.stand(), it.health_report()));
+        let reply: ProgressWithHealth =
+            inner.map(|it| (it.cluster.progress_report(), it.health_report()));
         wire::encode(&reply)
     }
 
-    /// The answer to what another node hands on, if it fits a frame.
-    async fn passed_on(&self, call: LeaderCall) -> Vec<u8> {
-        let is_repeatable = call.work.is_repeatable();
-        if let Work::Run { call, .. } = &call.work {
-            self.counters.count(received(*call));
+    /// Serves a forwarded request and encodes the reply, or an error if the reply exceeds a frame.
+    async fn serve_forwarded(&self, forwarded: ForwardedRequest) -> Vec<u8> {
+        let is_idempotent = forwarded.work.is_idempotent();
+        if let Operation::Run { mode, .. } = &forwarded.work {
+            self.counters.count(received(*mode));
         }
-        let answer: LeaderAnswer = match self.node.get().and_then(Weak::upgrade) {
-            Some(inner) => inner.answer(call).await,
-            None => Err(None),
+        let result: ForwardedReply = match self.node.get().and_then(Weak::upgrade) {
+            Some(inner) => inner.serve_forwarded(forwarded).await,
+            None => Err(LeaderError::NotLeader),
         };
-        let reply = wire::encode(&answer);
-        if reply.len() + relay::OVERHEAD_BYTES <= FRAME_BYTES_MAX as usize {
+        let reply = wire::encode(&result);
+        if reply.len() + forward_stream::OVERHEAD_BYTES <= FRAME_BYTES_MAX as usize {
             return reply;
         }
-        let why = "the answer is too large to be passed on; ask the leader itself".to_owned();
-        refused(if is_repeatable {
-            Refusal::Overloaded(why)
+        let reason =
+            "the result is too large to be forwarded; send the request to the leader".to_owned();
+        rejection(if is_idempotent {
+            RequestError::Overloaded(reason)
         } else {
-            Refusal::Unknown(why)
+            RequestError::Unknown(reason)
         })
     }
 
-    /// To start a cluster with us needs a permission; to know us does not.
-    async fn greeted(&self, greeting: &Greeting) -> Introduction {
-        let refused = if greeting.bootstrap_expect > 0 {
+    /// Replies to a greeting. A peer needs the `join` permission only if it wants to bootstrap a
+    /// cluster with this node.
+    async fn handle_greeting(&self, greeting: &Greeting) -> GreetingReply {
+        let rejected = if greeting.bootstrap_expect > 0 {
             let addr = &greeting.member.raft_addr;
             let caller = greeting.caller.as_ref();
             let admitted = self.gate.admit(addr, caller, &[Permission::Join]).await;
-            admitted.and_then(|()| greeting.member.check()).err()
+            let checked = to_wire(admitted).and_then(|()| to_wire(greeting.member.check()));
+            checked.err()
         } else {
             None
         };
-        Introduction {
-            catch_up: self.images.transfers.catch_up(),
-            ..self.membership.introduce(greeting, refused)
+        GreetingReply {
+            catch_up: self.snapshots.transfers.catch_up(),
+            ..self.membership.handle_greeting(greeting, rejected)
         }
     }
 
-    /// Only the leader takes nodes in, and only the leader's users count.
-    async fn joins(&self, joining: Joining) -> Joined {
-        if let Err(why) = joining.member.check() {
-            return Joined::Refused(why);
+    /// Handles a join request. Only the leader adds members, and only its credential store applies.
+    async fn handle_join(&self, joining: JoinRequest) -> JoinReply {
+        if let Err(reason) = joining.member.check() {
+            return JoinReply::Rejected(reason.to_string());
         }
         self.addresses
-            .note(joining.raft_id, &joining.member.raft_addr);
-        if let Some(elsewhere) = self.member_changes.leads_elsewhere() {
+            .record(joining.raft_id, &joining.member.raft_addr);
+        if let Some(elsewhere) = self.member_changes.redirect_to_leader() {
             return elsewhere;
         }
-        // A member was let in once, and is trusted with votes and with the log; that it tells where
-        // it is now, or asks whether it still is one, needs nothing more.
-        if !joining.returns && !self.member_changes.knows(joining.raft_id) {
+        // An existing member was authorized when it joined, and is already trusted with votes and
+        // the log. It needs no permission to update its address or check its membership.
+        if !joining.is_returning && !self.member_changes.is_member(joining.raft_id) {
             let addr = &joining.member.raft_addr;
             let caller = joining.caller.as_ref();
             let one_of: &[Permission] = if joining.member.replica {
@@ -255,11 +279,11 @@ impl Peers {
             } else {
                 &[Permission::Join]
             };
-            if let Err(why) = self.gate.admit(addr, caller, one_of).await {
-                return Joined::Unauthorized(why);
+            if let Err(reason) = self.gate.admit(addr, caller, one_of).await {
+                return JoinReply::Unauthorized(reason.to_string());
             }
         }
-        Arc::clone(&self.member_changes).welcome(joining).await
+        Arc::clone(&self.member_changes).handle_join(joining).await
     }
 
     async fn vote(&self, kind: u8, message: VoteMessage) -> VoteReply {
@@ -267,66 +291,69 @@ impl Peers {
         let mut request: VoteRequest<TypeConfig> =
             VoteRequest::new(message.vote.into(), message.last_log_id.map(Into::into));
         request.leadership_transfer = message.leadership_transfer;
-        let answer = if kind == kind::VOTE {
+        let result = if kind == kind::VOTE {
             raft.vote(request).await
         } else {
             raft.pre_vote(request).await
         };
-        let answer = answer.ok()?;
-        Some(VoteAnswer {
-            vote: answer.vote.into(),
-            granted: answer.vote_granted,
-            last_log_id: answer.last_log_id.map(Into::into),
+        let result = result.ok()?;
+        Some(VoteResult {
+            vote: result.vote.into(),
+            granted: result.vote_granted,
+            last_log_id: result.last_log_id.map(Into::into),
         })
     }
 
     async fn transfer(&self, peer: &PeerIdentity, message: TransferMessage) -> TransferReply {
-        self.scrutiny.leader(peer, &message.from.into())?;
-        let raft = self.raft.get().ok_or("Raft does not run here")?;
+        self.validator
+            .leader(peer, &message.from.into())
+            .map_err(|error| error.to_string())?;
+        let raft = self.raft.get().ok_or("Raft is not running on this node")?;
         let last = message.last_log_id.map(Into::into);
         let request = TransferLeaderRequest::new(message.from.into(), message.to, last);
         match raft.handle_transfer_leader(request).await {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(refused)) => Err(refused.to_string()),
+            Ok(Err(rejected)) => Err(rejected.to_string()),
             Err(fatal) => Err(fatal.to_string()),
         }
     }
 
-    /// What came as entries or as a heartbeat, or the answer to it if openraft must not see it.
-    fn appended(
+    /// Decodes and validates an append or heartbeat frame. Returns the reply to send instead if the
+    /// request must not reach openraft.
+    fn validate_append(
         &self,
         peer: &PeerIdentity,
         frame: &Bytes,
     ) -> Result<AppendEntriesRequest<TypeConfig>, AppendReply> {
-        let mut request = append_frame::decode(frame).map_err(|what| {
-            tracing::warn!(peer = %peer.addr, what, "an append frame is refused");
-            AppendReply::Refused
+        let mut request = append_frame::decode(frame).map_err(|error| {
+            tracing::warn!(peer = %peer.addr, %error, "rejected a malformed append frame");
+            AppendReply::Rejected
         })?;
-        let judged = self.scrutiny.append(peer, &mut request);
-        judged.map_err(|_| AppendReply::Refused)?;
-        if let Some(Objection { entry, base }) = self.hash_chain.objection(&request) {
-            return Err(AppendReply::Objects {
+        let validated = self.validator.append(peer, &mut request);
+        validated.map_err(|_| AppendReply::Rejected)?;
+        if let Some(HashConflict { entry, base }) = self.hash_chain.find_conflict(&request) {
+            return Err(AppendReply::BaseMismatch {
                 entry: log_id_of(entry).into(),
                 base: log_id_of(base).into(),
             });
         }
         let node = self.node.get().and_then(Weak::upgrade);
-        if node.is_some_and(|node| !node.cluster.takes(&request.entries)) {
-            return Err(AppendReply::Refused);
+        if node.is_some_and(|node| !node.cluster.reserve_disk_space(&request.entries)) {
+            return Err(AppendReply::Rejected);
         }
         Ok(request)
     }
 
-    async fn heartbeat(&self, peer: &PeerIdentity, body: &Bytes) -> Result<AppendReply, String> {
+    async fn heartbeat(&self, peer: &PeerIdentity, body: &Bytes) -> Result<AppendReply, PeerError> {
         let Some(raft) = self.raft.get() else {
             return Ok(AppendReply::Stopped);
         };
-        let request = match self.appended(peer, body) {
+        let request = match self.validate_append(peer, body) {
             Ok(request) => request,
             Err(reply) => return Ok(reply),
         };
         let (last, prev) = (append_frame::last(&request), request.prev_log_id);
-        let told = Told::now(&request, &self.node);
+        let message = LeaderMessage::now(&request, &self.node);
         let Ok(response) = raft.append_entries(request).await else {
             return Ok(AppendReply::Stopped);
         };
@@ -336,31 +363,30 @@ impl Peers {
                 AppendReply::Matching(upto.map(Into::into))
             }
             AppendEntriesResponse::Conflict => {
-                AppendReply::Conflict(prev.ok_or("a conflict with nothing")?.into())
+                AppendReply::Conflict(prev.ok_or(PeerError::ConflictWithoutLogId)?.into())
             }
             AppendEntriesResponse::HigherVote(vote) => AppendReply::HigherVote(vote.into()),
         };
-        told.accepted(&self.node, reply);
+        message.accepted(&self.node, reply);
         Ok(reply)
     }
 }
 
-/// What a message from the leader tells besides its entries: that the leader was there, and what it
-/// knew to be committed.
+/// The arrival time of a leader's message and the commit index that it carries.
 #[derive(Clone, Copy)]
-struct Told {
+struct LeaderMessage {
     at: Instant,
     committed: u64,
 }
 
-impl Told {
+impl LeaderMessage {
     fn now(request: &AppendEntriesRequest<TypeConfig>, node: &OnceLock<Weak<Inner>>) -> Self {
         let at = Instant::now();
         if let Some(inner) = node.get().and_then(Weak::upgrade) {
             inner
                 .cluster
                 .contact
-                .arrived(at, request.vote.leader_id.node_id);
+                .record_contact(at, request.vote.leader_id.node_id);
         }
         Self {
             at,
@@ -368,198 +394,165 @@ impl Told {
         }
     }
 
-    /// Takes note of it, unless the message was refused: then it was not from the leader.
+    /// Records contact with the leader, unless Raft rejected the sender as leader.
     fn accepted(self, node: &OnceLock<Weak<Inner>>, reply: AppendReply) {
         let from_leader = matches!(reply, AppendReply::Conflict(_) | AppendReply::Matching(_));
         let inner = node.get().and_then(Weak::upgrade);
         if let Some(inner) = inner.filter(|_| from_leader) {
-            let applied = inner.cluster.frontier.reached().index();
+            let applied = inner.cluster.applied_state.positions().index();
             inner
                 .cluster
                 .contact
-                .heard(self.at, self.committed, applied);
+                .record_accepted(self.at, self.committed, applied);
         }
     }
 }
 
-/// What a call from another node counts as.
-fn received(call: Call) -> NodeCounter {
-    match call {
-        Call::Execute => NodeCounter::ExecutesReceived,
-        Call::Query(_) => NodeCounter::QueriesReceived,
-        Call::Request(_) => NodeCounter::RequestsReceived,
+/// The counter for a forwarded request of this kind.
+fn received(mode: SqlMode) -> NodeCounter {
+    match mode {
+        SqlMode::Execute => NodeCounter::ExecutesReceived,
+        SqlMode::Query(_) => NodeCounter::QueriesReceived,
+        SqlMode::Request(_) => NodeCounter::RequestsReceived,
     }
 }
 
-/// Serves one append stream until either side ends it.
+/// Serves one append stream until either side closes it.
 async fn append(
     peers: &Arc<Peers>,
     peer: PeerIdentity,
     raft: &Raft,
     frames: FrameReader,
     mut replies: FrameWriter,
-) -> Result<(), String> {
+) -> Result<(), PeerError> {
     let (arriving, node) = (Arc::clone(peers), &peers.node);
-    // What ends the stream, if this node does not take it; all before that is answered first.
-    let refused = Arc::<OnceLock<AppendReply>>::default();
-    let refusing = Arc::clone(&refused);
-    // One for each request that is not answered yet; they are answered in order.
-    let (note, mut told) = mpsc::unbounded_channel();
+    // The reply to a rejected frame. It ends the stream, after the replies to all earlier frames.
+    let rejected = Arc::<OnceLock<AppendReply>>::default();
+    let rejecting = Arc::clone(&rejected);
+    // Holds one item per outstanding request. Raft replies in request order.
+    let (note, mut messages) = mpsc::unbounded_channel();
     let requests = stream::unfold(
-        (frames, note, arriving, refusing),
+        (frames, note, arriving, rejecting),
         move |state| async move {
-            let (mut frames, note, arriving, refusing) = state;
+            let (mut frames, note, arriving, rejecting) = state;
             let frame = frames.next().await.ok().flatten()?;
-            match arriving.appended(&peer, &frame) {
+            match arriving.validate_append(&peer, &frame) {
                 Ok(request) => {
-                    // Without a receiver there are no answers any more.
-                    let _ = note.send(Told::now(&request, &arriving.node));
-                    Some((request, (frames, note, arriving, refusing)))
+                    // If the receiver is gone, no more replies are sent.
+                    let _ = note.send(LeaderMessage::now(&request, &arriving.node));
+                    Some((request, (frames, note, arriving, rejecting)))
                 }
                 Err(reply) => {
-                    refusing.get_or_init(|| reply);
+                    rejecting.get_or_init(|| reply);
                     None
                 }
             }
         },
     );
-    let answers = raft.stream_append(requests);
-    pin_mut!(answers);
-    while let Some(answer) = answers.next().await {
-        let reply = match answer {
+    let results = raft.stream_append(requests);
+    pin_mut!(results);
+    while let Some(result) = results.next().await {
+        let reply = match result {
             Ok(Ok(upto)) => AppendReply::Matching(upto.map(Into::into)),
             Ok(Err(StreamAppendError::Conflict(id))) => AppendReply::Conflict(id.into()),
             Ok(Err(StreamAppendError::HigherVote(vote))) => AppendReply::HigherVote(vote.into()),
             Err(_fatal) => AppendReply::Stopped,
         };
-        if let Ok(told) = told.try_recv() {
-            told.accepted(node, reply);
+        if let Ok(message) = messages.try_recv() {
+            message.accepted(node, reply);
         }
-        let sent = replies.send(&wire::encode(&reply), &[]).await;
-        sent.map_err(|error| error.to_string())?;
+        replies.send(&wire::encode(&reply), &[]).await?;
     }
-    if let Some(reply) = refused.get() {
-        let sent = replies.send(&wire::encode(reply), &[]).await;
-        sent.map_err(|error| error.to_string())?;
+    if let Some(reply) = rejected.get() {
+        replies.send(&wire::encode(reply), &[]).await?;
     }
     replies.finish();
     Ok(())
 }
 
-/// Receives a database as far as it differs, installs it through Raft, and answers.
+/// Receives the pages of a snapshot that differ from the local database, installs the snapshot
+/// through Raft, and sends the result to the leader.
 async fn receive_snapshot(
     peers: &Peers,
     peer: &PeerIdentity,
     first: &Bytes,
     mut frames: FrameReader,
     mut replies: FrameWriter,
-) -> Result<(), String> {
-    let vote: VoteMirror = wire::decode(first)?;
-    let transfer = peers.images.transfers.begin(peer.node, false);
+) -> Result<(), PeerError> {
+    let vote: WireVote = wire::decode(first)?;
+    let transfer = peers.snapshots.transfers.begin(peer.node, false);
     let vote = vote.into();
-    let reply = receive_image(peers, peer, vote, &transfer, &mut frames, &mut replies).await;
+    let reply = receive_and_install(peers, peer, vote, &transfer, &mut frames, &mut replies).await;
     match &reply {
         Ok(_) => {
             let bytes = transfer.bytes();
-            tracing::info!(bytes, "the received database is installed");
-            // It is left if Raft had all of it already.
-            peers.images.forget(Duration::ZERO).await;
+            tracing::info!(bytes, "finished receiving and installing a snapshot");
+            // The spool is left over if Raft already had everything that the snapshot contains.
+            peers.snapshots.remove_stale_spool(Duration::ZERO).await;
         }
-        Err(what) => tracing::warn!(what, "the database is not received to its end"),
+        Err(what) => tracing::warn!(%what, "failed to receive or install a snapshot"),
     }
-    let verdict = Reply::Verdict(reply).encode();
-    let sent = replies.send(&verdict, &[]).await;
-    sent.map_err(|error| error.to_string())?;
+    let result = ReceiverFrame::Result(to_wire(reply)).encode();
+    replies.send(&result, &[]).await?;
     replies.finish();
     Ok(())
 }
 
-async fn receive_image(
+async fn receive_and_install(
     peers: &Peers,
     peer: &PeerIdentity,
     vote: Vote,
     transfer: &Transfer,
     frames: &mut FrameReader,
     replies: &mut FrameWriter,
-) -> SnapshotReply {
-    let raft = peers.raft.get().ok_or("Raft does not run here")?;
-    peers.scrutiny.leader(peer, &vote)?;
+) -> Result<WireVote, SnapshotReceiveError> {
+    let raft = peers.raft.get().ok_or(SnapshotReceiveError::Starting)?;
+    peers.validator.leader(peer, &vote)?;
     let node = peers.node.get().and_then(Weak::upgrade);
-    let node = node.ok_or("the node is not complete yet")?;
-    let (owner, receipts) = (Arc::clone(&node.owner), Arc::clone(&node.receipts));
+    let node = node.ok_or(SnapshotReceiveError::Starting)?;
+    let (writer_thread, reply_cache) = (
+        Arc::clone(&node.writer_thread),
+        Arc::clone(&node.reply_cache),
+    );
     drop(node);
-    let judge = |manifest: &Manifest| peers.scrutiny.image(peer, &vote, manifest);
-    let arriving = peers
-        .images
-        .receive((&owner, &receipts), transfer, frames, replies, judge);
+    let validate = |manifest: &Manifest| peers.validator.snapshot(peer, &vote, manifest);
+    let arriving = peers.snapshots.receive(
+        (&writer_thread, &reply_cache),
+        transfer,
+        frames,
+        replies,
+        validate,
+    );
     install(raft, vote, arriving.await?).await
 }
 
-/// Receives data for the database on behalf of the node that a client sent it to.
+/// Serves a load that another node forwards on behalf of its client.
 async fn receive_load(
     node: Option<Arc<Inner>>,
     first: &Bytes,
     frames: FrameReader,
     mut replies: FrameWriter,
-) -> Result<(), String> {
-    let call = wire::decode(first)?;
+) -> Result<(), PeerError> {
+    let forwarded = wire::decode(first)?;
     let reply = match node {
-        Some(inner) => inner.receive_load(call, frames).await?,
-        None => Err(None),
+        Some(inner) => inner.receive_load(forwarded, frames).await?,
+        None => Err(LeaderError::NotLeader),
     };
-    let sent = replies.send(&wire::encode(&reply), &[]).await;
-    sent.map_err(|error| error.to_string())?;
+    replies.send(&wire::encode(&reply), &[]).await?;
     replies.finish();
     Ok(())
 }
 
-/// The answer to a call that nobody was asked to do.
-fn refused(refusal: Refusal) -> Vec<u8> {
-    let answer: LeaderAnswer = Err(Some(refusal));
-    wire::encode(&answer)
+/// Encodes an error as the reply to a forwarded request.
+fn rejection(error: RequestError) -> Vec<u8> {
+    let result: ForwardedReply = Err(LeaderError::Rejected(error));
+    wire::encode(&result)
 }
 
-/// The answer to a request that is refused, whatever its kind: no message is empty.
-const REFUSED: Vec<u8> = Vec::new();
+/// The reply to a rejected request of any kind. No valid message is empty.
+const REJECTED: Vec<u8> = Vec::new();
 
-async fn install(raft: &Raft, vote: Vote, arrival: Arrival) -> SnapshotReply {
-    let manifest = &arrival.manifest;
-    // A leader that was deposed meanwhile may have applied entries of its successor; openraft takes
-    // a snapshot beyond the leader's own term for a broken promise.
-    let (applied, leader) = (manifest.applied, vote.leader_id);
-    if (applied.term, applied.node) > (leader.term, leader.node_id) {
-        return Err("the image is newer than the leadership it was sent under".to_owned());
-    }
-    let applied = log_id_of(applied);
-    // openraft ends the process if an image contradicts what is committed here. Once it has taken
-    // the vote no other leader can have more committed before the image is looked at.
-    let heartbeat = AppendEntriesRequest {
-        vote,
-        prev_log_id: None,
-        entries: Vec::new(),
-        leader_commit: None,
-    };
-    let followed = raft.append_entries(heartbeat).await;
-    if let AppendEntriesResponse::HigherVote(higher) =
-        followed.map_err(|fatal| fatal.to_string())?
-    {
-        return Ok(higher.into());
-    }
-    let committed = raft.with_raft_state(|state| state.local_committed().copied());
-    let committed = committed.await.map_err(|fatal| fatal.to_string())?;
-    if committed.is_some_and(|committed| !agree(&applied, &committed)) {
-        return Err("the image contradicts what is committed here".to_owned());
-    }
-    let meta = SnapshotMeta {
-        last_log_id: Some(applied),
-        last_membership: manifest.membership.clone(),
-    };
-    let snapshot = Snapshot {
-        meta,
-        snapshot: SnapshotData::Incoming(Box::new(arrival)),
-    };
-    let response = raft.install_full_snapshot(vote, snapshot).await;
-    response
-        .map(|response| response.vote.into())
-        .map_err(|fatal| fatal.to_string())
+/// Converts an error to the text that a reply carries on the wire.
+fn to_wire<T>(result: Result<T, impl std::error::Error>) -> Result<T, String> {
+    result.map_err(|error| error.to_string())
 }

@@ -10,7 +10,7 @@ mod observed;
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use super::running::{Inner, Node};
+use super::node::{Inner, Node};
 use crate::api::checks::{Check, Problem};
 use crate::api::health_report::{ClusterHealth, Finding};
 use crate::api::reported::Watchdog;
@@ -39,8 +39,8 @@ impl Node {
                 let name = &shell.membership.member.name;
                 let mut problems = shell.health.reported.evaluate();
                 problems.insert(Check::Service, problem);
-                if let Some(shortage) = shell.room.shortage() {
-                    problems.insert(Check::DiskSpace, local::disk_space(&shortage));
+                if let Some(low_space_warning) = shell.disk_space.low_space_warning() {
+                    problems.insert(Check::DiskSpace, local::disk_space(&low_space_warning));
                 }
                 let mut health = ClusterHealth::default();
                 for (check, problem) in problems {
@@ -61,9 +61,11 @@ impl Node {
         let cause = match self.inner() {
             Ok(inner) if inner.cluster.role_of(membership.raft_id()).is_some() => return Ok(inner),
             Ok(_) => "it has not joined the cluster yet".to_owned(),
-            Err(refusal) => refusal.to_string(),
+            Err(error) => error.to_string(),
         };
-        let rejection = membership.refusal().map(|why| format!("; {why}"));
+        let rejection = membership
+            .join_rejection()
+            .map(|reason| format!("; {reason}"));
         Err(Problem::critical(
             format!(
                 "The node is not serving: {cause}{}.",

@@ -1,15 +1,15 @@
-//! Loads: data that replaces the database, or a long SQL text, received by any node.
+//! Bulk loads: a SQLite file or a SQL script, uploaded to any node.
 //!
-//! The node that receives it keeps it in a file. If another node leads, the file is sent there, on
-//! a stream of its own; the leader keeps it in a file too, and only then looks at it. A SQLite file
-//! is checked in isolation; what is found fit goes through the writing connection as one
-//! transaction, and from there in parts through the log like any large one.
+//! The receiving node stores the upload in a file. A follower forwards the file to the leader on a
+//! dedicated stream, and the leader also stores it completely before inspecting it. A SQLite file
+//! is validated in isolation. Valid data goes through the write connection as one transaction,
+//! which is replicated in chunks like any large transaction.
 //!
-//! | Where it ends | What happened |
+//! | Point of failure | Outcome |
 //! |---|---|
-//! | on the way to the leader | nothing; it is sent again until the time is up |
-//! | refused by the check | nothing, anywhere |
-//! | after that | as with any write: committed, certainly not, or unknown |
+//! | during forwarding | no effect; the load is retried until the timeout |
+//! | during validation | no effect on any node |
+//! | later | as for any write: committed, not committed, or unknown |
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,74 +18,94 @@ use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::preparation::{Preparation, alone};
-use super::routing::{KeyOnTheWay, Route, Vacancy};
-use super::running::{Inner, Node};
-use crate::api::NotLed;
+use super::node::{Inner, Node};
+use super::peer_error::PeerError;
+use super::preparation::{Preparation, single_statement};
+use super::routing::{NoLeaderPolicy, RequestKey, Route};
+use crate::api::LeaderError;
+use crate::api::auth::Credentials;
 use crate::api::blocking::blocking;
-use crate::api::caller::Credentials;
-use crate::api::write_key::WriteKey;
-use crate::api::{LoadOptions, Refusal, Served};
-use crate::peers::leader_call::{Done, LeaderAnswer, LeaderCall, Work};
+use crate::api::idempotency_key::IdempotencyKey;
+use crate::api::{LoadOptions, RequestError, SqlResponse};
+use crate::peers::forward::{ForwardedReply, ForwardedRequest, Operation, OperationResult};
 use crate::peers::wire::{self, kind};
 use crate::store::disk_space::reserve;
-use crate::store::owner::LoadKind;
-use crate::store::receipts::Past;
+use crate::store::reply_cache::CacheLookup;
 use crate::store::scratch::free_bytes;
 use crate::store::upload::{Content, Upload, failed};
 use crate::store::write::served;
+use crate::store::writer_thread::LoadKind;
 use raft::LeaderId;
-use sql::{Answer, Reply, Shape, Value};
+use sql::{Reply, RequestKind, StatementResult, Value};
 use transport::BoxFuture;
 use transport::{FrameReader, FrameWriter, Priority};
 
+/// Why a node is not the leader of a single-node cluster. rqlite defines the messages of the first
+/// two variants.
+#[derive(Debug, thiserror::Error)]
+pub enum SingleNodeError {
+    /// The node is not the leader.
+    #[error("not leader")]
+    NotLeader,
+    /// The cluster has other members.
+    #[error("not single-node")]
+    NotSingleNode,
+    /// The node is not serving.
+    #[error(transparent)]
+    Unavailable(#[from] RequestError),
+}
+
 impl Node {
-    /// Begins to receive data to be loaded.
+    /// Starts an upload for [`Self::load`].
     ///
     /// # Errors
     ///
-    /// `Busy` if the disk has no room, `Failed`, and those of a node that does not serve.
-    pub async fn upload(&self) -> Result<Upload, Refusal> {
+    /// `Busy` if disk space is insufficient, `Failed` if the file cannot be created, and `NotReady`
+    /// or `OutOfService` if the node is not serving.
+    pub async fn upload(&self) -> Result<Upload, RequestError> {
         Upload::begin(&self.inner()?.cluster.options).await
     }
 
-    /// How many bytes data to be loaded may take of the disk now, all of it together. It is a
-    /// little less than what a single one gets, so that there is some for whoever comes next.
+    /// The disk space, in bytes, that all uploads together may use now. This is slightly less than
+    /// the limit of a single upload, so that some space remains for the next client.
     ///
     /// # Errors
     ///
-    /// `Busy` if the disk cannot be looked at, and those of a node that does not serve.
-    pub async fn upload_room(&self) -> Result<usize, Refusal> {
+    /// `Busy` if free space cannot be determined, and `NotReady` or `OutOfService` if the node is
+    /// not serving.
+    pub async fn upload_capacity(&self) -> Result<usize, RequestError> {
         let options = &self.inner()?.cluster.options;
         let (dir, reserve) = (options.data_dir.clone(), reserve(options));
         blocking(move || {
-            let free = free_bytes(&dir).map_err(Refusal::Busy)?;
-            let room = free.saturating_sub(reserve + reserve / 4);
-            Ok(usize::try_from(room).unwrap_or(usize::MAX))
+            let free = free_bytes(&dir)?;
+            let available = free.saturating_sub(reserve + reserve / 4);
+            Ok(usize::try_from(available).unwrap_or(usize::MAX))
         })
         .await
     }
 }
 
 impl Node {
-    /// Loads what was received. A load takes the time that its size needs on top of `timeout`.
+    /// Loads a completed upload. `timeout` is extended in proportion to the size of the upload.
     ///
     /// # Errors
     ///
-    /// See [`Refusal`]; only after `Unknown` it may have been loaded.
+    /// See [`RequestError`]. The data was not loaded unless the error is `Unknown`.
     pub fn load(
         &self,
         upload: Upload,
         options: LoadOptions,
-        key: Option<WriteKey>,
+        key: Option<IdempotencyKey>,
         timeout: Duration,
         caller: Option<Credentials>,
-    ) -> BoxFuture<'_, Result<Served, Refusal>> {
+    ) -> BoxFuture<'_, Result<SqlResponse, RequestError>> {
         Box::pin(async move {
             let content = upload.content()?;
-            if content == Content::Nothing {
+            if content == Content::Empty {
                 if options.replace == Some(true) || !options.tables.is_empty() {
-                    return Err(Refusal::Unfit("the request body is empty".to_owned()));
+                    return Err(RequestError::InvalidInput(
+                        "the request body is empty".to_owned(),
+                    ));
                 }
                 let inner = self.inner()?;
                 return Ok(served(
@@ -97,24 +117,28 @@ impl Node {
             let upload = &Arc::new(upload);
             let (caller, options) = (&caller, &options);
             let deadline = Instant::now() + timeout;
-            let vacancy = if key.is_some() {
-                Vacancy::Wait
+            let policy = if key.is_some() {
+                NoLeaderPolicy::Wait
             } else {
-                Vacancy::Refuse
+                NoLeaderPolicy::Reject
             };
-            let key = &KeyOnTheWay::new(key);
-            self.at_leader(deadline, vacancy, key, |inner, route, _| async move {
+            let key = &RequestKey::new(key);
+            self.route_to_leader(deadline, policy, key, |inner, route, _| async move {
                 match route {
-                    Route::Here => inner.lead_load(upload, options, key.known(), timeout).await,
-                    Route::There { node, addr } => {
-                        let (bytes, key) = (upload.bytes(), Some(key.drawn(&inner.keys)));
-                        let work = forwarded(content, bytes, options.clone(), key);
-                        let call = LeaderCall::new(work, timeout, caller.clone());
+                    Route::Local => {
+                        inner
+                            .load_as_leader(upload, options, key.known(), timeout)
+                            .await
+                    }
+                    Route::Remote { node, addr } => {
+                        let (bytes, key) = (upload.bytes(), Some(key.get_or_generate(&inner.keys)));
+                        let work = load_operation(content, bytes, options.clone(), key);
+                        let request = ForwardedRequest::new(work, timeout, caller.clone());
                         let served = inner
-                            .send_load(node, &addr, upload, &call)
+                            .send_load(node, &addr, upload, &request)
                             .await?
-                            .served()?;
-                        Ok(Served {
+                            .into_sql_response()?;
+                        Ok(SqlResponse {
                             served_by: addr,
                             ..served
                         })
@@ -125,89 +149,91 @@ impl Node {
         })
     }
 
-    /// Whether this node leads a cluster of which it is the only member.
+    /// Checks that this node is the leader and the only member of its cluster.
     ///
     /// # Errors
     ///
-    /// The text that says what it is not.
-    pub fn leads_alone(&self) -> Result<(), String> {
-        let inner = self.inner().map_err(|refusal| refusal.to_string())?;
+    /// See [`SingleNodeError`].
+    pub fn check_single_node_leader(&self) -> Result<(), SingleNodeError> {
+        let inner = self.inner()?;
         if inner.cluster.leading().is_none() {
-            return Err("not leader".to_owned());
+            return Err(SingleNodeError::NotLeader);
         }
         let metrics = inner.cluster.raft.metrics();
         let metrics = metrics.borrow_watched();
         let members = metrics.membership_config.membership().nodes().count();
         if members > 1 {
-            return Err("not single-node".to_owned());
+            return Err(SingleNodeError::NotSingleNode);
         }
         Ok(())
     }
 }
 
 impl Inner {
-    /// A load on the node that leads.
-    async fn lead_load(
+    /// Performs a load on the leader.
+    async fn load_as_leader(
         self: &Arc<Self>,
         upload: &Arc<Upload>,
         options: &LoadOptions,
-        key: Option<WriteKey>,
+        key: Option<IdempotencyKey>,
         timeout: Duration,
-    ) -> Result<Served, NotLed> {
-        let turn = self.turn_to_load(key)?;
-        self.load_in(turn, upload, options, key, timeout).await
+    ) -> Result<SqlResponse, LeaderError> {
+        let permit = self.acquire_load_permit(key)?;
+        self.load_with_permit(permit, upload, options, key, timeout)
+            .await
     }
 
-    /// The leadership under which a load is committed or not at all, and the one place for it.
-    pub(super) fn turn_to_load(
+    /// Acquires the permit that allows one load at a time. Also returns the current leader id; the
+    /// load commits under that id or not at all.
+    pub(super) fn acquire_load_permit(
         &self,
-        key: Option<WriteKey>,
-    ) -> Result<(LeaderId, OwnedSemaphorePermit), NotLed> {
+        key: Option<IdempotencyKey>,
+    ) -> Result<(LeaderId, OwnedSemaphorePermit), LeaderError> {
         let Some(leader) = self.cluster.leading() else {
-            return Err(None);
+            return Err(LeaderError::NotLeader);
         };
-        if let Some(Past::Refused(refusal)) = key.map(|key| self.receipts.past(key)) {
-            return Err(Some(refusal));
+        if let Some(CacheLookup::Rejected(error)) = key.map(|key| self.reply_cache.lookup(key)) {
+            return Err(LeaderError::Rejected(error));
         }
-        let place = Arc::clone(&self.loads).try_acquire_owned();
-        let Ok(place) = place else {
-            let why = "another load is under way; send this one again later".to_owned();
-            return Err(Some(Refusal::Busy(why)));
+        let permit = Arc::clone(&self.loads).try_acquire_owned();
+        let Ok(permit) = permit else {
+            let reason = "another load is in progress; retry later".to_owned();
+            return Err(LeaderError::Rejected(RequestError::Busy(reason)));
         };
-        Ok((leader, place))
+        Ok((leader, permit))
     }
 
-    /// A load whose turn it is.
-    pub(super) async fn load_in(
+    /// Performs a load with the permit from [`Self::acquire_load_permit`].
+    pub(super) async fn load_with_permit(
         self: &Arc<Self>,
-        (leader, _place): (LeaderId, OwnedSemaphorePermit),
+        (leader, _permit): (LeaderId, OwnedSemaphorePermit),
         upload: &Arc<Upload>,
         options: &LoadOptions,
-        key: Option<WriteKey>,
+        key: Option<IdempotencyKey>,
         timeout: Duration,
-    ) -> Result<Served, NotLed> {
+    ) -> Result<SqlResponse, LeaderError> {
         self.restore_foreign_keys().await?;
-        let patience = timeout + time_for(upload.bytes());
+        let total_timeout = timeout + extra_timeout(upload.bytes());
         let preparation = Preparation {
             upload: Arc::clone(upload),
             options: options.clone(),
-            foreign_keys: self.receipts.foreign_keys().is_on(),
+            foreign_keys: self.reply_cache.foreign_keys().is_on(),
             is_empty: self.is_empty(Instant::now() + timeout).await,
-            page_bytes: self.cluster.watches.extent.borrow().page_size,
+            page_bytes: self.cluster.watches.db_stats.borrow().page_size,
             bytes_max: self.cluster.options.transaction_bytes_max,
             reserve_bytes: reserve(&self.cluster.options),
             extensions: self.cluster.options.extensions.clone(),
-            time_max: patience,
+            time_max: total_timeout,
         };
-        let (load, remarks) = blocking(move || preparation.run()).await.map_err(Some)?;
+        let (load, notices) = blocking(move || preparation.run()).await?;
         let is_database = matches!(load.kind, LoadKind::Database { .. });
-        let written = self.writes.write_alone(leader, load, key, patience);
+        let written = self.writes.write_alone(leader, load, key, total_timeout);
         let (mut reply, raft_index) = written.await?;
         if reply.error.is_none() {
-            reply.add_remarks(remarks);
+            reply.add_notices(notices);
         }
         match reply.error {
-            Some(why) if is_database => Err(Some(Refusal::Failed(why))),
+            Some(reason) if is_database => Err(LeaderError::Rejected(RequestError::Failed(reason))),
             _ => Ok(served(
                 reply,
                 raft_index,
@@ -216,87 +242,90 @@ impl Inner {
         }
     }
 
-    /// Sends a load to the leader. As long as the end of the stream is not sent, nothing of it was
-    /// looked at there.
+    /// Forwards a load to the leader. The leader does not process the data until the stream is
+    /// complete, so a failed transfer has no effect.
     async fn send_load(
         &self,
         node: u64,
         addr: &str,
         upload: &Arc<Upload>,
-        call: &LeaderCall,
-    ) -> LeaderAnswer {
+        forwarded: &ForwardedRequest,
+    ) -> ForwardedReply {
         let peer = self.cluster.endpoint.peer(addr, Some(node));
-        let first = Bytes::from(wire::encode(call));
+        let first = Bytes::from(wire::encode(forwarded));
         let opened = peer.open_stream(kind::LOAD, Priority::Bulk, first).await;
         let Ok((writer, mut replies)) = opened else {
-            return Err(None);
+            return Err(LeaderError::NotLeader);
         };
-        let is_sent = send(writer, upload).await.map_err(|what| {
-            tracing::debug!(what, "a load did not reach the leader");
+        let is_sent = send(writer, upload).await.map_err(|error| {
+            tracing::debug!(%error, "failed to forward a load to the leader");
         });
-        let patience = match is_sent {
-            Ok(()) => call.timeout() + time_for(upload.bytes()) * 2 + ANSWER,
-            // The leader may have refused it before its end, and says why.
-            Err(()) => ANSWER,
+        let total_timeout = match is_sent {
+            Ok(()) => forwarded.timeout() + extra_timeout(upload.bytes()) * 2 + REPLY_TIMEOUT,
+            // The leader may have rejected the load early and sent the reason.
+            Err(()) => REPLY_TIMEOUT,
         };
-        let reply = tokio::time::timeout(patience, replies.next()).await;
+        let reply = tokio::time::timeout(total_timeout, replies.next()).await;
         let reply = match (reply, is_sent) {
             (Ok(Ok(Some(reply))), _) => reply,
-            (_, Err(())) => return Err(None),
+            (_, Err(())) => return Err(LeaderError::NotLeader),
             (Ok(Err(error)), Ok(())) => {
-                let why = format!("the leader did not answer: {error}");
-                return Err(Some(Refusal::Unknown(why)));
+                let reason = format!("the leader did not reply: {error}");
+                return Err(LeaderError::Rejected(RequestError::Unknown(reason)));
             }
             (_, Ok(())) => {
-                let why = "the leader did not answer".to_owned();
-                return Err(Some(Refusal::Unknown(why)));
+                let reason = "the leader did not reply".to_owned();
+                return Err(LeaderError::Rejected(RequestError::Unknown(reason)));
             }
         };
-        wire::decode(&reply).unwrap_or_else(|what| Err(Some(Refusal::Unknown(what))))
+        wire::decode(&reply)
+            .unwrap_or_else(|error| Err(RequestError::Unknown(error.to_string()).into()))
     }
 
-    /// Serves a load that another node received. An error is a stream that broke off: nobody waits
-    /// for an answer.
+    /// Serves a forwarded load. The outer error means that the stream failed, so no reply is sent.
     pub(crate) async fn receive_load(
         self: Arc<Self>,
-        call: LeaderCall,
+        forwarded: ForwardedRequest,
         frames: FrameReader,
-    ) -> Result<LeaderAnswer, String> {
-        let timeout = call.timeout();
-        if let Err(refused) = self.admit(&call).await {
-            return Ok(Err(refused));
+    ) -> Result<ForwardedReply, PeerError> {
+        let timeout = forwarded.timeout();
+        if let Err(rejected) = self.admit(&forwarded).await {
+            return Ok(Err(rejected));
         }
-        let (bytes, options, key) = match call.work {
-            Work::Load { bytes, tables, key } => {
+        let (bytes, options, key) = match forwarded.work {
+            Operation::Load { bytes, tables, key } => {
                 let replace = None;
                 (bytes, LoadOptions { tables, replace }, key)
             }
-            Work::LoadWith {
+            Operation::LoadWith {
                 bytes,
                 options,
                 key,
             } => (bytes, options, key),
-            _ => return Err("a stream of data for something else than a load".to_owned()),
+            _ => return Err(PeerError::NotALoad),
         };
         if self.cluster.leading().is_none() {
-            return Ok(Err(None));
+            return Ok(Err(LeaderError::NotLeader));
         }
         let upload = match self.receive(frames, bytes).await? {
             Ok(upload) => Arc::new(upload),
-            Err(refusal) => return Ok(Err(Some(refusal))),
+            Err(error) => return Ok(Err(LeaderError::Rejected(error))),
         };
-        let served = self.lead_load(&upload, &options, key, timeout).await;
-        Ok(served.map(Done::Served))
+        let served = self.load_as_leader(&upload, &options, key, timeout).await;
+        Ok(served.map(OperationResult::Sql))
     }
 
-    /// Whether the database has nothing in it that a client has made.
+    /// Whether the database has no user-defined schema objects.
     async fn is_empty(&self, deadline: Instant) -> bool {
         let count = "SELECT count(*) FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*'";
         let counted = self
-            .read(alone(count.to_owned(), Shape::Query), deadline)
+            .read(
+                single_statement(count.to_owned(), RequestKind::Query),
+                deadline,
+            )
             .await;
-        let answer = counted.ok().and_then(|mut reply| reply.outcomes.pop());
-        matches!(answer.map(|outcome| outcome.answer), Some(Answer::Rows(rows))
+        let result = counted.ok().and_then(|mut reply| reply.outcomes.pop());
+        matches!(result.map(|outcome| outcome.result), Some(StatementResult::Rows(rows))
             if rows.values == [[Value::Integer(0)]])
     }
 
@@ -304,71 +333,76 @@ impl Inner {
         &self,
         mut frames: FrameReader,
         bytes: u64,
-    ) -> Result<Result<Upload, Refusal>, String> {
+    ) -> Result<Result<Upload, RequestError>, PeerError> {
         let mut upload = match Upload::begin(&self.cluster.options).await {
             Ok(upload) => upload,
-            Err(refusal) => return Ok(Err(refusal)),
+            Err(error) => return Ok(Err(error)),
         };
         loop {
-            let frame = tokio::time::timeout(STALL, frames.next()).await;
-            let frame = frame.map_err(|_| format!("nothing arrived for {STALL:?}"))?;
-            let Some(frame) = frame.map_err(|error| error.to_string())? else {
+            let frame = tokio::time::timeout(STALL_TIMEOUT, frames.next()).await;
+            let Some(frame) = frame.map_err(|_| PeerError::Stalled(STALL_TIMEOUT))?? else {
                 break;
             };
             upload = match upload.push(&frame).await {
                 Ok(upload) => upload,
-                Err(refusal) => return Ok(Err(refusal)),
+                Err(error) => return Ok(Err(error)),
             };
         }
         let finished = upload.finish().await;
         if let Ok(upload) = &finished
             && upload.bytes() != bytes
         {
-            return Err(format!("{} bytes instead of {bytes}", upload.bytes()));
+            let (actual, expected) = (upload.bytes(), bytes);
+            return Err(PeerError::UploadLength { actual, expected });
         }
         Ok(finished)
     }
 }
 
-/// The message that forwards a load: the one that older leaders know, if that means the same.
-fn forwarded(content: Content, bytes: u64, options: LoadOptions, key: Option<WriteKey>) -> Work {
+/// Builds the message that forwards a load. Uses the variant that older leaders understand whenever
+/// it is equivalent.
+fn load_operation(
+    content: Content,
+    bytes: u64,
+    options: LoadOptions,
+    key: Option<IdempotencyKey>,
+) -> Operation {
     let default = content == Content::Database || !options.tables.is_empty();
     if options.replace.is_some_and(|replace| replace != default) {
-        return Work::LoadWith {
+        return Operation::LoadWith {
             bytes,
             options,
             key,
         };
     }
     let tables = options.tables;
-    Work::Load { bytes, tables, key }
+    Operation::Load { bytes, tables, key }
 }
 
-/// Sends all of it and the end of the stream.
-async fn send(mut writer: FrameWriter, upload: &Arc<Upload>) -> Result<(), String> {
+/// Sends the whole upload and finishes the stream.
+async fn send(mut writer: FrameWriter, upload: &Arc<Upload>) -> Result<(), PeerError> {
     let mut sent = 0;
     while sent < upload.bytes() {
         let source = Arc::clone(upload);
         let run = blocking(move || source.run(sent).map_err(|error| failed(&error))).await;
-        let run = Bytes::from(run.map_err(|refusal| refusal.to_string())?);
+        let run = Bytes::from(run.map_err(PeerError::UploadRead)?);
         if run.is_empty() {
-            return Err("the file has become shorter".to_owned());
+            let (actual, expected) = (sent, upload.bytes());
+            return Err(PeerError::UploadLength { actual, expected });
         }
         sent += run.len() as u64;
-        let sending = tokio::time::timeout(STALL, writer.send(&[], &[run])).await;
-        sending
-            .map_err(|_| format!("nothing was taken for {STALL:?}"))?
-            .map_err(|error| error.to_string())?;
+        let sending = tokio::time::timeout(STALL_TIMEOUT, writer.send(&[], &[run])).await;
+        sending.map_err(|_| PeerError::Stalled(STALL_TIMEOUT))??;
     }
     writer.finish();
     Ok(())
 }
 
-/// What so many bytes need in addition: SQL with short rows may load at only 512 KiB a second.
-fn time_for(bytes: u64) -> Duration {
+/// The additional timeout for a load of this size. SQL with short rows may load at only 512 KiB/s.
+fn extra_timeout(bytes: u64) -> Duration {
     Duration::from_secs(1 + bytes / (512 << 10))
 }
 
-/// Nothing moves for so long: the transfer is given up.
-const STALL: Duration = Duration::from_secs(10);
-const ANSWER: Duration = Duration::from_secs(1);
+/// A transfer that makes no progress for this long is aborted.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);

@@ -1,52 +1,61 @@
-//! What clients, operators and other nodes ask of a node.
+//! The operations that clients, operators and peers request from a [`Node`].
 //!
-//! | file | what |
+//! | Modules | Responsibility |
 //! |---|---|
-//! | `running`, `routing` | a call finds whoever leads |
-//! | `read`, `read_index` | the read levels |
-//! | `leader_call`, `relay`, `handler` | what is asked of the leader, and what peers ask |
-//! | `backup`, `load`, `preparation`, `upkeep` | whole databases; checkpoints |
-//! | `archiving`, `restoring` | what the archive is made of; a database that is still to come |
-//! | `open`, `tasks`, `close`, `offline` | the life of a node |
-//! | `status`, `footprint`, `facts`, `under_way` | what it says of itself |
-//! | `health`, `backup_flags` | the health checks |
+//! | `node`, `routing` | the [`Node`] handle; routing requests to the leader |
+//! | `read`, `read_index` | read consistency levels |
+//! | `forward`, `forward_stream` | forwarding requests to the leader |
+//! | `handler`, `peer_error` | serving the requests of peers |
+//! | `backup`, `load`, `preparation` | backups and bulk loads |
+//! | `maintenance` | manual checkpoints and log purging |
+//! | `archiving` | the interface used by the archiver |
+//! | `restoring`, `restore_leader` | waiting for `-auto-restore` |
+//! | `open`, `tasks`, `close`, `offline` | startup, background tasks, shutdown, offline recovery |
+//! | `status`, `disk_usage`, `sqlite_info` | status reporting |
+//! | `active_requests` | listing and cancelling requests across the cluster |
+//! | `health`, `backup_flags` | health checks |
 //! | `foreign_keys` | restores `-fk` after a restart |
-//! | `decoders` | the door of the fuzz targets |
+//! | `decoders` | entry points for the fuzz targets |
 //!
-//! The methods of [`Node`] that take time return boxed futures: an `async fn` is compiled again in
-//! each program that awaits it, and with it all of openraft.
+//! Long-running methods of [`Node`] return boxed futures. An `async fn` would be compiled again,
+//! together with all of openraft, in each program that awaits it.
 //!
 //! Invariants:
-//! * Acknowledged means: flushed on a quorum, applied here, and committed by SQLite.
-//! * What is certainly not committed is routed again until the client's time is up; what may be
-//!   committed is sent again only with a key, and without one reported as unknown.
+//! * An acknowledged write is flushed on a quorum, applied on the leader, and committed by SQLite.
+//! * A write that is known not to have committed is routed again until the client's timeout. A
+//!   write that may have committed is retried only with an idempotency key; without a key, its
+//!   outcome is reported as unknown.
 //!
-//! It must never parse SQL or JSON, and never block an async worker.
+//! This module must never parse SQL or JSON, and never block an async worker.
+//!
+//! [`Node`]: crate::Node
 
+mod active_requests;
 pub(crate) mod archiving;
 pub(crate) mod backup;
 mod backup_flags;
 mod close;
 #[doc(hidden)]
 pub mod decoders;
-pub(crate) mod facts;
-mod footprint;
+mod disk_usage;
 mod foreign_keys;
+mod forward;
+mod forward_stream;
 mod handler;
 mod health;
-mod leader_call;
-mod load;
+mod install_snapshot;
+pub(crate) mod load;
+pub(crate) mod maintenance;
+pub(crate) mod node;
 pub(crate) mod offline;
 mod open;
+mod peer_error;
 mod preparation;
 mod read;
 mod read_index;
-mod relay;
 mod restore_leader;
 mod restoring;
 mod routing;
-pub(crate) mod running;
-mod status;
+pub(crate) mod sqlite_info;
+pub(crate) mod status;
 mod tasks;
-mod under_way;
-mod upkeep;

@@ -1,61 +1,64 @@
-//! What is done to data before it is loaded, away from the cluster's database.
+//! Validates and converts an upload before it is loaded, without touching the live database.
 //!
-//! | content | becomes |
+//! | Upload | Loaded as |
 //! |---|---|
 //! | SQL | one transaction on the live database |
 //! | SQL that replaces the database, writes the schema table or supplies tables | a SQLite file |
-//! | a SQLite file | a database in the place of the present one, if it is fit |
-//! | a SQLite file of which only some tables are wanted | one transaction that copies these |
+//! | a SQLite file | a replacement for the database, if the file is valid |
+//! | a SQLite file with a selection of tables | one transaction that copies those tables |
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::api::{LoadOptions, Refusal};
-use crate::store::owner::{Load, LoadKind};
-use crate::store::scratch::{Scratch, check_room, free_bytes};
+use crate::api::{LoadOptions, RequestError};
+use crate::store::scratch::{Scratch, check_space, free_bytes};
 use crate::store::upload::{Content, Upload, failed};
-use sql::{self, Extensions, Import, Interest, Request, Script, Shape, Statement, Tables, Unfit};
+use crate::store::writer_thread::{Load, LoadKind};
+use sql::{
+    self, CancelToken, Extensions, Import, Request, RequestKind, Script, Statement, Tables,
+    ValidationError,
+};
 
-/// Data that is about to be loaded.
+/// An upload and the context needed to prepare it for loading.
 pub(super) struct Preparation {
     pub(super) upload: Arc<Upload>,
     pub(super) options: LoadOptions,
     /// Whether the cluster enforces foreign keys.
     pub(super) foreign_keys: bool,
-    /// Whether the database has nothing yet that a load could replace.
+    /// Whether the database has no user-defined objects that a load could replace.
     pub(super) is_empty: bool,
     pub(super) page_bytes: u32,
-    /// What one transaction may change.
+    /// The maximum size of a transaction.
     pub(super) bytes_max: u64,
-    /// What the disk has to keep for others.
+    /// The disk space that must remain free for other uses.
     pub(super) reserve_bytes: u64,
     pub(super) extensions: Extensions,
     pub(super) time_max: Duration,
 }
 
 impl Preparation {
-    /// Says what the owner has to do, and what will not work afterwards. Blocks.
-    pub(super) fn run(self) -> Result<(Load, Vec<String>), Refusal> {
+    /// Returns the job for the writer thread, and warnings about the loaded data. Blocks.
+    pub(super) fn run(self) -> Result<(Load, Vec<String>), RequestError> {
         let dir = self.upload.dir();
         let scratch = || Scratch::name(dir).map_err(|error| failed(&error));
         let LoadOptions { tables, replace } = &self.options;
         let is_script = self.upload.content()? == Content::Script;
         let may_replace = replace.unwrap_or(!is_script || !tables.is_empty());
         let only_if_empty = !may_replace && tables.is_empty();
-        let (mut files, mut remarks) = (Vec::new(), Vec::new());
+        let (mut files, mut notices) = (Vec::new(), Vec::new());
         let source = if is_script {
-            let script = Script::scan(self.upload.path()).map_err(unfit)?;
+            let script = Script::scan(self.upload.path()).map_err(validation_error)?;
             if !may_replace && tables.is_empty() && !script.writes_schema {
-                let kind = LoadKind::Import(Import::Script(script), Interest::default());
-                return Ok((self.into_load(kind, files), remarks));
+                let kind = LoadKind::Import(Import::Script(script), CancelToken::default());
+                return Ok((self.into_load(kind, files), notices));
             }
             if only_if_empty && !self.is_empty {
-                return Err(Refusal::Unfit(WRITES_SCHEMA.to_owned()));
+                return Err(RequestError::InvalidInput(WRITES_SCHEMA.to_owned()));
             }
             let built = scratch()?;
-            let free = free_bytes(dir).map_err(Refusal::Busy)?;
-            let room = free.saturating_sub(self.reserve_bytes) / (COPIES + 1);
-            let size = (self.page_bytes, self.bytes_max.min(room));
+            let free = free_bytes(dir)?;
+            let available = free.saturating_sub(self.reserve_bytes) / (COPIES + 1);
+            let size = (self.page_bytes, self.bytes_max.min(available));
             let (into, extensions) = (built.path().to_owned(), &self.extensions);
             let result = sql::build(
                 &script,
@@ -65,26 +68,26 @@ impl Preparation {
                 extensions,
                 self.time_max,
             );
-            remarks = result.map_err(unfit)?;
+            notices = result.map_err(validation_error)?;
             files.push(built);
             into
         } else if only_if_empty && !self.is_empty {
-            return Err(Refusal::Unfit(NOT_EMPTY.to_owned()));
+            return Err(RequestError::InvalidInput(NOT_EMPTY.to_owned()));
         } else {
-            check_room(dir, self.upload.bytes()).map_err(Refusal::Busy)?;
+            check_space(dir, self.upload.bytes())?;
             self.upload.path().to_owned()
         };
         let converted = scratch()?;
-        let fit = sql::vet(
+        let fit = sql::validate(
             &source,
             converted.path(),
             self.page_bytes,
             &self.extensions,
             self.time_max,
         );
-        let fit = fit.map_err(unfit)?;
+        let fit = fit.map_err(validation_error)?;
         files.push(converted);
-        check_room(dir, fit.bytes.saturating_mul(COPIES)).map_err(Refusal::Busy)?;
+        check_space(dir, fit.bytes.saturating_mul(COPIES))?;
         let kind = if tables.is_empty() {
             LoadKind::Database {
                 path: fit.path,
@@ -92,12 +95,15 @@ impl Preparation {
             }
         } else {
             // The foreign keys of these tables are checked against the live database instead.
-            remarks.clear();
+            notices.clear();
             let tables = Tables::select(&fit.path, tables, may_replace, &self.extensions);
-            LoadKind::Import(Import::Tables(tables.map_err(unfit)?), Interest::default())
+            LoadKind::Import(
+                Import::Tables(tables.map_err(validation_error)?),
+                CancelToken::default(),
+            )
         };
-        remarks.extend(fit.remarks);
-        Ok((self.into_load(kind, files), remarks))
+        notices.extend(fit.notices);
+        Ok((self.into_load(kind, files), notices))
     }
 
     fn into_load(self, kind: LoadKind, files: Vec<Scratch>) -> Load {
@@ -108,15 +114,15 @@ impl Preparation {
     }
 }
 
-fn unfit(unfit: Unfit) -> Refusal {
-    match unfit {
-        Unfit::Damaged(_) | Unfit::Unsupported(_) => Refusal::Unfit(unfit.to_string()),
-        Unfit::Failed(error) => failed(&error),
+fn validation_error(validation_error: ValidationError) -> RequestError {
+    match validation_error {
+        ValidationError::Internal(error) => failed(&error),
+        other => RequestError::InvalidInput(other.to_string()),
     }
 }
 
-/// A request of one text.
-pub(super) fn alone(sql: String, shape: Shape) -> Request {
+/// Builds a request with a single statement.
+pub(super) fn single_statement(sql: String, kind: RequestKind) -> Request {
     let statement = Statement {
         sql,
         parameters: Vec::new(),
@@ -124,8 +130,8 @@ pub(super) fn alone(sql: String, shape: Shape) -> Request {
     Request {
         statements: vec![statement],
         transaction: false,
-        shape,
-        statement_time_max: None,
+        kind,
+        statement_timeout: None,
         qualify_columns: false,
     }
 }
@@ -135,5 +141,5 @@ const WRITES_SCHEMA: &str = "this SQL writes the schema table, as dumps with ful
      tables do, so it cannot be added to a database that is not empty. Name the tables to load \
      (/db/load?tables=a,b or wallaby import -tables a,b), or replace the whole database \
      (/db/load?replace or wallaby import -replace)";
-/// The captured pages, the log, the WAL, and the main file once they are checkpointed.
+/// A load needs disk space for the captured pages, the log, the WAL and the database file.
 const COPIES: u64 = 4;

@@ -1,24 +1,24 @@
-//! The read levels: who serves them, what each one costs, and what it promises.
+//! Read consistency levels.
 //!
-//! | level | served by | costs | promise |
+//! | Level | Served by | Cost | Guarantee |
 //! |---|---|---|---|
-//! | none | the node that was asked | nothing | what was committed once, whatever its age |
-//! | weak | the leader | a look at its own state | at most one election time-out stale |
-//! | linearizable | the node that was asked | a share of a round | all that was acknowledged |
-//! | strong | the leader | one log entry | the same, as rqlite does it |
+//! | none | the receiving node | none | committed data, however stale |
+//! | weak | the leader | a local lease check | stale by at most one election timeout |
+//! | linearizable | the receiving node | a shared ReadIndex round | sees all acknowledged writes |
+//! | strong | the leader | one log entry | as linearizable, implemented as in rqlite |
 //!
-//! A linearizable read, on a voter or on a node without a vote alike: ask the leader for its read
-//! index, wait until that is applied *and published* here, and only then begin SQLite's read
-//! transaction. A pause of any node at any moment only makes the read later, never older. When the
-//! leadership changes before the index is reached the question is put again, and a retry always
-//! takes a fresh index. See [`super::read_index`].
+//! For a linearizable read, a voter or non-voter gets a read index from the leader, waits until
+//! that index is applied *and visible to readers*, and only then begins the SQLite read
+//! transaction. A pause of any node can therefore delay the read, but never make it stale. If the
+//! leader changes before the index is applied, the node requests a new one, as does every retry.
+//! See [`super::read_index`].
 //!
-//! A weak read looks at the leader's lease *after* it has read: a leader that was paused between
-//! the two, and deposed meanwhile, would otherwise answer with the state before the pause.
+//! A weak read checks the leader's lease again *after* reading. Otherwise a leader that was paused
+//! between the check and the read, and deposed in the meantime, would return stale data.
 //!
-//! Any read may ask for a minimum: the log index that came with the answer to an earlier write. The
-//! node that serves the read waits until it has applied it, for as long as the client does. So a
-//! client sees its own writes on every node, at any level, without the leader.
+//! Any read can specify a minimum log index, taken from the response to an earlier write. The
+//! serving node waits, up to the client's timeout, until it has applied that index. This gives
+//! read-your-writes consistency on every node and at every level, without involving the leader.
 
 use std::time::{Duration, Instant};
 
@@ -26,29 +26,29 @@ use bytes::Bytes;
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
 
-use super::read_index::Asking;
-use super::running::{Inner, Node};
-use crate::api::NotLed;
-use crate::api::{Level, ReadRequest, Refusal, Served};
-use crate::peers::leader_call::Purpose;
+use super::node::{Inner, Node};
+use super::read_index::ReadIndexKey;
+use crate::api::LeaderError;
+use crate::api::{Level, ReadRequest, RequestError, SqlResponse};
+use crate::peers::forward::ReadPurpose;
 use crate::store::write::served;
 use mutants::{self, Bug};
-use raft::{LeaderId, Outcome, Payload};
+use raft::{LeaderId, Payload, ProposalResponder};
 
 impl Node {
-    /// A linearizable read, served by this node whoever leads.
-    pub(crate) async fn read_here(
+    /// Serves a linearizable read on this node, whether or not it is the leader.
+    pub(crate) async fn read_linearizable(
         &self,
         read: ReadRequest,
-        purpose: Purpose,
-    ) -> Result<Served, Refusal> {
+        purpose: ReadPurpose,
+    ) -> Result<SqlResponse, RequestError> {
         let deadline = Instant::now() + read.timeout;
-        let asking = Asking {
+        let index_key = ReadIndexKey {
             purpose,
             caller: read.caller,
         };
         let confirm_timeout = read.confirm_timeout.unwrap_or(read.timeout);
-        self.catch_up_with_leader(&asking, confirm_timeout, deadline)
+        self.catch_up_with_leader(&index_key, confirm_timeout, deadline)
             .await?;
         let inner = self.inner()?;
         inner.check_readable()?;
@@ -59,8 +59,11 @@ impl Node {
 }
 
 impl Inner {
-    /// A read on the node that leads.
-    pub(crate) async fn lead_read(&self, read: ReadRequest) -> Result<Served, NotLed> {
+    /// Serves a read on the leader.
+    pub(crate) async fn read_as_leader(
+        &self,
+        read: ReadRequest,
+    ) -> Result<SqlResponse, LeaderError> {
         let ReadRequest {
             request,
             level,
@@ -74,27 +77,27 @@ impl Inner {
         let raft_index = match level {
             Level::None => None,
             Level::Weak => {
-                leader = self.leading_freshly();
+                leader = self.leader_id_if_leased();
                 if leader.is_none() {
-                    return Err(None);
+                    return Err(LeaderError::NotLeader);
                 }
                 None
             }
             Level::Linearizable => {
                 let confirmed = self.confirmed().await?;
-                if !self.reach(confirmed, deadline).await.map_err(Some)? {
-                    return Err(None);
+                if !self.reach(confirmed, deadline).await? {
+                    return Err(LeaderError::NotLeader);
                 }
                 None
             }
-            Level::Strong => Some(self.mark(timeout).await?),
+            Level::Strong => Some(self.commit_empty_entry(timeout).await?),
         };
         let index_min = index_min.max(raft_index.unwrap_or(0));
-        self.applied(index_min, deadline).await.map_err(Some)?;
-        let reply = self.read(request, deadline).await.map_err(Some)?;
-        // Also if it was deposed and elected again: it may have read in between.
-        if level == Level::Weak && self.leading_freshly() != leader {
-            return Err(None);
+        self.applied(index_min, deadline).await?;
+        let reply = self.read(request, deadline).await?;
+        // Comparing leader ids also detects a node that was deposed and re-elected during the read.
+        if level == Level::Weak && self.leader_id_if_leased() != leader {
+            return Err(LeaderError::NotLeader);
         }
         Ok(served(
             reply,
@@ -103,28 +106,30 @@ impl Inner {
         ))
     }
 
-    /// Waits until an index is applied here.
-    pub(crate) async fn applied(&self, index: u64, deadline: Instant) -> Result<(), Refusal> {
-        if self.cluster.frontier.reached().index() >= index {
+    /// Waits until this node has applied `index`.
+    pub(crate) async fn applied(&self, index: u64, deadline: Instant) -> Result<(), RequestError> {
+        if self.cluster.applied_state.positions().index() >= index {
             return Ok(());
         }
-        let waited =
-            tokio::time::timeout_at(deadline.into(), self.cluster.frontier.wait_applied(index));
+        let waited = tokio::time::timeout_at(
+            deadline.into(),
+            self.cluster.applied_state.wait_applied(index),
+        );
         waited.await.map_err(|_| {
-            let reached = self.cluster.frontier.reached().index();
-            Refusal::TimedOut(format!(
-                "this node has applied the log up to index {reached}, and not to {index} yet; \
-                 allow it more time with the parameter `timeout`, or ask another node"
+            let reached = self.cluster.applied_state.positions().index();
+            RequestError::TimedOut(format!(
+                "this node has applied the log up to index {reached}, but not yet {index}; \
+                 increase the `timeout` parameter, or query another node"
             ))
         })
     }
 
-    /// Writes an entry that changes nothing, and waits until it is applied.
-    pub(super) async fn mark(&self, timeout: Duration) -> Result<u64, NotLed> {
+    /// Commits an empty entry and returns its index once it is applied.
+    pub(super) async fn commit_empty_entry(&self, timeout: Duration) -> Result<u64, LeaderError> {
         let Some(leader) = self.cluster.leading() else {
-            return Err(None);
+            return Err(LeaderError::NotLeader);
         };
-        let (responder, mut outcome) = Outcome::awaited();
+        let (responder, mut outcome) = ProposalResponder::channel();
         let proposal = self
             .cluster
             .raft
@@ -132,7 +137,7 @@ impl Inner {
             .with_leader(leader)
             .responder(responder);
         if proposal.await.is_err() {
-            return Err(None);
+            return Err(LeaderError::NotLeader);
         }
         let deadline = Instant::now() + timeout;
         loop {
@@ -140,31 +145,34 @@ impl Inner {
             let lease = self.cluster.options.election_max();
             match tokio::time::timeout(lease.min(left), &mut outcome).await {
                 Ok(Ok(Ok(response))) => return Ok(response.log_id.index),
-                // A mark changes nothing, so it may be written again.
-                Ok(_) => return Err(None),
+                // An empty entry changes nothing, so retrying is safe.
+                Ok(_) => return Err(LeaderError::NotLeader),
                 Err(_) if left <= lease => {
-                    let why = format!("the quorum did not answer within {timeout:?}");
-                    return Err(Some(Refusal::TimedOut(why)));
+                    let reason = format!("the quorum did not respond within {timeout:?}");
+                    return Err(LeaderError::Rejected(RequestError::TimedOut(reason)));
                 }
-                // Without a quorum it would wait for one until then.
-                Err(_) if self.leading_freshly().is_none() => return Err(None),
+                // The lease has expired. Route again rather than wait for a quorum until the
+                // deadline.
+                Err(_) if self.leader_id_if_leased().is_none() => {
+                    return Err(LeaderError::NotLeader);
+                }
                 Err(_) => {}
             }
         }
     }
 
-    /// The leadership under which this node may execute, if a quorum has answered within the lease.
-    fn leading_freshly(&self) -> Option<LeaderId> {
+    /// This node's leader id, if it is the leader and its lease is valid.
+    fn leader_id_if_leased(&self) -> Option<LeaderId> {
         self.cluster
             .leading()
-            .filter(|leader| self.is_followed(*leader))
+            .filter(|leader| self.has_lease(*leader))
     }
 
-    /// Whether a quorum has answered within the lease: a leader that was cut off notices here.
-    fn is_followed(&self, leader: LeaderId) -> bool {
+    /// Whether a quorum has replied within the lease. This is how a partitioned leader is detected.
+    fn has_lease(&self, leader: LeaderId) -> bool {
         let metrics = self.cluster.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let lease = if mutants::is(Bug::LeaseForEver) {
+        let lease = if mutants::is(Bug::LeaseNeverExpires) {
             Duration::MAX
         } else {
             self.cluster.options.election_max()
@@ -174,7 +182,7 @@ impl Inner {
             return acked.is_some_and(|acked| acked.elapsed() < lease);
         }
         let config = metrics.membership_config.membership();
-        let followed = self.cluster.quorum.followed(leader, config);
+        let followed = self.cluster.quorum.last_acknowledged(leader, config);
         followed.is_some_and(|followed| followed.elapsed() < lease)
     }
 }

@@ -1,46 +1,46 @@
-//! What this node must have applied before it may serve a read as if it were the leader.
+//! ReadIndex: finds the log index that a node must apply before it serves a linearizable read.
 //!
-//! A node that does not lead asks the leader, which has a quorum confirm that it still leads and
-//! answers with an index that covers everything acknowledged until then. All who wait here share
-//! one question, and all questions that wait there share one round: a read costs the leader almost
-//! nothing, wherever it is served. Credentials travel with the question, because the leader's
-//! authority counts as well; so callers share questions only with themselves.
+//! A follower sends a request to the leader. The leader confirms its leadership with a quorum and
+//! replies with an index that covers every write acknowledged so far. Concurrent reads on the
+//! follower share one request, and concurrent requests on the leader share one confirmation round,
+//! so a read costs the leader very little. A request carries the caller's credentials, because the
+//! leader also authorizes it; only reads with equal credentials share a request.
 
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
-use super::routing::{KeyOnTheWay, Route, Vacancy};
-use super::running::{Inner, Node};
-use crate::api::NotLed;
-use crate::api::Refusal;
-use crate::api::caller::Credentials;
+use super::node::{Inner, Node};
+use super::routing::{NoLeaderPolicy, RequestKey, Route};
+use crate::api::LeaderError;
+use crate::api::RequestError;
+use crate::api::auth::Credentials;
 use crate::api::counters::NodeCounter;
-use crate::cluster::notices::Led;
+use crate::cluster::monitor::LeaderView;
 use crate::cluster::rounds::Rounds;
-use crate::peers::leader_call::{Done, LeaderCall, Purpose, Work};
+use crate::peers::forward::{ForwardedRequest, Operation, OperationResult, ReadPurpose};
 use mutants::{self, Bug};
 use raft::position_of;
 use wal::Position;
 
-/// "What do I have to apply before I may serve this for this caller?"
+/// Identifies the reads that can share one ReadIndex request.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
-pub(crate) struct Asking {
-    pub(crate) purpose: Purpose,
+pub(crate) struct ReadIndexKey {
+    pub(crate) purpose: ReadPurpose,
     pub(crate) caller: Option<Credentials>,
 }
 
-/// The questions of this node to the leader.
-pub(crate) type Questions = Rounds<Asking, Result<Position, NotLed>>;
+/// Batches this node's ReadIndex requests to the leader.
+pub(crate) type ReadIndexBatcher = Rounds<ReadIndexKey, Result<Position, LeaderError>>;
 
-impl Questions {
-    /// The questions of a node that is yet to be completed.
+impl ReadIndexBatcher {
+    /// Creates the batcher. `node` is set later, when startup is complete.
     pub(crate) fn of(node: Arc<OnceLock<Weak<Inner>>>) -> Self {
-        Self::start(move |asking| {
+        Self::start(move |index_key| {
             let inner = node.get().and_then(Weak::upgrade);
             async move {
                 match inner {
-                    Some(inner) => inner.ask_leader(asking).await,
-                    None => Err(None),
+                    Some(inner) => inner.request_read_index(index_key).await,
+                    None => Err(LeaderError::NotLeader),
                 }
             }
         })
@@ -48,45 +48,54 @@ impl Questions {
 }
 
 impl Node {
-    /// Waits until this node has applied everything that was acknowledged when it was called.
+    /// Waits until this node has applied every write that was acknowledged before the call.
     ///
     /// # Errors
     ///
-    /// [`Refusal::LeaderNotFound`] when no leader has confirmed how much that is for
-    /// `confirm_timeout`, [`Refusal::TimedOut`] when it is not applied by the deadline, and
-    /// [`Refusal::NotPermitted`].
+    /// [`RequestError::LeaderNotFound`] if no leader confirms a read index within
+    /// `confirm_timeout`, [`RequestError::TimedOut`] if the index is not applied by the deadline,
+    /// and [`RequestError::NotPermitted`] if the leader rejects the caller.
     pub(crate) async fn catch_up_with_leader(
         &self,
-        asking: &Asking,
+        index_key: &ReadIndexKey,
         confirm_timeout: Duration,
         deadline: Instant,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), RequestError> {
         loop {
             let confirmed_by = deadline.min(Instant::now() + confirm_timeout);
-            let confirmed = self.read_index(asking, confirmed_by).await?;
+            let confirmed = self.read_index(index_key, confirmed_by).await?;
             if self.inner()?.reach(confirmed, deadline).await? {
                 return Ok(());
             }
         }
     }
 
-    /// What has to be applied here before this node knows everything that was acknowledged when it
-    /// was asked.
-    async fn read_index(&self, asking: &Asking, deadline: Instant) -> Result<Position, Refusal> {
-        let vacancy = match asking.purpose {
-            Purpose::Readiness => Vacancy::Wait,
-            _ => Vacancy::WaitBriefly,
+    /// Returns a log position that covers every write acknowledged before the call.
+    async fn read_index(
+        &self,
+        index_key: &ReadIndexKey,
+        deadline: Instant,
+    ) -> Result<Position, RequestError> {
+        let policy = match index_key.purpose {
+            ReadPurpose::Readiness => NoLeaderPolicy::Wait,
+            _ => NoLeaderPolicy::WaitBriefly,
         };
-        let key = &KeyOnTheWay::new(None);
-        self.at_leader(deadline, vacancy, key, |inner, route, left| async move {
+        let key = &RequestKey::new(None);
+        self.route_to_leader(deadline, policy, key, |inner, route, left| async move {
             match route {
-                Route::Here => inner.confirmed().await,
-                Route::There { .. } if mutants::is(Bug::ReadIndexOfOneself) => {
-                    inner.cluster.frontier.reached().applied.ok_or(None)
-                }
-                Route::There { .. } => {
-                    let answer = inner.questions.ask(asking.clone(), left).await;
-                    answer.unwrap_or(Err(None))
+                Route::Local => inner.confirmed().await,
+                Route::Remote { .. } if mutants::is(Bug::LocalReadIndex) => inner
+                    .cluster
+                    .applied_state
+                    .positions()
+                    .applied
+                    .ok_or(LeaderError::NotLeader),
+                Route::Remote { .. } => {
+                    let result = inner
+                        .read_index_batcher
+                        .submit(index_key.clone(), left)
+                        .await;
+                    result.unwrap_or(Err(LeaderError::NotLeader))
                 }
             }
         })
@@ -95,48 +104,57 @@ impl Node {
 }
 
 impl Inner {
-    /// On the leader: what covers everything that was acknowledged before now.
-    pub(crate) async fn confirmed(&self) -> Result<Position, NotLed> {
+    /// On the leader, confirms leadership with a quorum and returns the read index.
+    pub(crate) async fn confirmed(&self) -> Result<Position, LeaderError> {
         if mutants::is(Bug::ReadIndexUnconfirmed) {
-            return self.cluster.frontier.reached().applied.ok_or(None);
+            return self
+                .cluster
+                .applied_state
+                .positions()
+                .applied
+                .ok_or(LeaderError::NotLeader);
         }
-        let patience = self.cluster.options.election_max() * 2;
+        let timeout = self.cluster.options.election_max() * 2;
         self.cluster
             .confirmations
-            .confirm(patience)
+            .confirm(timeout)
             .await
-            .ok_or(None)
+            .ok_or(LeaderError::NotLeader)
     }
 
-    /// Asks whoever leads at this moment, once.
-    async fn ask_leader(self: &Arc<Self>, asking: Asking) -> Result<Position, NotLed> {
-        let route = self.route().ok_or(None)?;
-        self.cluster.counters.count(NodeCounter::ReadIndexQuestions);
-        let Asking { purpose, caller } = asking;
-        let patience = self.cluster.options.election_max() * 4;
-        let call = LeaderCall::new(Work::ReadIndex(purpose), patience, caller);
-        match self.done_at(route, call).await? {
-            Done::Index(index) => Ok(position_of(&index.into())),
-            other => Err(Some(other.unexpected())),
+    /// Sends one ReadIndex request to the current leader, without retrying.
+    async fn request_read_index(
+        self: &Arc<Self>,
+        index_key: ReadIndexKey,
+    ) -> Result<Position, LeaderError> {
+        let route = self.route().ok_or(LeaderError::NotLeader)?;
+        self.cluster.counters.count(NodeCounter::ReadIndexRequests);
+        let ReadIndexKey { purpose, caller } = index_key;
+        let timeout = self.cluster.options.election_max() * 4;
+        let forwarded = ForwardedRequest::new(Operation::ReadIndex(purpose), timeout, caller);
+        match self.dispatch(route, forwarded).await? {
+            OperationResult::Index(index) => Ok(position_of(&index.into())),
+            other => Err(LeaderError::Rejected(other.unexpected())),
         }
     }
 
-    /// Waits until what a leader confirmed is applied here, and published. `false`: another
-    /// leadership came in between, which may never have that entry; ask again.
+    /// Waits until a confirmed position is applied and visible to readers on this node. Returns
+    /// `false` if the leader changed in the meantime: the new leader may never have that entry, so
+    /// the caller must get a new read index.
     pub(crate) async fn reach(
         &self,
         confirmed: Position,
         deadline: Instant,
-    ) -> Result<bool, Refusal> {
+    ) -> Result<bool, RequestError> {
         let leadership = (confirmed.term, confirmed.node);
-        let mut led = self.cluster.led.subscribe();
+        let mut led = self.cluster.leader_view.subscribe();
         let awaited = !mutants::is(Bug::ReadIndexNotAwaited);
-        if awaited && self.cluster.frontier.reached().index() < confirmed.index {
+        if awaited && self.cluster.applied_state.positions().index() < confirmed.index {
             tokio::select! {
                 applied = self.applied(confirmed.index, deadline) => applied?,
                 _ = led.wait_for(|led| led.vote > leadership) => return Ok(false),
             }
         }
-        Ok(Led::now(&self.cluster.raft).vote <= leadership)
+        Ok(LeaderView::now(&self.cluster.raft).vote <= leadership)
     }
 }

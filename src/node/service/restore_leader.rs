@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use super::running::Inner;
+use super::node::Inner;
 use crate::api::checks::Check;
 
 /// Which voter is waiting to restore the database.
@@ -19,7 +19,7 @@ enum Restorer {
     Peer(String),
     /// None of the voters that responded, but some did not respond.
     Unknown,
-    Nobody,
+    None,
 }
 
 /// Whether the database that this leader is about to create must wait for a restore.
@@ -31,7 +31,7 @@ pub(super) async fn is_restore_requested(inner: &Inner) -> bool {
             Restorer::Unknown if Instant::now() < deadline => {
                 tokio::time::sleep(STARTUP_INTERVAL).await;
             }
-            Restorer::Unknown | Restorer::Nobody => return false,
+            Restorer::Unknown | Restorer::None => return false,
         }
     }
 }
@@ -39,7 +39,7 @@ pub(super) async fn is_restore_requested(inner: &Inner) -> bool {
 /// Keeps leadership on a node that can restore, until the restore is complete or cancelled.
 pub(super) async fn monitor(inner: Arc<Inner>) {
     let cluster = &inner.cluster;
-    while cluster.frontier.reached().data.is_none() {
+    while cluster.applied_state.positions().data.is_none() {
         tokio::time::sleep(INTERVAL).await;
     }
     while inner.cluster_awaits_restore() {
@@ -51,7 +51,7 @@ pub(super) async fn monitor(inner: Arc<Inner>) {
                 drop(cluster.step_down(Some(name), true, PEER_TIMEOUT).await);
             }
             // Without a leader, this node's list of voters may be incomplete.
-            Restorer::Nobody if cluster.leader().is_some() => {
+            Restorer::None if cluster.leader().is_some() => {
                 if cluster.raft.is_leader() && inner.cluster_awaits_restore() {
                     tracing::warn!("no voter has -auto-restore any more; the database stays empty");
                 }
@@ -70,8 +70,8 @@ async fn find_restorer(inner: &Inner) -> Restorer {
     }
     let cluster = &inner.cluster;
     let members = cluster.known_members();
-    cluster.ask_all_stands(PEER_TIMEOUT).await;
-    let mut restorer = Restorer::Nobody;
+    cluster.poll_all_progress(PEER_TIMEOUT).await;
+    let mut restorer = Restorer::None;
     for voter in members.into_iter().filter(|member| member.voter) {
         let health = cluster.progress.health(voter.raft_id);
         let problems = health.report.unwrap_or_default().problems;

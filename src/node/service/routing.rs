@@ -1,5 +1,5 @@
-//! The way of a call to whoever leads, and again while it is certain that nothing was done with it,
-//! or it has a key.
+//! Routes a request to the leader, and retries it while that is safe: if the request is known to
+//! have had no effect, or has an idempotency key.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
@@ -7,183 +7,199 @@ use std::time::{Duration, Instant};
 
 use openraft::async_runtime::WatchReceiver as _;
 
-use super::running::{Inner, Node};
-use crate::api::NotLed;
-use crate::api::Refusal;
-use crate::api::under_way;
-use crate::api::write_key::{WriteKey, WriteKeys};
-use crate::cluster::notices::Led;
+use super::node::{Inner, Node};
+use crate::api::LeaderError;
+use crate::api::RequestError;
+use crate::api::active_requests;
+use crate::api::idempotency_key::{IdempotencyKey, KeyGenerator};
+use crate::cluster::monitor::LeaderView;
 
-/// Where a call has to go.
+/// Where a request must be executed.
 pub(crate) enum Route {
-    /// This node leads.
-    Here,
-    /// Another one does.
-    There { node: u64, addr: String },
+    /// This node is the leader.
+    Local,
+    /// Another node is the leader.
+    Remote { node: u64, addr: String },
 }
 
-/// What becomes of a call while nobody is known to lead.
+/// How a request behaves while no leader is known.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum Vacancy {
-    /// It waits until its deadline.
+pub(crate) enum NoLeaderPolicy {
+    /// Wait until the deadline.
     Wait,
-    /// It waits for one election: a read harms nobody, wherever it is sent again.
+    /// Wait for one election. For reads, which the client can safely retry on any node.
     WaitBriefly,
-    /// It is refused, unless the leadership is only being handed over. Its client may have sent it
-    /// to the leader that died with the answer, and sends it again wherever a node is: held here
-    /// until somebody leads, it would be done twice. What was taken once waits.
-    Refuse,
+    /// Reject the request, unless leadership is merely being transferred. The request may be a
+    /// client's retry of a write that the previous leader committed just before it failed; holding
+    /// it until the next election would execute it twice. A request that this node has already
+    /// attempted as leader waits instead.
+    Reject,
 }
 
-/// The key of a write on its way to the leader, if it has one.
+/// The idempotency key of a write that is being routed. It is stable across retries.
 #[derive(Debug)]
-pub(crate) struct KeyOnTheWay(OnceLock<WriteKey>);
+pub(crate) struct RequestKey(OnceLock<IdempotencyKey>);
 
-impl KeyOnTheWay {
-    /// With the key that its client gave it, if it did.
-    pub(crate) fn new(key: Option<WriteKey>) -> Self {
+impl RequestKey {
+    /// Starts with the client's key, if there is one.
+    pub(crate) fn new(key: Option<IdempotencyKey>) -> Self {
         Self(key.map_or_else(OnceLock::new, OnceLock::from))
     }
 
-    /// The key, if it has one by now.
-    pub(crate) fn known(&self) -> Option<WriteKey> {
+    /// The key, if the client supplied one or one has been generated.
+    pub(crate) fn known(&self) -> Option<IdempotencyKey> {
         self.0.get().copied()
     }
 
-    /// What a client is told in the end: what it was refused with, unless it may be done already.
-    /// With a key of its own it may send it again.
-    fn end(&self, doubt: Option<&Refusal>, refusal: Refusal) -> Refusal {
-        match doubt {
-            None => refusal,
-            Some(doubt) if self.known().is_some_and(|key| !key.is_drawn()) => {
-                let what = format!("{doubt}; send it again with the same Idempotency-Key");
-                Refusal::TimedOut(what)
+    /// Chooses the error for the client. An unknown outcome of an earlier attempt takes precedence
+    /// over the last error. A client that supplied its own key is told to retry with it.
+    fn end(&self, unknown_outcome: Option<&RequestError>, error: RequestError) -> RequestError {
+        match unknown_outcome {
+            None => error,
+            Some(unknown_outcome) if self.known().is_some_and(|key| !key.is_generated()) => {
+                let what =
+                    format!("{unknown_outcome}; send it again with the same Idempotency-Key");
+                RequestError::TimedOut(what)
             }
-            Some(doubt) => doubt.clone(),
+            Some(unknown_outcome) => unknown_outcome.clone(),
         }
     }
 
-    /// The key; one is drawn if it has none.
-    pub(crate) fn drawn(&self, keys: &WriteKeys) -> WriteKey {
-        *self.0.get_or_init(|| keys.draw(under_way::is_traced()))
+    /// Returns the key, generating one if necessary.
+    pub(crate) fn get_or_generate(&self, keys: &KeyGenerator) -> IdempotencyKey {
+        *self
+            .0
+            .get_or_init(|| keys.generate(active_requests::is_traced()))
     }
 }
 
 impl Node {
-    /// Has something done by the leader, here or elsewhere: again and again while it answers
-    /// `None`, which means that nothing was done, until the deadline, or as `vacancy` says. With a
-    /// key also when nobody knows what was done: then whoever leads next does.
+    /// Calls `attempt` with the route to the leader. Retries on [`LeaderError::NotLeader`] until
+    /// the deadline, or as `policy` allows. A request with an idempotency key is also retried after
+    /// an unknown outcome, which the next leader resolves from its reply cache.
     ///
     /// # Errors
     ///
-    /// What it was refused with; [`Refusal::LeaderNotFound`] when the time is up.
-    pub(crate) async fn at_leader<T, F>(
+    /// The error of the attempt, or [`RequestError::LeaderNotFound`] if no leader was found in
+    /// time.
+    pub(crate) async fn route_to_leader<T, F>(
         &self,
         deadline: Instant,
-        vacancy: Vacancy,
-        key: &KeyOnTheWay,
+        policy: NoLeaderPolicy,
+        key: &RequestKey,
         attempt: impl Fn(Arc<Inner>, Route, Duration) -> F,
-    ) -> Result<T, Refusal>
+    ) -> Result<T, RequestError>
     where
-        F: Future<Output = Result<T, NotLed>>,
+        F: Future<Output = Result<T, LeaderError>>,
     {
-        let (mut vacant_since, mut was_taken) = (None, false);
-        // Why it may be done already.
-        let mut doubt = None;
+        let (mut leaderless_since, mut was_attempted_locally) = (None, false);
+        // Set once an attempt may have committed.
+        let mut unknown_outcome = None;
         loop {
             let inner = self.inner();
-            let inner = inner.map_err(|refusal| key.end(doubt.as_ref(), refusal))?;
+            let inner = inner.map_err(|error| key.end(unknown_outcome.as_ref(), error))?;
             let left = deadline.saturating_duration_since(Instant::now());
             if left.is_zero() {
-                return Err(key.end(doubt.as_ref(), Refusal::LeaderNotFound));
+                return Err(key.end(unknown_outcome.as_ref(), RequestError::LeaderNotFound));
             }
             let attempted = match inner.route() {
                 Some(route) => {
-                    was_taken |= matches!(route, Route::Here);
+                    was_attempted_locally |= matches!(route, Route::Local);
                     attempt(Arc::clone(inner), route, left).await
                 }
-                None => Err(None),
+                None => Err(LeaderError::NotLeader),
             };
             match attempted {
                 Ok(done) => return Ok(done),
-                Err(Some(refusal @ Refusal::Unknown(_))) if key.known().is_some() => {
-                    doubt = Some(refusal);
+                Err(LeaderError::Rejected(error @ RequestError::Unknown(_)))
+                    if key.known().is_some() =>
+                {
+                    unknown_outcome = Some(error);
                 }
-                Err(Some(refusal @ Refusal::AnswerLost(_))) => return Err(refusal),
-                // What is refused now may have been done before.
-                Err(Some(refusal)) if doubt.is_none() => return Err(refusal),
+                Err(LeaderError::Rejected(error @ RequestError::ReplyNotCached(_))) => {
+                    return Err(error);
+                }
+                // After an unknown outcome, a rejection does not prove that the write did not
+                // commit.
+                Err(LeaderError::Rejected(error)) if unknown_outcome.is_none() => {
+                    return Err(error);
+                }
                 Err(_) => {}
             }
-            let since = *vacant_since.get_or_insert_with(Instant::now);
-            let is_over = match vacancy {
-                _ if doubt.is_some() => false,
-                Vacancy::Wait => false,
-                Vacancy::WaitBriefly => since.elapsed() > ELECTION_PATIENCE,
-                Vacancy::Refuse => !was_taken && !inner.is_handed_over(),
+            let since = *leaderless_since.get_or_insert_with(Instant::now);
+            let is_over = match policy {
+                _ if unknown_outcome.is_some() => false,
+                NoLeaderPolicy::Wait => false,
+                NoLeaderPolicy::WaitBriefly => since.elapsed() > ELECTION_WAIT,
+                NoLeaderPolicy::Reject => {
+                    !was_attempted_locally && !inner.is_leadership_transferring()
+                }
             };
             if is_over {
-                return Err(Refusal::LeaderNotFound);
+                return Err(RequestError::LeaderNotFound);
             }
-            inner.pause_of_routing(left).await;
+            inner.wait_before_retry(left).await;
         }
     }
 }
 
 impl Inner {
-    /// Where whoever leads can be found, as far as this node knows. A leader that has missed
-    /// heartbeats is none: whatever were sent to one that is dead would have an unknown outcome,
-    /// while a call that waits for a moment finds it again, or its successor.
+    /// The route to the leader, if one is known. A leader that has missed heartbeats is ignored: a
+    /// write sent to a dead leader has an unknown outcome, whereas a short wait finds that leader
+    /// again or its successor.
     pub(crate) fn route(&self) -> Option<Route> {
         let metrics = self.cluster.raft.metrics();
         let metrics = metrics.borrow_watched();
         let leader = metrics.current_leader?;
         if leader == metrics.id {
-            return Some(Route::Here);
+            return Some(Route::Local);
         }
-        if !self.is_recent(self.cluster.contact.silence_of(leader)) {
+        if !self.is_recent(self.cluster.contact.since_contact_with(leader)) {
             return None;
         }
         let member = metrics.membership_config.membership().get_node(&leader)?;
-        Some(Route::There {
+        Some(Route::Remote {
             node: leader,
             addr: member.raft_addr.clone(),
         })
     }
 
-    /// Whether there was a leader a moment ago, which has not died as far as this node knows: then
-    /// the next one is there in a moment, too.
-    fn is_handed_over(&self) -> bool {
-        let handed_over = self.cluster.handed_over_term.load(Ordering::Acquire);
-        // This node's own leadership, which its successor ends with the next term.
-        let is_own = handed_over > 0 && Led::now(&self.cluster.raft).vote.0 <= handed_over + 1;
-        is_own || self.is_recent(self.cluster.contact.silence())
+    /// Whether there was a leader a moment ago that is not known to have failed. The next leader is
+    /// then expected shortly.
+    fn is_leadership_transferring(&self) -> bool {
+        let handed_over = self.cluster.transfer_term.load(Ordering::Acquire);
+        // This node transferred its own leadership, and the successor starts with the next term.
+        let is_own =
+            handed_over > 0 && LeaderView::now(&self.cluster.raft).vote.0 <= handed_over + 1;
+        is_own || self.is_recent(self.cluster.contact.since_contact())
     }
 
-    /// Whether a leader that was silent for so long has not missed its heartbeats.
-    fn is_recent(&self, silence: Option<Duration>) -> bool {
-        silence
-            .is_some_and(|silence| silence <= self.cluster.options.heartbeat() * HEARTBEATS_MISSED)
+    /// Whether a leader that has been silent for this long has not yet missed its heartbeats.
+    fn is_recent(&self, since_contact: Option<Duration>) -> bool {
+        since_contact.is_some_and(|since_contact| {
+            since_contact <= self.cluster.options.heartbeat() * HEARTBEATS_MISSED
+        })
     }
 
-    /// What comes of work that another node does as the leader; `None` as soon as somebody else is
-    /// known to lead, or that one was not heard for longer than it may lead unheard. Only for what
-    /// may be done twice.
-    pub(crate) async fn while_leads<T>(
+    /// Awaits `work`, which runs on the remote `leader`. Returns `None` as soon as another leader
+    /// is known, or `leader` has been silent for longer than its lease. Use only for idempotent
+    /// work.
+    pub(crate) async fn while_leader<T>(
         &self,
         leader: u64,
         work: impl Future<Output = T>,
     ) -> Option<T> {
-        let mut led = self.cluster.led.subscribe();
+        let mut led = self.cluster.leader_view.subscribe();
         let succeeded = led.wait_for(|led| led.leader.is_some_and(|now| now != leader));
         let lost = async {
             let lease = self.cluster.options.election_max();
-            while let Some(silence) = self
+            while let Some(since_contact) = self
                 .cluster
                 .contact
-                .silence_of(leader)
+                .since_contact_with(leader)
                 .filter(|it| *it < lease)
             {
-                tokio::time::sleep(lease - silence).await;
+                tokio::time::sleep(lease - since_contact).await;
             }
         };
         tokio::select! {
@@ -194,19 +210,19 @@ impl Inner {
         }
     }
 
-    /// Waits before a call is routed again: until another leader is known, but not for long.
-    async fn pause_of_routing(&self, left: Duration) {
-        let mut led = self.cluster.led.subscribe();
-        // It comes to the same if the time is up or the node closes.
+    /// Waits briefly before a retry, or until the leader changes.
+    async fn wait_before_retry(&self, left: Duration) {
+        let mut led = self.cluster.leader_view.subscribe();
+        // A timeout or a shutdown is handled by the next attempt.
         drop(tokio::time::timeout(ROUTE_INTERVAL.min(left), led.changed()).await);
     }
 }
 
-/// How long to wait at most before a call is routed again.
+/// The maximum delay between two attempts.
 const ROUTE_INTERVAL: Duration = Duration::from_millis(10);
 
-/// As long as the cluster needs to elect a leader when it can.
-const ELECTION_PATIENCE: Duration = Duration::from_secs(1);
+/// Long enough for an election if a quorum is available.
+const ELECTION_WAIT: Duration = Duration::from_secs(1);
 
-/// One may be late on a busy machine.
+/// A single heartbeat may be late on a busy machine.
 const HEARTBEATS_MISSED: u32 = 2;

@@ -1,23 +1,37 @@
-//! What a node says about itself and about the others.
+//! Reports the status of this node and of the other cluster members.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use prometheus_client::metrics::histogram::Histogram;
 
-use super::read_index::Asking;
-use super::running::{Inner, Node};
-use crate::api::{MemberRole, MemberStatus, NodeStatus, Refusal};
-use crate::peers::leader_call::Purpose;
-use crate::store::image::ImageReader;
+use super::node::{Inner, Node};
+use super::read_index::ReadIndexKey;
+use crate::api::{MemberRole, MemberStatus, NodeStatus, RequestError};
+use crate::peers::forward::ReadPurpose;
+use crate::store::snapshot::SnapshotReader;
 use crate::store::traced::TracedStage;
 use openraft::async_runtime::WatchReceiver as _;
 use pages::{StartLock, reading_processes};
 use sql::Readers;
 use transport::BoxFuture;
 
+/// Why the leader could not be confirmed as reachable.
+#[derive(Debug, thiserror::Error)]
+pub enum LeaderProbeError {
+    /// This node is not serving.
+    #[error(transparent)]
+    Unavailable(#[from] RequestError),
+    /// This node knows no leader.
+    #[error("there is no leader")]
+    NoLeader,
+    /// The leader did not reply. Contains [`MemberStatus::error`].
+    #[error("{0}")]
+    Unreachable(String),
+}
+
 impl Node {
-    /// This node's own state.
+    /// Returns the status of this node.
     #[must_use]
     pub fn status(&self) -> NodeStatus {
         let shell = &self.shell;
@@ -30,26 +44,25 @@ impl Node {
             raft_addr: member.raft_addr.clone(),
             http_addr: member.http_addr.clone(),
             out_of_service: shell.health.failure(),
-            removed: shell.health.dismissal(),
-            shortage: shell.room.shortage(),
-            start_blocked: shell.room.start_blocked(),
+            removed: shell.health.removal_reason(),
+            low_disk_space: shell.disk_space.low_space_warning(),
+            start_blocked: shell.disk_space.start_blocked(),
             database_path: database_path(&shell.options.data_dir),
             ..NodeStatus::default()
         };
         if let Some(inner) = shell.inner.get() {
             inner.fill(&mut status);
         }
-        // Who hears a leader is a member, whatever was said before.
+        // A node that hears from a leader is a member, so earlier join rejections are obsolete.
         if status.leader.is_none() && status.start_blocked.is_none() {
-            status.start_blocked = shell.membership.refusal();
+            status.start_blocked = shell.membership.join_rejection();
         }
         status
     }
 
-    /// What has taken how long on this node, and how large its groups were: name, meaning, and what
-    /// was measured.
+    /// Returns the latency and batch size histograms as (metric name, help text, histogram).
     #[must_use]
-    pub fn distributions(&self) -> Vec<(&'static str, &'static str, Histogram)> {
+    pub fn histograms(&self) -> Vec<(&'static str, &'static str, Histogram)> {
         let Some(inner) = self.shell.inner.get() else {
             return Vec::new();
         };
@@ -57,29 +70,29 @@ impl Node {
         vec![
             (
                 "log_sync_duration_seconds",
-                "Seconds that writing and syncing a batch of the log took",
+                "Time to write and sync a batch of Raft log entries, in seconds",
                 inner.cluster.log.sync_seconds().clone(),
             ),
             (
                 "commit_duration_seconds",
-                "Seconds that a transaction waited for the quorum",
+                "Time that a transaction waited for the quorum, in seconds",
                 stages.commit_seconds.clone(),
             ),
             (
                 "group_duration_seconds",
-                "Seconds from the beginning of a group of writes to its answers",
-                stages.group_seconds.clone(),
+                "Time from the start of a write batch to its responses, in seconds",
+                stages.batch_seconds.clone(),
             ),
             (
                 "group_requests",
-                "Requests that shared one transaction and one entry of the log",
-                stages.group_requests.clone(),
+                "Number of requests per write batch (one transaction and one log entry)",
+                stages.batch_requests.clone(),
             ),
         ]
     }
 
-    /// When this node brought traced groups from stage to stage, since this was last asked, and how
-    /// much of that was forgotten meanwhile. Nothing without the option `traces`.
+    /// Takes the stage events of traced batches recorded since the last call, and the number of
+    /// events dropped in that time. Empty unless the `traces` option is set.
     #[must_use]
     pub fn traced(&self) -> (VecDeque<TracedStage>, u64) {
         let inner = self.shell.inner.get();
@@ -87,29 +100,29 @@ impl Node {
         traced.map(|traced| traced.0.take()).unwrap_or_default()
     }
 
-    /// All members, each asked whether it is there; waits for the slowest up to the time-out.
+    /// Probes all members concurrently, waiting up to `timeout` for each.
     pub async fn members(&self, timeout: Duration) -> Vec<MemberStatus> {
-        if self.shell.health.dismissal().is_some() {
+        if self.shell.health.removal_reason().is_some() {
             return vec![self.removed()];
         }
         let Ok(inner) = self.inner() else {
             return Vec::new();
         };
-        let mut asked = Vec::new();
+        let mut probes = Vec::new();
         for member in inner.cluster.known_members() {
             let inner = std::sync::Arc::clone(inner);
-            asked.push(tokio::spawn(async move {
-                inner.cluster.ask(member, timeout).await
+            probes.push(tokio::spawn(async move {
+                inner.cluster.probe(member, timeout).await
             }));
         }
         let mut members = Vec::new();
-        for answer in asked {
-            members.extend(answer.await);
+        for probe in probes {
+            members.extend(probe.await);
         }
         members
     }
 
-    /// All that a node that was removed still knows for sure: itself.
+    /// The status of this node after its removal, when it no longer knows the other members.
     fn removed(&self) -> MemberStatus {
         let member = &self.shell.membership.member;
         MemberStatus {
@@ -124,7 +137,7 @@ impl Node {
         }
     }
 
-    /// The leader, if this node heard of one not long ago; nobody is asked.
+    /// The leader, if this node has heard from one recently. Uses local state only.
     #[must_use]
     pub fn leader(&self) -> Option<MemberStatus> {
         self.inner().ok()?.cluster.leader()
@@ -134,25 +147,26 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// [`Refusal::LeaderNotFound`], and what keeps this node from serving.
-    pub fn leader_elsewhere(&self) -> Result<Option<MemberStatus>, Refusal> {
+    /// [`RequestError::LeaderNotFound`], or `NotReady` or `OutOfService` if the node is not
+    /// serving.
+    pub fn leader_elsewhere(&self) -> Result<Option<MemberStatus>, RequestError> {
         let leader = self
             .inner()?
             .cluster
             .leader()
-            .ok_or(Refusal::LeaderNotFound)?;
+            .ok_or(RequestError::LeaderNotFound)?;
         let me = self.shell.membership.raft_id();
         Ok(Some(leader).filter(|leader| leader.raft_id != me))
     }
 
-    /// The leader, asked whether it is there for up to the time-out.
-    pub async fn leader_asked(&self, timeout: Duration) -> Option<MemberStatus> {
+    /// Probes the leader, waiting up to `timeout`. Returns `None` if no leader is known.
+    pub async fn probe_leader(&self, timeout: Duration) -> Option<MemberStatus> {
         let inner = self.inner().ok()?;
-        Some(inner.cluster.ask(inner.cluster.leader()?, timeout).await)
+        Some(inner.cluster.probe(inner.cluster.leader()?, timeout).await)
     }
 
-    /// Whether this node is a replica: one that never votes, and answers reads from its own copy
-    /// where the caller leaves the choice.
+    /// Whether this node is a read replica: a non-voter that serves reads from its own database
+    /// when the client leaves the consistency level open.
     #[must_use]
     pub fn is_replica(&self) -> bool {
         let shell = &self.shell;
@@ -162,48 +176,55 @@ impl Node {
         })
     }
 
-    /// Whether the leader is there, asked over the network unless it is this node.
+    /// Checks that the leader is reachable, over the network unless this node is the leader.
     ///
     /// # Errors
     ///
-    /// Why it is not.
-    pub async fn leader_answers(&self, timeout: Duration) -> Result<(), String> {
-        let inner = self.inner().map_err(|refusal| refusal.to_string())?;
-        let leader = inner.cluster.leader().ok_or("there is no leader")?;
-        let leader = inner.cluster.ask(leader, timeout).await;
-        leader.error.map_or(Ok(()), Err)
+    /// See [`LeaderProbeError`].
+    pub async fn check_leader_reachable(&self, timeout: Duration) -> Result<(), LeaderProbeError> {
+        let inner = self.inner()?;
+        let leader = inner.cluster.leader().ok_or(LeaderProbeError::NoLeader)?;
+        let leader = inner.cluster.probe(leader, timeout).await;
+        leader
+            .error
+            .map_or(Ok(()), |error| Err(LeaderProbeError::Unreachable(error)))
     }
 
-    /// Waits until everything is applied here that was committed when this was called. The leader
-    /// is asked what that is: this node may have been away, and know of nothing since.
+    /// Waits until this node has applied everything that was committed before the call. The commit
+    /// index comes from the leader, because the local one may be stale.
     ///
     /// # Errors
     ///
-    /// The text that says what is missing when the time is up.
-    pub async fn catch_up(&self, timeout: Duration) -> Result<(), String> {
-        let asking = Asking {
-            purpose: Purpose::Readiness,
+    /// `LeaderNotFound` if no leader confirms an index in time, and `TimedOut` if the index is not
+    /// applied in time.
+    pub async fn catch_up(&self, timeout: Duration) -> Result<(), RequestError> {
+        let index_key = ReadIndexKey {
+            purpose: ReadPurpose::Readiness,
             caller: None,
         };
         let deadline = Instant::now() + timeout;
-        let caught_up = self.catch_up_with_leader(&asking, timeout, deadline).await;
-        caught_up.map_err(|refusal| refusal.to_string())
+        self.catch_up_with_leader(&index_key, timeout, deadline)
+            .await
     }
 
-    /// A frozen image of the database, page by page.
+    /// Returns a reader over the pages of a consistent snapshot of the database.
     ///
     /// # Errors
     ///
-    /// [`Refusal`] while there is no database.
-    pub fn image(&self) -> BoxFuture<'_, Result<ImageReader, Refusal>> {
+    /// `NotReady` if the database does not exist yet, and `OutOfService` if the node has stopped.
+    pub fn snapshot_reader(&self) -> BoxFuture<'_, Result<SnapshotReader, RequestError>> {
         Box::pin(async move {
-            let missing = || Refusal::NotReady("the database does not exist yet".to_owned());
+            let missing = || RequestError::NotReady("the database does not exist yet".to_owned());
             let inner = self.inner()?;
-            if inner.cluster.frontier.reached().data.is_none() {
+            if inner.cluster.applied_state.positions().data.is_none() {
                 return Err(missing());
             }
-            let held = inner.owner.hold().await.ok_or_else(missing)?;
-            ImageReader::new(held).ok_or_else(missing)
+            let pinned = inner
+                .writer_thread
+                .pin_snapshot()
+                .await
+                .ok_or_else(missing)?;
+            SnapshotReader::new(pinned).ok_or_else(missing)
         })
     }
 }
@@ -214,11 +235,11 @@ fn database_path(dir: &std::path::Path) -> String {
 
 impl Inner {
     fn fill(&self, status: &mut NodeStatus) {
-        // A copy: Raft waits for whoever looks at the original, and below files are looked at.
+        // Cloned, because holding the borrow blocks Raft and the code below accesses files.
         let metrics = self.cluster.raft.metrics().borrow_watched().clone();
-        let (state, extent) = (
-            self.cluster.frontier.state(),
-            *self.cluster.watches.extent.borrow(),
+        let (state, db_stats) = (
+            self.cluster.applied_state.state(),
+            *self.cluster.watches.db_stats.borrow(),
         );
         status.cluster_id = self
             .cluster
@@ -231,7 +252,7 @@ impl Inner {
         status.committed_index = metrics.local_committed.map_or(0, |id| id.index);
         status.applied_index = state.fence.last_applied.map_or(0, |at| at.index);
         status.applied_term = state.fence.last_applied.map_or(0, |at| at.term);
-        status.applied_at = self.cluster.frontier.advanced_at();
+        status.applied_at = self.cluster.applied_state.advanced_at();
         status.data_index = state.fence.last_data.map_or(0, |at| at.index);
         status.purged_index = metrics.purged.map_or(0, |id| id.index);
         let recorded = self.cluster.watches.recorded.borrow().clone();
@@ -240,36 +261,44 @@ impl Inner {
         status.checkpoint_term = recorded.map_or(0, |applied| applied.term);
         let membership = metrics.membership_config.log_id();
         status.membership_index = membership.as_ref().map_or(0, |id| id.index);
-        status.footprint = self.footprints.measure(&self.cluster.options.data_dir);
-        status.database_hash = format!("{:032x}", extent.hash);
-        status.page_count = extent.page_count;
-        status.page_size = extent.page_size;
-        status.wal_bytes = extent.wal_bytes;
+        status.disk_usage = self.disk_usage.measure(&self.cluster.options.data_dir);
+        status.database_hash = format!("{:032x}", db_stats.hash);
+        status.page_count = db_stats.page_count;
+        status.page_size = db_stats.page_size;
+        status.wal_bytes = db_stats.wal_bytes;
         status.log_bytes = self.cluster.log.bytes();
         status.log_written = self.cluster.log.written();
-        status.log_cut_off = self.cluster.log.cut_off();
-        status.foreign_keys = self.receipts.foreign_keys().is_on();
+        status.log_cut_off = self.cluster.log.truncated_entries();
+        status.foreign_keys = self.reply_cache.foreign_keys().is_on();
         status.start_blocked = status
             .start_blocked
             .take()
-            .or_else(|| self.restore_awaited());
-        let hindrances = [
+            .or_else(|| self.pending_restore_message());
+        let blockers = [
             &status.out_of_service,
             &status.removed,
             &status.start_blocked,
         ];
-        status.ready = state.fence.last_data.is_some() && hindrances.iter().all(|it| it.is_none());
+        status.ready = state.fence.last_data.is_some() && blockers.iter().all(|it| it.is_none());
         let readers = self.cluster.watches.readers.get();
         status.readers = readers.map(Readers::load).unwrap_or_default();
         status.checkpoint_blocked = self.checkpoint_blocked();
+        self.fill_statistics(status);
+        self.fill_members(status);
+    }
+
+    fn fill_statistics(&self, status: &mut NodeStatus) {
         status.stages = self.stages.all();
-        status.redialed = self.cluster.endpoint.redialed();
+        status.redialed = self.cluster.endpoint.reconnects();
         let archive = self.cluster.archive.as_ref();
         status.archive = archive.map(|archive| archive.lock().clone());
         status.repair = self.cluster.repairs.status(&self.cluster.options);
-        status.transfers = self.images.transfers.all();
-        status.freeze_longest = self.freezes.longest();
-        status.checkpoint_longest = self.freezes.longest_checkpoint();
+        status.transfers = self.snapshots.transfers.all();
+        status.freeze_longest = self.pinned_snapshots.longest_pin();
+        status.checkpoint_longest = self.pinned_snapshots.longest_checkpoint();
+    }
+
+    fn fill_members(&self, status: &mut NodeStatus) {
         status.leader = self.cluster.leader();
         status.members = self.cluster.known_members();
         status.role = if status.removed.is_some() {
@@ -283,15 +312,15 @@ impl Inner {
         status.progress = self.cluster.progress_of(status.raft_id);
     }
 
-    /// What is in the way of checkpoints, with the processes that read the database besides us.
+    /// Describes what blocks checkpoints, including other processes that read the database.
     pub(super) fn checkpoint_blocked(&self) -> Option<String> {
-        let why = self.cluster.watches.blocked.borrow().clone()?;
+        let reason = self.cluster.watches.blocked.borrow().clone()?;
         let readers = reading_processes(&self.cluster.options.data_dir).into_iter();
         let readers: Vec<String> = readers.map(|pid| pid.to_string()).collect();
         Some(if readers.is_empty() {
-            why
+            reason
         } else {
-            format!("{why}; read by process {}", readers.join(", "))
+            format!("{reason}; read by process {}", readers.join(", "))
         })
     }
 }

@@ -1,5 +1,5 @@
-//! What a node does by itself: create the database, purge the log, keep connections, and notice
-//! that it has failed.
+//! Background tasks of a node: creating the database, purging the log, maintaining peer
+//! connections, and detecting fatal errors.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,33 +8,33 @@ use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
 
 use super::health;
-use super::running::Inner;
-use crate::cluster::notices;
+use super::node::Inner;
+use crate::cluster::disk_monitor;
+use crate::cluster::monitor;
 use crate::cluster::progress;
 use crate::cluster::reaping::reap;
-use crate::cluster::recall;
-use crate::cluster::room;
+use crate::cluster::rebuild_tasks;
 use crate::cluster::scrub;
-use crate::peers::image_receiver::KEPT_FOR;
+use crate::peers::snapshot_receiver::SPOOL_RETENTION;
 use crate::store::gate::Origin;
-use crate::store::mending;
-use crate::store::receipts::genesis_note;
+use crate::store::repair_task;
+use crate::store::reply_cache::genesis_metadata;
 use mutants::{self, Bug};
 use pages::{AutoVacuum, genesis_page};
-use raft::{LeaderId, Outcome, Payload};
+use raft::{LeaderId, Payload, ProposalResponder};
 use wal::{
-    DatabaseHash, DeltaHeader, DeltaWriter, Encoding, PageCount, PageHash, PageNumber, PageSize,
-    Part,
+    Chunk, DatabaseHash, DeltaHeader, DeltaWriter, Encoding, PageCount, PageHash, PageNumber,
+    PageSize,
 };
 
-/// Starts the tasks; they end with the node's runtime.
+/// Spawns the tasks. They stop when the node's runtime shuts down.
 pub(crate) fn start(inner: &Arc<Inner>, origin: Origin, was_closed: bool) {
     let cluster = &inner.cluster;
-    tokio::spawn(recall::remember(Arc::clone(cluster)));
-    tokio::spawn(recall::recall(Arc::clone(cluster)));
-    tokio::spawn(mending::run(
+    tokio::spawn(rebuild_tasks::persist_members(Arc::clone(cluster)));
+    tokio::spawn(rebuild_tasks::detect_lost_log_tail(Arc::clone(cluster)));
+    tokio::spawn(repair_task::run(
         Arc::clone(&cluster.repairs),
-        Arc::clone(&inner.owner),
+        Arc::clone(&inner.writer_thread),
         Arc::clone(&cluster.health),
     ));
     tokio::spawn(scrub::run(Arc::clone(cluster), was_closed));
@@ -42,21 +42,21 @@ pub(crate) fn start(inner: &Arc<Inner>, origin: Origin, was_closed: bool) {
     tokio::spawn(super::foreign_keys::monitor(Arc::clone(inner)));
     tokio::spawn(super::restore_leader::monitor(Arc::clone(inner)));
     tokio::spawn(purge(Arc::clone(inner)));
-    tokio::spawn(forget_transfers(Arc::clone(inner)));
+    tokio::spawn(expire_snapshot_spools(Arc::clone(inner)));
     tokio::spawn(watch_log(Arc::clone(inner)));
     tokio::spawn(watch_raft(Arc::clone(inner)));
-    tokio::spawn(notices::leaders(Arc::clone(cluster)));
-    tokio::spawn(notices::silence(Arc::clone(cluster)));
+    tokio::spawn(monitor::watch_leader(Arc::clone(cluster)));
+    tokio::spawn(monitor::watch_peers(Arc::clone(cluster)));
     tokio::spawn(reap(Arc::clone(cluster)));
-    tokio::spawn(progress::follow(Arc::clone(cluster)));
+    tokio::spawn(progress::poll_members(Arc::clone(cluster)));
     tokio::spawn(health::monitor(Arc::clone(inner)));
-    tokio::spawn(room::watch(Arc::clone(cluster)));
-    tokio::spawn(leave_when_failed(Arc::clone(inner)));
+    tokio::spawn(disk_monitor::run(Arc::clone(cluster)));
+    tokio::spawn(stop_raft_on_failure(Arc::clone(inner)));
     tokio::spawn(keep_connections(Arc::clone(inner)));
 }
 
-/// Keeps a connection to every member. Followers have nothing to tell each other until their leader
-/// is lost; then the votes, and the first entries of the successor, must not wait for handshakes.
+/// Keeps a connection open to every member. Followers do not talk to each other until the leader
+/// fails, and then the votes and the new leader's first entries must not wait for handshakes.
 async fn keep_connections(inner: Arc<Inner>) {
     let me = inner.cluster.membership.raft_id();
     loop {
@@ -67,7 +67,7 @@ async fn keep_connections(inner: Arc<Inner>) {
                 .endpoint
                 .peer(&member.raft_addr, Some(member.raft_id));
             async move {
-                // Whoever has something to say to it reports that it cannot be reached.
+                // Connection failures are reported by the code that sends requests.
                 drop(peer.connect().await);
             }
         });
@@ -76,10 +76,10 @@ async fn keep_connections(inner: Arc<Inner>) {
     }
 }
 
-/// Proposes the genesis whenever this node leads a cluster without a database. The fence makes all
-/// but the first one void.
+/// Proposes the genesis entry, which creates the empty database, whenever this node leads a cluster
+/// without one. The fence rejects all but the first such entry.
 async fn create_database(inner: Arc<Inner>, origin: Origin) {
-    let mut reached = inner.cluster.frontier.watch();
+    let mut reached = inner.cluster.applied_state.watch();
     let mut metrics = inner.cluster.raft.metrics();
     if reached.borrow_and_update().data.is_some() {
         return;
@@ -94,17 +94,18 @@ async fn create_database(inner: Arc<Inner>, origin: Origin) {
         }
     }
     tracing::info!(
-        index = inner.cluster.frontier.reached().index(),
+        index = inner.cluster.applied_state.positions().index(),
         "the database exists"
     );
 }
 
-/// The leadership under which the genesis may be proposed: this term's first entry is applied.
+/// The leader id under which the genesis entry may be proposed, once this term's first entry is
+/// applied.
 fn ready_to_create(inner: &Inner) -> Option<LeaderId> {
     let metrics = inner.cluster.raft.metrics();
     let metrics = metrics.borrow_watched();
     let leader = metrics.vote.leader_id;
-    let applied = inner.cluster.frontier.reached().applied?;
+    let applied = inner.cluster.applied_state.positions().applied?;
     let caught_up = (applied.term, applied.node) == (leader.term, leader.node_id);
     (metrics.state.is_leader() && metrics.vote.committed && caught_up).then_some(leader)
 }
@@ -118,30 +119,30 @@ async fn propose_genesis(inner: &Inner, origin: Origin, leader: LeaderId) {
         cluster: origin.cluster,
         origin: origin.node,
         epoch: origin.epoch,
-        // Flights begin at 1, so this is never taken for one.
+        // In-flight proposals are numbered from 1, so this entry never matches one.
         sequence: 0,
         base: None,
         page_size,
         page_count: PageCount(1),
         hash_before: DatabaseHash::default(),
         hash_after: hash,
-        part: Part::WHOLE,
-        time: inner.cluster.frontier.clock.now(),
+        chunk: Chunk::WHOLE,
+        time: inner.cluster.applied_state.clock.now(),
     };
     let mut delta = DeltaWriter::new(header, Encoding::Raw);
-    delta.annotate(&genesis_note(origin.cluster, awaits_restore));
+    delta.set_metadata(&genesis_metadata(origin.cluster, awaits_restore));
     delta.push(PageNumber::FIRST, &image);
-    let (responder, outcome) = Outcome::awaited();
+    let (responder, outcome) = ProposalResponder::channel();
     let proposal = inner.cluster.raft.write(Payload(delta.finish()));
     let proposal = proposal.with_leader(leader).responder(responder);
     if proposal.await.is_ok() {
-        // Whatever became of it, the frontier says whether the database exists now.
+        // The outcome is irrelevant: the applied state shows whether the database exists.
         drop(outcome.await);
     }
 }
 
-/// Follows the checkpoint records: tells Raft about them, and purges the log below the last one but
-/// for a tail that lets followers catch up without a whole image.
+/// Reports each checkpoint record to Raft as a snapshot, and purges the log below it. A tail of the
+/// log is retained, so that lagging followers can catch up without a snapshot transfer.
 async fn purge(inner: Arc<Inner>) {
     let mut recorded = inner.cluster.watches.recorded.clone();
     loop {
@@ -150,7 +151,7 @@ async fn purge(inner: Arc<Inner>) {
             .as_ref()
             .map(|recorded| recorded.applied.index);
         let upto = if mutants::is(Bug::PurgedBeforeRecord) {
-            Some(inner.cluster.frontier.reached().index())
+            Some(inner.cluster.applied_state.positions().index())
         } else {
             upto
         };
@@ -159,28 +160,29 @@ async fn purge(inner: Arc<Inner>) {
                 .cluster
                 .log
                 .index_of_tail(inner.cluster.options.log_tail_bytes);
-            let upto = upto.min(keep.saturating_sub(1)).min(needed(&inner));
+            let upto = upto.min(keep.saturating_sub(1)).min(purge_limit(&inner));
             let purged = inner.cluster.log.purged().map_or(0, |purged| purged.index);
-            // Few entries are not worth the trouble, unless they are large.
+            // Purging only a few entries is not worthwhile unless they are large.
             let options = &inner.cluster.options;
             let large =
                 inner.cluster.log.bytes() > options.log_tail_bytes + 2 * options.log_segment_bytes;
-            // Below the record there is nothing that a restart needs.
+            // A restart needs no entry below the checkpoint record.
             if upto > purged + PURGE_ENTRIES_MIN || (large && upto > purged) {
-                let told = inner.cluster.raft.trigger().snapshot().await;
-                // The snapshot is known to Raft's core a moment later, and purges wait for it.
-                tokio::time::sleep(SNAPSHOT_SETTLES).await;
-                if told.is_err() || inner.cluster.raft.trigger().purge_log(upto).await.is_err() {
+                let triggered = inner.cluster.raft.trigger().snapshot().await;
+                // Raft's core learns of the snapshot slightly later, and a purge depends on it.
+                tokio::time::sleep(SNAPSHOT_DELAY).await;
+                if triggered.is_err() || inner.cluster.raft.trigger().purge_log(upto).await.is_err()
+                {
                     return;
                 }
             }
         }
         let wait = if mutants::is(Bug::PurgedBeforeRecord) {
-            SNAPSHOT_SETTLES
+            SNAPSHOT_DELAY
         } else {
-            PURGE_LOOKS_AGAIN
+            PURGE_INTERVAL
         };
-        // Also without a new record: who needed the log may have gone since, or caught up.
+        // Also check periodically: a node that needed the log may have left or caught up.
         if matches!(
             tokio::time::timeout(wait, recorded.changed()).await,
             Ok(Err(_))
@@ -190,10 +192,9 @@ async fn purge(inner: Arc<Inner>) {
     }
 }
 
-/// The index up to which nobody needs the log who is catching up just now: receivers of the
-/// database, followers that are there but behind, and the archive. A log that grows too large is
-/// purged all the same.
-pub(super) fn needed(inner: &Inner) -> u64 {
+/// The highest index that can be purged without affecting snapshot receivers, reachable lagging
+/// followers, or the archive. Returns `u64::MAX` once the log exceeds its size limit.
+pub(super) fn purge_limit(inner: &Inner) -> u64 {
     let options = &inner.cluster.options;
     if inner.cluster.log.bytes()
         > options
@@ -202,17 +203,17 @@ pub(super) fn needed(inner: &Inner) -> u64 {
     {
         return u64::MAX;
     }
-    let receivers = inner.images.transfers.needed();
+    let receivers = inner.snapshots.transfers.needed();
     let metrics = inner.cluster.raft.metrics();
     let metrics = metrics.borrow_watched();
-    let (matched, heard) = (metrics.replication.as_ref(), metrics.heartbeat.as_ref());
-    let followers = matched.zip(heard).and_then(|(matched, heard)| {
+    let (matched, heartbeats) = (metrics.replication.as_ref(), metrics.heartbeat.as_ref());
+    let followers = matched.zip(heartbeats).and_then(|(matched, heartbeats)| {
         let is_there = |id: &u64| {
-            let acked = heard.get(id).copied().flatten();
-            acked.is_some_and(|acked| acked.elapsed() < options.heartbeat() * 2 + SILENCE_MAX)
+            let acked = heartbeats.get(id).copied().flatten();
+            acked.is_some_and(|acked| acked.elapsed() < options.heartbeat() * 2 + ACK_GRACE_PERIOD)
         };
         let behind = matched.iter().filter(|(id, _)| is_there(id));
-        // One that has nothing yet receives the database.
+        // A follower without a matched entry receives a snapshot instead.
         behind
             .filter_map(|(_, matched)| matched.map(|id| id.index))
             .min()
@@ -227,26 +228,26 @@ pub(super) fn needed(inner: &Inner) -> u64 {
         .unwrap_or(u64::MAX)
 }
 
-/// Pages of a transfer that was cut off and that nobody continues take room.
-async fn forget_transfers(inner: Arc<Inner>) {
+/// Deletes the spool of an interrupted snapshot transfer that has not been resumed.
+async fn expire_snapshot_spools(inner: Arc<Inner>) {
     loop {
-        tokio::time::sleep(FORGET_EVERY).await;
-        // Without a database the node has not caught up in another way.
-        if inner.cluster.frontier.reached().data.is_some() {
-            inner.images.forget(KEPT_FOR).await;
+        tokio::time::sleep(SPOOL_EXPIRY_INTERVAL).await;
+        // A node without a database still needs the snapshot.
+        if inner.cluster.applied_state.positions().data.is_some() {
+            inner.snapshots.remove_stale_spool(SPOOL_RETENTION).await;
         }
     }
 }
 
-/// A log that failed to write or sync cannot be trusted with anything more.
+/// Fails the node when the log fails to write or sync, because it can no longer be trusted.
 async fn watch_log(inner: Arc<Inner>) {
     let mut failed = inner.cluster.log.failed();
     loop {
-        if let Some(why) = failed.borrow_and_update().clone() {
+        if let Some(reason) = failed.borrow_and_update().clone() {
             return inner
                 .cluster
                 .health
-                .fail(format!("the log has failed: {why}"));
+                .fail(format!("the log has failed: {reason}"));
         }
         if failed.changed().await.is_err() {
             return;
@@ -254,10 +255,10 @@ async fn watch_log(inner: Arc<Inner>) {
     }
 }
 
-/// Raft stops for good when storage fails under it.
+/// Fails the node when Raft stops with a fatal error, such as a storage failure.
 async fn watch_raft(inner: Arc<Inner>) {
     let mut metrics = inner.cluster.raft.server_metrics();
-    // The channel closes with Raft's core, which has left its reason by then.
+    // The channel closes when Raft's core exits, after it has published the reason.
     while metrics.changed().await.is_ok() {}
     let state = inner
         .cluster
@@ -276,23 +277,23 @@ async fn watch_raft(inner: Arc<Inner>) {
     }
 }
 
-/// A node that has stopped serving must not lead: its heartbeats would keep the others from
-/// electing one that serves.
-async fn leave_when_failed(inner: Arc<Inner>) {
+/// Stops Raft when the node fails. A failed leader's heartbeats would prevent the other nodes from
+/// electing a working one.
+async fn stop_raft_on_failure(inner: Arc<Inner>) {
     let mut failure = inner.cluster.health.watch();
     if failure.wait_for(Option::is_some).await.is_err() {
         return;
     }
     if let Err(error) = inner.cluster.raft.shutdown().await {
-        tracing::warn!(%error, "Raft did not stop in order");
+        tracing::warn!(%error, "Raft did not shut down cleanly");
     }
 }
 
-/// A node that is down costs its peers some packets this often.
+/// How often to reconnect. Each attempt to reach a stopped node costs a few packets.
 const CONNECT_INTERVAL: Duration = Duration::from_millis(500);
-/// A follower that is busy acknowledges a heartbeat late, one that is away never.
-const SILENCE_MAX: Duration = Duration::from_secs(1);
-const FORGET_EVERY: Duration = Duration::from_secs(60);
+/// Distinguishes a busy follower, which acknowledges heartbeats late, from an unreachable one.
+const ACK_GRACE_PERIOD: Duration = Duration::from_secs(1);
+const SPOOL_EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 const PURGE_ENTRIES_MIN: u64 = 64;
-const SNAPSHOT_SETTLES: Duration = Duration::from_millis(100);
-const PURGE_LOOKS_AGAIN: Duration = Duration::from_secs(5);
+const SNAPSHOT_DELAY: Duration = Duration::from_millis(100);
+const PURGE_INTERVAL: Duration = Duration::from_secs(5);

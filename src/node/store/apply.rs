@@ -1,8 +1,12 @@
-//! openraft's state machine: a committed entry becomes a release, an injection, or nothing.
+//! The openraft state machine, which applies committed log entries to the local database.
 //!
-//! Entries are applied one after the other. Nothing is released or injected before the local log
-//! has flushed the entry: openraft may ask earlier, and a page that reaches the database before its
-//! log record is durable could not be explained after a crash.
+//! Entries are applied in order. A delta that this node is waiting to commit is *released*: SQLite
+//! finishes its own COMMIT. Any other accepted delta is *injected*: its pages are written into the
+//! database without running SQL. All remaining entries leave the database unchanged.
+//!
+//! Nothing is released or injected until the entry is durable in the local log. openraft may call
+//! `apply` earlier, but recovery could not account for a page that reached the database before its
+//! log record.
 
 use std::fmt::Display;
 use std::io;
@@ -16,62 +20,62 @@ use openraft::storage::EntryResponder;
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use tokio::sync::{oneshot, watch};
 
-use super::arrival::Arrival;
-use super::flight::{Discard, Flights};
-use super::frontier::Frontier;
+use super::applied_state::AppliedStateTracker;
+use super::chunks::StagedChunks;
 use super::gate::Origin;
-use super::hash_chain::{HashChain, RESTART};
-use super::members::is_settled;
-use super::need::Need;
-use super::owner::{Job, Owner};
-use super::parts::StagedParts;
-use super::receipts::{self, Receipts};
+use super::hash_chain::{HashChain, RESTART_ADVICE};
+use super::in_flight::{Discard, InFlight};
+use super::members::is_fully_joined;
+use super::received_snapshot::ReceivedSnapshot;
 use super::repair::Repairs;
+use super::reply_cache::{self, ReplyCache};
+use super::reservation::Reservation;
 use super::stages::{Stage, Stages};
+use super::writer_thread::{Job, WriterHandle};
 use crate::api::counters::{Counters, NodeCounter};
 use crate::api::error::Error;
 use crate::api::health::Health;
-use crate::store::disk_space::Room;
-use crate::store::outlets::Recorded;
+use crate::store::disk_space::DiskSpace;
 use crate::store::rebuild;
+use crate::store::watches::DurableCheckpoint;
 use mutants::{self, Bug};
 use raft::log::Log;
 use raft::{
     Applied, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig, log_id_of,
     position_of,
 };
-use wal::{Delta, DeltaVerdict, Position};
+use wal::{Delta, FenceDecision, Position};
 
-/// What openraft passes around as the content of a snapshot.
+/// The snapshot handle that openraft passes to and from the state machine.
 pub(crate) enum SnapshotData {
-    /// A received database, verified and synced.
-    Incoming(Box<Arrival>),
-    /// This node's own database; frozen only when it is sent.
+    /// A snapshot received from the leader, verified and synced.
+    Incoming(Box<ReceivedSnapshot>),
+    /// This node's own database. The sender pins a snapshot only when a transfer starts.
     Own,
 }
 
-/// Applies committed entries.
+/// Applies committed entries and installs received snapshots.
 pub(crate) struct StateMachine {
-    pub(crate) owner: Arc<Owner>,
-    pub(crate) flights: Arc<Flights>,
-    pub(crate) frontier: Arc<Frontier>,
+    pub(crate) writer_thread: Arc<WriterHandle>,
+    pub(crate) in_flight: Arc<InFlight>,
+    pub(crate) applied_state: Arc<AppliedStateTracker>,
     pub(crate) log: Log,
     pub(crate) health: Arc<Health>,
     pub(crate) origin: Origin,
     pub(crate) hash_chain: Arc<HashChain>,
-    pub(crate) receipts: Arc<Receipts>,
+    pub(crate) reply_cache: Arc<ReplyCache>,
     pub(crate) stages: Arc<Stages>,
-    pub(crate) room: Arc<Room>,
-    pub(crate) recorded: watch::Receiver<Option<Recorded>>,
+    pub(crate) disk_space: Arc<DiskSpace>,
+    pub(crate) recorded: watch::Receiver<Option<DurableCheckpoint>>,
     pub(crate) dir: PathBuf,
     pub(crate) repairs: Arc<Repairs>,
     pub(crate) spool_bytes_max: u64,
-    pub(crate) parts: Option<StagedParts>,
+    pub(crate) chunks: Option<StagedChunks>,
     pub(crate) counters: Arc<Counters<NodeCounter>>,
-    /// Whether this node was made a member since the process started.
-    pub(crate) taken_in: Arc<AtomicBool>,
-    /// The end of the log at that moment: what is applied again tells nothing new.
-    pub(crate) found: Option<Position>,
+    /// Set when this node has been admitted as a member since the process started.
+    pub(crate) admitted_flag: Arc<AtomicBool>,
+    /// The last log entry at startup. Entries up to this position are replays, not new events.
+    pub(crate) last_at_startup: Option<Position>,
 }
 
 impl StateMachine {
@@ -80,8 +84,8 @@ impl StateMachine {
         let position = position_of(&log_id);
         let durable = self.log.wait_durable(position).await;
         durable.map_err(io::Error::other)?;
-        let why = "a leader of a higher term has taken over";
-        settled(self.flights.discard_before(position.term, why)).await;
+        let reason = "a leader with a higher term was elected";
+        wait_settled(self.in_flight.discard_before(position.term, reason)).await;
         match entry.payload {
             EntryPayload::Blank => Ok(self.pass(position, None)),
             EntryPayload::Membership(membership) => {
@@ -90,32 +94,33 @@ impl StateMachine {
             }
             EntryPayload::Normal(payload) if payload.0.is_empty() => Ok(self.pass(position, None)),
             EntryPayload::Normal(payload) => {
-                // What peers send is decoded before it is appended (see `scrutiny`). This is an
-                // entry of an earlier version's log, or one that was damaged since.
+                // Entries from peers are decoded and validated before they are appended. A decode
+                // error therefore means that an older version wrote the entry, or that it was
+                // corrupted afterwards.
                 let delta = match Delta::decode(payload.0) {
                     Ok(delta) => delta,
-                    Err(error) => return Err(self.unfit(position, 0, &error).await),
+                    Err(error) => return Err(self.unappliable(position, 0, &error).await),
                 };
                 let traced_since = self.traced_since(&delta, position);
                 let applied = self.apply_delta(delta, position).await?;
-                if let (Some(begun), Applied::Data) = (traced_since, &applied) {
-                    self.note_traced(position, begun);
+                if let (Some(started), Applied::Data) = (traced_since, &applied) {
+                    self.record_trace(position, started);
                 }
                 Ok(applied)
             }
         }
     }
 
-    /// An entry that leaves the database alone.
+    /// Applies an entry that does not change the database.
     fn pass(&mut self, position: Position, membership: Option<StoredMembership>) -> Applied {
         let config = membership.as_ref().map(StoredMembership::membership);
-        if Some(position) > self.found
-            && config.is_some_and(|config| is_settled(config, self.origin.node))
+        if Some(position) > self.last_at_startup
+            && config.is_some_and(|config| is_fully_joined(config, self.origin.node))
         {
-            self.taken_in.store(true, Ordering::Release);
+            self.admitted_flag.store(true, Ordering::Release);
         }
-        self.frontier.advance(|state| {
-            state.fence.pass(position);
+        self.applied_state.advance(|state| {
+            state.fence.advance(position);
             if let Some(membership) = membership {
                 state.membership = membership;
             }
@@ -123,82 +128,91 @@ impl StateMachine {
         Applied::Nothing
     }
 
-    /// Now, if the entry is that of a traced group; not when a start applies it again.
+    /// Returns the current time if the entry belongs to a traced batch and is not a replay.
     fn traced_since(&self, delta: &Delta, position: Position) -> Option<Instant> {
         self.stages.traced.as_ref()?;
-        let is_traced = Some(position) > self.found && receipts::is_traced(delta.note());
+        let is_traced =
+            Some(position) > self.last_at_startup && reply_cache::is_traced(delta.metadata());
         is_traced.then(Instant::now)
     }
 
-    /// A traced group is applied, which was begun then.
-    fn note_traced(&self, position: Position, begun: Instant) {
+    /// Records the trace spans of a batch whose apply started at `started`.
+    fn record_trace(&self, position: Position, started: Instant) {
         let Some(traced) = &self.stages.traced else {
             return;
         };
         if let Some(time) = self.log.synced(position.index) {
-            traced.reached(position, Stage::Appended, time);
+            traced.record(position, Stage::Appended, time);
         }
-        traced.reached(position, Stage::Applied, begun..Instant::now());
+        traced.record(position, Stage::Applied, started..Instant::now());
     }
 
     async fn apply_delta(&mut self, delta: Delta, position: Position) -> io::Result<Applied> {
         let header = delta.header();
         if header.cluster != self.origin.cluster {
-            let what = format!("it belongs to cluster {}", header.cluster);
-            return Err(self.unfit(position, header.origin, &what).await);
+            let what = format!("the delta belongs to cluster {}", header.cluster);
+            return Err(self.unappliable(position, header.origin, &what).await);
         }
         self.count(&delta);
         let (sequence, after) = (header.sequence, header.hash_after);
         let from_us = (header.origin, header.epoch) == (self.origin.node, self.origin.epoch);
-        let ours = from_us && self.flights.is_waiting(sequence);
-        let mut fence = self.frontier.state().fence;
-        let verdict = fence.judge(header, position);
-        if verdict == DeltaVerdict::Accept {
-            // Before the next group can begin.
-            self.hash_chain.note(position, after);
-            let kept = self.receipts.keep_those_of(position.index, &delta);
+        let ours = from_us && self.in_flight.is_waiting(sequence);
+        let mut fence = self.applied_state.state().fence;
+        let verdict = fence.evaluate(header, position);
+        if verdict == FenceDecision::Accept {
+            // The hash and the cached replies must be recorded before the next batch can start.
+            self.hash_chain.record(position, after);
+            let kept = self.reply_cache.insert_from_delta(position.index, &delta);
             kept.map_err(io::Error::other)?;
         }
-        // A leftover part of a flight of ours that was refused earlier says nothing about the one
-        // in the air; but whatever changes the database takes its base away.
-        if !ours && (!from_us || verdict == DeltaVerdict::Accept) {
-            let why = "another leader's transaction took its place";
-            settled(self.flights.discard_any(why)).await;
+        // A leftover chunk of an earlier, discarded proposal from this node does not affect the
+        // current proposal. Any delta that changes the database does: it invalidates the proposal's
+        // base.
+        if !ours && (!from_us || verdict == FenceDecision::Accept) {
+            let reason = "another leader's transaction replaced it";
+            wait_settled(self.in_flight.discard_any(reason)).await;
         }
         match (verdict, ours) {
-            (DeltaVerdict::Accept, true) => match self.flights.release(sequence, position) {
-                Some(flight) => {
-                    settled(Some(flight)).await;
-                    self.parts = None;
+            (FenceDecision::Accept, true) => match self.in_flight.release(sequence, position) {
+                Some(proposal) => {
+                    wait_settled(Some(proposal)).await;
+                    self.chunks = None;
                 }
-                // It was given up in this very moment: SQLite rolls back what is committed.
+                // The proposal was discarded concurrently, so SQLite is rolling back a transaction
+                // that Raft has committed. Inject the delta instead.
                 None => {
-                    settled(self.flights.discard_any("this node is shutting down")).await;
+                    wait_settled(self.in_flight.discard_any("this node is shutting down")).await;
                     self.inject(delta, position).await?;
                 }
             },
-            (DeltaVerdict::Accept, false) => self.inject(delta, position).await?,
-            // Our own parts as well: the flight may be refused while the log keeps what it had.
-            (DeltaVerdict::Stage, _) => {
+            (FenceDecision::Accept, false) => self.inject(delta, position).await?,
+            // Stage this node's own chunks too: the proposal may be discarded while its chunks stay
+            // in the log.
+            (FenceDecision::Stage, _) => {
                 self.stage(delta)?;
-                self.frontier.advance(|state| state.fence = fence);
+                self.applied_state.advance(|state| state.fence = fence);
             }
-            (DeltaVerdict::Reject, ours) => {
+            (FenceDecision::Reject, ours) => {
                 if ours {
-                    let why = "it was executed on another state of the database".to_owned();
-                    settled(self.flights.discard(sequence, Discard::NotCommitted(why))).await;
+                    let reason =
+                        "the transaction was executed on a stale database state".to_owned();
+                    wait_settled(
+                        self.in_flight
+                            .discard(sequence, Discard::NotCommitted(reason)),
+                    )
+                    .await;
                 }
-                self.parts = None;
-                self.frontier.advance(|state| state.fence = fence);
+                self.chunks = None;
+                self.applied_state.advance(|state| state.fence = fence);
             }
         }
-        if verdict != DeltaVerdict::Stage {
-            self.room.settle(position.index);
+        if verdict != FenceDecision::Stage {
+            self.disk_space.release(position.index);
         }
         Ok(match verdict {
-            DeltaVerdict::Accept => Applied::Data,
-            DeltaVerdict::Reject => Applied::Rejected,
-            DeltaVerdict::Stage => Applied::Staged,
+            FenceDecision::Accept => Applied::Data,
+            FenceDecision::Reject => Applied::Rejected,
+            FenceDecision::Stage => Applied::Staged,
         })
     }
 
@@ -216,23 +230,23 @@ impl StateMachine {
     }
 
     async fn inject(&mut self, delta: Delta, position: Position) -> io::Result<()> {
-        let earlier = if delta.header().part.of > 1 {
-            self.parts.take()
+        let earlier = if delta.header().chunk.of > 1 {
+            self.chunks.take()
         } else {
             None
         };
-        let staged = earlier.as_ref().map_or(0, StagedParts::len);
-        if staged + 1 != delta.header().part.of as usize {
-            let what = format!("{staged} parts are staged before the last part at {position}");
+        let staged = earlier.as_ref().map_or(0, StagedChunks::len);
+        if staged + 1 != delta.header().chunk.of as usize {
+            let what = format!("found {staged} staged chunks before the last one at {position}");
             return Err(io::Error::other(what));
         }
-        self.parts = None;
-        let pages = delta.len() + earlier.as_ref().map_or(0, StagedParts::pages);
-        let need = Need::of(pages as u64, delta.header().page_size);
-        self.room.wait_to_apply(need).await;
+        self.chunks = None;
+        let pages = delta.len() + earlier.as_ref().map_or(0, StagedChunks::pages);
+        let reservation = Reservation::of(pages as u64, delta.header().page_size);
+        self.disk_space.wait_to_apply(reservation).await;
         let origin = delta.header().origin;
         let (done, result) = oneshot::channel();
-        self.owner.submit(Job::Inject {
+        self.writer_thread.submit(Job::Inject {
             delta: Box::new(delta),
             earlier,
             position,
@@ -240,22 +254,23 @@ impl StateMachine {
         });
         let result = result
             .await
-            .map_err(|_| io::Error::other("the owner thread has ended"))?;
+            .map_err(|_| io::Error::other("the writer thread has stopped"))?;
         match result {
             Ok(()) => Ok(()),
-            // Whether its pages fit this database is seen here first: for that everything before it
-            // has to be applied.
+            // This is the first point at which the delta can be checked against the database,
+            // because the check needs all earlier entries to be applied.
             Err(
                 error @ Error::Sqlite(
                     pages::Error::HashMismatch { .. }
                     | pages::Error::Delta(_)
-                    | pages::Error::Change { .. },
+                    | pages::Error::InvalidChange { .. },
                 ),
-            ) => Err(self.unfit(position, origin, &error).await),
-            // The others have changed the page meanwhile.
-            Err(error @ Error::Sqlite(pages::Error::Damaged(_))) => {
-                let why = "nobody has the page that is damaged";
-                Err(self.order_rebuild(&format!("{why}: injecting entry {position}: {error}")))
+            ) => Err(self.unappliable(position, origin, &error).await),
+            // Repair failed because the other nodes have already changed the page.
+            Err(error @ Error::Sqlite(pages::Error::CorruptPage(_))) => {
+                let reason = "no node has a valid copy of the corrupt page";
+                Err(self
+                    .schedule_rebuild(&format!("{reason}: injecting entry {position}: {error}")))
             }
             Err(error) => {
                 let what = format!("injecting entry {position}: {error}");
@@ -264,10 +279,11 @@ impl StateMachine {
         }
     }
 
-    /// The end of this node's service at an entry that does not fit it. If another one could apply
-    /// what stands there it is this node that is odd, and its next start rebuilds it instead of
-    /// failing at the same entry.
-    async fn unfit(
+    /// Builds the fatal error for an entry that does not match the local database.
+    ///
+    /// If another node has applied the entry, this node is the one that diverged. A rebuild is then
+    /// scheduled, so that the next start does not fail on the same entry.
+    async fn unappliable(
         &self,
         position: Position,
         origin: u64,
@@ -275,71 +291,77 @@ impl StateMachine {
     ) -> io::Error {
         let what = format!("entry {position} cannot be applied: {error}");
         if self.repairs.has_diverged(position.index, origin).await {
-            let why = "the database is not the one that the others have";
-            return self.order_rebuild(&format!("{why}: {what}"));
+            let reason = "the database has diverged from the other nodes";
+            return self.schedule_rebuild(&format!("{reason}: {what}"));
         }
         io::Error::other(what)
     }
 
-    fn order_rebuild(&self, what: &str) -> io::Error {
-        match rebuild::order(&self.dir, what) {
-            Ok(()) => io::Error::other(format!("{what}; {RESTART}")),
+    fn schedule_rebuild(&self, what: &str) -> io::Error {
+        match rebuild::schedule(&self.dir, what) {
+            Ok(()) => io::Error::other(format!("{what}; {RESTART_ADVICE}")),
             Err(error) => io::Error::other(error),
         }
     }
 
     fn stage(&mut self, delta: Delta) -> io::Result<()> {
-        if delta.header().part.is_first() {
-            self.parts = Some(StagedParts::new(self.dir.clone(), self.spool_bytes_max));
+        if delta.header().chunk.is_first() {
+            self.chunks = Some(StagedChunks::new(self.dir.clone(), self.spool_bytes_max));
         }
-        let parts = self.parts.as_mut();
-        let parts = parts.ok_or_else(|| io::Error::other("a part without the first one"))?;
-        // Writing to the page cache; it blocks for no longer than copying the part does.
-        parts.push(delta)
+        let chunks = self.chunks.as_mut();
+        let chunks =
+            chunks.ok_or_else(|| io::Error::other("received a chunk without the first chunk"))?;
+        // This only writes to the OS page cache, so it blocks no longer than a copy of the chunk.
+        chunks.push(delta)
     }
 
     async fn install(&mut self, snapshot: SnapshotData) -> io::Result<()> {
-        let SnapshotData::Incoming(arrival) = snapshot else {
-            // openraft restores transient state machines this way; ours is at this point already.
+        let SnapshotData::Incoming(received) = snapshot else {
+            // openraft uses this path to restore non-persistent state machines. This one is already
+            // up to date.
             return Ok(());
         };
-        settled(self.flights.discard_any("a snapshot replaced the database")).await;
-        self.parts = None;
-        self.room.settle(arrival.manifest.applied.index);
+        wait_settled(
+            self.in_flight
+                .discard_any("a snapshot replaced the database"),
+        )
+        .await;
+        self.chunks = None;
+        self.disk_space.release(received.manifest.applied.index);
         let (done, result) = oneshot::channel();
-        self.owner.submit(Job::Install { arrival, done });
+        self.writer_thread.submit(Job::Install { received, done });
         let result = result
             .await
-            .map_err(|_| io::Error::other("the owner thread has ended"))?;
+            .map_err(|_| io::Error::other("the writer thread has stopped"))?;
         result.map_err(io::Error::other)
     }
 
-    /// Whatever apply cannot do takes the node out of service; openraft stops as well.
-    fn noted<T>(&self, result: io::Result<T>) -> io::Result<T> {
+    /// Takes the node out of service if `result` is an error. openraft stops on the error as well.
+    fn fail_on_error<T>(&self, result: io::Result<T>) -> io::Result<T> {
         if let Err(error) = &result {
             self.health
-                .fail(format!("applying the log failed: {error}"));
+                .fail(format!("failed to apply the log: {error}"));
         }
         result
     }
 }
 
 impl Drop for StateMachine {
-    /// openraft is done with it some time after Raft has stopped.
+    /// openraft drops the state machine some time after Raft has stopped.
     fn drop(&mut self) {
-        self.frontier.be_final();
+        self.applied_state.mark_stopped();
     }
 }
 
 impl openraft::storage::RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotData = SnapshotData;
-    type SnapshotBuilder = RecordBuilder;
+    type SnapshotBuilder = CheckpointSnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
-        let state = self.frontier.state();
+        let state = self.applied_state.state();
         Ok((
-            state.fence.settled().map(log_id_of),
-            state.settled_membership().clone(),
+            state.fence.materialized().map(log_id_of),
+            state.materialized_membership().clone(),
         ))
     }
 
@@ -348,9 +370,9 @@ impl openraft::storage::RaftStateMachine<TypeConfig> for StateMachine {
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
         while let Some(next) = entries.next().await {
-            let (entry, responder) = self.noted(next)?;
+            let (entry, responder) = self.fail_on_error(next)?;
             let applied = self.apply_entry(entry).await;
-            let applied = self.noted(applied)?;
+            let applied = self.fail_on_error(applied)?;
             if let Some(responder) = responder {
                 responder.send(applied);
             }
@@ -358,17 +380,17 @@ impl openraft::storage::RaftStateMachine<TypeConfig> for StateMachine {
         Ok(())
     }
 
-    async fn get_snapshot_builder(&mut self) -> RecordBuilder {
+    async fn get_snapshot_builder(&mut self) -> CheckpointSnapshotBuilder {
         let mut recorded = self.recorded.clone();
         if mutants::is(Bug::PurgedBeforeRecord) {
-            let state = self.frontier.state();
-            let applied = state.fence.settled().map(|applied| Recorded {
+            let state = self.applied_state.state();
+            let applied = state.fence.materialized().map(|applied| DurableCheckpoint {
                 applied,
-                membership: state.settled_membership().clone(),
+                membership: state.materialized_membership().clone(),
             });
             recorded = watch::channel(applied).1;
         }
-        RecordBuilder { recorded }
+        CheckpointSnapshotBuilder { recorded }
     }
 
     async fn install_snapshot(
@@ -377,23 +399,23 @@ impl openraft::storage::RaftStateMachine<TypeConfig> for StateMachine {
         snapshot: SnapshotData,
     ) -> Result<(), io::Error> {
         let result = self.install(snapshot).await;
-        self.noted(result)
+        self.fail_on_error(result)
     }
 
-    /// Called by the worker that also applies entries, so it must not wait for the owner thread,
-    /// which may be waiting for an entry to be applied. The database is frozen by the sender.
+    /// Runs on the worker that also applies entries, so it must not wait for the writer thread,
+    /// which may itself be waiting for an entry to be applied. The sender pins the snapshot later.
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<SnapshotData>>, io::Error> {
-        let state = self.frontier.state();
+        let state = self.applied_state.state();
         let Some(applied) = state
             .fence
-            .settled()
+            .materialized()
             .filter(|_| state.fence.last_data.is_some())
         else {
             return Ok(None);
         };
         let meta = SnapshotMeta {
             last_log_id: Some(log_id_of(applied)),
-            last_membership: state.settled_membership().clone(),
+            last_membership: state.materialized_membership().clone(),
         };
         Ok(Some(Snapshot {
             meta,
@@ -402,12 +424,13 @@ impl openraft::storage::RaftStateMachine<TypeConfig> for StateMachine {
     }
 }
 
-/// "Building" a snapshot is naming the last durable checkpoint: the database file is the snapshot.
-pub(crate) struct RecordBuilder {
-    recorded: watch::Receiver<Option<Recorded>>,
+/// Builds a snapshot by naming the last durable checkpoint. No data is copied, because the database
+/// file is the snapshot.
+pub(crate) struct CheckpointSnapshotBuilder {
+    recorded: watch::Receiver<Option<DurableCheckpoint>>,
 }
 
-impl RaftSnapshotBuilder<TypeConfig> for RecordBuilder {
+impl RaftSnapshotBuilder<TypeConfig> for CheckpointSnapshotBuilder {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot<SnapshotData>, io::Error> {
@@ -424,10 +447,10 @@ impl RaftSnapshotBuilder<TypeConfig> for RecordBuilder {
     }
 }
 
-/// Waits until SQLite has finished the flight, if there is one.
-async fn settled(flight: Option<oneshot::Receiver<()>>) {
-    if let Some(flight) = flight {
-        // The sender is dropped only with the flight itself.
-        let _ = flight.await;
+/// Waits until SQLite has committed or rolled back the proposal, if there is one.
+async fn wait_settled(proposal: Option<oneshot::Receiver<()>>) {
+    if let Some(proposal) = proposal {
+        // The sender is dropped only together with the proposal.
+        let _ = proposal.await;
     }
 }

@@ -1,7 +1,7 @@
-//! Taking a data directory into use.
+//! Creates or claims the data directory.
 //!
-//! A node writes only where a node was before, or nobody: what another program keeps under one of
-//! the names below would be overwritten, or taken for this node's own.
+//! A node uses only a directory that is unused or already belongs to it. Otherwise it could
+//! overwrite another program's files, or mistake them for its own.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -13,31 +13,36 @@ use crate::api::error::Error;
 use crate::api::options::NodeOptions;
 use crate::api::options::check;
 
-/// Finds the data directory, or makes it, and puts this node's name into it.
+/// Creates the data directory if necessary and writes this node's identity into it.
 ///
 /// # Errors
 ///
-/// `Configuration`: the options contradict each other, or the directory is another node's or
-/// another program's, and was left as it is. `Io`, `Corrupt`.
+/// - `Configuration` if the options are inconsistent, or if the directory belongs to another node
+///   or program.
+/// - `Corrupt` if the identity file is corrupt.
+/// - `Io` if the directory cannot be created, read or written.
 pub fn take_data_dir(options: &NodeOptions) -> Result<(), Error> {
     check(options)?;
     let dir = &options.data_dir;
     fs::create_dir_all(dir).map_err(Error::io(format!("create {}", dir.display())))?;
     expect_unused(dir)?;
-    // Only the operator's account reads what the database contains.
+    // Only the node's user may read the database.
     match fs::set_permissions(dir, fs::Permissions::from_mode(0o700)) {
-        // A volume that somebody else owns and lets us write, as containers get them.
+        // Container volumes are often writable but owned by another user.
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {
             let dir = dir.display();
-            tracing::warn!(%dir, "the directory belongs to another account, which can read it");
+            tracing::warn!(
+                %dir,
+                "cannot restrict access: the data directory is owned by another user"
+            );
         }
-        set => set.map_err(Error::io(format!("keep others out of {}", dir.display())))?,
+        set => set.map_err(Error::io(format!("set permissions on {}", dir.display())))?,
     }
     let name = options.name.as_deref();
     Identity::load_or_create(dir, name, options.advertised_raft_addr()).map(drop)
 }
 
-/// Refuses a directory without identity that has what a first start would write.
+/// Rejects a directory that has no identity file but contains files that a node would write.
 fn expect_unused(dir: &Path) -> Result<(), Error> {
     if is_used(&dir.join(identity::FILE))? {
         return Ok(());
@@ -45,10 +50,10 @@ fn expect_unused(dir: &Path) -> Result<(), Error> {
     for name in NAMES {
         if is_used(&dir.join(name))? {
             return Err(Error::Configuration(format!(
-                "{dir} has a file {name:?}, but no {identity:?}, so no node of wallaby has written \
-                 it. Nothing was changed. Start this node with an empty directory; an SQLite \
-                 database or a backup of rqlite is loaded when it runs: \
-                 curl -X POST localhost:4001/db/load --data-binary @FILE",
+                "{dir} contains {name:?} but no {identity:?} file, so it is not a Wallaby data \
+                 directory. Nothing was changed. Start this node with an empty directory, then \
+                 load an SQLite database or an rqlite backup with: curl -X POST \
+                 localhost:4001/db/load --data-binary @FILE",
                 dir = dir.display(),
                 identity = identity::FILE,
             )));
@@ -57,8 +62,8 @@ fn expect_unused(dir: &Path) -> Result<(), Error> {
     Ok(())
 }
 
-/// Whether there is a file, or a directory with something in it: an empty one may be a disk that is
-/// mounted there for this node.
+/// Whether `path` is a file or a non-empty directory. An empty directory may be a mount point
+/// prepared for this node.
 fn is_used(path: &Path) -> Result<bool, Error> {
     let used = match fs::read_dir(path) {
         Ok(mut entries) => Ok(entries.any(|entry| match entry {
@@ -69,10 +74,11 @@ fn is_used(path: &Path) -> Result<bool, Error> {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
         Err(error) => Err(error),
     };
-    used.map_err(Error::io(format!("look at {}", path.display())))
+    used.map_err(Error::io(format!("inspect {}", path.display())))
 }
 
-/// What a node writes first, and rqlite's log: whoever starts a node there expects the data in it.
+/// The files that a node creates first, plus rqlite's `raft.db`: an operator who starts a node in
+/// an rqlite directory expects its data to be used.
 const NAMES: [&str; 9] = [
     "db.sqlite",
     "db.sqlite-wal",

@@ -1,7 +1,9 @@
-//! Room on the disk. A node that has little left says so, in its log and in `/status`. It takes on
-//! no entry that it could not apply as well: the leader counts it out, goes on with the others, and
-//! sends the entry again later. What is committed and finds no room nevertheless, because something
-//! else has taken it, waits for it.
+//! Tracks free disk space and applies backpressure when it runs low.
+//!
+//! A node that is low on space reports it in its log and in `/status`. It does not append an entry
+//! unless it also has the space to apply it; the leader continues with the other nodes and resends
+//! the entry later. If a committed entry still does not fit, because something else has used the
+//! space, apply waits until space is available.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,186 +15,193 @@ use parking_lot::Mutex;
 
 use crate::api::error::Error;
 use crate::api::options::NodeOptions;
-use crate::store::need::{Claims, Left, Need};
+use crate::store::reservation::{FreeSpace, Reservation, Reservations};
 use crate::store::scratch::free_bytes;
 use pages::StartLock;
 use raft::Entry;
 use wal::{PageCount, PageSize};
 
-/// What is known of the room on this node's disks.
+/// The state of this node's data and log disks.
 #[derive(Debug)]
-pub(crate) struct Room {
+pub(crate) struct DiskSpace {
     data_dir: PathBuf,
-    /// `None`: it is on the disk of the data directory.
+    /// `None` if the log is on the same file system as the data directory.
     log_dir: Option<PathBuf>,
-    /// More than any transaction needs is not told to others.
-    offered_bytes_max: u64,
-    /// What is short; `None`: there is enough.
-    shortage: Mutex<Option<String>>,
-    /// What waits for room, and for how much.
-    waiting: Mutex<BTreeMap<Waits, String>>,
-    claims: Mutex<Claims>,
+    /// Cap on the free space advertised to peers; no transaction needs more.
+    advertised_bytes_max: u64,
+    /// The current low-space warning, or `None` if there is enough space.
+    low_space_warning: Mutex<Option<String>>,
+    /// The operations that are waiting for space, each with a description.
+    blocked: Mutex<BTreeMap<BlockedOperation, String>>,
+    reservations: Mutex<Reservations>,
 }
 
-/// What can wait for room.
+/// An operation that can wait for disk space.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub(crate) enum Waits {
-    /// The start of the node.
+pub(crate) enum BlockedOperation {
+    /// Starting the node.
     Start,
-    /// A transaction that is committed.
+    /// Applying a committed transaction.
     Apply,
-    /// Entries of the leader.
+    /// Appending entries from the leader.
     Append,
 }
 
-impl Room {
+impl DiskSpace {
     pub(crate) fn new(options: &NodeOptions) -> Self {
         let disk = |dir: &Path| dir.metadata().map(|found| found.dev()).ok();
         let (data_dir, log_dir) = (options.data_dir.clone(), options.data_dir.join("log"));
-        // One that is yet to be made will be on the same disk.
-        let is_apart = disk(&log_dir).is_some_and(|log| Some(log) != disk(&data_dir));
+        // A log directory that does not exist yet will be created on the same file system.
+        let is_separate = disk(&log_dir).is_some_and(|log| Some(log) != disk(&data_dir));
         Self {
-            log_dir: is_apart.then_some(log_dir),
+            log_dir: is_separate.then_some(log_dir),
             data_dir,
-            offered_bytes_max: options.transaction_bytes_max.saturating_mul(5),
-            shortage: Mutex::default(),
-            waiting: Mutex::default(),
-            claims: Mutex::default(),
+            advertised_bytes_max: options.transaction_bytes_max.saturating_mul(5),
+            low_space_warning: Mutex::default(),
+            blocked: Mutex::default(),
+            reservations: Mutex::default(),
         }
     }
 
-    /// What is short, and what waits for it; `None`: there is enough.
-    pub(crate) fn shortage(&self) -> Option<String> {
-        let waiting = self.waiting.lock().values().next().cloned();
-        waiting.or_else(|| self.shortage.lock().clone())
+    /// Describes the blocked operation or the lack of space. `None` if there is enough space.
+    pub(crate) fn low_space_warning(&self) -> Option<String> {
+        let blocked = self.blocked.lock().values().next().cloned();
+        blocked.or_else(|| self.low_space_warning.lock().clone())
     }
 
-    /// What a node that does not start yet waits for.
+    /// Describes why startup is waiting for disk space, if it is.
     pub(crate) fn start_blocked(&self) -> Option<String> {
-        self.waiting.lock().get(&Waits::Start).cloned()
+        self.blocked.lock().get(&BlockedOperation::Start).cloned()
     }
 
-    /// Takes note of the bytes that are left, and says so when that is too little, or enough again.
-    fn note(&self, dir: &Path, left: u64, reserve: u64) {
-        let mut shortage = self.shortage.lock();
+    /// Updates the warning from the free bytes in `dir`, and logs when it is raised or cleared.
+    fn update_low_space_warning(&self, dir: &Path, left: u64, reserve: u64) {
+        let mut low_space_warning = self.low_space_warning.lock();
         let dir = dir.display();
-        match &*shortage {
+        match &*low_space_warning {
             None if left < reserve => {
                 let (left, reserve) = (left >> 20, reserve >> 20);
                 tracing::warn!(
                     %dir,
                     left_mib = left,
-                    "the disk is almost full; the node takes no more writes when it is"
+                    "the disk is almost full; the node will reject writes when it is full"
                 );
-                *shortage = Some(format!("{left} MiB of {reserve} are left in {dir}"));
+                *low_space_warning = Some(format!(
+                    "only {left} MiB free in {dir}, below the reserve of {reserve} MiB"
+                ));
             }
-            // Not at once again, for a checkpoint gives some back and takes it again.
+            // Use hysteresis, because space is freed and used again around each checkpoint.
             Some(_) if left >= reserve + reserve / 4 => {
-                tracing::info!(%dir, left_mib = left >> 20, "there is room on the disk again");
-                *shortage = None;
+                tracing::info!(%dir, left_mib = left >> 20, "disk space is sufficient again");
+                *low_space_warning = None;
             }
             None | Some(_) => {}
         }
     }
 
-    /// Takes note of what waits for how many bytes (0: nobody knows), or that it goes on.
-    pub(crate) fn note_waiting(&self, what: Waits, bytes: Option<u64>) {
-        let mut waiting = self.waiting.lock();
+    /// Marks `operation` as waiting for `bytes` of space (0 if the amount is unknown), or as
+    /// unblocked if `bytes` is `None`.
+    pub(crate) fn set_blocked(&self, operation: BlockedOperation, bytes: Option<u64>) {
+        let mut blocked = self.blocked.lock();
         let Some(bytes) = bytes else {
-            if waiting.remove(&what).is_some() {
-                tracing::info!("there is room on the disk, and this node goes on");
+            if blocked.remove(&operation).is_some() {
+                tracing::info!("disk space is available; resuming");
             }
             return;
         };
-        waiting.entry(what).or_insert_with(|| {
-            let (subject, dir) = (what.subject(), self.data_dir.display());
-            let room = match bytes.div_ceil(1 << 20) {
-                0 => "more room".to_owned(),
-                mib => format!("room for {mib} MiB"),
+        blocked.entry(operation).or_insert_with(|| {
+            let (consequence, dir) = (operation.consequence(), self.data_dir.display());
+            let space = match bytes.div_ceil(1 << 20) {
+                0 => "more disk space is".to_owned(),
+                mib => format!("{mib} MiB of disk space is"),
             };
-            let why = format!("{subject} until there is {room} on the disk of {dir}");
-            tracing::warn!("{why}");
-            why
+            let reason = format!("{consequence} until {space} available in {dir}");
+            tracing::warn!("{reason}");
+            reason
         });
     }
 
-    /// What this node has for further transactions. A little less than what it takes, so that a
-    /// leader who goes by it is not refused.
-    pub(crate) fn offered(&self, database_bytes: u64) -> Left {
-        let claimed = self.claims.lock().sum;
-        let (log, data) = (KEPT_BYTES, KEPT_BYTES);
-        let kept = match self.log_dir {
-            Some(_) => Need { log, data },
-            None => Need { log: 0, data },
+    /// The space to advertise to the leader for new transactions. It is slightly less than this
+    /// node would accept, so that a leader that relies on it is not rejected.
+    pub(crate) fn advertised(&self, database_bytes: u64) -> FreeSpace {
+        let reserved = self.reservations.lock().sum;
+        let (log, data) = (HEADROOM_BYTES, HEADROOM_BYTES);
+        let headroom = match self.log_dir {
+            Some(_) => Reservation { log, data },
+            None => Reservation { log: 0, data },
         };
-        let left = self.left(database_bytes).without(claimed).without(kept);
-        left.at_most(self.offered_bytes_max)
+        let left = self
+            .available(database_bytes)
+            .without(reserved)
+            .without(headroom);
+        left.at_most(self.advertised_bytes_max)
     }
 
-    /// Whether this node, which has applied so much, has room for entries of the leader, and for
-    /// applying them.
-    pub(crate) fn takes(&self, entries: &[Entry], applied: u64, database_bytes: u64) -> bool {
+    /// Reserves the space to append and apply `entries`, and returns whether they fit. `applied` is
+    /// the last applied index.
+    pub(crate) fn try_reserve(&self, entries: &[Entry], applied: u64, database_bytes: u64) -> bool {
         if entries.is_empty() {
             return true;
         }
-        let left = self.left(database_bytes);
-        let taken = self.claims.lock().take(entries, left, applied);
-        let lacking = taken.err().map(Need::all);
-        self.note_waiting(Waits::Append, lacking);
-        lacking.is_none()
+        let left = self.available(database_bytes);
+        let taken = self.reservations.lock().reserve(entries, left, applied);
+        let missing = taken.err().map(Reservation::all);
+        self.set_blocked(BlockedOperation::Append, missing);
+        missing.is_none()
     }
 
-    /// Looks at the disks. Blocks. Whether one of them is almost full.
-    pub(crate) fn look(&self, reserve: u64) -> bool {
+    /// Checks the disks and returns whether one of them is almost full. Blocks.
+    pub(crate) fn poll(&self, reserve: u64) -> bool {
         let dirs = [self.data_dir.clone(), self.data_dir.join("log")];
-        if let Some((dir, left)) = least_room(&dirs) {
-            self.note(&dir, left, reserve);
+        if let Some((dir, left)) = least_free(&dirs) {
+            self.update_low_space_warning(&dir, left, reserve);
         }
-        self.shortage.lock().is_some()
+        self.low_space_warning.lock().is_some()
     }
 
-    /// What is left for transactions, beside what the main file grows by at the next checkpoint.
-    fn left(&self, database_bytes: u64) -> Left {
-        let left = |dir: &Path| free(dir).saturating_sub(KEPT_BYTES);
-        Left {
+    /// The space available to transactions, excluding the growth of the main file at the next
+    /// checkpoint.
+    fn available(&self, database_bytes: u64) -> FreeSpace {
+        let left = |dir: &Path| free(dir).saturating_sub(HEADROOM_BYTES);
+        FreeSpace {
             data: left(&self.data_dir).saturating_sub(self.growth(database_bytes)),
             log: self.log_dir.as_deref().map(left),
         }
     }
 
-    /// By how much the main file is shorter than the database.
+    /// Bytes by which the main file is smaller than the database.
     fn growth(&self, database_bytes: u64) -> u64 {
         let main = self.data_dir.join(StartLock::FILE_NAME).metadata();
         database_bytes.saturating_sub(main.map_or(0, |found| found.len()))
     }
 
-    /// Whether the main file can grow to so many pages.
-    pub(crate) fn has_growth(&self, page_count: PageCount, page_size: PageSize) -> bool {
+    /// Whether there is enough space for the main file to grow to `page_count` pages.
+    pub(crate) fn can_grow_to(&self, page_count: PageCount, page_size: PageSize) -> bool {
         let growth = self.growth(u64::from(page_count.0) * u64::from(page_size.bytes()));
         growth == 0 || growth <= free(&self.data_dir)
     }
 
-    /// Waits until a committed transaction can be written into the database.
-    pub(crate) async fn wait_to_apply(&self, need: Need) {
-        // Into the WAL, and from there into the main file.
-        let bytes = 2 * need.log;
+    /// Waits until there is enough space to apply a committed transaction.
+    pub(crate) async fn wait_to_apply(&self, reservation: Reservation) {
+        // Each page is written twice: to the WAL, and then to the main file.
+        let bytes = 2 * reservation.log;
         while free(&self.data_dir) < bytes {
-            self.note_waiting(Waits::Apply, Some(bytes));
-            tokio::time::sleep(LOOK_INTERVAL).await;
+            self.set_blocked(BlockedOperation::Apply, Some(bytes));
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
-        self.note_waiting(Waits::Apply, None);
+        self.set_blocked(BlockedOperation::Apply, None);
     }
 
-    /// Everything up to this entry is in the database.
-    pub(crate) fn settle(&self, index: u64) {
-        self.claims.lock().settle(index);
+    /// Releases the reservations of all entries up to and including `index`.
+    pub(crate) fn release(&self, index: u64) {
+        self.reservations.lock().release(index);
     }
 
-    /// Looks whether there is room for the first things that a node writes.
+    /// Checks that there is enough space for the files that a node writes at startup.
     ///
     /// # Errors
     ///
-    /// `Io`, as if they had been written.
+    /// `Io` with kind `StorageFull`, the same error that the writes would return.
     pub(crate) fn check_start(&self) -> Result<(), Error> {
         let dirs = [Some(&self.data_dir), self.log_dir.as_ref()];
         let full = dirs
@@ -205,36 +214,36 @@ impl Room {
         })
     }
 
-    /// Waits for more room than there is, for a node that could not start for want of it.
+    /// Marks startup as blocked on disk space and sleeps until the next attempt.
     pub(crate) async fn wait_to_start(&self) {
-        self.note_waiting(Waits::Start, Some(0));
+        self.set_blocked(BlockedOperation::Start, Some(0));
         tokio::time::sleep(START_INTERVAL).await;
     }
 }
 
-impl Waits {
-    const fn subject(self) -> &'static str {
+impl BlockedOperation {
+    const fn consequence(self) -> &'static str {
         match self {
-            Self::Start => "this node does not start",
-            Self::Apply => "this node does not apply what is committed",
-            Self::Append => "this node takes no more writes",
+            Self::Start => "this node cannot start",
+            Self::Apply => "this node cannot apply committed entries",
+            Self::Append => "this node cannot accept writes",
         }
     }
 }
 
-/// Bytes that a disk has left. One that cannot be asked may have any.
+/// Free bytes in `dir`. If the file system cannot be queried, the space is assumed to be unlimited.
 fn free(dir: &Path) -> u64 {
     free_bytes(dir).unwrap_or(u64::MAX)
 }
 
-/// Bytes that the log needs on the disk, and what is written beside it.
+/// Bytes to keep free for the Raft log, the WAL and spool files.
 pub(crate) const fn reserve(options: &NodeOptions) -> u64 {
     options.log_segment_bytes * SEGMENTS_RESERVED + BYTES_RESERVED
 }
 
-/// The directory whose file system has the least bytes left, and how many; `None` if none can be
-/// asked.
-fn least_room(dirs: &[PathBuf]) -> Option<(PathBuf, u64)> {
+/// Returns the directory with the least free space and its free bytes, or `None` if no directory
+/// can be queried.
+fn least_free(dirs: &[PathBuf]) -> Option<(PathBuf, u64)> {
     let left = dirs.iter().filter_map(|dir| {
         let found = rustix::fs::statvfs(dir).ok()?;
         Some((dir.clone(), found.f_bavail.saturating_mul(found.f_frsize)))
@@ -242,16 +251,16 @@ fn least_room(dirs: &[PathBuf]) -> Option<(PathBuf, u64)> {
     left.min_by_key(|(_, left)| *left)
 }
 
-/// The log is written by whole segments, and made some ahead.
+/// The log allocates whole segments, some of them in advance.
 const SEGMENTS_RESERVED: u64 = 4;
-/// For SQLite's WAL between two checkpoints, and for spools.
+/// Space for SQLite's WAL between two checkpoints, and for spool files.
 const BYTES_RESERVED: u64 = 16 << 20;
-/// A disk that takes 500 MB/s takes a third of the reserve meanwhile.
-pub(crate) const LOOK_INTERVAL: Duration = Duration::from_millis(200);
-/// What transactions leave free: for votes and members, for what the log writes ahead, for the
+/// At 500 MB/s, about a third of the reserve can be used up between two polls.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Space that transactions must leave free for votes, membership changes, log preallocation and the
 /// checkpoint record.
-const KEPT_BYTES: u64 = 4 << 20;
-/// Less than that, so that a node that has taken all it could can start again.
+const HEADROOM_BYTES: u64 = 4 << 20;
+/// Less than the headroom, so that a node that has filled its disk can still restart.
 const START_BYTES: u64 = 1 << 20;
 const START_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -260,25 +269,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shortage_ends_only_when_there_is_clearly_enough() {
+    fn low_space_warning_clears_with_hysteresis() {
         let dir = Path::new("data");
         let options = NodeOptions::new(dir.to_owned(), String::new(), String::new());
-        let room = Room::new(&options);
-        room.note(dir, 100, 100);
-        assert_eq!(room.shortage(), None);
-        room.note(dir, 99, 100);
-        assert!(room.shortage().unwrap().contains("data"));
-        room.note(dir, 124, 100);
-        assert!(room.shortage().is_some());
-        room.note(dir, 125, 100);
-        assert_eq!(room.shortage(), None);
+        let space = DiskSpace::new(&options);
+        space.update_low_space_warning(dir, 100, 100);
+        assert_eq!(space.low_space_warning(), None);
+        space.update_low_space_warning(dir, 99, 100);
+        assert!(space.low_space_warning().unwrap().contains("data"));
+        space.update_low_space_warning(dir, 124, 100);
+        assert!(space.low_space_warning().is_some());
+        space.update_low_space_warning(dir, 125, 100);
+        assert_eq!(space.low_space_warning(), None);
     }
 
     #[test]
-    fn the_fuller_file_system_counts() {
+    fn least_free_skips_missing_directories() {
         let here = std::env::temp_dir();
-        let found = least_room(&["/nonexistent".into(), here.clone()]);
+        let found = least_free(&["/nonexistent".into(), here.clone()]);
         assert_eq!(found.map(|(dir, _)| dir), Some(here));
-        assert_eq!(least_room(&["/nonexistent".into()]), None);
+        assert_eq!(least_free(&["/nonexistent".into()]), None);
     }
 }

@@ -1,4 +1,7 @@
-//! Where a commit waits for the quorum: called inside SQLite's xSync, on the owner thread.
+//! The commit gate, which blocks SQLite's COMMIT until a quorum has decided the transaction.
+//!
+//! SQLite calls the gate from xSync on the writer thread. The gate encodes the captured pages as a
+//! delta, proposes it, and then tells SQLite to publish the transaction or to roll it back.
 
 use std::io;
 use std::sync::Arc;
@@ -10,332 +13,357 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 
-use super::flight::{Discard, Fate, Flights, Signal};
-use super::frontier::Frontier;
+use super::applied_state::AppliedStateTracker;
 use super::hash_chain::HashChain;
-use super::image::{Freezes, FrozenImage};
-use super::need::Need;
+use super::in_flight::{Discard, InFlight, ProposalOutcome, Signal};
 use super::proposer::{Proposer, Ticket};
-use super::receipts;
+use super::reply_cache;
+use super::reservation::Reservation;
+use super::snapshot::{PinnedSnapshot, SnapshotRegistry};
 use super::stages::{Stage, Stages};
-use super::traced::FlightTimes;
+use super::traced::ProposalTimes;
 use mutants::{self, Bug};
-use pages::{self, Captured, CommitVerdict, Gate, Image};
+use pages::{self, Captured, CommitDecision, DatabaseSnapshot, Gate};
 use wal::{
-    ClusterId, DatabaseHash, DeltaHeader, DeltaWriter, Encoding, Fence, PageSize, Part, Position,
+    Chunk, ClusterId, DatabaseHash, DeltaHeader, DeltaWriter, Encoding, Fence, PageSize, Position,
 };
 
-/// Why a transaction that needs so much room must not be proposed, if it must not. May block.
-pub(crate) type Refuses = Box<dyn Fn(Need) -> Option<String> + Send + Sync>;
+/// Checks that the cluster has the disk space for a transaction before it is proposed. May block.
+pub(crate) type AdmissionCheck =
+    Box<dyn Fn(Reservation) -> Result<(), pages::SpaceError> + Send + Sync>;
 
-/// What became of the flights of one group.
+/// The combined outcome of the proposals of one batch.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub(crate) struct Landed {
-    /// Position of the last flight that was committed.
+pub(crate) struct BatchOutcome {
+    /// Position of the last committed proposal.
     pub(crate) committed: Option<Position>,
-    /// Why a flight was discarded. A group stops at the first.
+    /// Why a proposal was discarded. A batch stops at its first discarded proposal.
     pub(crate) discarded: Option<Discard>,
 }
 
-/// Who proposes, and since when.
+/// Identifies the process that proposes a delta.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Origin {
     pub(crate) cluster: ClusterId,
     pub(crate) node: u64,
-    /// Random for each start of the process: tells our own entries from those of an earlier life.
+    /// Random per process start. Distinguishes this process's entries from those of an earlier run.
     pub(crate) epoch: u64,
 }
 
-/// Shared by the owner's loop and the gate that SQLite calls; both run on the owner thread.
-pub(crate) struct Desk {
+/// State shared by the writer thread's job loop and the gate, which runs on the same thread.
+pub(crate) struct GateState {
     pub(crate) origin: Origin,
-    pub(crate) flights: Arc<Flights>,
-    pub(crate) frontier: Arc<Frontier>,
+    pub(crate) in_flight: Arc<InFlight>,
+    pub(crate) applied_state: Arc<AppliedStateTracker>,
     pub(crate) proposer: Arc<Proposer>,
     pub(crate) stages: Arc<Stages>,
-    /// What the log says of the database.
+    /// The database hashes recorded in the log.
     pub(crate) hash_chain: Arc<HashChain>,
-    refuses: Refuses,
+    admission_check: AdmissionCheck,
     pub(crate) entry_bytes_max: usize,
-    /// The images that were handed out.
-    pub(crate) freezes: Arc<Freezes>,
-    state: Mutex<DeskState>,
+    /// The snapshots that are currently pinned.
+    pub(crate) pinned_snapshots: Arc<SnapshotRegistry>,
+    state: Mutex<BatchState>,
 }
 
 #[derive(Default)]
-struct DeskState {
+struct BatchState {
     sequence: u64,
     ticket: Option<Ticket>,
-    /// When the group began; `None`: nobody wants to know.
-    begun: Option<Instant>,
-    /// The fate of the flight that SQLite is finishing.
-    landing: Option<Landing>,
-    landed: Landed,
-    /// What the next delta says of its group.
-    note: Vec<u8>,
-    holds: Vec<oneshot::Sender<Option<FrozenImage>>>,
+    /// When the batch started; `None` if tracing is disabled.
+    started: Option<Instant>,
+    /// The outcome of the proposal that SQLite is committing or rolling back.
+    decided: Option<Decided>,
+    batch_outcome: BatchOutcome,
+    /// Metadata for the next delta.
+    metadata: Vec<u8>,
+    snapshot_requests: Vec<oneshot::Sender<Option<PinnedSnapshot>>>,
 }
 
-/// A flight that is decided, and its times if it is traced.
-type Landing = (Fate, Option<FlightTimes>);
+/// The outcome of a proposal, with its timings if it is traced.
+type Decided = (ProposalOutcome, Option<ProposalTimes>);
 
-impl Desk {
+impl GateState {
     pub(crate) fn new(
         origin: Origin,
-        frontier: Arc<Frontier>,
+        applied_state: Arc<AppliedStateTracker>,
         proposer: Arc<Proposer>,
         stages: Arc<Stages>,
         hash_chain: Arc<HashChain>,
-        refuses: Refuses,
+        admission_check: AdmissionCheck,
         entry_bytes_max: usize,
     ) -> Arc<Self> {
-        let state = Mutex::new(DeskState::default());
+        let state = Mutex::new(BatchState::default());
         Arc::new(Self {
             origin,
-            flights: Arc::clone(&proposer.flights),
-            frontier,
+            in_flight: Arc::clone(&proposer.in_flight),
+            applied_state,
             proposer,
             stages,
             hash_chain,
-            refuses,
+            admission_check,
             entry_bytes_max,
-            freezes: Arc::default(),
+            pinned_snapshots: Arc::default(),
             state,
         })
     }
 
-    /// Commits from now on are proposed with this ticket; without one they are refused.
+    /// Starts a batch whose commits are proposed with `ticket`. Commits outside a batch are
+    /// rejected.
     pub(crate) fn open(&self, ticket: Ticket) {
         let mut state = self.state.lock();
         state.ticket = Some(ticket);
-        state.begun = self.stages.traced.as_ref().map(|_| Instant::now());
-        state.landed = Landed::default();
-        state.note.clear();
+        state.started = self.stages.traced.as_ref().map(|_| Instant::now());
+        state.batch_outcome = BatchOutcome::default();
+        state.metadata.clear();
     }
 
-    /// Has the next commit carry a note.
-    pub(crate) fn annotate(&self, note: Vec<u8>) {
-        self.state.lock().note = note;
+    /// Sets the metadata that the next commit carries.
+    pub(crate) fn annotate(&self, metadata: Vec<u8>) {
+        self.state.lock().metadata = metadata;
     }
 
-    /// Whether there was no commit that could carry the note.
-    pub(crate) fn has_note(&self) -> bool {
-        !self.state.lock().note.is_empty()
+    /// Whether metadata is still pending because no commit has carried it.
+    pub(crate) fn has_metadata(&self) -> bool {
+        !self.state.lock().metadata.is_empty()
     }
 
-    /// Ends the group: SQLite is back in autocommit.
-    pub(crate) fn close(&self) -> Landed {
+    /// Ends the batch. SQLite must be back in autocommit mode.
+    pub(crate) fn close(&self) -> BatchOutcome {
         self.settle();
         let mut state = self.state.lock();
         state.ticket = None;
-        std::mem::take(&mut state.landed)
+        std::mem::take(&mut state.batch_outcome)
     }
 
-    /// When the group began whose note is set, if it is traced.
+    /// The start time of the batch, if its metadata marks it as traced.
     fn traced_since(&self) -> Option<Instant> {
         self.stages.traced.as_ref()?;
         let state = self.state.lock();
-        state.begun.filter(|_| receipts::is_traced(&state.note))
+        state
+            .started
+            .filter(|_| reply_cache::is_traced(&state.metadata))
     }
 
-    /// SQLite has finished the commit that was decided last: it has published its pages, or rolled
-    /// back. The frontier moves only now, so nobody reads at an index that is not visible yet.
+    /// Completes the last decided proposal after SQLite has published it or rolled it back.
+    ///
+    /// The applied state advances only here, so no read is served at an index that is not visible
+    /// yet.
     fn settle(&self) {
-        let Some((fate, times)) = self.state.lock().landing.take() else {
+        let Some((outcome, times)) = self.state.lock().decided.take() else {
             return;
         };
-        match fate {
-            Fate::Release(position) => {
+        match outcome {
+            ProposalOutcome::Release(position) => {
                 self.stages.count(Stage::Applied);
-                self.frontier.advance(|state| {
+                self.applied_state.advance(|state| {
                     state.fence = Fence::at(Some(position), Some(position));
                 });
-                self.state.lock().landed.committed = Some(position);
+                self.state.lock().batch_outcome.committed = Some(position);
                 if let (Some(traced), Some(times)) = (&self.stages.traced, times) {
-                    traced.landed(position, times);
+                    traced.record_commit(position, times);
                 }
             }
-            Fate::Discard(why) => self.state.lock().landed.discarded = Some(why),
+            ProposalOutcome::Discard(reason) => {
+                self.state.lock().batch_outcome.discarded = Some(reason);
+            }
         }
-        self.flights.settle();
+        self.in_flight.settle();
     }
 }
 
-/// The gate of the owner's database.
-pub(crate) struct QuorumGate(pub(crate) Arc<Desk>);
+/// The [`Gate`] of the replicated database.
+pub(crate) struct QuorumGate(pub(crate) Arc<GateState>);
 
 impl Gate for QuorumGate {
-    fn refusal(&mut self, pages: usize, page_size: PageSize) -> Option<String> {
+    fn check_space(&mut self, pages: usize, page_size: PageSize) -> Result<(), pages::SpaceError> {
         self.0.settle();
-        let need = Need::of(pages as u64, page_size);
-        (self.0.refuses)(need)
+        let required = Reservation::of(pages as u64, page_size);
+        (self.0.admission_check)(required)
     }
 
-    fn commit(&mut self, transaction: &Captured<'_>) -> CommitVerdict {
-        let desk = &self.0;
-        desk.settle();
-        desk.stages.count(Stage::Executed);
+    fn commit(&mut self, transaction: &Captured<'_>) -> CommitDecision {
+        let gate_state = &self.0;
+        gate_state.settle();
+        gate_state.stages.count(Stage::Executed);
         let (sequence, ticket) = {
-            let mut state = desk.state.lock();
+            let mut state = gate_state.state.lock();
             state.sequence += 1;
             (state.sequence, state.ticket.clone())
         };
         let Some(ticket) = ticket else {
-            let why = Discard::NotCommitted("no group is open".to_owned());
-            desk.state.lock().landed.discarded = Some(why);
-            return CommitVerdict::Discard;
+            let reason = Discard::NotCommitted("no batch is open".to_owned());
+            gate_state.state.lock().batch_outcome.discarded = Some(reason);
+            return CommitDecision::Discard;
         };
-        let traced = desk.traced_since().map(|begun| (begun, Instant::now()));
-        let signals = desk.flights.register(sequence, ticket.leader.term);
-        let fate = desk.propose(transaction, sequence, ticket, &signals);
-        let times = traced.map(|(begun, executed)| FlightTimes {
-            begun,
+        let traced = gate_state
+            .traced_since()
+            .map(|started| (started, Instant::now()));
+        let signals = gate_state.in_flight.register(sequence, ticket.leader.term);
+        let outcome = gate_state.propose(transaction, sequence, ticket, &signals);
+        let times = traced.map(|(started, executed)| ProposalTimes {
+            started,
             executed,
             decided: Instant::now(),
         });
-        let verdict = match fate {
-            Fate::Release(_) => CommitVerdict::Release,
-            Fate::Discard(_) if mutants::is(Bug::RefusedPublished) => CommitVerdict::Release,
-            Fate::Discard(_) => CommitVerdict::Discard,
+        let verdict = match outcome {
+            ProposalOutcome::Release(_) => CommitDecision::Release,
+            ProposalOutcome::Discard(_) if mutants::is(Bug::RejectedPublished) => {
+                CommitDecision::Release
+            }
+            ProposalOutcome::Discard(_) => CommitDecision::Discard,
         };
-        desk.state.lock().landing = Some((fate, times));
+        gate_state.state.lock().decided = Some((outcome, times));
         verdict
     }
 }
 
-impl Desk {
-    /// Sends the transaction to Raft, in parts if it is large, and blocks until its fate is known.
+impl GateState {
+    /// Proposes the transaction, in chunks if it is large, and blocks until its outcome is known.
     fn propose(
         &self,
         transaction: &Captured<'_>,
         sequence: u64,
         ticket: Ticket,
         signals: &Receiver<Signal>,
-    ) -> Fate {
-        let base = self.frontier.state().fence.last_data;
-        if let Err(why) = self.hash_chain.check_own(base, transaction.hash_before()) {
-            return Fate::Discard(Discard::NotCommitted(why));
+    ) -> ProposalOutcome {
+        let base = self.applied_state.state().fence.last_data;
+        if let Err(error) = self.hash_chain.check_own(base, transaction.hash_before()) {
+            return ProposalOutcome::Discard(Discard::NotCommitted(error.to_string()));
         }
-        // Whoever asked for an image before the flight was registered could not nudge it.
-        self.serve_holds(|| transaction.image());
-        let note = std::mem::take(&mut self.state.lock().note);
-        let split = Split::new(transaction, self.entry_bytes_max, note);
+        // Snapshot requests made before the proposal was registered could not wake this thread.
+        self.serve_snapshot_requests(|| transaction.snapshot());
+        let metadata = std::mem::take(&mut self.state.lock().metadata);
+        let split = Split::new(transaction, self.entry_bytes_max, metadata);
         let header = self.header(transaction, sequence, base);
         if split.of == 1 {
-            match transaction.patches(header, &split.note) {
-                Ok(part) => {
+            match transaction.patches(header, &split.metadata) {
+                Ok(chunk) => {
                     self.stages.count(Stage::Appended);
-                    self.proposer.propose_whole(sequence, ticket, part);
+                    self.proposer.propose_whole(sequence, ticket, chunk);
                 }
-                Err(error) => self.refuse_unread(sequence, &error),
+                Err(error) => self.discard_unreadable(sequence, &error),
             }
-        } else if let Some(fate) = self.propose_parts(transaction, &split, &header, ticket, signals)
+        } else if let Some(outcome) =
+            self.propose_chunks(transaction, &split, &header, ticket, signals)
         {
-            return fate;
+            return outcome;
         }
         let proposed = Instant::now();
         loop {
             match signals
                 .recv()
-                .expect("the flight stays registered until it is settled")
+                .expect("the proposal stays registered until it is settled")
             {
-                Signal::Decided(fate) => {
+                Signal::Decided(outcome) => {
                     let waited = proposed.elapsed().as_secs_f64();
                     self.stages.commit_seconds.observe(waited);
-                    return fate;
+                    return outcome;
                 }
-                Signal::Hold => self.serve_holds(|| transaction.image()),
+                Signal::Wake => self.serve_snapshot_requests(|| transaction.snapshot()),
             }
         }
     }
 
-    /// Proposes part by part, as the proposer has room; the fate if it is known before the end.
-    fn propose_parts(
+    /// Proposes the chunks as fast as the proposer accepts them. Returns the outcome if it is
+    /// decided before the last chunk is sent.
+    fn propose_chunks(
         &self,
         transaction: &Captured<'_>,
         split: &Split,
         whole: &DeltaHeader,
         ticket: Ticket,
         signals: &Receiver<Signal>,
-    ) -> Option<Fate> {
+    ) -> Option<ProposalOutcome> {
         let sequence = whole.sequence;
-        let parts = self.proposer.begin(sequence, ticket);
+        let chunks = self.proposer.begin(sequence, ticket);
         for number in 1..=split.of {
             let header = split.header(whole, number);
-            let part = match encode_part(transaction, split, header) {
-                Ok(part) => part,
+            let chunk = match encode_chunk(transaction, split, header) {
+                Ok(chunk) => chunk,
                 Err(error) => {
-                    self.refuse_unread(sequence, &error);
+                    self.discard_unreadable(sequence, &error);
                     break;
                 }
             };
             self.stages.count(Stage::Appended);
-            match self.hand_over(part, &parts, transaction, signals) {
-                Handed::Over => {}
-                // The proposer gave up; it has decided the flight.
-                Handed::Nowhere => break,
-                Handed::TooLate(fate) => return Some(fate),
+            match self.send_chunk(chunk, &chunks, transaction, signals) {
+                ChunkSend::Sent => {}
+                // The proposer has stopped and has already decided the outcome.
+                ChunkSend::Closed => break,
+                ChunkSend::Decided(outcome) => return Some(outcome),
             }
         }
         None
     }
 
-    fn refuse_unread(&self, sequence: u64, error: &io::Error) {
-        let why = format!("reading the captured pages failed: {error}");
-        drop(self.flights.discard(sequence, Discard::NotCommitted(why)));
+    fn discard_unreadable(&self, sequence: u64, error: &io::Error) {
+        let reason = format!("failed to read the captured pages: {error}");
+        drop(
+            self.in_flight
+                .discard(sequence, Discard::NotCommitted(reason)),
+        );
     }
 
-    /// Gives a part to the proposer as soon as it has room, and listens meanwhile: room may come
-    /// only after an image was sent, or never, because the flight is decided.
-    fn hand_over(
+    /// Sends a chunk once the proposer has capacity, handling signals while it waits. Capacity may
+    /// depend on a snapshot being sent first, or may never come because the proposal is decided.
+    fn send_chunk(
         &self,
-        mut part: Bytes,
-        parts: &mpsc::Sender<Bytes>,
+        mut chunk: Bytes,
+        chunks: &mpsc::Sender<Bytes>,
         transaction: &Captured<'_>,
         signals: &Receiver<Signal>,
-    ) -> Handed {
+    ) -> ChunkSend {
         loop {
-            part = match parts.try_send(part) {
-                Ok(()) => return Handed::Over,
-                Err(TrySendError::Closed(_)) => return Handed::Nowhere,
-                Err(TrySendError::Full(part)) => part,
+            chunk = match chunks.try_send(chunk) {
+                Ok(()) => return ChunkSend::Sent,
+                Err(TrySendError::Closed(_)) => return ChunkSend::Closed,
+                Err(TrySendError::Full(chunk)) => chunk,
             };
-            match signals.recv_timeout(ROOM_POLL) {
-                Ok(Signal::Decided(fate)) => return Handed::TooLate(fate),
-                Ok(Signal::Hold) => self.serve_holds(|| transaction.image()),
+            match signals.recv_timeout(SEND_POLL_INTERVAL) {
+                Ok(Signal::Decided(outcome)) => return ChunkSend::Decided(outcome),
+                Ok(Signal::Wake) => self.serve_snapshot_requests(|| transaction.snapshot()),
                 Err(_) => {}
             }
         }
     }
 
-    /// Queues a request for a frozen image; the caller wakes the owner thread.
-    pub(crate) fn request_hold(&self, done: oneshot::Sender<Option<FrozenImage>>) {
-        self.state.lock().holds.push(done);
+    /// Queues a snapshot request. The caller must wake the writer thread.
+    pub(crate) fn request_snapshot(&self, done: oneshot::Sender<Option<PinnedSnapshot>>) {
+        self.state.lock().snapshot_requests.push(done);
     }
 
-    /// Answers all who asked for an image with the database as published now.
-    pub(crate) fn serve_holds(&self, image: impl Fn() -> Result<Image, pages::Error>) {
-        let holds = std::mem::take(&mut self.state.lock().holds);
-        for done in holds {
-            // Whoever asked may have given up.
-            let _ = done.send(match self.freezes.hold(&image, self.frontier.state()) {
-                Ok(held) => Some(held),
-                Err(error) => {
-                    tracing::error!(%error, "the database cannot be frozen");
-                    None
-                }
-            });
+    /// Serves all queued snapshot requests with the currently published database state.
+    pub(crate) fn serve_snapshot_requests(
+        &self,
+        image: impl Fn() -> Result<DatabaseSnapshot, pages::Error>,
+    ) {
+        let snapshot_requests = std::mem::take(&mut self.state.lock().snapshot_requests);
+        for done in snapshot_requests {
+            // The requester may have stopped waiting.
+            let _ = done.send(
+                match self
+                    .pinned_snapshots
+                    .pin(&image, self.applied_state.state())
+                {
+                    Ok(snapshot) => Some(snapshot),
+                    Err(error) => {
+                        tracing::error!(%error, "failed to pin a snapshot of the database");
+                        None
+                    }
+                },
+            );
         }
     }
 
-    /// Answers all who asked for an image that there is no database yet.
-    pub(crate) fn refuse_holds(&self) {
-        for done in std::mem::take(&mut self.state.lock().holds) {
+    /// Replies `None` to all queued snapshot requests, because the database does not exist yet.
+    pub(crate) fn reject_snapshot_requests(&self) {
+        for done in std::mem::take(&mut self.state.lock().snapshot_requests) {
             let _ = done.send(None);
         }
     }
 
-    /// Of the whole transaction.
+    /// The delta header for the whole transaction.
     fn header(
         &self,
         transaction: &Captured<'_>,
@@ -352,27 +380,27 @@ impl Desk {
             page_count: transaction.page_count(),
             hash_before: transaction.hash_before(),
             hash_after: transaction.hash_after(),
-            part: Part::WHOLE,
-            time: self.frontier.clock.now(),
+            chunk: Chunk::WHOLE,
+            time: self.applied_state.clock.now(),
         }
     }
 }
 
-/// A part of a large transaction: whole pages, because not all of their versions before could be
-/// kept in memory where it is applied.
-fn encode_part(
+/// Encodes one chunk of a large transaction. Chunks contain full page images rather than patches,
+/// because a follower could not keep all the previous page versions in memory.
+fn encode_chunk(
     transaction: &Captured<'_>,
     split: &Split,
     header: DeltaHeader,
 ) -> io::Result<Bytes> {
     let mut writer = DeltaWriter::new(header, Encoding::Zstd);
-    if header.part.is_last() {
-        writer.annotate(&split.note);
+    if header.chunk.is_last() {
+        writer.set_metadata(&split.metadata);
     }
     let mut image = vec![0; transaction.page_size().len()];
     let pages = transaction.page_numbers();
-    let first = (header.part.number as usize - 1) * split.pages_per_part;
-    let last = (first + split.pages_per_part).min(pages.len());
+    let first = (header.chunk.number as usize - 1) * split.pages_per_chunk;
+    let last = (first + split.pages_per_chunk).min(pages.len());
     for (index, page) in pages.iter().enumerate().take(last).skip(first) {
         transaction.read(index, &mut image)?;
         writer.push(*page, &image);
@@ -380,38 +408,38 @@ fn encode_part(
     Ok(writer.finish())
 }
 
-/// What became of a part.
-enum Handed {
-    Nowhere,
-    Over,
-    TooLate(Fate),
+/// The result of sending a chunk to the proposer.
+enum ChunkSend {
+    Closed,
+    Sent,
+    Decided(ProposalOutcome),
 }
 
-/// How a transaction is divided into parts.
+/// How a transaction is split into chunks.
 struct Split {
-    pages_per_part: usize,
+    pages_per_chunk: usize,
     of: u32,
-    /// Which the last part carries.
-    note: Vec<u8>,
+    /// Carried by the last chunk.
+    metadata: Vec<u8>,
 }
 
 impl Split {
-    fn new(transaction: &Captured<'_>, entry_bytes_max: usize, note: Vec<u8>) -> Self {
+    fn new(transaction: &Captured<'_>, entry_bytes_max: usize, metadata: Vec<u8>) -> Self {
         let pages = transaction.page_numbers().len();
         let one = DeltaWriter::bytes_max_for(transaction.page_size(), 1);
         let two = DeltaWriter::bytes_max_for(transaction.page_size(), 2);
-        let pages_per_part = (entry_bytes_max.saturating_sub(one) / (two - one) + 1).max(1);
-        let of = u32::try_from(pages.div_ceil(pages_per_part)).expect("page numbers are 32 bits");
+        let pages_per_chunk = (entry_bytes_max.saturating_sub(one) / (two - one) + 1).max(1);
+        let of = u32::try_from(pages.div_ceil(pages_per_chunk)).expect("page numbers are 32 bits");
         Self {
-            pages_per_part,
+            pages_per_chunk,
             of,
-            note,
+            metadata,
         }
     }
 
-    /// What one part says of itself.
+    /// The header of chunk `number`, counted from 1.
     fn header(&self, whole: &DeltaHeader, number: u32) -> DeltaHeader {
-        let part = Part {
+        let chunk = Chunk {
             number,
             of: self.of,
         };
@@ -423,13 +451,13 @@ impl Split {
             }
         };
         DeltaHeader {
-            hash_before: carried(whole.hash_before, part.is_first()),
-            hash_after: carried(whole.hash_after, part.is_last()),
-            part,
+            hash_before: carried(whole.hash_before, chunk.is_first()),
+            hash_after: carried(whole.hash_after, chunk.is_last()),
+            chunk,
             ..*whole
         }
     }
 }
 
-/// How long to wait for room before looking again; a part takes some milliseconds anyway.
-const ROOM_POLL: Duration = Duration::from_millis(2);
+/// Poll interval while the proposer has no capacity. A chunk takes a few milliseconds anyway.
+const SEND_POLL_INTERVAL: Duration = Duration::from_millis(2);

@@ -1,23 +1,24 @@
-//! What the log says the database hash is after each data entry.
+//! Detects divergence by checking that the database hashes in the log form a chain.
 //!
-//! A delta names its base and the hash that the database had before it; the log has the hash after
-//! that base. If the two differ, whoever executed the delta did it on another database than the one
-//! that the log leads to, whatever its own files say. That can be seen from the log alone, before
-//! the entry is committed:
+//! Each delta names its base entry and the database hash before the transaction, and the log has
+//! the hash after that base. If the two differ, the delta was executed on a database that the log
+//! does not produce, whatever the proposer's own files say. The log alone reveals this, before the
+//! entry is committed:
 //!
-//! * The leader looks before it proposes. If its own database is not the one that its own log leads
-//!   to, it proposes nothing, and stops.
-//! * A leader that has purged its log cannot see it, the others can: a node does not append such an
-//!   entry as long as it is not committed, and *objects*. When a majority of the voters objects,
-//!   the entry can never be committed, and it is the leader that is the odd one: it stops, its next
-//!   start rebuilds it, and the others elect another one and go on. Nothing that was acknowledged
-//!   is lost, because nothing of it was.
-//! * An entry that is committed all the same has a majority for it: then it is the node that
-//!   objected which is the odd one. It takes the entry, cannot apply it, and is rebuilt as ever.
-//! * With two voters, or as many for as against, nobody can tell who is right. Writes wait and end
-//!   as unknown, both sides say why, and no file is touched: the operator decides.
+//! * The leader checks before it proposes. If its database does not match its own log, it stops
+//!   without proposing.
+//! * A leader that has purged its log cannot check, but its followers can. A follower does not
+//!   append such an entry while it is uncommitted, and reports a *conflict*. Once a majority of
+//!   voters reports a conflict the entry can never commit, so the leader has diverged. It stops and
+//!   is rebuilt at its next start, and the others elect a new leader. No acknowledged write is
+//!   lost, because the entry was never acknowledged.
+//! * If the entry commits anyway, a majority agrees with the leader and the reporting follower has
+//!   diverged. That follower appends the entry, fails to apply it, and is rebuilt.
+//! * With two voters or an even split, there is no way to tell which side is correct. Writes time
+//!   out with an unknown outcome, both sides log the reason, and no file is changed. The operator
+//!   must decide.
 //!
-//! Log ids are unique, so what was learned of one stays true.
+//! Log IDs are unique, so a recorded hash never becomes stale.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -34,187 +35,202 @@ use crate::store::rebuild;
 use raft::{TypeConfig, position_of};
 use wal::{DatabaseHash, DeltaHeader, Position};
 
-/// What was learned, by index.
+/// The database hash after recent data entries, keyed by log index.
 #[derive(Default)]
-struct Known(BTreeMap<u64, (Position, DatabaseHash)>);
+struct KnownHashes(BTreeMap<u64, (Position, DatabaseHash)>);
 
-impl Known {
-    fn note(&mut self, entry: Position, after: DatabaseHash) {
+impl KnownHashes {
+    fn record(&mut self, entry: Position, after: DatabaseHash) {
         if self.0.len() >= KNOWN_MAX {
             self.0.pop_first();
         }
         self.0.insert(entry.index, (entry, after));
     }
 
-    /// What the log has after the base, if that is known and another hash.
+    /// Returns the hash recorded after `base` if it is known and differs from `before`.
     fn contradicts(&self, base: Position, before: DatabaseHash) -> Option<DatabaseHash> {
         let (entry, after) = *self.0.get(&base.index)?;
         (entry == base && after != before).then_some(after)
     }
 }
 
-/// The hashes of this node's log, and who objects to what it proposes.
+/// The database hashes in this node's log, and the conflicts that peers have reported.
 pub(crate) struct HashChain {
-    known: Mutex<Known>,
-    objected: Mutex<BTreeMap<u64, Objection>>,
-    /// The last entry that this node has objected to, which was logged.
-    said: Mutex<Option<Objection>>,
+    known: Mutex<KnownHashes>,
+    peer_conflicts: Mutex<BTreeMap<u64, HashConflict>>,
+    /// The last conflict that this node logged.
+    last_logged: Mutex<Option<HashConflict>>,
     dir: PathBuf,
     health: Arc<Health>,
     raft: Arc<OnceLock<Raft>>,
 }
 
-/// An entry whose hash before is not the hash after its base.
+/// An entry whose `hash_before` differs from the hash after its base.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) struct Objection {
-    /// The entry.
+pub(crate) struct HashConflict {
+    /// The conflicting entry.
     pub(crate) entry: Position,
-    /// The base that it names.
+    /// The base entry named in its delta header.
     pub(crate) base: Position,
+}
+
+/// The leader's database does not have the hash that its own log records.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "this node's database has diverged from its log: after entry {base} the database hash is \
+     {found}, but the log has {expected}"
+)]
+pub(crate) struct Diverged {
+    base: Position,
+    found: DatabaseHash,
+    expected: DatabaseHash,
 }
 
 impl HashChain {
     pub(crate) fn new(dir: &Path, health: &Arc<Health>, raft: &Arc<OnceLock<Raft>>) -> Arc<Self> {
         Arc::new(Self {
             known: Mutex::default(),
-            objected: Mutex::default(),
-            said: Mutex::default(),
+            peer_conflicts: Mutex::default(),
+            last_logged: Mutex::default(),
             dir: dir.to_owned(),
             health: Arc::clone(health),
             raft: Arc::clone(raft),
         })
     }
 
-    /// Learns the hash after a data entry.
-    pub(crate) fn note(&self, entry: Position, after: DatabaseHash) {
-        self.known.lock().note(entry, after);
+    /// Records the database hash after a data entry.
+    pub(crate) fn record(&self, entry: Position, after: DatabaseHash) {
+        self.known.lock().record(entry, after);
     }
 
-    /// Looks, on the leader, whether what is about to be proposed was executed on the database that
-    /// the log leads to.
+    /// Checks on the leader that a transaction was executed on the database that the log produces.
     ///
     /// # Errors
     ///
-    /// Why not. Then this node stops; its next start finds out whether only its memory was wrong.
+    /// [`Diverged`] if the hashes differ. The node is then taken out of service; the next start
+    /// determines whether only its in-memory state was wrong.
     pub(crate) fn check_own(
         &self,
         base: Option<Position>,
         before: DatabaseHash,
-    ) -> Result<(), String> {
+    ) -> Result<(), Diverged> {
         let Some(base) = base else { return Ok(()) };
         let Some(after) = self.known.lock().contradicts(base, before) else {
             return Ok(());
         };
-        let why = format!(
-            "this node's database is not the one that its log leads to: after entry {base} it has \
-             the hash {before}, and the log {after}"
-        );
-        self.health.fail(format!("{why}; start this node again"));
-        Err(why)
+        let error = Diverged {
+            base,
+            found: before,
+            expected: after,
+        };
+        self.health.fail(format!("{error}; restart this node"));
+        Err(error)
     }
 
-    /// Looks at what a leader sends, and learns from it: the first entry that must not be appended.
-    pub(crate) fn objection(
+    /// Records the hashes in a leader's request, and returns the first entry that must not be
+    /// appended.
+    pub(crate) fn find_conflict(
         &self,
         request: &AppendEntriesRequest<TypeConfig>,
-    ) -> Option<Objection> {
+    ) -> Option<HashConflict> {
         let committed = request.leader_commit.map_or(0, |id| id.index);
         for entry in &request.entries {
             let EntryPayload::Normal(payload) = &entry.payload else {
                 continue;
             };
-            // What cannot be read is refused elsewhere.
+            // Message validation rejects malformed deltas.
             let Some(header) = DeltaHeader::peek(&payload.0) else {
                 continue;
             };
             let position = position_of(&entry.log_id);
             if position.index > committed
-                && let Some(base) = header.base.filter(|_| header.part.is_first())
+                && let Some(base) = header.base.filter(|_| header.chunk.is_first())
                 && let Some(after) = self.known.lock().contradicts(base, header.hash_before)
             {
-                let objection = Objection {
+                let conflict = HashConflict {
                     entry: position,
                     base,
                 };
-                self.say(objection, after, header.hash_before);
-                return Some(objection);
+                self.log_conflict(conflict, after, header.hash_before);
+                return Some(conflict);
             }
-            if header.part.is_last() {
-                self.note(position, header.hash_after);
+            if header.chunk.is_last() {
+                self.record(position, header.hash_after);
             }
         }
         None
     }
 
-    /// Once for each entry; it is sent again and again.
-    fn say(&self, objection: Objection, after: DatabaseHash, before: DatabaseHash) {
-        let mut said = self.said.lock();
-        if said.replace(objection) == Some(objection) {
+    /// Logs each conflict only once, because the leader keeps resending the entry.
+    fn log_conflict(&self, conflict: HashConflict, after: DatabaseHash, before: DatabaseHash) {
+        let mut last_logged = self.last_logged.lock();
+        if last_logged.replace(conflict) == Some(conflict) {
             return;
         }
-        let Objection { entry, base } = objection;
+        let HashConflict { entry, base } = conflict;
         tracing::error!(
             %entry,
-            "the leader's transaction was executed on another database: after entry {base} this \
-             node has the hash {after}, and the leader {before}. It is not appended here unless a \
-             majority does. If a majority objects as well, the leader stops and is rebuilt; {TIE}"
+            "database hash mismatch with the leader: after entry {base} this node has hash \
+             {after}, but the leader has {before}. This node rejects the entry unless a majority \
+             commits it. If a majority rejects it, the leader stops and is rebuilt; \
+             {NO_MAJORITY_ADVICE}"
         );
     }
 
-    /// Notes that a peer objects to an entry that this node has sent as the leader. Stops this node
-    /// if there is a majority against it.
-    pub(crate) fn objected(&self, peer: u64, objection: Objection) {
+    /// Records on the leader that `peer` reported a conflict. Stops this node if a majority of
+    /// voters has reported the same entry.
+    pub(crate) fn report_conflict(&self, peer: u64, conflict: HashConflict) {
         let Some(raft) = self.raft.get() else { return };
         let config = membership(raft);
         let voters: Vec<u64> = config.voter_ids().collect();
         let count = {
-            let mut objected = self.objected.lock();
-            if objected.insert(peer, objection) != Some(objection) {
+            let mut peer_conflicts = self.peer_conflicts.lock();
+            if peer_conflicts.insert(peer, conflict) != Some(conflict) {
                 tracing::error!(
                     peer,
-                    entry = %objection.entry,
-                    "a peer does not append what this node proposes: after entry {} it has \
-                     another database hash. If a majority objects, this node stops and is rebuilt; \
-                     if a majority appends it, that peer is; {TIE}",
-                    objection.base
+                    entry = %conflict.entry,
+                    "a peer rejected the entry because its database hash after entry {} differs. \
+                     If a majority rejects the entry, this node stops and is rebuilt; if a \
+                     majority appends it, that peer is rebuilt; {NO_MAJORITY_ADVICE}",
+                    conflict.base
                 );
             }
             let against = |voter: &&u64| {
-                let one = objected.get(*voter);
-                one.is_some_and(|one| one.entry == objection.entry)
+                let reported = peer_conflicts.get(*voter);
+                reported.is_some_and(|reported| reported.entry == conflict.entry)
             };
             voters.iter().filter(against).count()
         };
         if count > voters.len() / 2 {
-            let base = objection.base;
-            self.give_up(&format!(
-                "this node's database is not the one that the others have after entry {base}: \
-                 {count} of {} voters say so",
+            let base = conflict.base;
+            self.stop_and_rebuild(&format!(
+                "this node's database has diverged from the other nodes after entry {base}: \
+                 {count} of {} voters report a different hash",
                 voters.len()
             ));
         }
     }
 
-    /// Ends this node, and has its next start rebuild it.
-    pub(crate) fn give_up(&self, why: &str) {
+    /// Takes this node out of service and schedules a rebuild for its next start.
+    pub(crate) fn stop_and_rebuild(&self, reason: &str) {
         if self.health.failure().is_some() {
             return;
         }
-        if let Err(error) = rebuild::order(&self.dir, why) {
-            tracing::error!(%error, "this node cannot be rebuilt");
+        if let Err(error) = rebuild::schedule(&self.dir, reason) {
+            tracing::error!(%error, "failed to schedule a rebuild of this node");
         }
-        self.health.fail(format!("{why}; {RESTART}"));
+        self.health.fail(format!("{reason}; {RESTART_ADVICE}"));
     }
 }
 
-/// What is to be done where nobody can tell who is right.
-const TIE: &str = "if there is no majority for either, no write is committed: choose the copy to \
-     keep, stop the other node, have the one that is kept go on alone by raft/peers.json, and \
-     start the other one with an empty data directory";
-/// What the operator of a node does that has to be rebuilt.
-pub(crate) const RESTART: &str = "start this node again, and it is rebuilt from its peers";
+/// Operator advice for a conflict in which neither side has a majority.
+const NO_MAJORITY_ADVICE: &str = "if neither side has a majority, no write can commit: choose \
+     the copy to keep, stop the other node, recover the kept node as a single-node cluster with \
+     raft/peers.json, and start the other node with an empty data directory";
+/// Operator advice for a node that has scheduled a rebuild.
+pub(crate) const RESTART_ADVICE: &str = "restart this node to rebuild it from its peers";
 
-/// Far more than are under way at a time; what is older is not asked for any more.
+/// Far more than the number of entries in flight. Older hashes are no longer needed.
 const KNOWN_MAX: usize = 1024;
 
 #[cfg(test)]
@@ -230,26 +246,26 @@ mod tests {
     }
 
     #[test]
-    fn only_another_hash_after_the_same_entry_is_a_contradiction() {
-        let mut known = Known::default();
-        known.note(at(1, 5), DatabaseHash(7));
+    fn conflict_requires_same_entry_and_different_hash() {
+        let mut known = KnownHashes::default();
+        known.record(at(1, 5), DatabaseHash(7));
         assert_eq!(known.contradicts(at(1, 5), DatabaseHash(7)), None);
         let found = known.contradicts(at(1, 5), DatabaseHash(8));
         assert_eq!(found, Some(DatabaseHash(7)));
-        // Of another leader's entry, and of those around it, nothing is known.
+        // Nothing is known about another leader's entry at this index, or about adjacent entries.
         for base in [at(2, 5), at(1, 4), at(1, 6)] {
             assert_eq!(known.contradicts(base, DatabaseHash(8)), None);
         }
-        known.note(at(2, 5), DatabaseHash(9));
+        known.record(at(2, 5), DatabaseHash(9));
         assert_eq!(known.contradicts(at(1, 5), DatabaseHash(8)), None);
         assert_eq!(known.contradicts(at(2, 5), DatabaseHash(9)), None);
     }
 
     #[test]
-    fn what_is_known_does_not_grow_without_bound() {
-        let mut known = Known::default();
+    fn known_hashes_are_bounded() {
+        let mut known = KnownHashes::default();
         for index in 0..3 * KNOWN_MAX as u64 {
-            known.note(at(1, index), DatabaseHash(u128::from(index)));
+            known.record(at(1, index), DatabaseHash(u128::from(index)));
             assert!(known.0.len() <= KNOWN_MAX);
         }
         let last = at(1, 3 * KNOWN_MAX as u64 - 1);

@@ -1,18 +1,19 @@
-//! Who this node is: the file `identity` in the data directory.
+//! The node's identity, stored in the `identity` file of the data directory.
 //!
 //! | Offset | Size | Field | Meaning |
 //! |---|---|---|---|
 //! | 0 | 8 | magic | `8E 57 4C 42 49 44 0A 1A` |
 //! | 8 | 4 | version | 1 |
 //! | 12 | 4 | name length | bytes, at most 1024 |
-//! | 16 | 8 | Raft id | random, never zero, never reused |
-//! | 24 | 16 | cluster id | zero while the node belongs to no cluster |
-//! | 40 | 4 | flags | bit 0: this node drew the cluster id; the others are zero |
+//! | 16 | 8 | Raft ID | random, never zero, never reused |
+//! | 24 | 16 | cluster ID | zero while the node belongs to no cluster |
+//! | 40 | 4 | flags | bit 0: this node generated the cluster ID; other bits are zero |
 //! | 44 | n | name | UTF-8 |
-//! | 44+n | 4 | CRC-32 | of everything before it |
+//! | 44+n | 4 | CRC-32 | of all preceding bytes |
 //!
-//! Integers are little-endian. The file is replaced as a whole (write aside, fsync, rename, fsync
-//! of the directory), so damage is never the trace of a crash and is refused.
+//! Integers are little-endian. The file is replaced atomically (write a temporary file, fsync,
+//! rename, fsync the directory). A crash therefore cannot corrupt it, and a corrupt file is an
+//! error.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -28,19 +29,19 @@ use wal::ClusterId;
 /// The durable identity of a node.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Identity {
-    /// Drawn when the data directory was created.
+    /// Generated randomly when the data directory was created, and again on a rebuild.
     pub raft_id: u64,
-    /// The cluster this node belongs to, once it does.
+    /// The cluster that this node belongs to; `None` until it bootstraps or joins one.
     pub cluster: Option<ClusterId>,
-    /// Whether this node drew the cluster id. Only such a node may initialise Raft: one that was
-    /// taken into a cluster must wait for its leader, whatever flags it is started with.
-    pub founder: bool,
-    /// `-node-id`, or the advertised Raft address of the first start.
+    /// Whether this node generated the cluster ID. Only that node may initialize Raft. A node that
+    /// joined a cluster must wait for the leader, regardless of its flags.
+    pub is_bootstrapper: bool,
+    /// The value of `-node-id`, or the advertised Raft address at the first start.
     pub name: String,
 }
 
 impl Identity {
-    /// This node as it presents itself to others.
+    /// The membership entry that this node advertises.
     pub(crate) fn member(&self, options: &NodeOptions) -> Member {
         Member {
             name: self.name.clone(),
@@ -54,7 +55,8 @@ impl Identity {
         }
     }
 
-    /// Reads the identity of the directory, or draws one. A given name must match a stored one.
+    /// Reads the identity in `dir`, or creates one. If `name` is given it must match the stored
+    /// name; otherwise a new identity is named `fallback`.
     pub(crate) fn load_or_create(
         dir: &Path,
         name: Option<&str>,
@@ -66,8 +68,8 @@ impl Identity {
                 let identity = Self::decode(&bytes, &path)?;
                 match name {
                     Some(name) if name != identity.name => Err(Error::Configuration(format!(
-                        "{} belongs to node {:?}, but -node-id says {name:?}; start it with its \
-                         own name or give the new node a directory of its own",
+                        "{} belongs to node {:?}, but -node-id is {name:?}; use the original \
+                         node ID, or give the new node its own data directory",
                         dir.display(),
                         identity.name
                     ))),
@@ -82,7 +84,7 @@ impl Identity {
                         random_u64()?
                     },
                     cluster: None,
-                    founder: false,
+                    is_bootstrapper: false,
                     name: name.unwrap_or(fallback).to_owned(),
                 };
                 identity.save(dir)?;
@@ -92,7 +94,7 @@ impl Identity {
         }
     }
 
-    /// Makes the identity durable.
+    /// Writes the identity durably.
     pub(crate) fn save(&self, dir: &Path) -> Result<(), Error> {
         write_durably(dir, FILE, &self.encode())
     }
@@ -106,18 +108,19 @@ impl Identity {
         bytes.extend_from_slice(&name_bytes.to_le_bytes());
         bytes.extend_from_slice(&self.raft_id.to_le_bytes());
         bytes.extend_from_slice(&self.cluster.map_or(0, |id| id.0).to_le_bytes());
-        bytes.extend_from_slice(&u32::from(self.founder).to_le_bytes());
+        bytes.extend_from_slice(&u32::from(self.is_bootstrapper).to_le_bytes());
         bytes.extend_from_slice(name);
         let crc = crc32fast::hash(&bytes);
         bytes.extend_from_slice(&crc.to_le_bytes());
         bytes
     }
 
-    /// Reads an identity from memory; `file` is named in errors.
+    /// Decodes an identity. `file` is used only in error messages.
     ///
     /// # Errors
     ///
-    /// `Corrupt`, and `Configuration` for a version of another program.
+    /// `Corrupt` if the bytes are invalid, and `Configuration` if the format version is
+    /// unsupported.
     pub fn decode(bytes: &[u8], file: &Path) -> Result<Self, Error> {
         let corrupt = |what: &str| Error::Corrupt {
             what: what.to_owned(),
@@ -130,25 +133,25 @@ impl Identity {
         let version = u32::from_le_bytes(bytes[8..12].try_into().expect("4 bytes"));
         if version != VERSION {
             return Err(Error::Configuration(format!(
-                "{} has version {version}, this program knows {VERSION}; use the program that \
-                 wrote it",
+                "{} has unsupported format version {version} (expected {VERSION}); use the \
+                 Wallaby release that wrote it",
                 file.display()
             )));
         }
         let (body, crc) = bytes.split_at(bytes.len() - 4);
         if crc32fast::hash(body).to_le_bytes() != crc {
-            return Err(corrupt("wrong checksum"));
+            return Err(corrupt("checksum mismatch"));
         }
         let name_bytes = u32::from_le_bytes(bytes[12..16].try_into().expect("4 bytes"));
         let name = &body[HEAD_BYTES..];
         if name.len() as u64 != u64::from(name_bytes) || name.len() > NAME_BYTES_MAX {
-            return Err(corrupt("wrong length of the name"));
+            return Err(corrupt("invalid name length"));
         }
         let name = String::from_utf8(name.to_vec()).map_err(|_| corrupt("name is not UTF-8"))?;
         let raft_id = u64::from_le_bytes(bytes[16..24].try_into().expect("8 bytes"));
         let cluster = u128::from_le_bytes(bytes[24..40].try_into().expect("16 bytes"));
         let cluster = (cluster != 0).then_some(ClusterId(cluster));
-        let founder = match u32::from_le_bytes(bytes[40..44].try_into().expect("4 bytes")) {
+        let is_bootstrapper = match u32::from_le_bytes(bytes[40..44].try_into().expect("4 bytes")) {
             0 => false,
             1 => true,
             _ => return Err(corrupt("unknown flags")),
@@ -156,17 +159,17 @@ impl Identity {
         Ok(Self {
             raft_id,
             cluster,
-            founder,
+            is_bootstrapper,
             name,
         })
     }
 }
 
-/// A random number that is not zero.
+/// Returns a random non-zero number.
 pub(crate) fn random_u64() -> Result<u64, Error> {
     loop {
         let number = getrandom::u64().map_err(|error| {
-            Error::io("draw a random number")(io::Error::other(error.to_string()))
+            Error::io("generate a random number")(io::Error::other(error.to_string()))
         })?;
         if number != 0 {
             return Ok(number);
@@ -174,29 +177,29 @@ pub(crate) fn random_u64() -> Result<u64, Error> {
     }
 }
 
-/// Replaces a small file as a whole: after a crash it has its old or its new content.
+/// Atomically replaces a small file: after a crash it has either its old or its new content.
 pub(crate) fn write_durably(dir: &Path, name: &str, bytes: &[u8]) -> Result<(), Error> {
     let path = dir.join(name);
-    let aside: PathBuf = dir.join(format!("{name}.tmp"));
+    let temporary: PathBuf = dir.join(format!("{name}.tmp"));
     let write = || -> io::Result<()> {
         let mut options = File::options();
         options.write(true).create(true).truncate(true).mode(0o600);
-        let mut file = options.open(&aside)?;
+        let mut file = options.open(&temporary)?;
         file.write_all(bytes)?;
         file.sync_all()?;
-        fs::rename(&aside, &path)?;
+        fs::rename(&temporary, &path)?;
         File::open(dir)?.sync_all()
     };
     write().map_err(Error::io(format!("write {}", path.display())))
 }
 
-/// The name of the file in the data directory.
+/// The name of the identity file in the data directory.
 pub const FILE: &str = "identity";
 const MAGIC: [u8; 8] = [0x8e, b'W', b'L', b'B', b'I', b'D', b'\n', 0x1a];
 const VERSION: u32 = 1;
 const HEAD_BYTES: usize = 44;
 
-/// The longest name of a node.
+/// Maximum length of a node name in bytes.
 pub(crate) const NAME_BYTES_MAX: usize = 1024;
 
 #[cfg(test)]
@@ -207,28 +210,28 @@ mod tests {
         Identity {
             raft_id: 0x0102_0304,
             cluster: Some(ClusterId(7)),
-            founder: true,
+            is_bootstrapper: true,
             name: "n1".to_owned(),
         }
     }
 
     #[test]
-    fn an_identity_reads_as_it_was_written() {
+    fn identity_round_trips() {
         let read = Identity::decode(&example().encode(), Path::new("identity")).unwrap();
         assert_eq!(read, example());
     }
 
     #[test]
-    fn every_truncation_and_every_flipped_bit_is_refused() {
+    fn truncation_and_bit_flips_are_rejected() {
         let bytes = example().encode();
         for length in 0..bytes.len() {
             assert!(Identity::decode(&bytes[..length], Path::new("identity")).is_err());
         }
         for bit in 0..bytes.len() * 8 {
-            let mut damaged = bytes.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
+            let mut corrupted = bytes.clone();
+            corrupted[bit / 8] ^= 1 << (bit % 8);
             assert!(
-                Identity::decode(&damaged, Path::new("identity")).is_err(),
+                Identity::decode(&corrupted, Path::new("identity")).is_err(),
                 "bit {bit}"
             );
         }

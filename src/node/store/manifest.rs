@@ -1,4 +1,4 @@
-//! What a snapshot is of: its place in the log, its membership, its size and its hash.
+//! The snapshot manifest: the log position, membership, size and hash of a snapshot.
 //!
 //! | Offset | Size | Field | Meaning |
 //! |---|---|---|---|
@@ -7,38 +7,67 @@
 //! | 12 | 4 | page size | bytes |
 //! | 16 | 4 | page count | |
 //! | 20 | 4 | membership length | bytes, at most 1 MiB |
-//! | 24 | 24 | applied | term, node, index: everything up to here is in the pages |
+//! | 24 | 24 | applied | term, node and index of the last entry included in the pages |
 //! | 48 | 24 | data | last accepted data entry; all zero if none |
-//! | 72 | 16 | hash | of all pages |
-//! | 88 | n | membership | as in the log |
-//! | 88+n | 4 | CRC-32 | of everything before it |
+//! | 72 | 16 | hash | database hash |
+//! | 88 | n | membership | encoded as in the log |
+//! | 88+n | 4 | CRC-32 | of all preceding bytes |
 //!
-//! Integers are little-endian. `applied` and `data` travel together: a node that starts from a
-//! snapshot must fence exactly like one that applied every entry.
+//! Integers are little-endian. The manifest has both `applied` and `data` because a node that
+//! starts from a snapshot must make the same fence decisions as a node that applied every entry.
 
 use raft::StoredMembership;
-use raft::codec::{decode_membership, encode_membership};
+use raft::codec::{CodecError, decode_membership, encode_membership};
 use wal::{DatabaseHash, PageCount, PageSize, Position};
 
-/// The head of a snapshot, on the wire and in its spool file.
+/// Describes a snapshot, both on the wire and in the spool file.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Manifest {
-    /// The last entry that is in the pages.
+    /// The last entry that the snapshot includes.
     pub applied: Position,
-    /// The last data entry accepted.
+    /// The last accepted data entry.
     pub data: Option<Position>,
-    /// The membership there.
+    /// The membership at `applied`.
     pub membership: StoredMembership,
     /// The page size of the database.
     pub page_size: PageSize,
-    /// How many pages it has.
+    /// The number of pages in the database.
     pub page_count: PageCount,
-    /// The hash of all of them.
+    /// The database hash, which covers all pages.
     pub hash: DatabaseHash,
 }
 
+/// Why a snapshot manifest could not be decoded.
+#[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
+pub enum ManifestError {
+    /// The input is too short or does not start with the magic bytes.
+    #[error("not a snapshot manifest")]
+    BadMagic,
+    /// The CRC-32 does not match the content.
+    #[error("checksum mismatch in the snapshot manifest")]
+    ChecksumMismatch,
+    /// The page size is not one that SQLite supports.
+    #[error("invalid page size in the snapshot manifest")]
+    InvalidPageSize,
+    /// The membership could not be decoded.
+    #[error(transparent)]
+    Membership(#[from] CodecError),
+    /// The membership length field does not match the size of the input.
+    #[error("invalid membership length in the snapshot manifest")]
+    MembershipLength,
+    /// The applied position is zero.
+    #[error("snapshot manifest has no applied entry")]
+    NoAppliedEntry,
+    /// The page count is zero.
+    #[error("snapshot manifest has no pages")]
+    NoPages,
+    /// The manifest has another format version.
+    #[error("unsupported snapshot version {0}; expected {VERSION}")]
+    UnsupportedVersion(u32),
+}
+
 impl Manifest {
-    /// Its bytes.
+    /// Encodes the manifest in the format described in the module documentation.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let membership = encode_membership(&self.membership);
@@ -58,37 +87,35 @@ impl Manifest {
         bytes
     }
 
-    /// Reads a manifest.
+    /// Decodes a manifest.
     ///
     /// # Errors
     ///
-    /// A text that says what is wrong with it.
-    pub fn decode(bytes: &[u8]) -> Result<Self, String> {
+    /// [`ManifestError`] if the bytes are truncated, corrupt or of an unsupported version.
+    pub fn decode(bytes: &[u8]) -> Result<Self, ManifestError> {
         if bytes.len() < HEAD_BYTES + 4 || bytes[..8] != MAGIC {
-            return Err("not a snapshot manifest".to_owned());
+            return Err(ManifestError::BadMagic);
         }
         let version = u32_at(bytes, 8);
         if version != VERSION {
-            return Err(format!(
-                "unsupported snapshot version {version}; this is {VERSION}"
-            ));
+            return Err(ManifestError::UnsupportedVersion(version));
         }
         let (body, crc) = bytes.split_at(bytes.len() - 4);
         if crc32fast::hash(body).to_le_bytes() != crc {
-            return Err("wrong checksum of the snapshot manifest".to_owned());
+            return Err(ManifestError::ChecksumMismatch);
         }
         let membership = &body[HEAD_BYTES..];
         if membership.len() as u64 != u64::from(u32_at(bytes, 20)) {
-            return Err("wrong length of the membership".to_owned());
+            return Err(ManifestError::MembershipLength);
         }
-        let membership = decode_membership(membership).map_err(|error| error.to_string())?;
+        let membership = decode_membership(membership)?;
         Ok(Self {
-            applied: decode_position(bytes, 24).ok_or("a snapshot of nothing")?,
+            applied: decode_position(bytes, 24).ok_or(ManifestError::NoAppliedEntry)?,
             data: decode_position(bytes, 48),
             membership,
-            page_size: PageSize::new(u32_at(bytes, 12)).ok_or("impossible page size")?,
+            page_size: PageSize::new(u32_at(bytes, 12)).ok_or(ManifestError::InvalidPageSize)?,
             page_count: match u32_at(bytes, 16) {
-                0 => return Err("a snapshot without pages".to_owned()),
+                0 => return Err(ManifestError::NoPages),
                 count => PageCount(count),
             },
             hash: DatabaseHash(u128::from_le_bytes(
@@ -109,7 +136,7 @@ fn encode_position(bytes: &mut Vec<u8>, position: Option<Position>) {
     bytes.extend_from_slice(&position.index.to_le_bytes());
 }
 
-/// Raft ids are never zero, so a zero node means "none".
+/// Raft IDs are never zero, so a zero node ID encodes `None`.
 fn decode_position(bytes: &[u8], offset: usize) -> Option<Position> {
     let node = u64_at(bytes, offset + 8);
     (node != 0).then(|| Position {
@@ -155,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manifest_reads_as_it_was_written() {
+    fn manifest_round_trips() {
         assert_eq!(Manifest::decode(&example().encode()), Ok(example()));
         let mut without_data = example();
         without_data.data = None;
@@ -163,15 +190,15 @@ mod tests {
     }
 
     #[test]
-    fn every_truncation_and_every_flipped_bit_is_refused() {
+    fn truncation_and_bit_flips_are_rejected() {
         let bytes = example().encode();
         for length in 0..bytes.len() {
             assert!(Manifest::decode(&bytes[..length]).is_err());
         }
         for bit in 0..bytes.len() * 8 {
-            let mut damaged = bytes.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(Manifest::decode(&damaged).is_err(), "bit {bit}");
+            let mut corrupted = bytes.clone();
+            corrupted[bit / 8] ^= 1 << (bit % 8);
+            assert!(Manifest::decode(&corrupted).is_err(), "bit {bit}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Who the members are, as the log says.
+//! Queries on the cluster membership recorded in the Raft log.
 
 use std::collections::BTreeSet;
 
@@ -21,29 +21,30 @@ pub(crate) fn membership(raft: &Raft) -> Membership {
     config.membership().clone()
 }
 
-/// Those who vote and are not on their way in or out.
-pub(crate) fn settled_voters(config: &Membership) -> BTreeSet<u64> {
+/// The voters, or an empty set while a joint configuration is in effect.
+pub(crate) fn stable_voters(config: &Membership) -> BTreeSet<u64> {
     match &config.get_joint_config()[..] {
         [voters] => voters.clone(),
         _ => BTreeSet::new(),
     }
 }
 
-/// A member that is not being removed.
-pub(crate) fn staying(config: &Membership, id: u64) -> Option<&Member> {
+/// Returns the member `id` unless it is unknown or being removed.
+pub(crate) fn active_member(config: &Membership, id: u64) -> Option<&Member> {
     let known = config.get_node(&id);
     known.filter(|known| known.role != Role::Leaving)
 }
 
-/// Whether nothing is left to do for a member.
-pub(crate) fn is_settled(config: &Membership, id: u64) -> bool {
-    let Some(member) = staying(config, id) else {
+/// Whether member `id` has finished joining: a voter is in the final configuration, and a read
+/// replica has replaced any earlier member with the same name.
+pub(crate) fn is_fully_joined(config: &Membership, id: u64) -> bool {
+    let Some(member) = active_member(config, id) else {
         return false;
     };
-    let namesake = |(other, node): (&u64, &Member)| *other != id && node.name == member.name;
+    let has_same_name = |(other, node): (&u64, &Member)| *other != id && node.name == member.name;
     match member.role {
         Role::Leaving => false,
-        Role::Replica => !config.nodes().any(namesake),
-        Role::Voter => settled_voters(config).contains(&id),
+        Role::Replica => !config.nodes().any(has_same_name),
+        Role::Voter => stable_voters(config).contains(&id),
     }
 }

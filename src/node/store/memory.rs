@@ -1,25 +1,28 @@
-//! How much memory there is.
+//! Determines the memory available to the process.
 
 use std::fs;
 use std::path::Path;
 
-/// Bytes of memory that this process can hope for: the machine's, or what its control group is
-/// granted if that is less. `None` if the system does not tell.
+/// The machine's memory in bytes, or the cgroup limit if that is lower. Returns `None` if
+/// `/proc/meminfo` is unavailable.
 pub(crate) fn bytes() -> Option<u64> {
     let read = |file: &Path| fs::read_to_string(file).ok();
     let machine = read("/proc/meminfo".as_ref()).and_then(|text| total(&text))?;
     let groups = read("/proc/self/cgroup".as_ref()).unwrap_or_default();
     let limits = VERSIONS.iter().filter_map(|(controller, file)| {
-        granted(&groups, controller, |group| {
-            let limit = Path::new(GROUPS).join(controller).join(group).join(file);
-            // Without a limit it says `max`, or more than any machine has.
+        cgroup_limit(&groups, controller, |group| {
+            let limit = Path::new(CGROUP_ROOT)
+                .join(controller)
+                .join(group)
+                .join(file);
+            // An unlimited cgroup reports `max` (v2) or a huge number (v1).
             read(&limit)?.trim().parse().ok()
         })
     });
     limits.chain([machine]).min()
 }
 
-/// `MemTotal` of `/proc/meminfo`.
+/// Parses `MemTotal` from `/proc/meminfo` and returns it in bytes.
 fn total(text: &str) -> Option<u64> {
     let line = text
         .lines()
@@ -28,9 +31,11 @@ fn total(text: &str) -> Option<u64> {
     kibibytes.checked_mul(1024)
 }
 
-/// The least that the group in this text of `/proc/self/cgroup` is granted, or one that it is in. A
-/// service is in a group below the root; a container often takes its own for the root.
-fn granted(text: &str, controller: &str, limit: impl Fn(&Path) -> Option<u64>) -> Option<u64> {
+/// The lowest limit of the process's cgroup and its ancestors. `text` is the content of
+/// `/proc/self/cgroup`.
+///
+/// A service runs in a cgroup below the root, whereas a container often sees its own as the root.
+fn cgroup_limit(text: &str, controller: &str, limit: impl Fn(&Path) -> Option<u64>) -> Option<u64> {
     let mark = format!(":{controller}:/");
     let own = text
         .lines()
@@ -39,9 +44,9 @@ fn granted(text: &str, controller: &str, limit: impl Fn(&Path) -> Option<u64>) -
     own.ancestors().filter_map(limit).min()
 }
 
-/// Where systems show the control groups.
-const GROUPS: &str = "/sys/fs/cgroup";
-/// The controller and the file with the limit, in their second version and in their first.
+/// The mount point of the cgroup file system.
+const CGROUP_ROOT: &str = "/sys/fs/cgroup";
+/// The controller name and limit file for cgroup v2 and v1.
 const VERSIONS: [(&str, &str); 2] = [("", "memory.max"), ("memory", "memory.limit_in_bytes")];
 
 #[cfg(test)]
@@ -49,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_total_is_read_and_nonsense_is_not() {
+    fn parses_mem_total() {
         let text = "MemTotal:       24689764 kB\nMemFree:         4512 kB\n";
         assert_eq!(total(text), Some(24_689_764 * 1024));
         assert_eq!(total("MemTotal: many kB"), None);
@@ -58,20 +63,20 @@ mod tests {
     }
 
     #[test]
-    fn the_narrowest_group_counts() {
+    fn lowest_ancestor_limit_applies() {
         let limit = |group: &Path| match group.to_str() {
             Some("system.slice/wallaby.service") => Some(512),
             Some("system.slice") => Some(256),
             _ => None,
         };
         let service = "1:name=systemd:/\n0::/system.slice/wallaby.service\n";
-        assert_eq!(granted(service, "", limit), Some(256));
+        assert_eq!(cgroup_limit(service, "", limit), Some(256));
         let older = "4:memory:/system.slice/wallaby.service\n0::/\n";
-        assert_eq!(granted(older, "memory", limit), Some(256));
+        assert_eq!(cgroup_limit(older, "memory", limit), Some(256));
         let root_only = |group: &Path| (group == Path::new("")).then_some(128);
         for text in ["0::/\n", "0::/docker/5f\n", "4:memory:/docker/5f\n", ""] {
-            assert_eq!(granted(text, "", root_only), Some(128), "{text:?}");
+            assert_eq!(cgroup_limit(text, "", root_only), Some(128), "{text:?}");
         }
-        assert_eq!(granted(service, "", |_| None), None);
+        assert_eq!(cgroup_limit(service, "", |_| None), None);
     }
 }

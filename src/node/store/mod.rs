@@ -1,66 +1,72 @@
-//! This node's copy of the database: groups of writes through the gate on the leader, committed
-//! entries into pages everywhere, and what a start finds.
+//! The local copy of the database: the leader's write path, applying committed entries, and
+//! recovery.
 //!
-//! A write passes `write`, which queues and groups it; `owner`, which runs the group on the owner
-//! thread; `gate`, which captures it inside xSync and hands it to `proposer`; and `apply`, which
-//! releases it on the leader and has `owner` inject it on the followers.
+//! `write` queues a write and adds it to a batch, and `writer_thread` executes the batch. `gate`
+//! captures the changed pages in xSync and passes them to `proposer`. Once the entry is committed,
+//! `apply` releases the transaction on the leader and has `writer_thread` inject it on followers.
 //!
-//! | file | what |
+//! | Modules | Responsibility |
 //! |---|---|
-//! | `write`, `gathering`, `clients` | what is done for clients |
-//! | `owner`, `outlets`, `gate`, `flight`, `proposer` | the group in flight |
-//! | `frontier`, `apply`, `parts` | what a committed entry does |
-//! | `hash_chain`, `repair`, `mending`, `rebuild` | what is not as it should be, and why |
-//! | `image`, `manifest`, `spool`, `arrival` | a whole database, frozen, and on its way in |
-//! | `upload`, `scratch` | files beside it |
-//! | `disk_space`, `need` | room on the disk, and what transactions take of it |
-//! | `identity`, `members`, `recovery`, `replay`, `memory` | what a start finds |
-//! | `receipts`, `commit_clock` | the answers to writes that may be sent again; when they were |
-//! | `stages`, `traced` | how far writes are, and when they were |
+//! | `write`, `group_commit`, `waiters` | write queue, batching and results |
+//! | `writer_thread`, `watches` | all database writes, including checkpoints |
+//! | `gate`, `in_flight`, `proposer` | proposing a batch and waiting for its outcome |
+//! | `apply`, `applied_state`, `chunks` | applying committed entries |
+//! | `hash_chain`, `rebuild` | detecting divergence; rebuilding a node from its peers |
+//! | `repair`, `repair_task`, `page_history` | repairing corrupt pages |
+//! | `snapshot`, `manifest`, `spool`, `received_snapshot` | reading and receiving snapshots |
+//! | `upload`, `scratch` | uploads and temporary files |
+//! | `disk_space`, `reservation`, `memory` | disk space and memory limits |
+//! | `data_dir`, `identity`, `members` | node identity and membership |
+//! | `recovery`, `redo_start`, `replay` | crash recovery |
+//! | `reply_cache` | cached replies for idempotency keys |
+//! | `commit_clock`, `foreign_keys` | commit timestamps and replicated settings |
+//! | `stages`, `traced` | write metrics and tracing |
 //!
 //! Invariants:
-//! * Only `apply` decides about a flight, besides a certain refusal to append and the end of the
-//!   process; only the owner thread touches the database.
-//! * Whatever fails after the quorum's decision ends the process; the log has everything.
+//! * Only `apply` decides the outcome of a proposal, except when an append is definitely rejected
+//!   or the node shuts down.
+//! * Only the writer thread modifies the database.
+//! * Any failure after the quorum's decision terminates the process. The next start recovers from
+//!   the log.
 
+pub(crate) mod applied_state;
 pub(crate) mod apply;
-pub(crate) mod arrival;
-pub(crate) mod beginning;
-pub(crate) mod clients;
+pub(crate) mod chunks;
 pub(crate) mod commit_clock;
 pub(crate) mod data_dir;
 pub(crate) mod disk_space;
-pub(crate) mod flight;
 mod foreign_keys;
-pub(crate) mod frontier;
 pub(crate) mod gate;
-pub(crate) mod gathering;
+pub(crate) mod group_commit;
 pub(crate) mod hash_chain;
 pub(crate) mod identity;
-pub(crate) mod image;
-pub(crate) mod logged;
+pub(crate) mod in_flight;
 pub(crate) mod manifest;
 pub(crate) mod members;
 pub(crate) mod memory;
-pub(crate) mod mending;
-pub(crate) mod need;
-pub(crate) mod outlets;
-pub(crate) mod owner;
-pub(crate) mod parts;
+pub(crate) mod page_history;
 pub(crate) mod proposer;
 pub(crate) mod rebuild;
-pub(crate) mod receipts;
+pub(crate) mod received_snapshot;
 pub(crate) mod recovery;
+pub(crate) mod redo_start;
 pub(crate) mod repair;
+pub(crate) mod repair_task;
 pub(crate) mod replay;
+pub(crate) mod reply_cache;
+pub(crate) mod reservation;
 pub(crate) mod scratch;
+pub(crate) mod snapshot;
 pub(crate) mod spool;
 pub(crate) mod stages;
 pub(crate) mod traced;
 pub(crate) mod upload;
+pub(crate) mod waiters;
+pub(crate) mod watches;
 pub(crate) mod write;
+pub(crate) mod writer_thread;
 
 use raft::TypeConfig;
 
-/// Raft with our types.
+/// The openraft handle, with Wallaby's type configuration and state machine.
 pub(crate) type Raft = openraft::Raft<TypeConfig, apply::StateMachine>;

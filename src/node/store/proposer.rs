@@ -1,4 +1,5 @@
-//! Hands deltas to Raft: in order, under one leadership, a few parts at a time.
+//! Proposes deltas to Raft in order, under a single leader term, with a bounded number of chunks in
+//! flight.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -10,104 +11,112 @@ use openraft::raft::ClientWriteResult;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc};
 
-use super::clients::Clients;
-use super::flight::{Discard, Flights};
+use super::in_flight::{Discard, InFlight};
 use super::stages::{Stage, Stages};
+use super::waiters::Waiters;
 use crate::store::Raft;
-use raft::{LeaderId, Outcome, Payload, TypeConfig};
+use raft::{LeaderId, Payload, ProposalResponder, TypeConfig};
 
-/// The leadership under which a group is executed and proposed, and the line to its clients.
+/// The leadership under which a batch is executed and proposed, and the batch's waiters.
 #[derive(Clone)]
 pub(crate) struct Ticket {
-    /// Proposals are refused by Raft unless this leader still leads.
+    /// Raft rejects the proposal unless this is still the current leader.
     pub(crate) leader: LeaderId,
-    /// Who is told when the outcome becomes unknown although the flight goes on.
-    pub(crate) clients: Clients,
+    /// Notified if the outcome becomes unknown while the proposal is still in flight.
+    pub(crate) waiters: Waiters,
 }
 
-/// Proposes on behalf of the owner thread.
+/// Submits proposals on behalf of the writer thread.
 pub(crate) struct Proposer {
     runtime: Handle,
     raft: OnceLock<Raft>,
-    pub(crate) flights: Arc<Flights>,
+    pub(crate) in_flight: Arc<InFlight>,
     stages: Arc<Stages>,
 }
 
 impl Proposer {
-    pub(crate) fn new(runtime: Handle, flights: Arc<Flights>, stages: Arc<Stages>) -> Arc<Self> {
+    pub(crate) fn new(runtime: Handle, in_flight: Arc<InFlight>, stages: Arc<Stages>) -> Arc<Self> {
         Arc::new(Self {
             runtime,
             raft: OnceLock::new(),
-            flights,
+            in_flight,
             stages,
         })
     }
 
-    /// Raft is built after the state machine that needs us; this closes the circle, once.
+    /// Supplies the Raft handle, which is created after the proposer. Must be called only once.
     pub(crate) fn connect(&self, raft: Raft) {
-        assert!(self.raft.set(raft).is_ok(), "connected once");
+        assert!(self.raft.set(raft).is_ok(), "Raft is connected only once");
     }
 
-    /// Proposes a flight of one part, from the owner thread itself: a task in between would have to
-    /// be woken first, and again for the outcome.
-    pub(crate) fn propose_whole(self: &Arc<Self>, sequence: u64, ticket: Ticket, part: Bytes) {
+    /// Proposes a single-chunk transaction directly from the writer thread. An intermediate task
+    /// would cost two more wake-ups: one for the proposal and one for the outcome.
+    pub(crate) fn propose_whole(self: &Arc<Self>, sequence: u64, ticket: Ticket, chunk: Bytes) {
         let Some(raft) = self.raft.get() else {
-            return self.refuse(sequence, "this node has just started");
+            return self.reject(sequence, "this node has just started");
         };
         let (proposer, leader) = (Arc::clone(self), ticket.leader);
-        let outcome = Outcome::told(move |outcome| proposer.conclude(sequence, &ticket, outcome));
-        let proposal = raft.write(Payload(part)).with_leader(leader);
-        // Ready at once, unless Raft has thousands of messages to read.
+        let outcome = ProposalResponder::with_callback(move |outcome| {
+            proposer.conclude(sequence, &ticket, outcome);
+        });
+        let proposal = raft.write(Payload(chunk)).with_leader(leader);
+        // This returns immediately unless thousands of messages are queued for Raft.
         let proposed = self
             .runtime
             .block_on(proposal.responder(outcome).into_future());
         if let Err(fatal) = proposed {
-            self.refuse(sequence, &format!("Raft has stopped: {fatal}"));
+            self.reject(sequence, &format!("Raft has stopped: {fatal}"));
         }
     }
 
-    /// Begins to propose a flight; its encoded parts are to be sent in order.
+    /// Starts a chunked proposal. The caller sends the encoded chunks in order on the returned
+    /// channel.
     pub(crate) fn begin(self: &Arc<Self>, sequence: u64, ticket: Ticket) -> mpsc::Sender<Bytes> {
-        let (parts, queue) = mpsc::channel(1);
+        let (chunks, queue) = mpsc::channel(1);
         let proposer = Arc::clone(self);
         self.runtime
             .spawn(async move { proposer.run(sequence, ticket, queue).await });
-        parts
+        chunks
     }
 
-    async fn run(self: Arc<Self>, sequence: u64, ticket: Ticket, mut parts: mpsc::Receiver<Bytes>) {
-        let window = Arc::new(Semaphore::new(PARTS_IN_FLIGHT_MAX));
+    async fn run(
+        self: Arc<Self>,
+        sequence: u64,
+        ticket: Ticket,
+        mut chunks: mpsc::Receiver<Bytes>,
+    ) {
+        let window = Arc::new(Semaphore::new(CHUNKS_IN_FLIGHT_MAX));
         let mut is_first = true;
-        while let Some(part) = parts.recv().await {
-            // The flight's thread may be waiting for room for its next part.
-            self.flights.nudge();
+        while let Some(chunk) = chunks.recv().await {
+            // The writer thread may be waiting for capacity to send its next chunk.
+            self.in_flight.wake();
             let permit = Arc::clone(&window)
                 .acquire_owned()
                 .await
                 .expect("the window is never closed");
             let Some(raft) = self.raft.get() else {
-                return self.refuse(sequence, "this node has just started");
+                return self.reject(sequence, "this node has just started");
             };
             let outcome = loop {
-                let (responder, mut outcome) = Outcome::awaited();
+                let (responder, mut outcome) = ProposalResponder::channel();
                 let proposal = raft
-                    .write(Payload(part.clone()))
+                    .write(Payload(chunk.clone()))
                     .with_leader(ticket.leader)
                     .responder(responder);
                 if let Err(fatal) = proposal.await {
-                    return self.refuse(sequence, &format!("Raft has stopped: {fatal}"));
+                    return self.reject(sequence, &format!("Raft has stopped: {fatal}"));
                 }
-                // Raft's core takes its messages in order: when it answers this one it has appended
-                // the part or refused it. If it has stopped, the outcome says so too.
-                // The first part is not proposed again, so nobody waits for that answer.
+                // The Raft core handles messages in order, so when this query returns the chunk has
+                // been appended or rejected. If Raft has stopped, the outcome reports that too. The
+                // first chunk is never retried, so it skips the wait.
                 if !is_first {
                     drop(raft.with_raft_state(|_| ()).await);
                 }
                 match (&mut outcome).now_or_never() {
-                    Some(Ok(refused))
+                    Some(Ok(rejected))
                         if !is_first
-                            && is_lease_expired(&refused)
-                            && self.flights.is_waiting(sequence) =>
+                            && is_lease_expired(&rejected)
+                            && self.in_flight.is_waiting(sequence) =>
                     {
                         tokio::time::sleep(LEASE_RETRY).await;
                     }
@@ -129,7 +138,8 @@ impl Proposer {
         }
     }
 
-    /// What Raft said about one part. Success needs no action: apply has seen the entry itself.
+    /// Handles Raft's result for one chunk. Success is only counted, because `apply` releases the
+    /// proposal.
     fn conclude(
         &self,
         sequence: u64,
@@ -139,26 +149,30 @@ impl Proposer {
         match outcome {
             Some(Ok(_)) => self.stages.count(Stage::Committed),
             Some(Err(ClientWriteError::LogEntryDiscarded(_))) => {
-                let why = "another leader replaced the log entry";
-                ticket.clients.doubt(why);
+                let reason = "another leader replaced the log entry";
+                ticket.waiters.report_unknown(reason);
             }
-            Some(Err(refused)) => self.refuse(sequence, &refused.to_string()),
-            None => ticket.clients.doubt("Raft has stopped on this node"),
+            Some(Err(rejected)) => self.reject(sequence, &rejected.to_string()),
+            None => ticket
+                .waiters
+                .report_unknown("Raft has stopped on this node"),
         }
     }
 
-    /// The part was certainly not appended, so the transaction can never be complete.
-    fn refuse(&self, sequence: u64, why: &str) {
+    /// Discards the proposal. A chunk was definitely not appended, so the transaction cannot
+    /// commit.
+    fn reject(&self, sequence: u64, reason: &str) {
         drop(
-            self.flights
-                .discard(sequence, Discard::NotCommitted(why.to_owned())),
+            self.in_flight
+                .discard(sequence, Discard::NotCommitted(reason.to_owned())),
         );
     }
 }
 
-/// Whether the part was refused for want of the leader's lease only: under load the followers'
-/// answers can be late without anybody else leading. Giving up a transaction of which many parts
-/// are appended would cost all of them; the next part may simply be proposed again.
+/// Whether the chunk was rejected only because the leader lease had expired.
+///
+/// Under load, follower replies can be late although no other node leads. Retrying the chunk is
+/// much cheaper than abandoning all the chunks that are already appended.
 fn is_lease_expired(outcome: &ClientWriteResult<TypeConfig>) -> bool {
     matches!(
         outcome,
@@ -169,5 +183,5 @@ fn is_lease_expired(outcome: &ClientWriteResult<TypeConfig>) -> bool {
 
 const LEASE_RETRY: Duration = Duration::from_millis(20);
 
-/// With parts of at most 2 MiB, 8 MiB of a large transaction are on their way at a time.
-const PARTS_IN_FLIGHT_MAX: usize = 4;
+/// With chunks of at most 2 MiB, up to 8 MiB of a large transaction is in flight.
+const CHUNKS_IN_FLIGHT_MAX: usize = 4;

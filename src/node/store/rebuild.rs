@@ -1,26 +1,26 @@
-//! A node whose durable state is damaged comes back by itself, as a new voter of the same name.
+//! Rebuilds a node with corrupt durable state, which rejoins as a new member with the same name.
 //!
-//! A log that lost something in its interior, or a checkpoint record that cannot be read, leaves a
-//! node that may have acknowledged what it does not have any more. If it went on under its Raft id
-//! it could help to elect a leader that lacks it too. So it never does: the damaged files are set
-//! aside, the node draws a fresh Raft id, and joins as one that lost its data directory. It
-//! receives the database from the others, but for the pages that are in its old one as they have
-//! them (see [`old_pages`]), and a leader, elected by those who still know what they have
-//! acknowledged, puts it in the place of the old voter. While a majority of the old voters is in
-//! this state there is no leader, and all of them wait.
+//! If the log is corrupt before its tail, or the checkpoint record is unreadable, the node may have
+//! lost entries that it acknowledged. Under its old Raft ID it could help to elect a leader that
+//! lacks them too, so it never uses that ID again. It moves the corrupt files aside, generates a
+//! new Raft ID, and joins like a node that lost its data directory.
 //!
-//! A node that knows of no other member has nobody to get anything from; it refuses to start.
+//! The node then receives a snapshot, except for pages that are still valid in its old database
+//! (see [`old_pages`]). A leader elected by the intact voters replaces the old voter with the new
+//! one. While a majority of the old voters is being rebuilt there is no leader, and all of them
+//! wait. A node that knows no other member has no source to rebuild from, and fails to start.
 //!
-//! Two small text files in the data directory, each ending in a line with the CRC-32 of the lines
-//! before it, in hexadecimal:
+//! Two text files in the data directory hold the state. The last line of each is the hexadecimal
+//! CRC-32 of the preceding lines.
 //!
 //! | File | Lines |
 //! |---|---|
-//! | `members` | `member`, Raft id (hexadecimal), `voter` or `learner`, Raft address; for each |
-//! | `rebuild` | `to`, the fresh Raft id; `aside`, a directory; `moving` or `moved`; `peer`, a |
-//! |           | Raft address; for each. Until all is moved aside nothing else is done |
+//! | `members` | per member: `member`, Raft ID (hexadecimal), `voter` or `learner`, Raft address |
+//! | `rebuild` | `to` and the new Raft ID; `quarantine` and a directory; `moving` or `moved`; |
+//! |           | per peer: `peer` and a Raft address |
 //!
-//! `rebuild` with only `wanted` and a reason is an order of the running node for its next start.
+//! In state `moving`, the node finishes moving its files before it does anything else. A `rebuild`
+//! file with only `wanted` and a reason schedules a rebuild for the next start.
 
 mod old_pages;
 
@@ -34,9 +34,8 @@ use crate::store::identity::{Identity, random_u64, write_durably};
 use pages::{self, StartLock};
 use raft::log::LogError;
 
-/// Whether an error of opening the node says that its durable state is damaged, and not that
-/// something is in the way.
-pub(crate) fn is_damage(error: &Error) -> bool {
+/// Whether a startup error means that the durable state is corrupt, rather than inaccessible.
+pub(crate) fn is_corruption(error: &Error) -> bool {
     matches!(
         error,
         Error::Corrupt { .. }
@@ -44,18 +43,17 @@ pub(crate) fn is_damage(error: &Error) -> bool {
             | Error::Sqlite(
                 pages::Error::Corrupt { .. }
                     | pages::Error::HashMismatch { .. }
-                    | pages::Error::Page { .. }
+                    | pages::Error::ChecksumMismatch { .. }
             )
     )
 }
 
-/// Sets the damaged state aside. The node that is opened then gets everything from its peers.
+/// Starts a rebuild: moves the corrupt files aside and updates `options` to join the peers.
 ///
 /// # Errors
 ///
-/// The damage itself, with what to do, if there are no peers; and what kept the files from being
-/// moved.
-pub(crate) fn begin(options: &mut NodeOptions, damage: &Error) -> Result<(), Error> {
+/// `Configuration` if no peer is known, and `Io` if the files cannot be moved.
+pub(crate) fn begin(options: &mut NodeOptions, corruption: &Error) -> Result<(), Error> {
     let dir = &options.data_dir;
     let name = options.name.as_deref();
     let identity = Identity::load_or_create(dir, name, options.advertised_raft_addr())?;
@@ -67,186 +65,190 @@ pub(crate) fn begin(options: &mut NodeOptions, damage: &Error) -> Result<(), Err
     peers.retain(|addr| *addr != own);
     if identity.cluster.is_none() || peers.is_empty() {
         return Err(Error::Configuration(format!(
-            "{}; this node knows of no other member of its cluster, so there is no copy to \
-             rebuild it from. It does not start. If there are other members, start it with -join \
-             and their addresses; if not, restore a backup: move {} away, start the node again, \
-             and POST the backup to /db/load",
-            what(damage),
+            "{}; this node cannot start: it knows no other cluster member to rebuild from. If \
+             there are other members, start it with -join and their addresses; otherwise restore \
+             a backup: move {} away, restart the node, and POST the backup to /db/load",
+            describe(corruption),
             dir.display()
         )));
     }
     let seconds = SystemTime::now().duration_since(UNIX_EPOCH);
-    let aside = format!("damaged-{}", seconds.unwrap_or_default().as_secs());
-    let orders = Orders {
+    let quarantine = format!("damaged-{}", seconds.unwrap_or_default().as_secs());
+    let plan = RebuildPlan {
         raft_id: random_u64()?,
-        aside,
+        quarantine,
         is_moved: false,
         peers,
     };
     tracing::error!(
-        aside = orders.aside,
-        peers = ?orders.peers,
-        "{}; this node sets its files aside, and comes back under a fresh Raft id as one that \
-         lost them: it gets everything from its peers, and then takes its old place",
-        what(damage)
+        quarantine = plan.quarantine,
+        peers = ?plan.peers,
+        "{}; moving this node's files aside and rejoining with a new Raft ID; the node will \
+         fetch the database from its peers and then replace its old membership entry",
+        describe(corruption)
     );
-    orders.save(dir)?;
-    carry_out(options, orders)
+    plan.save(dir)?;
+    execute(options, plan)
 }
 
-/// What is damaged, without advice that does not fit here.
-pub(crate) fn what(damage: &Error) -> String {
-    match damage {
+/// Describes the corruption without the error's usual advice, which does not apply to a rebuild.
+pub(crate) fn describe(corruption: &Error) -> String {
+    match corruption {
         Error::Log(LogError::Corrupt { what, file, offset }) => format!(
-            "the log is damaged in its interior: {what} in {} at offset {offset}",
+            "the log is corrupt before its tail: {what} in {} at offset {offset}",
             file.display()
         ),
-        Error::Corrupt { what, file, .. } => format!("{} is damaged: {what}", file.display()),
+        Error::Corrupt { what, file, .. } => format!("{} is corrupt: {what}", file.display()),
         other => other.to_string(),
     }
 }
 
-/// Goes on with what an earlier start, or the node that ran before, has left to be done.
+/// Resumes an interrupted rebuild, or starts one that the previous run scheduled.
 ///
 /// # Errors
 ///
-/// What keeps the files from being moved.
+/// Fails like [`begin`], or with `Corrupt` if the `rebuild` file is invalid.
 pub(crate) fn resume(options: &mut NodeOptions) -> Result<(), Error> {
-    let Some(lines) = load(&options.data_dir, ORDERS)? else {
+    let Some(lines) = load(&options.data_dir, PLAN_FILE)? else {
         return Ok(());
     };
-    if let Some(why) = lines.strip_prefix("wanted ") {
-        let damage = Error::Corrupt {
-            what: why.trim_end().to_owned(),
+    if let Some(reason) = lines.strip_prefix("wanted ") {
+        let corruption = Error::Corrupt {
+            what: reason.trim_end().to_owned(),
             file: options.data_dir.clone(),
             advice: "",
         };
-        return begin(options, &damage);
+        return begin(options, &corruption);
     }
-    let orders = Orders::parse(&lines).ok_or_else(|| Error::Corrupt {
-        what: "the orders in it make no sense".to_owned(),
-        file: options.data_dir.join(ORDERS),
+    let plan = RebuildPlan::parse(&lines).ok_or_else(|| Error::Corrupt {
+        what: "invalid rebuild plan".to_owned(),
+        file: options.data_dir.join(PLAN_FILE),
         advice: crate::api::error::REBUILD,
     })?;
-    carry_out(options, orders)
+    execute(options, plan)
 }
 
-/// Has the next start rebuild this node, for this reason.
-pub(crate) fn order(dir: &Path, why: &str) -> Result<(), Error> {
-    let why = why.replace(|c: char| c.is_control(), " ");
-    save(dir, ORDERS, format!("wanted {why}\n"))
+/// Schedules a rebuild for the next start.
+pub(crate) fn schedule(dir: &Path, reason: &str) -> Result<(), Error> {
+    let reason = reason.replace(|c: char| c.is_control(), " ");
+    save(dir, PLAN_FILE, format!("wanted {reason}\n"))
 }
 
-/// The node is a member again. What it has ordered for its next start stays.
+/// Removes the plan once the node is a member again. A newly scheduled rebuild is kept.
 pub(crate) fn finish(dir: &Path) {
-    let is_wanted = |lines: &String| lines.starts_with("wanted ");
-    if load(dir, ORDERS)
+    let is_scheduled = |lines: &String| lines.starts_with("wanted ");
+    if load(dir, PLAN_FILE)
         .ok()
         .flatten()
         .as_ref()
-        .is_some_and(is_wanted)
+        .is_some_and(is_scheduled)
     {
         return;
     }
-    match fs::remove_file(dir.join(ORDERS)) {
-        Ok(()) => tracing::info!("this node is rebuilt, and in its old place"),
+    match fs::remove_file(dir.join(PLAN_FILE)) {
+        Ok(()) => tracing::info!("rebuild complete; this node has rejoined the cluster"),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-        Err(error) => tracing::warn!(%error, "the orders to rebuild this node cannot be removed"),
+        Err(error) => tracing::warn!(%error, "failed to remove the rebuild plan"),
     }
 }
 
-/// Doing it twice is doing it once.
-fn carry_out(options: &mut NodeOptions, mut orders: Orders) -> Result<(), Error> {
+/// Executes the plan. Idempotent, so that it can be repeated after a crash.
+fn execute(options: &mut NodeOptions, mut plan: RebuildPlan) -> Result<(), Error> {
     let dir = options.data_dir.clone();
-    if !orders.is_moved {
-        // First the new id: with the old one and without its log, this node must never vote.
+    if !plan.is_moved {
+        // Save the new ID first: the node must never vote with its old ID and without its log.
         let name = options.name.as_deref();
         let identity = Identity::load_or_create(&dir, name, options.advertised_raft_addr())?;
         let fresh = Identity {
-            raft_id: orders.raft_id,
-            founder: false,
+            raft_id: plan.raft_id,
+            is_bootstrapper: false,
             ..identity
         };
         fresh.save(&dir)?;
-        let aside = dir.join(&orders.aside);
-        fs::create_dir_all(&aside).map_err(Error::io(format!("create {}", aside.display())))?;
-        for name in SET_ASIDE {
-            match fs::rename(dir.join(name), aside.join(name)) {
+        let quarantine = dir.join(&plan.quarantine);
+        fs::create_dir_all(&quarantine)
+            .map_err(Error::io(format!("create {}", quarantine.display())))?;
+        for name in QUARANTINED_FILES {
+            match fs::rename(dir.join(name), quarantine.join(name)) {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                    return Err(Error::io(format!("move {name} to {}", aside.display()))(
-                        error,
-                    ));
+                    return Err(Error::io(format!(
+                        "move {name} to {}",
+                        quarantine.display()
+                    ))(error));
                 }
                 _ => {}
             }
         }
-        for path in [&aside, &dir] {
+        for path in [&quarantine, &dir] {
             let synced = fs::File::open(path).and_then(|dir| dir.sync_all());
             synced.map_err(Error::io(format!("sync {}", path.display())))?;
         }
-        old_pages::keep(&dir, &aside.join(StartLock::FILE_NAME));
-        orders.is_moved = true;
-        orders.save(&dir)?;
+        old_pages::seed_spool(&dir, &quarantine.join(StartLock::FILE_NAME));
+        plan.is_moved = true;
+        plan.save(&dir)?;
     }
-    tracing::warn!(peers = ?orders.peers, "this node is being rebuilt from its peers");
-    // However long it takes until a leader is there: nobody else can help.
+    tracing::warn!(peers = ?plan.peers, "rebuilding this node from its peers");
+    // Retry indefinitely, because only a leader can complete the rebuild.
     options.join_attempts = u32::MAX;
-    options.join.extend(orders.peers);
+    options.join.extend(plan.peers);
     options.join.sort_unstable();
     options.join.dedup();
     Ok(())
 }
 
-/// What is to be done, or was.
+/// The content of the `rebuild` file while a rebuild is in progress.
 #[derive(Debug, Eq, PartialEq)]
-struct Orders {
+struct RebuildPlan {
     raft_id: u64,
-    aside: String,
+    quarantine: String,
     is_moved: bool,
     peers: Vec<String>,
 }
 
-impl Orders {
+impl RebuildPlan {
     fn save(&self, dir: &Path) -> Result<(), Error> {
         let state = if self.is_moved { "moved" } else { "moving" };
-        let mut text = format!("to {:x}\naside {}\n{state}\n", self.raft_id, self.aside);
+        let mut text = format!(
+            "to {:x}\naside {}\n{state}\n",
+            self.raft_id, self.quarantine
+        );
         for peer in &self.peers {
             text += &format!("peer {peer}\n");
         }
-        save(dir, ORDERS, text)
+        save(dir, PLAN_FILE, text)
     }
 
     fn parse(text: &str) -> Option<Self> {
         let mut lines = text.lines();
         let raft_id = u64::from_str_radix(lines.next()?.strip_prefix("to ")?, 16).ok()?;
-        let aside = lines.next()?.strip_prefix("aside ")?.to_owned();
+        let quarantine = lines.next()?.strip_prefix("aside ")?.to_owned();
         let is_moved = match lines.next()? {
             "moved" => true,
             "moving" => false,
             _ => return None,
         };
-        // A name of ours, within the data directory.
-        let is_ours = aside.strip_prefix("damaged-")?;
+        // Accept only names that `begin` generates, which cannot escape the data directory.
+        let is_ours = quarantine.strip_prefix("damaged-")?;
         if raft_id == 0 || !is_ours.bytes().all(|byte| byte.is_ascii_digit()) {
             return None;
         }
         let peers = lines.map(|line| line.strip_prefix("peer ").map(str::to_owned));
         Some(Self {
             raft_id,
-            aside,
+            quarantine,
             is_moved,
             peers: peers.collect::<Option<_>>()?,
         })
     }
 }
 
-/// The addresses of the other members, as this node knew them last. A file that cannot be read is
-/// no reason to refuse: it only helps.
+/// The last known addresses of the other members. The file is only a hint, so a read error is
+/// logged and ignored.
 fn known_peers(dir: &Path, me: u64) -> Vec<String> {
     let text = match load(dir, MEMBERS) {
         Ok(text) => text.unwrap_or_default(),
         Err(error) => {
-            tracing::warn!(%error, "the members of the cluster are not known");
+            tracing::warn!(%error, "failed to read the list of cluster members");
             return Vec::new();
         }
     };
@@ -259,13 +261,13 @@ fn known_peers(dir: &Path, me: u64) -> Vec<String> {
     text.lines().filter_map(addr).collect()
 }
 
-/// Writes the lines of one of the two files, and their checksum.
+/// Atomically writes `text` and its checksum to the `members` or `rebuild` file.
 pub(crate) fn save(dir: &Path, name: &str, mut text: String) -> Result<(), Error> {
     text += &format!("{:08x}\n", crc32fast::hash(text.as_bytes()));
     write_durably(dir, name, text.as_bytes())
 }
 
-/// The lines of one of the two files, without the checksum; `None` if there is no such file.
+/// Reads and verifies a file written by [`save`]. Returns `None` if it does not exist.
 fn load(dir: &Path, name: &str) -> Result<Option<String>, Error> {
     let path = dir.join(name);
     let corrupt = |what: &str| Error::Corrupt {
@@ -276,13 +278,13 @@ fn load(dir: &Path, name: &str) -> Result<Option<String>, Error> {
     let length = match fs::metadata(&path) {
         Ok(metadata) => metadata.len(),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(Error::io(format!("look at {}", path.display()))(error)),
+        Err(error) => return Err(Error::io(format!("inspect {}", path.display()))(error)),
     };
     if length > BYTES_MAX {
-        return Err(corrupt("it is too long"));
+        return Err(corrupt("file is too large"));
     }
     let bytes = fs::read(&path).map_err(Error::io(format!("read {}", path.display())))?;
-    let text = String::from_utf8(bytes).map_err(|_| corrupt("it is no text"))?;
+    let text = String::from_utf8(bytes).map_err(|_| corrupt("file is not valid UTF-8"))?;
     let lines = text.strip_suffix('\n').unwrap_or_default();
     let (lines, sum) = lines.rsplit_once('\n').unwrap_or(("", lines));
     let lines = if lines.is_empty() {
@@ -290,17 +292,17 @@ fn load(dir: &Path, name: &str) -> Result<Option<String>, Error> {
     } else {
         format!("{lines}\n")
     };
-    let is_right = u32::from_str_radix(sum, 16) == Ok(crc32fast::hash(lines.as_bytes()));
-    if !is_right || sum.len() != 8 {
-        return Err(corrupt("wrong checksum"));
+    let is_valid = u32::from_str_radix(sum, 16) == Ok(crc32fast::hash(lines.as_bytes()));
+    if !is_valid || sum.len() != 8 {
+        return Err(corrupt("checksum mismatch"));
     }
     Ok(Some(lines))
 }
 
 pub(crate) const MEMBERS: &str = "members";
-const ORDERS: &str = "rebuild";
-/// Everything durable but the identity and this module's files.
-const SET_ASIDE: [&str; 7] = [
+const PLAN_FILE: &str = "rebuild";
+/// The durable state that a rebuild moves aside.
+const QUARANTINED_FILES: [&str; 7] = [
     "log",
     "checkpoint",
     "pages.hash",
@@ -309,37 +311,37 @@ const SET_ASIDE: [&str; 7] = [
     "db.sqlite-shm",
     crate::store::spool::INSTALLING,
 ];
-/// Far more than the members of any cluster take.
+/// Far larger than the member list of any cluster.
 const BYTES_MAX: u64 = 1 << 20;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn example() -> Orders {
-        Orders {
+    fn example() -> RebuildPlan {
+        RebuildPlan {
             raft_id: 0xabc,
-            aside: "damaged-17".to_owned(),
+            quarantine: "damaged-17".to_owned(),
             is_moved: true,
             peers: vec!["a:1".to_owned(), "[::1]:2".to_owned()],
         }
     }
 
     #[test]
-    fn orders_read_as_they_were_written_and_no_damage_does() {
+    fn plan_round_trips_and_detects_corruption() {
         let dir = std::env::temp_dir().join(format!("wallaby-orders-{}", std::process::id()));
         fs::create_dir_all(&dir).unwrap();
         example().save(&dir).unwrap();
-        let read = load(&dir, ORDERS).unwrap().unwrap();
-        assert_eq!(Orders::parse(&read), Some(example()));
-        let path = dir.join(ORDERS);
+        let read = load(&dir, PLAN_FILE).unwrap().unwrap();
+        assert_eq!(RebuildPlan::parse(&read), Some(example()));
+        let path = dir.join(PLAN_FILE);
         let bytes = fs::read(&path).unwrap();
         for bit in 0..bytes.len() * 8 {
-            let mut damaged = bytes.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            fs::write(&path, &damaged).unwrap();
-            // The case of the checksum's digits does not matter.
-            let read = load(&dir, ORDERS).ok().flatten();
+            let mut corrupted = bytes.clone();
+            corrupted[bit / 8] ^= 1 << (bit % 8);
+            fs::write(&path, &corrupted).unwrap();
+            // The checksum is parsed case-insensitively, so some bit flips are harmless.
+            let read = load(&dir, PLAN_FILE).ok().flatten();
             assert!(
                 read.is_none_or(|lines| lines == read_lines(&bytes)),
                 "bit {bit}"
@@ -347,7 +349,7 @@ mod tests {
         }
         for length in 0..bytes.len() {
             fs::write(&path, &bytes[..length]).unwrap();
-            assert!(load(&dir, ORDERS).is_err(), "{length} bytes");
+            assert!(load(&dir, PLAN_FILE).is_err(), "{length} bytes");
         }
         fs::remove_dir_all(&dir).unwrap();
     }
@@ -358,10 +360,10 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_moved_out_of_the_data_directory() {
-        for aside in ["..", "damaged-1/../..", "/tmp"] {
-            let text = format!("to 1\naside {aside}\nmoving\n");
-            assert_eq!(Orders::parse(&text), None);
+    fn plan_rejects_paths_outside_data_directory() {
+        for quarantine in ["..", "damaged-1/../..", "/tmp"] {
+            let text = format!("to 1\naside {quarantine}\nmoving\n");
+            assert_eq!(RebuildPlan::parse(&text), None);
         }
     }
 }

@@ -1,12 +1,12 @@
-//! Start-up: from what is on disk to a database that holds exactly the committed prefix of the log.
+//! Crash recovery, which brings the database to exactly the committed prefix of the log.
 //!
-//! The checkpoint record names the state that the files have, exactly; everything later is redone
-//! from the log, up to the durable `committed`, before any connection is open. The cost is the log
-//! since the last checkpoint, never the size of the database.
+//! The checkpoint record names the exact state of the database files. Later entries are replayed
+//! from the log, up to the durable commit index, before any connection is opened. The cost depends
+//! on the log since the last checkpoint, not on the size of the database.
 //!
-//! Unless somebody has opened the database while the node was down: SQLite moves the whole WAL into
-//! the main file when its last connection closes. Then the file is the state of a later entry,
-//! which its hash finds in the log.
+//! The exception is a database that another process opened while the node was down. SQLite
+//! checkpoints the whole WAL when its last connection closes, so the main file then matches a later
+//! entry. Recovery hashes the file to find that entry in the log.
 
 use std::fs;
 use std::path::Path;
@@ -15,35 +15,35 @@ use std::sync::Arc;
 use openraft::EntryPayload;
 use openraft::storage::RaftLogStorage as _;
 
-use super::beginning::Beginning;
-use super::frontier::FrontierState;
-use super::receipts::Receipts;
+use super::applied_state::AppliedLogState;
+use super::redo_start::RedoStart;
 use super::replay::Replay;
+use super::reply_cache::ReplyCache;
 use super::spool::Spool;
 use crate::api::blocking::blocking;
 use crate::api::error::{Error, REBUILD};
 use crate::api::options::NodeOptions;
-use pages::{Change, Installation, PageHashes, Record, StartLock, is_remnant};
+use pages::{Change, CheckpointRecord, Installation, PageHashes, StartLock, is_remnant};
 use raft::codec::{decode_membership, encode_membership};
 use raft::log::{Files, Log, LogIdentity, LogOptions, RealFiles};
 use raft::{StoredMembership, log_id_of, position_of};
 use wal::{ClusterId, DatabaseHash, DeltaHeader, Fence, PageNumber, Position};
 
-/// What a node starts from.
+/// The state from which a node starts.
 pub(crate) struct Recovered {
     pub(crate) log: Log,
-    pub(crate) receipts: Arc<Receipts>,
+    pub(crate) reply_cache: Arc<ReplyCache>,
     /// Held until the database is opened.
     pub(crate) lock: StartLock,
-    /// `None` before the genesis.
+    /// `None` if the database does not exist yet.
     pub(crate) hashes: Option<PageHashes>,
     pub(crate) fence: Fence,
     pub(crate) membership: StoredMembership,
     /// Applied position of the durable checkpoint record.
     pub(crate) recorded: Option<Position>,
-    /// Pages of the main file that are not as they were written.
-    pub(crate) damaged: Vec<PageNumber>,
-    /// Whether the database was closed in order the last time, or never existed.
+    /// Pages of the main file that failed their hash check.
+    pub(crate) corrupted: Vec<PageNumber>,
+    /// Whether the database was last closed cleanly, or never existed.
     pub(crate) was_closed: bool,
 }
 
@@ -59,13 +59,21 @@ fn open_log(options: &NodeOptions, identity: LogIdentity) -> Result<Log, Error> 
     Ok(Log::open(files, identity, sizes)?)
 }
 
+/// Returns the spool of an interrupted snapshot installation, unless the checkpoint record already
+/// covers that snapshot.
+fn pending_spool(dir: &Path, record: Option<&CheckpointRecord>) -> Result<Option<Spool>, Error> {
+    let is_newer =
+        |spool: &Spool| record.is_none_or(|record| record.applied < spool.manifest().applied);
+    Ok(Spool::pending(dir)?.filter(is_newer))
+}
+
 fn real_files(dir: &Path) -> Result<Arc<dyn Files>, Error> {
     fs::create_dir_all(dir).map_err(Error::io(format!("create {}", dir.display())))?;
     let files = RealFiles::open(dir).map_err(Error::io(format!("open {}", dir.display())))?;
     Ok(Arc::new(files))
 }
 
-/// Brings log and database together. Blocks.
+/// Opens the log and brings the database up to date with it. Blocks.
 pub(crate) fn recover(
     options: &NodeOptions,
     cluster: ClusterId,
@@ -73,82 +81,82 @@ pub(crate) fn recover(
 ) -> Result<Recovered, Error> {
     let dir = &options.data_dir;
     let log = open_log(options, LogIdentity { cluster, node })?;
-    let receipts = Arc::new(Receipts::open(dir, options.foreign_keys)?);
-    let record = Record::load(dir)?;
-    let pending = Spool::pending(dir)?;
-    let pending = pending.filter(|spool| {
-        record
-            .as_ref()
-            .is_none_or(|record| record.applied < spool.manifest().applied)
-    });
-    let mut lock = StartLock::acquire(dir, options.open_wait)?;
+    let reply_cache = Arc::new(ReplyCache::open(dir, options.foreign_keys)?);
+    let record = CheckpointRecord::load(dir)?;
+    let pending = pending_spool(dir, record.as_ref())?;
+    let mut lock = StartLock::acquire(dir, options.open_timeout)?;
     let was_closed = record.as_ref().is_none_or(|record| record.is_closed);
-    // What may be the last copy is looked at as a whole before anybody counts on it, and pages that
-    // were not received count as good only if they are.
+    // Verify every page if this may be the last copy of the data. Also do so after an interrupted
+    // installation, which relies on the local pages that were not sent.
     let last_copy = options.recovery.is_some();
-    let is_doubtful = last_copy || pending.is_some();
+    let force_verify = last_copy || pending.is_some();
     let record = match (pending, record) {
         (Some(spool), record) => {
             lock = install(lock, &spool, record.as_ref())?;
-            Record::load(dir)?.expect("the installation was recorded")
+            CheckpointRecord::load(dir)?.expect("the installation was recorded")
         }
         (None, Some(record)) => record,
-        (None, None) => return unborn(lock, log, receipts),
+        (None, None) => return without_database(lock, log, reply_cache),
     };
-    let beginning = Beginning::find(lock, &record, &log, options, is_doubtful)?;
+    let start = RedoStart::find(lock, &record, &log, options, force_verify)?;
     let mut replay = Replay {
         state: state_of(&record, dir)?,
-        parts: None,
-        covered: beginning.covered,
-        receipts: &receipts,
+        chunks: None,
+        covered: start.covered,
+        reply_cache: &reply_cache,
     };
-    let (mut redo, mut damaged) = (beginning.redo, beginning.damaged);
+    let (mut redo, mut corrupted) = (start.redo, start.corrupted);
     replay.run(&log, &mut redo, options)?;
-    damaged.retain(|page| !redo.has_changed(*page));
+    corrupted.retain(|page| !redo.has_changed(*page));
     if last_copy {
-        refuse(&damaged, dir)?;
+        reject_corrupt_pages(&corrupted, dir)?;
     }
     let Replay { state, .. } = replay;
-    let membership = state.settled_membership().clone();
-    // What a stage holds so far is delivered again by openraft, from its floor on.
-    let fence = Fence::at(state.fence.settled(), state.fence.last_data);
+    let membership = state.materialized_membership().clone();
+    // Drop any staged chunks; openraft delivers them again.
+    let fence = Fence::at(state.fence.materialized(), state.fence.last_data);
     let applied = fence
         .last_applied
         .expect("a record has an applied position");
     if let Some(data) = fence.last_data {
-        compare(&log, data, redo.hash(), &dir.join(StartLock::FILE_NAME))?;
+        verify_against_log(&log, data, redo.hash(), &dir.join(StartLock::FILE_NAME))?;
     }
     let encoded = encode_membership(&membership);
-    receipts.sync()?;
+    reply_cache.sync()?;
     let (lock, hashes) = redo.finish(applied, fence.last_data, &encoded)?;
     remove_installed(dir)?;
     Ok(Recovered {
         log,
-        receipts,
+        reply_cache,
         lock,
         hashes: Some(hashes),
         fence,
         membership,
         recorded: Some(applied),
-        damaged,
+        corrupted,
         was_closed,
     })
 }
 
-/// The state of the log that a record is of.
-fn state_of(record: &Record, dir: &Path) -> Result<FrontierState, Error> {
+/// The applied state that `record` describes.
+fn state_of(record: &CheckpointRecord, dir: &Path) -> Result<AppliedLogState, Error> {
     let membership = decode_membership(&record.membership).map_err(|error| Error::Corrupt {
         what: error.to_string(),
-        file: dir.join(Record::FILE_NAME),
+        file: dir.join(CheckpointRecord::FILE_NAME),
         advice: REBUILD,
     })?;
     let fence = Fence::at(Some(record.applied), record.data);
-    Ok(FrontierState::new(fence, membership))
+    Ok(AppliedLogState::new(fence, membership))
 }
 
-/// Compares the database with the last data entry, if the log still has it: files that agree among
-/// themselves are no proof that they are what this node was given.
-fn compare(log: &Log, data: Position, found: DatabaseHash, file: &Path) -> Result<(), Error> {
+/// Checks the database hash against the last data entry, if the log still has it. Files that are
+/// consistent with each other may still differ from what was replicated.
+fn verify_against_log(
+    log: &Log,
+    data: Position,
+    found: DatabaseHash,
+    file: &Path,
+) -> Result<(), Error> {
     if log
         .purged()
         .is_some_and(|purged| purged.index >= data.index)
@@ -159,19 +167,19 @@ fn compare(log: &Log, data: Position, found: DatabaseHash, file: &Path) -> Resul
     let entry = entries.into_iter().next();
     let payload = match entry.filter(|entry| position_of(&entry.log_id) == data) {
         Some(entry) => entry.payload,
-        // The log is behind the database, as after an installation.
+        // The log is behind the database, as it is after a snapshot installation.
         None => return Ok(()),
     };
     let EntryPayload::Normal(payload) = payload else {
         return Ok(());
     };
     match DeltaHeader::peek(&payload.0) {
-        Some(header) if header.part.is_last() && header.hash_after != found => {
+        Some(header) if header.chunk.is_last() && header.hash_after != found => {
             let after = header.hash_after;
             Err(Error::Corrupt {
                 what: format!(
-                    "it is not the database that the log leads to: after entry {data} it has the \
-                     hash {found}, and the log {after}"
+                    "the database has diverged from the log: after entry {data} the database \
+                     hash is {found}, but the log has {after}"
                 ),
                 file: file.to_owned(),
                 advice: REBUILD,
@@ -181,9 +189,11 @@ fn compare(log: &Log, data: Position, found: DatabaseHash, file: &Path) -> Resul
     }
 }
 
-/// Drops what a crash in the middle of an installation may have left in the log: an entry at the
-/// applied index that is another one, and everything that follows it. Such entries were never
-/// committed, because the image was.
+/// Repairs the log after a crash during snapshot installation.
+///
+/// If the log does not have the applied entry, it is emptied and restarted at that position. A
+/// conflicting entry at the applied index, and all entries after it, cannot have been committed,
+/// because the snapshot was.
 pub(crate) async fn reconcile(mut log: Log, applied: Option<Position>) -> Result<(), Error> {
     let Some(applied) = applied else {
         return Ok(());
@@ -198,62 +208,74 @@ pub(crate) async fn reconcile(mut log: Log, applied: Option<Position>) -> Result
     if found == Some(applied) {
         return Ok(());
     }
-    tracing::info!(%applied, "the log is behind the database, as after an installation");
+    tracing::info!(
+        %applied,
+        "the log is behind the database, as expected after installing a snapshot"
+    );
     let dropped = log.truncate_after(purged.map(log_id_of)).await;
-    dropped.map_err(Error::io("cut the log"))?;
+    dropped.map_err(Error::io("truncate the log"))?;
     let dropped = log.purge(log_id_of(applied)).await;
     dropped.map_err(Error::io("purge the log"))
 }
 
-/// There is nobody to mend damaged pages from if this may be the last copy.
-fn refuse(damaged: &[PageNumber], dir: &Path) -> Result<(), Error> {
-    let Some(first) = damaged.first() else {
+/// Fails if any page is corrupt. Used when this may be the last copy, so that no peer can repair
+/// it.
+fn reject_corrupt_pages(corrupted: &[PageNumber], dir: &Path) -> Result<(), Error> {
+    let Some(first) = corrupted.first() else {
         return Ok(());
     };
     Err(Error::Corrupt {
         what: format!(
-            "{} of its pages are not what was written there, the first of them is page {first}",
-            damaged.len()
+            "checksum mismatch on {} of its pages, starting with page {first}",
+            corrupted.len()
         ),
         file: dir.join(StartLock::FILE_NAME),
         advice: REBUILD,
     })
 }
 
-/// No record, no image: the node has never had a database.
-fn unborn(lock: StartLock, log: Log, receipts: Arc<Receipts>) -> Result<Recovered, Error> {
+/// Handles a node without a checkpoint record or snapshot, which has never had a database.
+fn without_database(
+    lock: StartLock,
+    log: Log,
+    reply_cache: Arc<ReplyCache>,
+) -> Result<Recovered, Error> {
     if log.purged().is_some() {
         return Err(Error::Corrupt {
             what: "the checkpoint record is missing, but the log was purged".to_owned(),
-            file: lock.dir().join(Record::FILE_NAME),
+            file: lock.dir().join(CheckpointRecord::FILE_NAME),
             advice: REBUILD,
         });
     }
     if !is_remnant(&lock)? {
         return Err(Error::Configuration(format!(
-            "{} is a database, but not of this node, which has none yet. Nothing was changed. Move \
-             that file away, with what lies beside it, and POST it to /db/load when the node runs",
+            "{} is a database that this node did not create. Nothing was changed. Move the file \
+             and its -wal and -shm files away, start the node, and POST the file to /db/load",
             lock.path().display()
         )));
     }
     Ok(Recovered {
         log,
-        receipts,
+        reply_cache,
         lock,
         hashes: None,
         fence: Fence::default(),
         membership: StoredMembership::default(),
         recorded: None,
-        damaged: Vec::new(),
+        corrupted: Vec::new(),
         was_closed: true,
     })
 }
 
-/// Finishes an installation that a crash interrupted: its pages go over the main file as it was at
-/// the record, or are all there is.
-fn install(lock: StartLock, spool: &Spool, record: Option<&Record>) -> Result<StartLock, Error> {
+/// Finishes an interrupted snapshot installation. The spooled pages are written over the main file
+/// as of `record`, or form the whole database if there is no usable record.
+fn install(
+    lock: StartLock,
+    spool: &Spool,
+    record: Option<&CheckpointRecord>,
+) -> Result<StartLock, Error> {
     let manifest = spool.manifest();
-    tracing::info!(applied = %manifest.applied, "finishing the installation of a received image");
+    tracing::info!(applied = %manifest.applied, "resuming an interrupted snapshot installation");
     let record = record.filter(|record| record.page_size == manifest.page_size);
     let mut installation = match record {
         Some(record) => Installation::begin(lock, record)?,
@@ -269,16 +291,16 @@ fn install(lock: StartLock, spool: &Spool, record: Option<&Record>) -> Result<St
     let (lock, mut hashes) = installation.finish()?;
     let (applied, data) = (manifest.applied, manifest.data);
     let membership = encode_membership(&manifest.membership);
-    Record::save(&lock, &mut hashes, applied, data, &membership)?;
+    CheckpointRecord::save(&lock, &mut hashes, applied, data, &membership)?;
     Ok(lock)
 }
 
-/// The received image is covered by a record now.
+/// Deletes the snapshot spool, which a checkpoint record now covers.
 fn remove_installed(dir: &Path) -> Result<(), Error> {
-    tracing::debug!("the checkpoint record covers what was redone");
+    tracing::debug!("the checkpoint record covers the replayed entries");
     match fs::remove_file(dir.join(super::spool::INSTALLING)) {
         Ok(()) => Ok(()),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(Error::io("remove the installed image")(error)),
+        Err(error) => Err(Error::io("remove the installed snapshot")(error)),
     }
 }

@@ -1,10 +1,10 @@
-//! Damaged pages: finding a good image of each, and putting it back.
+//! Repairs corrupt pages by fetching a valid copy of each.
 //!
-//! At equal applied index the pages of all nodes are equal, and every node knows what each of its
-//! own must hash to. So a good image is asked for by its hash: whoever has a page with exactly this
-//! content, in the main file, in the WAL or in the log, can give it, whatever index it is at. If
-//! nobody has it, the page has been changed elsewhere meanwhile and the log brings the new image
-//! here, or the others are behind; so asking again is all there is to do.
+//! All nodes have identical pages at the same applied index, and each node knows the expected hash
+//! of every page. A copy is therefore requested by hash, and may come from this node's main file,
+//! WAL or log, or from a peer at any index. If no copy exists, either the peers have since changed
+//! the page and the log will deliver the new version, or they are behind. In both cases the node
+//! retries.
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -16,55 +16,57 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
-use super::frontier::Frontier;
-use super::image::{CLIENT_PATIENCE, LOOK_AGAIN};
-use super::logged::Images;
-use super::logged::logged_images;
+use super::applied_state::AppliedStateTracker;
+use super::page_history::Images;
+use super::page_history::logged_images;
+use super::snapshot::{REPAIR_POLL_INTERVAL, REPAIR_WAIT_TIMEOUT};
 use crate::api::blocking::blocking;
 use crate::api::message::{self, kind};
 use crate::api::options::NodeOptions;
-use crate::api::{Refusal, RepairStatus};
+use crate::api::{RepairStatus, RequestError};
 use crate::store::Raft;
-use pages::{Damage, Outlook, PageCheck, PageHashes, PagePlace, Scrubbed, StartLock};
+use pages::{
+    CorruptPage, PageCheck, PageHashes, PageLocation, RepairState, ScrubProgress, StartLock,
+};
 use raft::log::Log;
-use transport::{Endpoint, Priority};
+use transport::{Endpoint, Priority, TransportError};
 use wal::{PageHash, PageNumber, PageSize};
 
-/// What finds and mends damaged pages, from before the database is open.
+/// Fetches and serves copies of corrupt pages. Usable before the database is open.
 pub(crate) struct Repairs {
     pub(crate) endpoint: Endpoint,
     pub(crate) raft_id: u64,
     pub(crate) raft: Arc<OnceLock<Raft>>,
-    pub(crate) frontier: Arc<Frontier>,
+    pub(crate) applied_state: Arc<AppliedStateTracker>,
     pub(crate) log: Log,
     runtime: tokio::runtime::Handle,
-    /// Of the database, once it is open.
+    /// Set once the database is open.
     page_check: OnceLock<Arc<PageCheck>>,
-    /// Something is damaged, or the database is open now.
-    pub(crate) noticed: Arc<Notify>,
+    /// Notified when a corrupt page is found, and when the database has been opened.
+    pub(crate) corruption_found: Arc<Notify>,
     scrub: Mutex<ScrubState>,
 }
 
-/// How far the background scrub is.
+/// The progress of the background scrub, which periodically verifies every page.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ScrubState {
-    pub(crate) at: Scrubbed,
+    pub(crate) at: ScrubProgress,
     pub(crate) completed: Option<SystemTime>,
 }
 
-/// What a node asks a peer about pages. Numbers in the answers are little-endian.
+/// A request to a peer about its pages or log position. Integers in replies are little-endian.
 #[derive(Debug, Deserialize, Serialize)]
-pub(crate) enum Wanted {
-    /// "Which index have you applied?" The answer is a u64.
+pub(crate) enum RepairRequest {
+    /// Requests the peer's applied index. The reply is a u64.
     Applied,
-    /// "Which of these pages do you not have with exactly these hashes?" The answer is their
-    /// numbers, u32 each.
-    Lacking(Vec<(u32, u128)>),
-    /// "Up to which index have I acknowledged entries to you, and in which term do you lead?", by
-    /// the Raft id of the asker. The answer is two u64; nothing from a node that does not lead.
+    /// Asks which of these (page number, hash) pairs the peer does not have. The reply is a list of
+    /// u32 page numbers.
+    Missing(Vec<(u32, u128)>),
+    /// Asks the leader for the match index of the given Raft ID. The reply is that index and the
+    /// leader's term as two u64, or empty if the peer is not the leader.
     Matched(u64),
-    /// "Give me those of these pages that you have with exactly these hashes." The answer is, for
-    /// each that is given, its number (u32) and its image; as many as fit.
+    /// Requests the pages with these (page number, hash) pairs. The reply has a u32 page number and
+    /// the image for each matching page, up to a size limit.
     Pages(Vec<(u32, u128)>),
 }
 
@@ -73,47 +75,48 @@ impl Repairs {
         endpoint: Endpoint,
         raft_id: u64,
         raft: Arc<OnceLock<Raft>>,
-        frontier: Arc<Frontier>,
+        applied_state: Arc<AppliedStateTracker>,
         log: Log,
     ) -> Arc<Self> {
         Arc::new(Self {
             endpoint,
             raft_id,
             raft,
-            frontier,
+            applied_state,
             log,
             runtime: tokio::runtime::Handle::current(),
             page_check: OnceLock::new(),
-            noticed: Arc::default(),
+            corruption_found: Arc::default(),
             scrub: Mutex::default(),
         })
     }
 
-    /// A page check for a database that is about to be opened; these pages are known to be damaged.
+    /// Creates the page check for a database that is about to be opened, and marks the pages in
+    /// `corrupted` as corrupt.
     pub(crate) fn page_check_of(
         &self,
         path: &Path,
         hashes: &PageHashes,
-        damaged: &[PageNumber],
+        corrupted: &[PageNumber],
     ) -> Arc<PageCheck> {
-        let noticed = Arc::clone(&self.noticed);
-        let notice = Box::new(move || noticed.notify_one());
+        let corruption_found = Arc::clone(&self.corruption_found);
+        let notice = Box::new(move || corruption_found.notify_one());
         let page_check = Arc::new(PageCheck::new(path.to_owned(), hashes, notice));
-        for page in damaged {
+        for page in corrupted {
             if let Some(expected) = hashes.get(*page) {
-                let place = PagePlace::Main(*page);
-                page_check.blame(Damage { place, expected });
+                let location = PageLocation::Main(*page);
+                page_check.report_corrupt(CorruptPage { location, expected });
             }
         }
         page_check
     }
 
-    /// The database is open, and this is its page check.
-    pub(crate) fn adopt(&self, page_check: Arc<PageCheck>) {
+    /// Stores the page check of the opened database and wakes the repair task.
+    pub(crate) fn set_page_check(&self, page_check: Arc<PageCheck>) {
         if self.page_check.set(page_check).is_err() {
             unreachable!("the database is opened once");
         }
-        self.noticed.notify_one();
+        self.corruption_found.notify_one();
     }
 
     pub(crate) fn page_check(&self) -> Option<&Arc<PageCheck>> {
@@ -128,7 +131,7 @@ impl Repairs {
         *self.scrub.lock() = state;
     }
 
-    /// What an operator sees of it.
+    /// The repair and scrub status for `/status`.
     pub(crate) fn status(&self, options: &NodeOptions) -> RepairStatus {
         let scrub = self.scrub_state();
         let mut status = RepairStatus {
@@ -139,20 +142,20 @@ impl Repairs {
             ..RepairStatus::default()
         };
         if let Some(page_check) = self.page_check.get() {
-            let damaged = page_check.damaged();
-            let named = damaged.iter().take(NAMED_MAX);
-            status.damaged = named
-                .map(|damage| page_check.describe(damage.place))
+            let corrupted = page_check.corrupt_pages();
+            let named = corrupted.iter().take(LISTED_PAGES_MAX);
+            status.corrupt_pages = named
+                .map(|corruption| page_check.describe(corruption.location))
                 .collect();
-            status.found = page_check.found();
-            status.repaired = page_check.mended();
+            status.found = page_check.detected_count();
+            status.repaired = page_check.repaired_count();
         }
         status
     }
 
-    /// The other members, the leader first: Raft id and address.
+    /// The Raft IDs and addresses of the other members, with the leader first.
     fn peers(&self) -> Vec<(u64, String)> {
-        let state = self.frontier.state();
+        let state = self.applied_state.state();
         let leader = self
             .raft
             .get()
@@ -168,95 +171,102 @@ impl Repairs {
         peers
     }
 
-    /// Whether there is no other node that could help.
+    /// Whether this node is the only member.
     pub(crate) fn is_alone(&self) -> bool {
         self.peers().is_empty()
     }
 
-    /// What a client is told whose statement needs a page that is damaged.
-    pub(crate) fn explain(&self, damage: Damage) -> String {
+    /// The error message for a client whose statement needs a corrupt page.
+    pub(crate) fn explain(&self, corruption: CorruptPage) -> String {
         let what = self.page_check.get().map_or_else(
-            || format!("page {}", damage.place.page()),
-            |page_check| page_check.describe(damage.place),
+            || format!("page {}", corruption.location.page()),
+            |page_check| page_check.describe(corruption.location),
         );
         let advice = self.advice();
-        format!("{what} is damaged on this node, and is not served; {advice}")
+        format!("{what} is corrupt on this node and is not served; {advice}")
     }
 
     pub(super) fn advice(&self) -> &'static str {
         if self.is_alone() {
-            ALONE
+            SINGLE_NODE_ADVICE
         } else {
-            "a good copy is being asked for from the other nodes: send the request again, or to \
-             another node"
+            "a valid copy is being fetched from the other nodes: retry the request, or send it \
+             to another node"
         }
     }
 
-    /// Good images of up to `WANTED_MAX` damaged places, as far as this node or a peer has them.
+    /// Finds valid images for up to `PAGES_PER_REQUEST_MAX` corrupt pages. Tries the local
+    /// database, then the peers, then the local log.
     pub(super) async fn images(
         &self,
-        damaged: &[Damage],
+        corrupted: &[CorruptPage],
         size: PageSize,
-    ) -> Vec<(Damage, Vec<u8>)> {
+    ) -> Vec<(CorruptPage, Vec<u8>)> {
         let mut found = Vec::new();
-        let mut missing = damaged.to_vec();
-        let sort_out = |images: &Images, missing: &mut Vec<Damage>, found: &mut Vec<_>| {
-            missing.retain(|damage| {
-                let image = images.get(&(damage.place.page(), damage.expected.0));
-                found.extend(image.map(|image| (*damage, image.clone())));
-                image.is_none()
-            });
-        };
+        let mut missing = corrupted.to_vec();
+        let collect_matches =
+            |images: &Images, missing: &mut Vec<CorruptPage>, found: &mut Vec<_>| {
+                missing.retain(|corruption| {
+                    let image = images.get(&(corruption.location.page(), corruption.expected.0));
+                    found.extend(image.map(|image| (*corruption, image.clone())));
+                    image.is_none()
+                });
+            };
         if let Some(page_check) = self.page_check.get().cloned() {
             let wanted = missing.clone();
             let own = blocking(move || own_images(&page_check, &wanted)).await;
-            sort_out(&own, &mut missing, &mut found);
+            collect_matches(&own, &mut missing, &mut found);
         }
         for (id, addr) in self.peers() {
             if missing.is_empty() {
                 return found;
             }
-            match self.ask((id, &addr), &missing, size).await {
+            match self.request_pages((id, &addr), &missing, size).await {
                 Ok(images) => {
                     let before = found.len();
-                    sort_out(&images, &mut missing, &mut found);
+                    collect_matches(&images, &mut missing, &mut found);
                     let pages = found.len() - before;
-                    tracing::info!(peer = addr, pages, "good copies of damaged pages");
+                    tracing::info!(peer = addr, pages, "fetched valid copies of corrupt pages");
                 }
-                Err(what) => tracing::debug!(peer = addr, what, "no pages from there"),
+                Err(error) => tracing::debug!(peer = addr, %error, "page repair request failed"),
             }
         }
         if !missing.is_empty() {
             let (log, wanted) = (self.log.clone(), missing.clone());
             let logged = blocking(move || logged_images(&log, &wanted)).await;
-            sort_out(&logged, &mut missing, &mut found);
+            collect_matches(&logged, &mut missing, &mut found);
         }
         found
     }
 
-    async fn ask(
+    async fn request_pages(
         &self,
         (id, addr): (u64, &str),
-        missing: &[Damage],
+        missing: &[CorruptPage],
         size: PageSize,
-    ) -> Result<Images, String> {
+    ) -> Result<Images, TransportError> {
         let wanted = missing
             .iter()
-            .map(|damage| (damage.place.page().number(), damage.expected.0));
-        let body = Bytes::from(message::encode(&Wanted::Pages(wanted.collect())));
+            .map(|corruption| (corruption.location.page().number(), corruption.expected.0));
+        let body = Bytes::from(message::encode(&RepairRequest::Pages(wanted.collect())));
         let peer = self.endpoint.peer(addr, Some(id));
-        let reply = peer.request(kind::PAGES, Priority::Data, body, PATIENCE);
-        let reply = reply.await.map_err(|error| error.to_string())?;
+        let reply = peer.request(kind::PAGES, Priority::Data, body, REPAIR_REQUEST_TIMEOUT);
+        let reply = reply.await?;
         Ok(parse(&reply, size))
     }
 
-    /// Answers a peer. Blocks.
-    pub(crate) fn serve(&self, wanted: &Wanted) -> Vec<u8> {
+    /// Builds the reply to a peer's request. Blocks.
+    pub(crate) fn serve(&self, wanted: &RepairRequest) -> Vec<u8> {
         match wanted {
-            Wanted::Applied => self.frontier.reached().index().to_le_bytes().to_vec(),
-            Wanted::Lacking(pages) => self.lacking(pages),
-            Wanted::Matched(node) => self.matched(*node).unwrap_or_default(),
-            Wanted::Pages(pages) => self.given(pages),
+            RepairRequest::Applied => self
+                .applied_state
+                .positions()
+                .index()
+                .to_le_bytes()
+                .to_vec(),
+            RepairRequest::Missing(pages) => self.missing_pages(pages),
+            RepairRequest::Matched(node) => self.matched(*node).unwrap_or_default(),
+            RepairRequest::Pages(pages) => self.matching_pages(pages),
         }
     }
 
@@ -268,7 +278,8 @@ impl Repairs {
         Some([matched.to_le_bytes(), metrics.current_term.to_le_bytes()].concat())
     }
 
-    /// What the leader says to [`Wanted::Matched`], if it leads in the term that this node knows.
+    /// Asks the leader for this node's match index. Returns `None` unless the leader replies in
+    /// this node's current term.
     pub(crate) async fn acknowledged(&self) -> Option<u64> {
         let (leader, term) = {
             let metrics = self.raft.get()?.metrics();
@@ -276,16 +287,16 @@ impl Repairs {
             (metrics.current_leader?, metrics.current_term)
         };
         let (id, addr) = self.peers().into_iter().find(|(id, _)| *id == leader)?;
-        let body = Bytes::from(message::encode(&Wanted::Matched(self.raft_id)));
+        let body = Bytes::from(message::encode(&RepairRequest::Matched(self.raft_id)));
         let peer = self.endpoint.peer(&addr, Some(id));
-        let reply = peer.request(kind::PAGES, Priority::Data, body, PATIENCE);
+        let reply = peer.request(kind::PAGES, Priority::Data, body, REPAIR_REQUEST_TIMEOUT);
         let reply = reply.await.ok()?;
         let (matched, rest) = reply.split_first_chunk()?;
-        let told = u64::from_le_bytes(*rest.first_chunk()?);
-        (told == term).then_some(u64::from_le_bytes(*matched))
+        let leader_term = u64::from_le_bytes(*rest.first_chunk()?);
+        (leader_term == term).then_some(u64::from_le_bytes(*matched))
     }
 
-    fn lacking(&self, pages: &[(u32, u128)]) -> Vec<u8> {
+    fn missing_pages(&self, pages: &[(u32, u128)]) -> Vec<u8> {
         let page = |(number, hash): &(u32, u128)| {
             let page = PageNumber::new(*number)?;
             Some((page, PageHash(*hash)))
@@ -294,95 +305,97 @@ impl Repairs {
         let lacking = self
             .page_check
             .get()
-            .map_or_else(Vec::new, |page_check| page_check.lacking(&pages));
+            .map_or_else(Vec::new, |page_check| page_check.missing(&pages));
         let numbers = lacking.iter().map(|page| page.number().to_le_bytes());
         numbers.flatten().collect()
     }
 
-    fn given(&self, pages: &[(u32, u128)]) -> Vec<u8> {
-        let mut answer = Vec::new();
+    fn matching_pages(&self, pages: &[(u32, u128)]) -> Vec<u8> {
+        let mut reply = Vec::new();
         let Some(page_check) = self.page_check.get() else {
-            return answer;
+            return reply;
         };
-        for (number, hash) in pages.iter().take(WANTED_MAX) {
+        for (number, hash) in pages.iter().take(PAGES_PER_REQUEST_MAX) {
             let Some(page) = PageNumber::new(*number) else {
                 continue;
             };
-            if answer.len() + page_check.page_size().len() > ANSWER_BYTES_MAX {
+            if reply.len() + page_check.page_size().len() > REPLY_BYTES_MAX {
                 break;
             }
             if let Some(image) = page_check.find(page, PageHash(*hash)) {
-                answer.extend_from_slice(&number.to_le_bytes());
-                answer.extend_from_slice(&image);
+                reply.extend_from_slice(&number.to_le_bytes());
+                reply.extend_from_slice(&image);
             }
         }
-        answer
+        reply
     }
 
-    /// Whether another node than the one that made it has applied the entry at this index, which
-    /// this node cannot apply because it does not fit its database. Then there is a majority of two
-    /// for the view that it is this node that has diverged; otherwise it may be the other.
+    /// Decides whether this node has diverged, after it failed to apply the entry at `index`.
+    ///
+    /// Returns `true` if a node other than the entry's `origin` has applied it, which makes two
+    /// nodes against one. Otherwise the origin may be the node that diverged.
     pub(crate) async fn has_diverged(&self, index: u64, origin: u64) -> bool {
-        let begun = Instant::now();
-        while begun.elapsed() < PATIENCE {
+        let started = Instant::now();
+        while started.elapsed() < REPAIR_REQUEST_TIMEOUT {
             for (id, addr) in self.peers().into_iter().filter(|(id, _)| *id != origin) {
-                let body = Bytes::from(message::encode(&Wanted::Applied));
+                let body = Bytes::from(message::encode(&RepairRequest::Applied));
                 let peer = self.endpoint.peer(&addr, Some(id));
-                let reply = peer.request(kind::PAGES, Priority::Data, body, PATIENCE);
+                let reply = peer.request(kind::PAGES, Priority::Data, body, REPAIR_REQUEST_TIMEOUT);
                 let Ok(reply) = reply.await else { continue };
                 let applied = reply
                     .first_chunk()
                     .map(|applied| u64::from_le_bytes(*applied));
                 if applied.is_some_and(|applied| applied >= index) {
-                    self.name_differences(id, &addr).await;
+                    self.log_differences(id, &addr).await;
                     return true;
                 }
             }
-            tokio::time::sleep(PAUSE_MIN).await;
+            tokio::time::sleep(BACKOFF_MIN).await;
         }
         false
     }
 
-    /// Logs which pages another node does not have as they are here.
-    async fn name_differences(&self, id: u64, addr: &str) {
+    /// Logs the pages that differ between this node and a peer.
+    async fn log_differences(&self, id: u64, addr: &str) {
         let Some(page_check) = self.page_check.get() else {
             return;
         };
         let mut differing = Vec::new();
-        for pages in page_check.current().chunks(LACKING_MAX) {
+        for pages in page_check.current().chunks(HASHES_PER_REQUEST_MAX) {
             let pages = pages.iter().map(|(page, hash)| (page.number(), hash.0));
-            let body = Bytes::from(message::encode(&Wanted::Lacking(pages.collect())));
+            let body = Bytes::from(message::encode(&RepairRequest::Missing(pages.collect())));
             let peer = self.endpoint.peer(addr, Some(id));
-            let reply = peer.request(kind::PAGES, Priority::Data, body, PATIENCE);
+            let reply = peer.request(kind::PAGES, Priority::Data, body, REPAIR_REQUEST_TIMEOUT);
             let Ok(reply) = reply.await else { return };
             let numbers = reply.as_chunks::<4>().0.iter();
             differing.extend(numbers.map(|number| u32::from_le_bytes(*number)));
         }
-        let (count, named) = (differing.len(), differing.len().min(NAMED_MAX));
+        let (count, named) = (differing.len(), differing.len().min(LISTED_PAGES_MAX));
         tracing::error!(
             peer = addr,
             count,
             pages = ?&differing[..named],
-            "pages that are not as on another node, apart from those changed meanwhile"
+            "pages differ from a peer (the list may include pages changed since)"
         );
     }
 
-    /// Mends a database that cannot be opened because of these places. Whether all are mended.
-    /// Blocks; not for asynchronous code.
-    pub(crate) fn mend_closed(
+    /// Repairs the corrupt pages that prevent the database from opening. Returns whether all were
+    /// repaired. Blocks, and must not be called from async code.
+    pub(crate) fn repair_before_open(
         &self,
         lock: &StartLock,
         hashes: &PageHashes,
-        damaged: &[Damage],
+        corrupted: &[CorruptPage],
     ) -> Result<bool, crate::api::error::Error> {
         let images = self
             .runtime
-            .block_on(self.images(damaged, hashes.page_size()));
-        for (damage, image) in &images {
-            lock.mend(hashes.page_size(), damage.place.page(), image)?;
-            tracing::info!(page = damage.place.page().number(), "mended before opening");
+            .block_on(self.images(corrupted, hashes.page_size()));
+        for (corruption, image) in &images {
+            lock.repair_page(hashes.page_size(), corruption.location.page(), image)?;
+            let page = corruption.location.page().number();
+            tracing::info!(page, "repaired a page before opening the database");
         }
-        Ok(images.len() == damaged.len())
+        Ok(images.len() == corrupted.len())
     }
 }
 
@@ -398,62 +411,65 @@ fn parse(reply: &[u8], size: PageSize) -> Images {
     images
 }
 
-/// The same content elsewhere on this node: in the WAL, or in the main file.
-fn own_images(page_check: &PageCheck, wanted: &[Damage]) -> Images {
+/// Looks for valid copies in this node's WAL and main file.
+fn own_images(page_check: &PageCheck, wanted: &[CorruptPage]) -> Images {
     let mut images = Images::new();
-    for Damage { place, expected } in wanted {
-        if let Some(image) = page_check.find(place.page(), *expected) {
-            images.insert((place.page(), expected.0), image);
+    for CorruptPage { location, expected } in wanted {
+        if let Some(image) = page_check.find(location.page(), *expected) {
+            images.insert((location.page(), expected.0), image);
         }
     }
     images
 }
 
 impl Repairs {
-    /// Waits a moment until a place is mended.
-    pub(crate) async fn mended(&self, damage: Damage, deadline: Instant) -> Result<(), Refusal> {
-        let patience = deadline.min(Instant::now() + CLIENT_PATIENCE);
+    /// Waits briefly for a page to be repaired, and fails with `Corrupt` if it is not.
+    pub(crate) async fn wait_repaired(
+        &self,
+        corruption: CorruptPage,
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
+        let deadline = deadline.min(Instant::now() + REPAIR_WAIT_TIMEOUT);
         while let Some(page_check) = self.page_check() {
-            match page_check.outlook(damage.place) {
-                Outlook::Sound => return Ok(()),
-                Outlook::Mending if Instant::now() < patience => {
-                    tokio::time::sleep(LOOK_AGAIN).await;
+            match page_check.repair_state(corruption.location) {
+                RepairState::Healthy => return Ok(()),
+                RepairState::InProgress if Instant::now() < deadline => {
+                    tokio::time::sleep(REPAIR_POLL_INTERVAL).await;
                 }
                 _ => break,
             }
         }
-        Err(Refusal::Damaged(self.explain(damage)))
+        Err(RequestError::Corrupt(self.explain(corruption)))
     }
 }
 
-/// The same on the owner thread. Whether the place is mended.
-pub(crate) fn wait_mended(repairs: &Repairs, damage: Damage) -> bool {
-    let begun = Instant::now();
+/// The blocking version of [`Repairs::wait_repaired`], for the writer thread. Returns whether the
+/// page was repaired.
+pub(crate) fn wait_for_repair(repairs: &Repairs, corruption: CorruptPage) -> bool {
+    let started = Instant::now();
     let Some(page_check) = repairs.page_check() else {
         return false;
     };
     loop {
-        match page_check.outlook(damage.place) {
-            Outlook::Sound => return true,
-            Outlook::Mending if begun.elapsed() < CLIENT_PATIENCE => {
-                std::thread::sleep(LOOK_AGAIN);
+        match page_check.repair_state(corruption.location) {
+            RepairState::Healthy => return true,
+            RepairState::InProgress if started.elapsed() < REPAIR_WAIT_TIMEOUT => {
+                std::thread::sleep(REPAIR_POLL_INTERVAL);
             }
             _ => return false,
         }
     }
 }
 
-/// What the operator of a node without others can do.
-const ALONE: &str = "there is no other node with a copy: restore the database from a backup (POST \
-     it to /db/load)";
+/// Operator advice for a corrupt page in a single-node cluster.
+const SINGLE_NODE_ADVICE: &str =
+    "no other node has a copy: restore the database from a backup (POST it to /db/load)";
 
-/// Damaged pages that `/status` names.
-const NAMED_MAX: usize = 100;
-/// Pages asked for at once.
-pub(super) const WANTED_MAX: usize = 1024;
-/// Hashes sent at once to be compared.
-const LACKING_MAX: usize = 64 << 10;
-/// Far below what a frame between nodes carries.
-const ANSWER_BYTES_MAX: usize = 4 << 20;
-pub(super) const PATIENCE: Duration = Duration::from_secs(2);
-pub(super) const PAUSE_MIN: Duration = Duration::from_millis(100);
+/// Maximum number of pages listed in `/status` or in a log message.
+const LISTED_PAGES_MAX: usize = 100;
+pub(super) const PAGES_PER_REQUEST_MAX: usize = 1024;
+const HASHES_PER_REQUEST_MAX: usize = 64 << 10;
+/// Well below the maximum size of a transport frame.
+const REPLY_BYTES_MAX: usize = 4 << 20;
+pub(super) const REPAIR_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const BACKOFF_MIN: Duration = Duration::from_millis(100);

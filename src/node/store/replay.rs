@@ -1,36 +1,36 @@
-//! Redo: the entries of the log after the record, one after the other.
+//! Replays the committed log entries after the checkpoint record during recovery.
 
 use openraft::EntryPayload;
 
-use super::frontier::FrontierState;
-use super::parts::{StagedParts, all_pages, first_hash};
-use super::receipts::Receipts;
+use super::applied_state::AppliedLogState;
+use super::chunks::{StagedChunks, all_pages, first_hash};
+use super::reply_cache::ReplyCache;
 use crate::api::error::{Error, REBUILD};
 use crate::api::options::NodeOptions;
 use pages::{Change, Redo};
 use raft::log::Log;
 use raft::{StoredMembership, position_of};
-use wal::{Delta, DeltaVerdict, Position};
+use wal::{Delta, FenceDecision, Position};
 
-/// A walk over the entries after the record.
+/// The state of a log replay.
 pub(super) struct Replay<'a> {
-    /// The state of the log that is reached.
-    pub(super) state: FrontierState,
-    pub(super) parts: Option<StagedParts>,
-    /// The index of the last entry that the main file has already.
+    /// The applied state reached so far.
+    pub(super) state: AppliedLogState,
+    pub(super) chunks: Option<StagedChunks>,
+    /// Index of the last entry that the main file already contains.
     pub(super) covered: u64,
-    pub(super) receipts: &'a Receipts,
+    pub(super) reply_cache: &'a ReplyCache,
 }
 
 impl Replay<'_> {
-    /// Redoes every entry after the record, up to the durable `committed`.
+    /// Replays every entry after the checkpoint record, up to the durable commit index.
     pub(super) fn run(
         &mut self,
         log: &Log,
         redo: &mut Redo,
         options: &NodeOptions,
     ) -> Result<(), Error> {
-        // What was published is committed, whether or not that was noted before the end.
+        // Entries in the main file are committed, even if the commit index was not yet saved.
         let committed = log.committed().map_or(0, |committed| committed.index);
         let upto = committed.max(self.covered);
         let applied = self.state.fence.last_applied;
@@ -53,7 +53,7 @@ impl Replay<'_> {
                     EntryPayload::Membership(membership) => {
                         let stored = StoredMembership::new(Some(entry.log_id), membership);
                         self.state.change(|state| {
-                            state.fence.pass(position);
+                            state.fence.advance(position);
                             state.membership = stored;
                         });
                     }
@@ -66,13 +66,13 @@ impl Replay<'_> {
                         self.redo(delta, position, redo, options)?;
                     }
                     EntryPayload::Blank | EntryPayload::Normal(_) => {
-                        self.state.change(|state| state.fence.pass(position));
+                        self.state.change(|state| state.fence.advance(position));
                     }
                 }
             }
         }
         if redone > 0 {
-            tracing::info!(entries = redone, upto, "redone from the log");
+            tracing::info!(entries = redone, upto, "replayed entries from the log");
         }
         Ok(())
     }
@@ -84,33 +84,36 @@ impl Replay<'_> {
         redo: &mut Redo,
         options: &NodeOptions,
     ) -> Result<(), Error> {
-        let spooling = Error::io("spool the parts of a transaction");
+        let spooling = Error::io("spool the chunks of a transaction");
         let verdict = self
             .state
-            .change(|state| state.fence.judge(delta.header(), position));
-        if verdict == DeltaVerdict::Accept {
-            self.receipts.keep_those_of(position.index, &delta)?;
+            .change(|state| state.fence.evaluate(delta.header(), position));
+        if verdict == FenceDecision::Accept {
+            self.reply_cache.insert_from_delta(position.index, &delta)?;
         }
         match verdict {
-            DeltaVerdict::Reject => self.parts = None,
-            DeltaVerdict::Stage => {
-                if delta.header().part.is_first() {
+            FenceDecision::Reject => self.chunks = None,
+            FenceDecision::Stage => {
+                if delta.header().chunk.is_first() {
                     let dir = options.data_dir.clone();
-                    self.parts = Some(StagedParts::new(dir, options.spool_bytes_max));
+                    self.chunks = Some(StagedChunks::new(dir, options.spool_bytes_max));
                 }
-                let parts = self.parts.as_mut().expect("the fence stages part 1 first");
-                parts.push(delta).map_err(spooling)?;
+                let chunks = self
+                    .chunks
+                    .as_mut()
+                    .expect("the fence stages chunk 1 first");
+                chunks.push(delta).map_err(spooling)?;
             }
-            DeltaVerdict::Accept if position.index <= self.covered => self.parts = None,
-            DeltaVerdict::Accept => {
+            FenceDecision::Accept if position.index <= self.covered => self.chunks = None,
+            FenceDecision::Accept => {
                 let earlier = self
-                    .parts
+                    .chunks
                     .take()
-                    .filter(|_| !delta.header().part.is_first());
+                    .filter(|_| !delta.header().chunk.is_first());
                 let hash_before = first_hash(earlier.as_ref(), &delta)?;
-                // Patches would make anything out of the pages of another state.
-                redo.expect(hash_before)?;
-                let old = |page, image: &mut [u8]| redo.read_sound(page, image);
+                // Check the hash first: patches applied to the wrong state would produce garbage.
+                redo.expect_hash(hash_before)?;
+                let old = |page, image: &mut [u8]| redo.read_verified(page, image);
                 let mut pages = all_pages(earlier.as_ref(), &delta, old)?;
                 redo.apply(Change {
                     page_count: delta.header().page_count,
@@ -124,5 +127,5 @@ impl Replay<'_> {
     }
 }
 
-/// Entries are read in runs of this size.
+/// Maximum size of one log read.
 pub(crate) const READ_BYTES: usize = 8 << 20;

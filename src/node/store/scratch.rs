@@ -1,6 +1,6 @@
-//! Files in the data directory that no restart needs: copies on their way to a client, and data on
-//! its way into the database. Their names begin with `scratch-`; what a crash left of them is
-//! removed by the next start.
+//! Temporary files in the data directory, such as backups being downloaded and data being loaded.
+//!
+//! Their names start with `scratch-`. The next start deletes any that a crash leaves behind.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -8,26 +8,28 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use super::identity::random_u64;
+use crate::api::RequestError;
 use crate::api::error::Error;
 
-/// A name for a file, which is removed together with SQLite's files beside it when this goes.
+/// The path of a temporary file. Dropping it deletes the file and its SQLite journal, WAL and
+/// shared-memory files.
 #[derive(Debug)]
 pub struct Scratch {
     path: PathBuf,
 }
 
 impl Scratch {
-    /// A name of which there is no file yet.
+    /// Picks a random name in `dir` without creating the file.
     pub(crate) fn name(dir: &Path) -> Result<Self, Error> {
         let path = dir.join(format!("{PREFIX}{:016x}", random_u64()?));
         Ok(Self { path })
     }
 
-    /// Makes the file, for this account only.
+    /// Creates the file, accessible only to the current user.
     ///
     /// # Errors
     ///
-    /// What the system says.
+    /// Fails if the file already exists or cannot be created.
     pub fn create(&self) -> io::Result<File> {
         OpenOptions::new()
             .read(true)
@@ -37,10 +39,36 @@ impl Scratch {
             .open(&self.path)
     }
 
-    /// Where the file is, or will be.
+    /// The path of the file, which may not exist yet.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
+    }
+}
+
+/// Why a disk space check failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SpaceError {
+    /// The disk has less free space than the operation needs.
+    #[error(
+        "not enough disk space: {} MiB free, {} MiB needed (including a reserve of {} MiB)",
+        .free_bytes >> 20,
+        .needed_bytes >> 20,
+        .spare_bytes >> 20
+    )]
+    Insufficient {
+        free_bytes: u64,
+        needed_bytes: u64,
+        spare_bytes: u64,
+    },
+    /// `statvfs` failed.
+    #[error("failed to determine the free disk space in {}: {source}", .dir.display())]
+    Stat { dir: PathBuf, source: io::Error },
+}
+
+impl From<SpaceError> for RequestError {
+    fn from(error: SpaceError) -> Self {
+        Self::Busy(error.to_string())
     }
 }
 
@@ -49,44 +77,49 @@ impl Drop for Scratch {
         for suffix in ["", "-journal", "-wal", "-shm"] {
             let mut path = self.path.clone().into_os_string();
             path.push(suffix);
-            // Most of them were never made.
+            // Most of these files do not exist.
             drop(fs::remove_file(path));
         }
     }
 }
 
-/// Checks that the disk has room for so many more bytes, and some to spare: a log that cannot be
-/// written takes the node out of service.
-pub(crate) fn check_room(dir: &Path, bytes: u64) -> Result<(), String> {
-    check_room_beside(dir, bytes, SPARE_BYTES)
+/// Checks that `bytes` fit on the disk with a reserve left over, because a failed log write takes
+/// the node out of service.
+pub(crate) fn check_space(dir: &Path, bytes: u64) -> Result<(), SpaceError> {
+    check_space_with_reserve(dir, bytes, SPARE_BYTES)
 }
 
-/// The same, with so much to spare.
-pub(crate) fn check_room_beside(dir: &Path, bytes: u64, spare_bytes: u64) -> Result<(), String> {
+/// Like [`check_space`], with a reserve of `spare_bytes`.
+pub(crate) fn check_space_with_reserve(
+    dir: &Path,
+    bytes: u64,
+    spare_bytes: u64,
+) -> Result<(), SpaceError> {
     let free = free_bytes(dir)?;
     if free >= bytes.saturating_add(spare_bytes) {
         return Ok(());
     }
-    Err(format!(
-        "the disk has {} MiB free, and {} MiB are needed, of which {} stay free",
-        free >> 20,
-        bytes.saturating_add(spare_bytes) >> 20,
-        spare_bytes >> 20
-    ))
+    Err(SpaceError::Insufficient {
+        free_bytes: free,
+        needed_bytes: bytes.saturating_add(spare_bytes),
+        spare_bytes,
+    })
 }
 
-/// Bytes that the disk has left.
-pub(crate) fn free_bytes(dir: &Path) -> Result<u64, String> {
-    let disk = rustix::fs::statvfs(dir)
-        .map_err(|error| format!("{} cannot be looked at: {error}", dir.display()))?;
+/// Free bytes on the file system of `dir`.
+pub(crate) fn free_bytes(dir: &Path) -> Result<u64, SpaceError> {
+    let disk = rustix::fs::statvfs(dir).map_err(|errno| SpaceError::Stat {
+        dir: dir.to_owned(),
+        source: errno.into(),
+    })?;
     Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
-/// Removes what a crash left.
-pub(crate) fn is_litter(name: &str) -> bool {
+/// Whether `name` is the name of a scratch file.
+pub(crate) fn is_scratch_file(name: &str) -> bool {
     name.starts_with(PREFIX)
 }
 
 const PREFIX: &str = "scratch-";
-/// One segment of the log, which the node must be able to begin.
+/// Enough for the node to start one more log segment.
 const SPARE_BYTES: u64 = 64 << 20;

@@ -1,11 +1,12 @@
-//! Received pages on their way into the database: one file in the data directory.
+//! The snapshot spool: a file in the data directory that holds received pages until they are
+//! installed.
 //!
 //! | Offset | Size | Field | Meaning |
 //! |---|---|---|---|
 //! | 0 | 8 | magic | `8E 57 4C 42 53 50 0A 1A` |
 //! | 8 | 4 | version | 2 |
 //! | 12 | 4 | page size | bytes |
-//! | 16 | ... | records | as many as there are pages, in any order, each page once |
+//! | 16 | ... | records | one per page, in any order |
 //! | ... | ... | trailer | only when complete |
 //!
 //! | Record offset | Size | Field | Meaning |
@@ -16,16 +17,17 @@
 //!
 //! | Trailer offset | Size | Field | Meaning |
 //! |---|---|---|---|
-//! | 0 | 4 | zero | where a record has its page number |
+//! | 0 | 4 | zero | distinguishes the trailer from a record |
 //! | 4 | 4 | manifest length | bytes |
 //! | 8 | n | manifest | see [`Manifest`] |
 //!
-//! Integers are little-endian. Only pages are there in which this node's database differs from the
-//! one in the manifest, or may differ after a crash. While it is filled it is called
-//! `incoming-pages`; it outlives a cut and a restart, and what it has is not sent again. When it is
-//! complete and everything was verified it is synced and renamed to `installing`: from then on it
-//! is part of the durable state, and a start-up that finds it finishes the installation before
-//! anything else.
+//! Integers are little-endian. The spool holds only the pages in which the local database differs
+//! from the snapshot, or could differ after a crash.
+//!
+//! During a transfer the file is named `incoming-pages`. It survives a lost connection or a
+//! restart, and its pages are not sent again. Once complete and verified, it is synced and renamed
+//! to `installing`. From then on it is durable state: a node that finds it at startup finishes the
+//! installation first.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -34,31 +36,32 @@ use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
-use super::image::PageImage;
-use super::manifest::Manifest;
-use super::scratch::is_litter;
+use super::manifest::{Manifest, ManifestError};
+use super::scratch::is_scratch_file;
+use super::snapshot::PageImage;
 use crate::api::error::{Error, REBUILD};
 use wal::{PageHash, PageNumber, PageSize};
 
-/// Where a page is, and what it is.
+/// The location and hash of a spooled page.
 #[derive(Clone, Copy, Debug)]
 struct Slot {
-    /// Counts the records before it.
+    /// Zero-based position of the record in the file.
     ordinal: u32,
     hash: [u8; 16],
 }
 
-/// Pages that are being received.
+/// The pages of a snapshot that is being received.
 #[derive(Debug)]
-pub struct Incoming {
+pub struct IncomingPages {
     file: File,
     path: PathBuf,
     page_size: PageSize,
     slots: BTreeMap<PageNumber, Slot>,
 }
 
-impl Incoming {
-    /// What a transfer that was cut off has left, if it can be read. Blocks.
+impl IncomingPages {
+    /// Reopens the spool of an interrupted transfer. Returns `None` if there is none or its header
+    /// is invalid. Blocks.
     pub(crate) fn resume(dir: &Path) -> Result<Option<Self>, Error> {
         let path = dir.join(INCOMING);
         let context = Error::io(format!("read {}", path.display()));
@@ -80,16 +83,16 @@ impl Incoming {
         Ok(Some(found))
     }
 
-    /// What is in a file of received pages, up to where it ends or is damaged, without writing to
-    /// it: the spool of an installation, or one that is still being filled. Blocks.
+    /// Opens a complete or partial spool read-only, and indexes its records up to the first invalid
+    /// one. Blocks.
     ///
     /// # Errors
     ///
-    /// `Io`; `Corrupt` if not even its header can be read.
+    /// `Io` if the file cannot be read, and `Corrupt` if its header is invalid.
     pub fn read_only(path: &Path) -> Result<Self, Error> {
         let file = File::open(path).map_err(Error::io(format!("open {}", path.display())))?;
-        let page_size = read_header(&file).map_err(|what| Error::Corrupt {
-            what,
+        let page_size = read_header(&file).map_err(|error| Error::Corrupt {
+            what: error.to_string(),
             file: path.to_owned(),
             advice: REBUILD,
         })?;
@@ -104,7 +107,7 @@ impl Incoming {
         Ok(found)
     }
 
-    /// The pages it has, in page order, each with the offset of its record in the file.
+    /// Iterates over the page number, record offset and hash of each page, in page order.
     pub fn contents(&self) -> impl Iterator<Item = (PageNumber, u64, PageHash)> + '_ {
         self.slots.iter().map(|(page, slot)| {
             let offset = record_offset(slot.ordinal, self.page_size);
@@ -112,17 +115,17 @@ impl Incoming {
         })
     }
 
-    /// The image of a page it has. Blocks.
+    /// Reads a page, or returns `None` if it is not in the spool. Blocks.
     ///
     /// # Errors
     ///
-    /// `Io`, also if it has changed since.
+    /// `Io` if the record cannot be read or fails its checksum.
     pub fn image(&self, page: PageNumber) -> Option<Result<Vec<u8>, pages::Error>> {
         let slot = self.slots.get(&page)?;
         Some(self.read(page, *slot))
     }
 
-    /// An empty one in place of what was there. Blocks.
+    /// Creates an empty spool, replacing any existing one. Blocks.
     pub(crate) fn create(dir: &Path, page_size: PageSize) -> Result<Self, Error> {
         let path = dir.join(INCOMING);
         let write = || -> io::Result<File> {
@@ -145,30 +148,30 @@ impl Incoming {
         })
     }
 
-    /// The size of each page.
+    /// The page size of the snapshot.
     #[must_use]
     pub fn page_size(&self) -> PageSize {
         self.page_size
     }
 
-    /// How many pages it has.
+    /// The number of spooled pages.
     pub(crate) fn len(&self) -> usize {
         self.slots.len()
     }
 
-    /// The last page it has.
+    /// The highest spooled page number, or 0 if the spool is empty.
     pub(crate) fn last(&self) -> u32 {
         let last = self.slots.last_key_value();
         last.map_or(0, |(page, _)| page.number())
     }
 
-    /// The hash of the page it has.
+    /// The hash of `page`, if it is in the spool.
     pub(crate) fn hash(&self, page: PageNumber) -> Option<PageHash> {
         let slot = self.slots.get(&page)?;
         Some(PageHash(u128::from_le_bytes(slot.hash)))
     }
 
-    /// Takes a page, in place of an older one with the same number. Blocks.
+    /// Writes a page, replacing any earlier version. Blocks.
     pub(crate) fn put(&mut self, page: PageNumber, image: &[u8]) -> Result<(), Error> {
         let next = u32::try_from(self.slots.len()).expect("page numbers are 32 bits");
         let ordinal = self.slots.get(&page).map_or(next, |slot| slot.ordinal);
@@ -185,16 +188,15 @@ impl Incoming {
         Ok(())
     }
 
-    /// Whether the beginning of the file is still what was written there. Blocks.
-    pub(crate) fn check_header(&self) -> Result<(), String> {
+    /// Rereads and verifies the file header. Blocks.
+    pub(crate) fn check_header(&self) -> Result<(), HeaderError> {
         match read_header(&self.file)? {
             size if size == self.page_size => Ok(()),
-            _ => Err("another page size".to_owned()),
+            _ => Err(HeaderError::PageSizeChanged),
         }
     }
 
-    /// The hash of the page it has, as the file has it now; an error if that is not what was put
-    /// there. Blocks.
+    /// Rereads `page` from the file and returns its hash. Fails if the record is corrupt. Blocks.
     pub(crate) fn reread(&self, page: PageNumber) -> Result<Option<PageHash>, pages::Error> {
         let Some(slot) = self.slots.get(&page) else {
             return Ok(None);
@@ -203,17 +205,19 @@ impl Incoming {
         Ok(Some(PageHash::of(page, &image)))
     }
 
-    /// Makes the pages durable, not yet as an image. Blocks.
+    /// Syncs the pages without marking the snapshot as complete. Blocks.
     pub(crate) fn sync(&self) -> Result<(), Error> {
         self.file
             .sync_data()
             .map_err(Error::io(format!("sync {}", self.path.display())))
     }
 
-    /// Makes it part of the durable state: with the database as it is at the last checkpoint
-    /// record, these pages give the database of the manifest. Blocks.
-    pub(crate) fn adopt(self, dir: &Path, manifest: Manifest) -> Result<Spool, Error> {
-        let adopted = dir.join(INSTALLING);
+    /// Appends the manifest, syncs the file and renames it to `installing`. Blocks.
+    ///
+    /// Applied to the database as of the last checkpoint record, the pages must produce the
+    /// database that `manifest` describes.
+    pub(crate) fn finalize(self, dir: &Path, manifest: Manifest) -> Result<Spool, Error> {
+        let installing = dir.join(INSTALLING);
         let encoded = manifest.encode();
         let mut trailer = vec![0; 4];
         let length = u32::try_from(encoded.len()).expect("manifests are small");
@@ -221,24 +225,24 @@ impl Incoming {
         trailer.extend_from_slice(&encoded);
         let count = u32::try_from(self.slots.len()).expect("page numbers are 32 bits");
         let end = record_offset(count, self.page_size);
-        let adopt = || -> io::Result<()> {
+        let finalize = || -> io::Result<()> {
             self.file.write_all_at(&trailer, end)?;
             self.file.set_len(end + trailer.len() as u64)?;
             self.file.sync_all()?;
-            fs::rename(&self.path, &adopted)?;
+            fs::rename(&self.path, &installing)?;
             File::open(dir)?.sync_all()
         };
-        adopt().map_err(Error::io(format!("adopt {}", self.path.display())))?;
+        finalize().map_err(Error::io(format!("finalize {}", self.path.display())))?;
         Ok(Spool {
             pages: Self {
-                path: adopted,
+                path: installing,
                 ..self
             },
             manifest,
         })
     }
 
-    /// Finds the records, up to the first that was not written to its end.
+    /// Indexes the records up to the first incomplete or corrupt one.
     fn scan(&mut self) -> io::Result<()> {
         let mut record = vec![0; RECORD_HEAD_BYTES + self.page_size.len()];
         for ordinal in 0.. {
@@ -253,7 +257,7 @@ impl Incoming {
             let Some(page) = page.filter(|page| checksum(*page, offset, image) == crc) else {
                 return Ok(());
             };
-            // Each page is there once; whoever wrote another one was not us.
+            // Each page is written to one record only, so a duplicate is corruption.
             if self.slots.contains_key(&page) {
                 return Ok(());
             }
@@ -277,17 +281,17 @@ impl Incoming {
         let (found, crc) = parse_head(&record);
         let image = record.split_off(RECORD_HEAD_BYTES);
         if found != Some(page) || checksum(page, offset, &image) != crc {
-            let what = format!("the record of page {page} is damaged");
+            let what = format!("the record of page {page} is corrupt");
             return Err(failed(io::Error::new(io::ErrorKind::InvalidData, what)));
         }
         Ok(image)
     }
 }
 
-/// All pages that it takes to make a complete, verified image of this node's database.
+/// A finalized spool, with all pages needed to turn the local database into a verified snapshot.
 #[derive(Debug)]
 pub(crate) struct Spool {
-    pages: Incoming,
+    pages: IncomingPages,
     manifest: Manifest,
 }
 
@@ -300,11 +304,11 @@ impl Spool {
         &self.pages.path
     }
 
-    /// Opens the installation that a crash has left behind, if any.
+    /// Opens the spool of an interrupted installation, if any. Also deletes leftover scratch files.
     pub(crate) fn pending(dir: &Path) -> Result<Option<Self>, Error> {
-        remove_litter(dir)?;
+        remove_scratch_files(dir)?;
         let path = dir.join(INSTALLING);
-        let pages = match Incoming::read_only(&path) {
+        let pages = match IncomingPages::read_only(&path) {
             Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
                 return Ok(None);
             }
@@ -316,19 +320,23 @@ impl Spool {
             file: path.clone(),
             advice: REBUILD,
         };
-        let manifest = pages.trailer().map_err(corrupt)?;
+        let manifest = pages
+            .trailer()
+            .map_err(|error| corrupt(error.to_string()))?;
         if manifest.page_size != page_size {
-            return Err(corrupt("two page sizes".to_owned()));
+            return Err(corrupt(
+                "header and manifest have different page sizes".to_owned(),
+            ));
         }
         Ok(Some(Self { pages, manifest }))
     }
 
-    /// Whether there are no pages at all: the database is the manifest's already.
+    /// Whether the spool has no pages, because the database already matches the snapshot.
     pub(crate) fn is_empty(&self) -> bool {
         self.pages.slots.is_empty()
     }
 
-    /// The pages within the page count, in order.
+    /// Iterates in order over the pages that are within the snapshot's page count.
     pub(crate) fn pages(
         &self,
     ) -> impl Iterator<Item = Result<PageImage<'static>, pages::Error>> + '_ {
@@ -339,40 +347,71 @@ impl Spool {
             .filter(move |(page, _)| count.contains(**page))
             .map(|(page, slot)| {
                 let image = self.pages.read(*page, *slot)?;
-                tracing::trace!(
-                    page = page.number(),
-                    "a received page goes into the database"
-                );
+                tracing::trace!(page = page.number(), "installing a received page");
                 Ok((*page, Cow::Owned(image)))
             })
     }
 }
 
-impl Incoming {
-    /// The manifest behind the last record.
+impl IncomingPages {
+    /// Reads the manifest that follows the last record.
     ///
     /// # Errors
     ///
-    /// A text that says why there is none, as in a spool that is not complete.
-    pub fn trailer(&self) -> Result<Manifest, String> {
+    /// [`TrailerError`] if the spool is incomplete or corrupt.
+    pub fn trailer(&self) -> Result<Manifest, TrailerError> {
         let count = u32::try_from(self.slots.len()).expect("page numbers are 32 bits");
         let offset = record_offset(count, self.page_size);
         let mut head = [0; 8];
-        let cut = |error: io::Error| format!("the manifest is missing: {error}");
-        self.file.read_exact_at(&mut head, offset).map_err(cut)?;
+        let truncated = TrailerError::Missing;
+        self.file
+            .read_exact_at(&mut head, offset)
+            .map_err(truncated)?;
         let [0, 0, 0, 0, l0, l1, l2, l3] = head else {
-            return Err("a record of a page is damaged".to_owned());
+            return Err(TrailerError::CorruptRecord);
         };
         let length = u32::from_le_bytes([l0, l1, l2, l3]);
         if length > MANIFEST_BYTES_MAX {
-            return Err("wrong length of the manifest".to_owned());
+            return Err(TrailerError::InvalidLength);
         }
         let mut manifest = vec![0; length as usize];
         self.file
             .read_exact_at(&mut manifest, offset + 8)
-            .map_err(cut)?;
-        Manifest::decode(&manifest)
+            .map_err(truncated)?;
+        Ok(Manifest::decode(&manifest)?)
     }
+}
+
+/// Why the header of a spool file is invalid.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum HeaderError {
+    #[error("not a snapshot spool file")]
+    BadMagic,
+    #[error("invalid page size")]
+    InvalidPageSize,
+    #[error("the page size in the header has changed")]
+    PageSizeChanged,
+    #[error("truncated header: {0}")]
+    Truncated(#[source] io::Error),
+    #[error("unsupported version {0}; expected {VERSION}")]
+    UnsupportedVersion(u32),
+}
+
+/// Why a spool file has no valid trailer.
+#[derive(Debug, thiserror::Error)]
+pub enum TrailerError {
+    /// An invalid page record is at the offset where the trailer should start.
+    #[error("corrupt page record")]
+    CorruptRecord,
+    /// The manifest length exceeds the limit.
+    #[error("invalid manifest length")]
+    InvalidLength,
+    /// The manifest could not be decoded.
+    #[error(transparent)]
+    Manifest(#[from] ManifestError),
+    /// The trailer could not be read, typically because the transfer is incomplete.
+    #[error("the manifest is missing: {0}")]
+    Missing(#[source] io::Error),
 }
 
 fn header(page_size: PageSize) -> [u8; HEADER_BYTES] {
@@ -383,19 +422,19 @@ fn header(page_size: PageSize) -> [u8; HEADER_BYTES] {
     header
 }
 
-fn read_header(file: &File) -> Result<PageSize, String> {
+fn read_header(file: &File) -> Result<PageSize, HeaderError> {
     let mut found = [0; HEADER_BYTES];
     file.read_exact_at(&mut found, 0)
-        .map_err(|error| format!("the header is cut short: {error}"))?;
+        .map_err(HeaderError::Truncated)?;
     let [m @ .., v0, v1, v2, v3, s0, s1, s2, s3] = found;
     if m != MAGIC {
-        return Err("not a spool of received pages".to_owned());
+        return Err(HeaderError::BadMagic);
     }
     let version = u32::from_le_bytes([v0, v1, v2, v3]);
     if version != VERSION {
-        return Err(format!("unsupported version {version}; this is {VERSION}"));
+        return Err(HeaderError::UnsupportedVersion(version));
     }
-    PageSize::new(u32::from_le_bytes([s0, s1, s2, s3])).ok_or("impossible page size".to_owned())
+    PageSize::new(u32::from_le_bytes([s0, s1, s2, s3])).ok_or(HeaderError::InvalidPageSize)
 }
 
 fn record_offset(ordinal: u32, page_size: PageSize) -> u64 {
@@ -419,21 +458,21 @@ fn parse_head(record: &[u8]) -> (Option<PageNumber>, u32) {
     (PageNumber::new(word(0)), word(4))
 }
 
-/// Removes what a crash left, but for pages that were received already.
-fn remove_litter(dir: &Path) -> Result<(), Error> {
+/// Deletes the scratch files that a crash left behind.
+fn remove_scratch_files(dir: &Path) -> Result<(), Error> {
     let context = || format!("clean {}", dir.display());
     for entry in fs::read_dir(dir).map_err(Error::io(context()))? {
         let entry = entry.map_err(Error::io(context()))?;
-        if is_litter(&entry.file_name().to_string_lossy()) {
+        if is_scratch_file(&entry.file_name().to_string_lossy()) {
             fs::remove_file(entry.path()).map_err(Error::io(context()))?;
         }
     }
     Ok(())
 }
 
-/// The name of a spool that is complete.
+/// The file name of a complete spool.
 pub const INSTALLING: &str = "installing";
-/// The name of a spool that is being filled.
+/// The file name of a spool that is still being received.
 pub const INCOMING: &str = "incoming-pages";
 const MAGIC: [u8; 8] = [0x8e, b'W', b'L', b'B', b'S', b'P', b'\n', 0x1a];
 const VERSION: u32 = 2;
@@ -442,132 +481,4 @@ const RECORD_HEAD_BYTES: usize = 8;
 const MANIFEST_BYTES_MAX: u32 = 2 << 20;
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use raft::StoredMembership;
-    use wal::{DatabaseHash, PageCount, Position};
-
-    const SIZE: PageSize = PageSize::DEFAULT;
-
-    fn page(number: u32) -> PageNumber {
-        PageNumber::new(number).unwrap()
-    }
-
-    fn image(byte: u8) -> Vec<u8> {
-        vec![byte; SIZE.len()]
-    }
-
-    fn manifest() -> Manifest {
-        let applied = Position {
-            term: 2,
-            node: 3,
-            index: 4,
-        };
-        Manifest {
-            applied,
-            data: Some(applied),
-            membership: StoredMembership::default(),
-            page_size: SIZE,
-            page_count: PageCount(8),
-            hash: DatabaseHash(77),
-        }
-    }
-
-    fn found(spool: &Spool) -> Vec<(u32, u8)> {
-        let pages = spool.pages().map(Result::unwrap);
-        pages
-            .map(|(page, image)| (page.number(), image[0]))
-            .collect()
-    }
-
-    #[test]
-    fn pages_outlive_a_cut_and_the_last_one_written_wins() {
-        let dir = tempfile::tempdir().unwrap();
-        assert!(Incoming::resume(dir.path()).unwrap().is_none());
-        let mut incoming = Incoming::create(dir.path(), SIZE).unwrap();
-        for (number, byte) in [(9, 9), (5, 1), (2, 2), (5, 5)] {
-            incoming.put(page(number), &image(byte)).unwrap();
-        }
-        drop(incoming);
-        let mut incoming = Incoming::resume(dir.path()).unwrap().unwrap();
-        assert_eq!((incoming.len(), incoming.last()), (3, 9));
-        assert_eq!(
-            incoming.hash(page(5)),
-            Some(PageHash::of(page(5), &image(5)))
-        );
-        incoming.put(page(7), &image(7)).unwrap();
-        let spool = incoming.adopt(dir.path(), manifest()).unwrap();
-        assert_eq!(
-            found(&spool),
-            [(2, 2), (5, 5), (7, 7)],
-            "9 is beyond the page count"
-        );
-        let spool = Spool::pending(dir.path()).unwrap().unwrap();
-        assert_eq!(found(&spool), [(2, 2), (5, 5), (7, 7)]);
-        assert_eq!(*spool.manifest(), manifest());
-        assert!(Incoming::resume(dir.path()).unwrap().is_none());
-    }
-
-    #[test]
-    fn a_bit_that_flips_in_the_file_is_noticed_when_it_is_read_again() {
-        let dir = tempfile::tempdir().unwrap();
-        let mut incoming = Incoming::create(dir.path(), SIZE).unwrap();
-        for number in 1..=2 {
-            incoming.put(page(number), &image(7)).unwrap();
-        }
-        let path = dir.path().join(INCOMING);
-        let whole = fs::read(&path).unwrap();
-        for byte in (0..whole.len()).step_by(61) {
-            let mut damaged = whole.clone();
-            damaged[byte] ^= 16;
-            fs::write(&path, &damaged).unwrap();
-            let header = incoming.check_header();
-            let pages = [1, 2].map(|number| incoming.reread(page(number)).is_ok());
-            let found = header.is_ok() && pages == [true, true];
-            assert!(!found, "byte {byte}");
-        }
-        fs::write(&path, &whole).unwrap();
-        incoming.check_header().unwrap();
-        assert!(incoming.reread(page(1)).unwrap().is_some());
-        assert_eq!(incoming.reread(page(9)).unwrap(), None);
-    }
-
-    #[test]
-    fn a_cut_or_damaged_file_gives_the_pages_before_the_damage_and_no_installation() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join(INCOMING);
-        let mut incoming = Incoming::create(dir.path(), SIZE).unwrap();
-        for number in 1..=3 {
-            incoming.put(page(number), &image(7)).unwrap();
-        }
-        let _ = incoming.adopt(dir.path(), manifest()).unwrap();
-        let whole = fs::read(dir.path().join(INSTALLING)).unwrap();
-        let record = RECORD_HEAD_BYTES + SIZE.len();
-        for length in (0..whole.len()).step_by(509).chain([whole.len() - 1]) {
-            fs::write(dir.path().join(INSTALLING), &whole[..length]).unwrap();
-            assert!(Spool::pending(dir.path()).is_err(), "cut to {length}");
-            fs::write(&path, &whole[..length]).unwrap();
-            let left = Incoming::resume(dir.path()).unwrap();
-            let expected = (length.saturating_sub(HEADER_BYTES) / record).min(3);
-            assert_eq!(
-                left.map_or(0, |left| left.len()),
-                expected,
-                "cut to {length}"
-            );
-        }
-        for byte in (0..whole.len()).step_by(97) {
-            let mut damaged = whole.clone();
-            damaged[byte] ^= 4;
-            fs::write(dir.path().join(INSTALLING), &damaged).unwrap();
-            assert!(Spool::pending(dir.path()).is_err(), "byte {byte}");
-            fs::write(&path, &damaged).unwrap();
-            let left = Incoming::resume(dir.path()).unwrap();
-            let expected = (byte.saturating_sub(HEADER_BYTES) / record).min(3);
-            let header = byte < HEADER_BYTES;
-            assert_eq!(
-                left.map_or(0, |left| left.len()),
-                if header { 0 } else { expected }
-            );
-        }
-    }
-}
+mod tests;

@@ -1,48 +1,48 @@
-//! The five stages of a write, as counted, logged and shown, and how long they take.
+//! Counters and latency histograms for the five stages of a write.
 
 use std::time::Duration;
 
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 
-use super::traced::TracedGroups;
+use super::traced::TracedBatches;
 use crate::api::counters::{Count, Counters};
 use crate::counted;
 
 counted! {
-    /// How far a write has come. Counted are groups; for `Grouped`, requests.
+    /// A stage of the write path. `Grouped` counts requests; the other stages count batches.
     pub enum Stage {
-        /// Taken from the queue into a group.
+        /// Write requests taken from the queue into a batch.
         Grouped = ("wallaby", "Grouped"),
-        /// Run by SQLite; its pages are captured.
+        /// Batches executed by SQLite, with their changed pages captured.
         Executed = ("wallaby", "Executed"),
-        /// Encoded and handed to the log.
+        /// Deltas encoded and submitted to the Raft log.
         Appended = ("wallaby", "Appended"),
-        /// Decided by the quorum.
+        /// Deltas committed by a quorum.
         Committed = ("wallaby", "Committed"),
-        /// In the database, visible to readers.
+        /// Batches applied to the database and visible to readers.
         Applied = ("wallaby", "Applied"),
     }
 }
 
-/// What this node's writes have done since it started.
+/// Write path statistics since the node started.
 #[derive(Debug)]
 pub(crate) struct Stages {
     counts: Counters<Stage>,
-    /// Requests in a group.
-    pub(crate) group_requests: Histogram,
-    /// Seconds from the beginning of a group to its answers.
-    pub(crate) group_seconds: Histogram,
-    /// Seconds that a transaction has waited in its commit for the quorum.
+    /// Requests per batch.
+    pub(crate) batch_requests: Histogram,
+    /// Seconds from the start of a batch to its results.
+    pub(crate) batch_seconds: Histogram,
+    /// Seconds that a transaction waited for the quorum in COMMIT.
     pub(crate) commit_seconds: Histogram,
-    /// `None`: nobody asks for them.
-    pub(crate) traced: Option<TracedGroups>,
+    /// `None` if tracing is disabled.
+    pub(crate) traced: Option<TracedBatches>,
 }
 
 impl Stages {
-    /// `traces`: whether some groups are to be traced.
+    /// Creates empty statistics. `traces` enables batch tracing.
     pub(crate) fn new(traces: bool) -> Self {
         Self {
-            traced: traces.then(TracedGroups::default),
+            traced: traces.then(TracedBatches::default),
             ..Self::default()
         }
     }
@@ -59,23 +59,23 @@ impl Stages {
         self.counts.all()
     }
 
-    /// A group of so many requests has ended.
-    pub(crate) fn ended(&self, requests: usize, took: Duration) {
+    /// Records the size and duration of a finished batch.
+    pub(crate) fn record_batch(&self, requests: usize, elapsed: Duration) {
         if requests > 0 {
-            self.group_requests.observe(requests as f64);
-            self.group_seconds.observe(took.as_secs_f64());
+            self.batch_requests.observe(requests as f64);
+            self.batch_seconds.observe(elapsed.as_secs_f64());
         }
     }
 }
 
 impl Default for Stages {
     fn default() -> Self {
-        // From a tenth of a millisecond to three seconds.
+        // The buckets range from 0.1 ms to about 3 s.
         let seconds = || Histogram::new(exponential_buckets(1e-4, 2.0, 16));
         Self {
             counts: Counters::default(),
-            group_requests: Histogram::new(exponential_buckets(1.0, 2.0, 12)),
-            group_seconds: seconds(),
+            batch_requests: Histogram::new(exponential_buckets(1.0, 2.0, 12)),
+            batch_seconds: seconds(),
             commit_seconds: seconds(),
             traced: None,
         }

@@ -1,44 +1,44 @@
-//! The groups that are traced: when this node brought each from stage to stage.
+//! Trace spans for batches: when each stage of a traced batch ran on this node.
 //!
-//! A group is traced if the key of one of its writes says so. Its entry has the keys, so all nodes
-//! trace the same groups and have nothing more to tell each other.
+//! A batch is traced if the key of one of its writes is marked as traced. The log entry contains
+//! the keys, so all nodes trace the same batches without further coordination.
 
 use std::ops::Range;
 use std::time::Instant;
 
 use super::stages::Stage;
-use crate::api::backlog::Backlog;
+use crate::api::bounded_queue::BoundedQueue;
 use wal::Position;
 
-/// One stage of one group, on this node.
+/// The span of one stage of one batch on this node.
 #[derive(Clone, Debug)]
 pub struct TracedStage {
-    /// The index of the group's last entry, by which all nodes know it.
+    /// Index of the batch's last log entry, which identifies the batch on all nodes.
     pub index: u64,
     /// The term of that entry.
     pub term: u64,
-    /// What was reached at the end of the time; with [`Stage::Grouped`], the time is that of the
-    /// whole group on the leader.
+    /// The stage completed at the end of `time`. For [`Stage::Grouped`], `time` covers the whole
+    /// batch on the leader.
     pub stage: Stage,
-    /// How long that took.
+    /// When the stage started and ended.
     pub time: Range<Instant>,
 }
 
-/// What this node did with traced groups, until somebody fetches it.
+/// Buffers spans until the trace exporter collects them.
 #[derive(Debug)]
-pub(crate) struct TracedGroups(pub(crate) Backlog<TracedStage>);
+pub(crate) struct TracedBatches(pub(crate) BoundedQueue<TracedStage>);
 
-/// When the leader's thread was where with a group.
+/// Timestamps of a batch on the leader's writer thread.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct FlightTimes {
-    pub(crate) begun: Instant,
+pub(crate) struct ProposalTimes {
+    pub(crate) started: Instant,
     pub(crate) executed: Instant,
     pub(crate) decided: Instant,
 }
 
-impl TracedGroups {
-    /// This node has brought the group of the entry at `position` to a stage.
-    pub(crate) fn reached(&self, position: Position, stage: Stage, time: Range<Instant>) {
+impl TracedBatches {
+    /// Records a span for the batch whose entry is at `position`.
+    pub(crate) fn record(&self, position: Position, stage: Stage, time: Range<Instant>) {
         self.0.push(TracedStage {
             index: position.index,
             term: position.term,
@@ -47,24 +47,24 @@ impl TracedGroups {
         });
     }
 
-    /// The leader's thread has finished with a group now.
-    pub(crate) fn landed(&self, position: Position, times: FlightTimes) {
-        let FlightTimes {
-            begun,
+    /// Records the leader's spans for a batch that has just committed.
+    pub(crate) fn record_commit(&self, position: Position, times: ProposalTimes) {
+        let ProposalTimes {
+            started,
             executed,
             decided,
         } = times;
-        self.reached(position, Stage::Executed, begun..executed);
-        self.reached(position, Stage::Committed, executed..decided);
-        self.reached(position, Stage::Grouped, begun..Instant::now());
+        self.record(position, Stage::Executed, started..executed);
+        self.record(position, Stage::Committed, executed..decided);
+        self.record(position, Stage::Grouped, started..Instant::now());
     }
 }
 
-impl Default for TracedGroups {
+impl Default for TracedBatches {
     fn default() -> Self {
-        Self(Backlog::new(STAGES_MAX))
+        Self(BoundedQueue::new(STAGES_MAX))
     }
 }
 
-/// More than are fetched at a time.
+/// More spans than accumulate between two collections.
 const STAGES_MAX: usize = 4096;

@@ -1,5 +1,6 @@
-//! Data on its way into the database: one file in the data directory, and what it is. However much
-//! comes, the log keeps the room that it needs.
+//! Buffers uploaded data in a scratch file until it is loaded into the database.
+//!
+//! An upload never uses the disk space that is reserved for the Raft log.
 
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
@@ -9,58 +10,58 @@ use std::path::{Path, PathBuf};
 use flate2::read::MultiGzDecoder;
 
 use super::disk_space::reserve;
-use super::scratch::{Scratch, check_room_beside};
-use crate::api::Refusal;
+use super::scratch::{Scratch, check_space_with_reserve};
+use crate::api::RequestError;
 use crate::api::blocking::blocking;
 use crate::api::options::NodeOptions;
 use sql::MAGIC;
 
-/// What was received, by its first bytes.
+/// The kind of uploaded data, detected from its first bytes.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Content {
     /// A SQLite database.
     Database,
-    /// Nothing at all.
-    Nothing,
-    /// Anything else is taken for SQL.
+    /// No data.
+    Empty,
+    /// Any other data, which is treated as SQL.
     Script,
 }
 
-/// Data that is being received, or was. It takes room on the disk until it is dropped.
+/// Data that is being uploaded or has been uploaded. It uses disk space until it is dropped.
 #[derive(Debug)]
 pub struct Upload {
     scratch: Scratch,
     file: File,
     dir: PathBuf,
     bytes: u64,
-    /// Of them.
+    /// CRC-32 of the bytes written so far.
     checksum: crc32fast::Hasher,
-    terms: Terms,
-    /// What was not written yet, so that small pieces do not cost a call each.
+    limits: Limits,
+    /// Bytes not yet written, so that small pieces do not cost a system call each.
     buffer: Vec<u8>,
 }
 
-/// What an upload may take.
+/// The size limits of an upload.
 #[derive(Clone, Copy, Debug)]
-struct Terms {
-    /// A larger one could not become one transaction.
+struct Limits {
+    /// The maximum transaction size, because a load is one transaction.
     bytes_max: u64,
-    /// What stays free on the disk.
+    /// Bytes that must stay free on the disk.
     spare_bytes: u64,
 }
 
 impl Upload {
-    pub(crate) async fn begin(options: &NodeOptions) -> Result<Self, Refusal> {
+    pub(crate) async fn begin(options: &NodeOptions) -> Result<Self, RequestError> {
         let dir = options.data_dir.clone();
-        let terms = Terms {
+        let limits = Limits {
             bytes_max: options.transaction_bytes_max,
             spare_bytes: reserve(options),
         };
-        blocking(move || Self::create(dir, terms)).await
+        blocking(move || Self::create(dir, limits)).await
     }
 
-    fn create(dir: PathBuf, terms: Terms) -> Result<Self, Refusal> {
-        check_room_beside(&dir, 0, terms.spare_bytes).map_err(Refusal::Busy)?;
+    fn create(dir: PathBuf, limits: Limits) -> Result<Self, RequestError> {
+        check_space_with_reserve(&dir, 0, limits.spare_bytes)?;
         let scratch = Scratch::name(&dir).map_err(|error| failed(&error))?;
         let file = scratch.create().map_err(|error| failed(&error))?;
         Ok(Self {
@@ -69,19 +70,20 @@ impl Upload {
             dir,
             bytes: 0,
             checksum: crc32fast::Hasher::new(),
-            terms,
+            limits,
             buffer: Vec::new(),
         })
     }
 
-    /// Takes the next bytes.
+    /// Appends `bytes` to the upload.
     ///
     /// # Errors
     ///
-    /// `TooLarge`, `Busy` if the disk has no room, `Failed`.
-    pub async fn push(mut self, bytes: &[u8]) -> Result<Self, Refusal> {
-        if self.bytes + (self.buffer.len() + bytes.len()) as u64 > self.terms.bytes_max {
-            return Err(too_large(self.terms.bytes_max));
+    /// `TooLarge` if the upload exceeds the maximum transaction size, `Busy` if disk space is low,
+    /// and `Failed` if the file cannot be written.
+    pub async fn push(mut self, bytes: &[u8]) -> Result<Self, RequestError> {
+        if self.bytes + (self.buffer.len() + bytes.len()) as u64 > self.limits.bytes_max {
+            return Err(too_large(self.limits.bytes_max));
         }
         self.buffer.extend_from_slice(bytes);
         if self.buffer.len() < BUFFER_BYTES {
@@ -90,8 +92,8 @@ impl Upload {
         self.flush().await
     }
 
-    /// Writes what is in the buffer, and looks whether there is room for more.
-    async fn flush(mut self) -> Result<Self, Refusal> {
+    /// Checks the free disk space and writes the buffer to the file.
+    async fn flush(mut self) -> Result<Self, RequestError> {
         blocking(move || {
             let buffer = std::mem::take(&mut self.buffer);
             self.append(&buffer)?;
@@ -100,16 +102,16 @@ impl Upload {
         .await
     }
 
-    fn append(&mut self, bytes: &[u8]) -> Result<(), Refusal> {
-        let spare_bytes = self.terms.spare_bytes;
-        check_room_beside(&self.dir, bytes.len() as u64, spare_bytes).map_err(Refusal::Busy)?;
+    fn append(&mut self, bytes: &[u8]) -> Result<(), RequestError> {
+        let spare_bytes = self.limits.spare_bytes;
+        check_space_with_reserve(&self.dir, bytes.len() as u64, spare_bytes)?;
         self.file.write_all(bytes).map_err(|error| failed(&error))?;
         self.bytes += bytes.len() as u64;
         self.checksum.update(bytes);
         Ok(())
     }
 
-    /// What tells it from other data.
+    /// The length and CRC-32 of the data, which distinguish it from other uploads.
     #[must_use]
     pub fn digest(&self) -> [u8; 12] {
         let mut digest = [0; 12];
@@ -118,12 +120,12 @@ impl Upload {
         digest
     }
 
-    /// Ends the reception. What is compressed by gzip is uncompressed, within the same limit.
+    /// Completes the upload. Gzip data is decompressed, subject to the same size limit.
     ///
     /// # Errors
     ///
-    /// `Unfit` if it is damaged gzip; those of [`push`](Self::push).
-    pub async fn finish(self) -> Result<Self, Refusal> {
+    /// `InvalidInput` if the gzip data is invalid; otherwise like [`push`](Self::push).
+    pub async fn finish(self) -> Result<Self, RequestError> {
         let upload = self.flush().await?;
         let head = upload.head(2).map_err(|error| failed(&error))?;
         if head != GZIP_MAGIC {
@@ -132,36 +134,36 @@ impl Upload {
         blocking(move || upload.uncompressed()).await
     }
 
-    fn uncompressed(self) -> Result<Self, Refusal> {
-        let mut plain = Self::create(self.dir.clone(), self.terms)?;
+    fn uncompressed(self) -> Result<Self, RequestError> {
+        let mut plain = Self::create(self.dir.clone(), self.limits)?;
         let source = File::open(self.path()).map_err(|error| failed(&error))?;
         let mut gzip = MultiGzDecoder::new(io::BufReader::new(source));
         let mut chunk = vec![0; BUFFER_BYTES];
         loop {
-            let count = gzip
-                .read(&mut chunk)
-                .map_err(|error| Refusal::Unfit(format!("the gzip data is damaged: {error}")))?;
+            let count = gzip.read(&mut chunk).map_err(|error| {
+                RequestError::InvalidInput(format!("invalid gzip data: {error}"))
+            })?;
             if count == 0 {
                 return Ok(plain);
             }
-            if plain.bytes + count as u64 > plain.terms.bytes_max {
-                return Err(too_large(plain.terms.bytes_max));
+            if plain.bytes + count as u64 > plain.limits.bytes_max {
+                return Err(too_large(plain.limits.bytes_max));
             }
             plain.append(&chunk[..count])?;
         }
     }
 
-    /// What it is.
+    /// Detects the kind of data.
     ///
     /// # Errors
     ///
     /// `Failed` if the file cannot be read.
-    pub fn content(&self) -> Result<Content, Refusal> {
+    pub fn content(&self) -> Result<Content, RequestError> {
         let head = self.head(MAGIC.len()).map_err(|error| failed(&error))?;
         Ok(if head == MAGIC {
             Content::Database
         } else if head.is_empty() {
-            Content::Nothing
+            Content::Empty
         } else {
             Content::Script
         })
@@ -186,7 +188,7 @@ impl Upload {
         self.scratch.path()
     }
 
-    /// A run of its bytes; empty at the end. Blocks.
+    /// Reads up to `BUFFER_BYTES` at offset `from`. The result is empty at the end. Blocks.
     pub(crate) fn run(&self, from: u64) -> io::Result<Vec<u8>> {
         let mut run = vec![0; BUFFER_BYTES];
         let count = self.file.read_at(&mut run, from)?;
@@ -195,19 +197,19 @@ impl Upload {
     }
 }
 
-fn too_large(bytes_max: u64) -> Refusal {
-    Refusal::TooLarge(format!(
-        "more than {bytes_max} bytes cannot be loaded: a load is one transaction; raise \
-         -max-transaction-bytes on all nodes, or load less at a time"
+fn too_large(bytes_max: u64) -> RequestError {
+    RequestError::TooLarge(format!(
+        "cannot load more than {bytes_max} bytes: a load is a single transaction; raise \
+         -max-transaction-bytes on all nodes, or load less data at a time"
     ))
 }
 
-pub(crate) fn failed(error: &dyn std::fmt::Display) -> Refusal {
-    Refusal::Failed(format!("the data to be loaded could not be kept: {error}"))
+pub(crate) fn failed(error: &dyn std::fmt::Display) -> RequestError {
+    RequestError::Failed(format!("failed to store the uploaded data: {error}"))
 }
 
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
-/// One write, one frame between nodes.
+/// The size of one file write, and of one frame when the upload is forwarded.
 const BUFFER_BYTES: usize = 1 << 20;
 
 #[cfg(test)]
@@ -215,21 +217,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_log_needs_of_the_disk_is_not_taken() {
+    fn upload_leaves_disk_reserve_free() {
         let dir = tempfile::tempdir().unwrap();
-        let begun = |spare_bytes| {
-            let terms = Terms {
+        let start_upload = |spare_bytes| {
+            let limits = Limits {
                 bytes_max: 100,
                 spare_bytes,
             };
-            Upload::create(dir.path().to_owned(), terms)
+            Upload::create(dir.path().to_owned(), limits)
         };
-        let mut upload = begun(0).unwrap();
+        let mut upload = start_upload(0).unwrap();
         assert_eq!(upload.append(b"SELECT 1"), Ok(()));
-        // More than any disk has.
-        upload.terms.spare_bytes = u64::MAX;
-        assert!(matches!(upload.append(b"SELECT 1"), Err(Refusal::Busy(_))));
-        assert!(matches!(begun(u64::MAX), Err(Refusal::Busy(_))));
+        // No disk has this much free space.
+        upload.limits.spare_bytes = u64::MAX;
+        assert!(matches!(
+            upload.append(b"SELECT 1"),
+            Err(RequestError::Busy(_))
+        ));
+        assert!(matches!(start_upload(u64::MAX), Err(RequestError::Busy(_))));
         assert_eq!(upload.bytes(), 8);
     }
 }

@@ -1,13 +1,12 @@
-//! The write path on the leader: requests queue up, and a group at a time is executed and proposed.
+//! The leader's write queue, which executes and proposes requests one batch at a time.
 //!
-//! One group is in flight at a time; while it waits for the quorum, the next one fills. That is
-//! group commit: one SQLite transaction, one log entry, one fsync and one round trip for everything
-//! that arrived meanwhile, and for what arrives while it is held (see [`Gathering`]). The owner
-//! thread takes its groups from the queue itself, and answers itself: each thread in between would
-//! have to be woken, and that is what a small write costs.
+//! While one batch waits for the quorum, the next one fills. This is group commit: all writes that
+//! arrive meanwhile, or during the group-commit delay (see [`GroupCommitDelay`]), share one SQLite
+//! transaction, one log entry, one fsync and one round trip.
 //!
-//! What is taken at once may be slow: then the writer makes several groups of it, each bounded in
-//! time (see [`Writer`]), so that nobody waits long for those behind him.
+//! The writer thread takes batches from the queue and delivers the results itself, because thread
+//! wake-ups dominate the cost of a small write. If the requests are slow, [`Writer`] splits them
+//! into several time-bounded batches, so that early requests do not wait long for later ones.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
@@ -16,187 +15,187 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::{Semaphore, oneshot};
 
-use super::clients::{Clients, Waiter, answer, deliver, doubtful};
-use super::flight::Discard;
-use super::gathering::Gathering;
-use super::owner::{GroupEnd, Groups, Job, Load, LoadKind, Owner, RunGroup};
+use super::group_commit::GroupCommitDelay;
+use super::in_flight::Discard;
 use super::proposer::Ticket;
-use super::receipts::{Past, Receipts};
+use super::reply_cache::{CacheLookup, ReplyCache};
 use super::stages::{Stage, Stages};
-use crate::api::NotLed;
-use crate::api::under_way;
-use crate::api::write_key::WriteKey;
-use crate::api::{Refusal, Served, WriteRequest};
+use super::waiters::{Waiter, Waiters, deliver, respond, unknown_outcome};
+use super::writer_thread::{BatchResult, BatchSource, Job, Load, LoadKind, RunBatch, WriterHandle};
+use crate::api::LeaderError;
+use crate::api::active_requests;
+use crate::api::idempotency_key::IdempotencyKey;
+use crate::api::{RequestError, SqlResponse, WriteRequest};
 use mutants::{self, Bug};
 use raft::LeaderId;
-use sql::{Interest, Reply, Request, SqlCommit, Writer};
+use sql::{CancelToken, Reply, Request, SqlCommit, Writer};
 use transport::BoxFuture;
 
-/// Requests that wait for their group, which they do not leave: mostly one.
+/// Requests that were submitted together and join the same batch. Usually there is only one.
 struct QueuedWrite {
     requests: Vec<Request>,
     bytes: usize,
-    /// In all of them together.
-    interest: Interest,
+    /// Cancels all of the requests together.
+    cancel_token: CancelToken,
     /// One for each request.
     waiters: Vec<Waiter>,
 }
 
-/// Whether this node leads, as its cluster knows it.
+/// The write path's view of this node's leadership.
 pub(crate) trait Leadership: Send + Sync {
-    /// The leadership under which this node may execute.
+    /// The current leader ID if this node is the leader and ready to execute writes.
     fn leading(&self) -> Option<LeaderId>;
 
-    /// Whether a quorum confirms within this time, in a round that begins now, that it leads.
-    fn confirm(&self, patience: Duration) -> BoxFuture<'_, bool>;
+    /// Starts a new heartbeat round, and returns whether a quorum confirms the leadership within
+    /// `timeout`.
+    fn confirm(&self, timeout: Duration) -> BoxFuture<'_, bool>;
 }
 
-/// The entrance of the write path.
+/// The entry point of the write path.
 pub(crate) struct WriteQueue {
-    line: Mutex<WaitingWrites>,
-    /// The owner thread waits here while it holds a group.
-    gathered: Condvar,
-    room: Arc<Semaphore>,
-    owner: Arc<Owner>,
+    state: Mutex<WaitingWrites>,
+    /// The writer thread waits on this during the group-commit delay.
+    batch_ready: Condvar,
+    capacity: Arc<Semaphore>,
+    writer_thread: Arc<WriterHandle>,
     leadership: Arc<dyn Leadership>,
-    /// The longest time that an election waits for a silent leader.
+    /// The maximum election timeout.
     election_max: Duration,
-    receipts: Arc<Receipts>,
+    reply_cache: Arc<ReplyCache>,
     stages: Arc<Stages>,
 }
 
 #[derive(Default)]
 struct WaitingWrites {
     writes: VecDeque<QueuedWrite>,
-    /// Whether the owner thread has been told that there are some.
-    is_announced: bool,
+    /// Whether a `Job::Writes` is queued or running on the writer thread.
+    is_scheduled: bool,
     is_closed: bool,
-    gathering: Gathering,
+    delay: GroupCommitDelay,
 }
 
-impl Groups for WriteQueue {
-    /// On the owner thread.
-    fn run_next(self: Arc<Self>, run: &mut RunGroup<'_>) {
-        self.gather();
-        let begun = Instant::now();
-        let (requests, waiters, answered) = self.line.lock().take_group();
+impl BatchSource for WriteQueue {
+    /// Runs on the writer thread.
+    fn run_next(self: Arc<Self>, run: &mut RunBatch<'_>) {
+        self.delay_batch();
+        let started = Instant::now();
+        let (requests, waiters, completed) = self.state.lock().take_batch();
         if !requests.is_empty() {
             match self.leadership.leading() {
-                Some(leader) => self.run_group(leader, requests, waiters, run),
-                None => answer(waiters, || Err(None)),
+                Some(leader) => self.run_batch(leader, requests, waiters, run),
+                None => respond(waiters, || Err(LeaderError::NotLeader)),
             }
         }
-        self.stages.ended(answered, begun.elapsed());
-        self.go_on(answered, begun.elapsed());
+        self.stages.record_batch(completed, started.elapsed());
+        self.schedule_next(completed, started.elapsed());
     }
 }
 
 impl WriteQueue {
     pub(crate) fn new(
-        owner: &Arc<Owner>,
+        writer_thread: &Arc<WriterHandle>,
         leadership: Arc<dyn Leadership>,
         election_max: Duration,
-        receipts: &Arc<Receipts>,
+        reply_cache: &Arc<ReplyCache>,
         stages: &Arc<Stages>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            line: Mutex::default(),
-            gathered: Condvar::new(),
-            room: Arc::new(Semaphore::new(QUEUE_BYTES_MAX)),
-            owner: Arc::clone(owner),
+            state: Mutex::default(),
+            batch_ready: Condvar::new(),
+            capacity: Arc::new(Semaphore::new(QUEUE_BYTES_MAX)),
+            writer_thread: Arc::clone(writer_thread),
             leadership,
             election_max,
-            receipts: Arc::clone(receipts),
+            reply_cache: Arc::clone(reply_cache),
             stages: Arc::clone(stages),
         })
     }
 
-    /// Takes nothing more, and gives up what waits: nothing runs it any more.
+    /// Rejects new writes and drops the queued ones, which will not be executed.
     pub(crate) fn close(&self) {
-        let mut line = self.line.lock();
-        line.is_closed = true;
-        let writes = std::mem::take(&mut line.writes);
-        drop(line);
-        self.gathered.notify_one();
+        let mut state = self.state.lock();
+        state.is_closed = true;
+        let writes = std::mem::take(&mut state.writes);
+        drop(state);
+        self.batch_ready.notify_one();
         drop(writes);
     }
 
-    /// Queues a write and waits for its answer. Refused at once if too much is queued already. Who
-    /// gives up waiting ends it, unless it may be committed already.
+    /// Queues a write and waits for its result. Fails immediately if the queue is full.
+    ///
+    /// A timeout or a dropped future cancels the write, unless it may already have committed.
     pub(crate) async fn write(
         self: &Arc<Self>,
         write: WriteRequest,
-    ) -> Result<(Reply, Option<u64>), NotLed> {
+    ) -> Result<(Reply, Option<u64>), LeaderError> {
         let keyed = vec![(write.request, write.key)];
         let mut written = self.write_all(keyed, write.timeout).await?;
-        let missing = || Some(Refusal::NotCommitted("it was not run".to_owned()));
+        let missing = || RequestError::NotCommitted("the request was not executed".to_owned());
         match written.pop().ok_or_else(missing)? {
             // Clients expect a JSON error for a failed write.
-            Err(Some(Refusal::Busy(why))) => Err(Some(Refusal::NotCommitted(why))),
+            Err(LeaderError::Rejected(RequestError::Busy(reason))) => Err(not_committed(reason)),
             written => written,
         }
     }
 
-    /// Queues writes that are run in this order and in one group, each by itself, and waits for
-    /// their answers; given up together, too.
+    /// Queues writes that run in order in one batch, and waits for their results. Each write
+    /// succeeds or fails on its own, but they are cancelled together.
     pub(crate) async fn write_all(
         self: &Arc<Self>,
-        keyed: Vec<(Request, Option<WriteKey>)>,
+        keyed: Vec<(Request, Option<IdempotencyKey>)>,
         timeout: Duration,
-    ) -> Result<Vec<Result<(Reply, Option<u64>), NotLed>>, NotLed> {
+    ) -> Result<Vec<Result<(Reply, Option<u64>), LeaderError>>, LeaderError> {
         let (requests, keys): (Vec<_>, Vec<_>) = keyed.into_iter().unzip();
         let bytes = requests.iter().map(Request::weight).sum::<usize>();
         let permits = u32::try_from(bytes.min(QUEUE_BYTES_MAX)).expect("capped by the queue");
-        let room = Arc::clone(&self.room).try_acquire_many_owned(permits);
-        let Ok(room) = room else {
-            let why = format!("more than {} MiB are queued", QUEUE_BYTES_MAX >> 20);
-            return Err(Some(Refusal::Overloaded(why)));
+        let permit = Arc::clone(&self.capacity).try_acquire_many_owned(permits);
+        let Ok(permit) = permit else {
+            let reason = format!("more than {} MiB are queued", QUEUE_BYTES_MAX >> 20);
+            return Err(LeaderError::Rejected(RequestError::Overloaded(reason)));
         };
-        let room = Arc::new(room);
-        let interest = Interest::default();
-        // Also when the client goes away: then this future is dropped.
-        let _waiting = interest.waiting();
-        under_way::waits_with(&interest);
-        let waiter = |key| Waiter::new(Some(interest.clone()), key, Some(Arc::clone(&room)));
-        let (waiters, answers): (Vec<_>, Vec<_>) = keys.into_iter().map(waiter).unzip();
+        let permit = Arc::new(permit);
+        let cancel_token = CancelToken::default();
+        // If the client disconnects, this future is dropped and the guard cancels the writes.
+        let _cancel_on_drop = cancel_token.drop_guard();
+        active_requests::set_running_locally(&cancel_token);
+        let waiter = |key| Waiter::new(Some(cancel_token.clone()), key, Some(Arc::clone(&permit)));
+        let (waiters, receivers): (Vec<_>, Vec<_>) = keys.into_iter().map(waiter).unzip();
         let queued = QueuedWrite {
             requests,
             bytes,
-            interest: interest.clone(),
+            cancel_token: cancel_token.clone(),
             waiters,
         };
         if !self.push(queued) {
-            let why = "this node is shutting down".to_owned();
-            return Err(Some(Refusal::NotCommitted(why)));
+            let reason = "this node is shutting down";
+            return Err(not_committed(reason));
         }
         let deadline = tokio::time::Instant::now() + timeout;
-        let count = answers.len();
+        let count = receivers.len();
         let mut written = Vec::with_capacity(count);
-        for mut answer in answers {
-            let mut answered = tokio::time::timeout_at(deadline, &mut answer).await;
-            if answered.is_err() && interest.is_sealed() {
-                answered = tokio::time::timeout_at(deadline + SEALED_PATIENCE, answer).await;
+        for mut receiver in receivers {
+            let mut result = tokio::time::timeout_at(deadline, &mut receiver).await;
+            if result.is_err() && cancel_token.is_uncancellable() {
+                result = tokio::time::timeout_at(deadline + COMMIT_GRACE_PERIOD, receiver).await;
             }
-            let one = match answered {
+            let one = match result {
                 Ok(Ok(written)) => written.map(|written| (written.reply, written.raft_index)),
-                Ok(Err(_)) if interest.lose() => {
-                    let why = "the node is shutting down".to_owned();
-                    Err(Some(Refusal::NotCommitted(why)))
+                Ok(Err(_)) if cancel_token.cancel() => {
+                    let reason = "the node is shutting down";
+                    Err(not_committed(reason))
                 }
-                Ok(Err(_)) => Err(Some(Refusal::Unknown(
-                    "the node stopped meanwhile".to_owned(),
-                ))),
-                // Given up as a whole: the others will not be run either.
-                Err(_) if interest.lose() => {
-                    let why = format!("it was not finished within {timeout:?}");
-                    return Err(Some(Refusal::NotCommitted(why)));
+                Ok(Err(_)) => Err(unknown("the node stopped while the write was in progress")),
+                // The writes are cancelled together, so none of the others will run.
+                Err(_) if cancel_token.cancel() => {
+                    let reason = format!("the request did not finish within {timeout:?}");
+                    return Err(not_committed(reason));
                 }
                 Err(_) => {
-                    let why = format!("the quorum did not answer within {timeout:?}");
-                    // The interest in the later ones is lost with it. What they are answered now
-                    // may be that they were left out for that, which nobody is to read as their
-                    // end.
-                    written.resize(count, Err(Some(Refusal::Unknown(why))));
+                    let reason = format!("no reply from a quorum within {timeout:?}");
+                    // The remaining writes share the token. Their results may now say that they
+                    // were skipped because of this timeout, which the client must not take as
+                    // final.
+                    written.resize(count, Err(unknown(reason)));
                     break;
                 }
             };
@@ -205,270 +204,276 @@ impl WriteQueue {
         Ok(written)
     }
 
-    /// `false`: it is closed.
+    /// Queues the write. Returns `false` if the queue is closed.
     fn push(self: &Arc<Self>, queued: QueuedWrite) -> bool {
-        let mut line = self.line.lock();
-        if line.is_closed {
+        let mut state = self.state.lock();
+        if state.is_closed {
             return false;
         }
-        line.writes.push_back(queued);
-        let is_complete = line.gathering.is_complete(line.writes.len());
-        let is_announced = std::mem::replace(&mut line.is_announced, true);
-        drop(line);
+        state.writes.push_back(queued);
+        let is_complete = state.delay.is_complete(state.writes.len());
+        let is_scheduled = std::mem::replace(&mut state.is_scheduled, true);
+        drop(state);
         if is_complete {
-            self.gathered.notify_one();
+            self.batch_ready.notify_one();
         }
-        if !is_announced {
-            self.announce();
+        if !is_scheduled {
+            self.schedule();
         }
         true
     }
 
-    /// Has the owner thread run a group, after what it was asked for before.
-    fn announce(self: &Arc<Self>) {
-        let groups = Arc::clone(self);
-        self.owner.submit(Job::Writes(groups));
+    /// Submits a job for the next batch, behind the jobs that are already queued.
+    fn schedule(self: &Arc<Self>) {
+        let batches = Arc::clone(self);
+        self.writer_thread.submit(Job::Writes(batches));
     }
 
-    /// Holds the next group for clients that are about to come back, where that pays.
-    fn gather(&self) {
-        let mut line = self.line.lock();
-        let waiting = line.writes.len();
-        let Some(limit) = line.gathering.begin(waiting) else {
+    /// Applies the group-commit delay, if any.
+    fn delay_batch(&self) {
+        let mut state = self.state.lock();
+        let waiting = state.writes.len();
+        let Some(limit) = state.delay.begin(waiting) else {
             return;
         };
-        let begun = Instant::now();
-        let is_missing =
-            |line: &mut WaitingWrites| !line.is_closed && line.gathering.misses(line.writes.len());
-        // Whether it is complete or the time is over, it goes.
-        let _ = self.gathered.wait_while_for(&mut line, is_missing, limit);
-        let arrived = line.writes.len().saturating_sub(waiting);
-        line.gathering.ended(waiting, arrived, begun.elapsed());
+        let started = Instant::now();
+        let is_missing = |state: &mut WaitingWrites| {
+            !state.is_closed && state.delay.is_incomplete(state.writes.len())
+        };
+        // The batch runs whether it filled up or the delay expired.
+        let _ = self
+            .batch_ready
+            .wait_while_for(&mut state, is_missing, limit);
+        let arrived = state.writes.len().saturating_sub(waiting);
+        state
+            .delay
+            .record_delay(waiting, arrived, started.elapsed());
     }
 
-    /// After a group of `answered` writes: has the next one run, if there is any.
-    fn go_on(self: &Arc<Self>, answered: usize, flight: Duration) {
-        let mut line = self.line.lock();
-        let waiting = line.writes.len();
-        line.gathering.group_ended(answered, waiting, flight);
-        line.is_announced = !line.writes.is_empty();
-        let is_announced = line.is_announced;
-        drop(line);
-        if is_announced {
-            self.announce();
+    /// Records a finished batch of `completed` writes, and schedules the next one if any are
+    /// queued.
+    fn schedule_next(self: &Arc<Self>, completed: usize, latency: Duration) {
+        let mut state = self.state.lock();
+        let waiting = state.writes.len();
+        state.delay.record_batch(completed, waiting, latency);
+        state.is_scheduled = !state.writes.is_empty();
+        let is_scheduled = state.is_scheduled;
+        drop(state);
+        if is_scheduled {
+            self.schedule();
         }
     }
 
-    fn run_group(
+    fn run_batch(
         self: &Arc<Self>,
         leader: LeaderId,
         mut requests: Vec<Request>,
         waiters: Vec<Waiter>,
-        run: &mut RunGroup<'_>,
+        run: &mut RunBatch<'_>,
     ) {
         self.stages.add(Stage::Grouped, requests.len() as u64);
         let ticket = Ticket {
             leader,
-            clients: Clients::new(waiters),
+            waiters: Waiters::new(waiters),
         };
         loop {
-            let repeated = self.recall(&ticket.clients, &mut requests);
+            let repeated = self.reply_from_cache(&ticket.waiters, &mut requests);
             if requests.is_empty() {
                 return;
             }
-            let interests = ticket.clients.interests();
-            let Some(mut end) = run(requests, &interests, &ticket) else {
-                return answer(ticket.clients.take_all(), || Err(None));
+            let cancel_tokens = ticket.waiters.cancel_tokens();
+            let Some(mut end) = run(requests, &cancel_tokens, &ticket) else {
+                return respond(ticket.waiters.take_all(), || Err(LeaderError::NotLeader));
             };
             requests = std::mem::take(&mut end.rest);
             requests.extend(repeated);
-            // The replies of a refused transaction are none; all its waiters get the reason.
+            // A rejected transaction has no valid replies, so all waiters receive the error.
             let waiters = match end.sql_commit {
-                SqlCommit::Done => ticket.clients.take(end.replies.len()),
-                SqlCommit::Refused { .. } => {
+                SqlCommit::Done => ticket.waiters.take(end.replies.len()),
+                SqlCommit::Rejected { .. } => {
                     requests.clear();
-                    ticket.clients.take_all()
+                    ticket.waiters.take_all()
                 }
             };
-            if end.refusal.is_some() {
-                let left_out = ticket.clients.take_rest_of(waiters.last());
+            if end.rejection.is_some() {
+                let left_out = ticket.waiters.take_same_client(waiters.last());
                 requests.drain(..left_out.len());
-                let why = "one that was sent before it was not";
-                answer(left_out, || {
-                    Err(Some(Refusal::NotCommitted(why.to_owned())))
-                });
+                let reason = "an earlier pipelined write was not committed";
+                respond(left_out, || Err(not_committed(reason)));
             }
             self.conclude(leader, waiters, end);
         }
     }
 
-    /// Answers the requests of a group that are committed already, as they were answered then, and
-    /// takes them out. What follows after one that is in the group twice is returned: it has to
-    /// wait until the first one is decided.
-    fn recall(&self, clients: &Clients, requests: &mut Vec<Request>) -> Vec<Request> {
-        let (mut place, mut begun) = (0, HashSet::new());
-        let keys = clients.keys();
-        // Who was told that nobody knows is not waiting for anything to be run.
+    /// Resolves and removes the requests whose idempotency key is already in the reply cache.
+    ///
+    /// If a key occurs twice in the batch, returns the requests from the second occurrence on. They
+    /// must wait until the first occurrence is decided.
+    fn reply_from_cache(&self, waiters: &Waiters, requests: &mut Vec<Request>) -> Vec<Request> {
+        let (mut offset, mut seen_keys) = (0, HashSet::new());
+        let keys = waiters.keys();
+        // Do not run requests whose waiters were already told that the outcome is unknown.
         requests.truncate(keys.len());
         for key in keys {
             let Some(key) = key else {
-                place += 1;
+                offset += 1;
                 continue;
             };
-            let answered = match self.receipts.past_of(key, &requests[place]) {
-                Past::None if !begun.insert(key.id) => return requests.split_off(place),
-                Past::None => {
-                    place += 1;
+            let result = match self.reply_cache.lookup_request(key, &requests[offset]) {
+                CacheLookup::Miss if !seen_keys.insert(key.id) => {
+                    return requests.split_off(offset);
+                }
+                CacheLookup::Miss => {
+                    offset += 1;
                     continue;
                 }
-                Past::Done(reply, index) => Ok((reply, index)),
-                Past::Refused(refusal) => Err(Some(refusal)),
+                CacheLookup::Hit(reply, index) => Ok((reply, index)),
+                CacheLookup::Rejected(rejection) => Err(LeaderError::Rejected(rejection)),
             };
-            requests.remove(place);
-            let waiter = clients.take_one(place);
-            match answered {
+            requests.remove(offset);
+            let waiter = waiters.take_one(offset);
+            match result {
                 Ok((reply, index)) => deliver(waiter, vec![reply], Some(index)),
-                Err(refusal) => answer(waiter, || Err(refusal.clone())),
+                Err(rejection) => respond(waiter, || Err(rejection.clone())),
             }
         }
         Vec::new()
     }
 
-    /// Runs a load as a group of its own, beside the queue: the owner thread takes one after the
-    /// other.
+    /// Runs a load as a batch of its own. It bypasses the queue, but the writer thread still
+    /// serializes it with other batches.
     pub(crate) async fn write_alone(
         self: &Arc<Self>,
         leader: LeaderId,
         load: Load,
-        key: Option<WriteKey>,
-        patience: Duration,
-    ) -> Result<(Reply, Option<u64>), NotLed> {
+        key: Option<IdempotencyKey>,
+        timeout: Duration,
+    ) -> Result<(Reply, Option<u64>), LeaderError> {
         self.stages.add(Stage::Grouped, 1);
-        // A database is copied as a whole, and may be committed at any time.
-        let interest = match &load.kind {
-            LoadKind::Import(_, interest) => Some(interest.clone()),
+        // Replacing the database cannot be cancelled, because the copy may commit at any time.
+        let cancel_token = match &load.kind {
+            LoadKind::Import(_, cancel_token) => Some(cancel_token.clone()),
             LoadKind::Database { .. } => None,
         };
-        let _waiting = interest.as_ref().map(Interest::waiting);
-        let (waiter, answered) = Waiter::new(None, key, None);
+        let _cancel_on_drop = cancel_token.as_ref().map(CancelToken::drop_guard);
+        let (waiter, result) = Waiter::new(None, key, None);
         let ticket = Ticket {
             leader,
-            clients: Clients::new(vec![waiter]),
+            waiters: Waiters::new(vec![waiter]),
         };
-        let clients = ticket.clients.clone();
-        // A task of its own, because the client may go away while the flight goes on.
+        let waiters = ticket.waiters.clone();
+        // Use a separate task, because the client may disconnect while the proposal is in flight.
         let queue = Arc::clone(self);
         tokio::spawn(async move {
             let (done, end) = oneshot::channel();
-            queue.owner.submit(Job::Load { load, ticket, done });
+            queue.writer_thread.submit(Job::Load { load, ticket, done });
             match end.await {
-                Ok(Some(end)) => queue.conclude(leader, clients.take_all(), end),
-                Ok(None) => answer(clients.take_all(), || Err(None)),
+                Ok(Some(end)) => queue.conclude(leader, waiters.take_all(), end),
+                Ok(None) => respond(waiters.take_all(), || Err(LeaderError::NotLeader)),
                 Err(_) => {
-                    let why = "the node is stopping";
-                    answer(clients.take_all(), || {
-                        Err(Some(Refusal::Unknown(why.to_owned())))
-                    });
+                    let reason = "the node is stopping";
+                    respond(waiters.take_all(), || Err(unknown(reason)));
                 }
             }
         });
-        match tokio::time::timeout(patience, answered).await {
+        match tokio::time::timeout(timeout, result).await {
             Ok(Ok(written)) => written.map(|written| (written.reply, written.raft_index)),
             Ok(Err(_)) => {
-                let why = "the node stopped meanwhile".to_owned();
-                Err(Some(Refusal::Unknown(why)))
+                let reason = "the node stopped while the write was in progress";
+                Err(unknown(reason))
             }
-            Err(_) if interest.is_some_and(|interest| interest.lose()) => {
-                let why = format!("it was not finished within {patience:?}");
-                Err(Some(Refusal::NotCommitted(why)))
+            Err(_) if cancel_token.is_some_and(|cancel_token| cancel_token.cancel()) => {
+                let reason = format!("the request did not finish within {timeout:?}");
+                Err(not_committed(reason))
             }
             Err(_) => {
-                let why = format!("the quorum did not answer within {patience:?}");
-                Err(Some(Refusal::Unknown(why)))
+                let reason = format!("no reply from a quorum within {timeout:?}");
+                Err(unknown(reason))
             }
         }
     }
 
-    /// Turns the end of a group into answers.
-    fn conclude(&self, leader: LeaderId, waiters: Vec<Waiter>, end: GroupEnd) {
-        if let Some(refusal) = end.refusal {
-            return answer(waiters, || Err(Some(refusal.clone())));
+    /// Converts the result of a batch into results for its waiters.
+    fn conclude(&self, leader: LeaderId, waiters: Vec<Waiter>, end: BatchResult) {
+        if let Some(rejection) = end.rejection {
+            return respond(waiters, || Err(LeaderError::Rejected(rejection.clone())));
         }
-        match (end.sql_commit, end.landed.discarded, end.landed.committed) {
+        let outcome = end.batch_outcome;
+        match (end.sql_commit, outcome.discarded, outcome.committed) {
             (SqlCommit::Done, None, Some(position)) if !end.is_stepwise => {
                 let index = Some(position.index);
                 deliver(waiters, end.replies, index);
             }
-            // Nothing was written, so nothing proved that this node still leads: its answers may be
-            // about a state that is long gone. They are held until a round that begins now, and it
-            // must be the same leadership: a node deposed and elected again executed them in
-            // between. A request that commits statement by statement may have begun with a write
-            // and ended so.
+            // Nothing was replicated, so nothing proves that this node is still the leader, and the
+            // replies may be stale. Hold them until a new heartbeat round confirms the leadership.
+            // The leader ID must be unchanged, since the node may have been deposed and re-elected.
+            // The same applies to a stepwise request, which may end with reads after a committed
+            // write.
             (SqlCommit::Done, None, committed) => {
                 let index = committed.map(|position| position.index);
-                let Some(home) = waiters.first().map(|waiter| waiter.home().clone()) else {
+                let Some(runtime) = waiters.first().map(|waiter| waiter.runtime().clone()) else {
                     return;
                 };
-                let (leadership, patience) = (Arc::clone(&self.leadership), self.election_max * 2);
-                home.spawn(async move {
-                    if mutants::is(Bug::UnwrittenAnsweredAtOnce) {
+                let (leadership, timeout) = (Arc::clone(&self.leadership), self.election_max * 2);
+                runtime.spawn(async move {
+                    if mutants::is(Bug::EmptyBatchUnconfirmed) {
                         return deliver(waiters, end.replies, index);
                     }
-                    match leadership.confirm(patience).await {
+                    match leadership.confirm(timeout).await {
                         true if leadership.leading() == Some(leader) => {
                             deliver(waiters, end.replies, index);
                         }
                         _ if index.is_some() => {
-                            let why = "leadership could not be confirmed after a part of it";
-                            answer(waiters, || Err(Some(Refusal::Unknown(why.to_owned()))));
+                            let reason = "leadership could not be confirmed after a partial commit";
+                            respond(waiters, || Err(unknown(reason)));
                         }
-                        _ => answer(waiters, || Err(None)),
+                        _ => respond(waiters, || Err(LeaderError::NotLeader)),
                     }
                 });
             }
-            // Part of the group is committed and the rest is not; only VACUUM's neighbours can get
-            // here.
+            // The batch was partly committed. This is possible only for a request that contains
+            // VACUUM.
             (_, Some(_), Some(_)) => {
-                let why = "leadership was lost between two of its statements";
-                answer(waiters, || Err(Some(Refusal::Unknown(why.to_owned()))));
+                let reason = "leadership was lost between two statements of the request";
+                respond(waiters, || Err(unknown(reason)));
             }
-            (_, Some(Discard::NotCommitted(why)), None) => {
-                tracing::debug!(
-                    why,
-                    "a group was not committed; its requests are routed again"
-                );
-                answer(waiters, || Err(None));
+            (_, Some(Discard::NotCommitted(reason)), None) => {
+                tracing::debug!(reason, "batch was not committed; rerouting its requests");
+                respond(waiters, || Err(LeaderError::NotLeader));
             }
-            (_, Some(Discard::Unknown(why)), None) => {
-                answer(waiters, || Err(Some(doubtful(&why))));
+            (_, Some(Discard::Unknown(reason)), None) => {
+                respond(waiters, || {
+                    Err(LeaderError::Rejected(unknown_outcome(&reason)))
+                });
             }
-            (SqlCommit::Refused { .. }, None, Some(_)) => {
-                let why = "only a part of the request was committed";
-                answer(waiters, || Err(Some(Refusal::Unknown(why.to_owned()))));
+            (SqlCommit::Rejected { .. }, None, Some(_)) => {
+                let reason = "only part of the request was committed";
+                respond(waiters, || Err(unknown(reason)));
             }
-            (SqlCommit::Refused { .. }, None, None) => {
-                let why = "SQLite rolled the group back";
-                answer(waiters, || Err(Some(Refusal::NotCommitted(why.to_owned()))));
+            (SqlCommit::Rejected { .. }, None, None) => {
+                let reason = "SQLite rolled back the batch";
+                respond(waiters, || Err(not_committed(reason)));
             }
         }
     }
 }
 
 impl WaitingWrites {
-    /// Takes what is queued, up to the limits of a group. A request that cannot share a transaction
-    /// (VACUUM) is a group of its own. Also tells how many writes the requests came with.
-    fn take_group(&mut self) -> (Vec<Request>, Vec<Waiter>, usize) {
+    /// Takes queued writes up to the batch limits, and returns their requests, their waiters and
+    /// the number of writes. A request that cannot share a transaction (VACUUM) forms its own
+    /// batch.
+    fn take_batch(&mut self) -> (Vec<Request>, Vec<Waiter>, usize) {
         let (mut bytes, mut requests, mut waiters) = (0, Vec::new(), Vec::new());
         let mut writes = 0;
         while let Some(write) = self.writes.front() {
             let alone = write.requests.iter().any(Writer::runs_alone);
             let full =
-                requests.len() >= GROUP_REQUESTS_MAX || bytes + write.bytes > GROUP_BYTES_MAX;
+                requests.len() >= BATCH_REQUESTS_MAX || bytes + write.bytes > BATCH_BYTES_MAX;
             if !requests.is_empty() && (alone || full) {
                 break;
             }
             let write = self.writes.pop_front().expect("there is a first one");
-            if write.interest.is_lost() {
+            if write.cancel_token.is_cancelled() {
                 continue;
             }
             bytes += write.bytes;
@@ -483,36 +488,47 @@ impl WaitingWrites {
     }
 }
 
-/// Builds the answer of the node that executed a request.
-pub(crate) fn served(reply: Reply, raft_index: Option<u64>, served_by: &str) -> Served {
-    Served {
+/// The error for a write that definitely did not commit.
+fn not_committed(reason: impl Into<String>) -> LeaderError {
+    LeaderError::Rejected(RequestError::NotCommitted(reason.into()))
+}
+
+/// The error for a write that may or may not have committed.
+fn unknown(reason: impl Into<String>) -> LeaderError {
+    LeaderError::Rejected(RequestError::Unknown(reason.into()))
+}
+
+/// Builds the response of the node that executed a request.
+pub(crate) fn served(reply: Reply, raft_index: Option<u64>, served_by: &str) -> SqlResponse {
+    SqlResponse {
         reply,
         raft_index,
         served_by: served_by.to_owned(),
     }
 }
 
-/// Enough for thousands of clients; a group of this size takes SQLite about a millisecond.
-const GROUP_REQUESTS_MAX: usize = 1024;
-/// Request bytes of one group: keeps the pages of a group near the size of one log entry.
-const GROUP_BYTES_MAX: usize = 4 << 20;
-/// For what has run when its time is over: its group ends soon, and to know is worth a moment.
-const SEALED_PATIENCE: Duration = Duration::from_millis(300);
-/// Above this the clients are told to come back.
+/// Enough for thousands of clients. SQLite executes a batch of this size in about a millisecond.
+const BATCH_REQUESTS_MAX: usize = 1024;
+/// Maximum request bytes per batch, which keeps its changed pages near the size of one log entry.
+const BATCH_BYTES_MAX: usize = 4 << 20;
+/// Extra wait for a write that has already executed when it times out. Its batch will end soon, and
+/// a definite outcome is worth the delay.
+const COMMIT_GRACE_PERIOD: Duration = Duration::from_millis(300);
+/// Maximum bytes of queued requests. Beyond this, writes are rejected as overloaded.
 const QUEUE_BYTES_MAX: usize = 256 << 20;
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use sql::Shape;
+    use sql::RequestKind;
 
-    /// So many requests that came together.
+    /// A write with `count` pipelined requests.
     fn queued(count: usize) -> QueuedWrite {
         let request = Request {
             statements: Vec::new(),
             transaction: false,
-            shape: Shape::Execute,
-            statement_time_max: None,
+            kind: RequestKind::Execute,
+            statement_timeout: None,
             qualify_columns: false,
         };
         let requests = vec![request; count];
@@ -522,25 +538,26 @@ mod tests {
             .collect();
         QueuedWrite {
             bytes: 1,
-            interest: Interest::default(),
+            cancel_token: CancelToken::default(),
             requests,
             waiters,
         }
     }
 
     #[tokio::test]
-    async fn requests_that_come_together_are_one_write_to_wait_for() {
-        let mut line = WaitingWrites::default();
-        line.writes.extend([queued(128), queued(1)]);
-        let (requests, waiters, writes) = line.take_group();
+    async fn pipelined_requests_count_as_one_write() {
+        let mut state = WaitingWrites::default();
+        state.writes.extend([queued(128), queued(1)]);
+        let (requests, waiters, writes) = state.take_batch();
         assert_eq!((requests.len(), waiters.len(), writes), (129, 129, 2));
-        line.gathering
-            .group_ended(writes, 1, Duration::from_millis(1));
+        state
+            .delay
+            .record_batch(writes, 1, Duration::from_millis(1));
         assert_eq!(
-            line.gathering.begin(3),
+            state.delay.begin(3),
             None,
-            "two were answered, one waits"
+            "two writes completed and one is queued"
         );
-        assert!(line.gathering.begin(2).is_some());
+        assert!(state.delay.begin(2).is_some());
     }
 }

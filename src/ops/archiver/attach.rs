@@ -5,7 +5,7 @@ use archive::{Branch, Catalog, Reason, Record, State, TagKind, TimelineId, times
 use super::history::{self, Common, Match};
 use super::session::Session;
 use super::{ArchiveError, Context};
-use node::{ImageReader, NodeCounter};
+use node::{NodeCounter, SnapshotReader};
 
 /// What happened to this leader's previous session.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
@@ -24,7 +24,7 @@ pub(super) fn attach(
     context: &Context,
     catalog: &Catalog,
     previous: Previous,
-) -> Result<(Session, Option<ImageReader>), ArchiveError> {
+) -> Result<(Session, Option<SnapshotReader>), ArchiveError> {
     let written = match previous {
         Previous::Detached(timeline) => Some(timeline),
         Previous::None | Previous::Deleted => None,
@@ -58,8 +58,8 @@ fn start_timeline(
     catalog: &Catalog,
     common: Option<Common<'_>>,
     previous: Previous,
-) -> Result<(Session, Option<ImageReader>), ArchiveError> {
-    let (image, state) = context.freeze()?;
+) -> Result<(Session, Option<SnapshotReader>), ArchiveError> {
+    let (snapshot, state) = context.freeze()?;
     let (.., started_empty) = context.node.provenance()?;
     let (mut reason, parent, starts_ahead) = match (common, restored_from(catalog, &state)) {
         (Some(common), _) => branch(context, &common, &state, previous)?,
@@ -70,7 +70,7 @@ fn start_timeline(
                 .is_some_and(|it| context.node.is_first_commit(it));
             (Reason::Restore, Some(parent), !is_unchanged)
         }
-        (None, _) => (Reason::New, None, image.page_count() > 1),
+        (None, _) => (Reason::New, None, snapshot.page_count() > 1),
     };
     if previous == Previous::Deleted {
         reason = Reason::Gap;
@@ -80,20 +80,20 @@ fn start_timeline(
         parent,
         start_index: state.index,
         starts_ahead,
-        retention_seconds: context.options.retention.keep.as_secs(),
+        retention_seconds: context.options.retention.period.as_secs(),
         created_by: context.node.status().raft_addr,
         created_at: timestamp::text(timestamp::now()),
     })?;
     if reason == Reason::Gap {
-        context.node.counters().count(NodeCounter::ArchiveHoles);
+        context.node.counters().count(NodeCounter::ArchiveGaps);
         let after = parent.map_or(0, |branch| branch.index);
         context
             .node
-            .note_archive(|status| status.hole_after = Some(after));
+            .update_archive_status(|status| status.gap_after = Some(after));
     }
     let timeline = store.timeline();
     tracing::info!(%timeline, ?reason, index = state.index, "started a new archive timeline");
-    Ok((Session::start(store, state), Some(image)))
+    Ok((Session::start(store, state), Some(snapshot)))
 }
 
 /// Returns the reason for a new timeline, its branch point, and whether it starts ahead of that.

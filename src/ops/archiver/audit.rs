@@ -2,6 +2,7 @@
 //! each new snapshot back and, with `-archive-verify`, runs a full verification. If the newest
 //! state depends on a defective object, the audit requests a new snapshot.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use archive::{
@@ -10,20 +11,22 @@ use archive::{
 };
 
 use super::{ArchiveError, Context, Progress};
-use crate::background::Pauses;
-use node::{ArchiveProof, Check, NodeCounter, Problem};
+use crate::background::StopSignal;
+use node::{ArchiveVerification, Check, NodeCounter, Problem};
 
-pub(super) fn run(context: &Context, pauses: &Pauses) {
+pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
     let Context { node, options, .. } = context;
     let verify_retry = options.verify_interval.map(|it| it.min(VERIFY_RETRY));
     let mut verify_at = verify_retry.map(|delay| Instant::now() + delay);
     let (mut audit, mut audit_at) = (Audit::default(), Instant::now());
     let (mut seen, mut has_verify_failed) = (None, false);
-    while pauses.wait(POLL_INTERVAL) {
+    while stop_signal.wait(POLL_INTERVAL) {
         let Some(progress) = *context.progress.lock() else {
             node.report(Check::ArchiveIntegrity, None);
             node.report(Check::ArchiveVerification, None);
-            node.note_archive(|status| (status.recovery_window, status.proof) = (None, None));
+            node.update_archive_status(|status| {
+                (status.recovery_window, status.verification) = (None, None);
+            });
             seen = None;
             continue;
         };
@@ -33,7 +36,7 @@ pub(super) fn run(context: &Context, pauses: &Pauses) {
         if earlier != Some(current) || started >= audit_at {
             let result = audit.run(context, &progress);
             let interval = options.incremental_interval.min(AUDIT_INTERVAL);
-            let interval = interval.max(audit.listing_took * AUDIT_IDLE_FACTOR);
+            let interval = interval.max(audit.listing_duration * AUDIT_IDLE_FACTOR);
             audit_at = Instant::now()
                 + if result.is_ok() {
                     interval
@@ -70,7 +73,7 @@ struct Audit {
     expired: Option<(TimelineId, u64)>,
     /// The last snapshot that failed to read back. A listing cannot find such corruption.
     corrupt: Option<(TimelineId, Defect)>,
-    listing_took: Duration,
+    listing_duration: Duration,
 }
 
 impl Audit {
@@ -116,16 +119,16 @@ impl Audit {
         }
         let (timeline, started) = (catalog.choose(Some(id))?, Instant::now());
         let mut windows = survey(&catalog, timeline, Depth::Listing)?;
-        self.listing_took = started.elapsed();
+        self.listing_duration = started.elapsed();
         let oldest = windows.iter().find_map(|window| window.spans.first());
         let times =
             oldest.map(|span| [span.first.time, progress.state.time].map(timestamp::system_time));
         context
             .node
-            .note_archive(|status| status.recovery_window = times.map(Into::into));
-        self.corrupt.take_if(|(owner, Defect { index, .. })| {
+            .update_archive_status(|status| status.recovery_window = times.map(Into::into));
+        self.corrupt.take_if(|(timeline_id, Defect { index, .. })| {
             let is_deleted = matches!(store.size(Name::Snapshot(*index)), Ok(None));
-            *owner != id
+            *timeline_id != id
                 || is_deleted
                 || timeline
                     .indexes(TagKind::Acknowledged)
@@ -195,12 +198,17 @@ fn verify_and_report(context: &Context, timeline: TimelineId) -> bool {
     let has_passed = problem.is_none();
     node.report(Check::ArchiveVerification, problem);
     node.counters().count(if has_passed {
-        NodeCounter::ArchiveProofs
+        NodeCounter::ArchiveVerifications
     } else {
-        NodeCounter::ArchiveProofsFailed
+        NodeCounter::ArchiveVerificationsFailed
     });
-    let (at, result) = (SystemTime::now(), result.map_err(|error| error.to_string()));
-    node.note_archive(|status| status.proof = Some(ArchiveProof { at, result }));
+    let (at, result) = (
+        SystemTime::now(),
+        result.map_err(|error| Arc::new(error) as _),
+    );
+    node.update_archive_status(|status| {
+        status.verification = Some(ArchiveVerification { at, result });
+    });
     has_passed
 }
 

@@ -83,7 +83,7 @@ fn compare(context: &Context, state: &State) -> Result<Match, ArchiveError> {
         Some(own) => Some(
             own.entries
                 .iter()
-                .any(|(at, delta)| state.comes_from(*at, delta)),
+                .any(|(at, delta)| state.is_result_of(*at, delta)),
         ),
         None => match context.freeze()?.1 {
             own if own.data_index() > commit.index => compare_successor(context, state)?,

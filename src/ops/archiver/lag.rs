@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use archive::timestamp;
 
 use super::Context;
-use crate::background::Pauses;
+use crate::background::StopSignal;
 use node::{AppliedState, Check, Problem};
 
-pub(super) fn run(context: &Context, pauses: &Pauses) {
+pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
     let Context {
         node,
         store,
@@ -20,7 +20,7 @@ pub(super) fn run(context: &Context, pauses: &Pauses) {
     // Unarchived commit indexes, each with the time at which it was first seen.
     let mut samples = VecDeque::<(u64, Instant)>::new();
     let mut pause = Duration::ZERO;
-    while pauses.wait(std::mem::replace(&mut pause, SAMPLE_INTERVAL)) {
+    while stop_signal.wait(std::mem::replace(&mut pause, SAMPLE_INTERVAL)) {
         let applied = node.applied_state().ok();
         let progress = *progress.lock();
         let skew = progress.map_or(Duration::ZERO, |progress| progress.clock_skew);
@@ -44,7 +44,7 @@ pub(super) fn run(context: &Context, pauses: &Pauses) {
         }
         let archived = progress.map(|progress| progress.state);
         samples.retain(|(index, _)| archived.is_none_or(|state| *index > state.index));
-        node.note_archive(|status| {
+        node.update_archive_status(|status| {
             store.url().clone_into(&mut status.url);
             status.unarchived_since = samples.front().map(|(_, seen_at)| *seen_at);
             if let (Some((_, end)), Some(state)) = (&mut status.recovery_window, archived) {

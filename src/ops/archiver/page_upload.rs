@@ -15,7 +15,7 @@ use archive::{Name, PageFile, State, Tag, TagKind};
 use super::session::Session;
 use super::{ArchiveError, Context};
 use node::files::Manifest;
-use node::{ImageReader, NodeCounter, Scratch, Watchdog};
+use node::{NodeCounter, Scratch, SnapshotReader, Watchdog};
 
 /// The page file upload in progress, and the outcome of the previous one. Outlives sessions.
 #[derive(Default)]
@@ -36,7 +36,7 @@ enum Outcome {
 
 /// The source of a page file's pages.
 pub(super) enum Source {
-    Frozen(ImageReader),
+    Frozen(SnapshotReader),
     Staged {
         file: File,
         manifest: Manifest,
@@ -81,8 +81,8 @@ impl PageUploads {
                 |error: &ArchiveError| self.failure = Some((error.to_string(), Instant::now()));
             stage(context).inspect_err(failed)?
         } else {
-            let (image, state) = context.freeze()?;
-            (Source::Frozen(image), state)
+            let (snapshot, state) = context.freeze()?;
+            (Source::Frozen(snapshot), state)
         };
         session.append(context, Some(state.index), watchdog)?;
         // The archived log ends within a chunked transaction. The page file waits for its end.
@@ -139,7 +139,10 @@ impl PageUploads {
         }
         let (name, changed) = session.begin_page_file(context, is_snapshot)?;
         let (page_size, page_count) = match &source {
-            Source::Frozen(image) => (image.manifest().page_size, image.manifest().page_count),
+            Source::Frozen(snapshot) => (
+                snapshot.manifest().page_size,
+                snapshot.manifest().page_count,
+            ),
             Source::Staged { manifest, .. } => (manifest.page_size, manifest.page_count),
         };
         let file = PageFile {
@@ -157,7 +160,7 @@ impl PageUploads {
                     changed.as_ref(),
                     &directory,
                     |page, into| match &source {
-                        Source::Frozen(image) => image.read(page, into),
+                        Source::Frozen(snapshot) => snapshot.read(page, into),
                         Source::Staged { file, .. } => {
                             file.read_exact_at(into, page.offset(page_size))
                         }
@@ -169,7 +172,7 @@ impl PageUploads {
             }
             match (result, source) {
                 (Ok(()), _) => Outcome::Stored(name),
-                (Err(_), Source::Frozen(image)) if image.is_revoked() => Outcome::Revoked,
+                (Err(_), Source::Frozen(snapshot)) if snapshot.is_revoked() => Outcome::Revoked,
                 (Err(error), _) => Outcome::Failed(error),
             }
         };
@@ -188,12 +191,12 @@ fn stage(context: &Context) -> Result<(Source, State), ArchiveError> {
     let scratch = context.node.scratch().map_err(no_space)?;
     let file = scratch.create().map_err(ArchiveError::Staging)?;
     loop {
-        let (image, state) = context.freeze()?;
-        match image.copy_to(&file) {
-            Err(error) if !image.is_revoked() => return Err(ArchiveError::Staging(error)),
+        let (snapshot, state) = context.freeze()?;
+        match snapshot.copy_to(&file) {
+            Err(error) if !snapshot.is_revoked() => return Err(ArchiveError::Staging(error)),
             Err(_) => {}
             Ok(()) => {
-                let manifest = image.manifest().clone();
+                let manifest = snapshot.manifest().clone();
                 return Ok((
                     Source::Staged {
                         file,

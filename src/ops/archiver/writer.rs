@@ -9,10 +9,10 @@ use super::attach::{Previous, attach};
 use super::page_upload::{PageUploads, Source};
 use super::session::Session;
 use super::{ArchiveError, Context, Progress, history};
-use crate::background::Pauses;
+use crate::background::StopSignal;
 use node::{Check, NodeCounter, Problem, Watchdog};
 
-pub(super) fn run(context: &Context, pauses: &Pauses) {
+pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
     let url = context.store.url();
     let cause = format!("archiving to {url} has made no progress for {HANG_TIMEOUT:?}");
     let hang = Problem::critical(cause, STORE_REMEDY);
@@ -26,7 +26,7 @@ pub(super) fn run(context: &Context, pauses: &Pauses) {
         pages: PageUploads::default(),
     };
     let mut pause = ELECTION_POLL;
-    while pauses.wait(pause) {
+    while stop_signal.wait(pause) {
         let is_leader = context.is_active();
         let result = if is_leader {
             writer.lead()
@@ -97,9 +97,9 @@ impl Writer<'_> {
                 let (attached, first_state) = attach(context, catalog, self.previous)?;
                 let session = session.insert(attached);
                 (self.probed_at, self.pages.is_orphaned) = (None, true);
-                if let Some(image) = first_state {
+                if let Some(snapshot) = first_state {
                     self.pages
-                        .start(context, session, Source::Frozen(image), true)?;
+                        .start(context, session, Source::Frozen(snapshot), true)?;
                 }
                 (session, catalog)
             }
@@ -130,7 +130,7 @@ impl Writer<'_> {
                 .flat_map(|it| it.indexes(TagKind::Acknowledged))
                 .count(),
         });
-        context.node.note_archive(|status| {
+        context.node.update_archive_status(|status| {
             (status.timeline, status.index) = (Some(id.0), session.state.index);
             status.complete_at = session.snapshot.map(|_| SystemTime::now());
         });
@@ -148,7 +148,7 @@ impl Writer<'_> {
         self.pages.discard();
         *progress.lock() = None;
         node.report(Check::ArchiveTimeline, None);
-        node.note_archive(|status| (status.timeline, status.complete_at) = (None, None));
+        node.update_archive_status(|status| (status.timeline, status.complete_at) = (None, None));
         if self
             .probed_at
             .is_some_and(|at| at.elapsed() < FOLLOWER_PROBE_INTERVAL)
@@ -163,7 +163,7 @@ impl Writer<'_> {
         let heads = catalog.timelines().filter_map(|it| it.head?.state);
         let own = heads.filter(|state| history::can_continue(self.context, state).unwrap_or(false));
         if let Some(index) = own.map(|state| state.index).max() {
-            node.note_archive(|status| status.index = index);
+            node.update_archive_status(|status| status.index = index);
         }
         Ok(())
     }
@@ -193,7 +193,7 @@ impl Writer<'_> {
             }
         });
         node.report(Check::Archive, problem);
-        node.note_archive(|status| status.failure = failure);
+        node.update_archive_status(|status| status.failure = failure);
     }
 }
 

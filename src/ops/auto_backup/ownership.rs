@@ -7,7 +7,7 @@ use std::fmt;
 
 use archive::StoredBackup;
 
-/// The database state that a backup contains, and who wrote it.
+/// The database state that a backup contains, and the cluster that wrote it.
 #[derive(Debug)]
 pub(super) struct Label {
     pub(super) hash: String,
@@ -19,11 +19,11 @@ pub(super) struct Label {
 /// What to do about the backup at the configured path.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Decision {
-    /// There is none, or it is an earlier state of this database.
+    /// There is no backup, or it is an earlier state of this database.
     Replace,
-    /// This database probably continues it. That cannot be proven, so a copy is kept.
+    /// This database probably descends from the backup. That cannot be proven, so a copy is kept.
     TakeOver,
-    /// It must be left alone, for this reason.
+    /// The backup must not be replaced, for this reason.
     Conflict(&'static str),
 }
 

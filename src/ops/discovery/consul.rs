@@ -1,12 +1,12 @@
-//! The key in Consul: `<disco-key>/leader`, by its HTTP API.
+//! Stores the leader key in Consul as `<disco-key>/leader`, using the HTTP API.
 //!
-//! | Field | Default | |
+//! | Field | Default | Notes |
 //! |---|---|---|
-//! | `address` | `127.0.0.1:8500` | of an agent |
+//! | `address` | `127.0.0.1:8500` | address of a Consul agent |
 //! | `scheme` | `http` | or `https` |
-//! | `datacenter`, `namespace`, `partition` | the agent's | where the key is |
+//! | `datacenter`, `namespace`, `partition` | the agent's | scope of the key |
 //! | `basic_auth` | none | `username` and `password` |
-//! | `token`, `token_file` | none | the file is read anew for each request |
+//! | `token`, `token_file` | none | the file is reread for each request |
 //! | `tls_config` | none | `ca_file`, `cert_file`, `key_file`, `insecure_skip_verify` |
 
 use std::fmt;
@@ -16,9 +16,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 
-use super::config::{self, DiscoveryError, Login, Tls};
+use super::config::{self, Credentials, Tls};
+use super::error::{DiscoveryError, StoreError};
+use super::http_client::{
+    HttpClient, Response, basic_auth_header, percent_encode, unexpected_response,
+};
 use super::registry::{Entry, Store};
-use super::web::{Web, basic, escaped, refusal};
 
 #[derive(Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -26,7 +29,7 @@ struct Config {
     address: String,
     scheme: String,
     datacenter: Option<String>,
-    basic_auth: Option<Login>,
+    basic_auth: Option<Credentials>,
     token: Option<String>,
     token_file: Option<PathBuf>,
     namespace: Option<String>,
@@ -50,19 +53,19 @@ impl Default for Config {
     }
 }
 
-/// A client of Consul.
+/// A Consul client.
 pub(super) struct Consul {
-    web: Web,
-    /// Up to and with the key.
+    client: HttpClient,
+    /// The key's URL, without a query string.
     url: String,
-    /// Behind it, each with `&`.
-    place: String,
-    login: Option<String>,
+    /// Query parameters for datacenter, namespace and partition, each prefixed with `&`.
+    scope: String,
+    credentials: Option<String>,
     token: Option<String>,
     token_file: Option<PathBuf>,
 }
 
-/// Without the secrets.
+/// Omits the credentials.
 impl fmt::Debug for Consul {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Consul")
@@ -71,7 +74,7 @@ impl fmt::Debug for Consul {
     }
 }
 
-/// One key as Consul shows it.
+/// A key-value pair in Consul's response.
 #[derive(Deserialize)]
 struct Pair {
     #[serde(rename = "Value")]
@@ -82,25 +85,24 @@ impl Consul {
     pub(super) fn new(text: &str, key: &str) -> Result<Self, DiscoveryError> {
         let config: Config = config::parse(text)?;
         if !["http", "https"].contains(&config.scheme.as_str()) {
-            let problem = format!("scheme is http or https, not {:?}", config.scheme);
-            return Err(DiscoveryError::config(problem));
+            return Err(DiscoveryError::InvalidScheme(config.scheme));
         }
-        let place = [
+        let scope = [
             ("dc", &config.datacenter),
             ("ns", &config.namespace),
             ("partition", &config.partition),
         ];
-        let given = place.iter().filter_map(|(name, value)| {
+        let parameters = scope.iter().filter_map(|(name, value)| {
             let value = value.as_ref().filter(|value| !value.is_empty())?;
-            Some(format!("&{name}={}", escaped(value)))
+            Some(format!("&{name}={}", percent_encode(value)))
         });
         let (scheme, address) = (&config.scheme, &config.address);
-        let key = escaped(key.trim_matches('/'));
+        let key = percent_encode(key.trim_matches('/'));
         Ok(Self {
-            web: Web::new(config.tls_config.as_ref())?,
+            client: HttpClient::new(config.tls_config.as_ref())?,
             url: format!("{scheme}://{address}/v1/kv/{key}/leader"),
-            place: given.collect(),
-            login: config.basic_auth.as_ref().map(basic),
+            scope: parameters.collect(),
+            credentials: config.basic_auth.as_ref().map(basic_auth_header),
             token: config.token.filter(|token| !token.is_empty()),
             token_file: config
                 .token_file
@@ -108,15 +110,17 @@ impl Consul {
         })
     }
 
-    fn call(&self, method: &str, query: &str, body: Vec<u8>) -> Result<(u16, Vec<u8>), String> {
+    fn request(&self, method: &str, query: &str, body: Vec<u8>) -> Result<Response, StoreError> {
         let mut headers = Vec::new();
-        if let Some(login) = &self.login {
-            headers.push(("Authorization", login.clone()));
+        if let Some(credentials) = &self.credentials {
+            headers.push(("Authorization", credentials.clone()));
         }
         let token = match &self.token_file {
             Some(file) => {
-                let text = std::fs::read_to_string(file);
-                let text = text.map_err(|error| format!("{}: {error}", file.display()))?;
+                let text = std::fs::read_to_string(file).map_err(|source| StoreError::File {
+                    file: file.clone(),
+                    source,
+                })?;
                 Some(text.trim().to_owned())
             }
             None => self.token.clone(),
@@ -124,17 +128,17 @@ impl Consul {
         if let Some(token) = token {
             headers.push(("X-Consul-Token", token));
         }
-        let url = format!("{}?{query}{}", self.url, self.place);
-        self.web.call(method, &url, &headers, body)
+        let url = format!("{}?{query}{}", self.url, self.scope);
+        self.client.request(method, &url, &headers, body)
     }
 
-    /// Writes the key; whether it was written.
-    fn put(&self, query: &str, entry: &Entry) -> Result<bool, String> {
-        let reply = self.call("PUT", query, entry.to_json())?;
-        match (reply.0, reply.1.trim_ascii()) {
+    /// Writes the key and returns whether Consul applied the write.
+    fn put(&self, query: &str, entry: &Entry) -> Result<bool, StoreError> {
+        let response = self.request("PUT", query, entry.to_json())?;
+        match (response.0, response.1.trim_ascii()) {
             (200, b"true") => Ok(true),
             (200, b"false") => Ok(false),
-            _ => Err(refusal("PUT of the key", &reply)),
+            _ => Err(unexpected_response("PUT of the leader key", &response)),
         }
     }
 }
@@ -144,30 +148,31 @@ impl Store for Consul {
         "consul-kv"
     }
 
-    fn get(&self) -> Result<Option<Entry>, String> {
-        // Consistent: an old value would have a node look for a leader that is gone.
-        let reply = self.call("GET", "consistent", Vec::new())?;
-        match reply.0 {
+    fn get(&self) -> Result<Option<Entry>, StoreError> {
+        let request = "GET of the leader key";
+        // Use a consistent read: a stale value could name a leader that no longer exists.
+        let response = self.request("GET", "consistent", Vec::new())?;
+        match response.0 {
             404 => Ok(None),
             200 => {
-                let pairs: Vec<Pair> = serde_json::from_slice(&reply.1)
-                    .map_err(|error| format!("the key is not readable: {error}"))?;
+                let pairs: Vec<Pair> = serde_json::from_slice(&response.1)
+                    .map_err(|source| StoreError::InvalidJson { request, source })?;
                 let value = pairs.into_iter().find_map(|pair| pair.value);
-                let value = STANDARD.decode(value.unwrap_or_default());
-                Entry::from_json(&value.map_err(|error| error.to_string())?).map(Some)
+                let value = STANDARD.decode(value.unwrap_or_default())?;
+                Entry::from_json(&value).map(Some)
             }
-            _ => Err(refusal("GET of the key", &reply)),
+            _ => Err(unexpected_response(request, &response)),
         }
     }
 
-    fn create(&self, entry: &Entry) -> Result<bool, String> {
+    fn create(&self, entry: &Entry) -> Result<bool, StoreError> {
         self.put("cas=0", entry)
     }
 
-    fn set(&self, entry: &Entry) -> Result<(), String> {
+    fn set(&self, entry: &Entry) -> Result<(), StoreError> {
         match self.put("flags=0", entry)? {
             true => Ok(()),
-            false => Err("the key was not written".to_owned()),
+            false => Err(StoreError::NotWritten),
         }
     }
 }

@@ -1,32 +1,34 @@
-//! Nodes by names in the DNS.
+//! Node discovery through DNS.
 //!
-//! `dns`: `{"name": "rqlite", "port": 4002}`; every address of the name is a node, at that port, by
-//! default this node's own. `dns-srv`: `{"name": "rqlite.local", "service": "rqlite-raft"}`; the
-//! records of `_rqlite-raft._tcp.rqlite.local` name hosts and ports. Both ask the nameservers of
-//! the system, or the one that `"nameserver": "10.0.0.2:53"` names, anew each time.
+//! In `dns` mode, configured as `{"name": "rqlite", "port": 4002}`, every address of the name is a
+//! node. The port defaults to this node's Raft port. In `dns-srv` mode, configured as `{"name":
+//! "rqlite.local", "service": "rqlite-raft"}`, the SRV records of `_rqlite-raft._tcp.rqlite.local`
+//! provide hosts and ports. Both modes query the system's nameservers, or the one set by
+//! `"nameserver": "10.0.0.2:53"`, without caching.
 //!
-//! The variable `RQLITE_DISCO_DNS_HOSTS`, a list of addresses with or without ports, takes the
-//! place of the lookup in `dns`, as in rqlite.
+//! As in rqlite, the environment variable `RQLITE_DISCO_DNS_HOSTS` replaces the lookup in `dns`
+//! mode. It is a comma-separated list of addresses with optional ports.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use hickory_resolver::TokioResolver;
 use hickory_resolver::config::{NameServerConfig, ResolverConfig};
+use hickory_resolver::net::NetError;
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::proto::rr::RData;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::config::{self, DiscoveryError};
+use super::{DiscoveryError, config};
 
-/// What is asked for.
+/// The kind of DNS records to query.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum Records {
-    /// Addresses of a name.
+pub(super) enum RecordKind {
+    /// A and AAAA records.
     Addresses,
-    /// Hosts and ports of a service.
+    /// SRV records.
     Services,
 }
 
@@ -50,29 +52,29 @@ impl Default for Config {
     }
 }
 
-/// A name, and who is asked about it.
+/// Finds nodes by resolving a DNS name.
 #[derive(Debug)]
-pub struct Directory {
-    records: Records,
+pub struct DnsDiscovery {
+    records: RecordKind,
     name: String,
     service: String,
     port: u16,
     nameserver: Option<SocketAddr>,
-    /// In place of the lookup.
+    /// The value of `RQLITE_DISCO_DNS_HOSTS`, which replaces the lookup.
     hosts: Option<String>,
-    seen: Mutex<Seen>,
+    last: Mutex<LastLookup>,
 }
 
-/// How the last lookup went.
+/// The result of the last lookup, for `/status` and to avoid repeated log messages.
 #[derive(Debug, Default)]
-struct Seen {
+struct LastLookup {
     addresses: Vec<String>,
     error: Option<String>,
 }
 
-impl Directory {
+impl DnsDiscovery {
     pub(super) fn new(
-        records: Records,
+        records: RecordKind,
         text: &str,
         raft_addr: &str,
     ) -> Result<Self, DiscoveryError> {
@@ -81,14 +83,8 @@ impl Directory {
             .rsplit_once(':')
             .and_then(|(_, port)| port.parse().ok());
         let service = match (records, config.service) {
-            (Records::Services, None) => {
-                let problem = "dns-srv needs {\"name\": ..., \"service\": ...}";
-                return Err(DiscoveryError::config(problem));
-            }
-            (Records::Addresses, Some(_)) => {
-                let problem = "dns has no \"service\"; -disco-mode dns-srv has";
-                return Err(DiscoveryError::config(problem));
-            }
+            (RecordKind::Services, None) => return Err(DiscoveryError::MissingService),
+            (RecordKind::Addresses, Some(_)) => return Err(DiscoveryError::UnexpectedService),
             (_, service) => service.unwrap_or_default(),
         };
         let hosts = std::env::var("RQLITE_DISCO_DNS_HOSTS").ok();
@@ -96,42 +92,39 @@ impl Directory {
             records,
             name: config.name,
             service,
-            port: config.port.or(own_port).unwrap_or(PORT),
+            port: config.port.or(own_port).unwrap_or(DEFAULT_PORT),
             nameserver: config.nameserver,
-            hosts: hosts.filter(|hosts| !hosts.is_empty() && records == Records::Addresses),
-            seen: Mutex::default(),
+            hosts: hosts.filter(|hosts| !hosts.is_empty() && records == RecordKind::Addresses),
+            last: Mutex::default(),
         })
     }
 
-    /// The Raft addresses that the name stands for at this moment.
-    pub(super) async fn look(&self) -> Vec<String> {
+    /// Returns the current Raft addresses of the nodes, or an empty list if the lookup fails.
+    pub(super) async fn discover(&self) -> Vec<String> {
         let found = match &self.hosts {
-            Some(hosts) => Ok(self.given(hosts)),
-            None => self.ask().await,
+            Some(hosts) => Ok(self.parse_hosts(hosts)),
+            None => self.resolve().await,
         };
-        let mut seen = self.seen.lock();
+        let mut last = self.last.lock();
         match found {
             Ok(mut addresses) => {
                 addresses.sort();
                 addresses.dedup();
-                if addresses != seen.addresses {
-                    tracing::info!(name = self.name, ?addresses, "the DNS knows these nodes");
+                if addresses != last.addresses {
+                    tracing::info!(name = self.name, ?addresses, "discovered nodes through DNS");
                 }
-                *seen = Seen {
+                *last = LastLookup {
                     addresses: addresses.clone(),
                     error: None,
                 };
                 addresses
             }
             Err(error) => {
-                if seen.error.as_ref() != Some(&error) {
-                    tracing::warn!(
-                        name = self.name,
-                        error,
-                        "the DNS does not know the nodes yet"
-                    );
+                let error = error.to_string();
+                if last.error.as_ref() != Some(&error) {
+                    tracing::warn!(name = self.name, error, "DNS lookup of nodes failed");
                 }
-                *seen = Seen {
+                *last = LastLookup {
                     addresses: Vec::new(),
                     error: Some(error),
                 };
@@ -140,7 +133,7 @@ impl Directory {
         }
     }
 
-    fn given(&self, hosts: &str) -> Vec<String> {
+    fn parse_hosts(&self, hosts: &str) -> Vec<String> {
         let hosts = hosts.split(',').map(str::trim);
         let address = |host: &str| match host.parse::<IpAddr>() {
             Ok(ip) => SocketAddr::new(ip, self.port).to_string(),
@@ -150,21 +143,20 @@ impl Directory {
         hosts.filter(|host| !host.is_empty()).map(address).collect()
     }
 
-    async fn ask(&self) -> Result<Vec<String>, String> {
+    async fn resolve(&self) -> Result<Vec<String>, NetError> {
         let resolver = self.resolver()?;
         match self.records {
-            Records::Addresses => addresses(&resolver, &self.name, self.port).await,
-            Records::Services => {
-                // The dot at the end: no domain of this machine is to be tried behind it.
+            RecordKind::Addresses => addresses(&resolver, &self.name, self.port).await,
+            RecordKind::Services => {
+                // The trailing dot prevents the resolver from appending search domains.
                 let name = format!(
                     "_{}._tcp.{}.",
                     self.service,
                     self.name.trim_end_matches('.')
                 );
-                let answer = resolver.srv_lookup(name).await;
-                let answer = answer.map_err(|error| error.to_string())?;
+                let response = resolver.srv_lookup(name).await?;
                 let mut found = Vec::new();
-                for record in answer.answers() {
+                for record in response.answers() {
                     if let RData::SRV(srv) = &record.data {
                         let host = srv.target.to_ascii();
                         found.extend(addresses(&resolver, &host, srv.port).await?);
@@ -175,10 +167,11 @@ impl Directory {
         }
     }
 
-    /// A new one for each lookup: it remembers nothing, and follows changes of the system.
-    fn resolver(&self) -> Result<TokioResolver, String> {
+    /// Builds a new resolver for each lookup, so that nothing is cached and changes to the system
+    /// configuration take effect.
+    fn resolver(&self) -> Result<TokioResolver, NetError> {
         let mut builder = match self.nameserver {
-            None => TokioResolver::builder_tokio().map_err(|error| error.to_string())?,
+            None => TokioResolver::builder_tokio()?,
             Some(addr) => {
                 let mut server = NameServerConfig::udp_and_tcp(addr.ip());
                 for connection in &mut server.connections {
@@ -190,73 +183,79 @@ impl Directory {
         };
         let options = builder.options_mut();
         options.cache_size = 0;
-        options.timeout = PATIENCE;
-        builder.build().map_err(|error| error.to_string())
+        options.timeout = LOOKUP_TIMEOUT;
+        builder.build()
     }
 
     pub(super) fn status(&self) -> Value {
-        let seen = self.seen.lock();
+        let last = self.last.lock();
         let mut status = match self.records {
-            Records::Addresses => json!({
+            RecordKind::Addresses => json!({
                 "mode": "dns", "name": self.name, "port": self.port,
             }),
-            Records::Services => json!({
+            RecordKind::Services => json!({
                 "mode": "dns-srv", "name": self.name, "service": self.service,
             }),
         };
-        status["last_addresses"] = json!(seen.addresses);
-        if let Some(error) = &seen.error {
+        status["last_addresses"] = json!(last.addresses);
+        if let Some(error) = &last.error {
             status["last_error"] = json!(error);
         }
         status
     }
 }
 
-async fn addresses(resolver: &TokioResolver, host: &str, port: u16) -> Result<Vec<String>, String> {
-    let found = resolver.lookup_ip(host).await;
-    let found = found.map_err(|error| error.to_string())?;
+async fn addresses(
+    resolver: &TokioResolver,
+    host: &str,
+    port: u16,
+) -> Result<Vec<String>, NetError> {
+    let found = resolver.lookup_ip(host).await?;
     Ok(found
         .iter()
         .map(|ip| SocketAddr::new(ip, port).to_string())
         .collect())
 }
 
-/// rqlite's Raft port.
-const PORT: u16 = 4002;
-const PATIENCE: Duration = Duration::from_secs(2);
+/// rqlite's default Raft port.
+const DEFAULT_PORT: u16 = 4002;
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn directory(records: Records, text: &str) -> Result<Directory, String> {
-        Directory::new(records, text, "host:4902").map_err(|error| error.to_string())
+    fn dns(records: RecordKind, text: &str) -> Result<DnsDiscovery, DiscoveryError> {
+        DnsDiscovery::new(records, text, "host:4902")
     }
 
     #[test]
-    fn the_defaults_are_those_of_rqlite() {
-        let directory = directory(Records::Addresses, "{}").unwrap();
-        assert_eq!((&*directory.name, directory.port), ("rqlite", 4902));
-        assert_eq!(directory.status()["mode"], "dns");
+    fn defaults_match_rqlite() {
+        let dns = dns(RecordKind::Addresses, "{}").unwrap();
+        assert_eq!((&*dns.name, dns.port), ("rqlite", 4902));
+        assert_eq!(dns.status()["mode"], "dns");
     }
 
     #[test]
-    fn hosts_may_be_given_in_place_of_the_lookup() {
-        let directory = directory(Records::Addresses, r#"{"port":1}"#).unwrap();
-        let given = directory.given("10.0.0.1, 10.0.0.2:5,name, ::1,[::1]:6,");
+    fn static_host_list_is_parsed() {
+        let dns = dns(RecordKind::Addresses, r#"{"port":1}"#).unwrap();
+        let parse_hosts = dns.parse_hosts("10.0.0.1, 10.0.0.2:5,name, ::1,[::1]:6,");
         assert_eq!(
-            given,
+            parse_hosts,
             ["10.0.0.1:1", "10.0.0.2:5", "name:1", "[::1]:1", "[::1]:6"]
         );
     }
 
     #[test]
-    fn a_configuration_of_the_other_mode_is_refused() {
-        let error = directory(Records::Services, r#"{"name":"a"}"#).unwrap_err();
-        assert!(error.contains("dns-srv needs"), "{error}");
-        let error = directory(Records::Addresses, r#"{"service":"a"}"#).unwrap_err();
-        assert!(error.contains("dns-srv has"), "{error}");
-        let error = directory(Records::Addresses, r#"{"nameserver":"a"}"#).unwrap_err();
-        assert!(error.contains("-disco-config"), "{error}");
+    fn config_for_wrong_mode_is_rejected() {
+        let error = dns(RecordKind::Services, r#"{"name":"a"}"#).unwrap_err();
+        assert!(matches!(error, DiscoveryError::MissingService), "{error}");
+        let error = dns(RecordKind::Addresses, r#"{"service":"a"}"#).unwrap_err();
+        assert!(
+            matches!(error, DiscoveryError::UnexpectedService),
+            "{error}"
+        );
+        let error = dns(RecordKind::Addresses, r#"{"nameserver":"a"}"#).unwrap_err();
+        assert!(error.to_string().contains("-disco-config"), "{error}");
     }
 }

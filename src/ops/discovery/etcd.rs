@@ -1,12 +1,13 @@
-//! The key in etcd: `/<disco-key>/leader`, by the JSON form of its v3 API.
+//! Stores the leader key in etcd as `/<disco-key>/leader`, using the JSON gateway of the v3 API.
 //!
-//! | Field | Default | |
+//! | Field | Default | Notes |
 //! |---|---|---|
-//! | `endpoints` | `["localhost:2379"]` | asked one after the other until one answers |
+//! | `endpoints` | `["localhost:2379"]` | tried in order until one responds |
 //! | `username`, `password` | none | also as `"auth": {"username", "password"}` |
 //! | `tls_config` | none | `ca_file`, `cert_file`, `key_file`, `insecure_skip_verify` |
 //!
-//! An endpoint may say `http://` or `https://`; without, it is HTTPS where there is a `tls_config`.
+//! An endpoint without an `http://` or `https://` prefix uses HTTPS if `tls_config` is set, and
+//! HTTP otherwise.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -14,9 +15,10 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::config::{self, DiscoveryError, Login, Tls};
+use super::config::{self, Credentials, Tls};
+use super::error::{DiscoveryError, StoreError};
+use super::http_client::{HttpClient, Response, unexpected_response};
 use super::registry::{Entry, Store};
-use super::web::{Reply, Web, refusal};
 
 #[derive(Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -24,7 +26,7 @@ struct Config {
     endpoints: Vec<String>,
     username: Option<String>,
     password: Option<String>,
-    auth: Option<Login>,
+    auth: Option<Credentials>,
     tls_config: Option<Tls>,
 }
 
@@ -40,18 +42,18 @@ impl Default for Config {
     }
 }
 
-/// A client of etcd.
+/// An etcd client.
 pub(super) struct Etcd {
-    web: Web,
+    client: HttpClient,
     endpoints: Vec<String>,
-    /// As base64.
+    /// The leader key, base64-encoded.
     key: String,
-    login: Option<Login>,
-    /// What the login was answered with.
+    credentials: Option<Credentials>,
+    /// The cached authentication token.
     token: Mutex<Option<String>>,
 }
 
-/// Without the secrets.
+/// Omits the credentials.
 impl std::fmt::Debug for Etcd {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Etcd")
@@ -64,7 +66,7 @@ impl Etcd {
     pub(super) fn new(text: &str, key: &str) -> Result<Self, DiscoveryError> {
         let config: Config = config::parse(text)?;
         if config.endpoints.is_empty() {
-            return Err(DiscoveryError::config("endpoints: there is none"));
+            return Err(DiscoveryError::NoEndpoints);
         }
         let scheme = if config.tls_config.is_some() {
             "https"
@@ -78,73 +80,81 @@ impl Etcd {
                 false => format!("{scheme}://{endpoint}"),
             }
         };
-        let login = config.auth.or_else(|| {
-            config.username.map(|username| Login {
+        let credentials = config.auth.or_else(|| {
+            config.username.map(|username| Credentials {
                 username,
                 password: config.password.unwrap_or_default(),
             })
         });
         let key = format!("/{}/leader", key.trim_matches('/'));
         Ok(Self {
-            web: Web::new(config.tls_config.as_ref())?,
+            client: HttpClient::new(config.tls_config.as_ref())?,
             endpoints: config.endpoints.iter().map(url).collect(),
             key: STANDARD.encode(key),
-            login: login.filter(|login| !login.username.is_empty()),
+            credentials: credentials.filter(|credentials| !credentials.username.is_empty()),
             token: Mutex::default(),
         })
     }
 
-    /// Asks the endpoints until one answers, logging in as needed.
-    fn ask(&self, path: &str, request: &Value) -> Result<Value, String> {
-        let mut reply = self.send(path, request, self.token()?.as_deref())?;
-        // A token ends after some minutes, or with the etcd that gave it.
-        if self.login.is_some() && reply.0 == 401 {
-            *self.kept() = None;
-            reply = self.send(path, request, self.token()?.as_deref())?;
+    /// Sends a request to the first endpoint that responds, authenticating as needed.
+    fn post(&self, path: &'static str, request: &Value) -> Result<Value, StoreError> {
+        let mut response = self.send(path, request, self.token()?.as_deref())?;
+        // Tokens expire after a few minutes, or when the issuing etcd server restarts.
+        if self.credentials.is_some() && response.0 == 401 {
+            *self.cached_token() = None;
+            response = self.send(path, request, self.token()?.as_deref())?;
         }
-        if reply.0 != 200 {
-            return Err(refusal(path, &reply));
+        if response.0 != 200 {
+            return Err(unexpected_response(path, &response));
         }
-        serde_json::from_slice(&reply.1).map_err(|error| format!("{path}: {error}"))
+        serde_json::from_slice(&response.1).map_err(|source| StoreError::InvalidJson {
+            request: path,
+            source,
+        })
     }
 
-    fn send(&self, path: &str, request: &Value, token: Option<&str>) -> Result<Reply, String> {
+    fn send(
+        &self,
+        path: &str,
+        request: &Value,
+        token: Option<&str>,
+    ) -> Result<Response, StoreError> {
         let mut headers = vec![("Content-Type", "application/json".to_owned())];
         headers.extend(token.map(|token| ("Authorization", token.to_owned())));
-        let mut failure = String::new();
+        let mut failure = StoreError::NoEndpoints;
         for endpoint in &self.endpoints {
             let url = format!("{endpoint}{path}");
             match self
-                .web
-                .call("POST", &url, &headers, request.to_string().into_bytes())
+                .client
+                .request("POST", &url, &headers, request.to_string().into_bytes())
             {
-                Ok(reply) => return Ok(reply),
+                Ok(response) => return Ok(response),
                 Err(error) => failure = error,
             }
         }
         Err(failure)
     }
 
-    fn token(&self) -> Result<Option<String>, String> {
-        let Some(login) = &self.login else {
+    fn token(&self) -> Result<Option<String>, StoreError> {
+        let Some(credentials) = &self.credentials else {
             return Ok(None);
         };
-        if let Some(token) = &*self.kept() {
+        if let Some(token) = &*self.cached_token() {
             return Ok(Some(token.clone()));
         }
-        let request = json!({ "name": login.username, "password": login.password });
-        let reply = self.send("/v3/auth/authenticate", &request, None)?;
-        let answer: Value = serde_json::from_slice(&reply.1).unwrap_or_default();
-        match answer["token"].as_str().filter(|_| reply.0 == 200) {
+        let request = json!({ "name": credentials.username, "password": credentials.password });
+        let response = self.send("/v3/auth/authenticate", &request, None)?;
+        let body: Value = serde_json::from_slice(&response.1).unwrap_or_default();
+        match body["token"].as_str().filter(|_| response.0 == 200) {
             Some(token) => {
-                *self.kept() = Some(token.to_owned());
+                *self.cached_token() = Some(token.to_owned());
                 Ok(Some(token.to_owned()))
             }
-            None => Err(refusal("the login", &reply)),
+            None => Err(unexpected_response("authentication", &response)),
         }
     }
 
-    fn kept(&self) -> parking_lot::MutexGuard<'_, Option<String>> {
+    fn cached_token(&self) -> parking_lot::MutexGuard<'_, Option<String>> {
         self.token.lock()
     }
 
@@ -158,26 +168,26 @@ impl Store for Etcd {
         "etcd-kv"
     }
 
-    fn get(&self) -> Result<Option<Entry>, String> {
-        let answer = self.ask("/v3/kv/range", &json!({ "key": self.key }))?;
-        let Some(value) = answer["kvs"][0]["value"].as_str() else {
+    fn get(&self) -> Result<Option<Entry>, StoreError> {
+        let body = self.post("/v3/kv/range", &json!({ "key": self.key }))?;
+        let Some(value) = body["kvs"][0]["value"].as_str() else {
             return Ok(None);
         };
-        let value = STANDARD.decode(value).map_err(|error| error.to_string())?;
+        let value = STANDARD.decode(value)?;
         Entry::from_json(&value).map(Some)
     }
 
-    fn create(&self, entry: &Entry) -> Result<bool, String> {
-        // A key that was created at revision 0 does not exist.
+    fn create(&self, entry: &Entry) -> Result<bool, StoreError> {
+        // A create revision of 0 means that the key does not exist.
         let request = json!({
             "compare": [{ "key": self.key, "target": "CREATE", "createRevision": "0" }],
             "success": [{ "requestPut": self.put(entry) }],
         });
-        let answer = self.ask("/v3/kv/txn", &request)?;
-        Ok(answer["succeeded"] == true)
+        let body = self.post("/v3/kv/txn", &request)?;
+        Ok(body["succeeded"] == true)
     }
 
-    fn set(&self, entry: &Entry) -> Result<(), String> {
-        self.ask("/v3/kv/put", &self.put(entry)).map(drop)
+    fn set(&self, entry: &Entry) -> Result<(), StoreError> {
+        self.post("/v3/kv/put", &self.put(entry)).map(drop)
     }
 }

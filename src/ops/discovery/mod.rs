@@ -1,20 +1,22 @@
-//! How nodes find each other without being told addresses: by a name in the DNS, or by a key in a
-//! store that all of them can reach. The modes, keys and configurations are rqlite's.
+//! Node discovery through DNS or through a key in Consul or etcd.
 //!
-//! | Mode | Who starts the cluster | Whom the others join |
+//! The modes, keys and configuration formats are compatible with rqlite.
+//!
+//! | Mode | Bootstrapped by | Other nodes join |
 //! |---|---|---|
-//! | `dns` | as many as `-bootstrap-expect` says | the A and AAAA records of a name |
-//! | `dns-srv` | the same | the SRV records of a service |
-//! | `consul-kv` | whoever makes the key first | whom the key names: the leader |
-//! | `etcd-kv` | the same | the same |
+//! | `dns` | `-bootstrap-expect` nodes together | the A and AAAA records of a name |
+//! | `dns-srv` | `-bootstrap-expect` nodes together | the SRV records of a service |
+//! | `consul-kv` | the node that creates the key | the leader named in the key |
+//! | `etcd-kv` | the node that creates the key | the leader named in the key |
 
 mod config;
 mod consul;
 mod dns;
+mod error;
 mod etcd;
+mod http_client;
 mod registry;
 mod report;
-mod web;
 
 use std::fmt;
 use std::path::PathBuf;
@@ -23,34 +25,34 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
-pub use config::DiscoveryError;
-use dns::{Directory, Records};
-use node::{self, Found};
+use dns::{DnsDiscovery, RecordKind};
+pub use error::DiscoveryError;
+use node::{self, DiscoveryResult};
 use registry::{Registry, Store};
 pub use report::Reporter;
 
-/// How a node finds the others, as its operator has configured it.
+/// The discovery settings of a node.
 #[derive(Clone)]
 pub struct DiscoveryOptions {
     /// `consul-kv`, `dns`, `dns-srv` or `etcd-kv`.
     pub mode: String,
-    /// Under which key the leader is registered.
+    /// The key prefix under which the leader registers.
     pub key: String,
-    /// JSON, or the name of a file with it; empty: the defaults.
+    /// Inline JSON or the path of a JSON file. Empty selects the defaults.
     pub config: String,
-    /// The node's name, and the addresses that others are told.
+    /// The node's name (`-node-id`).
     pub name: String,
-    /// Where other nodes reach this one.
+    /// The advertised Raft address.
     pub raft_addr: String,
-    /// Where clients reach this one, with or without the scheme.
+    /// The advertised HTTP address, with or without a scheme.
     pub http_addr: String,
-    /// Where the node keeps its data.
+    /// The node's data directory.
     pub data_dir: PathBuf,
-    /// Whether this node may start a cluster: it has a vote.
-    pub may_found: bool,
+    /// Whether this node may bootstrap a cluster. True only for voters.
+    pub may_bootstrap: bool,
 }
 
-/// Without the configuration, which may hold secrets.
+/// Omits the configuration, which may contain secrets.
 impl fmt::Debug for DiscoveryOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("DiscoveryOptions")
@@ -60,32 +62,32 @@ impl fmt::Debug for DiscoveryOptions {
     }
 }
 
-/// One of the ways. Clones share what was seen last.
+/// A discovery mechanism. Clones share the result of the last lookup.
 #[derive(Clone, Debug)]
 pub enum Discovery {
-    /// By names.
-    Dns(Arc<Directory>),
-    /// By a key.
+    /// Discovery through DNS records.
+    Dns(Arc<DnsDiscovery>),
+    /// Discovery through a key in Consul or etcd.
     Key(Arc<Registry>),
 }
 
 impl Discovery {
-    /// Reads the configuration.
+    /// Creates the mechanism selected by `options.mode`.
     ///
     /// # Errors
     ///
-    /// [`DiscoveryError`]: what is wrong with it.
+    /// Fails if the mode is unknown, or if the configuration or its TLS files are invalid.
     pub fn new(options: DiscoveryOptions) -> Result<Self, DiscoveryError> {
         let text = config::text(&options.config)?;
         let mode = options.mode.as_str();
         match mode {
             "dns" | "dns-srv" => {
                 let records = match mode {
-                    "dns" => Records::Addresses,
-                    _ => Records::Services,
+                    "dns" => RecordKind::Addresses,
+                    _ => RecordKind::Services,
                 };
-                let directory = Directory::new(records, &text, &options.raft_addr)?;
-                Ok(Self::Dns(Arc::new(directory)))
+                let dns = DnsDiscovery::new(records, &text, &options.raft_addr)?;
+                Ok(Self::Dns(Arc::new(dns)))
             }
             "consul-kv" | "etcd-kv" => {
                 let store: Box<dyn Store> = match mode {
@@ -94,26 +96,29 @@ impl Discovery {
                 };
                 Ok(Self::Key(Arc::new(Registry::new(store, options))))
             }
-            _ => Err(DiscoveryError::mode(mode)),
+            _ => Err(DiscoveryError::UnknownMode(mode.to_owned())),
         }
     }
 
-    /// What `/status` tells about it.
+    /// Returns the discovery section of `/status`.
     #[must_use]
     pub fn status(&self) -> Value {
         match self {
-            Self::Dns(directory) => directory.status(),
+            Self::Dns(dns) => dns.status(),
             Self::Key(registry) => registry.status(),
         }
     }
 }
 
 impl node::Discovery for Discovery {
-    fn look(&self, may_found: bool) -> Pin<Box<dyn Future<Output = Found> + Send + '_>> {
+    fn discover(
+        &self,
+        may_bootstrap: bool,
+    ) -> Pin<Box<dyn Future<Output = DiscoveryResult> + Send + '_>> {
         Box::pin(async move {
             match self {
-                Self::Dns(directory) => Found::Nodes(directory.look().await),
-                Self::Key(registry) => Arc::clone(registry).look(may_found).await,
+                Self::Dns(dns) => DiscoveryResult::Nodes(dns.discover().await),
+                Self::Key(registry) => Arc::clone(registry).discover(may_bootstrap).await,
             }
         })
     }

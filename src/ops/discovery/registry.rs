@@ -1,10 +1,13 @@
-//! A key in a store that names the leader. Whoever makes the key starts the cluster; whoever finds
-//! it joins the node that it names.
+//! Node discovery through a leader key in a key-value store.
 //!
-//! To make the key is a promise that must outlive a crash: the node that made it and was killed
-//! before it had a cluster has to start one, or nobody ever will. But a node that *lost* its data,
-//! which the key still names because it led, must not: its cluster goes on elsewhere. So the
-//! promise is written into the data directory (`claimed`) before the key is made.
+//! The node that creates the key bootstraps the cluster. The other nodes join the node that the key
+//! names.
+//!
+//! The obligation to bootstrap must survive a crash: if a node creates the key and dies before
+//! bootstrapping, it must bootstrap after a restart, because no other node will. However, a former
+//! leader that has lost its data and is still named in the key must not bootstrap, because its
+//! cluster still exists. To distinguish the two cases, a node writes the marker file `claimed` to
+//! its data directory before it creates the key.
 
 use std::fs;
 use std::path::PathBuf;
@@ -16,64 +19,71 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::DiscoveryOptions;
-use node::Found;
+use super::error::StoreError;
+use node::DiscoveryResult;
 use node::blocking;
 
-/// What the key says.
+/// The value of the leader key.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub(super) struct Entry {
     /// The node's name.
     pub(super) id: String,
-    /// The URL of its HTTP interface.
+    /// The URL of the node's HTTP API.
     pub(super) api_addr: String,
-    /// Its Raft address.
+    /// The node's Raft address.
     pub(super) addr: String,
 }
 
 impl Entry {
     pub(super) fn to_json(&self) -> Vec<u8> {
-        serde_json::to_vec(self).expect("texts can be written as JSON")
+        serde_json::to_vec(self).expect("a struct of strings serializes to JSON")
     }
 
-    pub(super) fn from_json(bytes: &[u8]) -> Result<Self, String> {
-        serde_json::from_slice(bytes)
-            .map_err(|error| format!("the key holds something else than a node: {error}"))
+    pub(super) fn from_json(bytes: &[u8]) -> Result<Self, StoreError> {
+        serde_json::from_slice(bytes).map_err(StoreError::InvalidEntry)
     }
 }
 
-/// Where the key is kept. All of it blocks; an error is one line for the operator.
+/// A key-value store that holds the leader key. All operations block.
 pub(super) trait Store: std::fmt::Debug + Send + Sync {
     /// The value of `-disco-mode`.
     fn mode(&self) -> &'static str;
 
-    /// The key, if there is one.
-    fn get(&self) -> Result<Option<Entry>, String>;
+    /// Reads the key, if it exists.
+    fn get(&self) -> Result<Option<Entry>, StoreError>;
 
-    /// Makes the key unless it exists; whether it was made.
-    fn create(&self, entry: &Entry) -> Result<bool, String>;
+    /// Atomically creates the key unless it exists. Returns whether the key was created.
+    fn create(&self, entry: &Entry) -> Result<bool, StoreError>;
 
-    /// Makes or replaces the key.
-    fn set(&self, entry: &Entry) -> Result<(), String>;
+    /// Creates or overwrites the key.
+    fn set(&self, entry: &Entry) -> Result<(), StoreError>;
 }
 
-/// The key, and this node's place in it.
+/// Reads the leader key and registers this node in it.
 #[derive(Debug)]
 pub struct Registry {
     store: Box<dyn Store>,
     own: Entry,
     claim: PathBuf,
-    may_found: bool,
-    seen: Mutex<Seen>,
+    may_bootstrap: bool,
+    state: Mutex<State>,
 }
 
 #[derive(Debug, Default)]
-struct Seen {
-    /// When the store last answered.
-    contact: Option<Instant>,
-    /// When it last did not, and why.
+struct State {
+    /// The time of the last successful operation.
+    last_contact: Option<Instant>,
+    /// The time and message of the current failure, cleared by the next success.
     failure: Option<(Instant, String)>,
-    /// What was said about the key last.
-    told: Option<&'static str>,
+    /// The last reason for waiting that was logged.
+    logged_wait: Option<WaitReason>,
+}
+
+/// The reason a node can neither join nor bootstrap a cluster yet.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum WaitReason {
+    KeyNamesThisNode,
+    NoLeader,
 }
 
 impl Registry {
@@ -86,74 +96,72 @@ impl Registry {
                 addr: options.raft_addr,
             },
             claim: options.data_dir.join("claimed"),
-            may_found: options.may_found,
-            seen: Mutex::default(),
+            may_bootstrap: options.may_bootstrap,
+            state: Mutex::default(),
         }
     }
 
-    /// Whom to join, or that there is nobody. A store that failed is left alone for a while.
-    pub(super) async fn look(self: Arc<Self>, may_found: bool) -> Found {
+    /// Determines whether to join or bootstrap. After a failure, waits [`RETRY_INTERVAL`] before
+    /// contacting the store again.
+    pub(super) async fn discover(self: Arc<Self>, may_bootstrap: bool) -> DiscoveryResult {
         let failed = self
-            .seen
+            .state
             .lock()
             .failure
             .as_ref()
             .map(|(at, _)| at.elapsed());
-        if failed.is_some_and(|since| since < RETRY) {
-            return Found::Silence;
+        if failed.is_some_and(|since| since < RETRY_INTERVAL) {
+            return DiscoveryResult::Unavailable;
         }
-        let asked = Arc::clone(&self);
-        let may_found = may_found && self.may_found;
-        let found = blocking(move || asked.ask(may_found)).await;
-        self.note(&found);
-        found.unwrap_or(Found::Silence)
+        let registry = Arc::clone(&self);
+        let may_bootstrap = may_bootstrap && self.may_bootstrap;
+        let found = blocking(move || registry.query_store(may_bootstrap)).await;
+        self.record_outcome(&found);
+        found.unwrap_or(DiscoveryResult::Unavailable)
     }
 
-    fn ask(&self, may_found: bool) -> Result<Found, String> {
+    fn query_store(&self, may_bootstrap: bool) -> Result<DiscoveryResult, StoreError> {
         match self.store.get()? {
             Some(leader) if leader.id != self.own.id || leader.addr != self.own.addr => {
-                if may_found {
+                if may_bootstrap {
                     self.unclaim()?;
                 }
-                Ok(Found::Nodes(vec![leader.addr]))
+                Ok(DiscoveryResult::Nodes(vec![leader.addr]))
             }
-            // The promise of a node that was killed before it could keep it.
-            Some(_) if may_found && self.claim.exists() => Ok(Found::Alone),
+            // This node created the key but stopped before it could bootstrap.
+            Some(_) if may_bootstrap && self.claim.exists() => Ok(DiscoveryResult::Bootstrap),
             Some(_) => {
-                if may_found {
-                    self.tell(
-                        "the key names this node, which has no data: waiting until another one \
-                         leads and is named; if no other node has data, remove the key",
-                    );
+                if may_bootstrap {
+                    self.log_wait(WaitReason::KeyNamesThisNode);
                 }
-                Ok(Found::Nodes(Vec::new()))
+                Ok(DiscoveryResult::Nodes(Vec::new()))
             }
-            None if may_found => {
+            None if may_bootstrap => {
                 self.claim()?;
                 match self.store.create(&self.own)? {
                     true => {
-                        tracing::info!(key = ?self.own, "this node made the key");
-                        Ok(Found::Alone)
+                        tracing::info!(key = ?self.own, "created the leader key");
+                        Ok(DiscoveryResult::Bootstrap)
                     }
-                    // Somebody was faster; the next look finds out who.
-                    false => Ok(Found::Nodes(Vec::new())),
+                    // Another node won the race. The next lookup returns its address.
+                    false => Ok(DiscoveryResult::Nodes(Vec::new())),
                 }
             }
             None => {
-                self.tell("there is no leader to be joined yet");
-                Ok(Found::Nodes(Vec::new()))
+                self.log_wait(WaitReason::NoLeader);
+                Ok(DiscoveryResult::Nodes(Vec::new()))
             }
         }
     }
 
-    /// Registers this node, which leads. Blocks.
-    pub(super) fn register(&self) -> Result<(), String> {
+    /// Registers this node as the leader. Blocks.
+    pub(super) fn register(&self) -> Result<(), StoreError> {
         let registered = self.store.set(&self.own);
-        self.note(&registered);
+        self.record_outcome(&registered);
         registered
     }
 
-    fn claim(&self) -> Result<(), String> {
+    fn claim(&self) -> Result<(), StoreError> {
         let write = || {
             fs::File::create(&self.claim)?.sync_all()?;
             match self.claim.parent() {
@@ -161,71 +169,77 @@ impl Registry {
                 None => Ok(()),
             }
         };
-        write().map_err(|error| format!("{}: {error}", self.claim.display()))
+        write().map_err(|error| self.claim_error(error))
     }
 
-    fn unclaim(&self) -> Result<(), String> {
+    fn unclaim(&self) -> Result<(), StoreError> {
         match fs::remove_file(&self.claim) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                Err(format!("{}: {error}", self.claim.display()))
+                Err(self.claim_error(error))
             }
             _ => Ok(()),
         }
     }
 
-    /// Remembers how it went; logs a failure once, and its end.
-    fn note<T>(&self, outcome: &Result<T, String>) {
+    fn claim_error(&self, source: std::io::Error) -> StoreError {
+        let file = self.claim.clone();
+        StoreError::File { file, source }
+    }
+
+    /// Records the outcome of an operation. Logs each new failure once, and the recovery from it.
+    fn record_outcome<T>(&self, outcome: &Result<T, StoreError>) {
         let mode = self.store.mode();
-        let mut seen = self.seen.lock();
+        let mut state = self.state.lock();
         match outcome {
             Ok(_) => {
-                seen.contact = Some(Instant::now());
-                if seen.failure.take().is_some() {
-                    tracing::info!(mode, "the store answers");
+                state.last_contact = Some(Instant::now());
+                if state.failure.take().is_some() {
+                    tracing::info!(mode, "the discovery store is available again");
                 }
             }
             Err(error) => {
-                let known = seen
-                    .failure
-                    .as_ref()
-                    .is_some_and(|(_, known)| known == error);
-                if !known {
-                    tracing::warn!(
-                        mode,
-                        error,
-                        "the store does not do what it is asked, trying on"
-                    );
+                let error = error.to_string();
+                let previous = state.failure.as_ref().map(|(_, message)| message);
+                if previous != Some(&error) {
+                    tracing::warn!(mode, error, "discovery store request failed; retrying");
                 }
-                seen.failure = Some((Instant::now(), error.clone()));
+                state.failure = Some((Instant::now(), error));
             }
         }
     }
 
-    /// Logs something about the key, once.
-    fn tell(&self, what: &'static str) {
-        let mut seen = self.seen.lock();
-        if seen.told != Some(what) {
-            tracing::warn!(mode = self.store.mode(), "{what}");
-            seen.told = Some(what);
+    /// Logs why this node is waiting, unless the reason is unchanged.
+    fn log_wait(&self, reason: WaitReason) {
+        let message = match reason {
+            WaitReason::KeyNamesThisNode => {
+                "the leader key names this node, which has no data; waiting for another node to \
+                 register as leader. If no other node has data, delete the key"
+            }
+            WaitReason::NoLeader => "no leader is registered yet; waiting to join",
+        };
+        let mut state = self.state.lock();
+        if state.logged_wait != Some(reason) {
+            tracing::warn!(mode = self.store.mode(), "{message}");
+            state.logged_wait = Some(reason);
         }
     }
 
     pub(super) fn status(&self) -> Value {
-        let seen = self.seen.lock();
+        let state = self.state.lock();
         let mut status = json!({
             "mode": self.store.mode(),
             "register_interval": "3s",
             "report_interval": "10s",
         });
-        if let Some(at) = seen.contact {
+        if let Some(at) = state.last_contact {
             status["seconds_since_contact"] = json!(at.elapsed().as_secs());
         }
-        if let Some((_, error)) = &seen.failure {
+        if let Some((_, error)) = &state.failure {
             status["last_error"] = json!(error);
         }
         status
     }
 }
 
-/// After a failure.
-pub(super) const RETRY: Duration = Duration::from_secs(3);
+/// The delay before retrying after a failure.
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(3);

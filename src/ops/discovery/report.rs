@@ -1,5 +1,5 @@
-//! The leader writes itself into the key: when it has become one, and from time to time, in case
-//! somebody else has changed or lost the key.
+//! Registers the leader in the discovery key: on election, and then periodically in case the key
+//! has been overwritten or deleted.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -7,16 +7,16 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 
 use super::Discovery;
-use super::registry::{RETRY, Registry};
+use super::registry::{RETRY_INTERVAL, Registry};
 use node::Node;
 use node::blocking;
 
-/// Keeps the key up to date as long as it exists.
+/// A background task that keeps the leader key up to date. Stops when dropped.
 #[derive(Debug)]
 pub struct Reporter(Option<JoinHandle<()>>);
 
 impl Reporter {
-    /// Starts it, where there is a key. To be called on a runtime.
+    /// Starts the task, except in the DNS modes, which have no key. Requires a tokio runtime.
     #[must_use]
     pub fn start(node: &Node, discovery: &Discovery) -> Self {
         match discovery {
@@ -38,11 +38,11 @@ impl Drop for Reporter {
 }
 
 async fn report(node: Node, registry: Arc<Registry>) {
-    // When it is due; at once for a new leader.
+    // The time of the next registration. `None` makes a new leader register immediately.
     let mut due: Option<Instant> = None;
     loop {
-        tokio::time::sleep(LOOK).await;
-        if !node.leads() {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        if !node.is_leader() {
             due = None;
             continue;
         }
@@ -50,15 +50,19 @@ async fn report(node: Node, registry: Arc<Registry>) {
             continue;
         }
         let registering = Arc::clone(&registry);
-        let well = blocking(move || registering.register()).await.is_ok();
-        if well && due.is_none() {
+        let succeeded = blocking(move || registering.register()).await.is_ok();
+        if succeeded && due.is_none() {
             tracing::info!("registered as the leader");
         }
-        let pause = if well { INTERVAL } else { RETRY };
+        let pause = if succeeded {
+            REGISTER_INTERVAL
+        } else {
+            RETRY_INTERVAL
+        };
         due = Some(Instant::now() + pause);
     }
 }
 
-/// How often a node looks whether it leads.
-const LOOK: Duration = Duration::from_millis(200);
-const INTERVAL: Duration = Duration::from_secs(10);
+/// How often the task checks whether this node is the leader.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const REGISTER_INTERVAL: Duration = Duration::from_secs(10);

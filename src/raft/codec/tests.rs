@@ -26,11 +26,15 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Every truncation must be refused; every flipped bit must be refused or give another value.
-fn damage<T: PartialEq>(golden: &[u8], value: &T, decode: impl Fn(&[u8]) -> Option<T>) {
+/// Every truncation must be rejected. Every bit flip must be rejected or change the decoded value.
+fn assert_detects_corruption<T: PartialEq>(
+    golden: &[u8],
+    value: &T,
+    decode: impl Fn(&[u8]) -> Option<T>,
+) {
     assert!(decode(golden).is_some_and(|decoded| decoded == *value));
     for length in 0..golden.len() {
-        assert!(decode(&golden[..length]).is_none(), "cut to {length}");
+        assert!(decode(&golden[..length]).is_none(), "truncated to {length}");
     }
     for bit in 0..golden.len() * 8 {
         let mut bytes = golden.to_vec();
@@ -42,11 +46,11 @@ fn damage<T: PartialEq>(golden: &[u8], value: &T, decode: impl Fn(&[u8]) -> Opti
     }
     let mut longer = golden.to_vec();
     longer.push(0);
-    assert!(decode(&longer).is_none(), "one byte more");
+    assert!(decode(&longer).is_none(), "trailing byte");
 }
 
 #[test]
-fn a_log_id_has_these_bytes() {
+fn log_id_golden_bytes() {
     let mut bytes = Vec::new();
     encode_log_id(&sample_log_id(), &mut bytes);
     assert_eq!(
@@ -57,11 +61,11 @@ fn a_log_id_has_these_bytes() {
             "0605000000000000", // index
         )
     );
-    damage(&bytes, &sample_log_id(), |bytes| decode_log_id(bytes).ok());
+    assert_detects_corruption(&bytes, &sample_log_id(), |bytes| decode_log_id(bytes).ok());
 }
 
 #[test]
-fn an_optional_log_id_has_these_bytes() {
+fn optional_log_id_golden_bytes() {
     let mut bytes = Vec::new();
     encode_log_id_option(Some(&sample_log_id()), &mut bytes);
     assert_eq!(
@@ -73,17 +77,17 @@ fn an_optional_log_id_has_these_bytes() {
             "0605000000000000"
         )
     );
-    damage(&bytes, &Some(sample_log_id()), |bytes| {
+    assert_detects_corruption(&bytes, &Some(sample_log_id()), |bytes| {
         decode_log_id_option(bytes).ok()
     });
     let mut none = Vec::new();
     encode_log_id_option(None, &mut none);
     assert_eq!(none, [0; LOG_ID_OPTION_BYTES]);
-    damage(&none, &None, |bytes| decode_log_id_option(bytes).ok());
+    assert_detects_corruption(&none, &None, |bytes| decode_log_id_option(bytes).ok());
 }
 
 #[test]
-fn a_vote_has_these_bytes() {
+fn vote_golden_bytes() {
     let vote = Vote {
         leader_id: LeaderId {
             term: 7,
@@ -102,11 +106,11 @@ fn a_vote_has_these_bytes() {
             "00000000000000",   // reserved
         )
     );
-    damage(&bytes, &vote, |bytes| decode_vote(bytes).ok());
+    assert_detects_corruption(&bytes, &vote, |bytes| decode_vote(bytes).ok());
 }
 
 #[test]
-fn a_membership_has_these_bytes() {
+fn membership_golden_bytes() {
     let bytes = encode_membership(&sample_membership());
     assert_eq!(
         hex(&bytes),
@@ -129,33 +133,33 @@ fn a_membership_has_these_bytes() {
             "6263723a31",                                       // "bc", "r:1", ""
         )
     );
-    damage(&bytes, &sample_membership(), |bytes| {
+    assert_detects_corruption(&bytes, &sample_membership(), |bytes| {
         decode_membership(bytes).ok()
     });
 }
 
 #[test]
-fn the_empty_membership_survives_and_a_newer_version_is_told_from_damage() {
+fn empty_membership_round_trips_and_version_is_checked() {
     let empty = StoredMembership::default();
     let mut bytes = encode_membership(&empty);
     assert_eq!(decode_membership(&bytes), Ok(empty));
     bytes[0] = 3;
-    let refused = CodecError::Unsupported {
+    let expected = CodecError::Unsupported {
         what: "membership",
         version: 3,
     };
-    assert_eq!(decode_membership(&bytes), Err(refused));
-    // Nobody writes the version with roles where there are none.
+    assert_eq!(decode_membership(&bytes), Err(expected));
+    // Version 2 is never written for a membership without roles.
     bytes[0] = 2;
-    let refused = CodecError::Invalid {
+    let expected = CodecError::Invalid {
         what: "membership",
         offset: 0,
     };
-    assert_eq!(decode_membership(&bytes), Err(refused));
+    assert_eq!(decode_membership(&bytes), Err(expected));
 }
 
 #[test]
-fn a_membership_with_roles_has_these_bytes() {
+fn membership_with_roles_golden_bytes() {
     let member = |name: &str, role| Member {
         name: name.to_owned(),
         role,
@@ -175,7 +179,7 @@ fn a_membership_with_roles_has_these_bytes() {
             "0200",                                             // version
             "000000000000",                                     // reserved
             "0000000000000000",                                 // no log id
-            "000000000000000000000000000000000000000000000000", // in its place
+            "000000000000000000000000000000000000000000000000", // zeroed log id
             "01000000",                                         // one set
             "03000000",                                         // three members
             "010000000100000000000000",                         // one voter: 1
@@ -190,18 +194,18 @@ fn a_membership_with_roles_has_these_bytes() {
             "6302",                                             // "c", leaving
         )
     );
-    damage(&bytes, &stored, |bytes| decode_membership(bytes).ok());
+    assert_detects_corruption(&bytes, &stored, |bytes| decode_membership(bytes).ok());
 }
 
 #[test]
-fn a_length_beyond_the_bytes_is_refused_before_anything_is_allocated() {
+fn oversized_length_is_rejected_before_allocation() {
     let mut bytes = encode_membership(&sample_membership());
     bytes[44..48].copy_from_slice(&u32::MAX.to_le_bytes());
-    let refused = CodecError::Invalid {
+    let expected = CodecError::Invalid {
         what: "membership",
         offset: 44,
     };
-    assert_eq!(decode_membership(&bytes), Err(refused));
+    assert_eq!(decode_membership(&bytes), Err(expected));
     let mut entry = Vec::new();
     let payload = EntryPayload::Normal(Payload(Bytes::from_static(b"abc")));
     encode_entry(
@@ -213,22 +217,22 @@ fn a_length_beyond_the_bytes_is_refused_before_anything_is_allocated() {
     )
     .unwrap();
     entry[28..32].copy_from_slice(&u32::MAX.to_le_bytes());
-    let refused = CodecError::Invalid {
+    let expected = CodecError::Invalid {
         what: "entry",
         offset: 28,
     };
-    assert_eq!(decode_entry(Bytes::from(entry)), Err(refused));
+    assert_eq!(decode_entry(Bytes::from(entry)), Err(expected));
 }
 
 #[test]
-fn an_entry_has_these_bytes_whatever_it_carries() {
+fn entry_golden_bytes() {
     let log_id = "020100000000000004030000000000000605000000000000";
     let membership = sample_membership().membership().clone();
     let body = encode_membership(&StoredMembership::new(None, membership.clone()));
     let cases = [
         (EntryPayload::Blank, "0000000000000000".to_owned()),
         (
-            EntryPayload::Normal(Payload::mark()),
+            EntryPayload::Normal(Payload::noop()),
             "0100000000000000".to_owned(),
         ),
         (
@@ -248,14 +252,14 @@ fn an_entry_has_these_bytes_whatever_it_carries() {
         let mut bytes = Vec::new();
         encode_entry(&entry, &mut bytes).unwrap();
         assert_eq!(hex(&bytes), format!("{log_id}{expected}"));
-        damage(&bytes, &entry, |bytes| {
+        assert_detects_corruption(&bytes, &entry, |bytes| {
             decode_entry(Bytes::copy_from_slice(bytes)).ok()
         });
     }
 }
 
 #[test]
-fn a_decoded_payload_shares_the_bytes_it_was_read_from() {
+fn decoded_payload_is_zero_copy() {
     let payload = EntryPayload::Normal(Payload(Bytes::from_static(b"abc")));
     let mut bytes = Vec::new();
     encode_entry(
@@ -268,7 +272,7 @@ fn a_decoded_payload_shares_the_bytes_it_was_read_from() {
     .unwrap();
     let bytes = Bytes::from(bytes);
     let EntryPayload::Normal(payload) = decode_entry(bytes.clone()).unwrap().payload else {
-        panic!("a payload came back as something else");
+        panic!("expected a normal payload");
     };
-    assert_eq!(payload.0.as_ptr(), bytes[ENTRY_HEAD_BYTES..].as_ptr());
+    assert_eq!(payload.0.as_ptr(), bytes[ENTRY_HEADER_BYTES..].as_ptr());
 }

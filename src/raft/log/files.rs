@@ -1,8 +1,8 @@
-//! The only way the log touches the file system.
+//! The file system abstraction through which the log performs all I/O.
 //!
-//! Two small traits stand between the log and the disk, so that a test can answer "was this byte
-//! synced?", cut the power at any call and fail any of them. What the log relies on is written at
-//! each method.
+//! Tests implement [`Files`] and [`File`] to track which bytes are synced, to simulate power loss
+//! at any call, and to inject I/O errors. Each method documents the guarantee that the log relies
+//! on.
 
 use std::fmt;
 use std::fs::{self, DirBuilder, File as StdFile, OpenOptions};
@@ -13,21 +13,21 @@ use std::sync::Arc;
 
 /// A directory of files. Names are plain file names in that directory.
 pub trait Files: Send + Sync + 'static {
-    /// Where a file stands, for messages.
+    /// Returns the full path of a file, for use in messages.
     fn path(&self, name: &str) -> PathBuf;
     /// The names of all files, in no particular order.
     fn list(&self) -> io::Result<Vec<String>>;
-    /// Creates an empty file to read and write; an existing one is emptied. Its name is durable
-    /// after the next [`sync_dir`](Self::sync_dir).
+    /// Creates a file for reading and writing, truncating an existing one. The directory entry is
+    /// durable after the next [`sync_dir`](Self::sync_dir).
     fn create(&self, name: &str) -> io::Result<Arc<dyn File>>;
-    /// Opens an existing file to read and write.
+    /// Opens an existing file for reading and writing.
     fn open(&self, name: &str) -> io::Result<Arc<dyn File>>;
-    /// Gives a file another name, durable after the next [`sync_dir`](Self::sync_dir).
+    /// Renames a file. Durable after the next [`sync_dir`](Self::sync_dir).
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
-    /// Removes a name, durable after the next [`sync_dir`](Self::sync_dir). Whoever has the file
-    /// open can go on reading it.
+    /// Unlinks a file. Durable after the next [`sync_dir`](Self::sync_dir). Open handles remain
+    /// readable.
     fn remove(&self, name: &str) -> io::Result<()>;
-    /// Makes the names durable.
+    /// Makes the directory entries durable.
     fn sync_dir(&self) -> io::Result<()>;
 }
 
@@ -37,15 +37,15 @@ impl fmt::Debug for dyn Files {
     }
 }
 
-/// An open file. Positions are absolute; there is no cursor, so that readers need no lock.
+/// An open file with positional I/O. There is no cursor, so readers need no lock.
 pub trait File: Send + Sync + 'static {
-    /// Its length in bytes.
+    /// Returns the file size in bytes.
     fn length(&self) -> io::Result<u64>;
-    /// Reads at most `buffer.len()` bytes at `offset`; 0 at the end of the file.
+    /// Reads up to `buffer.len()` bytes at `offset` and returns the count, or 0 at end of file.
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize>;
-    /// Writes at most all of `bytes` at `offset` and says how many.
+    /// Writes up to `bytes.len()` bytes at `offset` and returns the count.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<usize>;
-    /// Makes the bytes, and the length they need, durable.
+    /// Makes the file's contents and size durable (`fdatasync`).
     fn sync_data(&self) -> io::Result<()>;
 
     /// Reads exactly `buffer.len()` bytes.
@@ -64,7 +64,7 @@ pub trait File: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Writes all of `bytes`; a short write is continued where it stopped.
+    /// Writes all of `bytes`, continuing after short writes.
     fn write_all_at(&self, mut bytes: &[u8], mut offset: u64) -> io::Result<()> {
         while !bytes.is_empty() {
             match self.write_at(bytes, offset) {
@@ -81,18 +81,18 @@ pub trait File: Send + Sync + 'static {
     }
 }
 
-/// A directory on disk, held by this process alone.
+/// A directory on disk, exclusively locked by this process.
 pub struct RealFiles {
     directory: PathBuf,
-    // Closing it gives up the lock.
+    // Closing the file releases the lock.
     _lock: StdFile,
 }
 
 const LOCK_NAME: &str = "lock";
 
 impl RealFiles {
-    /// Opens the directory, creating it if need be, and locks it against other processes: two
-    /// writers would destroy each other's log. `WouldBlock` = another process holds it.
+    /// Opens the directory, creating it if necessary, and locks it, because two writers would
+    /// corrupt the log. Fails with `WouldBlock` if another process holds the lock.
     pub fn open(directory: &Path) -> io::Result<Self> {
         DirBuilder::new()
             .recursive(true)
@@ -108,7 +108,7 @@ impl RealFiles {
         let mut lock = options.open(directory.join(LOCK_NAME))?;
         if let Err(error) = lock.try_lock() {
             let error = io::Error::from(error);
-            // Whoever has it has written down who that is.
+            // The lock holder writes its process id into the lock file.
             let mut holder = String::new();
             let known = lock
                 .read_to_string(&mut holder)
@@ -117,13 +117,13 @@ impl RealFiles {
                 io::ErrorKind::WouldBlock if known => io::Error::new(
                     io::ErrorKind::WouldBlock,
                     format!(
-                        "process {holder} is using it; stop that one, or take another directory"
+                        "process {holder} is using it; stop that process or use another directory"
                     ),
                 ),
                 _ => error,
             });
         }
-        // For the sentence above; a full disk goes without.
+        // Best effort: the id only improves the error above, and the disk may be full.
         let _ = lock
             .set_len(0)
             .and_then(|()| write!(lock, "{}", std::process::id()));
@@ -159,7 +159,7 @@ impl Files for RealFiles {
     fn list(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in fs::read_dir(&self.directory)? {
-            // A name that is not UTF-8 is none of ours.
+            // The log never creates non-UTF-8 names.
             if let Ok(name) = entry?.file_name().into_string() {
                 names.push(name);
             }

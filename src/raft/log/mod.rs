@@ -1,37 +1,37 @@
-//! The log of this node: entries, vote, truncations, purges and the committed position, on disk.
+//! The on-disk Raft log: entries, the vote, truncations, purges and the committed position.
 //!
-//! The log is a chain of segments. Everything that changes it is a record in one ordered queue; a
-//! thread of its own takes what is queued, writes it as one batch at the end of the last segment,
-//! syncs once, and then acknowledges in order. Nothing is ever overwritten: a truncation is a
-//! record like any other, and a purge deletes whole segments once its record is durable.
+//! The log is a sequence of append-only segment files. Every change is a record in a single ordered
+//! queue. A dedicated thread takes the queued records, appends them to the last segment as one
+//! batch, syncs once, and acknowledges them in order. Durable records are never modified: a
+//! truncation is itself a record, and a purge deletes whole segments once its record is durable.
 //!
-//! | file | |
+//! | Module | Purpose |
 //! |---|---|
-//! | `files` | the only way to the file system |
-//! | `format` | the bytes of segment headers, batches and records |
-//! | `segment` | one segment file: create, grow, append, walk |
-//! | `table` | which entries there are, where they stand, and the recent ones themselves |
-//! | `recover`, `walk` | what to do about whatever is found at start-up, and finding it |
-//! | `queue` | what was submitted and is not yet written |
-//! | `writer`, `synced` | the thread that writes, and when it did |
+//! | `files` | file system abstraction |
+//! | `format` | encoding of segment headers, batches and records |
+//! | `segment` | creating, preallocating, appending to and reading one segment file |
+//! | `table` | in-memory index of entry locations, and cache of recent entries |
+//! | `recover`, `replay` | crash recovery: the decision table, and replay of the segments |
+//! | `queue` | submissions that are not yet written |
+//! | `writer`, `sync_times` | the log writer thread, and the timing of its recent batches |
 //! | `store` | openraft's storage interface |
-//! | `survey` | reading a segment for its own sake, past damage; for tools |
+//! | `scanner` | read-only, corruption-tolerant segment reader for diagnostic tools |
 //!
-//! After a failed write or sync the log is *latched*: every later call fails, nothing is retried. A
-//! sync that failed once says nothing when it succeeds the second time, because the kernel may
-//! have dropped the pages.
+//! After a failed write or sync the log is *latched*: the failure is permanent, later operations
+//! fail, and nothing is retried. A retried sync that succeeds proves nothing, because the kernel
+//! may have dropped the dirty pages after the first failure.
 
-mod failure;
+mod error;
 mod files;
 mod format;
 mod queue;
 mod recover;
+mod replay;
+mod scanner;
 mod segment;
 mod store;
-mod survey;
-mod synced;
+mod sync_times;
 mod table;
-mod walk;
 mod writer;
 
 use std::ops::Range;
@@ -44,28 +44,29 @@ use wal::{ClusterId, Position};
 
 use crate::{Entry, log_id_of, position_of};
 use queue::Shared;
-use writer::Owner;
+use writer::WriterHandle;
 
-pub use failure::LogError;
+pub use error::{Corruption, LogError};
 pub use files::{File, Files, RealFiles};
-pub use format::{HeaderFault, VERSION};
-pub use recover::BatchVerdict;
+pub use format::{SegmentHeaderError, VERSION};
+pub use recover::RecoveryAction;
+pub use scanner::{ChecksumStatus, LogRecord, SegmentInfo, SegmentItem, SegmentScanner};
 pub use segment::SegmentName;
-pub use survey::{Finding, LogRecord, SegmentFacts, Soundness, Survey};
 
-/// The largest entry that is accepted, in bytes, encoded: far above what is ever proposed, far
-/// below what the length fields hold.
+/// Maximum size of an encoded entry in bytes. Far above any real proposal, and well within the
+/// 32-bit length fields.
 pub const ENTRY_BYTES_MAX: usize = 1 << 30;
 
-/// Sizes of the log.
+/// Size limits of the log.
 #[derive(Clone, Copy, Debug)]
 pub struct LogOptions {
-    /// Bytes of a segment. An entry that does not fit gets a segment of its own size.
+    /// Segment size in bytes. An entry that is larger gets a segment sized to fit it.
     pub segment_bytes: u64,
-    /// Bytes of records that are written and synced at once; one record may exceed it. Small
-    /// enough that a vote or a heartbeat's answer never waits long for its sync.
+    /// Maximum bytes written and synced in one batch; a single record may exceed the limit. Keep it
+    /// small so that a vote or a heartbeat reply never waits long for a sync.
     pub batch_bytes_max: usize,
-    /// Bytes of recent entries kept in memory. Entries not yet durable are kept beyond it.
+    /// Maximum bytes of recent entries cached in memory. Entries that are not yet durable stay
+    /// cached regardless.
     pub cache_bytes_max: usize,
 }
 
@@ -79,41 +80,46 @@ impl Default for LogOptions {
     }
 }
 
-/// Whose log it is. A log is opened only by the node, and in the cluster, it was created for.
+/// The owner of a log. Only the node and cluster that created a log can open it.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct LogIdentity {
-    /// The cluster.
+    /// The cluster id.
     pub cluster: ClusterId,
     /// The node's Raft id.
     pub node: u64,
 }
 
-/// What is durable in this node's log.
+/// The durable positions of this node's log.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-pub struct DurableMark {
-    /// The last entry that is synced and still part of the log (or the last purged one). It steps
-    /// back when the log is truncated. To wait for an entry use [`Log::wait_durable`]: comparing
-    /// positions is wrong while a truncation is under way.
+pub struct DurableWatermark {
+    /// The last entry that is synced and still in the log, or else the last purged entry.
+    /// Truncation moves it backwards. Use [`Log::wait_durable`] to wait for an entry: comparing
+    /// positions gives wrong results while a truncation is in progress.
     pub last: Option<Position>,
     /// The committed position that recovery would find.
     pub committed: Option<Position>,
-    /// Marks are published by several threads; an older one never replaces a newer one.
+    /// Orders watermarks, which several threads publish, so that a stale one is ignored.
     revision: u64,
 }
 
-/// The log. Handles are cheap clones of one another.
+/// A handle to the Raft log. Clones are cheap and refer to the same log.
 #[derive(Clone)]
 pub struct Log {
     shared: Arc<Shared>,
-    // When the last handle goes, the writer finishes what is queued and ends.
-    owner: Arc<Owner>,
+    // When the last handle is dropped, the writer thread drains the queue and exits.
+    writer: Arc<WriterHandle>,
 }
 
 impl Log {
-    /// Opens the log in a directory, or creates it there. A log of another cluster or node is
-    /// refused, and so is one whose interior is damaged; a torn tail is cut, because it was never
-    /// acknowledged.
-    // By value: the log keeps the directory for itself.
+    /// Opens the log in a directory, creating it if the directory has no segments. A torn final
+    /// batch is discarded because it was never acknowledged.
+    ///
+    /// # Errors
+    ///
+    /// [`LogError::IdentityMismatch`] if the log belongs to another node or cluster,
+    /// [`LogError::Corrupt`] if durable data is corrupt, [`LogError::Unsupported`] for a newer
+    /// format, and [`LogError::Io`] if a file operation fails.
+    // Taken by value because the log keeps the directory.
     #[allow(clippy::needless_pass_by_value)]
     pub fn open(
         files: Arc<dyn Files>,
@@ -121,20 +127,24 @@ impl Log {
         options: LogOptions,
     ) -> Result<Self, LogError> {
         let recovered = recover::recover(&files, identity, &options)?;
-        let (shared, owner) = writer::start(&files, options, recovered)?;
+        let (shared, writer) = writer::start(&files, options, recovered)?;
         Ok(Self {
             shared,
-            owner: Arc::new(owner),
+            writer: Arc::new(writer),
         })
     }
 
-    /// Follows what is durable. Every sync notifies.
-    pub fn durable(&self) -> watch::Receiver<DurableMark> {
+    /// Subscribes to the durable watermark, which is published after every sync.
+    pub fn durable(&self) -> watch::Receiver<DurableWatermark> {
         self.shared.durable.subscribe()
     }
 
-    /// Waits until the entry at `position` is synced by this node.
-    /// [`LogError::Missing`] = the log does not contain it, now or any more.
+    /// Waits until this node has synced the entry at `position`.
+    ///
+    /// # Errors
+    ///
+    /// [`LogError::Missing`] if the entry is not in the log or is truncated during the wait;
+    /// [`LogError::Failed`] or [`LogError::Closed`] if the log stops first.
     pub async fn wait_durable(&self, position: Position) -> Result<(), LogError> {
         let mut durable = self.shared.durable.subscribe();
         loop {
@@ -143,7 +153,7 @@ impl Log {
                 let state = self.shared.lock();
                 match state.table.is_durable(position) {
                     Some(true) => return Ok(()),
-                    Some(false) => state.usable()?,
+                    Some(false) => state.check_usable()?,
                     None => return Err(LogError::Missing { position }),
                 }
             }
@@ -153,30 +163,31 @@ impl Log {
         }
     }
 
-    /// When the entry at this index was written and synced, if that was not long ago.
+    /// Returns when the write and sync of the entry at `index` started and ended. Only recent
+    /// batches are tracked.
     pub fn synced(&self, index: u64) -> Option<Range<Instant>> {
-        self.shared.synced.lock().find(index)
+        self.shared.sync_times.lock().find(index)
     }
 
-    /// Returns once a committed record of `position` or later is durable. Blocks: not for
-    /// asynchronous code.
+    /// Blocks until a committed record for `position` or later is durable. Do not call from async
+    /// code. Fails if the log is latched or closed.
     pub fn persist_committed_blocking(&self, position: Position) -> Result<(), LogError> {
         let mut state = self.shared.lock();
-        state.usable()?;
-        state.note_committed(log_id_of(position));
+        state.check_usable()?;
+        state.set_committed(log_id_of(position));
         loop {
             let durable = state.durable_committed;
             if durable.is_some_and(|durable| durable.index >= position.index) {
                 return Ok(());
             }
-            state.usable()?;
-            state.flush_wanted = true;
+            state.check_usable()?;
+            state.flush_requested = true;
             self.shared.work.notify_one();
             self.shared.progress.wait(&mut state);
         }
     }
 
-    /// The durable committed position: as recovered at open, and moving on since.
+    /// Returns the durable committed position, which starts at the value found by recovery.
     pub fn committed(&self) -> Option<Position> {
         self.shared
             .lock()
@@ -185,31 +196,31 @@ impl Log {
             .map(position_of)
     }
 
-    /// The last entry, durable or not, or the last purged one if there is none.
+    /// Returns the last entry, durable or not, or the last purged entry if the log is empty.
     pub fn last(&self) -> Option<Position> {
         self.shared
             .lock()
             .table
-            .frontier
+            .metadata
             .last
             .as_ref()
             .map(position_of)
     }
 
-    /// The last purged entry.
+    /// Returns the last purged entry.
     pub fn purged(&self) -> Option<Position> {
         self.shared
             .lock()
             .table
-            .frontier
+            .metadata
             .purged
             .as_ref()
             .map(position_of)
     }
 
-    /// Reads the entries from one index to another, both inclusive, stopping after `bytes_max`
-    /// bytes but not before one entry. Entries that the log does not have are left out at both
-    /// ends. Blocks: not for asynchronous code.
+    /// Reads the entries in an inclusive index range, clamped to the entries in the log. Returns at
+    /// most `bytes_max` bytes, but always includes the first entry. Blocks, so do not call from
+    /// async code. Fails if the log is latched or closed, or if an entry cannot be read.
     pub fn read_blocking(
         &self,
         from_index: u64,
@@ -219,59 +230,60 @@ impl Log {
         let end = to_index_inclusive.saturating_add(1);
         let plan = {
             let state = self.shared.lock();
-            state.usable()?;
+            state.check_usable()?;
             state.table.plan(from_index, end, bytes_max)
         };
         plan.read()
     }
 
-    /// The first index of the log's last `bytes` bytes of entries: purging below it keeps a tail of
-    /// that size.
+    /// Returns the first index of the longest suffix of the log that fits in `bytes`. Purging below
+    /// this index retains that suffix.
     pub fn index_of_tail(&self, bytes: u64) -> u64 {
         self.shared.lock().table.index_of_tail(bytes)
     }
 
-    /// Bytes of the entries after one index up to another, as far as the log has them.
+    /// Returns the total size in bytes of the entries present in the given index range.
     pub fn bytes_between(&self, after_index: u64, to_index_inclusive: u64) -> u64 {
         let state = self.shared.lock();
         state.table.bytes_between(after_index, to_index_inclusive)
     }
 
-    /// Bytes of all segments on disk.
+    /// Returns the total size of all segment files in bytes.
     pub fn bytes(&self) -> u64 {
         self.shared.bytes.load(std::sync::atomic::Ordering::Relaxed)
     }
 
-    /// Seconds that writing and syncing a batch has taken since the log was opened.
+    /// Returns the histogram of batch write-and-sync latency in seconds since the log was opened.
     pub fn sync_seconds(&self) -> &Histogram {
         &self.shared.sync_seconds
     }
 
-    /// Bytes of records written since the log was opened.
+    /// Returns the bytes of batches written since the log was opened.
     pub fn written(&self) -> u64 {
         let written = &self.shared.written;
         written.load(std::sync::atomic::Ordering::Relaxed)
     }
 
-    /// Entries cut off the end since the log was opened, because another leader replaced them.
-    pub fn cut_off(&self) -> u64 {
-        let cut_off = &self.shared.cut_off;
-        cut_off.load(std::sync::atomic::Ordering::Relaxed)
+    /// Returns the number of entries truncated since the log was opened because they conflicted
+    /// with a new leader's log.
+    pub fn truncated_entries(&self) -> u64 {
+        let truncated_entries = &self.shared.truncated_entries;
+        truncated_entries.load(std::sync::atomic::Ordering::Relaxed)
     }
 
-    /// Why the log is latched, if it is.
-    pub fn failure(&self) -> Option<String> {
+    /// Returns the error that latched the log, if any.
+    pub fn failure(&self) -> Option<Arc<LogError>> {
         self.shared.failed.borrow().clone()
     }
 
-    /// Becomes `Some` when the log is latched: the node must stop serving.
-    pub fn failed(&self) -> watch::Receiver<Option<String>> {
+    /// Subscribes to the error that latches the log. Once it is set, the node must stop serving.
+    pub fn failed(&self) -> watch::Receiver<Option<Arc<LogError>>> {
         self.shared.failed.subscribe()
     }
 
-    /// Writes what is queued, says in the log that all of it is durable, and ends the writer.
-    /// Every later call is answered [`LogError::Closed`]. Blocks until done.
+    /// Writes all queued records, appends an empty batch that marks them durable, and waits for the
+    /// writer thread to exit. Later operations fail with [`LogError::Closed`].
     pub fn close(&self) {
-        self.owner.close();
+        self.writer.close();
     }
 }

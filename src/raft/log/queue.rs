@@ -1,7 +1,8 @@
-//! What the handles and the writer share: the log as its callers see it, and the one queue.
+//! The submission queue and the other state shared by log handles and the writer thread.
 
 use std::collections::VecDeque;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use openraft::storage::IOFlushed;
@@ -9,125 +10,126 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use tokio::sync::{oneshot, watch};
 
-use super::format::{BATCH_HEAD_BYTES, HEADER_BYTES, Record};
-use super::synced::Synced;
+use super::format::{BATCH_HEADER_BYTES, HEADER_BYTES, Record};
+use super::sync_times::SyncTimes;
 use super::table::Table;
-use super::{DurableMark, LogError, LogOptions};
+use super::{DurableWatermark, LogError, LogOptions};
 use crate::{LogId, TypeConfig, position_of};
 
-/// Records of a batch: bounds the time that one sync keeps a vote waiting.
+/// Maximum submissions per batch. Bounds how long one batch can delay a vote.
 const BATCH_RECORDS_MAX: usize = 1024;
 
-/// Who is told when a submission is durable.
-pub(super) enum Done {
-    Nobody,
+/// The party to notify when a submission is durable or has failed.
+pub(super) enum Completion {
+    None,
     Openraft(IOFlushed<TypeConfig>),
     Caller(oneshot::Sender<Result<(), LogError>>),
 }
 
-impl Done {
-    pub(super) fn tell(self, failure: Option<&str>) {
+impl Completion {
+    pub(super) fn complete(self, failure: Option<&Arc<LogError>>) {
         let result = || match failure {
             None => Ok(()),
-            Some(reason) => Err(LogError::Failed {
-                reason: reason.to_owned(),
+            Some(cause) => Err(LogError::Failed {
+                cause: Arc::clone(cause),
             }),
         };
         match self {
-            Self::Nobody => {}
+            Self::None => {}
             Self::Openraft(callback) => callback.io_completed(result().map_err(io::Error::other)),
-            // A caller that has gone away needs no answer.
-            Self::Caller(answer) => drop(answer.send(result())),
+            // The caller may have dropped the receiver.
+            Self::Caller(sender) => drop(sender.send(result())),
         }
     }
 }
 
-/// One step in the queue. Without a record it only waits for those before it.
+/// A queued operation. A submission without a record is a barrier: it completes once all earlier
+/// submissions are durable.
 pub(super) struct Submission {
     pub(super) sequence: u64,
     pub(super) record: Option<Record>,
-    pub(super) done: Done,
+    pub(super) completion: Completion,
 }
 
-/// What the handles and the writer share.
+/// State shared by log handles and the writer thread.
 pub(super) struct Shared {
     state: Mutex<QueueState>,
     /// Notified when there is something to write.
     pub(super) work: Condvar,
     /// Notified after every sync.
     pub(super) progress: Condvar,
-    pub(super) durable: watch::Sender<DurableMark>,
-    pub(super) failed: watch::Sender<Option<String>>,
+    pub(super) durable: watch::Sender<DurableWatermark>,
+    pub(super) failed: watch::Sender<Option<Arc<LogError>>>,
     /// Bytes of all segments.
     pub(super) bytes: AtomicU64,
     /// Bytes written to segments since the log was opened.
     pub(super) written: AtomicU64,
-    /// Entries cut off since the log was opened.
-    pub(super) cut_off: AtomicU64,
-    /// Seconds that writing and syncing a batch has taken.
+    /// Entries truncated since the log was opened.
+    pub(super) truncated_entries: AtomicU64,
+    /// Batch write-and-sync latency in seconds.
     pub(super) sync_seconds: Histogram,
-    pub(super) synced: Mutex<Synced>,
+    pub(super) sync_times: Mutex<SyncTimes>,
 }
 
-/// The log as its callers see it, and what is still to be written.
+/// The log as callers see it, and the submissions that are not yet written.
 pub(super) struct QueueState {
     pub(super) table: Table,
     queue: VecDeque<Submission>,
-    /// Number of the last submission.
+    /// Sequence number of the last submission.
     submitted: u64,
-    /// A committed position to be recorded, and the submission it must not be written before:
-    /// recovery must never find a committed entry missing that was merely still queued.
-    committed_noted: Option<(LogId, u64)>,
+    /// A committed position to record, and the submission that it must not be written before.
+    /// Otherwise recovery could find a committed position whose entry was still queued at the
+    /// crash.
+    pending_committed: Option<(LogId, u64)>,
     pub(super) durable_committed: Option<LogId>,
-    /// Somebody waits for the committed position: do not wait for company.
-    pub(super) flush_wanted: bool,
+    /// A caller is waiting for the committed position, so write it even if the queue is empty.
+    pub(super) flush_requested: bool,
     pub(super) closing: bool,
-    failure: Option<String>,
-    /// Number of the last mark.
+    failure: Option<Arc<LogError>>,
+    /// Revision of the last watermark.
     revision: u64,
 }
 
 impl QueueState {
-    /// An error if the log takes no more calls.
-    pub(super) fn usable(&self) -> Result<(), LogError> {
+    /// Fails if the log is latched or closing.
+    pub(super) fn check_usable(&self) -> Result<(), LogError> {
         match &self.failure {
-            Some(reason) => Err(LogError::Failed {
-                reason: reason.clone(),
+            Some(cause) => Err(LogError::Failed {
+                cause: Arc::clone(cause),
             }),
             None if self.closing => Err(LogError::Closed),
             None => Ok(()),
         }
     }
 
-    /// The number that the next submission will have.
     pub(super) fn next_sequence(&self) -> u64 {
         self.submitted + 1
     }
 
-    /// Queues a step. The caller notifies the writer.
-    pub(super) fn submit(&mut self, record: Option<Record>, done: Done) {
+    /// Queues a submission. The caller must notify the writer thread.
+    pub(super) fn submit(&mut self, record: Option<Record>, completion: Completion) {
         self.submitted += 1;
         self.queue.push_back(Submission {
             sequence: self.submitted,
             record,
-            done,
+            completion,
         });
     }
 
-    /// Remembers that entries up to `log_id` are committed; written with the next batch.
-    pub(super) fn note_committed(&mut self, log_id: LogId) {
-        let known = &mut self.table.frontier.committed;
+    /// Advances the committed position to `log_id`. The record is written with a later batch.
+    pub(super) fn set_committed(&mut self, log_id: LogId) {
+        let known = &mut self.table.metadata.committed;
         if known.is_none_or(|known| known.index < log_id.index) {
             *known = Some(log_id);
-            self.committed_noted = Some((log_id, self.submitted));
+            self.pending_committed = Some((log_id, self.submitted));
         }
     }
 
-    fn mark(&mut self) -> DurableMark {
+    fn watermark(&mut self) -> DurableWatermark {
         self.revision += 1;
         let committed = self.durable_committed.as_ref().map(position_of);
         let (last, revision) = (self.table.durable_last(), self.revision);
-        DurableMark {
+        DurableWatermark {
             last,
             committed,
             revision,
@@ -137,30 +139,30 @@ impl QueueState {
 
 impl Shared {
     pub(super) fn new(table: Table) -> Self {
-        let durable_committed = table.frontier.committed;
+        let durable_committed = table.metadata.committed;
         let mut state = QueueState {
             table,
             queue: VecDeque::new(),
             submitted: 0,
-            committed_noted: None,
+            pending_committed: None,
             durable_committed,
-            flush_wanted: false,
+            flush_requested: false,
             closing: false,
             failure: None,
             revision: 0,
         };
         Self {
-            durable: watch::Sender::new(state.mark()),
+            durable: watch::Sender::new(state.watermark()),
             state: Mutex::new(state),
             work: Condvar::new(),
             progress: Condvar::new(),
             failed: watch::Sender::new(None),
             bytes: AtomicU64::new(0),
             written: AtomicU64::new(0),
-            // From a tenth of a millisecond to three seconds.
+            // Buckets from 0.1 ms to about 3 s.
             sync_seconds: Histogram::new(exponential_buckets(1e-4, 2.0, 16)),
-            synced: Mutex::default(),
-            cut_off: AtomicU64::new(0),
+            sync_times: Mutex::default(),
+            truncated_entries: AtomicU64::new(0),
         }
     }
 
@@ -168,12 +170,12 @@ impl Shared {
         self.state.lock()
     }
 
-    /// Waits for work. `None` = the log is closing and everything is written.
+    /// Blocks until there is a batch to write. Returns `None` once the log is closing and drained.
     pub(super) fn take(&self, options: &LogOptions) -> Option<Batch> {
         let mut state = self.lock();
         loop {
             let committed_wanted =
-                state.committed_noted.is_some() && (state.flush_wanted || state.closing);
+                state.pending_committed.is_some() && (state.flush_requested || state.closing);
             if !state.queue.is_empty() || committed_wanted {
                 return Some(Batch::take(&mut state, options));
             }
@@ -184,30 +186,31 @@ impl Shared {
         }
     }
 
-    /// Latches the log: everybody who waits, and everybody who calls later, is told.
-    pub(super) fn fail(&self, reason: &str, waiting: Vec<Done>) {
+    /// Latches the log, failing `waiting`, all queued submissions and all later operations.
+    pub(super) fn fail(&self, cause: LogError, waiting: Vec<Completion>) {
+        let cause = Arc::new(cause);
         let queue = {
             let mut state = self.lock();
-            state.failure.get_or_insert_with(|| reason.to_owned());
+            state.failure.get_or_insert_with(|| Arc::clone(&cause));
             std::mem::take(&mut state.queue)
         };
-        self.failed.send_replace(Some(reason.to_owned()));
-        let queued = queue.into_iter().map(|submission| submission.done);
+        self.failed.send_replace(Some(Arc::clone(&cause)));
+        let queued = queue.into_iter().map(|submission| submission.completion);
         waiting
             .into_iter()
             .chain(queued)
-            .for_each(|done| done.tell(Some(reason)));
+            .for_each(|completion| completion.complete(Some(&cause)));
         self.publish();
     }
 
-    /// Publishes what is durable now, and lets everybody who waits look again. Not under the lock
-    /// of the state: a receiver may hold the mark while it calls the log.
+    /// Publishes the current watermark and wakes all waiters. Sends without holding the state lock,
+    /// because a receiver may call into the log while it borrows the watermark.
     pub(super) fn publish(&self) {
-        let mark = self.lock().mark();
+        let watermark = self.lock().watermark();
         self.durable.send_if_modified(|current| {
-            let newer = mark.revision > current.revision;
+            let newer = watermark.revision > current.revision;
             if newer {
-                *current = mark;
+                *current = watermark;
             }
             newer
         });
@@ -215,11 +218,11 @@ impl Shared {
     }
 }
 
-/// What is written and synced at once.
+/// Submissions that are written and synced together.
 pub(super) struct Batch {
     pub(super) submissions: Vec<Submission>,
     pub(super) committed: Option<LogId>,
-    /// Bytes of the batch.
+    /// Encoded size of the batch.
     pub(super) bytes: usize,
     /// Everything up to this submission is in this batch or an earlier one.
     pub(super) sequence: u64,
@@ -227,13 +230,13 @@ pub(super) struct Batch {
 
 impl Batch {
     fn take(state: &mut QueueState, options: &LogOptions) -> Self {
-        let segment_room = options.segment_bytes.saturating_sub(HEADER_BYTES as u64);
-        let segment_room = usize::try_from(segment_room).unwrap_or(usize::MAX);
-        let bytes_max = options.batch_bytes_max.min(segment_room);
+        let segment_capacity = options.segment_bytes.saturating_sub(HEADER_BYTES as u64);
+        let segment_capacity = usize::try_from(segment_capacity).unwrap_or(usize::MAX);
+        let bytes_max = options.batch_bytes_max.min(segment_capacity);
         let mut batch = Self {
             submissions: Vec::new(),
             committed: None,
-            bytes: BATCH_HEAD_BYTES,
+            bytes: BATCH_HEADER_BYTES,
             sequence: state.submitted - state.queue.len() as u64,
         };
         while batch.submissions.len() < BATCH_RECORDS_MAX {
@@ -254,13 +257,13 @@ impl Batch {
             batch.sequence = submission.sequence;
             batch.submissions.push(submission);
         }
-        if let Some((log_id, after)) = state.committed_noted
+        if let Some((log_id, after)) = state.pending_committed
             && after <= batch.sequence
         {
             batch.bytes += Record::Committed(log_id).bytes();
             batch.committed = Some(log_id);
-            state.committed_noted = None;
-            state.flush_wanted = false;
+            state.pending_committed = None;
+            state.flush_requested = false;
         }
         batch
     }

@@ -1,10 +1,10 @@
-//! Start-up: what is found in the log's directory, what it means, and what is done about it.
+//! Crash recovery: opens the log and distinguishes a torn write from corruption.
 //!
-//! A batch that was being written when the power went leaves anything behind: nothing, a part, some
-//! sectors. It was never acknowledged and is cut off. The same bytes in the middle of the log mean
-//! that something acknowledged is damaged, and cutting there would lose it. The two are told apart
-//! by position alone, never by how the bytes look: each batch says what was durable before it, and
-//! so does each segment header. [`TABLE`] is the whole decision.
+//! A power loss during a write can leave any subset of the batch's sectors on disk. Such a batch
+//! was never acknowledged and is discarded. The same bytes in the middle of the log are corruption
+//! of acknowledged data, and truncating there would lose that data. Recovery tells the two cases
+//! apart by position only, never by content: every batch header and segment header records what was
+//! durable before it. [`DECISION_TABLE`] contains all of the rules.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,158 +12,168 @@ use std::sync::Arc;
 use mutants::Bug;
 
 use super::files::Files;
-use super::format::{Frontier, SegmentHeader};
+use super::format::{LogMetadata, SegmentHeader};
+use super::replay::{OpenedSegment, Replay};
 use super::segment::{Segment, SegmentName, TEMPORARY_NAME, remove_purged};
 use super::table::Table;
-use super::walk::{Found, Walk};
-use super::{LogError, LogIdentity, LogOptions};
+use super::{Corruption, LogError, LogIdentity, LogOptions};
 
-/// What stands where the next batch would begin.
+/// The content at the offset where the next batch would start.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum Here {
-    /// A batch, every record of it sound and chained to the ones before.
+pub(super) enum Content {
+    /// A batch whose records are all valid and continue the CRC chain.
     Batch,
     /// Zeros up to the end of the file.
-    Blank,
+    Zeros,
     /// Anything else.
-    Damage,
+    Invalid,
 }
 
-/// Whether a batch header further on in this segment says that this place was durable.
+/// Whether a later batch header in this segment proves that the current offset was durable.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum Later {
-    Silent,
-    Claims,
+pub(super) enum Durability {
+    Unproven,
+    Proven,
 }
 
-/// What the header of the next segment says about the end of this one.
+/// The end of this segment according to the next segment's header.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum Next {
+pub(super) enum NextSegment {
     /// This is the last segment.
     Absent,
-    /// It ends here, with this chain.
+    /// The recorded end matches the current offset and CRC chain.
     EndsHere,
-    /// It ends elsewhere, or with another chain.
+    /// The recorded end has a different offset or CRC chain.
     EndsElsewhere,
 }
 
-/// What is done.
+/// The action that recovery takes at an offset in a segment.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum BatchVerdict {
-    /// Take the batch and look behind it.
-    Take,
+pub enum RecoveryAction {
+    /// Replay the batch and continue after it.
+    Replay,
     /// The segment ends here.
     End,
-    /// A batch that was never acknowledged: zeros over it, and the log ends here.
-    Cut,
-    /// Something acknowledged is damaged: refuse to start.
-    Refuse,
+    /// The batch is torn and was never acknowledged: zero it and end the log here.
+    DiscardTail,
+    /// Acknowledged data is corrupt: fail to open the log.
+    Fail,
 }
 
-/// The decision. `None` in the first three columns = whatever is there.
-type DecisionRow = (Option<Here>, Option<Later>, Option<Next>, BatchVerdict);
-const TABLE: [DecisionRow; 8] = [
-    // A segment goes on until the next one says it ended.
+/// A row of the decision table. `None` in the first three columns matches any value.
+type DecisionRow = (
+    Option<Content>,
+    Option<Durability>,
+    Option<NextSegment>,
+    RecoveryAction,
+);
+const DECISION_TABLE: [DecisionRow; 8] = [
+    // A valid batch is replayed unless the next segment's header says this segment has ended.
     (
-        Some(Here::Batch),
+        Some(Content::Batch),
         None,
-        Some(Next::Absent),
-        BatchVerdict::Take,
+        Some(NextSegment::Absent),
+        RecoveryAction::Replay,
     ),
     (
-        Some(Here::Batch),
+        Some(Content::Batch),
         None,
-        Some(Next::EndsElsewhere),
-        BatchVerdict::Take,
+        Some(NextSegment::EndsElsewhere),
+        RecoveryAction::Replay,
     ),
-    // A batch behind the end of a segment: two histories.
+    // A valid batch past the recorded end means that the segments have diverging histories.
     (
-        Some(Here::Batch),
+        Some(Content::Batch),
         None,
-        Some(Next::EndsHere),
-        BatchVerdict::Refuse,
+        Some(NextSegment::EndsHere),
+        RecoveryAction::Fail,
     ),
     // The end of the log, clean or torn.
     (
-        Some(Here::Blank),
-        Some(Later::Silent),
-        Some(Next::Absent),
-        BatchVerdict::End,
+        Some(Content::Zeros),
+        Some(Durability::Unproven),
+        Some(NextSegment::Absent),
+        RecoveryAction::End,
     ),
     (
-        Some(Here::Damage),
-        Some(Later::Silent),
-        Some(Next::Absent),
-        BatchVerdict::Cut,
+        Some(Content::Invalid),
+        Some(Durability::Unproven),
+        Some(NextSegment::Absent),
+        RecoveryAction::DiscardTail,
     ),
-    // The end that the next segment knows: whatever lies behind it was never part of the log.
-    (
-        None,
-        Some(Later::Silent),
-        Some(Next::EndsHere),
-        BatchVerdict::End,
-    ),
-    // The next segment knows of more than can be read.
+    // At the recorded end, any remaining bytes were never part of the log.
     (
         None,
-        Some(Later::Silent),
-        Some(Next::EndsElsewhere),
-        BatchVerdict::Refuse,
+        Some(Durability::Unproven),
+        Some(NextSegment::EndsHere),
+        RecoveryAction::End,
     ),
-    // A later batch was written when this place was durable.
-    (None, Some(Later::Claims), None, BatchVerdict::Refuse),
+    // The next segment's header records more data than can be read.
+    (
+        None,
+        Some(Durability::Unproven),
+        Some(NextSegment::EndsElsewhere),
+        RecoveryAction::Fail,
+    ),
+    // A later batch was written after this offset had become durable.
+    (None, Some(Durability::Proven), None, RecoveryAction::Fail),
 ];
 
-/// The first line that applies. A batch is asked for first: its lines say nothing of later ones.
-pub(super) fn verdict(here: Here, later: Later, next: Next) -> BatchVerdict {
-    if mutants::is(Bug::CutAtFirstDamage) && here == Here::Damage {
-        return BatchVerdict::Cut;
+/// Returns the action of the first matching row. The rows for a valid batch come first because they
+/// ignore `durability`.
+pub(super) fn recovery_action(
+    content: Content,
+    durability: Durability,
+    next: NextSegment,
+) -> RecoveryAction {
+    if mutants::is(Bug::TruncateAtFirstCorruption) && content == Content::Invalid {
+        return RecoveryAction::DiscardTail;
     }
-    let applies = |line: &&DecisionRow| {
-        line.0.is_none_or(|wanted| wanted == here)
-            && line.1.is_none_or(|wanted| wanted == later)
-            && line.2.is_none_or(|wanted| wanted == next)
+    let applies = |row: &&DecisionRow| {
+        row.0.is_none_or(|wanted| wanted == content)
+            && row.1.is_none_or(|wanted| wanted == durability)
+            && row.2.is_none_or(|wanted| wanted == next)
     };
-    TABLE
+    DECISION_TABLE
         .iter()
         .find(applies)
-        .map_or(BatchVerdict::Refuse, |line| line.3)
+        .map_or(RecoveryAction::Fail, |row| row.3)
 }
 
-/// The log as recovered: ready to be read and appended to.
+/// The recovered log, ready for reads and appends.
 pub(super) struct Recovered {
     pub(super) table: Table,
     pub(super) segments: VecDeque<Segment>,
 }
 
-/// Opens the log in a directory, or creates it. Doing it twice is doing it once.
+/// Opens or creates the log in a directory. Idempotent.
 pub(super) fn recover(
     files: &Arc<dyn Files>,
     identity: LogIdentity,
     options: &LogOptions,
 ) -> Result<Recovered, LogError> {
     let names = list(files.as_ref())?;
-    // A name that was seen may not be durable yet: the process may have died before its sync.
+    // A listed name may not be durable yet if the previous process died before syncing it.
     let synced = files.sync_dir();
     synced.map_err(|source| directory("sync", files.as_ref(), source))?;
     let mut found = Vec::new();
     for name in names {
-        found.push(Found::open(files, name, identity)?);
+        found.push(OpenedSegment::open(files, name, identity)?);
     }
     if found.is_empty() {
         return create(files, identity, options);
     }
-    let mut walk = Walk::new(&found[0], options);
+    let mut replay = Replay::new(&found[0], options);
     for position in 0..found.len() {
         let next = found.get(position + 1).map(|next| next.header.clone());
-        walk.segment(&found[position], next.as_ref(), options)?;
+        replay.segment(&found[position], next.as_ref(), options)?;
     }
-    walk.check_beginning(&found[0])?;
-    let purged = walk.table.frontier.purged;
-    remove_purged(files.as_ref(), &mut walk.segments, purged)?;
+    replay.check_first_segment(&found[0])?;
+    let purged = replay.table.metadata.purged;
+    remove_purged(files.as_ref(), &mut replay.segments, purged)?;
     Ok(Recovered {
-        table: walk.table,
-        segments: walk.segments,
+        table: replay.table,
+        segments: replay.segments,
     })
 }
 
@@ -172,24 +182,24 @@ fn create(
     identity: LogIdentity,
     options: &LogOptions,
 ) -> Result<Recovered, LogError> {
-    let frontier = Frontier::default();
+    let metadata = LogMetadata::default();
     let header = SegmentHeader {
         identity,
         number: 1,
         first_index: 0,
         previous_end: 0,
         previous_chain: 0,
-        frontier,
+        metadata,
     };
     let first = Segment::create(files, &header, options.segment_bytes)?;
-    let table = Table::new(frontier, options.cache_bytes_max);
+    let table = Table::new(metadata, options.cache_bytes_max);
     Ok(Recovered {
         table,
         segments: VecDeque::from([first]),
     })
 }
 
-/// The segments in order. A temporary file is removed: nothing in it was ever part of the log.
+/// Lists the segments in order. Removes a leftover temporary file, which never holds log data.
 fn list(files: &dyn Files) -> Result<Vec<SegmentName>, LogError> {
     let all = files
         .list()
@@ -201,10 +211,11 @@ fn list(files: &dyn Files) -> Result<Vec<SegmentName>, LogError> {
         removed.map_err(|source| directory("remove a temporary file in", files, source))?;
     }
     for pair in names.windows(2) {
-        // Names are given and taken away one at a time, each made durable before the next.
+        // Segments are created and removed one at a time with a directory sync in between, so a
+        // crash cannot leave a gap.
         if pair[0].number.checked_add(1) != Some(pair[1].number) {
             let file = files.path(&pair[1].text());
-            let what = "the segment before it is missing, or there twice";
+            let what = Corruption::SegmentSequence;
             return Err(LogError::Corrupt {
                 what,
                 file,
@@ -227,39 +238,43 @@ fn directory(action: &'static str, files: &dyn Files, source: std::io::Error) ->
 mod tests {
     use super::*;
 
-    const HERE: [Here; 3] = [Here::Batch, Here::Blank, Here::Damage];
-    const LATER: [Later; 2] = [Later::Silent, Later::Claims];
-    const NEXT: [Next; 3] = [Next::Absent, Next::EndsHere, Next::EndsElsewhere];
+    const CONTENTS: [Content; 3] = [Content::Batch, Content::Zeros, Content::Invalid];
+    const DURABILITIES: [Durability; 2] = [Durability::Unproven, Durability::Proven];
+    const NEXT_SEGMENTS: [NextSegment; 3] = [
+        NextSegment::Absent,
+        NextSegment::EndsHere,
+        NextSegment::EndsElsewhere,
+    ];
 
-    fn combinations() -> impl Iterator<Item = (Here, Later, Next)> {
-        HERE.into_iter().flat_map(|here| {
-            LATER
+    fn combinations() -> impl Iterator<Item = (Content, Durability, NextSegment)> {
+        CONTENTS.into_iter().flat_map(|content| {
+            DURABILITIES
                 .into_iter()
-                .flat_map(move |later| NEXT.map(|next| (here, later, next)))
+                .flat_map(move |durability| NEXT_SEGMENTS.map(|next| (content, durability, next)))
         })
     }
 
-    /// Every combination, with the reason written as a rule that knows nothing of the table.
+    /// Checks every combination against rules written independently of the table.
     #[test]
-    fn every_combination_of_findings_has_its_verdict() {
+    fn every_combination_has_expected_action() {
         let mut seen = 0;
-        for (here, later, next) in combinations() {
+        for (content, durability, next) in combinations() {
             let more_was_durable = match next {
-                Next::Absent | Next::EndsHere => later == Later::Claims,
-                Next::EndsElsewhere => true,
+                NextSegment::Absent | NextSegment::EndsHere => durability == Durability::Proven,
+                NextSegment::EndsElsewhere => true,
             };
-            let expected = match here {
-                Here::Batch if next == Next::EndsHere => BatchVerdict::Refuse,
-                Here::Batch => BatchVerdict::Take,
-                _ if more_was_durable => BatchVerdict::Refuse,
-                Here::Blank => BatchVerdict::End,
-                Here::Damage if next == Next::EndsHere => BatchVerdict::End,
-                Here::Damage => BatchVerdict::Cut,
+            let expected = match content {
+                Content::Batch if next == NextSegment::EndsHere => RecoveryAction::Fail,
+                Content::Batch => RecoveryAction::Replay,
+                _ if more_was_durable => RecoveryAction::Fail,
+                Content::Zeros => RecoveryAction::End,
+                Content::Invalid if next == NextSegment::EndsHere => RecoveryAction::End,
+                Content::Invalid => RecoveryAction::DiscardTail,
             };
             assert_eq!(
-                verdict(here, later, next),
+                recovery_action(content, durability, next),
                 expected,
-                "{here:?} {later:?} {next:?}"
+                "{content:?} {durability:?} {next:?}"
             );
             seen += 1;
         }
@@ -267,27 +282,27 @@ mod tests {
     }
 
     #[test]
-    fn every_line_of_the_table_decides_something() {
-        for (position, line) in TABLE.iter().enumerate() {
-            let decides = combinations().any(|(here, later, next)| {
-                let applies = |line: &DecisionRow| {
-                    line.0.is_none_or(|wanted| wanted == here)
-                        && line.1.is_none_or(|wanted| wanted == later)
-                        && line.2.is_none_or(|wanted| wanted == next)
+    fn decision_table_has_no_unreachable_rows() {
+        for (position, row) in DECISION_TABLE.iter().enumerate() {
+            let decides = combinations().any(|(content, durability, next)| {
+                let applies = |row: &DecisionRow| {
+                    row.0.is_none_or(|wanted| wanted == content)
+                        && row.1.is_none_or(|wanted| wanted == durability)
+                        && row.2.is_none_or(|wanted| wanted == next)
                 };
-                TABLE.iter().position(applies) == Some(position)
+                DECISION_TABLE.iter().position(applies) == Some(position)
             });
-            assert!(decides, "line {position} is dead: {line:?}");
+            assert!(decides, "row {position} is unreachable: {row:?}");
         }
     }
 
     #[test]
-    fn a_cut_happens_only_where_nothing_claims_more() {
-        for (here, later, next) in combinations() {
-            if verdict(here, later, next) == BatchVerdict::Cut {
+    fn tail_is_discarded_only_if_not_proven_durable() {
+        for (content, durability, next) in combinations() {
+            if recovery_action(content, durability, next) == RecoveryAction::DiscardTail {
                 assert_eq!(
-                    (here, later, next),
-                    (Here::Damage, Later::Silent, Next::Absent)
+                    (content, durability, next),
+                    (Content::Invalid, Durability::Unproven, NextSegment::Absent)
                 );
             }
         }

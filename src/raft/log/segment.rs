@@ -1,9 +1,9 @@
-//! One segment file: its name, its creation, appending to it, reading a record back.
+//! A single segment file: naming, creation, appending and reading records.
 //!
-//! A segment is created under a temporary name and gets its own name only when its header is
-//! durable, so a file with a segment's name always has a header, or is damaged. It is zero-written
-//! ahead of the batches, a slice at a time: a sync that changes no length and allocates no block
-//! costs about half.
+//! A segment is created under a temporary name and renamed once its header is durable, so a segment
+//! file without a valid header is always corrupt. Space ahead of the batches is preallocated by
+//! writing zeros, because a sync that neither extends the file nor allocates blocks takes about
+//! half as long.
 
 use std::io;
 use std::sync::Arc;
@@ -12,49 +12,50 @@ use bytes::Bytes;
 use mutants::Bug;
 
 use super::files::{File, Files};
-use super::format::{HEADER_BYTES, RECORD_HEAD_BYTES, RawRecord, RecordPlace, SegmentHeader};
-use super::{LogError, LogIdentity};
+use super::format::{HEADER_BYTES, RECORD_HEADER_BYTES, RawRecord, SegmentHeader, SegmentId};
+use super::{Corruption, LogError, LogIdentity};
 use crate::codec::decode_entry;
 use crate::{Entry, LogId};
 
-/// Zeros are written ahead in pieces of this size. Small enough that the extra sync is hardly
-/// noticed, large enough that it comes once in hundreds of batches.
-const SLICE_BYTES: u64 = 1 << 20;
-/// A segment under creation. Whoever finds one at start-up removes it.
+/// Preallocation step. Small enough that the extra sync is barely noticeable, and large enough that
+/// it happens only once in hundreds of batches.
+const PREALLOCATE_BYTES: u64 = 1 << 20;
+/// Name of a segment that is being created. Recovery removes a leftover file with this name.
 pub(super) const TEMPORARY_NAME: &str = "segment.new";
 const SUFFIX: &str = ".log";
 
-/// A segment's name: `<number>-<first index>.log`, both in 16 hexadecimal digits, so that names
-/// sort as the log runs.
+/// A segment's file name: `<number>-<first index>.log`. Both fields have 16 hexadecimal digits, so
+/// names sort in log order.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub struct SegmentName {
-    /// The number of the segment, from 1.
+    /// The segment number, starting at 1.
     pub number: u64,
-    /// The index of the entry that is next when the segment begins.
+    /// The log's next index when the segment was created.
     pub first_index: u64,
 }
 
 impl SegmentName {
-    /// The name.
+    /// Formats the file name.
     pub fn text(self) -> String {
         format!("{:016x}-{:016x}{SUFFIX}", self.number, self.first_index)
     }
 
-    /// Reads a name; `None` = this file is no segment.
+    /// Parses a file name. Returns `None` if it is not a segment name.
     pub fn parse(text: &str) -> Option<Self> {
         let (number, first_index) = text.strip_suffix(SUFFIX)?.split_once('-')?;
         let name = Self {
             number: u64::from_str_radix(number, 16).ok()?,
             first_index: u64::from_str_radix(first_index, 16).ok()?,
         };
-        // One segment, one name: no upper case, no missing zeros, no sign. And one can follow.
+        // Accept only the canonical form (lower case, zero-padded, no sign), and only a number that
+        // has a successor.
         (name.text() == text && name.number < u64::MAX).then_some(name)
     }
 }
 
-/// What a reader needs of a segment. It outlives the file's name: a purge does not disturb a read.
+/// A shared handle for reading a segment. It stays valid after a purge unlinks the file.
 pub(super) struct SegmentFile {
-    pub(super) place: RecordPlace,
+    pub(super) segment_id: SegmentId,
     pub(super) name: String,
     pub(super) file: Arc<dyn File>,
     files: Arc<dyn Files>,
@@ -65,18 +66,18 @@ impl SegmentFile {
         files: Arc<dyn Files>,
         file: Arc<dyn File>,
         name: String,
-        place: RecordPlace,
+        segment_id: SegmentId,
     ) -> Self {
         Self {
-            place,
+            segment_id,
             name,
             file,
             files,
         }
     }
 
-    /// Reads the entry whose record stands at `offset`, chained to `chain`, with a body of
-    /// `body_bytes`. The CRC is checked: disks forget.
+    /// Reads the entry whose record is at `offset`, is chained to `chain` and has a body of
+    /// `body_bytes`. Verifies the CRC on every read to detect corruption on disk.
     pub(super) fn read_entry(
         &self,
         offset: u64,
@@ -84,17 +85,17 @@ impl SegmentFile {
         chain: u32,
         log_id: LogId,
     ) -> Result<Entry, LogError> {
-        let mut bytes = vec![0; (RECORD_HEAD_BYTES + body_bytes as usize).next_multiple_of(8)];
+        let mut bytes = vec![0; (RECORD_HEADER_BYTES + body_bytes as usize).next_multiple_of(8)];
         let read = self.file.read_exact_at(&mut bytes, offset);
         read.map_err(|source| self.io("read", source))?;
         let bytes = Bytes::from(bytes);
-        let record = RawRecord::decode(&bytes, self.place, chain);
+        let record = RawRecord::decode(&bytes, self.segment_id, chain);
         let Some(body) = record.and_then(|record| record.entry()) else {
-            return Err(self.corrupt("an entry whose checksum was right before", offset));
+            return Err(self.corrupt(Corruption::RecordChecksum, offset));
         };
         match decode_entry(bytes.slice_ref(body)) {
             Ok(entry) if entry.log_id == log_id => Ok(entry),
-            _ => Err(self.corrupt("an entry that is not the one expected", offset)),
+            _ => Err(self.corrupt(Corruption::UnexpectedEntry, offset)),
         }
     }
 
@@ -106,7 +107,7 @@ impl SegmentFile {
         }
     }
 
-    pub(super) fn corrupt(&self, what: &'static str, offset: u64) -> LogError {
+    pub(super) fn corrupt(&self, what: Corruption, offset: u64) -> LogError {
         LogError::Corrupt {
             what,
             file: self.files.path(&self.name),
@@ -115,26 +116,27 @@ impl SegmentFile {
     }
 }
 
-/// A segment as the writer sees it.
+/// The writer thread's state for one segment.
 pub(super) struct Segment {
     pub(super) shared: Arc<SegmentFile>,
-    /// Where the next batch goes.
+    /// Offset of the next batch.
     pub(super) end: u64,
     /// CRC of the last record, or of the header.
     pub(super) chain: u32,
-    /// Bytes of the file; zeros from `end` on.
+    /// File size in bytes. Bytes from `end` onward are zero.
     pub(super) length: u64,
-    /// How far the segment may grow.
+    /// Maximum file size in bytes.
     pub(super) capacity: u64,
-    /// The highest index ever written to it, truncated entries included. Once that is purged, the
-    /// segment can go.
+    /// The highest index ever written to the segment, including truncated entries. The segment can
+    /// be deleted once this index is purged.
     pub(super) highest_index: Option<u64>,
-    /// Whether all of it is said to be durable, by a batch without records or by its own header.
-    pub(super) claimed: bool,
+    /// Whether the segment ends with an empty batch or has no batches, so that closing the log need
+    /// not mark its records as durable.
+    pub(super) end_confirmed: bool,
 }
 
 impl Segment {
-    /// Creates a segment: durable header, durable zeros, durable name.
+    /// Creates a segment. The header, the preallocated zeros and the name are durable on return.
     pub(super) fn create(
         files: &Arc<dyn Files>,
         header: &SegmentHeader,
@@ -153,10 +155,10 @@ impl Segment {
         let file = files
             .create(TEMPORARY_NAME)
             .map_err(|source| io("create", source))?;
-        let length = SLICE_BYTES.min(capacity).max(HEADER_BYTES as u64);
+        let length = PREALLOCATE_BYTES.min(capacity).max(HEADER_BYTES as u64);
         let mut bytes = head;
         bytes.resize(
-            usize::try_from(length).expect("a slice fits into memory"),
+            usize::try_from(length).expect("the preallocation size fits in usize"),
             0,
         );
         file.write_all_at(&bytes, 0)
@@ -170,11 +172,11 @@ impl Segment {
                 .sync_dir()
                 .map_err(|source| io("sync the directory of", source))?;
         }
-        let place = RecordPlace {
+        let segment_id = SegmentId {
             identity: header.identity,
             number: header.number,
         };
-        let shared = SegmentFile::new(Arc::clone(files), file, name.text(), place);
+        let shared = SegmentFile::new(Arc::clone(files), file, name.text(), segment_id);
         let (shared, end) = (Arc::new(shared), HEADER_BYTES as u64);
         Ok(Self {
             shared,
@@ -183,20 +185,20 @@ impl Segment {
             length,
             capacity,
             highest_index: None,
-            claimed: true,
+            end_confirmed: true,
         })
     }
 
     pub(super) fn number(&self) -> u64 {
-        self.shared.place.number
+        self.shared.segment_id.number
     }
 
     pub(super) fn identity(&self) -> LogIdentity {
-        self.shared.place.identity
+        self.shared.segment_id.identity
     }
 
-    /// Whether a batch of `bytes` still goes into this segment.
-    pub(super) fn has_room(&self, bytes: usize) -> bool {
+    /// Whether a batch of `bytes` fits in this segment.
+    pub(super) fn has_capacity(&self, bytes: usize) -> bool {
         self.end.saturating_add(bytes as u64) <= self.capacity
     }
 
@@ -215,15 +217,15 @@ impl Segment {
         Ok(())
     }
 
-    /// Writes zeros ahead when few are left. Called after the acknowledgements, so that nobody
-    /// waits for it.
+    /// Preallocates more space if little is left. Called after the batch is acknowledged, to keep
+    /// the extra sync out of that batch's latency.
     pub(super) fn grow(&mut self) -> Result<(), LogError> {
         let left = self.length - self.end;
-        if left >= SLICE_BYTES / 2 || self.length >= self.capacity {
+        if left >= PREALLOCATE_BYTES / 2 || self.length >= self.capacity {
             return Ok(());
         }
-        let more = SLICE_BYTES.min(self.capacity - self.length);
-        let zeros = vec![0; usize::try_from(more).expect("a slice fits into memory")];
+        let more = PREALLOCATE_BYTES.min(self.capacity - self.length);
+        let zeros = vec![0; usize::try_from(more).expect("the preallocation size fits in usize")];
         let file = &self.shared.file;
         let written = file.write_all_at(&zeros, self.length);
         written.map_err(|source| self.shared.io("write", source))?;
@@ -234,9 +236,9 @@ impl Segment {
     }
 }
 
-/// Removes segments, oldest first, while nothing in them is needed: every entry purged, and a
-/// later segment there whose header carries vote, purge and committed. One name at a time: were
-/// two removals to become durable in the other order, a gap would be found at the next start.
+/// Removes fully purged segments, oldest first. The last segment is always kept because its header
+/// carries the vote and the purged and committed positions. The directory is synced after each
+/// removal: if removals became durable out of order, recovery would find a gap.
 pub(super) fn remove_purged(
     files: &dyn Files,
     segments: &mut std::collections::VecDeque<Segment>,
@@ -263,7 +265,7 @@ mod tests {
     use super::SegmentName;
 
     #[test]
-    fn a_segment_name_is_read_back_and_nothing_else_is_taken_for_one() {
+    fn only_canonical_segment_names_parse() {
         let name = SegmentName {
             number: 0x1f,
             first_index: 7,

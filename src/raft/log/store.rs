@@ -1,4 +1,4 @@
-//! openraft's storage interface, on the log.
+//! Implements openraft's log storage traits for [`Log`].
 
 use std::fmt::Debug;
 use std::io;
@@ -12,28 +12,28 @@ use openraft::{OptionalSend, RaftLogReader};
 use tokio::sync::oneshot;
 
 use super::format::Record;
-use super::queue::{Done, QueueState};
+use super::queue::{Completion, QueueState};
 use super::{ENTRY_BYTES_MAX, Log, LogError};
 use crate::codec::{CodecError, EncodedEntry, encode_entry_parts};
 use crate::{Entry, LogId, TypeConfig, Vote};
 
-/// Bytes of entries handed to a replication stream, or to apply, at once.
+/// Maximum bytes of entries per read for replication or apply.
 const READ_BYTES_MAX: usize = 2 << 20;
 
 impl Log {
-    /// Queues something under the lock, and wakes the writer.
+    /// Runs `submit` under the state lock and wakes the writer thread.
     fn submit<T>(
         &self,
         submit: impl FnOnce(&mut QueueState) -> Result<T, LogError>,
     ) -> io::Result<T> {
         let mut state = self.shared.lock();
-        let submitted = state.usable().and_then(|()| submit(&mut state));
+        let submitted = state.check_usable().and_then(|()| submit(&mut state));
         drop(state);
         self.shared.work.notify_one();
         submitted.map_err(LogError::into_io)
     }
 
-    /// Reads entries; what is not in memory is read by a thread that may wait for the disk.
+    /// Reads entries. Uses the blocking thread pool if any entry is not cached.
     async fn read(&self, start: u64, end: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
         let plan = self.shared.lock().table.plan(start, end, bytes_max);
         let entries = if plan.from_disk {
@@ -63,43 +63,43 @@ fn append(
     entries: Vec<(Entry, EncodedEntry)>,
     callback: IOFlushed<TypeConfig>,
 ) -> Result<(), LogError> {
-    // All or nothing: the whole run is checked before its first entry is queued.
-    let mut frontier = state.table.frontier;
+    // Validate all indexes before queueing any entry, so that the append is all-or-nothing.
+    let mut metadata = state.table.metadata;
     for (entry, _) in &entries {
-        if !frontier.admits(entry.log_id.index) {
-            let last = frontier.last.map(|last| last.index);
+        if !metadata.can_append(entry.log_id.index) {
+            let last = metadata.last.map(|last| last.index);
             return Err(LogError::Gap {
                 index: entry.log_id.index,
                 last,
             });
         }
-        frontier.append(entry.log_id);
+        metadata.append(entry.log_id);
     }
     let mut left = entries.len();
-    let mut done = Done::Openraft(callback);
+    let mut completion = Completion::Openraft(callback);
     if left == 0 {
-        // Nothing to write, but what was submitted before must be durable first.
-        state.submit(None, done);
+        // There is nothing to write, but the callback must wait for earlier submissions.
+        state.submit(None, completion);
         return Ok(());
     }
     if mutants::is(Bug::AckBeforeWrite) {
-        std::mem::replace(&mut done, Done::Nobody).tell(None);
+        std::mem::replace(&mut completion, Completion::None).complete(None);
     }
     for (entry, encoded) in entries {
         left -= 1;
         let bytes = u32::try_from(encoded.bytes()).unwrap_or(u32::MAX);
         state.table.append(entry, bytes, state.next_sequence());
-        let told = if left == 0 {
-            std::mem::replace(&mut done, Done::Nobody)
+        let on_durable = if left == 0 {
+            std::mem::replace(&mut completion, Completion::None)
         } else {
-            Done::Nobody
+            Completion::None
         };
-        state.submit(Some(Record::Entry(encoded)), told);
+        state.submit(Some(Record::Entry(encoded)), on_durable);
     }
     Ok(())
 }
 
-/// The indices that a range means, as start and exclusive end.
+/// Converts a range to an inclusive start and an exclusive end.
 fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let start = match range.start_bound() {
         Bound::Included(start) => *start,
@@ -123,7 +123,7 @@ impl RaftLogReader<TypeConfig> for Log {
         self.read(start, end, usize::MAX).await
     }
 
-    /// As a stream of bounded reads: the backlog of a node that was away may exceed its memory.
+    /// Streams entries in bounded reads, because the backlog after downtime may not fit in memory.
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
@@ -157,7 +157,7 @@ impl RaftLogReader<TypeConfig> for Log {
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
-        Ok(self.shared.lock().table.frontier.vote)
+        Ok(self.shared.lock().table.metadata.vote)
     }
 
     async fn get_key_log_ids(
@@ -176,10 +176,10 @@ impl RaftLogStorage<TypeConfig> for Log {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
-        let frontier = self.shared.lock().table.frontier;
+        let metadata = self.shared.lock().table.metadata;
         Ok(LogState {
-            last_purged_log_id: frontier.purged,
-            last_log_id: frontier.last,
+            last_purged_log_id: metadata.purged,
+            last_log_id: metadata.last,
         })
     }
 
@@ -188,31 +188,31 @@ impl RaftLogStorage<TypeConfig> for Log {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        let (answer, answered) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         self.submit(|state| {
-            state.table.frontier.vote = Some(*vote);
-            state.submit(Some(Record::Vote(*vote)), Done::Caller(answer));
+            state.table.metadata.vote = Some(*vote);
+            state.submit(Some(Record::Vote(*vote)), Completion::Caller(sender));
             Ok(())
         })?;
         if mutants::is(Bug::VoteNotSynced) {
             return Ok(());
         }
-        let saved = answered.await.unwrap_or(Err(LogError::Closed));
+        let saved = receiver.await.unwrap_or(Err(LogError::Closed));
         saved.map_err(LogError::into_io)
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         let mut state = self.shared.lock();
-        state.usable().map_err(LogError::into_io)?;
-        // Written with the next batch: losing it costs a longer redo, never an entry.
+        state.check_usable().map_err(LogError::into_io)?;
+        // Written with the next batch. Losing the record only lengthens redo; no entry is lost.
         if let Some(log_id) = committed {
-            state.note_committed(log_id);
+            state.set_committed(log_id);
         }
         Ok(())
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
-        Ok(self.shared.lock().table.frontier.committed)
+        Ok(self.shared.lock().table.metadata.committed)
     }
 
     async fn append<I>(
@@ -233,16 +233,18 @@ impl RaftLogStorage<TypeConfig> for Log {
     }
 
     async fn truncate_after(&mut self, kept: Option<LogId>) -> Result<(), io::Error> {
-        // Not waited for: whatever is acknowledged later stands behind it in the queue.
+        // No need to wait: any later acknowledgement is behind this record in the queue.
         self.submit(|state| {
             let index = |log_id: Option<LogId>| log_id.map_or(0, |log_id| log_id.index);
-            let cut_off = index(state.table.frontier.last).saturating_sub(index(kept));
-            self.shared.cut_off.fetch_add(cut_off, Ordering::Relaxed);
+            let truncated_entries = index(state.table.metadata.last).saturating_sub(index(kept));
+            self.shared
+                .truncated_entries
+                .fetch_add(truncated_entries, Ordering::Relaxed);
             state.table.truncate_after(kept);
-            state.submit(Some(Record::TruncateAfter(kept)), Done::Nobody);
+            state.submit(Some(Record::TruncateAfter(kept)), Completion::None);
             Ok(())
         })?;
-        // What was durable and is cut off is no longer part of the log.
+        // The truncated entries may have been durable, so the watermark can move backwards.
         self.shared.publish();
         Ok(())
     }
@@ -250,7 +252,7 @@ impl RaftLogStorage<TypeConfig> for Log {
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
         self.submit(|state| {
             state.table.purge(log_id);
-            state.submit(Some(Record::Purge(log_id)), Done::Nobody);
+            state.submit(Some(Record::Purge(log_id)), Completion::None);
             Ok(())
         })
     }

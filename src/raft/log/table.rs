@@ -1,8 +1,8 @@
-//! Which entries the log has, where each stands on disk, and the recent ones themselves.
+//! The in-memory index of log entries, with a cache of the most recent ones.
 //!
-//! The table is ahead of the disk: it shows what was submitted. Each row knows the number of its
-//! submission, and what is flushed is one number, so "is this entry durable?" has an exact answer
-//! also while a truncation is under way.
+//! The table reflects submissions, so it runs ahead of the disk. Each row stores its submission's
+//! sequence number and the table stores the highest flushed sequence number. Comparing the two
+//! determines exactly whether an entry is durable, even while a truncation is in progress.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,38 +10,38 @@ use std::sync::Arc;
 use wal::Position;
 
 use super::LogError;
-use super::format::Frontier;
+use super::format::LogMetadata;
 use super::segment::SegmentFile;
 use crate::{Entry, LeaderId, LogId, position_of};
 
-/// Where an entry's record stands.
+/// The on-disk location of an entry's record.
 #[derive(Clone)]
 pub(super) struct Location {
     pub(super) segment: Arc<SegmentFile>,
     pub(super) offset: u64,
-    /// The CRC that its record is chained to.
+    /// The CRC that the record is chained to.
     pub(super) chain: u32,
 }
 
-/// One entry.
+/// The index row for one entry.
 struct Row {
     leader_id: LeaderId,
-    /// Number of the submission that brought it; 0 = recovered.
+    /// Sequence number of the entry's submission, or 0 for a recovered entry.
     sequence: u64,
     /// Bytes of the encoded entry.
     bytes: u32,
-    /// `None` until it is flushed; it is in the cache until then.
+    /// `None` until the entry is flushed. The entry stays in the cache until then.
     location: Option<Location>,
 }
 
 /// The entries of the log.
 pub(super) struct Table {
-    /// What was submitted, entries apart.
-    pub(super) frontier: Frontier,
+    /// The log's metadata, including submissions that are not yet durable.
+    pub(super) metadata: LogMetadata,
     /// Index of the first row.
     base: u64,
     rows: VecDeque<Row>,
-    /// The last entries; the newest belongs to the last row.
+    /// The most recent entries. The last one corresponds to the last row.
     cached: VecDeque<Entry>,
     cached_bytes: usize,
     cache_bytes_max: usize,
@@ -50,10 +50,10 @@ pub(super) struct Table {
 }
 
 impl Table {
-    pub(super) fn new(frontier: Frontier, cache_bytes_max: usize) -> Self {
+    pub(super) fn new(metadata: LogMetadata, cache_bytes_max: usize) -> Self {
         Self {
-            frontier,
-            base: frontier.next_index(),
+            metadata,
+            base: metadata.next_index(),
             rows: VecDeque::new(),
             cached: VecDeque::new(),
             cached_bytes: 0,
@@ -62,12 +62,12 @@ impl Table {
         }
     }
 
-    /// Index of the first entry there is; `None` = there is none.
+    /// Index of the first entry, or `None` if the table is empty.
     pub(super) fn first_index(&self) -> Option<u64> {
         (!self.rows.is_empty()).then_some(self.base)
     }
 
-    /// Adds an entry found on disk. Whether it continues the log has been asked before.
+    /// Adds an entry found on disk. The caller has checked that it is contiguous with the log.
     pub(super) fn recover(&mut self, log_id: LogId, bytes: u32, location: Location) {
         self.push(
             log_id,
@@ -80,7 +80,7 @@ impl Table {
         );
     }
 
-    /// Adds a submitted entry. Whether it continues the log has been asked before.
+    /// Adds a submitted entry. The caller has checked that it is contiguous with the log.
     pub(super) fn append(&mut self, entry: Entry, bytes: u32, sequence: u64) {
         let log_id = entry.log_id;
         self.push(
@@ -101,7 +101,7 @@ impl Table {
             self.base = log_id.index;
         }
         self.rows.push_back(row);
-        self.frontier.append(log_id);
+        self.metadata.append(log_id);
     }
 
     pub(super) fn truncate_after(&mut self, kept: Option<LogId>) {
@@ -114,7 +114,7 @@ impl Table {
                 self.cached_bytes -= row.bytes as usize;
             }
         }
-        self.frontier.truncate_after(kept);
+        self.metadata.truncate_after(kept);
     }
 
     pub(super) fn purge(&mut self, log_id: LogId) {
@@ -125,12 +125,11 @@ impl Table {
             self.rows.pop_front();
             self.base += 1;
         }
-        self.frontier.purge(log_id);
+        self.metadata.purge(log_id);
     }
 
-    /// A batch is on disk: notes where one of its entries stands, unless that entry has been
-    /// truncated or purged meanwhile.
-    pub(super) fn place(&mut self, log_id: LogId, sequence: u64, location: Location) {
+    /// Records where an entry was written, unless it has been truncated or purged in the meantime.
+    pub(super) fn set_location(&mut self, log_id: LogId, sequence: u64, location: Location) {
         if let Some(row) = self.row_index(log_id.index)
             && self.rows[row].sequence == sequence
         {
@@ -138,7 +137,8 @@ impl Table {
         }
     }
 
-    /// Every submission up to `sequence` is durable. Flushed entries may now leave the cache.
+    /// Marks submissions up to `sequence` as durable, and evicts flushed entries if the cache is
+    /// over its limit.
     pub(super) fn flush(&mut self, sequence: u64) {
         self.flushed = sequence;
         while self.cached_bytes > self.cache_bytes_max && !self.cached.is_empty() {
@@ -162,7 +162,6 @@ impl Table {
         (row < self.rows.len()).then_some(row)
     }
 
-    /// The id of the entry at an index.
     fn log_id(&self, index: u64) -> Option<LogId> {
         let row = &self.rows[self.row_index(index)?];
         Some(LogId {
@@ -171,10 +170,11 @@ impl Table {
         })
     }
 
-    /// Whether the entry is durable; `None` = the log does not contain it. A purged entry was.
+    /// Whether the entry is durable, or `None` if it is not in the log. Purged entries count as
+    /// durable.
     pub(super) fn is_durable(&self, position: Position) -> Option<bool> {
         if self
-            .frontier
+            .metadata
             .purged
             .is_some_and(|purged| purged.index >= position.index)
         {
@@ -185,14 +185,14 @@ impl Table {
         same.then_some(row.sequence <= self.flushed)
     }
 
-    /// The last entry that is flushed and still there, or the last purged one.
+    /// The last flushed entry that is still in the log, or else the last purged entry.
     pub(super) fn durable_last(&self) -> Option<Position> {
-        // Submission numbers never fall along the table: later rows were submitted later.
+        // Rows are sorted by sequence number because they are appended in submission order.
         let flushed = self
             .rows
             .partition_point(|row| row.sequence <= self.flushed);
         let Some(last) = flushed.checked_sub(1) else {
-            return self.frontier.purged.as_ref().map(position_of);
+            return self.metadata.purged.as_ref().map(position_of);
         };
         let log_id = LogId {
             leader_id: self.rows[last].leader_id,
@@ -201,19 +201,18 @@ impl Table {
         Some(position_of(&log_id))
     }
 
-    /// Bytes of the entries after one index up to another, as far as they are here.
+    /// Total size of the entries present in the index range `(after, to]`.
     pub(super) fn bytes_between(&self, after: u64, to: u64) -> u64 {
-        let place = |index: u64| usize::try_from(index.saturating_sub(self.base)).unwrap_or(0);
-        let end = place(to.saturating_add(1)).min(self.rows.len());
-        let begin = place(after.saturating_add(1)).min(end);
+        let row_offset = |index: u64| usize::try_from(index.saturating_sub(self.base)).unwrap_or(0);
+        let end = row_offset(to.saturating_add(1)).min(self.rows.len());
+        let begin = row_offset(after.saturating_add(1)).min(end);
         self.rows
             .range(begin..end)
             .map(|row| u64::from(row.bytes))
             .sum()
     }
 
-    /// The last entry of each leader between two indices, both inclusive. (openraft's interface
-    /// speaks of the first ones; its own implementation, and its use of them, mean the last.)
+    /// First index of the longest suffix of the log that fits in `bytes`.
     pub(super) fn index_of_tail(&self, bytes: u64) -> u64 {
         let mut left = bytes;
         let mut index = self.base + self.rows.len() as u64;
@@ -227,6 +226,8 @@ impl Table {
         index
     }
 
+    /// Returns the last entry of each leader in an inclusive index range. openraft's documentation
+    /// says the first entry, but its own implementation and its callers use the last.
     pub(super) fn key_log_ids(&self, first: u64, last: u64) -> Vec<LogId> {
         let mut keys: Vec<LogId> = Vec::new();
         for log_id in (first..=last).map_while(|index| self.log_id(index)) {
@@ -238,10 +239,10 @@ impl Table {
         keys
     }
 
-    /// What to read for the entries from `start` to `end` (exclusive): at most `bytes_max` bytes,
-    /// but never less than one entry. What is cached is taken now, the rest is read without lock.
-    pub(super) fn plan(&self, start: u64, end: u64, bytes_max: usize) -> Plan {
-        let mut plan = Plan {
+    /// Plans a read of `start..end`, limited to `bytes_max` bytes but always including the first
+    /// entry. Cached entries are cloned now; the others are read later, without the lock.
+    pub(super) fn plan(&self, start: u64, end: u64, bytes_max: usize) -> ReadPlan {
+        let mut plan = ReadPlan {
             reads: Vec::new(),
             from_disk: false,
         };
@@ -258,7 +259,7 @@ impl Table {
             }
             let cached = row_index
                 .checked_sub(uncached)
-                .map(|place| &self.cached[place]);
+                .map(|row_offset| &self.cached[row_offset]);
             plan.reads.push(match (cached, &row.location) {
                 (Some(entry), _) => Read::Cached(entry.clone()),
                 (None, Some(location)) => {
@@ -273,7 +274,7 @@ impl Table {
                         log_id,
                     }
                 }
-                (None, None) => unreachable!("an entry leaves the cache only once it is placed"),
+                (None, None) => unreachable!("an entry is evicted only after it is written"),
             });
         }
         plan
@@ -290,14 +291,14 @@ enum Read {
     },
 }
 
-/// Entries to read, as the table was at one moment.
-pub(super) struct Plan {
+/// The entries to read, captured from the table under the lock.
+pub(super) struct ReadPlan {
     reads: Vec<Read>,
-    /// Whether [`read`](Self::read) will wait for a disk.
+    /// Whether [`read`](Self::read) performs disk I/O.
     pub(super) from_disk: bool,
 }
 
-impl Plan {
+impl ReadPlan {
     pub(super) fn read(self) -> Result<Vec<Entry>, LogError> {
         let mut entries = Vec::with_capacity(self.reads.len());
         for read in self.reads {

@@ -1,8 +1,8 @@
-//! The thread that writes: takes what is queued, writes it as one batch, syncs, acknowledges.
+//! The log writer thread: writes queued records as one batch, syncs, and acknowledges them.
 //!
-//! There is one queue, and its order is the order on disk: a vote is never durable before the
-//! entries submitted ahead of it, and an acknowledgement means that everything before is durable
-//! too. While a sync runs the queue fills, so the batches grow by themselves under load.
+//! Queue order is disk order. A vote is never durable before entries submitted ahead of it, and an
+//! acknowledgement implies that all earlier submissions are durable. The queue fills during a sync,
+//! so batches grow under load without an explicit delay.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,8 +14,8 @@ use mutants::Bug;
 use parking_lot::Mutex;
 
 use super::files::Files;
-use super::format::{BatchWriter, Frontier, HEADER_BYTES, Record, SegmentHeader};
-use super::queue::{Batch, Done, Shared};
+use super::format::{BatchWriter, HEADER_BYTES, LogMetadata, Record, SegmentHeader};
+use super::queue::{Batch, Completion, Shared};
 use super::recover::Recovered;
 use super::segment::{Segment, remove_purged};
 use super::table::Location;
@@ -23,18 +23,18 @@ use super::{LogError, LogOptions};
 use crate::LogId;
 use crate::codec::decode_entry_log_id;
 
-/// The writer thread's own: nobody else touches the segments.
+/// State owned by the writer thread, which is the only thread that modifies segments.
 struct Writer {
     shared: Arc<Shared>,
     files: Arc<dyn Files>,
     options: LogOptions,
     /// Oldest first; never empty.
     segments: VecDeque<Segment>,
-    /// What is on disk, entries apart; the next segment's header repeats it.
-    written: Frontier,
+    /// The metadata as of the last durable record. Copied into the next segment's header.
+    written: LogMetadata,
     buffer: Vec<u8>,
-    /// The thread ends because it was told to.
-    ended: bool,
+    /// Whether the thread has closed or latched the log, as opposed to panicking.
+    is_stopped: bool,
 }
 
 /// Starts the writer on a recovered log.
@@ -42,9 +42,9 @@ pub(super) fn start(
     files: &Arc<dyn Files>,
     options: LogOptions,
     recovered: Recovered,
-) -> Result<(Arc<Shared>, Owner), LogError> {
+) -> Result<(Arc<Shared>, WriterHandle), LogError> {
     let Recovered { table, segments } = recovered;
-    let written = table.frontier;
+    let written = table.metadata;
     let shared = Arc::new(Shared::new(table));
     let mut writer = Writer {
         shared: Arc::clone(&shared),
@@ -53,7 +53,7 @@ pub(super) fn start(
         segments,
         written,
         buffer: Vec::new(),
-        ended: false,
+        is_stopped: false,
     };
     writer.count_bytes();
     let thread = thread::Builder::new()
@@ -62,12 +62,12 @@ pub(super) fn start(
     match thread {
         Ok(thread) => {
             let thread = Mutex::new(Some(thread));
-            Ok((Arc::clone(&shared), Owner { shared, thread }))
+            Ok((Arc::clone(&shared), WriterHandle { shared, thread }))
         }
         Err(source) => {
             let file = files.path("");
             Err(LogError::Io {
-                action: "start a thread to write",
+                action: "start the writer thread for",
                 file,
                 source,
             })
@@ -81,39 +81,41 @@ impl Writer {
             let mut waiting = Vec::new();
             let committed = batch.committed;
             if let Err(error) = self.write(batch, &mut waiting) {
-                if mutants::is(Bug::FailureForgotten) {
+                if mutants::is(Bug::WriteFailureIgnored) {
                     self.written.committed = committed.or(self.written.committed);
                     self.shared.lock().durable_committed = self.written.committed;
                     self.shared.publish();
-                    waiting.drain(..).for_each(|done| done.tell(None));
+                    waiting
+                        .drain(..)
+                        .for_each(|completion| completion.complete(None));
                     continue;
                 }
-                return self.latch(&error, waiting);
+                return self.latch(error, waiting);
             }
         }
         match self.finish() {
-            Ok(()) => self.ended = true,
-            Err(error) => self.latch(&error, Vec::new()),
+            Ok(()) => self.is_stopped = true,
+            Err(error) => self.latch(error, Vec::new()),
         }
     }
 
-    /// Latches the log first and tells those who wait after: whoever has been refused finds it
-    /// failed.
-    fn latch(&mut self, error: &LogError, waiting: Vec<Done>) {
-        let reason = error.to_string();
-        tracing::error!(%reason, "the log has failed: this node must stop");
-        self.ended = true;
-        self.shared.fail(&reason, waiting);
+    /// Latches the log before notifying waiters, so a caller that gets an error also sees the log
+    /// as failed.
+    fn latch(&mut self, error: LogError, waiting: Vec<Completion>) {
+        tracing::error!(reason = %error, "the Raft log has failed; this node must stop");
+        self.is_stopped = true;
+        self.shared.fail(error, waiting);
     }
 
     fn current(&mut self) -> &mut Segment {
         self.segments
             .back_mut()
-            .expect("recovery leaves one segment, and the last one is kept")
+            .expect("recovery yields a segment, and the last segment is never removed")
     }
 
-    /// Writes a batch and acknowledges it. After an error those in `waiting` are still to be told.
-    fn write(&mut self, batch: Batch, waiting: &mut Vec<Done>) -> Result<(), LogError> {
+    /// Writes and acknowledges a batch. On error, the caller must fail the completions in
+    /// `waiting`.
+    fn write(&mut self, batch: Batch, waiting: &mut Vec<Completion>) -> Result<(), LogError> {
         let Batch {
             submissions,
             committed,
@@ -127,24 +129,26 @@ impl Writer {
                     .record
                     .map(|record| (record, submission.sequence)),
             );
-            waiting.push(submission.done);
+            waiting.push(submission.completion);
         }
         records.extend(committed.map(|log_id| (Record::Committed(log_id), sequence)));
-        let placed = self.append(&records, bytes)?;
+        let locations = self.append(&records, bytes)?;
         {
             let mut state = self.shared.lock();
-            for (log_id, sequence, location) in placed {
-                state.table.place(log_id, sequence, location);
+            for (log_id, sequence, location) in locations {
+                state.table.set_location(log_id, sequence, location);
             }
             state.table.flush(sequence);
             state.durable_committed = self.written.committed;
         }
         self.shared.publish();
-        waiting.drain(..).for_each(|done| done.tell(None));
-        self.tidy(&records)
+        waiting
+            .drain(..)
+            .for_each(|completion| completion.complete(None));
+        self.maintain(&records)
     }
 
-    /// Writes records as one batch and syncs. Returns where the entries stand.
+    /// Writes `records` as one batch and syncs. Returns the locations of the entries.
     fn append(
         &mut self,
         records: &[(Record, u64)],
@@ -153,26 +157,26 @@ impl Writer {
         if records.is_empty() {
             return Ok(Vec::new());
         }
-        if !self.current().has_room(bytes) {
+        if !self.current().has_capacity(bytes) {
             self.roll(bytes)?;
         }
         let buffer = std::mem::take(&mut self.buffer);
         let mut written = self.written;
         let segment = self.current();
-        let mut batch = BatchWriter::new(buffer, segment.shared.place, segment.chain);
-        let mut placed = Vec::new();
+        let mut batch = BatchWriter::new(buffer, segment.shared.segment_id, segment.chain);
+        let mut locations = Vec::new();
         for (record, sequence) in records {
             let (start, chain) = batch.push(record);
             match record {
                 Record::Entry(entry) => {
-                    let log_id = decode_entry_log_id(&entry.head)?;
+                    let log_id = decode_entry_log_id(&entry.header)?;
                     let offset = segment.end + start as u64;
                     let location = Location {
                         segment: Arc::clone(&segment.shared),
                         offset,
                         chain,
                     };
-                    placed.push((log_id, *sequence, location));
+                    locations.push((log_id, *sequence, location));
                     segment.highest_index = segment.highest_index.max(Some(log_id.index));
                     written.append(log_id);
                 }
@@ -183,27 +187,30 @@ impl Writer {
             }
         }
         let (bytes, chain) = batch.finish(segment.end);
-        let begun = Instant::now();
+        let started = Instant::now();
         segment.append(&bytes, chain)?;
-        segment.claimed = false;
-        let ended = Instant::now();
-        let took = (ended - begun).as_secs_f64();
-        self.shared.sync_seconds.observe(took);
-        if let (Some((first, ..)), Some((last, ..))) = (placed.first(), placed.last()) {
+        segment.end_confirmed = false;
+        let finished = Instant::now();
+        let elapsed = (finished - started).as_secs_f64();
+        self.shared.sync_seconds.observe(elapsed);
+        if let (Some((first, ..)), Some((last, ..))) = (locations.first(), locations.last()) {
             let indexes = first.index..=last.index;
-            self.shared.synced.lock().note(indexes, begun..ended);
+            self.shared
+                .sync_times
+                .lock()
+                .record(indexes, started..finished);
         }
         let length = bytes.len() as u64;
         self.shared.written.fetch_add(length, Ordering::Relaxed);
         self.written = written;
         self.buffer = bytes;
-        // One huge entry must not keep its size in memory for good.
+        // Shrink the buffer so that one huge entry does not pin its memory permanently.
         self.buffer.clear();
         self.buffer.shrink_to(self.options.batch_bytes_max);
-        Ok(placed)
+        Ok(locations)
     }
 
-    /// Begins the next segment, with room for a batch of `bytes`.
+    /// Starts a new segment that is large enough for a batch of `bytes`.
     fn roll(&mut self, bytes: usize) -> Result<(), LogError> {
         let written = self.written;
         let current = self.current();
@@ -213,7 +220,7 @@ impl Writer {
             first_index: written.next_index(),
             previous_end: current.end,
             previous_chain: current.chain,
-            frontier: written,
+            metadata: written,
         };
         let capacity = self
             .options
@@ -224,8 +231,8 @@ impl Writer {
         Ok(())
     }
 
-    /// What nobody waits for: deleting purged segments, and zeros for the batches to come.
-    fn tidy(&mut self, records: &[(Record, u64)]) -> Result<(), LogError> {
+    /// Deletes purged segments and preallocates space. Runs after the batch is acknowledged.
+    fn maintain(&mut self, records: &[(Record, u64)]) -> Result<(), LogError> {
         if records
             .iter()
             .any(|(record, _)| matches!(record, Record::Purge(_)))
@@ -242,44 +249,43 @@ impl Writer {
         self.shared.bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// A batch without records: it says that all before it is durable, so that damage to the last
-    /// batch of a log that was closed is not taken for a torn write.
+    /// Appends an empty batch, which proves that everything before it is durable. Corruption in the
+    /// last records of a cleanly closed log is then not mistaken for a torn write.
     fn finish(&mut self) -> Result<(), LogError> {
         let segment = self.current();
-        if segment.claimed {
+        if segment.end_confirmed {
             return Ok(());
         }
-        let batch = BatchWriter::new(Vec::new(), segment.shared.place, segment.chain);
+        let batch = BatchWriter::new(Vec::new(), segment.shared.segment_id, segment.chain);
         let (bytes, chain) = batch.finish(segment.end);
         segment.append(&bytes, chain)?;
-        segment.claimed = true;
+        segment.end_confirmed = true;
         Ok(())
     }
 }
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        // Reached without `ended` only by a panic: whoever waits must not wait for ever.
-        if !self.ended {
-            self.shared
-                .fail("the log writer ended unexpectedly", Vec::new());
+        // `is_stopped` is false only after a panic. Fail the waiters so that they do not hang.
+        if !self.is_stopped {
+            self.shared.fail(LogError::WriterPanicked, Vec::new());
         }
     }
 }
 
-/// Ends the writer when the last handle goes.
-pub(super) struct Owner {
+/// Stops the writer thread when the last log handle is dropped.
+pub(super) struct WriterHandle {
     shared: Arc<Shared>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
-impl Owner {
-    /// Lets the writer finish what is queued, and waits for it.
+impl WriterHandle {
+    /// Lets the writer thread drain the queue, then joins it.
     pub(super) fn close(&self) {
         self.begin_close();
         let mut thread = self.thread.lock();
         if let Some(thread) = thread.take() {
-            // A panic of the writer has been reported by its Drop.
+            // `Writer::drop` has already reported a panic.
             drop(thread.join());
         }
     }
@@ -290,7 +296,7 @@ impl Owner {
     }
 }
 
-impl Drop for Owner {
+impl Drop for WriterHandle {
     fn drop(&mut self) {
         self.begin_close();
     }

@@ -1,5 +1,5 @@
-//! The statements and rows that recreate a database, in rqlite's order: tables by name, each with
-//! its rows, then indexes, triggers and views in order of creation.
+//! Exports the statements and rows that recreate a database, in rqlite's order: tables by name,
+//! each with its rows, then indexes, triggers and views in order of creation.
 //!
 //! A virtual table is exported as rows where that reproduces it exactly. Otherwise its shadow
 //! tables are exported, and such a dump cannot be added to a database that already has tables.
@@ -158,7 +158,7 @@ impl<S: Sink> Export<'_, S> {
         Ok(has_gaps.then_some(rowid))
     }
 
-    /// The first name of the rowid that no column has taken.
+    /// The first alias of the rowid that is not also a column name.
     fn rowid_name(&self, table: &Object) -> Result<Option<&'static [u8]>, Failure> {
         let columns = "SELECT lower(name) FROM pragma_table_xinfo(?1)";
         let columns = strings(self.connection, columns, &[&table.display_name()])?;
@@ -223,7 +223,7 @@ impl<S: Sink> Export<'_, S> {
 
     /// Whether ordinary statements recreate a virtual table exactly.
     fn is_reproducible(&self, table: &Object) -> bool {
-        // Its module or its tokenizer may be missing.
+        // The module or the tokenizer may be missing.
         let opened = self.value(&[b"PRAGMA table_info(", &quoted(&table.name), b")"]);
         let has_hidden_data = ["languageid", "locale", "compress"]
             .iter()
@@ -277,7 +277,7 @@ impl<S: Sink> Export<'_, S> {
         Ok(())
     }
 
-    /// A virtual table as it is stored, the way the sqlite3 program dumps all of them.
+    /// Exports a virtual table through its shadow tables, as the sqlite3 shell always does.
     fn shadow_tables(&mut self, table: &Object) -> Result<(), S::Error> {
         if S::IS_LIVE {
             self.statement(&[&table.sql])?;

@@ -1,4 +1,4 @@
-//! Values and names as SQL text.
+//! Formats values as SQL literals and names as quoted identifiers.
 
 use rusqlite::Connection;
 
@@ -7,7 +7,7 @@ use crate::raw::Prepared;
 use crate::schema::prepare;
 use crate::values::Value;
 
-/// Asks SQLite for the text of a number that reads as exactly that number again.
+/// Formats a REAL with SQLite's `quote()`, whose output parses back to exactly the same value.
 pub(super) struct Quoted(Prepared);
 
 impl Quoted {
@@ -31,7 +31,7 @@ pub(super) fn literal(out: &mut Vec<u8>, value: Value, real: &mut Quoted) -> Res
         Value::Real(value) if value == 0.0 && value.is_sign_negative() => out.extend(b"-0.0"),
         Value::Real(value) => out.extend_from_slice(&real.text(value)?),
         Value::Blob(value) => hexadecimal(out, &value),
-        // SQL ends at a NUL, and has to be UTF-8. The sqlite3 program reads CR LF as LF.
+        // SQL text ends at a NUL and must be UTF-8. The sqlite3 shell reads CR LF as LF.
         Value::Text(text)
             if text.contains(&0)
                 || text.contains(&b'\r')
@@ -56,14 +56,14 @@ fn hexadecimal(out: &mut Vec<u8>, bytes: &[u8]) {
     out.push(b'\'');
 }
 
-/// A text in single quotes.
+/// Formats a string literal.
 pub(super) fn text(text: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(text.len() + 2);
     enclose(&mut out, text, b'\'');
     out
 }
 
-/// A name in double quotes.
+/// Formats a quoted identifier.
 pub(super) fn quoted(name: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(name.len() + 2);
     enclose(&mut out, name, b'"');

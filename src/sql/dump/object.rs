@@ -1,4 +1,4 @@
-//! The entries of a database's schema, and how virtual tables relate to the others.
+//! Schema objects, and the relations between virtual tables and their shadow and content tables.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use crate::failure::Failure;
 use crate::schema::{each_row, text_of};
 use crate::tokens::{Token, Tokens};
 
-/// What a schema entry is.
+/// The kind of a schema object.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Kind {
     Table,
@@ -66,7 +66,8 @@ impl Object {
             });
             Ok::<(), Failure>(())
         })?;
-        // SQLite goes by name, and takes the external content table "x_content" for a shadow of x.
+        // SQLite identifies shadow tables by name, and mistakes the external content table
+        // "x_content" for a shadow table of x.
         let contents: Vec<_> = objects
             .iter()
             .filter_map(|it| it.option("content"))
@@ -147,7 +148,8 @@ impl Object {
         .concat()
     }
 
-    /// The shadow tables of a virtual table. Another one's name may begin with the same words.
+    /// The shadow tables of a virtual table. If the names of several virtual tables are prefixes of
+    /// a shadow table's name, the longest one owns it.
     pub(super) fn shadows<'a>(&'a self, objects: &'a [Self]) -> impl Iterator<Item = &'a Self> {
         let shadows = objects.iter().filter(|it| it.kind == Kind::Shadow);
         shadows.filter(move |shadow| {

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use rusqlite::limits::Limit;
 use rusqlite::{Connection, ffi};
 
-use super::{Attempt, GroupEnd, SqlCommit, Writer};
+use super::{Attempt, BatchResult, SqlCommit, Writer};
 use crate::authorizer::Mode;
+use crate::cancellation::{CancelToken, Transition};
 use crate::failure::{Failure, NO_SPACE, explain_full};
-use crate::interest::{Interest, Sealing};
 use crate::patterns;
 use crate::schema::{each_row, table_names};
 use crate::script::{Script, Summary};
@@ -20,10 +20,10 @@ use crate::statement::Scope;
 use crate::tables::Tables;
 use crate::temporary::with_files;
 use crate::tokens::{self, Keyword};
-use crate::values::{Answer, Outcome, Reply, Shape};
+use crate::values::{Outcome, Reply, RequestKind, StatementResult};
 use crate::violations::Violations;
 
-/// What a load adds to the database.
+/// The content that a load adds to the database.
 #[derive(Debug)]
 pub enum Import {
     /// SQL statements. Their own transactions become savepoints.
@@ -33,10 +33,10 @@ pub enum Import {
 }
 
 const SCOPE: Scope = Scope {
-    shape: Shape::Execute,
-    time_max: None,
+    kind: RequestKind::Execute,
+    timeout: None,
     is_transaction: false,
-    pieces_max: usize::MAX,
+    statements_max: usize::MAX,
     qualify_columns: false,
 };
 
@@ -46,51 +46,56 @@ impl Writer {
         &mut self,
         connection: &Connection,
         import: &Import,
-        interest: &Interest,
+        cancel_token: &CancelToken,
         before_commit: &dyn Fn(&[Reply]),
-    ) -> GroupEnd {
-        self.lacked_space = false;
-        let counters = self.executor.counters.now();
+    ) -> BatchResult {
+        self.ran_out_of_space = false;
+        let counters = self.executor.counters.current();
         let mut reply = Reply::default();
         let attempt = with_files(connection, || {
             if matches!(import, Import::Script(script) if script.has_disallowed_pragma) {
-                return Attempt::Failed("disallowed pragma".to_owned());
+                return Attempt::Failed(Failure::new(ffi::SQLITE_AUTH, "disallowed pragma"));
             }
-            self.executor.watch(Some(interest));
+            self.executor.set_cancel_token(Some(cancel_token));
             let applied = self.apply_checked(connection, import);
-            self.executor.watch(None);
+            self.executor.set_cancel_token(None);
             self.executor.guard.set_mode(Mode::Server);
             match applied.map_err(|failure| explain_full(connection, failure)) {
-                Ok(_) if interest.seal() == Sealing::Lost => self.abandon(connection, cancelled()),
+                Ok(_) if cancel_token.make_uncancellable() == Transition::Cancelled => {
+                    self.abandon(connection, cancelled())
+                }
                 Ok(reply) => {
                     let replies = vec![reply];
                     before_commit(&replies);
                     self.commit(connection, replies)
                 }
                 Err(failure) if failure.code == NO_SPACE => self.abandon(connection, failure),
-                Err(Failure { message, .. }) => {
+                Err(failure) => {
                     // rqlite reports a failed load as the result of its only statement.
-                    let (answer, elapsed) = (Answer::Failed(message.clone()), Duration::ZERO);
-                    reply.outcomes.push(Outcome { answer, elapsed });
-                    self.roll_back(connection, Attempt::Failed(message))
+                    let result = StatementResult::Failed(failure.message.clone());
+                    let elapsed = Duration::ZERO;
+                    reply.outcomes.push(Outcome { result, elapsed });
+                    self.roll_back(connection, Attempt::Failed(failure))
                 }
             }
         });
         let mut sql_commit = SqlCommit::Done;
-        match attempt.unwrap_or_else(|error| Attempt::Failed(error.to_string())) {
+        match attempt.unwrap_or_else(|error| Attempt::Failed(error.into())) {
             Attempt::Committed(replies) => {
-                return GroupEnd {
+                return BatchResult {
                     replies,
                     sql_commit,
                 };
             }
-            Attempt::Refused => sql_commit = SqlCommit::Refused { partial: false },
-            Attempt::Failed(message) if reply.outcomes.is_empty() => reply.error = Some(message),
+            Attempt::Rejected => sql_commit = SqlCommit::Rejected { partial: false },
+            Attempt::Failed(failure) if reply.outcomes.is_empty() => {
+                reply.error = Some(failure.message);
+            }
             _ => {}
         }
         self.executor.counters.restore(counters);
         let replies = vec![reply];
-        GroupEnd {
+        BatchResult {
             replies,
             sql_commit,
         }
@@ -105,7 +110,7 @@ impl Writer {
         let started = Instant::now();
         let mut baseline = None;
         loop {
-            self.executor.forget_request(connection)?;
+            self.executor.reset_request(connection)?;
             let foreign_keys = self.executor.settings.foreign_keys;
             self.executor
                 .settings
@@ -115,13 +120,13 @@ impl Writer {
             connection.execute_batch("PRAGMA defer_foreign_keys=OFF")?;
             let existing = table_names(connection)?;
             self.executor.guard.record_written_tables();
-            let mut answer = Answer::Written {
+            let mut result = StatementResult::Written {
                 last_insert_id: 0,
                 rows_affected: 0,
             };
             let summary = match import {
                 Import::Script(script) => {
-                    self.apply_script(connection, script, foreign_keys, &mut answer)
+                    self.apply_script(connection, script, foreign_keys, &mut result)
                 }
                 Import::Tables(tables) => self.apply_tables(connection, tables, foreign_keys),
             };
@@ -135,39 +140,40 @@ impl Writer {
             let rejection =
                 violations.rejection(baseline.as_ref().unwrap_or(&Violations::default()));
             let Some(rejection) = rejection.filter(|_| summary.enforces_foreign_keys) else {
-                self.executor.forget_request(connection)?;
+                self.executor.reset_request(connection)?;
                 let elapsed = started.elapsed();
                 let mut reply = Reply {
-                    outcomes: vec![Outcome { answer, elapsed }],
+                    outcomes: vec![Outcome { result, elapsed }],
                     error: None,
                 };
-                summary.remarks.extend(violations.remarks());
-                reply.add_remarks(summary.remarks);
+                summary.notices.extend(violations.notices());
+                reply.add_notices(summary.notices);
                 return Ok(reply);
             };
             self.executor.control.rollback()?;
             self.executor.guard.set_running(Mode::Write);
             let before = Violations::find(connection, is_changed)?;
-            if let Some(why) = violations
+            if let Some(error) = violations
                 .rejection(&before)
                 .or(baseline.map(|_| rejection))
             {
-                return Err(Failure::new(ffi::SQLITE_CONSTRAINT_FOREIGNKEY, why));
+                let message = error.to_string();
+                return Err(Failure::new(ffi::SQLITE_CONSTRAINT_FOREIGNKEY, message));
             }
             baseline = Some(before);
         }
     }
 
-    /// Runs a script, and leaves the result of its last statement in `answer`.
+    /// Runs a script, and leaves the result of its last statement in `result`.
     fn apply_script(
         &mut self,
         connection: &Connection,
         script: &Script,
         foreign_keys: bool,
-        answer: &mut Answer,
+        result: &mut StatementResult,
     ) -> Result<Summary, Failure> {
         script.run(connection, foreign_keys, |statement| {
-            if self.executor.is_abandoned() {
+            if self.executor.is_cancelled() {
                 return Err(cancelled());
             }
             let sql = &statement.sql;
@@ -185,7 +191,7 @@ impl Writer {
             self.executor
                 .settings
                 .enforce_foreign_keys(connection, false)?;
-            *answer = outcome.answer;
+            *result = outcome.result;
             failure.map_or(Ok(self.executor.has_open_transaction()), Err)
         })
     }
@@ -211,7 +217,7 @@ impl Writer {
         foreign_keys: bool,
     ) -> Result<Summary, Failure> {
         let guard = &self.executor.guard;
-        // The schema of the file is a client's SQL.
+        // The file's schema is untrusted client SQL.
         guard.set_running(Mode::Write);
         tables.copy(connection, self.executor.limits)?;
         // Virtual tables cache their shadow tables. Reloading the schema reopens them.
@@ -220,7 +226,7 @@ impl Writer {
         guard.set_running(Mode::Write);
         Ok(Summary {
             enforces_foreign_keys: foreign_keys,
-            remarks: tables.rebuild_text_indexes(connection)?,
+            notices: tables.rebuild_text_indexes(connection)?,
         })
     }
 }

@@ -3,13 +3,14 @@
 use rusqlite::Connection;
 
 use super::skips::{Skip, SkippedStatement, Skips};
-use super::{Writer, refused_as_a_whole, scope_of};
+use super::{Writer, reject_request, scope_of};
 use crate::failure::{Failure, check_space};
 use crate::values::{Reply, Request};
 
 impl Writer {
-    /// Runs one request inside the group's transaction. The inner error is a kill; the outer one a
-    /// failure of our own statements, or a full disk.
+    /// Runs one request inside the batch transaction. The inner error means that the request
+    /// aborted the transaction. The outer error means that a server statement failed or the disk is
+    /// full.
     pub(super) fn run_request(
         &mut self,
         connection: &Connection,
@@ -20,10 +21,10 @@ impl Writer {
         if let Some(reply) = skips.requests.get(&number) {
             return Ok(Ok(reply.clone()));
         }
-        if let Some(reply) = refused_as_a_whole(&self.executor, request) {
+        if let Some(reply) = reject_request(&self.executor, request) {
             return Ok(Ok(reply));
         }
-        // What a transaction of the client's takes with it if it is killed.
+        // The texts of the open explicit transaction, which must all be skipped if it is aborted.
         let mut open = Vec::new();
         if request.transaction {
             return self.run_transaction(connection, request);
@@ -31,7 +32,7 @@ impl Writer {
         let mut bytes_left = self.result_bytes_max;
         let mut reply = Reply::default();
         for (index, statement) in request.statements.iter().enumerate() {
-            if self.executor.is_abandoned() {
+            if self.executor.is_cancelled() {
                 break;
             }
             if statement.sql.is_empty() {
@@ -40,27 +41,27 @@ impl Writer {
             let skipped = skips.statements.get(&(number, index));
             let mut scope = scope_of(request);
             if let Some(skipped) = skipped {
-                scope.pieces_max = skipped.pieces_kept;
+                scope.statements_max = skipped.statements_kept;
             }
             let (mut outcome, failure) =
                 self.executor
                     .run(connection, statement, scope, &mut bytes_left);
             check_space(failure.as_ref())?;
-            let is_killed = connection.is_autocommit();
-            if self.executor.pieces_kept.is_some() {
+            let is_aborted = connection.is_autocommit();
+            if self.executor.statements_kept.is_some() {
                 open.clear();
             }
-            if is_killed || self.executor.has_open_transaction() {
+            if is_aborted || self.executor.has_open_transaction() {
                 let skipped = SkippedStatement {
                     outcome: outcome.clone(),
-                    counters: self.executor.counters.now(),
-                    pieces_kept: self.executor.pieces_kept.unwrap_or(0),
+                    counters: self.executor.counters.current(),
+                    statements_kept: self.executor.statements_kept.unwrap_or(0),
                 };
                 open.push((index, skipped));
             } else {
                 open.clear();
             }
-            if is_killed {
+            if is_aborted {
                 return Ok(Err(Skip::Statements(open)));
             }
             if let Some(skipped) = skipped {
@@ -74,13 +75,13 @@ impl Writer {
         Ok(Ok(reply))
     }
 
-    /// Runs a request whose statements stand or fall together.
+    /// Runs a request with `transaction` atomically, inside a savepoint.
     fn run_transaction(
         &mut self,
         connection: &Connection,
         request: &Request,
     ) -> Result<Result<Reply, Skip>, Failure> {
-        let before = self.executor.counters.now();
+        let before = self.executor.counters.current();
         let mut bytes_left = self.result_bytes_max;
         let mut reply = Reply::default();
         let mut has_failed = false;
@@ -99,7 +100,7 @@ impl Writer {
             if connection.is_autocommit() {
                 return Ok(Err(Skip::Request(reply)));
             }
-            if failure.is_some() || self.executor.is_abandoned() {
+            if failure.is_some() || self.executor.is_cancelled() {
                 has_failed = true;
                 break;
             }
@@ -116,9 +117,9 @@ impl Writer {
             self.executor.control.undo_savepoint()?;
             self.executor.counters.restore(before);
         } else {
-            self.executor.keep_request()?;
+            self.executor.release_request()?;
             self.executor.end_request(connection, &mut [])?;
-            self.executor.control.keep_savepoint()?;
+            self.executor.control.release_savepoint()?;
         }
         Ok(Ok(reply))
     }

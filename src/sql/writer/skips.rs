@@ -1,31 +1,31 @@
-//! What is left out when a group is run again.
+//! The statements and requests to skip when an aborted batch is rerun.
 
 use std::collections::HashMap;
 
 use crate::counters::ChangeCounters;
 use crate::values::{Outcome, Reply};
 
-/// What is not run again, with what was recorded for it.
+/// The work to skip after one abort, with its recorded results.
 pub(super) enum Skip {
-    /// One text, and those before it since which a transaction of the client's was open; each with
-    /// its place in the request.
+    /// The text that aborted the batch, and the earlier texts of the same explicit transaction,
+    /// each with its index in the request.
     Statements(Vec<(usize, SkippedStatement)>),
-    /// A request with `transaction`.
+    /// A whole request that has `transaction` or was cancelled.
     Request(Reply),
 }
 
-/// A text that killed its group, or went down with it.
+/// A text that aborted its batch, or belongs to the explicit transaction that did.
 pub(super) struct SkippedStatement {
-    /// What it is answered.
+    /// The outcome to report.
     pub(super) outcome: Outcome,
-    /// The counters it left, which are those that the next one sees.
+    /// The change counters after the text, which the next text must see.
     pub(super) counters: ChangeCounters,
-    /// If its text holds several: how many before the culprit are run nevertheless, because alone
-    /// they would have been committed by then.
-    pub(super) pieces_kept: usize,
+    /// The number of leading statements of the text to rerun, because outside a batch they would
+    /// have been committed before the abort.
+    pub(super) statements_kept: usize,
 }
 
-/// Everything that is not run again.
+/// All skips of a batch, keyed by request index and, for texts, by index within the request.
 #[derive(Default)]
 pub(super) struct Skips {
     pub(super) statements: HashMap<(usize, usize), SkippedStatement>,
@@ -33,7 +33,8 @@ pub(super) struct Skips {
 }
 
 impl Skips {
-    /// Adds what is not run again. Later requests are: what they were answered may come from it.
+    /// Adds a skip. Drops the skips of later requests, whose recorded results may depend on the
+    /// work that is now skipped.
     pub(super) fn add(&mut self, request: usize, skip: Skip) {
         self.statements.retain(|(number, _), _| *number <= request);
         self.requests.retain(|number, _| *number <= request);

@@ -1,8 +1,9 @@
-//! Counts values in buckets that grow with them, for openraft's statistics of its batches.
+//! A log-linear histogram for openraft's batch statistics, replacing the upstream crate.
 //!
-//! The crate that openraft names computes tables for sixteen resolutions when the first histogram is
-//! made, 25 MiB of memory that every node would hold for good, and openraft uses one of them. This one
-//! has what openraft calls, at that resolution, and no tables.
+//! The upstream crate computes lookup tables for sixteen resolutions when the first histogram is
+//! created. They occupy 25 MiB for the life of the process, although openraft uses only one
+//! resolution. This crate implements the API that openraft calls, at that resolution, without
+//! tables.
 //!
 //! | Values | Buckets |
 //! |---|---|
@@ -12,10 +13,10 @@
 use std::fmt;
 use std::marker::PhantomData;
 
-/// Buckets for all values of 64 bits.
+/// The number of buckets needed to cover all 64-bit values.
 const BUCKETS: usize = 4 + 62 * 4;
 
-/// How often values were counted. `T` is there for openraft's signatures only.
+/// A histogram of `u64` values. `T` is unused and exists only to match openraft's signatures.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Histogram<T = ()> {
     counts: Vec<u64>,
@@ -34,18 +35,18 @@ impl<T> Default for Histogram<T> {
 }
 
 impl<T> Histogram<T> {
-    /// An empty one.
+    /// Creates an empty histogram.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Counts a value.
+    /// Records a value once.
     pub fn record(&mut self, value: u64) {
         self.record_n(value, 1);
     }
 
-    /// Counts a value several times.
+    /// Records a value `times` times.
     pub fn record_n(&mut self, value: u64, times: u64) {
         if self.counts.is_empty() {
             self.counts = vec![0; BUCKETS];
@@ -54,20 +55,20 @@ impl<T> Histogram<T> {
         self.total += times;
     }
 
-    /// The least value of the bucket below or in which this share of all values is; 0 if there are
-    /// none.
+    /// Returns the lower bound of the bucket that contains the given quantile (0 to 1), or 0 if the
+    /// histogram is empty.
     #[must_use]
-    pub fn percentile(&self, share: f64) -> u64 {
-        let wanted = share * self.total as f64;
+    pub fn percentile(&self, quantile: f64) -> u64 {
+        let wanted = quantile * self.total as f64;
         let mut seen = 0;
         let reached = self.counts.iter().position(|count| {
             seen += count;
             seen > 0 && seen as f64 >= wanted
         });
-        reached.map_or(0, least_of)
+        reached.map_or(0, lower_bound)
     }
 
-    /// The usual ones.
+    /// Returns the sample count and the standard percentiles.
     #[must_use]
     pub fn percentile_stats(&self) -> PercentileStats {
         PercentileStats {
@@ -84,7 +85,8 @@ impl<T> Histogram<T> {
     }
 }
 
-/// The first two bits after the highest one choose among four.
+/// The highest set bit selects the power of two, and the next two bits select one of its four
+/// buckets.
 fn bucket_of(value: u64) -> usize {
     let Some(power) = value.checked_ilog2().filter(|power| *power >= 2) else {
         return usize::try_from(value).expect("below 4");
@@ -93,7 +95,7 @@ fn bucket_of(value: u64) -> usize {
     power as usize * 4 - 4 + usize::try_from(quarter).expect("below 4")
 }
 
-fn least_of(bucket: usize) -> u64 {
+fn lower_bound(bucket: usize) -> u64 {
     if bucket < 4 {
         return bucket as u64;
     }
@@ -101,9 +103,9 @@ fn least_of(bucket: usize) -> u64 {
     (4 + quarter) << (power - 2)
 }
 
-/// What lies below which shares of all values.
+/// The sample count and standard percentiles of a histogram.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-#[allow(missing_docs)] // Each is what its name says.
+#[allow(missing_docs)] // The field names are self-explanatory.
 pub struct PercentileStats {
     pub samples: u64,
     pub p0_1: u64,
@@ -130,7 +132,7 @@ impl fmt::Display for PercentileStats {
     }
 }
 
-/// Several histograms with their names, a line for each.
+/// Displays named histograms, one per line.
 #[derive(Clone, Debug)]
 pub struct AsciiChart<T = ()>(Vec<(String, Histogram<T>)>);
 
@@ -141,21 +143,21 @@ impl<T> Default for AsciiChart<T> {
 }
 
 impl<T> AsciiChart<T> {
-    /// None yet.
+    /// Creates an empty chart.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// One more.
+    /// Adds a named histogram.
     #[must_use]
-    #[allow(clippy::should_implement_trait)] // openraft's name for it.
+    #[allow(clippy::should_implement_trait)] // openraft requires this name.
     pub fn add(mut self, name: &str, histogram: Histogram<T>) -> Self {
         self.0.push((name.to_owned(), histogram));
         self
     }
 
-    /// The same; there is one form only.
+    /// Returns the chart itself, because there is only one display format.
     #[must_use]
     pub fn detailed(&self) -> &Self {
         self
@@ -176,24 +178,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_value_is_in_the_bucket_that_begins_at_or_below_it() {
+    fn bucket_boundaries_are_consistent() {
         for bucket in 0..BUCKETS {
-            assert_eq!(bucket_of(least_of(bucket)), bucket);
+            assert_eq!(bucket_of(lower_bound(bucket)), bucket);
             if bucket > 0 {
-                assert_eq!(bucket_of(least_of(bucket) - 1), bucket - 1);
+                assert_eq!(bucket_of(lower_bound(bucket) - 1), bucket - 1);
             }
         }
         assert_eq!(bucket_of(u64::MAX), BUCKETS - 1);
     }
 
     #[test]
-    fn percentiles_are_those_of_the_values() {
+    fn percentiles_match_recorded_values() {
         let mut histogram = Histogram::<()>::new();
         assert_eq!(histogram.percentile_stats().p50, 0);
         (1..=1000).for_each(|value| histogram.record(value));
         let stats = histogram.percentile_stats();
         assert_eq!((stats.samples, stats.p0_1), (1000, 1));
-        // The least values of the buckets that 500 and 990 are in.
+        // The lower bounds of the buckets that contain 500 and 990.
         assert_eq!((stats.p50, stats.p99), (448, 896));
     }
 }

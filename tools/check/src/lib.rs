@@ -1,6 +1,11 @@
-//! What CI and `cargo test-all` are made of. Apart from the other tools, and with one dependency: built
-//! together with them, it would have the server and its libraries built twice, with two sets of features.
+//! Shared code for the CI driver and the test runners.
+//!
+//! This is a separate package with minimal dependencies. As part of `tools`, it would cause the
+//! server and its libraries to be built twice, with different feature sets.
 
 pub mod programs;
 pub mod scratch;
 pub mod test;
+
+/// The error type of the development programs, whose errors are only printed.
+pub type BoxError = Box<dyn std::error::Error + Send + Sync>;

@@ -13,11 +13,16 @@ type Step = (&'static str, &'static str);
 
 /// The tests are built with the injected bugs compiled in but inactive, so that the last step needs
 /// no second build.
-const STEPS: [Step; 5] = [
+const STEPS: [Step; 6] = [
     ("format", "fmt --all -- --check"),
     (
         "lint",
-        "clippy --locked --workspace --lib --bins --tests --test * -- -D warnings",
+        "clippy --locked --workspace --all-targets -- -D warnings",
+    ),
+    // `--all-targets` skips the test programs with `test = false`.
+    (
+        "lint-tests",
+        "clippy --locked --workspace --test * -- -D warnings",
     ),
     ("doc", "doc --locked --workspace --no-deps"),
     ("test", "test-all --sample --with-mutants"),

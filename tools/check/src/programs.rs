@@ -1,4 +1,4 @@
-//! The test programs of the workspace, as cargo builds them.
+//! Builds and locates the test programs of the workspace.
 
 use std::env;
 use std::ffi::OsStr;
@@ -7,24 +7,26 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
+use crate::BoxError;
+
 /// A test program that cargo has built.
 #[derive(Clone, Debug)]
 pub struct Program {
-    /// Its name; a name occurs more than once, for the unit tests of a library and its binary.
+    /// The target name. It is not unique: a library and its binary can have the same name.
     pub name: String,
     /// The executable.
     pub path: PathBuf,
-    /// Where its package is: the directory in which cargo would start it.
+    /// The package directory, which cargo uses as the working directory for tests.
     pub package: PathBuf,
-    /// Whether it is to run only when nothing else wants the processor.
-    pub is_behind: bool,
+    /// Whether to run at the lowest scheduling priority.
+    pub is_background: bool,
 }
 
 impl Program {
-    /// Runs it as cargo would.
+    /// Returns a command that runs the program as cargo would.
     #[must_use]
     pub fn command(&self) -> Command {
-        let mut command = if self.is_behind {
+        let mut command = if self.is_background {
             let mut nice = Command::new("nice");
             nice.args(["-n", "19"]).arg(&self.path);
             nice
@@ -43,12 +45,17 @@ impl Program {
 /// # Errors
 ///
 /// If the build fails; the compiler's messages are on stderr.
-pub fn build_all(with_mutants: bool) -> Result<(PathBuf, Vec<Program>), String> {
-    // `--test *` adds the test programs that `cargo test` skips.
-    let mut arguments = vec!["build", "--bin", "wallaby", "--tests", "--test", "*"];
-    arguments.push("--workspace");
-    arguments.extend(with_mutants.then_some("--features=wallaby-mutants/enabled"));
-    let messages = messages(&arguments)?;
+pub fn build_all(with_mutants: bool) -> Result<(PathBuf, Vec<Program>), BoxError> {
+    let build = |targets: &[&str]| {
+        let mut arguments = targets.to_vec();
+        arguments.push("--workspace");
+        arguments.extend(with_mutants.then_some("--features=wallaby-mutants/enabled"));
+        messages(&arguments)
+    };
+    let mut messages = build(&["build", "--bin", "wallaby", "--tests"])?;
+    // `--tests` skips the programs with `test = false`, even if `--test *` is given as well.
+    messages.retain(|it| it["target"]["kind"][0] != "test");
+    messages.extend(build(&["build", "--test", "*"])?);
     let is_server =
         |it: &&Value| it["target"]["name"] == "wallaby" && it["profile"]["test"] == false;
     let server = messages.iter().find(is_server);
@@ -58,41 +65,41 @@ pub fn build_all(with_mutants: bool) -> Result<(PathBuf, Vec<Program>), String> 
     Ok((server.into(), programs.collect::<Result<_, _>>()?))
 }
 
-/// What cargo says while it builds something.
-fn messages(arguments: &[&str]) -> Result<Vec<Value>, String> {
+/// Runs a cargo build and returns its JSON messages.
+fn messages(arguments: &[&str]) -> Result<Vec<Value>, BoxError> {
     let output = cargo(arguments)
         .args(["--locked", "--message-format=json-render-diagnostics"])
         .stderr(Stdio::inherit())
         .output()
-        .map_err(|error| format!("cargo does not start: {error}"))?;
+        .map_err(|error| format!("cannot start cargo: {error}"))?;
     if !output.status.success() {
-        return Err("the tests do not build".to_owned());
+        return Err("failed to build the tests".into());
     }
     let lines = String::from_utf8_lossy(&output.stdout);
     let messages = lines.lines().filter_map(|it| serde_json::from_str(it).ok());
     Ok(messages.collect())
 }
 
-/// The test program that a message of cargo tells of, if it tells of one.
-fn program(message: &Value) -> Result<Option<Program>, String> {
+/// Returns the test program that a cargo message describes, if any.
+fn program(message: &Value) -> Result<Option<Program>, BoxError> {
     let is_test = message["profile"]["test"].as_bool() == Some(true);
     let (true, Some(path)) = (is_test, message["executable"].as_str()) else {
         return Ok(None);
     };
     let text = |value: &Value| {
         let text = value.as_str().map(str::to_owned);
-        text.ok_or_else(|| format!("cargo says something else now: {message}"))
+        text.ok_or_else(|| format!("unexpected cargo message: {message}"))
     };
     let manifest = PathBuf::from(text(&message["manifest_path"])?);
     Ok(Some(Program {
         name: text(&message["target"]["name"])?,
         path: path.into(),
         package: manifest.parent().map(Path::to_owned).unwrap_or_default(),
-        is_behind: false,
+        is_background: false,
     }))
 }
 
-/// A command of the cargo that this one was started by, in the root of the workspace.
+/// Returns a command for the cargo that started this process, run in the workspace root.
 #[must_use]
 pub fn cargo(arguments: &[&str]) -> Command {
     let mut command = builder(&env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
@@ -100,17 +107,17 @@ pub fn cargo(arguments: &[&str]) -> Command {
     command
 }
 
-/// A program that has cargo build something, in the root of the workspace.
+/// Returns a command for a build tool that invokes cargo, run in the workspace root.
 ///
-/// What cargo tells a program about its package would be taken for news by build scripts (ring's
-/// watches these variables), and half of the dependencies would be compiled again each time.
+/// The package variables that cargo set for this process are removed. Build scripts such as ring's
+/// watch them, so inheriting them would rebuild half of the dependencies on every run.
 #[must_use]
 pub fn builder(program: &OsStr) -> Command {
     let mut command = Command::new(program);
     command.current_dir(root()).env_remove("OUT_DIR");
     for (name, _) in env::vars_os() {
-        let told = name.to_string_lossy();
-        if told.starts_with("CARGO_MANIFEST_") || told.starts_with("CARGO_PKG_") {
+        let variable = name.to_string_lossy();
+        if variable.starts_with("CARGO_MANIFEST_") || variable.starts_with("CARGO_PKG_") {
             command.env_remove(&name);
         }
     }
@@ -121,5 +128,8 @@ pub fn builder(program: &OsStr) -> Command {
 #[must_use]
 pub fn root() -> &'static Path {
     let package = Path::new(env!("CARGO_MANIFEST_DIR"));
-    package.ancestors().nth(2).expect("it is in tools/check")
+    package
+        .ancestors()
+        .nth(2)
+        .expect("the package is in tools/check")
 }

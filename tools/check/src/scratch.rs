@@ -1,7 +1,7 @@
-//! Where tests have their files, and how these go away.
+//! Scratch directories for tests, and their cleanup.
 //!
-//! A process that was killed removes nothing, so each run has a sweeper: a shell that waits for its
-//! end, and then removes all that was not [kept](keep).
+//! A killed process cannot clean up, so each run starts a sweeper: a shell process that waits for
+//! the run to exit and then removes every directory that was not [kept](keep).
 
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::process::CommandExt as _;
@@ -10,17 +10,17 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, UNIX_EPOCH};
 use std::{env, fs, io};
 
-/// The directories of a run, or of one test in it.
+/// The scratch directories of a test run or of a single test.
 #[derive(Clone, Debug)]
 pub struct Scratch {
-    /// Where a sync takes its time, as it does for users.
+    /// A directory on disk, where fsync has realistic latency.
     pub disk: PathBuf,
-    /// Where it takes none. On the disk as well, if the machine has no room for files in memory.
+    /// A directory in memory, where fsync is free. On disk if `/dev/shm` is too small.
     pub memory: PathBuf,
 }
 
 impl Scratch {
-    /// Those that were [given](Self::give) to this process.
+    /// Returns the directories that the parent process [passed](Self::give) to this process.
     #[must_use]
     pub fn given() -> Option<Self> {
         Some(Self {
@@ -29,29 +29,29 @@ impl Scratch {
         })
     }
 
-    /// New ones, which go when this process has ended. What earlier runs have kept goes now: from
-    /// memory after an hour, from the disk after a day.
+    /// Creates directories that are removed when this process exits. Also removes directories kept
+    /// by earlier runs: after an hour in memory, and after a day on disk.
     ///
     /// # Errors
     ///
-    /// When they cannot be made, or the sweeper does not start.
+    /// Fails if the directories cannot be created or the sweeper cannot be started.
     pub fn open() -> io::Result<Self> {
         let all = Self::of_user()?;
         clear(&all.memory, Duration::from_secs(3600));
         clear(&all.disk, Duration::from_secs(24 * 3600));
-        // Ids of processes come again, and containers that share a directory have the same ones.
+        // The process ID alone is not unique: IDs are reused, and containers can share a directory.
         let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() % 1_000_000;
-        let own = all.below(&format!("{}.{now}", std::process::id()))?;
+        let own = all.subdirectory(&format!("{}.{now}", std::process::id()))?;
         let sweeper = Command::new("sh")
             .args(["-c", include_str!("sweeper.sh"), "sweeper"])
             .args(own.both())
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
-            // Out of the reach of whoever ends the whole run.
+            // A separate process group survives signals sent to the whole test run.
             .process_group(0)
             .spawn()?;
-        // Its stdin stays open for as long as this process lives.
+        // Keep the sweeper's stdin open until this process exits.
         std::mem::forget(sweeper);
         Ok(own)
     }
@@ -61,64 +61,65 @@ impl Scratch {
         let temporary = env::temp_dir().canonicalize()?;
         let name = format!("wallaby-memory-{user}");
         let memory = Some(Path::new("/dev/shm").join(&name));
-        let memory = memory.filter(|it| fs::create_dir_all(it).is_ok() && has_room(it));
+        let memory = memory.filter(|it| fs::create_dir_all(it).is_ok() && has_free_space(it));
         let all = Self {
             disk: temporary.join(format!("wallaby-tests-{user}")),
             memory: memory.unwrap_or_else(|| temporary.join(name)),
         };
         for dir in all.both() {
             fs::create_dir_all(dir)?;
-            // Anybody may have put a link here, to something that is not to be cleared.
+            // Another user could have planted a symlink to files that must not be removed.
             if fs::symlink_metadata(dir)?.uid() != user {
                 let dir = dir.display();
-                return Err(io::Error::other(format!("{dir} is another user's")));
+                return Err(io::Error::other(format!("{dir} is owned by another user")));
             }
         }
         Ok(all)
     }
 
-    /// New ones in these.
+    /// Creates a subdirectory with this name in both directories.
     ///
     /// # Errors
     ///
-    /// When they cannot be made.
-    pub fn below(&self, name: &str) -> io::Result<Self> {
+    /// Fails if a directory cannot be created.
+    pub fn subdirectory(&self, name: &str) -> io::Result<Self> {
         let [disk, memory] = self.both().map(|dir| dir.join(name));
         fs::create_dir_all(&disk)?;
         fs::create_dir_all(&memory)?;
         Ok(Self { disk, memory })
     }
 
-    /// Has a process, and those that it starts, put their files here.
+    /// Sets the environment so that a command and its descendants use these directories.
     pub fn give(&self, command: &mut Command) {
         command.env("TMPDIR", &self.disk);
         command.env(DISK, self.disk.join(""));
         command.env(MEMORY, &self.memory);
     }
 
-    /// What is in the environment of all processes that were given these, or some below them.
+    /// The environment entry prefix that identifies all processes using these directories or their
+    /// subdirectories.
     #[must_use]
     pub fn mark(&self) -> String {
         format!("{DISK}={}/", self.disk.display())
     }
 
-    /// Removes them.
+    /// Removes both directories recursively.
     ///
     /// # Errors
     ///
-    /// When something stays.
+    /// Fails if any file cannot be removed.
     pub fn remove(&self) -> io::Result<()> {
         fs::remove_dir_all(&self.disk).and(fs::remove_dir_all(&self.memory))
     }
 
-    /// [Keeps](keep) those that have something in them, and says so in a line each.
+    /// [Keeps](keep) the non-empty directories and returns one message line for each.
     #[must_use]
     pub fn keep(&self) -> String {
         let used = self.both().into_iter();
         let used = used.filter(|dir| fs::remove_dir(dir).is_err());
         let lines = used.map(|dir| {
             keep(dir);
-            format!("\nits files are kept in {}", dir.display())
+            format!("\ntest files kept in {}", dir.display())
         });
         lines.collect()
     }
@@ -128,14 +129,14 @@ impl Scratch {
     }
 }
 
-/// Has the sweeper leave this directory to whoever wants to see why a test failed.
+/// Marks a directory so that the sweeper leaves it for debugging a failed test.
 pub fn keep(dir: &Path) {
     if let Err(error) = fs::write(dir.join(".kept"), "") {
-        eprintln!("{} cannot be kept: {error}", dir.display());
+        eprintln!("cannot keep {}: {error}", dir.display());
     }
 }
 
-/// Removes the directories of runs that are over, and have not changed for so long.
+/// Removes the directories of finished runs that have not been modified for `age_min`.
 fn clear(all: &Path, age_min: Duration) {
     for run in fs::read_dir(all).into_iter().flatten().flatten() {
         let changed = run.metadata().and_then(|it| it.modified());
@@ -146,22 +147,22 @@ fn clear(all: &Path, age_min: Duration) {
                 .with_extension("")
                 .exists()
         {
-            // Another run may do the same at this moment.
+            // Another run may be removing the same directory.
             drop(fs::remove_dir_all(run.path()));
         }
     }
 }
 
-/// A container has 64 MiB there, unless it was asked for more.
-fn has_room(memory: &Path) -> bool {
-    let said = Command::new("df").arg("-Pk").arg(memory).output();
-    let said = said.map(|it| it.stdout).unwrap_or_default();
-    let said = String::from_utf8_lossy(&said);
-    let free_kib = said.split_whitespace().nth_back(2).map(str::parse::<u64>);
-    matches!(free_kib, Some(Ok(ROOM_KIB_MIN..)))
+/// Checks the free space, because `/dev/shm` has only 64 MiB in a container by default.
+fn has_free_space(memory: &Path) -> bool {
+    let output = Command::new("df").arg("-Pk").arg(memory).output();
+    let output = output.map(|it| it.stdout).unwrap_or_default();
+    let output = String::from_utf8_lossy(&output);
+    let free_kib = output.split_whitespace().nth_back(2).map(str::parse::<u64>);
+    matches!(free_kib, Some(Ok(FREE_KIB_MIN..)))
 }
 
-const ROOM_KIB_MIN: u64 = 2 << 20;
-/// The sweeper knows this name too.
+const FREE_KIB_MIN: u64 = 2 << 20;
+/// This name is also used in `sweeper.sh`.
 const DISK: &str = "WAL_TEST_DIR";
 const MEMORY: &str = "WAL_TEST_MEMORY";

@@ -1,5 +1,5 @@
-# Clears the directories of a run of tests once its process is gone; see scratch.rs.
-# That process holds the other end of stdin, and the kernel closes it however the process ends.
+# Removes the scratch directories of a test run after its process exits; see scratch.rs.
+# That process holds the write end of stdin, which the kernel closes however the process exits.
 trap '' HUP INT TERM
 read -r _
 
@@ -11,7 +11,7 @@ for root; do
 done
 
 for root; do
-    # Again, for a node that was still dying may have made another file.
+    # Retry, because a node that was still exiting may have created another file.
     for _ in 1 2 3; do
         rmdir "$root" && break
         while read -r _ point _; do

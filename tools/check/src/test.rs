@@ -1,4 +1,4 @@
-//! One test in a process of its own, and what it leaves behind.
+//! Runs a single test in its own process and cleans up after it.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -6,48 +6,49 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use crate::BoxError;
 use crate::programs::Program;
 use crate::scratch::Scratch;
 
-/// A test of a program.
+/// A test in a test program.
 #[derive(Clone, Debug)]
 pub struct Test {
-    /// The name that the program knows it by.
+    /// The test path, as listed by the program.
     pub name: String,
-    /// The program.
+    /// The program that contains the test.
     pub program: Program,
 }
 
-/// What became of a test.
+/// The result of a test.
 #[derive(Clone, Debug)]
-pub struct Ended {
-    /// Program and test.
+pub struct TestResult {
+    /// The [title](Test::title) of the test.
     pub name: String,
-    /// How long it took.
+    /// Elapsed time in seconds.
     pub seconds: f64,
-    /// How long it and its processes computed.
-    pub processor_seconds: f64,
-    /// Why it failed, and what it printed.
+    /// CPU time of the test and its child processes, in seconds.
+    pub cpu_seconds: f64,
+    /// The output and failure reason, if the test failed.
     pub failure: Option<String>,
-    /// What it has left out on this machine, in its words.
+    /// The `skipped: ` lines of the output, which name checks that cannot run on this machine.
     pub skipped: Vec<String>,
-    /// The seeds with which it has passed and how to replay them, in its words.
+    /// The `seed ` lines of a passed test, which give its seeds and how to replay them.
     pub seeds: Vec<String>,
 }
 
 impl Test {
-    /// The tests of a program, also those that `cargo test` ignores, unless their names end in
+    /// Lists the tests of a program, including ignored tests, except those whose names end in
     /// `_by_hand`.
     ///
     /// # Errors
     ///
-    /// When the program does not say.
-    pub fn all_of(program: &Program) -> Result<Vec<Self>, String> {
+    /// Fails if the program cannot be started.
+    pub fn list(program: &Program) -> Result<Vec<Self>, BoxError> {
         let listed = program
             .command()
             .args(["--list", "--format", "terse"])
             .output();
-        let listed = listed.map_err(|error| error.to_string())?.stdout;
+        let listed = listed?.stdout;
         let listed = String::from_utf8_lossy(&listed);
         let named = listed
             .lines()
@@ -61,39 +62,44 @@ impl Test {
             .collect())
     }
 
-    /// Program and test, as a filter finds them.
+    /// The program name and test path, which filters match against.
     #[must_use]
     pub fn title(&self) -> String {
         format!("{} {}", self.program.name, self.name)
     }
 
-    /// Runs it. `scratch` goes with the test; of one that failed, what it left there stays. Processes
-    /// that survive it are ended, and it has failed, as has one that takes longer than `patience`.
+    /// Runs the test. `scratch` is removed afterwards unless the test fails. The test also fails if
+    /// it exceeds `timeout` or leaves processes running; those processes are killed.
     #[must_use]
-    pub fn run(&self, scratch: &Scratch, settings: &[(&str, &str)], patience: Duration) -> Ended {
-        let begun = Instant::now();
-        let mut processor_seconds = 0.0;
-        let run = self.try_run(scratch, settings, patience, &mut processor_seconds);
+    pub fn run(
+        &self,
+        scratch: &Scratch,
+        settings: &[(&str, &str)],
+        timeout: Duration,
+    ) -> TestResult {
+        let started = Instant::now();
+        let mut cpu_seconds = 0.0;
+        let run = self.try_run(scratch, settings, timeout, &mut cpu_seconds);
         let (failure, output) = match run {
             Ok(output) => (None, output),
-            Err(why) => (Some(why), String::new()),
+            Err(error) => (Some(error.to_string()), String::new()),
         };
         let lines = |start: &str| {
             let lines = output.lines().filter(|line| line.starts_with(start));
             lines.map(str::to_owned).collect()
         };
-        let seconds = begun.elapsed().as_secs_f64();
+        let seconds = started.elapsed().as_secs_f64();
         let failure = if failure.is_some() || std::env::var_os("WAL_KEEP").is_some() {
             let kept = scratch.keep();
-            failure.map(|why| why + &kept)
+            failure.map(|error| error + &kept)
         } else {
             let error = scratch.remove().err();
-            error.map(|error| format!("{scratch:?} stays: {error}"))
+            error.map(|error| format!("cannot remove {scratch:?}: {error}"))
         };
-        Ended {
+        TestResult {
             name: self.title(),
             seconds,
-            processor_seconds,
+            cpu_seconds,
             failure,
             skipped: lines("skipped: "),
             seeds: lines("seed "),
@@ -104,74 +110,72 @@ impl Test {
         &self,
         scratch: &Scratch,
         settings: &[(&str, &str)],
-        patience: Duration,
-        processor_seconds: &mut f64,
-    ) -> Result<String, String> {
-        let text = |error: std::io::Error| error.to_string();
-        // A file and no pipe: whoever survives the test would hold the pipe open.
-        let said = scratch.disk.join("output");
-        let out = File::create(&said).map_err(text)?;
+        timeout: Duration,
+        cpu_seconds: &mut f64,
+    ) -> Result<String, BoxError> {
+        // Use a file, because a process that outlives the test would keep a pipe open.
+        let output_path = scratch.disk.join("output");
+        let out = File::create(&output_path)?;
         let mut command = self.program.command();
         scratch.give(&mut command);
         let mut child = command
             .args(["--show-output", "--include-ignored", "--exact", &self.name])
             .envs(settings.iter().copied())
             .stdin(Stdio::null())
-            .stdout(out.try_clone().map_err(text)?)
+            .stdout(out.try_clone()?)
             .stderr(out)
-            .spawn()
-            .map_err(text)?;
-        let begun = Instant::now();
+            .spawn()?;
+        let started = Instant::now();
         let ended = loop {
-            // Before it is asked whether it has ended: after that nobody knows any more.
-            if let Some(seconds) = computed(child.id()) {
-                *processor_seconds = seconds;
+            // Read this before `try_wait` reaps the process and removes its `/proc` entry.
+            if let Some(seconds) = cpu_time(child.id()) {
+                *cpu_seconds = seconds;
             }
-            if let Some(status) = child.try_wait().map_err(text)? {
+            if let Some(status) = child.try_wait()? {
                 break if status.success() {
                     Ok(())
                 } else {
-                    Err(status.to_string())
+                    Err(status.to_string().into())
                 };
             }
-            if begun.elapsed() > patience {
-                // It may have ended in this moment.
+            if started.elapsed() > timeout {
+                // The process may have just exited.
                 drop(child.kill());
                 drop(child.wait());
-                break Err(format!("it has not ended after {patience:?}"));
+                break Err(format!("timed out after {timeout:?}").into());
             }
-            // Most are over in a moment, and to the others a moment makes no difference.
-            thread::sleep((begun.elapsed() / 20).clamp(POLL / 4, POLL * 10));
+            // Back off: most tests finish quickly, and slow tests tolerate coarser polling.
+            thread::sleep((started.elapsed() / 20).clamp(POLL / 4, POLL * 10));
         };
-        let ended = ended.and(end_survivors(&scratch.mark()));
-        let output = fs::read(&said).map_err(text)?;
-        fs::remove_file(&said).map_err(text)?;
+        let ended = ended.and(kill_survivors(&scratch.mark()));
+        let output = fs::read(&output_path)?;
+        fs::remove_file(&output_path)?;
         let output = String::from_utf8_lossy(&output);
-        ended.map_err(|why| format!("{output}\n{why}"))?;
+        ended.map_err(|error| format!("{output}\n{error}"))?;
         Ok(output.into_owned())
     }
 }
 
-/// The processor time of a process and of those that it has started and seen end, in seconds.
-fn computed(process: u32) -> Option<f64> {
+/// The CPU time of a process and its reaped children, in seconds.
+fn cpu_time(process: u32) -> Option<f64> {
     let stat = fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
-    // The name before the bracket may have spaces; utime to cstime are the fields 14 to 17.
+    // The parenthesised command name may contain spaces. utime to cstime are fields 14 to 17.
     let fields = stat.rsplit_once(") ")?.1.split(' ').skip(11).take(4);
     let ticks: u64 = fields.filter_map(|field| field.parse::<u64>().ok()).sum();
-    // What Linux shows to programs is always in hundredths.
+    // Linux always reports these times in hundredths of a second.
     Some(ticks as f64 / 100.0)
 }
 
-/// Ends the processes that a test has started and not ended.
-fn end_survivors(mark: &str) -> Result<(), String> {
-    let begun = Instant::now();
+/// Kills the processes that a test left running, and returns an error that lists them.
+fn kill_survivors(mark: &str) -> Result<(), BoxError> {
+    let started = Instant::now();
     loop {
         let survivors = marked(mark);
         if survivors.is_empty() {
             return Ok(());
         }
-        // Nodes that die with their parent need a moment for it.
-        if begun.elapsed() < GRACE {
+        // Nodes that are killed when their parent exits need a moment to terminate.
+        if started.elapsed() < GRACE {
             thread::sleep(POLL);
             continue;
         }
@@ -180,15 +184,16 @@ fn end_survivors(mark: &str) -> Result<(), String> {
             let name = fs::read_to_string(process.join("cmdline")).unwrap_or_default();
             names.push(name.replace('\0', " "));
             let id = process.file_name().unwrap_or_default();
-            // One that has ended meanwhile needs no signal.
+            // Ignore errors: the process may have exited in the meantime.
             let kill = ["-c", "kill -9 \"$0\""];
             drop(Command::new("sh").args(kill).arg(id).output());
         }
-        return Err(format!("it left processes behind: {}", names.join("; ")));
+        return Err(format!("leaked processes: {}", names.join("; ")).into());
     }
 }
 
-/// The directories in `/proc` of the processes whose environment has this.
+/// Returns the `/proc` directories of the processes with an environment entry that starts with
+/// `mark`.
 fn marked(mark: &str) -> Vec<PathBuf> {
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     let is_marked = |process: &PathBuf| {

@@ -1,4 +1,4 @@
-//! The command line.
+//! Command-line arguments.
 
 use std::path::PathBuf;
 
@@ -6,20 +6,21 @@ use clap::{Parser, Subcommand, ValueEnum};
 
 use super::kind::Kind;
 
-/// Shows what is in SQLite's WAL files and databases, and in everything that a Wallaby node keeps.
+/// Inspect SQLite databases, WAL files and Wallaby data directories.
 ///
-/// It opens files only to read them and takes no lock: it can look at a node that runs. A path is a
-/// data directory, a log directory, or a file of any kind; what it is, its first bytes say.
+/// Inputs are opened read-only and no locks are taken, so a running node can be inspected. A path
+/// can be a data directory, a log directory or a single file. The file type is detected from the
+/// file header.
 ///
-/// Exit codes: 0 nothing to worry about; 1 damage or a difference was found; 2 wrong usage, or what
-/// was asked for cannot be read or reached.
+/// Exit codes: 0 if no problems were found; 1 if corruption or a difference was found; 2 on a usage
+/// error or if the requested data is unavailable.
 #[derive(Debug, Parser)]
 #[command(name = "wal-inspect", version)]
-pub(super) struct Line {
-    /// One JSON object a line, instead of text for people
+pub(super) struct Arguments {
+    /// Print one JSON object per line instead of text
     #[arg(long, global = true)]
     pub(super) json: bool,
-    /// Colours; `auto` = on a terminal, unless NO_COLOR is set
+    /// When to use colours; `auto` uses them on a terminal unless NO_COLOR is set
     #[arg(long, global = true, default_value = "auto", value_name = "WHEN")]
     pub(super) color: Colour,
     #[command(subcommand)]
@@ -35,78 +36,79 @@ pub(super) enum Colour {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// What is there, in short
+    /// Print an overview of each path
     Summary {
         #[arg(required = true)]
         paths: Vec<PathBuf>,
-        /// Read the files as this, whatever they begin with
+        /// Override the detected file type
         #[arg(long = "as", value_name = "KIND")]
         kind: Option<Kind>,
     },
-    /// Everything in it, a line each: frames, pages, records; of a data directory the entries
+    /// List the frames, pages or records of a file, or the log entries of a data directory
     List {
         path: PathBuf,
-        /// Read the file as this, whatever it begins with
+        /// Override the detected file type
         #[arg(long = "as", value_name = "KIND")]
         kind: Option<Kind>,
     },
-    /// One thing in detail
+    /// Show one log entry, frame, record or page in detail
     Show {
         path: PathBuf,
-        /// Read the file as this, whatever it begins with
+        /// Override the detected file type
         #[arg(long = "as", value_name = "KIND")]
         kind: Option<Kind>,
-        /// An entry of the log, by its index
+        /// Index of the log entry
         #[arg(long, value_name = "INDEX")]
         entry: Option<u64>,
-        /// A frame of a WAL, counted from 1
+        /// WAL frame number, starting at 1
         #[arg(long)]
         frame: Option<u32>,
-        /// What begins at this offset of a segment
+        /// Byte offset of the record in a log segment
         #[arg(long)]
         offset: Option<u64>,
-        /// A page with its cells: of the database, or of the entry
+        /// Page number in the database, or in the entry selected with --entry
         #[arg(long)]
         page: Option<u32>,
     },
-    /// How two databases, data directories or files differ; or what entries of a log changed
+    /// Compare two databases, data directories or files, or the states at two log indexes
     ///
-    /// Of two data directories it says which entry wrote each page that differs, and on which side
-    /// the page is not as it was written.
+    /// For two data directories, the output names the entry that wrote each differing page and the
+    /// side on which the page is corrupt.
     Diff {
         left: PathBuf,
         right: Option<PathBuf>,
-        /// Of a data directory: the state after this entry ...
+        /// Log index of the earlier state (data directory only)
         #[arg(long, value_name = "INDEX")]
         from: Option<u64>,
-        /// ... and the state after this one
+        /// Log index of the later state (data directory only)
         #[arg(long, value_name = "INDEX")]
         to: Option<u64>,
-        /// Only which pages, not what is in them
+        /// List the differing pages without their contents
         #[arg(long)]
         brief: bool,
     },
-    /// Checks everything that can be checked
+    /// Verify checksums, page hashes and b-tree structure
     Verify {
         #[arg(required = true)]
         paths: Vec<PathBuf>,
-        /// Read the files as this, whatever they begin with
+        /// Override the detected file type
         #[arg(long = "as", value_name = "KIND")]
         kind: Option<Kind>,
     },
-    /// Writes the database as it was to a new file
+    /// Write an earlier state of the database to a new file
     ///
-    /// Of a data directory: after an entry of the log, proved by the hash that the log names for that
-    /// state. Of a database with a WAL: up to the last transaction that ends at or before a frame.
+    /// For a data directory, writes the state after a log entry and verifies it against the
+    /// database hash in the log. For a database with a WAL, writes the state after the last
+    /// transaction that ends at or before a frame.
     Extract {
         path: PathBuf,
-        /// The entry, by its index
+        /// Index of the last log entry to include
         #[arg(long)]
         index: Option<u64>,
-        /// The frame, counted from 1; 0 = without the WAL
+        /// Last WAL frame to include, starting at 1; 0 ignores the WAL
         #[arg(long)]
         frame: Option<u32>,
-        /// The file to write, which must not exist
+        /// Output file, which must not exist
         #[arg(long, short)]
         output: PathBuf,
     },

@@ -1,21 +1,20 @@
-//! A SQLite database shown: what it says about itself, and what each page is used for.
+//! Output for a SQLite database: the header, the b-trees and the use of each page.
 
 use wal::PageNumber;
 
-use super::Shown;
+use super::error::{CommandResult, InspectError};
 use super::image::Image;
-use super::output::{Printer, Row, Tone, hex128};
-use super::page::{self, Surroundings};
-use super::source::Failure;
+use super::output::{Printer, Row, Style, hex128};
+use super::page::{self, PageContext};
 use super::wal_file::stop_text;
 use crate::pages::{BtreePage, DatabaseHeader, Map, Pages as _, Problem, Role, map};
 
-/// Problems are listed up to here; there may be one for each page.
+/// Limits the output, because a corrupt database can have a problem on every page.
 const PROBLEMS_SHOWN: usize = 100;
 
-pub(super) fn summary(printer: &mut Printer<'_>, image: &Image) -> Shown<()> {
+pub(super) fn summary(printer: &mut Printer<'_>, image: &Image) -> CommandResult<()> {
     let overlay = image.overlay.as_ref();
-    printer.facts(
+    printer.details(
         &Row::new("database")
             .with("file", image.path().display().to_string())
             .with("page_size", image.page_size().bytes())
@@ -29,17 +28,17 @@ pub(super) fn summary(printer: &mut Printer<'_>, image: &Image) -> Shown<()> {
                 overlay.map(|overlay| overlay.end.frame_committed),
             )
             .with(
-                "wal_ends_because",
+                "wal_end_reason",
                 overlay.map(|overlay| stop_text(overlay.end.stop)),
             )
             .with("database_hash", hex128(image.hash().0)),
     )?;
     match &image.header {
-        Ok(header) => printer.facts(&page::header_row(header))?,
+        Ok(header) => printer.details(&page::header_row(header))?,
         Err(_) if image.page_count().0 == 0 => {
-            return printer.note("the database is empty: there is no page yet");
+            return printer.note("the database is empty");
         }
-        Err(error) => return printer.damage(format!("the database header: {error}")),
+        Err(error) => return printer.corruption(format!("database header: {error}")),
     }
     let Some(map) = mapped(printer, image)? else {
         return Ok(());
@@ -78,34 +77,32 @@ pub(super) fn summary(printer: &mut Printer<'_>, image: &Image) -> Shown<()> {
     problems(printer, &map.problems)
 }
 
-/// What each page is used for; a note or damage if that cannot be found out.
-pub(super) fn mapped(printer: &mut Printer<'_>, image: &Image) -> Shown<Option<Map>> {
+/// Builds the page map. Returns `None` for an empty database, or after reporting corruption.
+pub(super) fn mapped(printer: &mut Printer<'_>, image: &Image) -> CommandResult<Option<Map>> {
     if image.page_count().0 == 0 {
         return Ok(None);
     }
     match map(image) {
         Ok(map) => Ok(Some(map)),
         Err(error) => {
-            printer.damage(format!(
-                "what the pages are used for cannot be found out: {error}"
-            ))?;
+            printer.corruption(format!("cannot build the page map: {error}"))?;
             Ok(None)
         }
     }
 }
 
-pub(super) fn problems(printer: &mut Printer<'_>, problems: &[Problem]) -> Shown<()> {
+pub(super) fn problems(printer: &mut Printer<'_>, problems: &[Problem]) -> CommandResult<()> {
     for problem in problems.iter().take(PROBLEMS_SHOWN) {
-        printer.damage(problem.to_string())?;
+        printer.corruption(problem)?;
     }
     match problems.len().saturating_sub(PROBLEMS_SHOWN) {
         0 => Ok(()),
-        more => printer.damage(format!("and {more} more")),
+        more => printer.corruption(format!("and {more} more")),
     }
 }
 
-/// Every page.
-pub(super) fn list(printer: &mut Printer<'_>, image: &Image) -> Shown<()> {
+/// Lists every page.
+pub(super) fn list(printer: &mut Printer<'_>, image: &Image) -> CommandResult<()> {
     let map = mapped(printer, image)?;
     let usable = image
         .header
@@ -130,18 +127,22 @@ pub(super) fn list(printer: &mut Printer<'_>, image: &Image) -> Shown<()> {
                 )
                 .with("frame", image.frame_of(number))
                 .with("hash", image.page_hash(number).map(|hash| hex128(hash.0)))
-                .toned(if bad { Tone::Bad } else { Tone::Plain }),
+                .styled(if bad { Style::Bad } else { Style::Plain }),
         )?;
     }
     map.map_or(Ok(()), |map| problems(printer, &map.problems))
 }
 
-/// One page.
-pub(super) fn show(printer: &mut Printer<'_>, image: &Image, page: PageNumber) -> Shown<()> {
-    let bytes = image.page(page).map_err(Failure::new)?;
+/// Shows one page with its cells.
+pub(super) fn show(
+    printer: &mut Printer<'_>,
+    image: &Image,
+    page: PageNumber,
+) -> CommandResult<()> {
+    let bytes = image.page(page).map_err(InspectError::from)?;
     if !image.page_count().contains(page) {
         printer.note(format!(
-            "the database has {} pages; this one is behind its end",
+            "page {page} is beyond the end of the database, which has {} pages",
             image.page_count()
         ))?;
     }
@@ -149,6 +150,6 @@ pub(super) fn show(printer: &mut Printer<'_>, image: &Image, page: PageNumber) -
         printer.note(format!("page {page} is read from frame {frame} of the WAL"))?;
     }
     let map = mapped(printer, image)?;
-    let around = map.as_ref().map(|map| Surroundings { pages: image, map });
-    page::show(printer, page, &bytes, around)
+    let context = map.as_ref().map(|map| PageContext { pages: image, map });
+    page::show(printer, page, &bytes, context)
 }

@@ -1,28 +1,28 @@
-//! Differences: between two databases, two data directories, two other files of a kind, or two
-//! indexes of one log; page by page, down to the cells.
+//! The `diff` command: compares two databases, data directories or files of the same kind, or the
+//! states at two log indexes. Pages are compared cell by cell.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
 use wal::{DatabaseHash, PageHash, PageNumber, PageSize};
 
-use super::Shown;
 use super::directory::Directory;
 use super::entries::writer_of;
+use super::error::{CommandResult, InspectError, UsageError};
 use super::extract::Target;
 use super::history;
 use super::image::Image;
 use super::log::Log;
-use super::output::{Printer, Row, Tone, hex128};
-use super::page::{self, Reading};
-use super::source::Failure;
+use super::output::{Printer, Row, Style, hex128};
+use super::page::{self, PageFormat};
 use crate::pages::{Map, Pages as _, map};
 
-/// Two databases, with their WALs.
+/// Compares two databases, including their WALs.
 pub(super) fn databases(
     printer: &mut Printer<'_>,
     [left, right]: [&Image; 2],
     brief: bool,
-) -> Shown<()> {
+) -> CommandResult<()> {
     for (side, image) in [("left", left), ("right", right)] {
         printer.row(
             Row::new("database")
@@ -58,12 +58,12 @@ pub(super) fn databases(
     conclude(printer, differing.len())
 }
 
-fn same_size(printer: &mut Printer<'_>, left: &Image, right: &Image) -> Shown<bool> {
+fn same_size(printer: &mut Printer<'_>, left: &Image, right: &Image) -> CommandResult<bool> {
     if left.page_size() == right.page_size() {
         return Ok(true);
     }
-    printer.differ();
-    printer.note("the page sizes differ: no page is like another")?;
+    printer.mark_different();
+    printer.note("the page sizes differ, so the pages cannot be compared")?;
     Ok(false)
 }
 
@@ -93,34 +93,60 @@ fn contents(
     page: PageNumber,
     sides: &[Option<Vec<u8>>; 2],
     image: &Image,
-) -> Shown<()> {
-    let reading = Reading::of(image.header.as_ref().ok(), image.page_size().len());
+) -> CommandResult<()> {
+    let format = PageFormat::of(image.header.as_ref().ok(), image.page_size().len());
     page::differ(
         printer,
         page,
         sides.each_ref().map(Option::as_deref),
-        reading,
+        format,
     )
 }
 
-fn conclude(printer: &mut Printer<'_>, differing: usize) -> Shown<()> {
+fn conclude(printer: &mut Printer<'_>, differing: usize) -> CommandResult<()> {
     if differing == 0 {
-        return printer.note("no page differs");
+        return printer.note("all pages are identical");
     }
-    printer.differ();
-    printer.facts(&Row::new("difference").with("pages", differing))
+    printer.mark_different();
+    printer.details(&Row::new("difference").with("pages", differing))
 }
 
-/// Two data directories: which pages differ, which entry wrote them, and which side has what was
-/// written.
+/// The source of the version of a page found in one data directory.
+#[derive(Clone, Copy, Eq, PartialEq)]
+enum PageOrigin {
+    Absent,
+    Unreadable,
+    Entry(u64),
+    /// The page matches a page hash table but no entry in the log.
+    BeforeLog,
+    /// The page matches nothing, but a running node may have written it after the log was read.
+    Unknown,
+    Corrupt,
+}
+
+impl fmt::Display for PageOrigin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Absent => f.write_str("absent"),
+            Self::Unreadable => f.write_str("unreadable"),
+            Self::Entry(entry) => write!(f, "written by entry {entry}"),
+            Self::BeforeLog => f.write_str("written before the log starts"),
+            Self::Unknown => f.write_str("matches no entry that was read"),
+            Self::Corrupt => f.write_str("corrupt"),
+        }
+    }
+}
+
+/// Compares two data directories. Reports each differing page, the entry that wrote it, and which
+/// side is corrupt.
 pub(super) fn directories(
     printer: &mut Printer<'_>,
     [left, right]: [&Directory; 2],
     brief: bool,
-) -> Shown<()> {
+) -> CommandResult<()> {
     let images = [left.image()?, right.image()?];
     for ((side, directory), image) in [("left", left), ("right", right)].into_iter().zip(&images) {
-        side_facts(printer, side, directory, image)?;
+        show_side(printer, side, directory, image)?;
     }
     if !same_size(printer, &images[0], &images[1])? {
         return Ok(());
@@ -142,15 +168,15 @@ pub(super) fn directories(
     let maps = images.each_ref().map(|image| map(image).ok());
     let is_running = [left, right]
         .iter()
-        .any(|directory| directory.holder.is_some());
+        .any(|directory| directory.lock_holder.is_some());
     for page in &differing {
         let written = written.get(page).map_or(&[][..], Vec::as_slice);
         let origins = images.each_ref().map(|image| {
             if !image.page_count().contains(*page) {
-                return "not there".to_owned();
+                return PageOrigin::Absent;
             }
             let Some(hash) = image.page_hash(*page) else {
-                return "unreadable".to_owned();
+                return PageOrigin::Unreadable;
             };
             let in_table = || {
                 tables
@@ -159,20 +185,20 @@ pub(super) fn directories(
                     .any(|table| table.get(*page) == Some(hash))
             };
             match writer_of(written, hash) {
-                Some(entry) => format!("as entry {entry} wrote it"),
-                None if in_table() => "as written before the log".to_owned(),
-                None if is_running => "not as any entry wrote it that was read".to_owned(),
-                None => "not as written: damaged".to_owned(),
+                Some(entry) => PageOrigin::Entry(entry),
+                None if in_table() => PageOrigin::BeforeLog,
+                None if is_running => PageOrigin::Unknown,
+                None => PageOrigin::Corrupt,
             }
         });
-        let bad = origins.iter().any(|origin| origin.ends_with("damaged"));
-        let [of_left, of_right] = origins;
+        let bad = origins.contains(&PageOrigin::Corrupt);
+        let [of_left, of_right] = origins.map(|origin| origin.to_string());
         printer.row(
             page_row(*page, &maps)
                 .with("last_entry", written.last().map(|image| image.0))
                 .with("left", of_left)
                 .with("right", of_right)
-                .toned(if bad { Tone::Bad } else { Tone::Plain }),
+                .styled(if bad { Style::Bad } else { Style::Plain }),
         )?;
         if !brief {
             let sides = images.each_ref().map(|image| image.page(*page).ok());
@@ -182,12 +208,12 @@ pub(super) fn directories(
     conclude(printer, differing.len())
 }
 
-fn side_facts(
+fn show_side(
     printer: &mut Printer<'_>,
     side: &'static str,
     directory: &Directory,
     image: &Image,
-) -> Shown<()> {
+) -> CommandResult<()> {
     let hash = image.hash();
     let last = directory
         .log
@@ -204,11 +230,11 @@ fn side_facts(
             .with("last_entry", last.map(|last| *last.0))
             .with("pages", image.page_count().0)
             .with("hash", hex128(hash.0))
-            .with("is_that_of_entry", entry_of(directory, hash)),
+            .with("matches_entry", entry_of(directory, hash)),
     )
 }
 
-/// The entry after which the database has this hash.
+/// Returns the index of the entry after which the database has this hash.
 pub(super) fn entry_of(directory: &Directory, hash: DatabaseHash) -> Option<u64> {
     let log = directory.log.as_ref();
     let change = log.and_then(|log| log.changes.iter().rev().find(|change| change.after == hash));
@@ -219,8 +245,8 @@ pub(super) fn entry_of(directory: &Directory, hash: DatabaseHash) -> Option<u64>
     change.map(super::log::Change::index).or_else(recorded)
 }
 
-/// Entries that are not the same on both sides.
-fn entries(printer: &mut Printer<'_>, left: &Directory, right: &Directory) -> Shown<()> {
+/// Reports log entries that have the same index but differ between the two sides.
+fn entries(printer: &mut Printer<'_>, left: &Directory, right: &Directory) -> CommandResult<()> {
     let (Some(left), Some(right)) = (&left.log, &right.log) else {
         return Ok(());
     };
@@ -232,7 +258,7 @@ fn entries(printer: &mut Printer<'_>, left: &Directory, right: &Directory) -> Sh
             && (entry.payload_bytes() == other.payload_bytes())
             && left.payload(entry)? == right.payload(other)?;
         if !is_same {
-            printer.differ();
+            printer.mark_different();
             let committed = |log: &Log| {
                 log.committed
                     .is_some_and(|committed| committed.index >= *index)
@@ -244,29 +270,26 @@ fn entries(printer: &mut Printer<'_>, left: &Directory, right: &Directory) -> Sh
                     .with("left_committed", committed(left))
                     .with("right", other.position.to_string())
                     .with("right_committed", committed(right))
-                    .toned(Tone::Bad),
+                    .styled(Style::Bad),
             )?;
         }
     }
     Ok(())
 }
 
-/// What the entries after `from` up to `to` changed.
+/// Shows the changes made by the entries after `from`, up to and including `to`.
 pub(super) fn indexes(
     printer: &mut Printer<'_>,
     directory: &Directory,
     from: u64,
     to: u64,
     brief: bool,
-) -> Shown<()> {
+) -> CommandResult<()> {
     if from > to {
-        return Err(Failure::new("--from is behind --to").into());
+        return Err(UsageError::RangeReversed.into());
     }
     let (before, after) = (Target::at(directory, from), Target::at(directory, to)?);
-    let log = directory
-        .log
-        .as_ref()
-        .ok_or_else(|| Failure::new("there is no log"))?;
+    let log = directory.log.as_ref().ok_or(InspectError::NoLog)?;
     let changes = log
         .changes
         .iter()
@@ -277,8 +300,8 @@ pub(super) fn indexes(
             changed.insert(*page, *index);
         }
     }
-    let count = |target: &Result<Target, Failure>| target.as_ref().ok().map(|at| at.page_count.0);
-    printer.facts(
+    let count = |target: &Result<Target, _>| target.as_ref().ok().map(|at| at.page_count.0);
+    printer.details(
         &Row::new("interval")
             .with("from", from)
             .with("to", to)
@@ -294,13 +317,13 @@ pub(super) fn indexes(
     let chunk: Vec<(PageNumber, u64)> = changed.into_iter().collect();
     let header = Image::open(&directory.main(), Some(after.page_size), None);
     let header = header.ok().and_then(|image| image.header.ok());
-    let reading = Reading::of(header.as_ref(), after.page_size.len());
-    for pages in chunk.chunks(PAGES_HELD) {
+    let format = PageFormat::of(header.as_ref(), after.page_size.len());
+    for pages in chunk.chunks(PAGES_PER_PASS) {
         let wanted: Vec<PageNumber> = pages.iter().map(|page| page.0).collect();
         let old = images_at(directory, from, &wanted, after.page_size)?;
         let new = images_at(directory, to, &wanted, after.page_size)?;
         for (page, entry) in pages {
-            // Beyond the end of the database there was nothing, whatever there had been.
+            // A page beyond the end of the database does not exist, even if it has an image.
             let was_there = before
                 .as_ref()
                 .is_ok_and(|at| at.page_count.contains(*page));
@@ -309,12 +332,12 @@ pub(super) fn indexes(
                 new.get(page).filter(|_| after.page_count.contains(*page)),
             ];
             let is_lost = images[0].is_none() && (was_there || before.is_err());
-            let reading = (!brief).then_some(reading);
-            interval_page(printer, (*page, *entry), images, is_lost, reading)?;
+            let format = (!brief).then_some(format);
+            interval_page(printer, (*page, *entry), images, is_lost, format)?;
         }
     }
     if !chunk.is_empty() {
-        printer.differ();
+        printer.mark_different();
     }
     Ok(())
 }
@@ -324,43 +347,46 @@ fn interval_page(
     (page, entry): (PageNumber, u64),
     images: [Option<&Vec<u8>>; 2],
     is_lost: bool,
-    reading: Option<Reading>,
-) -> Shown<()> {
+    format: Option<PageFormat>,
+) -> CommandResult<()> {
     let hashes = images.map(|image| image.map(|image| hex128(PageHash::of(page, image).0)));
     let [before, after] = hashes;
-    let glance = images[1]
+    let describe = images[1]
         .or(images[0])
-        .and_then(|image| page::glance(page, image));
+        .and_then(|image| page::describe(page, image));
     printer.row(
         Row::new("page_difference")
             .with("page", page.number())
             .with("last_entry", entry)
-            .with("holds", glance)
+            .with("contents", describe)
             .with("before", before)
             .with("after", after),
     )?;
-    let Some(reading) = reading else {
+    let Some(format) = format else {
         return Ok(());
     };
     if is_lost {
-        return printer.note(format!("what page {page} was before is not known any more"));
+        return printer.note(format!(
+            "the previous version of page {page} is unavailable"
+        ));
     }
     page::differ(
         printer,
         page,
         images.map(|image| image.map(Vec::as_slice)),
-        reading,
+        format,
     )
 }
 
-/// The images of some pages as of an index: from the last entry up to there that has them, or from
-/// the main file if that is not newer. A page that did not exist, or that cannot be had, is missing.
+/// Returns the images of the wanted pages as of `index`. Each comes from the last entry up to
+/// `index` that wrote the page, or from the main file if its copy is not newer. Pages that did not
+/// exist or cannot be reconstructed are omitted.
 fn images_at(
     directory: &Directory,
     index: u64,
     wanted: &[PageNumber],
     size: PageSize,
-) -> Result<BTreeMap<PageNumber, Vec<u8>>, Failure> {
+) -> Result<BTreeMap<PageNumber, Vec<u8>>, InspectError> {
     let mut found = BTreeMap::new();
     let Some(log) = &directory.log else {
         return Ok(found);
@@ -383,7 +409,7 @@ fn images_at(
             None => drop(of_file.insert(*page)),
         }
     }
-    // What a later entry wrote is not what was there at the index.
+    // The main file's copy is too new if a later entry wrote it.
     let later = history::written(directory, |page| of_file.contains(&page))?;
     for page in of_file {
         if let Some(Ok(bytes)) = main.as_ref().map(|main| main.main_page(page)) {
@@ -409,9 +435,9 @@ fn images_at(
     Ok(found)
 }
 
-/// Two lists of rows, of files that are no databases: what only one of them has.
-pub(super) fn rows(printer: &mut Printer<'_>, [left, right]: [Vec<Row>; 2]) -> Shown<()> {
-    // The first field is where it stands, or which it is.
+/// Compares the `list` output of two files that are not databases.
+pub(super) fn rows(printer: &mut Printer<'_>, [left, right]: [Vec<Row>; 2]) -> CommandResult<()> {
+    // The first field identifies the row, for example by offset or frame number.
     let key = |row: &Row| {
         (
             row.kind,
@@ -440,23 +466,23 @@ pub(super) fn rows(printer: &mut Printer<'_>, [left, right]: [Vec<Row>; 2]) -> S
             continue;
         }
         differing += 1;
-        for ((side, tone), rows) in [("-", Tone::Removed), ("+", Tone::Added)]
+        for ((side, style), rows) in [("-", Style::Removed), ("+", Style::Added)]
             .into_iter()
             .zip(sides)
         {
             for row in rows {
                 let mut shown = Row::new(row.kind).with("side", side);
                 shown.fields.extend(row.fields.clone());
-                printer.row(shown.toned(tone))?;
+                printer.row(shown.styled(style))?;
             }
         }
     }
     if differing == 0 {
-        return printer.note("nothing differs");
+        return printer.note("no differences");
     }
-    printer.differ();
+    printer.mark_different();
     Ok(())
 }
 
-/// Images of so many pages are in memory at a time.
-const PAGES_HELD: usize = 1024;
+/// Number of pages compared at a time, to bound memory use.
+const PAGES_PER_PASS: usize = 1024;

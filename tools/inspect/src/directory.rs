@@ -1,36 +1,48 @@
-//! A node's data directory, read without opening the node: nothing is locked, nothing is written.
+//! Read-only access to a node's data directory, without starting the node or taking locks.
 
 use std::path::{Path, PathBuf};
 
-use node::files::{IDENTITY, INCOMING, INSTALLING, Identity, Incoming, Manifest};
-use pages::{PageHashes, Record, StartLock};
+use node::files::{
+    IDENTITY, INCOMING, INSTALLING, Identity, IncomingPages, Manifest, TrailerError,
+};
+use pages::{CheckpointRecord, PageHashes, StartLock};
 use raft::log::LogIdentity;
 use wal::{DatabaseHash, PageCount, PageNumber, PageSize, Position};
 
-use super::image::{Image, beside};
+use super::error::InspectError;
+use super::image::{Image, with_suffix};
 use super::log::{Log, state_of};
-use super::source::{Failure, Source};
+use super::source::Source;
 
-/// What is in a data directory.
+/// The contents of a data directory. A field is `None` if its file is absent, and holds an error if
+/// the file cannot be decoded.
 pub(super) struct Directory {
     pub(super) path: PathBuf,
-    /// The process that has it open, if the system says.
-    pub(super) holder: Option<String>,
-    pub(super) identity: Option<Result<Identity, String>>,
-    pub(super) record: Option<Result<Record, String>>,
-    /// Pages that a start-up would put into the database first.
-    pub(super) installing: Option<Result<Installing, String>>,
-    /// `None`: there is none.
+    /// The ID of the process that has locked the log, if `/proc/locks` lists one.
+    pub(super) lock_holder: Option<String>,
+    pub(super) identity: Option<Result<Identity, node::Error>>,
+    pub(super) record: Option<Result<CheckpointRecord, pages::Error>>,
+    /// A snapshot that the node would install first at startup.
+    pub(super) installing: Option<Result<Installing, SpoolError>>,
     pub(super) log: Option<Log>,
 }
 
-/// A received image that is not in the main file yet.
+/// The spool of a received snapshot cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SpoolError {
+    #[error(transparent)]
+    Open(#[from] node::Error),
+    #[error(transparent)]
+    Trailer(#[from] TrailerError),
+}
+
+/// A received snapshot that has not been installed in the main file yet.
 pub(super) struct Installing {
-    pub(super) pages: Incoming,
+    pub(super) pages: IncomingPages,
     pub(super) manifest: Manifest,
 }
 
-/// A state of the database from which entries of the log lead on.
+/// A database state from which the log can be replayed.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Base {
     pub(super) applied: Position,
@@ -41,29 +53,26 @@ pub(super) struct Base {
 }
 
 impl Directory {
-    /// Reads everything but the database itself: first the record, then the log, so that on a
-    /// running node the log leads on from the record.
-    pub(super) fn open(path: &Path) -> Result<Self, Failure> {
-        let identity = read(&path.join(IDENTITY), |bytes, file| {
-            Identity::decode(bytes, file).map_err(|error| error.to_string())
-        })?;
-        let record = read(&path.join(Record::FILE_NAME), |bytes, file| {
-            Record::decode(bytes, file).map_err(|error| error.to_string())
-        })?;
+    /// Reads everything except the database. The checkpoint record is read before the log, so that
+    /// on a running node the log continues from the record.
+    pub(super) fn open(path: &Path) -> Result<Self, InspectError> {
+        let identity = read(&path.join(IDENTITY), Identity::decode)?;
+        let record_path = path.join(CheckpointRecord::FILE_NAME);
+        let record = read(&record_path, CheckpointRecord::decode)?;
         let installing = Installing::find(&path.join(INSTALLING))?;
         let log_dir = path.join(LOG_DIR);
-        let whose = identity.as_ref().and_then(|identity| {
+        let log_identity = identity.as_ref().and_then(|identity| {
             let identity = identity.as_ref().ok()?;
             let (cluster, node) = (identity.cluster?, identity.raft_id);
             Some(LogIdentity { cluster, node })
         });
         let log = log_dir
             .is_dir()
-            .then(|| Log::open(&log_dir, whose))
+            .then(|| Log::open(&log_dir, log_identity))
             .transpose()?;
         let mut directory = Self {
             path: path.to_owned(),
-            holder: holder(&log_dir.join(LOCK_FILE)),
+            lock_holder: lock_holder(&log_dir.join(LOCK_FILE)),
             identity,
             record,
             installing,
@@ -79,7 +88,7 @@ impl Directory {
         Ok(directory)
     }
 
-    pub(super) fn record(&self) -> Option<&Record> {
+    pub(super) fn record(&self) -> Option<&CheckpointRecord> {
         self.record.as_ref()?.as_ref().ok()
     }
 
@@ -87,7 +96,8 @@ impl Directory {
         self.installing.as_ref()?.as_ref().ok()
     }
 
-    /// The latest state up to an index that the main file, with the pages being installed, is at.
+    /// Returns the state of the snapshot being installed if it is newer than the checkpoint record
+    /// and not past `index`, and otherwise the state of the checkpoint record.
     pub(super) fn base(&self, index: u64) -> Option<Base> {
         let installing = self.installing().map(|installing| {
             let manifest = &installing.manifest;
@@ -112,26 +122,26 @@ impl Directory {
         newer.or(record)
     }
 
-    /// The database as a reader sees it; of a node that was closed in order, as the next start finds
-    /// it: that deletes the WAL, all of which is in the main file by then.
-    pub(super) fn image(&self) -> Result<Image, Failure> {
+    /// Opens the database as a reader sees it. After a clean shutdown the WAL is ignored: it has
+    /// been checkpointed completely, and the next startup deletes it.
+    pub(super) fn image(&self) -> Result<Image, InspectError> {
         self.image_up_to(self.is_closed().then_some(0))
     }
 
-    /// The state of the record: the main file, with the frames of the WAL that it counts on.
-    pub(super) fn main_image(&self) -> Result<Image, Failure> {
+    /// Opens the state of the checkpoint record: the main file plus the WAL frames in its overlay.
+    pub(super) fn main_image(&self) -> Result<Image, InspectError> {
         let overlay = self.record().and_then(|record| record.overlay);
         self.image_up_to(Some(overlay.map_or(0, |overlay| overlay.frames)))
     }
 
-    fn image_up_to(&self, frame: Option<u32>) -> Result<Image, Failure> {
+    fn image_up_to(&self, frame: Option<u32>) -> Result<Image, InspectError> {
         let size = self.record().map(|record| record.page_size);
         Image::open(&self.main(), size, frame)
     }
 
-    /// Whether the node does not run and was stopped in order.
+    /// Whether the node is stopped and was shut down cleanly.
     pub(super) fn is_closed(&self) -> bool {
-        self.holder.is_none() && self.record().is_some_and(|record| record.is_closed)
+        self.lock_holder.is_none() && self.record().is_some_and(|record| record.is_closed)
     }
 
     pub(super) fn main(&self) -> PathBuf {
@@ -139,15 +149,15 @@ impl Directory {
     }
 
     pub(super) fn wal(&self) -> PathBuf {
-        beside(&self.main(), "-wal")
+        with_suffix(&self.main(), "-wal")
     }
 
     pub(super) fn wal_index(&self) -> PathBuf {
-        beside(&self.main(), "-shm")
+        with_suffix(&self.main(), "-shm")
     }
 
-    /// The table of page hashes, as many entries as the file has.
-    pub(super) fn hashes(&self) -> Option<Result<PageHashes, String>> {
+    /// Reads the page hash table. Returns `None` if the file is absent.
+    pub(super) fn hashes(&self) -> Option<Result<PageHashes, pages::Error>> {
         read_hashes(&self.path.join(PageHashes::FILE_NAME), self.record())
     }
 
@@ -155,7 +165,7 @@ impl Directory {
         self.path.join(INCOMING)
     }
 
-    /// How the node calls itself, or where it is.
+    /// The node name, or the directory path if the identity is unavailable.
     pub(super) fn name(&self) -> String {
         match &self.identity {
             Some(Ok(identity)) => identity.name.clone(),
@@ -165,53 +175,52 @@ impl Directory {
 }
 
 impl Installing {
-    fn find(path: &Path) -> Result<Option<Result<Self, String>>, Failure> {
+    fn find(path: &Path) -> Result<Option<Result<Self, SpoolError>>, InspectError> {
         if Source::find(path)?.is_none() {
             return Ok(None);
         }
-        let pages = match Incoming::read_only(path) {
+        let pages = match IncomingPages::read_only(path) {
             Ok(pages) => pages,
-            Err(error) => return Ok(Some(Err(error.to_string()))),
+            Err(error) => return Ok(Some(Err(error.into()))),
         };
-        let manifest = pages.trailer();
+        let manifest = pages.trailer().map_err(SpoolError::from);
         Ok(Some(manifest.map(|manifest| Self { pages, manifest })))
     }
 
-    /// A page that it has.
+    /// Returns a page if the spool contains a readable copy.
     pub(super) fn page(&self, page: PageNumber) -> Option<Vec<u8>> {
         self.pages.image(page)?.ok()
     }
 }
 
-/// Reads the table of page hashes in a file: as far as the record says, or to its end.
+/// Reads a page hash file up to the page count in `record`, or to the end of the file.
 pub(super) fn read_hashes(
     path: &Path,
-    record: Option<&Record>,
-) -> Option<Result<PageHashes, String>> {
+    record: Option<&CheckpointRecord>,
+) -> Option<Result<PageHashes, pages::Error>> {
     let bytes = std::fs::metadata(path).ok()?.len();
     let entries = u32::try_from(bytes / 16)
         .unwrap_or(u32::MAX)
         .saturating_sub(1);
     let count = record.map_or(entries, |record| record.page_count.0.min(entries));
     let size = record.map(|record| record.page_size);
-    let read = PageHashes::read(path, size, PageCount(count));
-    Some(read.map_err(|error| error.to_string()))
+    Some(PageHashes::read(path, size, PageCount(count)))
 }
 
-/// A small file, decoded; `None` if it is not there.
-fn read<T>(
+/// Reads and decodes a small file. Returns `None` if the file is absent.
+fn read<T, E>(
     path: &Path,
-    decode: impl FnOnce(&[u8], &Path) -> Result<T, String>,
-) -> Result<Option<Result<T, String>>, Failure> {
+    decode: impl FnOnce(&[u8], &Path) -> Result<T, E>,
+) -> Result<Option<Result<T, E>>, InspectError> {
     let Some(source) = Source::find(path)? else {
         return Ok(None);
     };
     Ok(Some(decode(&source.read(0, SMALL_FILE_BYTES_MAX)?, path)))
 }
 
-/// A process that has a lock on the file, by what the system tells everybody: asking for the lock
-/// would take it.
-pub(super) fn holder(file: &Path) -> Option<String> {
+/// Returns the ID of a process that holds a lock on `file`. Reads `/proc/locks`, because probing
+/// the lock directly would acquire it.
+pub(super) fn lock_holder(file: &Path) -> Option<String> {
     use std::os::unix::fs::MetadataExt as _;
     let inode = std::fs::metadata(file).ok()?.ino().to_string();
     let locks = std::fs::read_to_string("/proc/locks").ok()?;
@@ -223,9 +232,9 @@ pub(super) fn holder(file: &Path) -> Option<String> {
     })
 }
 
-/// The directory of the log in a data directory.
+/// The log's subdirectory in a data directory.
 pub(super) const LOG_DIR: &str = "log";
-/// The file that the owner of a log has locked.
+/// The file that a node locks while it has the log open.
 const LOCK_FILE: &str = "lock";
-/// More than any of the files that are read as a whole.
+/// Larger than any valid identity file or checkpoint record.
 const SMALL_FILE_BYTES_MAX: usize = 2 << 20;

@@ -1,21 +1,20 @@
-//! The log shown: segments, records, entries.
+//! Output for the Raft log: segments, records and entries.
 
 use bytes::Bytes;
 use raft::Vote;
-use raft::log::{BatchVerdict, Finding, LogIdentity, LogRecord, Soundness};
-use wal::{Delta, DeltaVerdict as Effect, PageHash, PageNumber};
+use raft::log::{ChecksumStatus, LogIdentity, LogRecord, RecoveryAction, SegmentItem};
+use wal::{Delta, FenceDecision as Effect, PageHash, PageNumber};
 
-use super::Shown;
+use super::auxiliary::{delta_pages, delta_row, members, position, time_text};
 use super::directory::Directory;
+use super::error::{CommandResult, InspectError};
 use super::history::{self, Images};
-use super::log::{Content, Log, LogEntry, Segment, header_fault_text, verdict_text};
-use super::output::{Printer, Row, Tone, hex, hex128};
+use super::log::{Content, Log, LogEntry, Segment, header_error_text, recovery_action_text};
+use super::output::{Printer, Row, Style, hex, hex128};
 use super::page;
-use super::small::{delta_pages, delta_row, members, position, time_text};
-use super::source::Failure;
 
-pub(super) fn summary(printer: &mut Printer<'_>, log: &Log) -> Shown<()> {
-    let run = log.run();
+pub(super) fn summary(printer: &mut Printer<'_>, log: &Log) -> CommandResult<()> {
+    let range = log.contiguous_range();
     let deltas = log.entries.values().filter(|entry| entry.delta().is_some());
     let bytes: u64 = log
         .entries
@@ -23,10 +22,10 @@ pub(super) fn summary(printer: &mut Printer<'_>, log: &Log) -> Shown<()> {
         .map(|entry| entry.payload_bytes() as u64)
         .sum();
     let last = log.entries.last_key_value();
-    printer.facts(
+    printer.details(
         &Row::new("log")
             .with("segments", log.segments.len())
-            .with("first_entry", run.map(|run| run.0))
+            .with("first_entry", range.map(|range| range.0))
             .with("last_entry", position(last.map(|last| last.1.position)))
             .with("deltas", deltas.count())
             .with("payload_bytes", bytes)
@@ -38,14 +37,14 @@ pub(super) fn summary(printer: &mut Printer<'_>, log: &Log) -> Shown<()> {
     for note in &log.notes {
         printer.note(note)?;
     }
-    for damage in &log.damage {
-        printer.damage(damage)?;
+    for corruption in &log.corruption {
+        printer.corruption(corruption)?;
     }
     Ok(())
 }
 
-/// Every entry that can be read, also those purged and replaced.
-pub(super) fn list(printer: &mut Printer<'_>, log: &Log) -> Shown<()> {
+/// Lists every readable entry, including purged and replaced entries.
+pub(super) fn list(printer: &mut Printer<'_>, log: &Log) -> CommandResult<()> {
     for entry in log.entries.values() {
         let state = if Some(entry.position.index) <= log.purged.map(|purged| purged.index) {
             "purged"
@@ -57,24 +56,24 @@ pub(super) fn list(printer: &mut Printer<'_>, log: &Log) -> Shown<()> {
         printer.row(entry_row(log, entry, state))?;
     }
     for entry in &log.replaced {
-        printer.row(entry_row(log, entry, "replaced").toned(Tone::Faint))?;
+        printer.row(entry_row(log, entry, "replaced").styled(Style::Faint))?;
     }
-    for damage in &log.damage {
-        printer.damage(damage)?;
+    for corruption in &log.corruption {
+        printer.corruption(corruption)?;
     }
     Ok(())
 }
 
 fn entry_row(log: &Log, entry: &LogEntry, state: &str) -> Row {
-    let (what, tone) = match &entry.content {
-        Content::Blank => ("blank", Tone::Faint),
-        Content::Delta(_) => ("delta", Tone::Plain),
-        Content::Mark => ("mark", Tone::Faint),
-        Content::Membership => ("membership", Tone::Plain),
-        Content::Unreadable(_) => ("unreadable", Tone::Bad),
+    let (description, style) = match &entry.content {
+        Content::Blank => ("blank", Style::Faint),
+        Content::Delta(_) => ("delta", Style::Plain),
+        Content::Mark => ("mark", Style::Faint),
+        Content::Membership => ("membership", Style::Plain),
+        Content::Unreadable(_) => ("unreadable", Style::Bad),
     };
     let delta = entry.delta().map(|delta| delta.header);
-    let part = delta.map(|header| format!("{}/{}", header.part.number, header.part.of));
+    let chunk = delta.map(|header| format!("{}/{}", header.chunk.number, header.chunk.of));
     let segment = log
         .segments
         .get(entry.segment)
@@ -83,7 +82,7 @@ fn entry_row(log: &Log, entry: &LogEntry, state: &str) -> Row {
         .with("index", entry.position.index)
         .with("term", entry.position.term)
         .with("leader", format!("{:x}", entry.position.node))
-        .with("content", what)
+        .with("content", description)
         .with("state", state)
         .with("effect", effect_text(entry))
         .with("pages", entry.delta().map(|delta| delta.pages.len()))
@@ -91,7 +90,7 @@ fn entry_row(log: &Log, entry: &LogEntry, state: &str) -> Row {
             "bytes",
             (entry.payload_bytes() > 0).then_some(entry.payload_bytes()),
         )
-        .with("part", part)
+        .with("chunk", chunk)
         .with(
             "base",
             delta.and_then(|header| header.base).map(|base| base.index),
@@ -100,13 +99,13 @@ fn entry_row(log: &Log, entry: &LogEntry, state: &str) -> Row {
         .with(
             "hash_after",
             delta
-                .filter(|header| header.part.is_last())
+                .filter(|header| header.chunk.is_last())
                 .map(|header| hex128(header.hash_after.0)),
         )
         .with("time", delta.and_then(|header| time_text(header.time)))
         .with("segment", segment.map(|name| name.number))
         .with("offset", entry.offset)
-        .toned(tone)
+        .styled(style)
 }
 
 fn effect_text(entry: &LogEntry) -> Option<&'static str> {
@@ -117,44 +116,44 @@ fn effect_text(entry: &LogEntry) -> Option<&'static str> {
     })
 }
 
-/// One entry with its pages, or with one of them; what pages are of which it tells what changed in
-/// them, only a data directory knows.
+/// Shows one entry with all of its pages, or with a single page. Pages stored as patches can be
+/// reconstructed only if a data directory is given.
 pub(super) fn show(
     printer: &mut Printer<'_>,
     (log, directory): (&Log, Option<&Directory>),
     index: u64,
     page: Option<PageNumber>,
-) -> Shown<()> {
+) -> CommandResult<()> {
     let Some(entry) = log.entries.get(&index) else {
-        let there = log.run().map_or_else(
-            || "there are none".to_owned(),
-            |(first, last)| format!("the log here has {first} to {last}"),
-        );
-        return Err(Failure::new(format!("there is no entry {index}: {there}")).into());
+        let error = match log.contiguous_range() {
+            Some((first, last)) => InspectError::EntryNotFound { index, first, last },
+            None => InspectError::EmptyLog(index),
+        };
+        return Err(error.into());
     };
     let segment = log.segments.get(entry.segment).map(Segment::label);
     let same = |replaced: &&LogEntry| replaced.position.index == index;
-    printer.facts(
+    printer.details(
         &Row::new("entry")
             .with("position", position(Some(entry.position)))
             .with("segment", segment)
             .with("offset", entry.offset)
             .with("effect", effect_text(entry))
-            .with("replaced_before", log.replaced.iter().filter(same).count()),
+            .with("replaced_entries", log.replaced.iter().filter(same).count()),
     )?;
     match &entry.content {
-        Content::Blank => printer.note("a blank entry: a new leader appends one"),
-        Content::Mark => printer.note("a mark: a strong read appends one"),
+        Content::Blank => printer.note("blank entry, appended by a new leader"),
+        Content::Mark => printer.note("mark entry, appended by a strong read"),
         Content::Membership => membership(printer, log, entry),
-        Content::Unreadable(error) => printer.damage(error.to_string()),
+        Content::Unreadable(error) => printer.corruption(error),
         Content::Delta(_) => {
             let delta = Delta::decode(log.payload(entry)?);
-            let delta = delta.map_err(|error| Failure::new(error.to_string()))?;
+            let delta = delta.map_err(|error| InspectError::InvalidDelta(entry.position, error))?;
             let images = directory.map(|directory| history::images_of(directory, index));
             let images = images.transpose()?.unwrap_or_default();
             match page {
                 None => {
-                    printer.facts(&delta_row(&delta))?;
+                    printer.details(&delta_row(&delta))?;
                     delta_pages(printer, &delta, &images)
                 }
                 Some(page) => one_page(printer, &delta, &images, page),
@@ -168,40 +167,36 @@ fn one_page(
     delta: &Delta,
     images: &Images,
     page: PageNumber,
-) -> Shown<()> {
+) -> CommandResult<()> {
     if let Some(image) = images.get(&page) {
         return page::show(printer, page, image, None);
     }
-    for found in delta.whole_pages() {
+    for found in delta.full_pages() {
         match found {
             Ok((number, image)) if number == page => {
                 return page::show(printer, page, &image, None);
             }
             Ok(_) => {}
-            Err(error) => printer.damage(error.to_string())?,
+            Err(error) => printer.corruption(error)?,
         }
     }
     if delta.page_numbers().any(|number| number == page) {
-        let text = format!(
-            "the entry tells what changed in page {page}, not what the page is; that is known only \
-             if a data directory is given that has what the page was before"
-        );
-        return Err(Failure::new(text).into());
+        return Err(InspectError::PageIsPatch(page).into());
     }
-    Err(Failure::new(format!("the entry has no page {page}")).into())
+    Err(InspectError::PageNotInEntry(page).into())
 }
 
-fn membership(printer: &mut Printer<'_>, log: &Log, entry: &LogEntry) -> Shown<()> {
+fn membership(printer: &mut Printer<'_>, log: &Log, entry: &LogEntry) -> CommandResult<()> {
     let Some(segment) = log.segments.get(entry.segment) else {
         return Ok(());
     };
-    let identity = segment.facts.as_ref().ok().map(|facts| facts.identity);
-    for finding in segment.survey(identity, None)?.into_iter().flatten() {
-        if let Finding::Record {
+    let identity = segment.info.as_ref().ok().map(|info| info.identity);
+    for item in segment.scan(identity, None)?.into_iter().flatten() {
+        if let SegmentItem::Record {
             offset,
             record: Ok(LogRecord::Membership(_, stored)),
             ..
-        } = finding
+        } = item
             && offset == entry.offset
         {
             members(printer, &stored)?;
@@ -210,179 +205,177 @@ fn membership(printer: &mut Printer<'_>, log: &Log, entry: &LogEntry) -> Shown<(
     Ok(())
 }
 
-/// What the header of a segment says.
+/// Shows the header and record counts of a segment.
 pub(super) fn segment_summary(
     printer: &mut Printer<'_>,
     segment: &Segment,
-    whose: Option<LogIdentity>,
-) -> Shown<()> {
+    log_identity: Option<LogIdentity>,
+) -> CommandResult<()> {
     let (mut batches, mut records, mut entries) = (0_u64, 0_u64, 0_u64);
     let mut ends = None;
-    for finding in segment.survey(whose, None)?.into_iter().flatten() {
-        match finding {
-            Finding::Batch { .. } => batches += 1,
-            Finding::Record { record, .. } => {
+    for item in segment.scan(log_identity, None)?.into_iter().flatten() {
+        match item {
+            SegmentItem::Batch { .. } => batches += 1,
+            SegmentItem::Record { record, .. } => {
                 records += 1;
                 entries += u64::from(matches!(
                     record,
                     Ok(LogRecord::Blank(_) | LogRecord::Membership(..) | LogRecord::Payload(..))
                 ));
             }
-            Finding::Blank { offset, .. } | Finding::Damage { offset, .. } => ends = Some(offset),
+            SegmentItem::Zeros { offset, .. } | SegmentItem::Corrupt { offset, .. } => {
+                ends = Some(offset);
+            }
         }
     }
-    let facts = segment.facts.as_ref().ok();
-    printer.facts(
+    let info = segment.info.as_ref().ok();
+    printer.details(
         &Row::new("segment")
             .with("file", segment.source.path().display().to_string())
             .with("bytes", segment.source.bytes()?)
-            .with("number", facts.map(|facts| facts.number))
+            .with("number", info.map(|info| info.number))
             .with(
                 "cluster",
-                facts.map(|facts| facts.identity.cluster.to_string()),
+                info.map(|info| info.identity.cluster.to_string()),
+            )
+            .with("node", info.map(|info| format!("{:x}", info.identity.node)))
+            .with("first_index", info.map(|info| info.first_index))
+            .with("last_at_start", info.and_then(|info| position(info.last)))
+            .with(
+                "vote_at_start",
+                info.and_then(|info| info.vote.map(vote_text)),
             )
             .with(
-                "node",
-                facts.map(|facts| format!("{:x}", facts.identity.node)),
-            )
-            .with("first_index", facts.map(|facts| facts.first_index))
-            .with("last_before", facts.and_then(|facts| position(facts.last)))
-            .with(
-                "vote_before",
-                facts.and_then(|facts| facts.vote.map(vote_text)),
+                "purged_at_start",
+                info.and_then(|info| position(info.purged)),
             )
             .with(
-                "purged_before",
-                facts.and_then(|facts| position(facts.purged)),
-            )
-            .with(
-                "committed_before",
-                facts.and_then(|facts| position(facts.committed)),
+                "committed_at_start",
+                info.and_then(|info| position(info.committed)),
             )
             .with("batches", batches)
             .with("records", records)
             .with("entries", entries)
-            .with("ends_at", ends),
+            .with("end_offset", ends),
     )?;
-    faults(printer, segment, whose)
+    report_corruption(printer, segment, log_identity)
 }
 
-/// What is wrong with a segment, by itself.
-fn faults(printer: &mut Printer<'_>, segment: &Segment, whose: Option<LogIdentity>) -> Shown<()> {
-    if let Err(fault) = &segment.facts {
-        printer.damage(header_fault_text(*fault))?;
+/// Reports the corruption that can be detected from this segment alone.
+fn report_corruption(
+    printer: &mut Printer<'_>,
+    segment: &Segment,
+    log_identity: Option<LogIdentity>,
+) -> CommandResult<()> {
+    if let Err(fault) = &segment.info {
+        printer.corruption(header_error_text(*fault))?;
     }
-    for finding in segment.survey(whose, None)?.into_iter().flatten() {
-        match finding {
-            Finding::Batch {
-                offset, verdict, ..
-            }
-            | Finding::Damage {
-                offset, verdict, ..
-            }
-            | Finding::Blank {
-                offset, verdict, ..
-            } => {
-                let what = format!("offset {offset}: {}", verdict_text(verdict));
-                match verdict {
-                    BatchVerdict::Take | BatchVerdict::End => {}
-                    BatchVerdict::Cut => printer.note(what)?,
-                    BatchVerdict::Refuse => printer.damage(what)?,
+    for item in segment.scan(log_identity, None)?.into_iter().flatten() {
+        match item {
+            SegmentItem::Batch { offset, action, .. }
+            | SegmentItem::Corrupt { offset, action, .. }
+            | SegmentItem::Zeros { offset, action, .. } => {
+                let description = format!("offset {offset}: {}", recovery_action_text(action));
+                match action {
+                    RecoveryAction::Replay | RecoveryAction::End => {}
+                    RecoveryAction::DiscardTail => printer.note(description)?,
+                    RecoveryAction::Fail => printer.corruption(description)?,
                 }
             }
-            Finding::Record {
+            SegmentItem::Record {
                 offset,
                 record: Err(error),
                 ..
             } => {
-                printer.damage(format!("the record at offset {offset}: {error}"))?;
+                printer.corruption(format!("record at offset {offset}: {error}"))?;
             }
-            Finding::Record { .. } => {}
+            SegmentItem::Record { .. } => {}
         }
     }
     Ok(())
 }
 
-/// Everything in a segment, in order.
+/// Lists the batches and records of a segment in file order.
 pub(super) fn segment_list(
     printer: &mut Printer<'_>,
     segment: &Segment,
-    whose: Option<LogIdentity>,
-) -> Shown<()> {
-    for finding in segment.survey(whose, None)?.into_iter().flatten() {
-        printer.row(finding_row(&finding))?;
+    log_identity: Option<LogIdentity>,
+) -> CommandResult<()> {
+    for item in segment.scan(log_identity, None)?.into_iter().flatten() {
+        printer.row(item_row(&item))?;
     }
-    faults(printer, segment, whose)
+    report_corruption(printer, segment, log_identity)
 }
 
-fn finding_row(finding: &Finding) -> Row {
-    let row = |offset: u64, bytes: u64, what: &str, says: String, state: &str| {
-        Row::new("record")
-            .with("offset", offset)
-            .with("bytes", bytes)
-            .with("what", what)
-            .with("says", says)
-            .with("state", state)
-    };
-    match finding {
-        Finding::Batch {
+fn record_row(offset: u64, bytes: u64, item_type: &str, detail: String, state: &str) -> Row {
+    Row::new("record")
+        .with("offset", offset)
+        .with("bytes", bytes)
+        .with("type", item_type)
+        .with("detail", detail)
+        .with("state", state)
+}
+
+fn item_row(item: &SegmentItem) -> Row {
+    match item {
+        SegmentItem::Batch {
             offset,
             bytes,
             records,
-            verdict,
-        } => row(
+            action,
+        } => record_row(
             *offset,
             *bytes,
             "batch",
             format!("{records} records"),
-            verdict_text(*verdict),
+            recovery_action_text(*action),
         )
-        .toned(if *verdict == BatchVerdict::Take {
-            Tone::Faint
+        .styled(if *action == RecoveryAction::Replay {
+            Style::Faint
         } else {
-            Tone::Bad
+            Style::Bad
         }),
-        Finding::Record {
+        SegmentItem::Record {
             offset,
             bytes,
-            soundness,
+            checksum,
             record,
         } => {
-            let (state, tone) = match soundness {
-                Soundness::Sound => ("sound", Tone::Plain),
-                Soundness::Damaged => ("wrong checksum", Tone::Bad),
-                Soundness::Unverified => ("not verified", Tone::Plain),
+            let (state, style) = match checksum {
+                ChecksumStatus::Valid => ("valid", Style::Plain),
+                ChecksumStatus::Mismatch => ("checksum mismatch", Style::Bad),
+                ChecksumStatus::Unverified => ("not verified", Style::Plain),
             };
-            let (what, says) = match record {
+            let (item_type, detail) = match record {
                 Ok(record) => record_text(record),
                 Err(error) => ("unreadable", error.to_string()),
             };
-            row(*offset, *bytes, what, says, state).toned(tone)
+            record_row(*offset, *bytes, item_type, detail, state).styled(style)
         }
-        Finding::Damage {
+        SegmentItem::Corrupt {
             offset,
             bytes,
-            verdict,
-        } => row(
+            action,
+        } => record_row(
             *offset,
             *bytes,
-            "damage",
+            "corrupt",
             String::new(),
-            verdict_text(*verdict),
+            recovery_action_text(*action),
         )
-        .toned(Tone::Bad),
-        Finding::Blank {
+        .styled(Style::Bad),
+        SegmentItem::Zeros {
             offset,
             bytes,
-            verdict,
-        } => row(
+            action,
+        } => record_row(
             *offset,
             *bytes,
-            "blank",
+            "zeros",
             String::new(),
-            verdict_text(*verdict),
+            recovery_action_text(*action),
         )
-        .toned(Tone::Faint),
+        .styled(Style::Faint),
     }
 }
 
@@ -401,7 +394,7 @@ fn record_text(record: &LogRecord) -> (&'static str, String) {
             ("delta", format!("{position}: {}", delta_text(payload)))
         }
         LogRecord::Vote(vote) => ("vote", vote_text(*vote)),
-        LogRecord::TruncateAfter(None) => ("truncate", "everything".to_owned()),
+        LogRecord::TruncateAfter(None) => ("truncate", "all entries".to_owned()),
         LogRecord::TruncateAfter(Some(kept)) => ("truncate", format!("after {kept}")),
         LogRecord::Purge(position) => ("purge", format!("up to {position}")),
         LogRecord::Committed(position) => ("committed", format!("up to {position}")),
@@ -415,70 +408,69 @@ fn delta_text(payload: &Bytes) -> String {
     }
 }
 
-/// The record at an offset of a segment.
+/// Shows the record at a byte offset of a segment.
 pub(super) fn show_record(
     printer: &mut Printer<'_>,
     segment: &Segment,
-    whose: Option<LogIdentity>,
+    log_identity: Option<LogIdentity>,
     wanted: u64,
-) -> Shown<()> {
-    for finding in segment.survey(whose, None)?.into_iter().flatten() {
-        let (Finding::Batch { offset, .. }
-        | Finding::Record { offset, .. }
-        | Finding::Damage { offset, .. }
-        | Finding::Blank { offset, .. }) = finding;
+) -> CommandResult<()> {
+    for item in segment.scan(log_identity, None)?.into_iter().flatten() {
+        let (SegmentItem::Batch { offset, .. }
+        | SegmentItem::Record { offset, .. }
+        | SegmentItem::Corrupt { offset, .. }
+        | SegmentItem::Zeros { offset, .. }) = item;
         if offset != wanted {
             continue;
         }
-        printer.facts(&finding_row(&finding))?;
+        printer.details(&item_row(&item))?;
         let bytes = segment.source.read(offset, RECORD_BYTES_SHOWN)?;
-        printer.facts(
+        printer.details(
             &Row::new("bytes")
                 .with("offset", offset)
                 .with("first", hex(&bytes)),
         )?;
-        match finding {
-            Finding::Record {
+        match item {
+            SegmentItem::Record {
                 record: Ok(LogRecord::Membership(_, stored)),
                 ..
             } => {
                 members(printer, &stored)?;
             }
-            Finding::Record {
+            SegmentItem::Record {
                 record: Ok(LogRecord::Payload(_, payload)),
                 ..
             } if !payload.is_empty() => match Delta::decode(payload) {
                 Ok(delta) => {
-                    printer.facts(&delta_row(&delta))?;
+                    printer.details(&delta_row(&delta))?;
                     delta_pages(printer, &delta, &Images::new())?;
                 }
-                Err(error) => printer.damage(error.to_string())?,
+                Err(error) => printer.corruption(error)?,
             },
-            Finding::Record {
-                soundness: Soundness::Damaged,
+            SegmentItem::Record {
+                checksum: ChecksumStatus::Mismatch,
                 ..
             } => {
-                printer.damage(format!("the record at offset {offset}: wrong checksum"))?;
+                printer.corruption(format!("record at offset {offset}: checksum mismatch"))?;
             }
             _ => {}
         }
         return Ok(());
     }
-    let text = format!("nothing begins at offset {wanted}; `list` says what is where");
-    Err(Failure::new(text).into())
+    Err(InspectError::NoRecordAt(wanted).into())
 }
 
 pub(super) fn vote_text(vote: Vote) -> String {
     let granted = if vote.committed {
         "granted by a quorum"
     } else {
-        "asked for"
+        "requested"
     };
     let leader = vote.leader_id;
     format!("term {}, node {:x}, {granted}", leader.term, leader.node_id)
 }
 
-/// Which entry an image of a page is from, among those given.
+/// Returns the last entry in `images` that wrote a page image with this hash.
 pub(super) fn writer_of(images: &[(u64, PageHash)], hash: PageHash) -> Option<u64> {
     let mut same = images.iter().rev().filter(|image| image.1 == hash);
     same.next().map(|image| image.0)

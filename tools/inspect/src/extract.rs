@@ -1,6 +1,8 @@
-//! The database as it was when an entry of the log had been applied: the main file, and the pages of
-//! all transactions up to that entry over it, whatever the main file has in their place by now. The
-//! hash that the log, or the checkpoint record, names for that state proves the result.
+//! The `extract` command: reconstructs the database as of a log index or WAL frame.
+//!
+//! For a log index, the pages of all transactions up to that entry are written over a copy of the
+//! main file, replacing any newer versions. The result is verified against the database hash that
+//! the log or the checkpoint record stores for that state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions};
@@ -9,48 +11,39 @@ use std::path::Path;
 
 use wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize};
 
-use super::Shown;
 use super::directory::Directory;
+use super::error::{CommandResult, InspectError, UnreachableReason, abbreviated_list};
 use super::history::{State, walk};
 use super::image::Image;
 use super::log::Log;
 use super::output::{Printer, Row, hex128};
-use super::source::Failure;
 use crate::pages::Pages as _;
 
-/// A state of the database, and how to prove it.
+/// A database state to reconstruct, with the hash that verifies it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Target {
     pub(super) index: u64,
     pub(super) page_size: PageSize,
     pub(super) page_count: PageCount,
     pub(super) hash: DatabaseHash,
-    /// The entry that led to it, if that is in the log.
+    /// The entry that produced this state, if it is still in the log.
     pub(super) entry: Option<u64>,
 }
 
 impl Target {
-    /// What the database was at an index.
-    pub(super) fn at(directory: &Directory, index: u64) -> Result<Self, Failure> {
+    /// Determines the state of the database at `index`.
+    pub(super) fn at(directory: &Directory, index: u64) -> Result<Self, InspectError> {
         let base = directory.base(index);
-        let run = directory.log.as_ref().and_then(Log::run);
+        let range = directory.log.as_ref().and_then(Log::contiguous_range);
         let is_base = base.is_some_and(|base| base.applied.index == index);
         let is_in_log = directory.log.as_ref().is_some_and(|log| log.covers(index));
         if !is_in_log && !is_base {
-            return Err(Failure::new(match (run, base) {
-                (Some((first, last)), _) => format!(
-                    "index {index} is not reachable: the log here has the entries {first} to {last}"
-                ),
-                (None, Some(base)) => format!(
-                    "index {index} is not reachable: there are no log entries, and the database is \
-                     that of entry {}",
-                    base.applied.index
-                ),
-                (None, None) => format!(
-                    "index {index} is not reachable: there are no log entries and no checkpoint \
-                     record"
-                ),
-            }));
+            let reason = match (range, base) {
+                (Some((first, last)), _) => UnreachableReason::OutsideLog { first, last },
+                (None, Some(base)) => UnreachableReason::EmptyLog(base.applied.index),
+                (None, None) => UnreachableReason::NoHistory,
+            };
+            return Err(InspectError::Unreachable(index, reason));
         }
         let log = directory.log.as_ref().filter(|_| is_in_log);
         if let Some((log, change)) = log.and_then(|log| Some((log, log.change_at(index)?))) {
@@ -63,7 +56,8 @@ impl Target {
                 entry: Some(change.index()),
             });
         }
-        // No transaction in the log up to there: it is the state of the record, if none is between.
+        // The log has no transaction up to `index`. The base state applies, unless it already
+        // includes the first transaction in the log.
         let next = log.and_then(|log| log.changes.first());
         match base {
             Some(base) if next.is_none_or(|next| base.applied.index < next.index()) => Ok(Self {
@@ -73,20 +67,20 @@ impl Target {
                 hash: base.hash,
                 entry: None,
             }),
-            _ => Err(Failure::new(format!(
-                "index {index} is not reachable: the database file has later transactions, and the \
-                 log does not go back to the one before"
-            ))),
+            _ => Err(InspectError::Unreachable(
+                index,
+                UnreachableReason::LogTooShort,
+            )),
         }
     }
 }
 
-/// Why a state cannot be had.
-enum Miss {
-    /// Pages of the main file are newer, and the log has no image of them that is old enough.
+/// The reason why the reconstructed database does not match the expected hash.
+enum Mismatch {
+    /// The main file has newer versions of these pages, and the log has no earlier versions.
     Overwritten(Vec<(PageNumber, u64)>),
-    /// Everything should be there, and is not what was written.
-    Damaged(Vec<PageNumber>),
+    /// These pages do not match their recorded hashes. Empty if the pages cannot be identified.
+    Corrupt(Vec<PageNumber>),
 }
 
 /// Writes the database as of an index to a new file.
@@ -95,42 +89,43 @@ pub(super) fn extract(
     path: &Path,
     index: u64,
     output: &Path,
-) -> Shown<()> {
+) -> CommandResult<()> {
     let mut attempt = 1;
     loop {
         let directory = Directory::open(path)?;
         let target = Target::at(&directory, index)?;
-        let (file, miss) = {
+        let (file, mismatch) = {
             let file = create(output)?;
             let result = build(&directory, &target, &file);
-            let missed = match result {
-                Ok(missed) => missed,
-                Err(failure) => {
+            let mismatch = match result {
+                Ok(mismatch) => mismatch,
+                Err(error) => {
                     remove(output);
-                    return Err(failure.into());
+                    return Err(error.into());
                 }
             };
-            (file, missed)
+            (file, mismatch)
         };
-        let Some(miss) = miss else {
-            file.sync_all().map_err(|error| {
-                Failure::new(format!("cannot write {}: {error}", output.display()))
-            })?;
+        let Some(mismatch) = mismatch else {
+            file.sync_all().map_err(InspectError::io("write", output))?;
             return report(printer, &directory, &target, output);
         };
         remove(output);
-        // A running node may have moved on between the log and the database file.
-        if directory.holder.is_some() && attempt < ATTEMPTS {
+        // A running node may have advanced between the reads of the log and the database file.
+        if directory.lock_holder.is_some() && attempt < ATTEMPTS {
             attempt += 1;
             continue;
         }
-        return match miss {
-            Miss::Overwritten(pages) => Err(unreachable_index(index, &pages).into()),
-            Miss::Damaged(pages) => printer.damage(format!(
-                "the database at index {index} should have the hash {}, and cannot be made \
-                     from what is here: {}; nothing was written",
+        return match mismatch {
+            Mismatch::Overwritten(pages) => {
+                let reason = UnreachableReason::Overwritten(pages);
+                Err(InspectError::Unreachable(index, reason).into())
+            }
+            Mismatch::Corrupt(pages) => printer.corruption(format!(
+                "cannot reconstruct the database at index {index} (expected hash {}): {}; \
+                 no output file was written",
                 target.hash,
-                pages_text("page", "is not as it was written", &pages)
+                corrupt_pages_text(&pages)
             )),
         };
     }
@@ -141,8 +136,8 @@ fn report(
     directory: &Directory,
     target: &Target,
     output: &Path,
-) -> Shown<()> {
-    printer.facts(
+) -> CommandResult<()> {
+    printer.details(
         &Row::new("extracted")
             .with("file", output.display().to_string())
             .with("index", target.index)
@@ -155,43 +150,43 @@ fn report(
     let committed = directory.log.as_ref().and_then(|log| log.committed);
     if committed.is_none_or(|committed| committed.index < target.index) {
         printer.note(format!(
-            "entry {} is in this node's log, which does not say that it is committed: another \
-             leader may have replaced it",
+            "entry {} is not marked as committed in this node's log; another leader may have \
+             replaced it",
             target.index
         ))?;
     }
     Ok(())
 }
 
-/// Writes the database as SQLite sees it up to a frame of its WAL.
+/// Writes the database as of the last transaction that ends at or before a WAL frame.
 pub(super) fn extract_frame(
     printer: &mut Printer<'_>,
     path: &Path,
     frame: u32,
     output: &Path,
-) -> Shown<()> {
+) -> CommandResult<()> {
     let image = Image::open(path, None, Some(frame))?;
     let file = create(output)?;
     let size = image.page_size();
-    let write = || -> Result<(), Failure> {
+    let write = || -> Result<(), InspectError> {
         for number in 1..=image.page_count().0 {
-            let page = PageNumber::new(number).expect("from 1 on");
+            let page = PageNumber::new(number).expect("page numbers start at 1");
             if page != size.lock_byte_page() {
-                let bytes = image.page(page).map_err(Failure::new)?;
+                let bytes = image.page(page)?;
                 put(&file, output, size, page, &bytes)?;
             }
         }
         set_count(&file, output, size, image.page_count())
     };
-    if let Err(failure) = write() {
+    if let Err(error) = write() {
         remove(output);
-        return Err(failure.into());
+        return Err(error.into());
     }
     let transactions = image
         .overlay
         .as_ref()
         .map_or(0, |overlay| overlay.transactions);
-    printer.facts(
+    printer.details(
         &Row::new("extracted")
             .with("file", output.display().to_string())
             .with("frame", frame)
@@ -201,11 +196,15 @@ pub(super) fn extract_frame(
             .with("database_hash", hex128(image.hash().0))
             .with("verified", false),
     )?;
-    printer.note("a WAL says nothing about the database file under it: nothing proves this result")
+    printer.note("the result is not verified: a WAL contains no checksum of the database file")
 }
 
-/// Builds the state in `file`; `Some`: it is not that state.
-fn build(directory: &Directory, target: &Target, file: &File) -> Result<Option<Miss>, Failure> {
+/// Reconstructs the target state in `file`. Returns `Some` if the resulting hash does not match.
+fn build(
+    directory: &Directory,
+    target: &Target,
+    file: &File,
+) -> Result<Option<Mismatch>, InspectError> {
     let output = Path::new("the output file");
     let size = target.page_size;
     let mut hashes = BTreeMap::new();
@@ -230,7 +229,7 @@ fn build(directory: &Directory, target: &Target, file: &File) -> Result<Option<M
                 written.insert(page);
                 return place(page, image);
             }
-            // Perhaps the files have it, if no entry has changed it since.
+            // Fall back to the copy on disk, which is correct if no entry has changed it since.
             written.remove(&page);
             originals
                 .page(page)
@@ -249,12 +248,12 @@ fn build(directory: &Directory, target: &Target, file: &File) -> Result<Option<M
     Ok(Some(explain(directory, target, &hashes, written)))
 }
 
-/// The pages in the files of the directory.
+/// The pages stored in the data directory, before the log is replayed.
 struct Originals<'a> {
     state: Option<State<'a>>,
     size: PageSize,
-    /// What entries have changed since the target in the state that the files are at. Perhaps the
-    /// main file is not there yet.
+    /// Pages changed between the target and the base state. They are read from the main file alone,
+    /// which may still hold the older version.
     later: BTreeSet<PageNumber>,
 }
 
@@ -293,7 +292,7 @@ fn explain(
     target: &Target,
     hashes: &BTreeMap<PageNumber, PageHash>,
     written: impl Fn(PageNumber) -> bool,
-) -> Miss {
+) -> Mismatch {
     let mut overwritten = Vec::new();
     let mut later: BTreeMap<PageNumber, u64> = BTreeMap::new();
     if let Some(log) = &directory.log {
@@ -307,54 +306,28 @@ fn explain(
             }
         }
     }
-    let mut damaged = Vec::new();
+    let mut corrupt = Vec::new();
     let table = directory.hashes().and_then(Result::ok);
     for page in numbers(target).filter(|page| !written(*page)) {
         if let Some(index) = later.get(&page) {
             overwritten.push((page, *index));
         } else if table.as_ref().and_then(|table| table.get(page)) != hashes.get(&page).copied() {
-            damaged.push(page);
+            corrupt.push(page);
         }
     }
-    if damaged.is_empty() && !overwritten.is_empty() {
-        Miss::Overwritten(overwritten)
+    if corrupt.is_empty() && !overwritten.is_empty() {
+        Mismatch::Overwritten(overwritten)
     } else {
-        Miss::Damaged(damaged)
+        Mismatch::Corrupt(corrupt)
     }
 }
 
-fn unreachable_index(index: u64, pages: &[(PageNumber, u64)]) -> Failure {
-    let shown = pages.iter().take(PAGES_SHOWN);
-    let texts: Vec<String> = shown
-        .map(|(page, entry)| format!("page {page} by entry {entry}"))
-        .collect();
-    let more = pages.len().saturating_sub(PAGES_SHOWN);
-    let more = if more > 0 {
-        format!(" and {more} more")
-    } else {
-        String::new()
-    };
-    Failure::new(format!(
-        "index {index} is not reachable from what is here: the database file has later images of \
-         pages that no entry up to there holds ({}{more}); nothing was written",
-        texts.join(", ")
-    ))
-}
-
-/// A list of pages as a sentence.
-pub(super) fn pages_text(noun: &str, says: &str, pages: &[PageNumber]) -> String {
+fn corrupt_pages_text(pages: &[PageNumber]) -> String {
     if pages.is_empty() {
-        return "which page is wrong cannot be told".to_owned();
+        return "the corrupt page cannot be identified".to_owned();
     }
-    let shown: Vec<String> = pages
-        .iter()
-        .take(PAGES_SHOWN)
-        .map(|page| format!("{noun} {page} {says}"))
-        .collect();
-    match pages.len().saturating_sub(PAGES_SHOWN) {
-        0 => shown.join(", "),
-        more => format!("{} and {more} more", shown.join(", ")),
-    }
+    let pages = abbreviated_list(pages.iter().map(|page| format!("page {page}")));
+    format!("checksum mismatch on {pages}")
 }
 
 fn numbers(target: &Target) -> impl Iterator<Item = PageNumber> + use<> {
@@ -364,17 +337,15 @@ fn numbers(target: &Target) -> impl Iterator<Item = PageNumber> + use<> {
         .filter(move |page| *page != lock)
 }
 
-fn create(path: &Path) -> Result<File, Failure> {
+fn create(path: &Path) -> Result<File, InspectError> {
     let mut options = OpenOptions::new();
     let options = options.write(true).create_new(true).mode(0o600);
-    options
-        .open(path)
-        .map_err(|error| Failure::new(format!("cannot create {}: {error}", path.display())))
+    options.open(path).map_err(InspectError::io("create", path))
 }
 
-/// Takes away what this process made.
+/// Removes an incomplete output file.
 fn remove(path: &Path) {
-    // If it cannot be removed the message about the failure itself matters more.
+    // Ignore errors: the failure that caused the cleanup is the one to report.
     drop(fs::remove_file(path));
 }
 
@@ -384,15 +355,19 @@ fn put(
     size: PageSize,
     page: PageNumber,
     image: &[u8],
-) -> Result<(), Failure> {
+) -> Result<(), InspectError> {
     file.write_all_at(image, page.offset(size))
-        .map_err(|error| Failure::new(format!("cannot write {}: {error}", path.display())))
+        .map_err(InspectError::io("write", path))
 }
 
-fn set_count(file: &File, path: &Path, size: PageSize, count: PageCount) -> Result<(), Failure> {
+fn set_count(
+    file: &File,
+    path: &Path,
+    size: PageSize,
+    count: PageCount,
+) -> Result<(), InspectError> {
     file.set_len(count.file_bytes(size))
-        .map_err(|error| Failure::new(format!("cannot write {}: {error}", path.display())))
+        .map_err(InspectError::io("write", path))
 }
 
 const ATTEMPTS: u32 = 5;
-const PAGES_SHOWN: usize = 10;

@@ -1,5 +1,7 @@
-//! What pages were after each entry of the log. Entries tell what they changed in a page; what it
-//! was then depends on what it was before, from the state of the checkpoint record on.
+//! Reconstructs the page versions after each log entry.
+//!
+//! An entry can store a page as a patch against its previous version, so the entries are replayed
+//! in order, starting from the state of the checkpoint record.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -9,22 +11,22 @@ use pages::PageHashes;
 use wal::{Delta, DeltaError, PageCount, PageHash, PageNumber, PageSize};
 
 use super::directory::{Base, Directory, Installing};
+use super::error::InspectError;
 use super::image::Image;
 use super::log::Log;
-use super::source::Failure;
 use crate::pages::Pages as _;
 
-/// The hashes of what entries made of pages: the entry and the hash, in order.
+/// For each page, the index of every entry that wrote it and the resulting hash, in log order.
 pub(super) type Written = BTreeMap<PageNumber, Vec<(u64, PageHash)>>;
 
-/// Tells `each` the pages of every entry that took effect, up to one of them, in order: the entry,
-/// the page, and its image. There is none if it cannot be known: the entry tells what changed in the
-/// page, and what it was before is neither in the log nor, as it should be, in the database file.
+/// Calls `each` with the entry index, page number and page image for every page of every accepted
+/// entry up to `upto`, in order. The image is `None` if the entry stores a patch and neither the
+/// log nor the database file has a valid copy of the previous version.
 pub(super) fn walk(
     directory: &Directory,
     upto: u64,
-    mut each: impl FnMut(u64, PageNumber, Option<&[u8]>) -> Result<(), Failure>,
-) -> Result<(), Failure> {
+    mut each: impl FnMut(u64, PageNumber, Option<&[u8]>) -> Result<(), InspectError>,
+) -> Result<(), InspectError> {
     let Some(log) = &directory.log else {
         return Ok(());
     };
@@ -36,7 +38,7 @@ pub(super) fn walk(
             let Some(entry) = log.entries.get(index) else {
                 continue;
             };
-            let failed = |error| Failure::new(format!("entry {}: {error}", entry.position));
+            let failed = |error| InspectError::InvalidDelta(entry.position, error);
             let delta = Delta::decode(log.payload(entry)?).map_err(failed)?;
             let size = delta.header().page_size;
             let versions = match &mut versions {
@@ -62,17 +64,17 @@ pub(super) fn walk(
             }
         }
         if let Some(versions) = &mut versions {
-            versions.cut(change.page_count);
+            versions.truncate(change.page_count);
         }
     }
     Ok(())
 }
 
-/// Pages.
+/// Page images by page number.
 pub(super) type Images = BTreeMap<PageNumber, Vec<u8>>;
 
-/// What an entry made of its pages, as far as that is known.
-pub(super) fn images_of(directory: &Directory, index: u64) -> Result<Images, Failure> {
+/// Returns the page images that an entry produced, as far as they can be reconstructed.
+pub(super) fn images_of(directory: &Directory, index: u64) -> Result<Images, InspectError> {
     let mut images = Images::new();
     walk(directory, index, |entry, page, image| {
         if let Some(image) = image.filter(|_| entry == index) {
@@ -83,11 +85,11 @@ pub(super) fn images_of(directory: &Directory, index: u64) -> Result<Images, Fai
     Ok(images)
 }
 
-/// Every image of a page that took effect and is known. Only pages for which `wanted` holds.
+/// Returns the hashes of all reconstructible versions of the pages selected by `wanted`.
 pub(super) fn written(
     directory: &Directory,
     wanted: impl Fn(PageNumber) -> bool,
-) -> Result<Written, Failure> {
+) -> Result<Written, InspectError> {
     let mut found = Written::new();
     let is_named = |log: &Log| {
         let deltas = log.entries.values().filter_map(|entry| entry.delta());
@@ -107,7 +109,7 @@ pub(super) fn written(
     Ok(found)
 }
 
-/// A page that is not known.
+/// A page version that cannot be reconstructed.
 struct Unknown;
 
 impl From<DeltaError> for Unknown {
@@ -116,36 +118,34 @@ impl From<DeltaError> for Unknown {
     }
 }
 
-/// The pages as they are at some place of the walk: in a file, as far as entries have told.
+/// The current version of each page during a replay, stored in a temporary file.
 struct Versions<'a> {
     size: PageSize,
     file: File,
-    places: BTreeMap<PageNumber, u64>,
-    /// How many places the file has.
-    taken: u64,
-    /// Changed by an entry, nobody knows to what.
+    slots: BTreeMap<PageNumber, u64>,
+    /// Number of page slots allocated in the file.
+    slot_count: u64,
+    /// Pages changed by a patch that could not be applied.
     unknown: BTreeSet<PageNumber>,
-    /// Pages of the database; `None` before the first entry.
+    /// The database size in pages; `None` before the first entry.
     count: Option<PageCount>,
     base: Option<State<'a>>,
 }
 
 impl<'a> Versions<'a> {
-    fn new(size: PageSize) -> Result<Self, Failure> {
-        let file = tempfile::tempfile();
-        let failed = |error| Failure::new(format!("cannot create a temporary file: {error}"));
+    fn new(size: PageSize) -> Result<Self, InspectError> {
         Ok(Self {
             size,
-            file: file.map_err(failed)?,
-            places: BTreeMap::new(),
-            taken: 0,
+            file: tempfile::tempfile().map_err(InspectError::TempFile)?,
+            slots: BTreeMap::new(),
+            slot_count: 0,
             unknown: BTreeSet::new(),
             count: None,
             base: None,
         })
     }
 
-    /// From here on what no entry has told is known from the files.
+    /// From now on, pages that no entry has written are read from the base state.
     fn begin_at(&mut self, directory: &'a Directory, base: Base) {
         if self.base.is_none() {
             self.base = Some(State::of(directory, base));
@@ -155,8 +155,8 @@ impl<'a> Versions<'a> {
     }
 
     fn read(&self, page: PageNumber, image: &mut [u8]) -> Result<(), Unknown> {
-        if let Some(place) = self.places.get(&page) {
-            let offset = place * u64::from(self.size.bytes());
+        if let Some(slot) = self.slots.get(&page) {
+            let offset = slot * u64::from(self.size.bytes());
             return self.file.read_exact_at(image, offset).map_err(|_| Unknown);
         }
         if self.unknown.contains(&page) {
@@ -166,7 +166,7 @@ impl<'a> Versions<'a> {
             return Ok(());
         }
         let state = self.base.as_ref().ok_or(Unknown)?;
-        let bytes = state.sound_page(page).ok_or(Unknown)?;
+        let bytes = state.verified_page(page).ok_or(Unknown)?;
         if bytes.len() != image.len() {
             return Err(Unknown);
         }
@@ -174,36 +174,36 @@ impl<'a> Versions<'a> {
         Ok(())
     }
 
-    fn put(&mut self, page: PageNumber, image: &[u8]) -> Result<(), Failure> {
+    fn put(&mut self, page: PageNumber, image: &[u8]) -> Result<(), InspectError> {
         self.unknown.remove(&page);
-        let place = *self.places.entry(page).or_insert_with(|| {
-            self.taken += 1;
-            self.taken - 1
+        let slot = *self.slots.entry(page).or_insert_with(|| {
+            self.slot_count += 1;
+            self.slot_count - 1
         });
         let written = self
             .file
-            .write_all_at(image, place * u64::from(self.size.bytes()));
-        written.map_err(|error| Failure::new(format!("cannot write a temporary file: {error}")))
+            .write_all_at(image, slot * u64::from(self.size.bytes()));
+        written.map_err(InspectError::TempFile)
     }
 
     fn forget(&mut self, page: PageNumber) {
-        self.places.remove(&page);
+        self.slots.remove(&page);
         self.unknown.insert(page);
     }
 
-    /// What is beyond the end is new if it comes back.
-    fn cut(&mut self, count: PageCount) {
+    /// Drops the pages beyond `count`. They count as new pages if the database grows again.
+    fn truncate(&mut self, count: PageCount) {
         self.count = Some(count);
         self.unknown.retain(|page| count.contains(*page));
-        self.places.retain(|page, _| count.contains(*page));
+        self.slots.retain(|page, _| count.contains(*page));
     }
 }
 
-/// The state of the checkpoint record, or of what is being installed over it.
+/// The state of the checkpoint record, or of the snapshot being installed over it.
 pub(super) struct State<'a> {
     image: Option<Image>,
     installing: Option<&'a Installing>,
-    /// The hashes of its pages, if they are known.
+    /// The page hashes, if their sum matches the hash of this state.
     table: Option<PageHashes>,
 }
 
@@ -230,13 +230,13 @@ impl<'a> State<'a> {
         self.image.as_ref()?.page(page).ok()
     }
 
-    /// A page of the main file, whatever the WAL has.
+    /// Reads a page from the main file, ignoring the WAL.
     pub(super) fn main_page(&self, page: PageNumber) -> Option<Vec<u8>> {
         self.image.as_ref()?.main_page(page).ok()
     }
 
-    /// If it is known to be what it was.
-    fn sound_page(&self, page: PageNumber) -> Option<Vec<u8>> {
+    /// Reads a page, unless the page hash table shows that it does not belong to this state.
+    fn verified_page(&self, page: PageNumber) -> Option<Vec<u8>> {
         let bytes = self.page(page)?;
         let is_other = self
             .table

@@ -1,4 +1,4 @@
-//! A database as a reader sees it: the main file, and over it the transactions in its WAL.
+//! A database as a reader sees it: the main file plus the committed transactions in its WAL.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -6,50 +6,50 @@ use std::path::{Path, PathBuf};
 use wal::format::FRAME_HEADER_BYTES;
 use wal::{DatabaseHash, End, PageCount, PageHash, PageNumber, PageSize, Transaction, WalHeader};
 
-use super::directory::holder;
-use super::source::{Failure, Source};
+use super::directory::lock_holder;
+use super::error::InspectError;
+use super::source::Source;
 use super::wal_file::WalFile;
-use crate::pages::{DatabaseHeader, Pages};
+use crate::pages::{DatabaseError, DatabaseHeader, Pages, ReadError};
 
-/// The WAL over a main file, as far as it was read.
+/// The committed WAL frames that take precedence over the main file.
 pub(super) struct Overlay {
     source: Source,
-    /// Where the last committed frame of each page begins.
+    /// The byte offset of the last committed frame of each page.
     frames: BTreeMap<PageNumber, u64>,
     page_count: Option<PageCount>,
     page_size: PageSize,
-    /// How it ended.
+    /// Where and why the valid frames end.
     pub(super) end: End,
-    /// How many transactions it has.
+    /// Number of transactions included.
     pub(super) transactions: u64,
 }
 
-/// A database on disk.
+/// A read-only view of a database file and its WAL.
 pub(super) struct Image {
     main: Source,
     pub(super) overlay: Option<Overlay>,
     page_size: PageSize,
     page_count: PageCount,
-    /// What page 1 says; why it cannot be read.
-    pub(super) header: Result<DatabaseHeader, String>,
+    /// The header on page 1.
+    pub(super) header: Result<DatabaseHeader, DatabaseError>,
 }
 
 impl Image {
-    /// Opens a main file and, if there is one, its WAL, of which frames up to `frame_max` count;
-    /// none if that is 0.
-    /// `page_size` is taken if the file does not tell.
+    /// Opens a main file and its WAL, if there is one. Only frames up to `frame_max` are used, so 0
+    /// ignores the WAL. `page_size` overrides the page size in the file headers.
     pub(super) fn open(
         path: &Path,
         page_size: Option<PageSize>,
         frame_max: Option<u32>,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, InspectError> {
         let main = Source::open(path)?;
-        let wal = Source::find(&beside(path, "-wal"))?;
+        let wal = Source::find(&with_suffix(path, "-wal"))?;
         let wal = wal.filter(|_| frame_max != Some(0));
         let overlay = wal.and_then(|wal| Overlay::read(wal, frame_max.unwrap_or(u32::MAX)));
         let head = main.read(0, DATABASE_HEAD_BYTES)?;
         let parsed = DatabaseHeader::parse(&head);
-        // The file may be empty as long as everything is in the WAL.
+        // The main file can be empty while all pages are still in the WAL.
         let named = parsed.as_ref().ok().map(|header| header.page_size);
         let of_wal = overlay.as_ref().map(|overlay| overlay.page_size);
         let page_size = page_size.or(named).or(of_wal).unwrap_or(PageSize::DEFAULT);
@@ -59,26 +59,27 @@ impl Image {
             overlay,
             page_size,
             page_count: PageCount(u32::MAX),
-            header: Err("not read".to_owned()),
+            header: parsed.map_err(DatabaseError::from),
         };
+        // The WAL may contain a newer version of page 1.
         image.header = match image.page(PageNumber::FIRST) {
-            Ok(page) => DatabaseHeader::parse(&page).map_err(str::to_owned),
-            Err(error) => Err(error),
+            Ok(page) => DatabaseHeader::parse(&page).map_err(DatabaseError::from),
+            Err(error) => Err(error.into()),
         };
         image.page_count = image.count()?;
         Ok(image)
     }
 
-    /// As SQLite counts: what the last transaction in the WAL says; without one, what the header
-    /// says if it is to be believed; else the length of the file.
-    fn count(&self) -> Result<PageCount, Failure> {
+    /// Determines the page count as SQLite does: from the last commit in the WAL, otherwise from
+    /// the header if its count is valid, otherwise from the file size.
+    fn count(&self) -> Result<PageCount, InspectError> {
         let pages = self.main.bytes()? / u64::from(self.page_size.bytes());
         let pages = u32::try_from(pages).unwrap_or(u32::MAX - 1);
         let overlaid = self.overlay.as_ref();
         if let Some(count) = overlaid.and_then(|overlay| overlay.page_count) {
             let last = overlaid.and_then(|overlay| overlay.frames.keys().next_back());
-            let there = pages.max(last.map_or(0, |page| page.number()));
-            return Ok(PageCount(count.0.min(there)));
+            let available = pages.max(last.map_or(0, |page| page.number()));
+            return Ok(PageCount(count.0.min(available)));
         }
         Ok(match &self.header {
             Ok(header) if header.valid_for == header.change_counter && header.page_count.0 > 0 => {
@@ -92,24 +93,19 @@ impl Image {
         self.main.path()
     }
 
-    /// A process that has SQLite's locks on it, if the system says.
-    pub(super) fn holder(&self) -> Option<String> {
-        holder(self.path()).or_else(|| holder(&beside(self.path(), "-shm")))
+    /// The ID of a process that holds SQLite's locks on the database, if `/proc/locks` lists one.
+    pub(super) fn lock_holder(&self) -> Option<String> {
+        lock_holder(self.path()).or_else(|| lock_holder(&with_suffix(self.path(), "-shm")))
     }
 
-    /// A page of the main file, whatever the WAL has.
-    pub(super) fn main_page(&self, page: PageNumber) -> Result<Vec<u8>, String> {
-        let read = self
-            .main
-            .read(page.offset(self.page_size), self.page_size.len());
-        match read {
-            Ok(bytes) if bytes.len() == self.page_size.len() => Ok(bytes),
-            Ok(_) => Err(format!("page {page} is beyond the end of the file")),
-            Err(failure) => Err(failure.0),
-        }
+    /// Reads a page from the main file, ignoring the WAL.
+    pub(super) fn main_page(&self, page: PageNumber) -> Result<Vec<u8>, ReadError> {
+        let size = self.page_size;
+        let bytes = self.main.read_page(page.offset(size), size)?;
+        bytes.ok_or(ReadError::BeyondEnd(page))
     }
 
-    /// The frame that a page is read from, counted from 1; `None`: it is in the main file.
+    /// The 1-based WAL frame that a page is read from, or `None` if it comes from the main file.
     pub(super) fn frame_of(&self, page: PageNumber) -> Option<u32> {
         let overlay = self.overlay.as_ref()?;
         let offset = overlay.frames.get(&page)?;
@@ -117,7 +113,7 @@ impl Image {
         u32::try_from((offset - 32) / frame + 1).ok()
     }
 
-    /// All pages that are hashed: not the one with SQLite's lock bytes.
+    /// All page numbers included in the database hash, which excludes the lock-byte page.
     pub(super) fn numbers(&self) -> impl Iterator<Item = PageNumber> + use<> {
         let lock = self.page_size.lock_byte_page();
         (1..=self.page_count.0)
@@ -125,7 +121,7 @@ impl Image {
             .filter(move |page| *page != lock)
     }
 
-    /// The hash of everything; pages that cannot be read are left out.
+    /// Computes the database hash, skipping unreadable pages.
     pub(super) fn hash(&self) -> DatabaseHash {
         let hashes = self.numbers().filter_map(|page| self.page_hash(page));
         hashes.fold(DatabaseHash::default(), DatabaseHash::with)
@@ -145,7 +141,7 @@ impl Pages for Image {
         self.page_count
     }
 
-    fn page(&self, page: PageNumber) -> Result<Vec<u8>, String> {
+    fn page(&self, page: PageNumber) -> Result<Vec<u8>, ReadError> {
         let framed = self.overlay.as_ref().and_then(|overlay| {
             let offset = overlay.frames.get(&page)?;
             Some((overlay, offset + FRAME_HEADER_BYTES as u64))
@@ -153,20 +149,13 @@ impl Pages for Image {
         let Some((overlay, offset)) = framed else {
             return self.main_page(page);
         };
-        let bytes = overlay.source.read(offset, self.page_size.len());
-        let bytes = bytes.map_err(|failure| failure.0)?;
-        if bytes.len() == self.page_size.len() {
-            Ok(bytes)
-        } else {
-            Err(format!(
-                "the frame of page {page} is gone: the WAL was truncated"
-            ))
-        }
+        let bytes = overlay.source.read_page(offset, self.page_size)?;
+        bytes.ok_or(ReadError::WalTruncated(page))
     }
 }
 
 impl Overlay {
-    /// `None` if there is no WAL that SQLite would use.
+    /// Returns `None` if SQLite would ignore this WAL.
     fn read(source: Source, frame_max: u32) -> Option<Self> {
         let wal = WalFile::open(source).ok()?;
         let header: WalHeader = *wal.header.as_ref().ok()?;
@@ -195,12 +184,12 @@ impl Overlay {
     }
 }
 
-/// The path of a file beside the main file.
-pub(super) fn beside(path: &Path, suffix: &str) -> PathBuf {
+/// Appends a suffix such as `-wal` to the path of the main file.
+pub(super) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(suffix);
     PathBuf::from(name)
 }
 
-/// The database header, for which page 1 has room whatever the page size.
+/// The size of the database header.
 const DATABASE_HEAD_BYTES: usize = 100;

@@ -1,4 +1,4 @@
-//! What a path is: by what the file begins with, never by its name alone.
+//! Detects the type of an input from its magic bytes, falling back to the file name.
 
 use std::path::{Path, PathBuf};
 
@@ -6,30 +6,31 @@ use raft::log::{LogIdentity, SegmentName};
 use wal::{WalError, WalHeader};
 
 use super::directory::{Directory, LOG_DIR};
+use super::error::InspectError;
 use super::image::Image;
 use super::log::{Log, Segment};
-use super::source::{Failure, Source};
+use super::source::Source;
 use super::wal_file::WalFile;
 use super::wal_index::WalIndex;
 
-/// What a file can be.
+/// A supported file type.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, clap::ValueEnum)]
 pub(super) enum Kind {
     /// A checkpoint record.
     Checkpoint,
     /// A SQLite database.
     Database,
-    /// One delta.
+    /// A single delta.
     Delta,
-    /// Who a node is.
+    /// A node identity file.
     Identity,
-    /// A snapshot's manifest.
+    /// A snapshot manifest.
     Manifest,
-    /// The hash of every page.
+    /// A page hash table.
     PageHashes,
-    /// A segment of the log.
+    /// A Raft log segment.
     Segment,
-    /// Received pages.
+    /// The spooled pages of a received snapshot.
     Spool,
     /// A SQLite WAL.
     Wal,
@@ -37,24 +38,22 @@ pub(super) enum Kind {
     WalIndex,
 }
 
-/// What there is to look at.
-pub(super) enum Subject {
+/// An opened input.
+pub(super) enum Input {
     Database(Box<Image>),
     Directory(Box<Directory>),
     Log(Box<Log>),
     Segment(Box<Segment>, Option<LogIdentity>),
-    /// A file that is read as a whole.
-    Small(Kind, PathBuf, Vec<u8>),
+    /// A file that is read into memory completely.
+    Auxiliary(Kind, PathBuf, Vec<u8>),
     Wal(WalFile),
     WalIndex(WalIndex),
 }
 
-impl Subject {
-    /// Opens a path; `kind` overrides what its beginning says.
-    pub(super) fn open(path: &Path, kind: Option<Kind>) -> Result<Self, Failure> {
-        let metadata = std::fs::metadata(path);
-        let metadata = metadata
-            .map_err(|error| Failure::new(format!("cannot open {}: {error}", path.display())))?;
+impl Input {
+    /// Opens a path. `kind` overrides the detected file type.
+    pub(super) fn open(path: &Path, kind: Option<Kind>) -> Result<Self, InspectError> {
+        let metadata = std::fs::metadata(path).map_err(InspectError::io("open", path))?;
         if metadata.is_dir() {
             return Self::directory(path);
         }
@@ -67,37 +66,34 @@ impl Subject {
             Kind::Database => Self::Database(Box::new(Image::open(path, None, None)?)),
             Kind::Segment => {
                 let segment = Segment::open(source)?;
-                // The log it is from says whose it is, should its own header not.
-                let whose = path.parent().and_then(|dir| Log::open(dir, None).ok());
-                let whose = whose.and_then(|log| {
-                    let mut facts = log
+                // If this header is corrupt, another segment of the log provides the identity.
+                let log_identity = path.parent().and_then(|dir| Log::open(dir, None).ok());
+                let log_identity = log_identity.and_then(|log| {
+                    let mut info = log
                         .segments
                         .iter()
-                        .filter_map(|other| other.facts.as_ref().ok());
-                    facts.next().map(|facts| facts.identity)
+                        .filter_map(|other| other.info.as_ref().ok());
+                    info.next().map(|info| info.identity)
                 });
-                Self::Segment(Box::new(segment), whose)
+                Self::Segment(Box::new(segment), log_identity)
             }
             Kind::Wal => Self::Wal(WalFile::open(source)?),
             Kind::WalIndex => Self::WalIndex(WalIndex::open(source)?),
-            small => {
+            auxiliary => {
                 let bytes = source.read_all()?;
-                Self::Small(small, path.to_owned(), bytes)
+                Self::Auxiliary(auxiliary, path.to_owned(), bytes)
             }
         })
     }
 
-    fn directory(path: &Path) -> Result<Self, Failure> {
+    fn directory(path: &Path) -> Result<Self, InspectError> {
         let known = ["identity", "checkpoint", "db.sqlite", LOG_DIR];
         if known.iter().any(|name| path.join(name).exists()) {
             return Ok(Self::Directory(Box::new(Directory::open(path)?)));
         }
         let log = Log::open(path, None)?;
         if log.segments.is_empty() {
-            return Err(Failure::new(format!(
-                "{} is neither a data directory nor a log",
-                path.display()
-            )));
+            return Err(InspectError::UnknownDirectory(path.to_owned()));
         }
         let mut log = log;
         log.replay(None);
@@ -105,8 +101,8 @@ impl Subject {
     }
 }
 
-/// What a file is by its beginning; if that is damaged, by its name.
-fn recognise(source: &Source) -> Result<Kind, Failure> {
+/// Detects the file type from the header, or from the file name if the header is corrupt.
+fn recognise(source: &Source) -> Result<Kind, InspectError> {
     let head = source.read(0, 64)?;
     let begins = MAGICS.iter().find(|(magic, _)| head.starts_with(magic));
     if let Some((_, kind)) = begins {
@@ -114,7 +110,7 @@ fn recognise(source: &Source) -> Result<Kind, Failure> {
     }
     if !matches!(
         WalHeader::parse(&head),
-        Err(WalError::NotAWal | WalError::Short { .. })
+        Err(WalError::NotAWal | WalError::Truncated { .. })
     ) {
         return Ok(Kind::Wal);
     }
@@ -136,17 +132,12 @@ fn recognise(source: &Source) -> Result<Kind, Failure> {
             .find(|ending| name.ends_with(*ending))
             .map(|_| Kind::Database),
     };
-    // 3007000 in the byte order of the machine: a WAL-index under another name.
+    // A renamed WAL-index is recognised by its version number, 3007000 in native byte order.
     let by_name = by_name.or_else(|| {
         head.starts_with(&WAL_INDEX_VERSION)
             .then_some(Kind::WalIndex)
     });
-    by_name.ok_or_else(|| {
-        Failure::new(format!(
-            "{} is of no kind that is known; --as says what it is to be read as",
-            source.path().display()
-        ))
-    })
+    by_name.ok_or_else(|| InspectError::UnknownFileType(source.path().to_owned()))
 }
 
 const MAGICS: [(&[u8], Kind); 8] = [

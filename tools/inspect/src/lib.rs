@@ -1,21 +1,25 @@
-//! `wal-inspect`: shows what is in SQLite's WAL, in a database, and in everything that a node keeps.
+//! Read-only inspection of SQLite databases, WAL files and Wallaby data directories, available as
+//! `wallaby inspect` and `wal-inspect`.
 //!
-//! It opens files to read and takes no lock, so it can be used on a node that runs; what it shows
-//! then may be from different moments, and it says so. Of damaged files it decodes what can be
-//! decoded and says where it stopped and why. The formats are described, and decoded, where they are
-//! in the library; what is new here is the inside of database pages ([`crate::pages`]).
+//! No locks are taken, so a running node can be inspected. Its files may then be read at different
+//! points in time, and the output includes a note about that. Corrupt files are decoded as far as
+//! possible, and the output reports where and why decoding stopped. The file formats are documented
+//! and decoded in the crates that define them; this crate adds only a decoder for the contents of
+//! database pages ([`crate::pages`]).
 //!
 //! | Exit code | Meaning |
 //! |---|---|
-//! | 0 | nothing to worry about, no difference |
-//! | 1 | damage, or a difference, was found and shown |
-//! | 2 | wrong usage, or what was asked for cannot be read or reached |
+//! | 0 | no corruption and no difference |
+//! | 1 | corruption or a difference was found |
+//! | 2 | usage error, or the requested data is unavailable |
 
 mod arguments;
+mod auxiliary;
 mod database;
 mod diff;
 mod directory;
 mod entries;
+mod error;
 mod extract;
 mod history;
 mod image;
@@ -24,7 +28,6 @@ mod log;
 mod output;
 mod page;
 pub mod pages;
-mod small;
 mod source;
 mod summary;
 mod verify;
@@ -35,94 +38,70 @@ use std::ffi::OsString;
 use std::io::{self, Write};
 use std::path::Path;
 
-use arguments::{Colour, Command, Line};
+use arguments::{Arguments, Colour, Command};
 use clap::Parser as _;
-use kind::Subject;
-use output::{Form, Printer};
-use source::Failure;
+use error::{CommandError, CommandResult, InspectError, UsageError};
+use kind::Input;
+use output::{Format, Printer};
 use wal::PageNumber;
 
 use crate::pages::Pages as _;
 
-/// Why nothing more is shown.
-enum Stopped {
-    Failure(Failure),
-    Output(io::Error),
-}
-
-impl From<Failure> for Stopped {
-    fn from(failure: Failure) -> Self {
-        Self::Failure(failure)
-    }
-}
-
-impl From<io::Error> for Stopped {
-    fn from(error: io::Error) -> Self {
-        Self::Output(error)
-    }
-}
-
-type Shown<T> = Result<T, Stopped>;
-
-/// Runs the tool with these arguments, of which the first is its own name. `is_terminal` is whether
-/// `out` is one. Returns the exit code.
+/// Runs the tool and returns its exit code. The first argument is the program name, and
+/// `is_terminal` indicates whether `out` is a terminal.
 pub fn run<A: Into<OsString> + Clone>(
     arguments: impl IntoIterator<Item = A>,
     out: &mut dyn Write,
     errors: &mut dyn Write,
     is_terminal: bool,
 ) -> u8 {
-    let line = match Line::try_parse_from(arguments) {
-        Ok(line) => line,
+    let parsed = match Arguments::try_parse_from(arguments) {
+        Ok(parsed) => parsed,
         Err(error) => {
-            let is_asked_for = !error.use_stderr();
-            // Whoever does not listen does not miss it.
-            if is_asked_for {
+            let is_help = !error.use_stderr();
+            // Write errors are ignored because there is nowhere left to report them.
+            if is_help {
                 drop(write!(out, "{error}"));
             } else {
                 drop(write!(errors, "{error}"));
             }
-            return if is_asked_for { FINE } else { UNUSABLE };
+            return if is_help { EXIT_OK } else { EXIT_ERROR };
         }
     };
-    let colour = match line.color {
+    let colour = match parsed.color {
         Colour::Always => true,
         Colour::Auto => is_terminal && std::env::var_os("NO_COLOR").is_none_or(|no| no.is_empty()),
         Colour::Never => false,
     };
-    let form = if line.json {
-        Form::Json
+    let format = if parsed.json {
+        Format::Json
     } else {
-        Form::Text { colour }
+        Format::Text { colour }
     };
-    let mut printer = Printer::new(out, form);
-    let shown = command(&mut printer, &line.command);
-    let code = if printer.found() { FOUND } else { FINE };
+    let mut printer = Printer::new(out, format);
+    let shown = command(&mut printer, &parsed.command);
+    let code = if printer.found() { EXIT_FOUND } else { EXIT_OK };
     match shown.and_then(|()| printer.finish()) {
         Ok(()) => code,
-        // Whoever stops reading has seen enough.
-        Err(Stopped::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => code,
-        Err(stopped) => {
-            let text = match stopped {
-                Stopped::Failure(failure) => failure.to_string(),
-                Stopped::Output(error) => error.to_string(),
-            };
+        // The reader closed the pipe early, as `head` does.
+        Err(CommandError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => code,
+        Err(error) => {
             drop(printer.finish());
-            drop(writeln!(errors, "wal-inspect: {text}"));
-            UNUSABLE
+            drop(writeln!(errors, "wal-inspect: {error}"));
+            EXIT_ERROR
         }
     }
 }
 
-fn command(printer: &mut Printer<'_>, command: &Command) -> Shown<()> {
+fn command(printer: &mut Printer<'_>, command: &Command) -> CommandResult<()> {
     match command {
         Command::Summary { paths, kind } => {
             for path in paths {
-                summary::show(printer, &Subject::open(path, *kind)?)?;
+                summary::show(printer, &Input::open(path, *kind)?)?;
             }
             Ok(())
         }
-        Command::List { path, kind } => list(printer, &Subject::open(path, *kind)?),
+        Command::List { path, kind } => list(printer, &Input::open(path, *kind)?),
         Command::Show {
             path,
             kind,
@@ -132,8 +111,8 @@ fn command(printer: &mut Printer<'_>, command: &Command) -> Shown<()> {
             page,
         } => {
             let page = page.map(number).transpose()?;
-            let subject = Subject::open(path, *kind)?;
-            show(printer, &subject, (*entry, *frame, *offset, page))
+            let input = Input::open(path, *kind)?;
+            show(printer, &input, (*entry, *frame, *offset, page))
         }
         Command::Diff {
             left,
@@ -144,10 +123,10 @@ fn command(printer: &mut Printer<'_>, command: &Command) -> Shown<()> {
         } => difference(printer, left, right.as_deref(), (*from, *to), *brief),
         Command::Verify { paths, kind } => {
             for path in paths {
-                verify_one(printer, &Subject::open(path, *kind)?)?;
+                verify_one(printer, &Input::open(path, *kind)?)?;
             }
             if !printer.found() {
-                printer.note("no damage found")?;
+                printer.note("no corruption found")?;
             }
             Ok(())
         }
@@ -163,10 +142,7 @@ fn command(printer: &mut Printer<'_>, command: &Command) -> Shown<()> {
             frame: Some(frame),
             output,
         } => extract::extract_frame(printer, path, *frame, output),
-        Command::Extract { .. } => {
-            let text = "either --index and a data directory, or --frame and a database";
-            Err(Failure::new(text).into())
-        }
+        Command::Extract { .. } => Err(UsageError::ExtractArguments.into()),
     }
 }
 
@@ -176,102 +152,98 @@ fn difference(
     right: Option<&Path>,
     interval: (Option<u64>, Option<u64>),
     brief: bool,
-) -> Shown<()> {
+) -> CommandResult<()> {
     match (right, interval) {
         (Some(right), (None, None)) => {
-            let subjects = [Subject::open(left, None)?, Subject::open(right, None)?];
-            compare(printer, subjects, brief)
+            let inputs = [Input::open(left, None)?, Input::open(right, None)?];
+            compare(printer, inputs, brief)
         }
-        (None, (Some(from), Some(to))) => match Subject::open(left, None)? {
-            Subject::Directory(directory) => {
-                summary::liveness(printer, &directory)?;
+        (None, (Some(from), Some(to))) => match Input::open(left, None)? {
+            Input::Directory(directory) => {
+                summary::note_if_running(printer, &directory)?;
                 diff::indexes(printer, &directory, from, to, brief)
             }
-            _ => Err(Failure::new("--from and --to are for a data directory").into()),
+            _ => Err(UsageError::RangeNeedsDirectory.into()),
         },
-        _ => {
-            let text = "either two paths, or one data directory with --from and --to";
-            Err(Failure::new(text).into())
-        }
+        _ => Err(UsageError::DiffArguments.into()),
     }
 }
 
-fn number(page: u32) -> Result<PageNumber, Failure> {
-    PageNumber::new(page).ok_or_else(|| Failure::new("pages are counted from 1"))
+fn number(page: u32) -> Result<PageNumber, UsageError> {
+    PageNumber::new(page).ok_or(UsageError::PageZero)
 }
 
-fn list(printer: &mut Printer<'_>, subject: &Subject) -> Shown<()> {
-    match subject {
-        Subject::Database(image) => database::list(printer, image),
-        Subject::Directory(directory) => {
-            summary::liveness(printer, directory)?;
+fn list(printer: &mut Printer<'_>, input: &Input) -> CommandResult<()> {
+    match input {
+        Input::Database(image) => database::list(printer, image),
+        Input::Directory(directory) => {
+            summary::note_if_running(printer, directory)?;
             match &directory.log {
                 Some(log) => entries::list(printer, log),
-                None => printer.note("there is no log"),
+                None => printer.note("the data directory has no log"),
             }
         }
-        Subject::Log(log) => entries::list(printer, log),
-        Subject::Segment(segment, whose) => entries::segment_list(printer, segment, *whose),
-        Subject::Small(kind, path, bytes) => small::show(printer, *kind, path, bytes, true),
-        Subject::Wal(wal) => wal.list(printer),
-        Subject::WalIndex(index) => index.list(printer),
+        Input::Log(log) => entries::list(printer, log),
+        Input::Segment(segment, log_identity) => {
+            entries::segment_list(printer, segment, *log_identity)
+        }
+        Input::Auxiliary(kind, path, bytes) => auxiliary::show(printer, *kind, path, bytes, true),
+        Input::Wal(wal) => wal.list(printer),
+        Input::WalIndex(index) => index.list(printer),
     }
 }
 
-type Item = (Option<u64>, Option<u32>, Option<u64>, Option<PageNumber>);
+/// The values of `--entry`, `--frame`, `--offset` and `--page`.
+type Selection = (Option<u64>, Option<u32>, Option<u64>, Option<PageNumber>);
 
-fn show(printer: &mut Printer<'_>, subject: &Subject, item: Item) -> Shown<()> {
-    match (subject, item) {
-        (Subject::Directory(directory), (Some(entry), None, None, page)) => {
-            summary::liveness(printer, directory)?;
+fn show(printer: &mut Printer<'_>, input: &Input, item: Selection) -> CommandResult<()> {
+    match (input, item) {
+        (Input::Directory(directory), (Some(entry), None, None, page)) => {
+            summary::note_if_running(printer, directory)?;
             match &directory.log {
                 Some(log) => entries::show(printer, (log, Some(directory)), entry, page),
-                None => Err(Failure::new("there is no log").into()),
+                None => Err(InspectError::NoLog.into()),
             }
         }
-        (Subject::Log(log), (Some(entry), None, None, page)) => {
+        (Input::Log(log), (Some(entry), None, None, page)) => {
             entries::show(printer, (log, None), entry, page)
         }
-        (Subject::Directory(directory), (None, None, None, Some(page))) => {
-            summary::liveness(printer, directory)?;
+        (Input::Directory(directory), (None, None, None, Some(page))) => {
+            summary::note_if_running(printer, directory)?;
             database::show(printer, &directory.image()?, page)
         }
-        (Subject::Database(image), (None, None, None, Some(page))) => {
+        (Input::Database(image), (None, None, None, Some(page))) => {
             database::show(printer, image, page)
         }
-        (Subject::Wal(wal), (None, Some(frame), None, None)) => wal.show(printer, frame),
-        (Subject::Segment(segment, whose), (None, None, Some(offset), None)) => {
-            entries::show_record(printer, segment, *whose, offset)
+        (Input::Wal(wal), (None, Some(frame), None, None)) => wal.show(printer, frame),
+        (Input::Segment(segment, log_identity), (None, None, Some(offset), None)) => {
+            entries::show_record(printer, segment, *log_identity, offset)
         }
-        (Subject::Small(kind, path, bytes), (None, None, None, None)) => {
-            small::show(printer, *kind, path, bytes, true)
+        (Input::Auxiliary(kind, path, bytes), (None, None, None, None)) => {
+            auxiliary::show(printer, *kind, path, bytes, true)
         }
-        _ => Err(Failure::new(
-            "say what to show: --entry of a data directory or log (and --page of it), --page of a \
-             data directory or database, --frame of a WAL, --offset of a segment",
-        )
-        .into()),
+        _ => Err(UsageError::ShowArguments.into()),
     }
 }
 
-fn compare(printer: &mut Printer<'_>, subjects: [Subject; 2], brief: bool) -> Shown<()> {
-    match subjects {
-        [Subject::Database(left), Subject::Database(right)] => {
+fn compare(printer: &mut Printer<'_>, inputs: [Input; 2], brief: bool) -> CommandResult<()> {
+    match inputs {
+        [Input::Database(left), Input::Database(right)] => {
             diff::databases(printer, [&left, &right], brief)
         }
-        [Subject::Directory(left), Subject::Directory(right)] => {
-            summary::liveness(printer, &left)?;
-            summary::liveness(printer, &right)?;
+        [Input::Directory(left), Input::Directory(right)] => {
+            summary::note_if_running(printer, &left)?;
+            summary::note_if_running(printer, &right)?;
             diff::directories(printer, [&left, &right], brief)
         }
         [left, right] => {
             if std::mem::discriminant(&left) != std::mem::discriminant(&right) {
-                return Err(Failure::new("the two are of different kinds").into());
+                return Err(UsageError::DifferentKinds.into());
             }
-            let mut rows = |subject| {
-                printer.keep();
-                let listed = list(printer, subject);
-                let rows = printer.kept();
+            let mut rows = |input| {
+                printer.start_capture();
+                let listed = list(printer, input);
+                let rows = printer.finish_capture();
                 listed.map(|()| rows)
             };
             let rows = [rows(&left)?, rows(&right)?];
@@ -280,30 +252,32 @@ fn compare(printer: &mut Printer<'_>, subjects: [Subject; 2], brief: bool) -> Sh
     }
 }
 
-fn verify_one(printer: &mut Printer<'_>, subject: &Subject) -> Shown<()> {
-    match subject {
-        Subject::Database(image) => {
+fn verify_one(printer: &mut Printer<'_>, input: &Input) -> CommandResult<()> {
+    match input {
+        Input::Database(image) => {
             if let Err(error) = &image.header
                 && image.page_count().0 > 0
             {
-                printer.damage(error)?;
+                printer.corruption(error)?;
             }
             let path = image.path();
-            summary::in_use(printer, image)?;
+            summary::note_if_open(printer, image)?;
             verify::database(printer, || image::Image::open(path, None, None))
         }
-        Subject::Directory(directory) => {
-            summary::liveness(printer, directory)?;
+        Input::Directory(directory) => {
+            summary::note_if_running(printer, directory)?;
             verify::directory(printer, directory)
         }
-        Subject::Log(log) => verify::log(printer, log),
-        Subject::Segment(segment, whose) => entries::segment_summary(printer, segment, *whose),
-        Subject::Small(kind, path, bytes) => small::show(printer, *kind, path, bytes, false),
-        Subject::Wal(wal) => verify::wal(printer, wal),
-        Subject::WalIndex(index) => index.verify(printer, None),
+        Input::Log(log) => verify::log(printer, log),
+        Input::Segment(segment, log_identity) => {
+            entries::segment_summary(printer, segment, *log_identity)
+        }
+        Input::Auxiliary(kind, path, bytes) => auxiliary::show(printer, *kind, path, bytes, false),
+        Input::Wal(wal) => verify::wal(printer, wal),
+        Input::WalIndex(index) => index.verify(printer, None),
     }
 }
 
-const FINE: u8 = 0;
-const FOUND: u8 = 1;
-const UNUSABLE: u8 = 2;
+const EXIT_OK: u8 = 0;
+const EXIT_FOUND: u8 = 1;
+const EXIT_ERROR: u8 = 2;

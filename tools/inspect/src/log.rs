@@ -1,61 +1,62 @@
-//! The log of a node: its segments, the entries in them, and what each entry did to the database.
+//! Reads a node's Raft log and determines the effect of each entry on the database.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use pages::Record;
+use pages::CheckpointRecord;
 use raft::Vote;
 use raft::log::{
-    BatchVerdict, Finding, HeaderFault, LogIdentity, LogRecord, SegmentFacts, SegmentName,
-    Soundness, Survey,
+    ChecksumStatus, LogIdentity, LogRecord, RecoveryAction, SegmentHeaderError, SegmentInfo,
+    SegmentItem, SegmentName, SegmentScanner,
 };
 use wal::{DatabaseHash, Delta, DeltaError, DeltaHeader, PageCount, PageNumber, Position};
-use wal::{DeltaVerdict as Effect, Fence};
+use wal::{Fence, FenceDecision as Effect};
 
-use super::source::{Failure, Source};
+use super::error::InspectError;
+use super::source::Source;
 
 /// A segment file.
 pub(super) struct Segment {
     pub(super) source: Source,
     pub(super) name: Option<SegmentName>,
-    /// What its header says; why it cannot be read.
-    pub(super) facts: Result<SegmentFacts, HeaderFault>,
+    /// The decoded segment header.
+    pub(super) info: Result<SegmentInfo, SegmentHeaderError>,
 }
 
-/// What an entry carries.
+/// The content of a log entry.
 #[derive(Clone, Debug)]
 pub(super) enum Content {
     Blank,
-    Delta(Box<DeltaFacts>),
+    Delta(Box<DeltaInfo>),
     Mark,
     Membership,
-    /// A payload that is no delta that could be applied.
+    /// A payload that is not a valid delta.
     Unreadable(DeltaError),
 }
 
-/// A delta without its pages.
+/// The header and sorted page numbers of a delta, without the page contents.
 #[derive(Clone, Debug)]
-pub(super) struct DeltaFacts {
+pub(super) struct DeltaInfo {
     pub(super) header: DeltaHeader,
     pub(super) pages: Vec<PageNumber>,
 }
 
-/// An entry, and where it is.
+/// A log entry and its location on disk.
 #[derive(Clone, Debug)]
 pub(super) struct LogEntry {
     pub(super) position: Position,
     pub(super) segment: usize,
-    /// Where its record begins in the segment, in bytes.
+    /// The byte offset of the record in its segment.
     pub(super) offset: u64,
-    /// Where its payload is.
+    /// The byte offset and length of the payload.
     payload: (u64, usize),
     pub(super) content: Content,
-    /// What it did to the database; `None` if that cannot be told.
+    /// The fence's decision for this entry; `None` if unknown or if the entry is not a delta.
     pub(super) effect: Option<Effect>,
 }
 
-/// A transaction that took effect: the entries with its parts, in order.
+/// An accepted transaction. `entries` lists the log indexes of its chunks in order.
 #[derive(Clone, Debug)]
 pub(super) struct Change {
     pub(super) entries: Vec<u64>,
@@ -65,61 +66,62 @@ pub(super) struct Change {
 }
 
 impl Change {
-    /// The index from which on the database has it.
+    /// The index of the last chunk, at which the transaction takes effect.
     pub(super) fn index(&self) -> u64 {
         self.entries.last().copied().unwrap_or_default()
     }
 }
 
-/// Everything that was found in the log.
+/// The decoded contents of a log directory.
 pub(super) struct Log {
     pub(super) segments: Vec<Segment>,
-    /// Those that are part of the log, or were purged and are still there.
+    /// Current entries, and purged entries that are still on disk.
     pub(super) entries: BTreeMap<u64, LogEntry>,
-    /// Those that a later leader replaced.
+    /// Entries that a later leader replaced.
     pub(super) replaced: Vec<LogEntry>,
-    /// The transactions that took effect, in order.
+    /// Accepted transactions in log order.
     pub(super) changes: Vec<Change>,
-    /// The first entry whose effect can be told.
-    pub(super) told_from: u64,
+    /// The index of the first entry whose effect is known.
+    pub(super) replay_start: u64,
     pub(super) vote: Option<Vote>,
     pub(super) purged: Option<Position>,
     pub(super) committed: Option<Position>,
-    /// What is damaged.
-    pub(super) damage: Vec<String>,
-    /// What is only remarkable.
+    /// Messages that describe corruption.
+    pub(super) corruption: Vec<String>,
+    /// Messages that describe harmless conditions, such as a torn tail.
     pub(super) notes: Vec<String>,
 }
 
 impl Segment {
-    pub(super) fn open(source: Source) -> Result<Self, Failure> {
+    pub(super) fn open(source: Source) -> Result<Self, InspectError> {
         let head = source.read(0, SEGMENT_HEAD_BYTES)?;
         let name = source.path().file_name().and_then(|name| name.to_str());
         Ok(Self {
             name: name.and_then(SegmentName::parse),
-            facts: SegmentFacts::read(&head),
+            info: SegmentInfo::read(&head),
             source,
         })
     }
 
-    /// Everything in it. `identity` is whose it is, should its header not say; `next` the segment
-    /// that follows. `None`: there is no telling.
-    pub(super) fn survey(
+    /// Returns a scanner over the segment. `identity` is used if the header is corrupt, and `next`
+    /// is the following segment. Returns `None` if the header is corrupt and the identity or
+    /// segment number is unknown.
+    pub(super) fn scan(
         &self,
         identity: Option<LogIdentity>,
         next: Option<&Self>,
-    ) -> Result<Option<Survey>, Failure> {
+    ) -> Result<Option<SegmentScanner>, InspectError> {
         let bytes = Bytes::from(self.source.read_all()?);
         let next = next
             .map(|next| next.source.read(0, SEGMENT_HEAD_BYTES))
             .transpose()?;
-        let survey = match Survey::of(bytes.clone(), next.as_deref()) {
-            Ok(survey) => Some(survey),
+        let scan = match SegmentScanner::new(bytes.clone(), next.as_deref()) {
+            Ok(scan) => Some(scan),
             Err(_) => identity.zip(self.name).map(|(identity, name)| {
-                Survey::without_header(bytes, identity, name.number, next.as_deref())
+                SegmentScanner::without_header(bytes, identity, name.number, next.as_deref())
             }),
         };
-        Ok(survey)
+        Ok(scan)
     }
 
     pub(super) fn label(&self) -> String {
@@ -129,10 +131,10 @@ impl Segment {
 }
 
 impl Log {
-    /// Reads all segments in a directory. `identity` is whose log it is, should a header not say.
-    pub(super) fn open(dir: &Path, identity: Option<LogIdentity>) -> Result<Self, Failure> {
+    /// Reads all segments in a directory. `identity` is used if no segment has a valid header.
+    pub(super) fn open(dir: &Path, identity: Option<LogIdentity>) -> Result<Self, InspectError> {
         let mut names: Vec<(SegmentName, PathBuf)> = Vec::new();
-        let failed = |error| Failure::new(format!("cannot list {}: {error}", dir.display()));
+        let failed = InspectError::io("list", dir);
         for entry in std::fs::read_dir(dir).map_err(failed)? {
             let entry = entry.map_err(failed)?;
             let name = entry.file_name();
@@ -143,41 +145,41 @@ impl Log {
         names.sort();
         let mut segments = Vec::new();
         for (_, path) in names {
-            // Purged between listing and opening.
+            // The segment may have been purged since the directory was listed.
             if let Some(source) = Source::find(&path)? {
                 segments.push(Segment::open(source)?);
             }
         }
-        let of_header = |segment: &Segment| segment.facts.as_ref().ok().map(|facts| facts.identity);
+        let of_header = |segment: &Segment| segment.info.as_ref().ok().map(|info| info.identity);
         let identity = segments.iter().find_map(of_header).or(identity);
         Self::read(segments, identity)
     }
 
-    /// Reads these segments, which follow one another.
+    /// Reads a sequence of consecutive segments.
     pub(super) fn read(
         segments: Vec<Segment>,
         identity: Option<LogIdentity>,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, InspectError> {
         let mut log = Self {
             segments: Vec::new(),
             entries: BTreeMap::new(),
             replaced: Vec::new(),
             changes: Vec::new(),
-            told_from: 0,
+            replay_start: 0,
             vote: None,
             purged: None,
             committed: None,
-            damage: Vec::new(),
+            corruption: Vec::new(),
             notes: Vec::new(),
         };
-        if let Some(facts) = segments.first().and_then(|first| first.facts.as_ref().ok()) {
-            (log.vote, log.purged, log.committed) = (facts.vote, facts.purged, facts.committed);
+        if let Some(info) = segments.first().and_then(|first| first.info.as_ref().ok()) {
+            (log.vote, log.purged, log.committed) = (info.vote, info.purged, info.committed);
         }
         for pair in segments.windows(2) {
             if let (Some(before), Some(after)) = (pair[0].name, pair[1].name)
                 && before.number + 1 != after.number
             {
-                log.damage.push(format!(
+                log.corruption.push(format!(
                     "segment {} is missing between {} and {}",
                     before.number + 1,
                     pair[0].label(),
@@ -198,55 +200,50 @@ impl Log {
         segment: &Segment,
         identity: Option<LogIdentity>,
         next: Option<&Segment>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), InspectError> {
         let label = segment.label();
-        if let Err(fault) = &segment.facts {
-            self.damage
-                .push(format!("{label}: {}", header_fault_text(*fault)));
+        if let Err(fault) = &segment.info {
+            self.corruption
+                .push(format!("{label}: {}", header_error_text(*fault)));
         }
-        let Some(survey) = segment.survey(identity, next)? else {
-            self.damage.push(format!(
-                "{label}: without its header nothing in it can be checked"
+        let Some(scan) = segment.scan(identity, next)? else {
+            self.corruption.push(format!(
+                "{label}: cannot verify the records without a valid segment header"
             ));
             return Ok(());
         };
-        let beginning = survey.segment();
-        for finding in survey {
-            match finding {
-                Finding::Record {
+        let beginning = scan.segment();
+        for item in scan {
+            match item {
+                SegmentItem::Record {
                     offset,
-                    soundness,
+                    checksum,
                     record,
                     ..
                 } => {
-                    if soundness == Soundness::Damaged {
-                        self.damage.push(format!(
-                            "{label}: the record at offset {offset}: wrong checksum"
+                    if checksum == ChecksumStatus::Mismatch {
+                        self.corruption.push(format!(
+                            "{label}: record at offset {offset}: checksum mismatch"
                         ));
                     }
                     match record {
-                        // What it says is not to be believed.
-                        Ok(_) if soundness == Soundness::Damaged => {}
+                        // The contents of a corrupt record cannot be trusted.
+                        Ok(_) if checksum == ChecksumStatus::Mismatch => {}
                         Ok(record) => self.record(number, offset, &beginning, record),
                         Err(error) => self
-                            .damage
-                            .push(format!("{label}: the record at offset {offset}: {error}")),
+                            .corruption
+                            .push(format!("{label}: record at offset {offset}: {error}")),
                     }
                 }
-                Finding::Batch {
-                    offset, verdict, ..
-                }
-                | Finding::Damage {
-                    offset, verdict, ..
-                }
-                | Finding::Blank {
-                    offset, verdict, ..
-                } => {
-                    let what = format!("{label}, offset {offset}: {}", verdict_text(verdict));
-                    match verdict {
-                        BatchVerdict::Take | BatchVerdict::End => {}
-                        BatchVerdict::Cut => self.notes.push(what),
-                        BatchVerdict::Refuse => self.damage.push(what),
+                SegmentItem::Batch { offset, action, .. }
+                | SegmentItem::Corrupt { offset, action, .. }
+                | SegmentItem::Zeros { offset, action, .. } => {
+                    let message =
+                        format!("{label}, offset {offset}: {}", recovery_action_text(action));
+                    match action {
+                        RecoveryAction::Replay | RecoveryAction::End => {}
+                        RecoveryAction::DiscardTail => self.notes.push(message),
+                        RecoveryAction::Fail => self.corruption.push(message),
                     }
                 }
             }
@@ -286,8 +283,8 @@ impl Log {
         }
     }
 
-    /// The last run of entries without a gap: first and last index.
-    pub(super) fn run(&self) -> Option<(u64, u64)> {
+    /// The first and last index of the last contiguous range of entries.
+    pub(super) fn contiguous_range(&self) -> Option<(u64, u64)> {
         let (&last, _) = self.entries.last_key_value()?;
         let mut first = last;
         for (&index, _) in self.entries.iter().rev().skip(1) {
@@ -299,32 +296,33 @@ impl Log {
         Some((first, last))
     }
 
-    /// Whether all entries are there that lead to the state at an index.
+    /// Whether the log contains the entries that lead to the state at `index`.
     pub(super) fn covers(&self, index: u64) -> bool {
-        self.run()
-            .is_some_and(|(_, last)| (self.told_from.saturating_sub(1)..=last).contains(&index))
+        self.contiguous_range()
+            .is_some_and(|(_, last)| (self.replay_start.saturating_sub(1)..=last).contains(&index))
     }
 
-    /// Finds out what each entry of the last run did, from what a checkpoint record says about the
-    /// state at some place; without one, on the assumption that the first delta took effect.
+    /// Evaluates the fence for each entry of the last contiguous range. `at` is the applied
+    /// position and the last data position from a checkpoint record. Without it, the first delta is
+    /// assumed to have been accepted.
     pub(super) fn replay(&mut self, at: Option<(Position, Option<Position>)>) {
-        let Some((first, last)) = self.run() else {
+        let Some((first, last)) = self.contiguous_range() else {
             return;
         };
         let (mut fence, begin) = self.seed(first, last, at);
-        self.told_from = begin;
+        self.replay_start = begin;
         let mut open: Vec<u64> = Vec::new();
         for (&index, entry) in self.entries.range_mut(begin..=last) {
             let Content::Delta(delta) = &entry.content else {
-                fence.pass(entry.position);
+                fence.advance(entry.position);
                 if fence.stage.is_none() {
                     open.clear();
                 }
                 continue;
             };
-            let effect = fence.judge(&delta.header, entry.position);
+            let effect = fence.evaluate(&delta.header, entry.position);
             entry.effect = Some(effect);
-            if delta.header.part.is_first() {
+            if delta.header.chunk.is_first() {
                 open.clear();
             }
             match effect {
@@ -355,16 +353,16 @@ impl Log {
         }
     }
 
-    /// A fence for the first entry whose effect can be told. The data entries that took effect are
-    /// a chain, each naming the one before: followed back from the one that the record names, it
-    /// leads to the state at the beginning of the log.
+    /// Returns the initial fence and the first index whose effect is known. Accepted data entries
+    /// form a chain through their `base` fields. Following the chain back from the entry in the
+    /// checkpoint record yields the state at the start of the log.
     fn seed(
         &self,
         first: u64,
         last: u64,
         at: Option<(Position, Option<Position>)>,
     ) -> (Fence, u64) {
-        // A state before or behind the run says nothing about it.
+        // A state outside the range provides no information about it.
         let touches = |(applied, data): &(Position, Option<Position>)| {
             applied.index.saturating_add(1) >= first && data.is_none_or(|data| data.index <= last)
         };
@@ -373,7 +371,7 @@ impl Log {
                 .entries
                 .range(first..=last)
                 .filter_map(|(_, entry)| entry.delta());
-            let whole = deltas.find(|delta| delta.header.part.is_first());
+            let whole = deltas.find(|delta| delta.header.chunk.is_first());
             let base = whole.and_then(|delta| delta.header.base);
             return (Fence::at(None, base), first);
         };
@@ -388,12 +386,12 @@ impl Log {
             let Some(delta) = entry.delta() else {
                 break;
             };
-            // It names itself, or a later one: no delta of ours does.
+            // A valid delta never names itself or a later entry as its base.
             let goes_back = delta
                 .header
                 .base
                 .is_none_or(|base| base.index < position.index);
-            if !goes_back || !self.has_parts(first, position.index, &delta.header) {
+            if !goes_back || !self.has_all_chunks(first, position.index, &delta.header) {
                 let next = position.index.saturating_add(1);
                 return (Fence::at(Some(position), Some(position)), next);
             }
@@ -402,48 +400,48 @@ impl Log {
         (Fence::at(None, base), first)
     }
 
-    /// Whether the earlier parts of a transaction are in the log too.
-    fn has_parts(&self, first: u64, index: u64, last: &DeltaHeader) -> bool {
+    /// Whether the log also contains all earlier chunks of a transaction.
+    fn has_all_chunks(&self, first: u64, index: u64, last: &DeltaHeader) -> bool {
         let same = |header: &DeltaHeader| {
             (header.origin, header.epoch, header.sequence)
                 == (last.origin, last.epoch, last.sequence)
         };
-        let mut wanted = last.part.number - 1;
+        let mut wanted = last.chunk.number - 1;
         for (_, entry) in self.entries.range(first..index).rev() {
             if wanted == 0 {
                 break;
             }
             let found = entry
                 .delta()
-                .is_some_and(|delta| same(&delta.header) && delta.header.part.number == wanted);
+                .is_some_and(|delta| same(&delta.header) && delta.header.chunk.number == wanted);
             wanted -= u32::from(found);
         }
         wanted == 0
     }
 
-    pub(super) fn delta(&self, index: u64) -> Option<&DeltaFacts> {
+    pub(super) fn delta(&self, index: u64) -> Option<&DeltaInfo> {
         self.entries.get(&index)?.delta()
     }
 
-    /// The bytes of an entry's payload, read again.
-    pub(super) fn payload(&self, entry: &LogEntry) -> Result<Bytes, Failure> {
+    /// Reads the payload of an entry from its segment.
+    pub(super) fn payload(&self, entry: &LogEntry) -> Result<Bytes, InspectError> {
         let (offset, length) = entry.payload;
         let segment = self.segments.get(entry.segment);
-        let segment = segment.ok_or_else(|| Failure::new("the segment is gone"))?;
+        let segment = segment.ok_or(InspectError::SegmentMissing(entry.position))?;
         Ok(Bytes::from(segment.source.read(offset, length)?))
     }
 
-    /// Reads all that an entry says of its pages; how many there are.
-    pub(super) fn read_pages(&self, entry: &LogEntry) -> Result<usize, Failure> {
-        let failed = |error: DeltaError| Failure::new(format!("entry {}: {error}", entry.position));
+    /// Decodes the full page images of an entry to validate them, and returns its page count.
+    pub(super) fn read_pages(&self, entry: &LogEntry) -> Result<usize, InspectError> {
+        let failed = |error| InspectError::InvalidDelta(entry.position, error);
         let delta = Delta::decode(self.payload(entry)?).map_err(failed)?;
-        for page in delta.whole_pages() {
+        for page in delta.full_pages() {
             page.map_err(failed)?;
         }
         Ok(delta.len())
     }
 
-    /// The last transaction that took effect up to an index.
+    /// The last accepted transaction at or before `index`.
     pub(super) fn change_at(&self, index: u64) -> Option<&Change> {
         let after = self
             .changes
@@ -453,21 +451,20 @@ impl Log {
 }
 
 impl LogEntry {
-    pub(super) fn delta(&self) -> Option<&DeltaFacts> {
+    pub(super) fn delta(&self) -> Option<&DeltaInfo> {
         match &self.content {
             Content::Delta(delta) => Some(delta),
             _ => None,
         }
     }
 
-    /// Bytes of its payload.
     pub(super) const fn payload_bytes(&self) -> usize {
         self.payload.1
     }
 }
 
-/// Where a record says the state of the log was: at its last entry, and the last data entry.
-pub(super) fn state_of(record: &Record) -> (Position, Option<Position>) {
+/// The applied position and the last data position in a checkpoint record.
+pub(super) fn state_of(record: &CheckpointRecord) -> (Position, Option<Position>) {
     (record.applied, record.data)
 }
 
@@ -476,7 +473,7 @@ fn content(payload: Bytes) -> Content {
         return Content::Mark;
     }
     match Delta::decode(payload) {
-        Ok(delta) => Content::Delta(Box::new(DeltaFacts {
+        Ok(delta) => Content::Delta(Box::new(DeltaInfo {
             header: *delta.header(),
             pages: {
                 let mut pages: Vec<PageNumber> = delta.page_numbers().collect();
@@ -488,26 +485,26 @@ fn content(payload: Bytes) -> Content {
     }
 }
 
-pub(super) fn header_fault_text(fault: HeaderFault) -> String {
+pub(super) fn header_error_text(fault: SegmentHeaderError) -> String {
     match fault {
-        HeaderFault::Damaged { offset } => {
-            format!("the segment header is damaged at offset {offset}")
+        SegmentHeaderError::Corrupt { offset } => {
+            format!("the segment header is corrupt at offset {offset}")
         }
-        HeaderFault::Unsupported { version } => {
-            format!("the segment has format version {version}, which this program does not know")
+        SegmentHeaderError::Unsupported { version } => {
+            format!("unsupported segment format version {version}")
         }
     }
 }
 
-/// What recovery would do.
-pub(super) const fn verdict_text(verdict: BatchVerdict) -> &'static str {
-    match verdict {
-        BatchVerdict::Cut => "not written to its end and never acknowledged: recovery cuts it off",
-        BatchVerdict::End => "the end",
-        BatchVerdict::Refuse => "something durable is damaged or gone: recovery refuses",
-        BatchVerdict::Take => "sound",
+/// Describes what log recovery would do with a segment item.
+pub(super) const fn recovery_action_text(action: RecoveryAction) -> &'static str {
+    match action {
+        RecoveryAction::DiscardTail => "torn write, never acknowledged; recovery discards it",
+        RecoveryAction::End => "end of segment",
+        RecoveryAction::Fail => "durable data is corrupt or missing; recovery fails",
+        RecoveryAction::Replay => "valid",
     }
 }
 
-/// The header of a segment, with room.
+/// Large enough for any segment header.
 const SEGMENT_HEAD_BYTES: usize = 4096;

@@ -1,21 +1,21 @@
-//! What is found is shown in one of two forms: text for people, in columns; or JSON, one object a
-//! line. Both are made from the same rows, so neither says more than the other.
+//! Output formatting, as aligned text or as one JSON object per line. Both formats are generated
+//! from the same rows, so they have the same fields.
 
+use std::fmt::Display;
 use std::io::Write;
 
 use serde_json::{Map, Value as Json, json};
 
-use super::Shown;
+use super::error::CommandResult;
 
 /// A field's value.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Value {
-    /// It is not there.
     Absent,
     Flag(bool),
     List(Vec<Self>),
     Number(u64),
-    /// Text form, and the JSON that says the same and more.
+    /// Separate text and JSON representations. The text may be abbreviated.
     Rich(String, Json),
     Signed(i64),
     Text(String),
@@ -53,7 +53,7 @@ impl Value {
     }
 }
 
-/// Nothing of a file's content may move the cursor of a terminal.
+/// Escapes control characters, so that file contents cannot inject terminal escape sequences.
 fn printable(text: &str) -> String {
     let show = |c: char| {
         if c.is_control() {
@@ -125,9 +125,9 @@ impl<T: Into<Self>> From<Vec<T>> for Value {
     }
 }
 
-/// How a row is coloured, where colours are.
+/// The colour of a row when colours are enabled.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-pub(super) enum Tone {
+pub(super) enum Style {
     Added,
     Bad,
     Faint,
@@ -136,12 +136,12 @@ pub(super) enum Tone {
     Removed,
 }
 
-/// One object: of a kind, with named fields.
+/// An output object with a kind and named fields.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Row {
     pub(super) kind: &'static str,
     pub(super) fields: Vec<(&'static str, Value)>,
-    pub(super) tone: Tone,
+    pub(super) style: Style,
 }
 
 impl Row {
@@ -149,7 +149,7 @@ impl Row {
         Self {
             kind,
             fields: Vec::new(),
-            tone: Tone::Plain,
+            style: Style::Plain,
         }
     }
 
@@ -158,82 +158,81 @@ impl Row {
         self
     }
 
-    pub(super) fn toned(mut self, tone: Tone) -> Self {
-        self.tone = tone;
+    pub(super) fn styled(mut self, style: Style) -> Self {
+        self.style = style;
         self
     }
 }
 
-/// The form of the output.
+/// The output format.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum Form {
-    /// One JSON object a line.
+pub(super) enum Format {
+    /// One JSON object per line.
     Json,
-    /// Columns.
+    /// Aligned columns.
     Text {
-        /// With escape sequences of a terminal.
+        /// Whether to emit ANSI colour codes.
         colour: bool,
     },
 }
 
-/// Shows rows, and remembers whether there was a reason to worry.
+/// Prints rows and tracks whether corruption or a difference was reported.
 pub(super) struct Printer<'a> {
     out: &'a mut dyn Write,
-    form: Form,
-    /// Rows of the table that is being collected.
+    format: Format,
+    /// Buffered rows of the current table.
     table: Vec<Row>,
-    /// Of the same table, as far as it was written already.
+    /// Column widths of the part of the current table that is already written.
     widths: Vec<usize>,
-    /// The kind of the table that was written last, and whether anything was.
+    /// The kind of the last table written; `None` if nothing has been written.
     last: Option<&'static str>,
-    /// Rows that are kept instead of being shown.
-    kept: Option<Vec<Row>>,
+    /// While capturing, rows are collected here instead of being printed.
+    captured: Option<Vec<Row>>,
     found: bool,
 }
 
 impl<'a> Printer<'a> {
-    /// Writes to `out` in this form.
-    pub(super) fn new(out: &'a mut dyn Write, form: Form) -> Self {
+    pub(super) fn new(out: &'a mut dyn Write, format: Format) -> Self {
         Self {
             out,
-            form,
+            format,
             table: Vec::new(),
             widths: Vec::new(),
             last: None,
-            kept: None,
+            captured: None,
             found: false,
         }
     }
 
-    /// Has rows kept, from here on.
-    pub(super) fn keep(&mut self) {
-        self.kept = Some(Vec::new());
+    /// Starts collecting rows instead of printing them.
+    pub(super) fn start_capture(&mut self) {
+        self.captured = Some(Vec::new());
     }
 
-    /// The rows that were kept; from here on they are shown again.
-    pub(super) fn kept(&mut self) -> Vec<Row> {
-        self.kept.take().unwrap_or_default()
+    /// Stops collecting and returns the collected rows.
+    pub(super) fn finish_capture(&mut self) -> Vec<Row> {
+        self.captured.take().unwrap_or_default()
     }
 
-    /// Whether damage or a difference was shown.
+    /// Whether corruption or a difference was reported.
     pub(super) fn found(&self) -> bool {
         self.found
     }
 
-    /// Writes what is still held back.
-    pub(super) fn finish(&mut self) -> Shown<()> {
+    /// Flushes all buffered output.
+    pub(super) fn finish(&mut self) -> CommandResult<()> {
         self.flush()?;
         Ok(self.out.flush()?)
     }
 
-    /// One object, a field a line.
-    pub(super) fn facts(&mut self, row: &Row) -> Shown<()> {
-        if let Some(kept) = &mut self.kept {
-            kept.push(row.clone());
+    /// Prints one object with one field per line.
+    pub(super) fn details(&mut self, row: &Row) -> CommandResult<()> {
+        if let Some(captured) = &mut self.captured {
+            captured.push(row.clone());
             return Ok(());
         }
         self.flush()?;
-        let Form::Text { colour } = self.form else {
+        let Format::Text { colour } = self.format else {
             return self.line(row);
         };
         if self.last.is_some() {
@@ -245,8 +244,8 @@ impl<'a> Printer<'a> {
         let width = width.unwrap_or(0);
         for (name, value) in &row.fields {
             let text = value.text();
-            let text = match row.tone {
-                Tone::Bad => paint(&text, RED, colour),
+            let text = match row.style {
+                Style::Bad => paint(&text, RED, colour),
                 _ => text,
             };
             writeln!(self.out, "  {:width$}  {text}", name.replace('_', " "))?;
@@ -254,13 +253,13 @@ impl<'a> Printer<'a> {
         Ok(())
     }
 
-    /// One object of many, as a line of a table.
-    pub(super) fn row(&mut self, row: Row) -> Shown<()> {
-        if let Some(kept) = &mut self.kept {
-            kept.push(row);
+    /// Prints an object as a table row.
+    pub(super) fn row(&mut self, row: Row) -> CommandResult<()> {
+        if let Some(captured) = &mut self.captured {
+            captured.push(row);
             return Ok(());
         }
-        if self.form == Form::Json {
+        if self.format == Format::Json {
             return self.line(&row);
         }
         let fits = |last: &Row| {
@@ -271,31 +270,31 @@ impl<'a> Printer<'a> {
             self.flush()?;
         }
         self.table.push(row);
-        if self.table.len() >= ROWS_HELD {
+        if self.table.len() >= ROWS_BUFFERED_MAX {
             self.write_table()?;
         }
         Ok(())
     }
 
-    /// Something to know about what is shown.
-    pub(super) fn note(&mut self, text: impl AsRef<str>) -> Shown<()> {
-        self.remark("note", text.as_ref(), YELLOW)
+    /// Prints an informational message.
+    pub(super) fn note(&mut self, text: impl Display) -> CommandResult<()> {
+        self.message("note", &text.to_string(), YELLOW)
     }
 
-    /// Damage. The exit code tells of it.
-    pub(super) fn damage(&mut self, text: impl AsRef<str>) -> Shown<()> {
+    /// Reports corruption, which results in exit code 1.
+    pub(super) fn corruption(&mut self, text: impl Display) -> CommandResult<()> {
         self.found = true;
-        self.remark("damage", text.as_ref(), RED)
+        self.message("corruption", &text.to_string(), RED)
     }
 
-    /// A difference. The exit code tells of it.
-    pub(super) fn differ(&mut self) {
+    /// Records that the inputs differ, which results in exit code 1.
+    pub(super) fn mark_different(&mut self) {
         self.found = true;
     }
 
-    fn remark(&mut self, kind: &'static str, text: &str, colour_code: &str) -> Shown<()> {
+    fn message(&mut self, kind: &'static str, text: &str, colour_code: &str) -> CommandResult<()> {
         self.flush()?;
-        let Form::Text { colour } = self.form else {
+        let Format::Text { colour } = self.format else {
             return self.line(&Row::new(kind).with("text", text));
         };
         self.last = Some("");
@@ -308,7 +307,7 @@ impl<'a> Printer<'a> {
         Ok(())
     }
 
-    fn line(&mut self, row: &Row) -> Shown<()> {
+    fn line(&mut self, row: &Row) -> CommandResult<()> {
         let mut object = Map::new();
         object.insert("kind".to_owned(), json!(row.kind));
         for (name, value) in &row.fields {
@@ -318,15 +317,15 @@ impl<'a> Printer<'a> {
         Ok(())
     }
 
-    fn flush(&mut self) -> Shown<()> {
+    fn flush(&mut self) -> CommandResult<()> {
         self.write_table()?;
         self.widths.clear();
         Ok(())
     }
 
-    /// Writes the rows that are held back; the table may go on.
-    fn write_table(&mut self) -> Shown<()> {
-        let Form::Text { colour } = self.form else {
+    /// Writes the buffered rows without ending the table.
+    fn write_table(&mut self) -> CommandResult<()> {
+        let Format::Text { colour } = self.format else {
             return Ok(());
         };
         let rows = std::mem::take(&mut self.table);
@@ -360,11 +359,11 @@ impl<'a> Printer<'a> {
         self.last = Some(first.kind);
         for (row, cells) in rows.iter().zip(&cells) {
             let line = self.aligned(cells, &right);
-            let code = match row.tone {
-                Tone::Added => GREEN,
-                Tone::Bad | Tone::Removed => RED,
-                Tone::Faint => FAINT,
-                Tone::Plain => "",
+            let code = match row.style {
+                Style::Added => GREEN,
+                Style::Bad | Style::Removed => RED,
+                Style::Faint => FAINT,
+                Style::Plain => "",
             };
             writeln!(self.out, "{}", paint(&line, code, colour))?;
         }
@@ -396,25 +395,25 @@ fn paint(text: &str, code: &str, colour: bool) -> String {
     }
 }
 
-/// 32 hexadecimal digits.
+/// Formats a number as 32 hexadecimal digits.
 pub(super) fn hex128(number: u128) -> String {
     format!("{number:032x}")
 }
 
-/// Bytes as hexadecimal digits.
+/// Formats bytes as hexadecimal digits.
 pub(super) fn hex(bytes: &[u8]) -> String {
     use std::fmt::Write as _;
     let mut text = String::with_capacity(bytes.len() * 2);
     for byte in bytes {
-        // A String takes everything.
+        // Writing to a String cannot fail.
         let _ = write!(text, "{byte:02x}");
     }
     text
 }
 
-/// A table is written in pieces of so many rows, so that a long one needs no memory.
-const ROWS_HELD: usize = 1000;
-/// A wider cell is not cut, but does not push the others away either.
+/// Tables are flushed after this many rows, to bound memory use.
+const ROWS_BUFFERED_MAX: usize = 1000;
+/// The maximum column width. A wider cell is printed in full but does not widen its column.
 const COLUMN_CHARS_MAX: usize = 60;
 
 const BOLD: &str = "1";

@@ -1,35 +1,35 @@
-//! One page of a database, in detail; and how two images of a page differ.
+//! Output for a single database page and for the differences between two versions of a page.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value as Json, json};
 use wal::{PageHash, PageNumber};
 
-use super::Shown;
-use super::output::{Printer, Row, Tone, Value, hex, hex128};
+use super::error::CommandResult;
+use super::output::{Printer, Row, Style, Value, hex, hex128};
 use crate::pages::{
-    BtreeKind, BtreePage, Cell, Column, DatabaseHeader, Encoding, Map, Pages, Role, columns,
-    whole_payload,
+    BtreeKind, BtreePage, Cell, Column, DatabaseHeader, Encoding, Map, Pages, PayloadError, Role,
+    columns, whole_payload,
 };
 
-/// What is known about a page beyond its bytes.
+/// The database that a page belongs to.
 #[derive(Clone, Copy)]
-pub(super) struct Surroundings<'a> {
+pub(super) struct PageContext<'a> {
     /// All pages of the database.
     pub(super) pages: &'a dyn Pages,
-    /// What they are used for.
+    /// The use of each page.
     pub(super) map: &'a Map,
 }
 
-/// How the bytes of a page are to be read.
+/// The database settings needed to decode a page.
 #[derive(Clone, Copy)]
-pub(super) struct Reading {
+pub(super) struct PageFormat {
     usable: usize,
     encoding: Encoding,
 }
 
-impl Reading {
-    /// As the header of the database says; without one, as nearly all databases are.
+impl PageFormat {
+    /// Takes the settings from the header. Defaults to UTF-8 with no reserved bytes.
     pub(super) fn of(header: Option<&DatabaseHeader>, page_bytes: usize) -> Self {
         Self {
             usable: header.map_or(page_bytes, DatabaseHeader::usable),
@@ -40,46 +40,46 @@ impl Reading {
     }
 }
 
-/// In a few words what a page is, if its bytes tell.
-pub(super) fn glance(page: PageNumber, image: &[u8]) -> Option<String> {
+/// Returns the page type and cell count, or `None` if the page is not a valid b-tree page.
+pub(super) fn describe(page: PageNumber, image: &[u8]) -> Option<String> {
     let parsed = BtreePage::parse(page, image, image.len()).ok()?;
-    // Half of all bytes are the kind of some page; that the free space adds up is a better sign.
+    // The type byte can match by chance; consistent free space is stronger evidence.
     parsed.free_bytes().ok()?;
     Some(format!("{}, {} cells", parsed.kind, parsed.cells))
 }
 
-/// A page with its cells.
+/// Shows a page with its cells.
 pub(super) fn show(
     printer: &mut Printer<'_>,
     page: PageNumber,
     image: &[u8],
-    around: Option<Surroundings<'_>>,
-) -> Shown<()> {
+    context: Option<PageContext<'_>>,
+) -> CommandResult<()> {
     let own = DatabaseHeader::parse(image)
         .ok()
         .filter(|_| page == PageNumber::FIRST);
-    let header = around.map(|around| around.map.header).or(own);
+    let header = context.map(|context| context.map.header).or(own);
     if let Some(own) = own {
-        printer.facts(&header_row(&own))?;
+        printer.details(&header_row(&own))?;
     }
-    let reading = Reading::of(header.as_ref(), image.len());
-    let role = around.and_then(|around| around.map.roles.get(&page));
+    let format = PageFormat::of(header.as_ref(), image.len());
+    let role = context.and_then(|context| context.map.roles.get(&page));
     let parsed = match role {
         Some(Role::FreeLeaf | Role::FreeTrunk | Role::Overflow(..) | Role::PointerMap) => None,
-        _ => BtreePage::parse(page, image, reading.usable).ok(),
+        _ => BtreePage::parse(page, image, format.usable).ok(),
     };
     let free = parsed.map(|parsed| parsed.free_bytes());
     let blocks = parsed.map(|parsed| parsed.freeblocks().filter(Result::is_ok).count());
     let right = parsed.and_then(|parsed| parsed.right_child);
-    printer.facts(
+    printer.details(
         &Row::new("page")
             .with("page", page.number())
-            .with("use", around.map(|around| around.map.role_text(page)))
-            .with("tree", around.and_then(|around| around.map.owner(page)))
+            .with("use", context.map(|context| context.map.role_text(page)))
+            .with("tree", context.and_then(|context| context.map.owner(page)))
             .with("type", parsed.map(|parsed| parsed.kind.to_string()))
             .with("page_hash", hex128(PageHash::of(page, image).0))
             .with("cells", parsed.map(|parsed| parsed.cells))
-            .with("content_begins", parsed.map(|parsed| parsed.content))
+            .with("content_offset", parsed.map(|parsed| parsed.content))
             .with("free_bytes", free.and_then(Result::ok))
             .with("freeblocks", blocks)
             .with(
@@ -93,18 +93,18 @@ pub(super) fn show(
         return Ok(());
     };
     if let Some(Err(fault)) = free {
-        printer.damage(format!("page {page}: {fault}"))?;
+        printer.corruption(format!("page {page}: {fault}"))?;
     }
     for cell in parsed.cells() {
         match cell {
-            Ok(cell) => printer.row(cell_row(&parsed, &cell, reading, around))?,
-            Err(fault) => printer.damage(format!("page {page}: {fault}"))?,
+            Ok(cell) => printer.row(cell_row(&parsed, &cell, format, context))?,
+            Err(fault) => printer.corruption(format!("page {page}: {fault}"))?,
         }
     }
     Ok(())
 }
 
-/// The header of a database.
+/// Formats the database header.
 pub(super) fn header_row(header: &DatabaseHeader) -> Row {
     let encoding = header.encoding.map(|encoding| match encoding {
         Encoding::Utf16Be => "UTF-16be",
@@ -136,19 +136,19 @@ pub(super) fn header_row(header: &DatabaseHeader) -> Row {
 fn cell_row(
     parsed: &BtreePage<'_>,
     cell: &Cell,
-    reading: Reading,
-    around: Option<Surroundings<'_>>,
+    format: PageFormat,
+    context: Option<PageContext<'_>>,
 ) -> Row {
-    let values = match (cell.payload_bytes, around) {
+    let values = match (cell.payload_bytes, context) {
         (None, _) => Value::Absent,
-        (Some(_), Some(around)) => {
-            let whole = whole_payload(around.pages, reading.usable, parsed, cell, bounded(around));
+        (Some(_), Some(context)) => {
+            let whole = whole_payload(context.pages, format.usable, parsed, cell, bounded(context));
             match whole {
-                Ok(payload) => values(&payload, reading.encoding),
-                Err(_) => values(parsed.local(cell), reading.encoding),
+                Ok(payload) => values(&payload, format.encoding),
+                Err(_) => values(parsed.local(cell), format.encoding),
             }
         }
-        (Some(_), None) => values(parsed.local(cell), reading.encoding),
+        (Some(_), None) => values(parsed.local(cell), format.encoding),
     };
     Row::new("cell")
         .with("cell", cell.index)
@@ -162,13 +162,11 @@ fn cell_row(
         .with("values", values)
 }
 
-/// A chain that goes in a circle ends when it has as many pages as there are.
-fn bounded(around: Surroundings<'_>) -> impl FnMut(PageNumber) -> Result<(), String> {
-    let mut left = around.pages.page_count().0;
+/// Returns a visitor that stops a cyclic overflow chain once it is longer than the database.
+fn bounded(context: PageContext<'_>) -> impl FnMut(PageNumber) -> Result<(), PayloadError> {
+    let mut left = context.pages.page_count().0;
     move |_| {
-        left = left
-            .checked_sub(1)
-            .ok_or("more overflow pages than pages")?;
+        left = left.checked_sub(1).ok_or(PayloadError::ChainTooLong)?;
         Ok(())
     }
 }
@@ -180,14 +178,16 @@ fn values(payload: &[u8], encoding: Encoding) -> Value {
             let json = columns.iter().map(column_json).collect();
             Value::Rich(texts.join(", "), json)
         }
-        Err(what) => Value::Rich(format!("({what})"), Json::Null),
+        Err(error) => Value::Rich(format!("({error})"), Json::Null),
     }
 }
 
 fn column_json(column: &Column) -> Json {
     match column {
         Column::Blob(bytes) => json!({ "blob": hex(bytes) }),
-        Column::Elsewhere { is_text, bytes } => json!({ "elsewhere": bytes, "text": is_text }),
+        Column::Unavailable { is_text, bytes } => {
+            json!({ "unavailable_bytes": bytes, "text": is_text })
+        }
         Column::Integer(value) => json!(value),
         Column::Null => Json::Null,
         Column::Real(value) if value.is_finite() => json!(value),
@@ -196,15 +196,15 @@ fn column_json(column: &Column) -> Json {
     }
 }
 
-/// What identifies a cell among those of the other image.
+/// The key that matches a cell with its counterpart in the other page version.
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 enum Key {
     Rowid(i64),
-    /// The beginning of the payload, and the child before it.
+    /// The local payload and left child of an index cell.
     Entry(Vec<u8>, Option<u32>),
 }
 
-/// A cell in a form that does not depend on where it lies in the page.
+/// The contents of a cell, independent of its offset in the page.
 #[derive(Clone, Debug, PartialEq)]
 struct Content {
     left_child: Option<u32>,
@@ -214,7 +214,7 @@ struct Content {
     overflow: Option<u32>,
 }
 
-/// The cells of a page that can be read, and how many cannot.
+/// Returns the readable cells of a page and the number of unreadable cells.
 fn contents(parsed: &BtreePage<'_>) -> (BTreeMap<Key, Content>, usize) {
     let (mut found, mut unreadable) = (BTreeMap::new(), 0);
     for cell in parsed.cells() {
@@ -239,26 +239,26 @@ fn contents(parsed: &BtreePage<'_>) -> (BTreeMap<Key, Content>, usize) {
     (found, unreadable)
 }
 
-/// How two images of a page differ: cell by cell where they are pages of a b-tree, else by bytes. Of
-/// a page that is only on one side, every cell.
+/// Prints the differences between two versions of a page: by cell for b-tree pages, otherwise by
+/// byte range. If the page exists on only one side, all of its cells are printed.
 pub(super) fn differ(
     printer: &mut Printer<'_>,
     page: PageNumber,
     images: [Option<&[u8]>; 2],
-    reading: Reading,
-) -> Shown<()> {
-    for row in difference(page, images, reading) {
+    format: PageFormat,
+) -> CommandResult<()> {
+    for row in difference(page, images, format) {
         printer.row(row)?;
     }
     Ok(())
 }
 
-fn difference(page: PageNumber, images: [Option<&[u8]>; 2], reading: Reading) -> Vec<Row> {
+fn difference(page: PageNumber, images: [Option<&[u8]>; 2], format: PageFormat) -> Vec<Row> {
     let parsed = images.map(|image| {
-        let parsed = BtreePage::parse(page, image?, reading.usable).ok()?;
+        let parsed = BtreePage::parse(page, image?, format.usable).ok()?;
         parsed.free_bytes().is_ok().then_some(parsed)
     });
-    let mut rows = cell_differences(page, parsed, reading);
+    let mut rows = cell_differences(page, parsed, format);
     if let [Some(before), Some(after)] = parsed
         && before.right_child != after.right_child
     {
@@ -270,7 +270,7 @@ fn difference(page: PageNumber, images: [Option<&[u8]>; 2], reading: Reading) ->
                 .with("after", child(after)),
         );
     }
-    // A page whose cells are the same may still differ: in its header, or where nothing is.
+    // Pages with equal cells can still differ in the header or in unused space.
     match images {
         [Some(old), Some(new)] if rows.is_empty() || page == PageNumber::FIRST => {
             rows.extend(byte_differences(page, old, new));
@@ -283,7 +283,7 @@ fn difference(page: PageNumber, images: [Option<&[u8]>; 2], reading: Reading) ->
 fn cell_differences(
     page: PageNumber,
     parsed: [Option<BtreePage<'_>>; 2],
-    reading: Reading,
+    format: PageFormat,
 ) -> Vec<Row> {
     let [(old, bad_old), (new, bad_new)] =
         parsed.map(|parsed| parsed.map_or_else(Default::default, |parsed| contents(&parsed)));
@@ -292,15 +292,15 @@ fn cell_differences(
     let keys: BTreeSet<&Key> = old.keys().chain(new.keys()).collect();
     for key in keys {
         let sides = [
-            ("-", kind_old, old.get(key), Tone::Removed),
-            ("+", kind_new, new.get(key), Tone::Added),
+            ("-", kind_old, old.get(key), Style::Removed),
+            ("+", kind_new, new.get(key), Style::Added),
         ];
         if kind_old == kind_new && old.get(key) == new.get(key) {
             continue;
         }
-        for (side, kind, content, tone) in sides {
+        for (side, kind, content, style) in sides {
             if let (Some(kind), Some(content)) = (kind, content) {
-                rows.push(change_row(page, side, kind, content, reading).toned(tone));
+                rows.push(change_row(page, side, kind, content, format).styled(style));
             }
         }
     }
@@ -311,7 +311,7 @@ fn cell_differences(
                     .with("page", page.number())
                     .with("side", side)
                     .with("cells", bad)
-                    .toned(Tone::Bad),
+                    .styled(Style::Bad),
             );
         }
     }
@@ -323,11 +323,11 @@ fn change_row(
     side: &'static str,
     kind: BtreeKind,
     content: &Content,
-    reading: Reading,
+    format: PageFormat,
 ) -> Row {
     let shown = match kind {
         BtreeKind::TableInterior => Value::Absent,
-        _ => values(&content.local, reading.encoding),
+        _ => values(&content.local, format.encoding),
     };
     Row::new("cell_change")
         .with("page", page.number())
@@ -339,7 +339,7 @@ fn change_row(
         .with("values", shown)
 }
 
-/// Runs of bytes that differ; runs that nearly touch are one.
+/// Returns the differing byte ranges, merging ranges that are less than `RUN_GAP` bytes apart.
 fn byte_differences(page: PageNumber, old: &[u8], new: &[u8]) -> Vec<Row> {
     let length = old.len().max(new.len());
     let differs = |at: usize| old.get(at) != new.get(at);

@@ -1,77 +1,82 @@
-//! What is there, in short.
+//! The `summary` command: prints an overview of an input.
 
-use super::Shown;
 use super::directory::Directory;
+use super::error::CommandResult;
 use super::image::Image;
-use super::kind::Subject;
+use super::kind::Input;
 use super::output::{Printer, Row};
 use super::source::Source;
 use super::wal_file::WalFile;
 use super::wal_index::WalIndex;
-use super::{database, entries, small};
+use super::{auxiliary, database, entries};
 
-pub(super) fn show(printer: &mut Printer<'_>, subject: &Subject) -> Shown<()> {
-    match subject {
-        Subject::Database(image) => {
-            in_use(printer, image)?;
+pub(super) fn show(printer: &mut Printer<'_>, input: &Input) -> CommandResult<()> {
+    match input {
+        Input::Database(image) => {
+            note_if_open(printer, image)?;
             database::summary(printer, image)
         }
-        Subject::Directory(directory) => self::directory(printer, directory),
-        Subject::Log(log) => entries::summary(printer, log),
-        Subject::Segment(segment, whose) => entries::segment_summary(printer, segment, *whose),
-        Subject::Small(kind, path, bytes) => small::show(printer, *kind, path, bytes, false),
-        Subject::Wal(wal) => wal.summary(printer),
-        Subject::WalIndex(index) => index.summary(printer),
+        Input::Directory(directory) => self::directory(printer, directory),
+        Input::Log(log) => entries::summary(printer, log),
+        Input::Segment(segment, log_identity) => {
+            entries::segment_summary(printer, segment, *log_identity)
+        }
+        Input::Auxiliary(kind, path, bytes) => auxiliary::show(printer, *kind, path, bytes, false),
+        Input::Wal(wal) => wal.summary(printer),
+        Input::WalIndex(index) => index.summary(printer),
     }
 }
 
-/// The same for a database that SQLite has open somewhere.
-pub(super) fn in_use(printer: &mut Printer<'_>, image: &Image) -> Shown<()> {
-    match image.holder() {
+/// Prints a note if another process has the database open.
+pub(super) fn note_if_open(printer: &mut Printer<'_>, image: &Image) -> CommandResult<()> {
+    match image.lock_holder() {
         None => Ok(()),
         Some(process) => printer.note(format!(
-            "{} is in use by process {process}: nothing is locked here, and the WAL and the database \
-             file may be from different moments",
+            "{} is in use by process {process}; it is read without locks, so the WAL and the \
+             database file may be inconsistent with each other",
             image.path().display()
         )),
     }
 }
 
-/// Says so if what is shown may be from different moments.
-pub(super) fn liveness(printer: &mut Printer<'_>, directory: &Directory) -> Shown<()> {
-    match &directory.holder {
+/// Prints a note if the node is running, because its files may change while they are read.
+pub(super) fn note_if_running(
+    printer: &mut Printer<'_>,
+    directory: &Directory,
+) -> CommandResult<()> {
+    match &directory.lock_holder {
         None => Ok(()),
         Some(process) => printer.note(format!(
-            "{} is in use by process {process}: nothing is locked here, and files were read one \
-             after the other, so that the WAL, the WAL-index and the end of the log may be ahead of \
-             the rest, or half written",
+            "{} is in use by process {process}; files are read one at a time without locks, so \
+             the WAL, the WAL-index and the log tail may be partially written or newer than the \
+             other files",
             directory.path.display()
         )),
     }
 }
 
-fn directory(printer: &mut Printer<'_>, directory: &Directory) -> Shown<()> {
-    liveness(printer, directory)?;
+fn directory(printer: &mut Printer<'_>, directory: &Directory) -> CommandResult<()> {
+    note_if_running(printer, directory)?;
     match &directory.identity {
         None => printer.note("there is no identity file")?,
-        Some(Ok(identity)) => printer.facts(&small::identity_row(identity))?,
-        Some(Err(error)) => printer.damage(error)?,
+        Some(Ok(identity)) => printer.details(&auxiliary::identity_row(identity))?,
+        Some(Err(error)) => printer.corruption(error)?,
     }
     match &directory.record {
         None => printer.note("there is no checkpoint record")?,
-        Some(Ok(record)) => small::record_facts(printer, record)?,
-        Some(Err(error)) => printer.damage(error)?,
+        Some(Ok(record)) => auxiliary::show_checkpoint_record(printer, record)?,
+        Some(Err(error)) => printer.corruption(error)?,
     }
     match directory.hashes() {
         None => {}
-        Some(Ok(hashes)) => small::hashes_facts(printer, &hashes, false)?,
-        Some(Err(error)) => printer.damage(error)?,
+        Some(Ok(hashes)) => auxiliary::show_hashes(printer, &hashes, false)?,
+        Some(Err(error)) => printer.corruption(error)?,
     }
     if let Some(Err(error)) = &directory.installing {
-        printer.damage(error)?;
+        printer.corruption(error)?;
     }
     if let Some(installing) = directory.installing() {
-        printer.facts(
+        printer.details(
             &Row::new("installing")
                 .with("applied", installing.manifest.applied.to_string())
                 .with("pages_received", installing.pages.contents().count())
@@ -79,7 +84,7 @@ fn directory(printer: &mut Printer<'_>, directory: &Directory) -> Shown<()> {
         )?;
     }
     if directory.incoming().exists() {
-        small::spool(printer, &directory.incoming(), false)?;
+        auxiliary::spool(printer, &directory.incoming(), false)?;
     }
     if let Some(log) = &directory.log {
         entries::summary(printer, log)?;
@@ -88,7 +93,7 @@ fn directory(printer: &mut Printer<'_>, directory: &Directory) -> Shown<()> {
         database::summary(printer, &directory.image()?)?;
     }
     if directory.is_closed() && directory.wal().exists() {
-        printer.note("the node was stopped in order: the next start does not need the WAL")?;
+        printer.note("the node was shut down cleanly; the next startup does not need the WAL")?;
     }
     if let Some(source) = Source::find(&directory.wal())? {
         WalFile::open(source)?.summary(printer)?;

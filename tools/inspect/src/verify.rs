@@ -1,4 +1,4 @@
-//! Checks everything that can be checked: each file by itself, and each against the others.
+//! The `verify` command: checks each file individually and against the other files.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,26 +6,26 @@ use pages::PageHashes;
 use raft::codec::decode_membership;
 use wal::{PageHash, PageNumber};
 
-use super::Shown;
 use super::diff::entry_of;
 use super::directory::Directory;
 use super::entries::writer_of;
+use super::error::{CommandResult, InspectError};
 use super::history::{walk, written};
 use super::image::Image;
 use super::log::{Change, Content, Log};
 use super::output::{Printer, Row, hex128};
-use super::source::{Failure, Source};
+use super::source::Source;
 use super::wal_file::WalFile;
 use super::wal_index::WalIndex;
 use crate::pages::{Pages as _, Problem, map};
 
-/// What one check came to; `detail` is what it looked at.
-fn passed(printer: &mut Printer<'_>, what: &str, detail: String) -> Shown<()> {
-    printer.row(Row::new("check").with("what", what).with("detail", detail))
+/// Reports a completed check. `detail` describes what was checked.
+fn passed(printer: &mut Printer<'_>, name: &str, detail: String) -> CommandResult<()> {
+    printer.row(Row::new("check").with("name", name).with("detail", detail))
 }
 
-pub(super) fn directory(printer: &mut Printer<'_>, directory: &Directory) -> Shown<()> {
-    small_files(printer, directory)?;
+pub(super) fn directory(printer: &mut Printer<'_>, directory: &Directory) -> CommandResult<()> {
+    auxiliary_files(printer, directory)?;
     if let Some(log) = &directory.log {
         self::log(printer, log)?;
     }
@@ -53,27 +53,27 @@ pub(super) fn directory(printer: &mut Printer<'_>, directory: &Directory) -> Sho
         .as_ref()
         .is_some_and(|overlay| overlay.transactions > 0)
     {
-        // What the WAL hides now, the next start reads.
-        let suspects = suspects(directory, &directory.main_image()?, expected.as_ref())?;
-        report(printer, "the database file", &suspects)?;
+        // The next startup reads the main file, including pages that the WAL currently hides.
+        let corrupt_pages = corrupt_pages(directory, &directory.main_image()?, expected.as_ref())?;
+        report(printer, "the database file", &corrupt_pages)?;
         passed(printer, "database file", "without the WAL".to_owned())?;
     }
     database(printer, || directory.image())
 }
 
-fn small_files(printer: &mut Printer<'_>, directory: &Directory) -> Shown<()> {
+fn auxiliary_files(printer: &mut Printer<'_>, directory: &Directory) -> CommandResult<()> {
     match &directory.identity {
         None => printer.note("there is no identity file: this node was never started")?,
         Some(Ok(identity)) => passed(printer, "identity", format!("{:x}", identity.raft_id))?,
-        Some(Err(error)) => printer.damage(error)?,
+        Some(Err(error)) => printer.corruption(error)?,
     }
     match &directory.record {
         None => printer.note("there is no checkpoint record yet")?,
         Some(Ok(record)) => match decode_membership(&record.membership) {
             Ok(_) => passed(printer, "checkpoint record", record.applied.to_string())?,
-            Err(error) => printer.damage(format!("the checkpoint record: {error}"))?,
+            Err(error) => printer.corruption(format!("checkpoint record: {error}"))?,
         },
-        Some(Err(error)) => printer.damage(error)?,
+        Some(Err(error)) => printer.corruption(error)?,
     }
     match &directory.installing {
         None => Ok(()),
@@ -81,18 +81,18 @@ fn small_files(printer: &mut Printer<'_>, directory: &Directory) -> Shown<()> {
             let pages = installing.pages.contents().count();
             passed(
                 printer,
-                "received image",
+                "received snapshot",
                 format!("{pages} pages, not installed yet"),
             )
         }
-        Some(Err(error)) => printer.damage(error),
+        Some(Err(error)) => printer.corruption(error),
     }
 }
 
-/// The segments, and that each transaction leads on from the one before.
-pub(super) fn log(printer: &mut Printer<'_>, log: &Log) -> Shown<()> {
-    for damage in &log.damage {
-        printer.damage(damage)?;
+/// Verifies the segments, and that the hashes of consecutive transactions form a chain.
+pub(super) fn log(printer: &mut Printer<'_>, log: &Log) -> CommandResult<()> {
+    for corruption in &log.corruption {
+        printer.corruption(corruption)?;
     }
     for note in &log.notes {
         printer.note(note)?;
@@ -101,13 +101,13 @@ pub(super) fn log(printer: &mut Printer<'_>, log: &Log) -> Shown<()> {
     for entry in log.entries.values() {
         match &entry.content {
             Content::Unreadable(error) => {
-                printer.damage(format!("entry {}: {error}", entry.position))?;
+                printer.corruption(format!("entry {}: {error}", entry.position))?;
             }
             Content::Delta(_) => {
                 deltas += 1;
                 match log.read_pages(entry) {
                     Ok(count) => pages += count as u64,
-                    Err(error) => printer.damage(error.to_string())?,
+                    Err(error) => printer.corruption(error)?,
                 }
             }
             Content::Blank | Content::Mark | Content::Membership => {}
@@ -115,18 +115,18 @@ pub(super) fn log(printer: &mut Printer<'_>, log: &Log) -> Shown<()> {
     }
     for pair in log.changes.windows(2) {
         if pair[0].after != pair[1].before {
-            printer.damage(format!(
-                "entry {} does not lead on from entry {}: it names another hash before it",
+            printer.corruption(format!(
+                "hash mismatch: the hash before entry {} differs from the hash after entry {}",
                 pair[1].index(),
                 pair[0].index()
             ))?;
         }
     }
-    let run = log.run();
-    let gaps = run.map_or(0, |(first, _)| log.entries.range(..first).count());
+    let range = log.contiguous_range();
+    let gaps = range.map_or(0, |(first, _)| log.entries.range(..first).count());
     if gaps > 0 {
-        printer.damage(format!(
-            "{gaps} entries are cut off from the others by a gap"
+        printer.corruption(format!(
+            "gap in the log: {gaps} entries precede the last contiguous range"
         ))?;
     }
     let detail = format!(
@@ -137,17 +137,17 @@ pub(super) fn log(printer: &mut Printer<'_>, log: &Log) -> Shown<()> {
     passed(printer, "log", detail)
 }
 
-/// The table of page hashes as a start-up would make it: that of the record, with the pages of all
-/// later transactions. Its sum must be the hash after the last of them.
-fn hashes(printer: &mut Printer<'_>, directory: &Directory) -> Shown<Option<PageHashes>> {
+/// Rebuilds the page hash table as startup does: the table of the checkpoint record, updated with
+/// the pages of all later transactions. Its sum must equal the hash after the last transaction.
+fn hashes(printer: &mut Printer<'_>, directory: &Directory) -> CommandResult<Option<PageHashes>> {
     let (mut table, record) = match (directory.hashes(), directory.record()) {
         (Some(Ok(table)), Some(record)) => (table, record),
         (Some(Err(error)), _) => {
-            printer.damage(error)?;
+            printer.corruption(error)?;
             return Ok(None);
         }
         (None, Some(_)) => {
-            printer.damage("the table of page hashes is missing")?;
+            printer.corruption("the page hash table is missing")?;
             return Ok(None);
         }
         _ => return Ok(None),
@@ -163,7 +163,7 @@ fn hashes(printer: &mut Printer<'_>, directory: &Directory) -> Shown<Option<Page
         let walked = walk(directory, u64::MAX, |index, page, image| {
             if let Some(change) = changes.get(&index) {
                 table.resize(change.page_count);
-                // Without the image the sum will tell.
+                // If the image is unavailable, the sum check below reports the mismatch.
                 if let Some(image) = image {
                     table.replace(page, PageHash::of(page, image));
                 }
@@ -172,75 +172,74 @@ fn hashes(printer: &mut Printer<'_>, directory: &Directory) -> Shown<Option<Page
             Ok(())
         });
         if let Err(error) = walked {
-            printer.damage(error.to_string())?;
+            printer.corruption(error)?;
         }
     }
     table.recompute_sum();
     if table.sum() == expected {
-        passed(printer, "page hashes", format!("add up to {expected}"))?;
+        passed(printer, "page hashes", format!("sum is {expected}"))?;
         return Ok(Some(table));
     }
-    if directory.holder.is_some() {
+    if directory.lock_holder.is_some() {
         printer
-            .note("the page hashes do not add up: a checkpoint was at work, or they are damaged")?;
+            .note("page hash sum mismatch: a checkpoint was running, or the table is corrupt")?;
     } else {
-        printer.damage(format!(
-            "the page hashes add up to {}, not to {expected}",
+        printer.corruption(format!(
+            "page hash sum mismatch: found {}, expected {expected}",
             table.sum()
         ))?;
     }
     Ok(None)
 }
 
-/// The pages of the database, and what they are altogether.
+/// Verifies each database page, and looks up the entry that matches the database hash.
 fn pages(
     printer: &mut Printer<'_>,
     directory: &Directory,
     image: &Image,
     expected: Option<&PageHashes>,
-) -> Shown<()> {
-    let suspects = suspects(directory, image, expected)?;
-    report(printer, "the database", &suspects)?;
+) -> CommandResult<()> {
+    let corrupt_pages = corrupt_pages(directory, image, expected)?;
+    report(printer, "the database", &corrupt_pages)?;
     let sum = image.hash();
     let entry = entry_of(directory, sum);
     let detail = match entry {
-        Some(entry) => format!("{} pages, those of entry {entry}", image.page_count()),
+        Some(entry) => format!("{} pages, matching entry {entry}", image.page_count()),
         None => format!("{} pages, hash {}", image.page_count(), hex128(sum.0)),
     };
     passed(printer, "database pages", detail)?;
-    if entry.is_none() && suspects.is_empty() && directory.record().is_some() {
+    if entry.is_none() && corrupt_pages.is_empty() && directory.record().is_some() {
         printer.note(
-            "the database is that of no single entry: it is being written, or a crash has left \
-             pages of several, which a start-up puts right from the log",
+            "the database matches no single entry: it is being written, or a crash left pages \
+             from several entries, which the next startup repairs from the log",
         )?;
     }
     Ok(())
 }
 
-/// A page that is not as it was written, and the last entry that wrote it.
-type Suspect = (PageNumber, Option<u64>);
+/// A page that matches none of its known hashes, and the last entry that wrote it.
+type CorruptPage = (PageNumber, Option<u64>);
 
-fn report(printer: &mut Printer<'_>, of: &str, suspects: &[Suspect]) -> Shown<()> {
-    for (page, entry) in suspects {
+fn report(printer: &mut Printer<'_>, of: &str, corrupt_pages: &[CorruptPage]) -> CommandResult<()> {
+    for (page, entry) in corrupt_pages {
         let by = entry.map_or_else(
-            || "before the log begins".to_owned(),
+            || "before the log starts".to_owned(),
             |entry| format!("by entry {entry}"),
         );
-        printer.damage(format!(
-            "page {page} of {of} is not as it was written; it was written last {by}"
+        printer.corruption(format!(
+            "checksum mismatch on page {page} of {of}; last written {by}"
         ))?;
     }
     Ok(())
 }
 
-/// Each page against everything that was ever written there, as far as that is known. On a running
-/// node a page may be newer than the log that was read, or caught half written: then both are read
-/// again.
-fn suspects(
+/// Returns the pages that match none of their known versions. On a running node, a page can be
+/// newer than the log that was read or partially written, so both are read again on a mismatch.
+fn corrupt_pages(
     directory: &Directory,
     image: &Image,
     expected: Option<&PageHashes>,
-) -> Result<Vec<Suspect>, Failure> {
+) -> Result<Vec<CorruptPage>, InspectError> {
     let table = directory.hashes().and_then(Result::ok);
     if table.is_none() && expected.is_none() {
         return Ok(Vec::new());
@@ -267,7 +266,7 @@ fn suspects(
             let hash = image.page_hash(*page);
             hash.is_none_or(|hash| writer_of(of(*page), hash).is_none())
         });
-        if wanted.is_empty() || directory.holder.is_none() || attempt == ATTEMPTS {
+        if wanted.is_empty() || directory.lock_holder.is_none() || attempt == ATTEMPTS {
             let last = |page: &PageNumber| of(*page).last().map(|image| image.0);
             return Ok(wanted.iter().map(|page| (*page, last(page))).collect());
         }
@@ -276,18 +275,18 @@ fn suspects(
     Ok(Vec::new())
 }
 
-/// The WAL by itself.
-pub(super) fn wal(printer: &mut Printer<'_>, wal: &WalFile) -> Shown<()> {
+/// Verifies the WAL on its own.
+pub(super) fn wal(printer: &mut Printer<'_>, wal: &WalFile) -> CommandResult<()> {
     wal.verify(printer)?;
     passed(printer, "WAL", wal.source.path().display().to_string())
 }
 
-/// That every page is used exactly once and every cell can be read. A database that is in use is
-/// read again if it does not look like it: files are not read at one moment.
+/// Verifies that every page is used exactly once and every cell is readable. If the database is in
+/// use and problems are found, it is read again, because the files are not read atomically.
 pub(super) fn database(
     printer: &mut Printer<'_>,
-    open: impl Fn() -> Result<Image, Failure>,
-) -> Shown<()> {
+    open: impl Fn() -> Result<Image, InspectError>,
+) -> CommandResult<()> {
     let mut before = None;
     for attempt in 1.. {
         let image = open()?;
@@ -300,23 +299,27 @@ pub(super) fn database(
         });
         let (problems, detail) = match found {
             Ok((problems, detail)) => (problems, detail),
-            Err(what) => (vec![Problem { page: 1, what }], String::new()),
+            Err(error) => {
+                let message = error.to_string();
+                (vec![Problem { page: 1, message }], String::new())
+            }
         };
         if problems.is_empty() {
             return passed(printer, "b-trees", detail);
         }
         let is_same = before.as_ref() == Some(&problems);
-        if image.holder().is_none() || is_same {
+        if image.lock_holder().is_none() || is_same {
             return super::database::problems(printer, &problems);
         }
         if attempt == ATTEMPTS {
-            return printer
-                .note("the database changes while it is read; its b-trees were not checked");
+            return printer.note(
+                "the database kept changing while it was read; its b-trees were not checked",
+            );
         }
         before = Some(problems);
     }
     Ok(())
 }
 
-/// How often something that is being written is looked at.
+/// The maximum number of reads of files that are being written concurrently.
 const ATTEMPTS: u32 = 5;

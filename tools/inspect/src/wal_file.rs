@@ -1,4 +1,4 @@
-//! SQLite's WAL: header, frames, transactions, and where and why it ends.
+//! Output for a SQLite WAL file: header, frames, transactions, and where and why the WAL ends.
 
 use wal::format::{FRAME_HEADER_BYTES, WAL_HEADER_BYTES, frame_bytes, frame_offset};
 use wal::{
@@ -6,66 +6,66 @@ use wal::{
     Walker,
 };
 
-use super::Shown;
-use super::output::{Printer, Row, Tone, hex, hex128};
+use super::error::{CommandResult, InspectError};
+use super::output::{Printer, Row, Style, hex, hex128};
 use super::page;
-use super::source::{Failure, Source};
+use super::source::Source;
 
-/// A WAL that is open.
+/// An open WAL file.
 pub(super) struct WalFile {
     pub(super) source: Source,
-    /// Its header; why SQLite would ignore the file.
+    /// The header, or the reason why SQLite would ignore the file.
     pub(super) header: Result<WalHeader, WalError>,
-    /// What a damaged header says nevertheless.
+    /// The header fields, decoded on a best-effort basis even if the header is corrupt.
     salvaged: Option<WalHeader>,
 }
 
-/// What a frame is to SQLite.
+/// How SQLite treats a frame.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum State {
-    /// Part of a whole transaction.
+    /// Part of a committed transaction.
     Committed,
-    /// Valid, but its transaction has no end.
-    Open,
-    /// Where SQLite stops, and why.
+    /// Valid, but not followed by a commit frame.
+    Uncommitted,
+    /// The first invalid frame, at which SQLite stops reading.
     Stopped(Stop),
-    /// Behind that place, written in this generation.
+    /// After the first invalid frame, with the current salts.
     Beyond,
-    /// Behind that place, left by an earlier generation.
-    Old,
-    /// Behind that place, never written.
+    /// After the first invalid frame, left over from before the WAL was restarted.
+    Stale,
+    /// After the first invalid frame, never written.
     Blank,
-    /// The file ends within it.
-    Short,
+    /// The file ends within the frame.
+    Truncated,
 }
 
 impl State {
     const fn text(self) -> &'static str {
         match self {
             Self::Committed => "committed",
-            Self::Open => "no commit",
+            Self::Uncommitted => "uncommitted",
             Self::Stopped(stop) => stop_text(stop),
             Self::Beyond => "beyond the end",
-            Self::Old => "old",
+            Self::Stale => "stale",
             Self::Blank => "blank",
-            Self::Short => "cut short",
+            Self::Truncated => "truncated",
         }
     }
 }
 
-/// Why SQLite goes no further.
+/// Describes why SQLite stops reading the WAL.
 pub(super) const fn stop_text(stop: Stop) -> &'static str {
     match stop {
-        Stop::ChecksumMismatch => "wrong checksum",
+        Stop::ChecksumMismatch => "checksum mismatch",
         Stop::EndOfBytes => "end of file",
-        Stop::SaltMismatch => "other salts: written before the WAL was restarted",
-        Stop::ShortFrame => "the file ends within the frame",
+        Stop::SaltMismatch => "salt mismatch: written before the WAL was restarted",
+        Stop::ShortFrame => "truncated frame",
         Stop::ZeroPage => "page number 0: never written",
     }
 }
 
 impl WalFile {
-    pub(super) fn open(source: Source) -> Result<Self, Failure> {
+    pub(super) fn open(source: Source) -> Result<Self, InspectError> {
         let head = source.read(0, WAL_HEADER_BYTES)?;
         Ok(Self {
             source,
@@ -74,12 +74,12 @@ impl WalFile {
         })
     }
 
-    /// Follows the frames as SQLite does, one at a time.
+    /// Reads and validates the frames one at a time, as SQLite's recovery does.
     pub(super) fn walk(
         &self,
         header: WalHeader,
         mut take: impl FnMut(Transaction),
-    ) -> Result<End, Failure> {
+    ) -> Result<End, InspectError> {
         let mut walker = Walker::new(header);
         loop {
             let bytes = self.frame(&header, walker.frame_next())?;
@@ -91,32 +91,32 @@ impl WalFile {
         }
     }
 
-    fn frame(&self, header: &WalHeader, frame: u32) -> Result<Vec<u8>, Failure> {
+    fn frame(&self, header: &WalHeader, frame: u32) -> Result<Vec<u8>, InspectError> {
         let length = FRAME_HEADER_BYTES + header.page_size.len();
         self.source
             .read(frame_offset(frame, header.page_size), length)
     }
 
-    /// How many frames there is room for, one that is cut short included.
-    fn frames(&self, header: &WalHeader) -> Result<u32, Failure> {
+    /// The number of frames in the file, including a truncated last frame.
+    fn frames(&self, header: &WalHeader) -> Result<u32, InspectError> {
         let bytes = self.source.bytes()?.saturating_sub(WAL_HEADER_BYTES as u64);
         let frames = bytes.div_ceil(frame_bytes(header.page_size));
         Ok(u32::try_from(frames).unwrap_or(u32::MAX))
     }
 
-    /// The header by which the frames can be read, damaged or not.
-    fn usable_header(&self, printer: &mut Printer<'_>) -> Shown<Option<WalHeader>> {
+    /// Returns a header with which to read the frames, after reporting any header corruption.
+    fn usable_header(&self, printer: &mut Printer<'_>) -> CommandResult<Option<WalHeader>> {
         if self.source.bytes()? == 0 {
-            printer.note("the WAL is empty: everything is in the database file")?;
+            printer.note("the WAL is empty; all pages are in the database file")?;
             return Ok(None);
         }
         match self.header {
             Ok(header) => Ok(Some(header)),
             Err(error) => {
-                printer.damage(format!(
+                printer.corruption(format!(
                     "{error}; SQLite ignores this WAL{}",
                     if self.salvaged.is_some() {
-                        ". What follows is read by what the header says nevertheless"
+                        ". The frames below are decoded with the corrupt header"
                     } else {
                         ""
                     }
@@ -126,7 +126,7 @@ impl WalFile {
         }
     }
 
-    pub(super) fn summary(&self, printer: &mut Printer<'_>) -> Shown<()> {
+    pub(super) fn summary(&self, printer: &mut Printer<'_>) -> CommandResult<()> {
         let Some(header) = self.usable_header(printer)? else {
             return Ok(());
         };
@@ -140,7 +140,7 @@ impl WalFile {
             ByteOrder::Little => "little-endian",
         };
         let frames = self.frames(&header)?;
-        printer.facts(
+        printer.details(
             &Row::new("wal")
                 .with("file", self.source.path().display().to_string())
                 .with("bytes", self.source.bytes()?)
@@ -152,27 +152,32 @@ impl WalFile {
                 .with("frames", frames)
                 .with("transactions", transactions)
                 .with("frames_committed", end.frame_committed)
-                .with("frames_without_commit", end.frames_open)
+                .with("frames_uncommitted", end.frames_open)
                 .with(
-                    "frames_behind",
+                    "frames_ignored",
                     frames - end.frame_committed - end.frames_open,
                 )
                 .with("pages", pages.len())
                 .with("database_pages", end.page_count.map(|count| count.0))
-                .with("ends_at_frame", end.frame_committed + end.frames_open + 1)
-                .with("ends_because", stop_text(end.stop)),
+                .with("end_frame", end.frame_committed + end.frames_open + 1)
+                .with("end_reason", stop_text(end.stop)),
         )?;
-        self.judge(printer, &header, &end)
+        self.check_tail(printer, &header, &end)
     }
 
-    /// A torn end is how a WAL can end; a frame that is damaged in front of others that are not is
-    /// something else.
-    fn judge(&self, printer: &mut Printer<'_>, header: &WalHeader, end: &End) -> Shown<()> {
+    /// Classifies the end of the WAL. A torn last frame is normal, but an invalid frame followed by
+    /// frames with the current salts is corruption.
+    fn check_tail(
+        &self,
+        printer: &mut Printer<'_>,
+        header: &WalHeader,
+        end: &End,
+    ) -> CommandResult<()> {
         let stopped = end.frame_committed + end.frames_open + 1;
         if end.frames_open > 0 {
             printer.note(format!(
-                "frames without a commit after frame {}: {}; a transaction under way, or one that a \
-                 crash cut; SQLite ignores them",
+                "uncommitted frames after frame {}: {}; SQLite ignores them (the transaction is \
+                 in progress or was interrupted by a crash)",
                 end.frame_committed, end.frames_open
             ))?;
         }
@@ -186,30 +191,30 @@ impl WalFile {
             let same = FrameHeader::parse(&bytes).is_ok_and(|head| head.salts == header.salts);
             later += u32::from(same);
         }
-        let what = format!("frame {stopped}: {}", stop_text(end.stop));
+        let message = format!("frame {stopped}: {}", stop_text(end.stop));
         if later > 0 {
-            printer.damage(format!(
-                "{what}; frames of the same generation behind it, lost to SQLite: {later}"
+            printer.corruption(format!(
+                "{message}; later frames with the same salts that SQLite cannot recover: {later}"
             ))
         } else if end.stop == Stop::ChecksumMismatch {
             printer.note(format!(
-                "{what}: it is being written, or a crash has torn it"
+                "{message}; the frame is being written or was torn by a crash"
             ))
         } else {
             Ok(())
         }
     }
 
-    /// Only whether anything is wrong.
-    pub(super) fn verify(&self, printer: &mut Printer<'_>) -> Shown<()> {
+    /// Reports problems without printing a summary.
+    pub(super) fn verify(&self, printer: &mut Printer<'_>) -> CommandResult<()> {
         let Some(header) = self.usable_header(printer)? else {
             return Ok(());
         };
         let end = self.walk(header, drop)?;
-        self.judge(printer, &header, &end)
+        self.check_tail(printer, &header, &end)
     }
 
-    pub(super) fn list(&self, printer: &mut Printer<'_>) -> Shown<()> {
+    pub(super) fn list(&self, printer: &mut Printer<'_>) -> CommandResult<()> {
         let Some(header) = self.usable_header(printer)? else {
             return Ok(());
         };
@@ -223,10 +228,10 @@ impl WalFile {
             let head = FrameHeader::parse(&bytes).ok();
             let transaction = ends.partition_point(|last| *last < frame as usize) + 1;
             let is_committed = state == State::Committed;
-            let tone = match state {
-                State::Committed => Tone::Plain,
-                State::Stopped(Stop::ChecksumMismatch | Stop::ShortFrame) => Tone::Bad,
-                _ => Tone::Faint,
+            let style = match state {
+                State::Committed => Style::Plain,
+                State::Stopped(Stop::ChecksumMismatch | Stop::ShortFrame) => Style::Bad,
+                _ => Style::Faint,
             };
             let commit = head.and_then(|head| head.commit);
             printer.row(
@@ -238,21 +243,21 @@ impl WalFile {
                     .with("commit", commit.map(|count| count.0))
                     .with("salts", head.map(|head| salts_text(head.salts)))
                     .with("checksum", head.map(|head| checksum_text(head.checksum)))
-                    .with("holds", holds(&header, head, &bytes))
+                    .with("contents", frame_contents(&header, head, &bytes))
                     .with("state", state.text())
-                    .toned(tone),
+                    .styled(style),
             )?;
         }
-        self.judge(printer, &header, &end)
+        self.check_tail(printer, &header, &end)
     }
 
-    pub(super) fn show(&self, printer: &mut Printer<'_>, frame: u32) -> Shown<()> {
+    pub(super) fn show(&self, printer: &mut Printer<'_>, frame: u32) -> CommandResult<()> {
         let Some(header) = self.usable_header(printer)? else {
-            return Err(Failure::new("there are no frames").into());
+            return Err(InspectError::NoFrames.into());
         };
         let frames = self.frames(&header)?;
         if frame == 0 || frame > frames {
-            return Err(Failure::new(format!("there are frames 1 to {frames}, no {frame}")).into());
+            return Err(InspectError::FrameNotFound { frame, frames }.into());
         }
         let end = self.walk(header, drop)?;
         let bytes = self.frame(&header, frame)?;
@@ -260,7 +265,7 @@ impl WalFile {
         let head = FrameHeader::parse(&bytes).ok();
         let image = bytes.get(FRAME_HEADER_BYTES..).unwrap_or_default();
         let hash = head.map(|head| hex128(PageHash::of(head.page, image).0));
-        printer.facts(
+        printer.details(
             &Row::new("frame")
                 .with("frame", frame)
                 .with("offset", frame_offset(frame, header.page_size))
@@ -279,7 +284,7 @@ impl WalFile {
                 .with("state", state.text()),
         )?;
         if let State::Stopped(Stop::ChecksumMismatch | Stop::ShortFrame) = state {
-            printer.damage(format!("frame {frame}: {}", state.text()))?;
+            printer.corruption(format!("frame {frame}: {}", state.text()))?;
         }
         match head {
             Some(head) if image.len() == header.page_size.len() => {
@@ -295,23 +300,23 @@ fn state(header: &WalHeader, end: &End, frame: u32, bytes: &[u8]) -> State {
     if frame <= end.frame_committed {
         return State::Committed;
     } else if frame <= valid {
-        return State::Open;
+        return State::Uncommitted;
     } else if frame == valid + 1 {
         return State::Stopped(end.stop);
     }
     if (bytes.len() as u64) < frame_bytes(header.page_size) {
-        return State::Short;
+        return State::Truncated;
     }
     match FrameHeader::parse(bytes) {
         Ok(head) if head.salts == header.salts => State::Beyond,
-        Ok(_) => State::Old,
+        Ok(_) => State::Stale,
         Err(_) => State::Blank,
     }
 }
 
-fn holds(header: &WalHeader, head: Option<FrameHeader>, bytes: &[u8]) -> Option<String> {
+fn frame_contents(header: &WalHeader, head: Option<FrameHeader>, bytes: &[u8]) -> Option<String> {
     let image = bytes.get(FRAME_HEADER_BYTES..)?;
-    (image.len() == header.page_size.len()).then(|| page::glance(head?.page, image))?
+    (image.len() == header.page_size.len()).then(|| page::describe(head?.page, image))?
 }
 
 pub(super) fn salts_text(salts: Salts) -> String {

@@ -1,5 +1,5 @@
-//! SQLite's WAL-index: its header, how far readers and checkpoints are, and which frame has which
-//! page.
+//! Output for a SQLite WAL-index: header, read marks, checkpoint progress and the mapping from
+//! frames to pages.
 
 use wal::index::{
     BACKFILL_ATTEMPTED_OFFSET, BACKFILL_OFFSET, INDEX_HEADER_BYTES, READ_MARK_UNUSED, READ_MARKS,
@@ -7,24 +7,24 @@ use wal::index::{
 };
 use wal::{IndexHeader, PageNumber, PageSize, WalHeader};
 
-use super::Shown;
-use super::output::{Printer, Row, Tone, Value};
-use super::source::{Failure, Source};
+use super::error::{CommandResult, InspectError};
+use super::output::{Printer, Row, Style, Value};
+use super::source::Source;
 use super::wal_file::{WalFile, checksum_text, salts_text};
 
-/// A WAL-index in memory.
+/// A WAL-index file that has been read into memory.
 pub(super) struct WalIndex {
     source: Source,
     bytes: Vec<u8>,
 }
 
 impl WalIndex {
-    pub(super) fn open(source: Source) -> Result<Self, Failure> {
+    pub(super) fn open(source: Source) -> Result<Self, InspectError> {
         let bytes = source.read_all()?;
         Ok(Self { source, bytes })
     }
 
-    pub(super) fn summary(&self, printer: &mut Printer<'_>) -> Shown<()> {
+    pub(super) fn summary(&self, printer: &mut Printer<'_>) -> CommandResult<()> {
         let copies = [0, INDEX_HEADER_BYTES].map(|offset| {
             let copy = self.bytes.get(offset..).unwrap_or_default();
             IndexHeader::parse(copy)
@@ -37,12 +37,12 @@ impl WalIndex {
         });
         let marks: Vec<Value> = marks.map(Value::from).collect();
         let header = header.ok();
-        printer.facts(
+        printer.details(
             &Row::new("wal_index")
                 .with("file", self.source.path().display().to_string())
                 .with("bytes", self.bytes.len())
                 .with("regions", self.bytes.len() / REGION_BYTES)
-                .with("transactions_counted", header.map(|header| header.change))
+                .with("change_counter", header.map(|header| header.change))
                 .with(
                     "page_size",
                     header
@@ -56,78 +56,78 @@ impl WalIndex {
                     "frame_checksum",
                     header.map(|header| checksum_text(header.frame_checksum)),
                 )
-                .with("frames_in_database", self.word(BACKFILL_OFFSET))
-                .with("frames_attempted", self.word(BACKFILL_ATTEMPTED_OFFSET))
+                .with("frames_backfilled", self.word(BACKFILL_OFFSET))
+                .with("backfill_attempted", self.word(BACKFILL_ATTEMPTED_OFFSET))
                 .with("read_marks", Value::List(marks)),
         )?;
         if self.bytes.is_empty() {
-            return printer.note("the WAL-index is empty: nobody has opened the database since");
+            return printer.note("the WAL-index is empty; SQLite builds it on the next open");
         }
         match settled {
             Ok(_) => Ok(()),
-            Err(error) => printer.damage(format!(
-                "{error} (copy 1: {}; copy 2: {}); SQLite builds it anew from the WAL",
-                verdict(copies[0].err()),
-                verdict(copies[1].err())
+            Err(error) => printer.corruption(format!(
+                "{error} (copy 1: {}; copy 2: {}); SQLite rebuilds the WAL-index from the WAL",
+                header_status(copies[0].err()),
+                header_status(copies[1].err())
             )),
         }
     }
 
-    /// Each frame with the page entered for it, and whether a search finds it.
-    pub(super) fn list(&self, printer: &mut Printer<'_>) -> Shown<()> {
+    /// Lists each frame with its page number and whether a hash table lookup finds it.
+    pub(super) fn list(&self, printer: &mut Printer<'_>) -> CommandResult<()> {
         let mut wrong = 0_u32;
         for frame in 1..=self.frames() {
-            let Some((region, place)) = self.region(frame) else {
-                printer.damage(format!("frame {frame} has no place: the file is too short"))?;
+            let Some((region, region_index)) = self.region(frame) else {
+                printer.corruption(format!("the WAL-index is truncated before frame {frame}"))?;
                 break;
             };
-            let page = self.entered(frame);
-            let found = page.map(|page| lookup(region, place, page, frame));
+            let page = self.page_of_frame(frame);
+            let found = page.map(|page| lookup(region, region_index, page, frame));
             let is_found = found == Some(Ok(Some(frame)));
             wrong += u32::from(!is_found);
             printer.row(
                 Row::new("entry")
                     .with("frame", frame)
-                    .with("region", place)
+                    .with("region", region_index)
                     .with("page", page.map(PageNumber::number))
                     .with("found", is_found)
-                    .toned(if is_found { Tone::Plain } else { Tone::Bad }),
+                    .styled(if is_found { Style::Plain } else { Style::Bad }),
             )?;
         }
         if wrong > 0 {
-            printer.damage(format!(
-                "{wrong} frames are not found by a search for their page"
-            ))?;
+            printer.corruption(format!("WAL-index lookup fails for {wrong} frames"))?;
         }
         Ok(())
     }
 
-    /// Whether it is whole, and says what the WAL beside it says.
-    pub(super) fn verify(&self, printer: &mut Printer<'_>, wal: Option<&WalFile>) -> Shown<()> {
+    /// Verifies that the WAL-index is internally consistent and matches the WAL.
+    pub(super) fn verify(
+        &self,
+        printer: &mut Printer<'_>,
+        wal: Option<&WalFile>,
+    ) -> CommandResult<()> {
         let header = match IndexHeader::parse_copies(&self.bytes) {
             Ok(header) => header,
             Err(_) if self.bytes.is_empty() => return Ok(()),
             Err(error) => {
-                return printer.damage(format!("{}: {error}", self.source.path().display()));
+                return printer.corruption(format!("{}: {error}", self.source.path().display()));
             }
         };
         let mut wrong = 0_u32;
         for frame in 1..=header.frame_max {
-            let place = self.region(frame);
-            let found = place.and_then(|(region, place)| {
-                let page = self.entered(frame)?;
-                lookup(region, place, page, frame).ok()?
+            let region_index = self.region(frame);
+            let found = region_index.and_then(|(region, region_index)| {
+                let page = self.page_of_frame(frame)?;
+                lookup(region, region_index, page, frame).ok()?
             });
-            if place.is_none() {
-                printer.damage(format!("the WAL-index has no room for frame {frame}"))?;
+            if region_index.is_none() {
+                printer.corruption(format!("the WAL-index is truncated before frame {frame}"))?;
                 break;
             }
             wrong += u32::from(found != Some(frame));
         }
         if wrong > 0 {
-            printer.damage(format!(
-                "{wrong} frames of the WAL-index cannot be found in it"
-            ))?;
+            printer.corruption(format!("WAL-index lookup fails for {wrong} frames"))?;
         }
         let Some((wal, of_wal)) = wal.and_then(|wal| Some((wal, *wal.header.as_ref().ok()?)))
         else {
@@ -142,28 +142,30 @@ impl WalIndex {
         header: &IndexHeader,
         wal: &WalFile,
         of_wal: WalHeader,
-    ) -> Shown<()> {
+    ) -> CommandResult<()> {
         if header.frame_max == 0 || header.salts != of_wal.salts {
             return printer.note(
-                "the WAL-index is of another generation than the WAL: the WAL is about to be \
-                 restarted, or was copied at another moment",
+                "the WAL-index and the WAL are from different generations: the WAL is about to \
+                 be restarted, or the files were copied at different times",
             );
         }
         let (mut frame, mut wrong) = (0_u32, None);
         let end = wal.walk(of_wal, |transaction| {
             for found in transaction.frames {
                 frame += 1;
-                if frame <= header.frame_max && self.entered(frame) != Some(found.page) {
+                if frame <= header.frame_max && self.page_of_frame(frame) != Some(found.page) {
                     wrong = wrong.or(Some(frame));
                 }
             }
         })?;
         if let Some(wrong) = wrong {
-            printer.damage(format!("frame {wrong} has another page in the WAL-index"))?;
+            printer.corruption(format!(
+                "the WAL-index has the wrong page for frame {wrong}"
+            ))?;
         }
         if end.frame_committed < header.frame_max {
-            printer.damage(format!(
-                "the WAL-index names {} frames, the WAL has {}",
+            printer.corruption(format!(
+                "the WAL-index lists {} frames, but the WAL has {}",
                 header.frame_max, end.frame_committed
             ))?;
         }
@@ -184,7 +186,7 @@ impl WalIndex {
         Some((self.bytes.get(begin..)?.first_chunk()?, region))
     }
 
-    fn entered(&self, frame: u32) -> Option<PageNumber> {
+    fn page_of_frame(&self, frame: u32) -> Option<PageNumber> {
         let (region, _) = self.region(frame)?;
         let bytes = region.get(region_of_frame(frame).page_offset()..)?;
         PageNumber::new(u32::from_le_bytes(*bytes.first_chunk()?))
@@ -196,6 +198,6 @@ impl WalIndex {
     }
 }
 
-fn verdict(error: Option<wal::WalError>) -> String {
-    error.map_or_else(|| "sound".to_owned(), |error| error.to_string())
+fn header_status(error: Option<wal::WalError>) -> String {
+    error.map_or_else(|| "valid".to_owned(), |error| error.to_string())
 }

@@ -1,10 +1,10 @@
-# Three nodes on one machine, to develop against a cluster:
+# A three-node development cluster on one machine:
 #
 #     docker compose up
 #     curl 'localhost:4001/nodes?pretty'
 #
-# The image is built as Containerfile says. Nobody but these nodes is on their network, so they need
-# no key.
+# Build the image from Containerfile first. The nodes share a private network, so they run without
+# a cluster key.
 
 x-node: &node
   image: wallaby

@@ -1,19 +1,19 @@
-# Three nodes in Kubernetes. First make the key that they have in common:
+# A three-node cluster on Kubernetes. First create the shared cluster key:
 #
 #     wallaby keygen cluster.key
 #     kubectl create secret generic wallaby --from-file=cluster.key
 #
-# Then name the archive. A new cluster restores from it, or starts empty if it is empty:
+# Then configure the archive. A new cluster restores from it, or starts empty if it is empty:
 #
 #     kubectl create secret generic wallaby-archive --from-literal=ARCHIVE=s3://bucket/path \
 #         --from-literal=AWS_ACCESS_KEY_ID=... --from-literal=AWS_SECRET_ACCESS_KEY=... \
 #         --from-literal=AWS_REGION=...
 #     kubectl apply -f kubernetes.yml
 #
-# Clients in the cluster then use http://wallaby:4001. To have five nodes, scale the StatefulSet up. Who
-# scales it down first removes the last nodes from the cluster: `wallaby help cluster`.
+# Clients in the cluster then use http://wallaby:4001. To add nodes, scale the StatefulSet up.
+# Before scaling down, remove the highest-numbered nodes from the cluster; see `wallaby help cluster`.
 
-# For clients: nodes that are ready.
+# The client service, which routes only to ready nodes.
 apiVersion: v1
 kind: Service
 metadata:
@@ -23,7 +23,7 @@ spec:
   ports:
     - {name: http, port: 4001}
 ---
-# The names by which the nodes find each other, before any of them is ready.
+# The headless service, whose DNS names let the nodes find each other before they are ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -36,7 +36,7 @@ spec:
     - {name: http, port: 4001}
     - {name: raft, port: 4002, protocol: UDP}
 ---
-# Two of three nodes must be there for anything to be written.
+# Writes need a quorum of two of the three nodes.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -53,7 +53,7 @@ metadata:
 spec:
   serviceName: wallaby-nodes
   replicas: 3
-  # None is ready before three have found each other.
+  # No pod is ready until all three have bootstrapped the cluster, so they must start together.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {app: wallaby}
@@ -61,14 +61,14 @@ spec:
     metadata:
       labels: {app: wallaby}
     spec:
-      # A node ends by itself within 9 seconds, whatever the disk does.
+      # A node exits within 9 seconds of SIGTERM, even if the disk hangs.
       terminationGracePeriodSeconds: 15
       automountServiceAccountToken: false
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
         runAsGroup: 10001
-        # The volumes belong to the node.
+        # Gives the node's group access to the volumes.
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
@@ -80,7 +80,7 @@ spec:
             matchLabels: {app: wallaby}
       containers:
         - name: wallaby
-          # Where you have pushed it.
+          # Replace with the image's name in your registry.
           image: wallaby
           env:
             - name: NAME
@@ -106,8 +106,8 @@ spec:
           ports:
             - {name: http, containerPort: 4001}
             - {name: raft, containerPort: 4002, protocol: UDP}
-          # A node that has what was written when it was asked. There is no liveness probe: a node that is of
-          # no use any more ends by itself, and one without a quorum must not be restarted for that.
+          # Ready once the node has applied all writes committed before the probe. There is no
+          # liveness probe: a node exits on a fatal error, and loss of quorum must not restart it.
           readinessProbe:
             httpGet: {path: "/readyz?sync&timeout=2s", port: http}
             periodSeconds: 5

@@ -1,5 +1,5 @@
-# When to look at a cluster, and when to wake somebody. What to do for each is in the manual:
-# `wallaby help monitoring`.
+# Alerting rules for Wallaby. Severity `page` needs immediate action; `ticket` can wait.
+# `wallaby help monitoring` describes how to respond to each alert.
 groups:
   - name: wallaby
     rules:
@@ -30,21 +30,21 @@ groups:
         for: 2m
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $labels.instance }} does not answer."
+          summary: Prometheus cannot scrape {{ $labels.instance }}.
       - alert: WallabyDiskShort
         expr: wallaby_disk_free_bytes < 0.05 * wallaby_disk_size_bytes
         for: 1m
         labels: { severity: page }
         annotations:
-          summary: The disk of {{ $labels.instance }} is more than 95 % full.
+          summary: The disk of {{ $labels.instance }} is more than 95% full.
       - alert: WallabyManyElections
         expr: increase(wallaby_raft_term[15m]) > 5
         labels: { severity: ticket }
         annotations:
-          summary: The leader changes again and again, and writes wait each time.
+          summary: Leader elections are frequent, and each one pauses writes.
       - alert: WallabyDiskSlow
         expr: histogram_quantile(0.99, rate(wallaby_log_sync_duration_seconds_bucket[5m])) > 0.5
         for: 10m
         labels: { severity: ticket }
         annotations:
-          summary: Syncing the log of {{ $labels.instance }} takes over half a second.
+          summary: The p99 Raft log fsync latency on {{ $labels.instance }} exceeds 500 ms.

@@ -1,5 +1,5 @@
-# Scrapes three nodes and judges the alerts. Where nodes have users, add basic_auth with one who has the
-# permission "status".
+# Scrapes three nodes and evaluates the alerting rules. If the nodes require authentication, add
+# basic_auth for a user with the "status" permission.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

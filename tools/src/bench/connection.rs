@@ -1,4 +1,4 @@
-//! One kept connection to an endpoint.
+//! A persistent HTTP connection to an endpoint.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
+use hyper::Method;
 use hyper::client::conn::{http1, http2};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue};
-use hyper::{Method, Request};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
@@ -18,36 +18,38 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-/// Where and how to connect.
+use crate::BoxError;
+
+/// The address and connection settings of a server.
 #[derive(Clone, Debug)]
 pub struct Endpoint {
     /// `host:port`.
     pub address: String,
-    /// With TLS, and these authorities.
+    /// The TLS configuration with the trusted CAs, or `None` for plain HTTP.
     pub tls: Option<Arc<ClientConfig>>,
     /// HTTP/2 instead of HTTP/1.1; without TLS by prior knowledge.
     pub is_h2: bool,
-    /// The value of `Authorization`.
+    /// The value of the `Authorization` header.
     pub authorization: Option<String>,
 }
 
 impl Endpoint {
-    /// From `http://host:port`, `https://host:port` or `host:port`. `authorities` is a PEM file;
-    /// `https` needs it.
+    /// Parses `http://host:port`, `https://host:port` or `host:port`. `ca_file` is a PEM file
+    /// of CA certificates, which `https` requires.
     ///
     /// # Errors
     ///
-    /// What is wrong with it.
+    /// Fails if the URL has no port, or if the CA file is required and missing or invalid.
     pub fn parse(
         text: &str,
         is_h2: bool,
         user: Option<&str>,
-        authorities: Option<&Path>,
-    ) -> Result<Self, String> {
+        ca_file: Option<&Path>,
+    ) -> Result<Self, BoxError> {
         let (address, tls) = match text.strip_prefix("https://") {
             Some(address) => {
-                let why = || format!("{text}: give the authority of its certificate as --ca-cert");
-                (address, Some(tls(authorities.ok_or_else(why)?, is_h2)?))
+                let context = || format!("{text}: specify the CA certificate with --ca-cert");
+                (address, Some(tls(ca_file.ok_or_else(context)?, is_h2)?))
             }
             None => (text.strip_prefix("http://").unwrap_or(text), None),
         };
@@ -56,9 +58,7 @@ impl Endpoint {
             .rsplit_once(':')
             .is_some_and(|(_, port)| port.parse::<u16>().is_ok());
         if !has_port {
-            return Err(format!(
-                "{text:?} is not http://host:port or https://host:port"
-            ));
+            return Err(format!("{text:?} is not http://host:port or https://host:port").into());
         }
         let encode = |user: &str| {
             use base64::Engine as _;
@@ -74,27 +74,27 @@ impl Endpoint {
     }
 }
 
-fn tls(authorities: &Path, is_h2: bool) -> Result<Arc<ClientConfig>, String> {
-    let why = |error: &dyn std::fmt::Display| format!("{}: {error}", authorities.display());
+fn tls(ca_file: &Path, is_h2: bool) -> Result<Arc<ClientConfig>, BoxError> {
+    let context = |error: &dyn std::fmt::Display| format!("{}: {error}", ca_file.display());
     let mut roots = RootCertStore::empty();
-    let certificates = CertificateDer::pem_file_iter(authorities).map_err(|error| why(&error))?;
+    let certificates = CertificateDer::pem_file_iter(ca_file).map_err(|error| context(&error))?;
     for certificate in certificates {
-        let certificate = certificate.map_err(|error| why(&error))?;
-        roots.add(certificate).map_err(|error| why(&error))?;
+        let certificate = certificate.map_err(|error| context(&error))?;
+        roots.add(certificate).map_err(|error| context(&error))?;
     }
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config =
         ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let config = config.map_err(|error| why(&error))?;
+    let config = config.map_err(|error| context(&error))?;
     let mut config = config.with_root_certificates(roots).with_no_client_auth();
     let protocol: &[u8] = if is_h2 { b"h2" } else { b"http/1.1" };
     config.alpn_protocols = vec![protocol.to_vec()];
     Ok(Arc::new(config))
 }
 
-/// A call: its method and path are fixed by the workload, its body varies.
+/// A POST request to rqlite's HTTP API.
 #[derive(Clone, Debug)]
-pub struct Call {
+pub struct Request {
     /// Path and query.
     pub path: &'static str,
     /// The JSON that is posted.
@@ -109,7 +109,7 @@ pub struct Connection {
     authority: String,
 }
 
-/// With TLS or without.
+/// A TCP stream, with or without TLS.
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
@@ -120,17 +120,17 @@ enum Sender {
 }
 
 impl Connection {
-    /// Connects; what drives the connection runs as a task of its own.
+    /// Connects and spawns a task that drives the connection.
     ///
     /// # Errors
     ///
-    /// Why there is none.
-    pub async fn open(endpoint: &Endpoint) -> Result<Self, String> {
-        let why = |error: &dyn std::fmt::Display| format!("{}: {error}", endpoint.address);
-        let connecting = timeout(PATIENCE, TcpStream::connect(&endpoint.address));
-        let stream = connecting.await.map_err(|error| why(&error))?;
-        let stream = stream.map_err(|error| why(&error))?;
-        stream.set_nodelay(true).map_err(|error| why(&error))?;
+    /// Fails if the TCP connection, the TLS handshake or the HTTP handshake fails.
+    pub async fn open(endpoint: &Endpoint) -> Result<Self, BoxError> {
+        let context = |error: &dyn std::fmt::Display| format!("{}: {error}", endpoint.address);
+        let connecting = timeout(TIMEOUT, TcpStream::connect(&endpoint.address));
+        let stream = connecting.await.map_err(|error| context(&error))?;
+        let stream = stream.map_err(|error| context(&error))?;
+        stream.set_nodelay(true).map_err(|error| context(&error))?;
         let io: Box<dyn Stream> = match &endpoint.tls {
             None => Box::new(stream),
             Some(config) => {
@@ -138,26 +138,29 @@ impl Connection {
                     .address
                     .rsplit_once(':')
                     .map_or("", |(host, _)| host);
-                let name = ServerName::try_from(host.to_owned()).map_err(|error| why(&error))?;
+                let name =
+                    ServerName::try_from(host.to_owned()).map_err(|error| context(&error))?;
                 let connector = TlsConnector::from(Arc::clone(config));
                 let secured = connector.connect(name, stream).await;
-                Box::new(secured.map_err(|error| why(&error))?)
+                Box::new(secured.map_err(|error| context(&error))?)
             }
         };
         let io = TokioIo::new(io);
         let sender = if endpoint.is_h2 {
             let (sender, driver) = http2::handshake(TokioExecutor::new(), io)
                 .await
-                .map_err(|error| why(&error))?;
-            // Its end shows at the next call.
+                .map_err(|error| context(&error))?;
+            // A connection error surfaces on the next request.
             tokio::spawn(async move { drop(driver.await) });
             Sender::Http2(sender)
         } else {
-            let (sender, driver) = http1::handshake(io).await.map_err(|error| why(&error))?;
+            let (sender, driver) = http1::handshake(io)
+                .await
+                .map_err(|error| context(&error))?;
             tokio::spawn(async move { drop(driver.await) });
             Sender::Http1(sender)
         };
-        let header = |text: &str| HeaderValue::from_str(text).map_err(|error| why(&error));
+        let header = |text: &str| HeaderValue::from_str(text).map_err(|error| context(&error));
         Ok(Self {
             sender,
             host: header(&endpoint.address)?,
@@ -174,54 +177,53 @@ impl Connection {
         })
     }
 
-    /// Sends a call and reads the whole answer.
+    /// Sends a request and returns the complete response body.
     ///
     /// # Errors
     ///
-    /// What was answered instead of a success, or why nothing was.
-    pub async fn call(&mut self, call: Call) -> Result<Bytes, String> {
+    /// Fails on a transport error, a status other than 200, or an error in the response body.
+    pub async fn send(&mut self, request: Request) -> Result<Bytes, BoxError> {
         let uri = match &self.sender {
-            Sender::Http1(_) => call.path.to_owned(),
-            Sender::Http2(_) => format!("{}{}", self.authority, call.path),
+            Sender::Http1(_) => request.path.to_owned(),
+            Sender::Http2(_) => format!("{}{}", self.authority, request.path),
         };
-        let mut request = Request::builder()
+        let mut http_request = hyper::Request::builder()
             .method(Method::POST)
             .uri(uri)
             .header(CONTENT_TYPE, HeaderValue::from_static("application/json"));
         if matches!(self.sender, Sender::Http1(_)) {
-            request = request.header(HOST, self.host.clone());
+            http_request = http_request.header(HOST, self.host.clone());
         }
         if let Some(authorization) = &self.authorization {
-            request = request.header(AUTHORIZATION, authorization.clone());
+            http_request = http_request.header(AUTHORIZATION, authorization.clone());
         }
-        let request = request.body(Full::new(call.body));
-        let request = request.map_err(|error| error.to_string())?;
-        let answer = match &mut self.sender {
+        let http_request = http_request.body(Full::new(request.body))?;
+        let response = match &mut self.sender {
             Sender::Http1(sender) => {
-                sender.ready().await.map_err(|error| error.to_string())?;
-                sender.send_request(request).await
+                sender.ready().await?;
+                sender.send_request(http_request).await
             }
-            Sender::Http2(sender) => sender.send_request(request).await,
+            Sender::Http2(sender) => sender.send_request(http_request).await,
         };
-        let answer = answer.map_err(|error| error.to_string())?;
-        let status = answer.status();
-        let body = answer.into_body().collect().await;
-        let body = body.map_err(|error| error.to_string())?.to_bytes();
+        let response = response?;
+        let status = response.status();
+        let body = response.into_body().collect().await;
+        let body = body?.to_bytes();
         if status.as_u16() == 200 && !has_error(&body) {
             Ok(body)
         } else {
             let text = String::from_utf8_lossy(&body);
             let text: String = text.trim().chars().take(200).collect();
-            Err(format!("status {}: {text}", status.as_u16()))
+            Err(format!("status {}: {text}", status.as_u16()).into())
         }
     }
 }
 
-/// Whether an answer says that a statement failed. Results follow each other without white space, as
-/// rqlite writes them; no workload has such a text among its values.
+/// Whether a response reports a failed statement. A substring search suffices because the JSON is
+/// compact, as in rqlite, and no workload stores this text in a value.
 fn has_error(body: &[u8]) -> bool {
     body.windows(ERROR.len()).any(|window| window == ERROR)
 }
 
 const ERROR: &[u8] = b"\"error\":";
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);

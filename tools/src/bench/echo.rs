@@ -1,5 +1,5 @@
-//! A server that answers each request with its body, on the HTTP library that Wallaby uses: what is
-//! lost between its rate and Wallaby's is Wallaby's.
+//! An HTTP echo server built on the same HTTP library as Wallaby. The gap between its throughput
+//! and Wallaby's is the cost of everything except HTTP.
 
 use std::convert::Infallible;
 use std::io;
@@ -14,22 +14,22 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
 use tokio::net::TcpListener;
 
-/// Serves until the process ends; prints its address first.
+/// Prints the listening address and serves until the process exits.
 ///
 /// # Errors
 ///
-/// No port can be had.
+/// Fails if the listener cannot be bound or cannot accept a connection.
 pub async fn serve() -> io::Result<()> {
-    serve_answers(std::future::ready).await
+    serve_with(std::future::ready).await
 }
 
-/// The same, with something else for an answer.
+/// Like [`serve`], but computes each response body with `handler`.
 ///
 /// # Errors
 ///
-/// No port can be had.
-pub async fn serve_answers<F>(
-    answer: impl Fn(Bytes) -> F + Clone + Send + Sync + 'static,
+/// Fails if the listener cannot be bound or cannot accept a connection.
+pub async fn serve_with<F>(
+    handler: impl Fn(Bytes) -> F + Clone + Send + Sync + 'static,
 ) -> io::Result<()>
 where
     F: Future<Output = Bytes> + Send + 'static,
@@ -39,20 +39,20 @@ where
     loop {
         let (stream, _) = listener.accept().await?;
         stream.set_nodelay(true)?;
-        let answer = answer.clone();
+        let handler = handler.clone();
         tokio::spawn(async move {
             let respond = |request: hyper::Request<Incoming>| {
-                let answer = answer.clone();
+                let handler = handler.clone();
                 async move {
                     let body = request.into_body().collect().await;
                     let body = body.map(http_body_util::Collected::to_bytes);
-                    let answer = answer(body.unwrap_or_default()).await;
-                    Ok::<_, Infallible>(Response::new(Full::new(answer)))
+                    let body = handler(body.unwrap_or_default()).await;
+                    Ok::<_, Infallible>(Response::new(Full::new(body)))
                 }
             };
             let builder = auto::Builder::new(TokioExecutor::new());
             let serving = builder.serve_connection(TokioIo::new(stream), service_fn(respond));
-            // A client that goes away is no failure.
+            // A client disconnect is not an error.
             drop(serving.await);
         });
     }

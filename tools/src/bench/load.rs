@@ -1,4 +1,4 @@
-//! Sends a workload and measures.
+//! The load generator, which sends a workload and measures the responses.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,38 +10,39 @@ use super::connection::{Connection, Endpoint};
 use super::measurement::Measurement;
 use super::processes;
 use super::workload::Workload;
+use crate::BoxError;
 
-/// How a workload is sent.
+/// The configuration of a load run.
 #[derive(Clone, Debug)]
 pub struct Load {
-    /// Connections are spread over them evenly.
+    /// The servers, across which connections are distributed evenly.
     pub endpoints: Vec<Endpoint>,
-    /// What is sent.
+    /// The requests to send.
     pub workload: Workload,
-    /// How many connections there are.
+    /// The number of connections.
     pub connections: usize,
-    /// Sent, and not measured.
+    /// The initial period during which requests are sent but not measured.
     pub warm_up: Duration,
-    /// What is sent during this time is measured, however late it is answered: what takes long at
-    /// the end is what a measurement must not leave out. Every connection of a closed loop sends at
-    /// least one request that is measured.
+    /// The measured period. Every request sent during it is measured, however late its response
+    /// arrives, so that slow requests at the end are not omitted. In a closed loop, every
+    /// connection sends at least one measured request.
     pub time: Duration,
     /// Requests per second of an open loop; `None`: a closed loop.
     pub rate: Option<f64>,
-    /// Rows of the table that is read and updated.
+    /// The number of rows in the table that is read and updated.
     pub table_rows: u64,
-    /// For the rows that are chosen.
+    /// The seed for choosing rows.
     pub seed: u64,
-    /// Processes whose processor time is measured.
+    /// The processes whose CPU time is measured.
     pub process_ids: Vec<u32>,
 }
 
-/// Creates and fills the tables, connects, sends, and measures.
+/// Creates and populates the tables, opens the connections, and runs the load.
 ///
 /// # Errors
 ///
-/// What keeps it from beginning. What fails later is counted.
-pub async fn run(load: &Load) -> Result<Measurement, String> {
+/// Fails if setup or connecting fails. Later request failures are counted in the result.
+pub async fn run(load: &Load) -> Result<Measurement, BoxError> {
     let first = load.endpoints.first().ok_or("no endpoint was given")?;
     let mut connection = Connection::open(first).await?;
     load.workload
@@ -49,8 +50,8 @@ pub async fn run(load: &Load) -> Result<Measurement, String> {
         .await?;
     drop(connection);
     let mut connections = Vec::with_capacity(load.connections);
-    for place in 0..load.connections {
-        let endpoint = &load.endpoints[place % load.endpoints.len()];
+    for index in 0..load.connections {
+        let endpoint = &load.endpoints[index % load.endpoints.len()];
         connections.push(Connection::open(endpoint).await?);
     }
     let load = Arc::new(load.clone());
@@ -58,10 +59,10 @@ pub async fn run(load: &Load) -> Result<Measurement, String> {
     let tasks: Vec<_> = connections
         .into_iter()
         .enumerate()
-        .map(|(place, connection)| {
+        .map(|(index, connection)| {
             let sender = Sender {
                 load: Arc::clone(&load),
-                place,
+                index,
                 begin,
             };
             tokio::spawn(sender.run(connection))
@@ -71,27 +72,27 @@ pub async fn run(load: &Load) -> Result<Measurement, String> {
     let before = processes::times(&load.process_ids);
     let mut sum = Measurement::new(load.workload.rows(), load.time);
     for task in tasks {
-        sum.add(task.await.map_err(|error| error.to_string())?);
+        sum.add(task.await?);
     }
     let after = processes::times(&load.process_ids);
     let times = after.into_iter().zip(before);
-    sum.processor = times
+    sum.cpu_times = times
         .map(|(after, before)| after.saturating_sub(before))
         .collect();
     Ok(sum)
 }
 
-/// What one connection does.
+/// Sends the requests of one connection.
 struct Sender {
     load: Arc<Load>,
-    place: usize,
+    index: usize,
     begin: Instant,
 }
 
 impl Sender {
     async fn run(self, mut connection: Connection) -> Measurement {
         let load = &self.load;
-        let mut random = Random::new(load.seed.wrapping_add(self.place as u64));
+        let mut random = Random::new(load.seed.wrapping_add(self.index as u64));
         let mut measured = Measurement::new(load.workload.rows(), load.time);
         let measure_from = self.begin + load.warm_up;
         let end = measure_from + load.time;
@@ -106,19 +107,20 @@ impl Sender {
             if let Some(due) = due {
                 sleep_until(due).await;
             }
-            let call = load.workload.next(&mut random, load.table_rows);
-            // In an open loop the time for which it was too late to be sent counts as well.
+            let request = load.workload.next(&mut random, load.table_rows);
+            // In an open loop, latency includes any send delay, to avoid coordinated omission.
             let start = due.unwrap_or_else(Instant::now);
-            let answer = timeout(PATIENCE, connection.call(call)).await;
+            let response = timeout(TIMEOUT, connection.send(request)).await;
             let now = Instant::now();
             number += 1;
-            let answer = answer.unwrap_or_else(|_| Err(format!("no answer within {PATIENCE:?}")));
-            let is_broken = answer.is_err();
+            let response =
+                response.unwrap_or_else(|_| Err(format!("no response within {TIMEOUT:?}").into()));
+            let is_broken = response.is_err();
             if start >= measure_from {
                 is_any_measured = true;
-                match answer {
-                    Ok(_) => measured.answer(now - measure_from, now - start),
-                    Err(why) => measured.fail(why),
+                match response {
+                    Ok(_) => measured.record_success(now - measure_from, now - start),
+                    Err(error) => measured.record_failure(error.to_string()),
                 }
             }
             if is_broken && !self.reconnect(&mut connection).await {
@@ -128,17 +130,17 @@ impl Sender {
         measured
     }
 
-    /// When this connection's request of this number is due; `None`: as soon as possible.
+    /// The scheduled time of this connection's request `number`, or `None` in a closed loop.
     fn due(&self, number: u32) -> Option<Instant> {
         let rate = self.load.rate?;
-        let place = self.place as f64 + f64::from(number) * self.load.connections as f64;
-        Some(self.begin + Duration::from_secs_f64(place / rate.max(1e-3)))
+        let index = self.index as f64 + f64::from(number) * self.load.connections as f64;
+        Some(self.begin + Duration::from_secs_f64(index / rate.max(1e-3)))
     }
 
-    /// After a failure a kept connection may be closed, or in the middle of an answer.
+    /// Replaces the connection, which after a failure may be closed or in the middle of a response.
     async fn reconnect(&self, connection: &mut Connection) -> bool {
         let endpoints = &self.load.endpoints;
-        match Connection::open(&endpoints[self.place % endpoints.len()]).await {
+        match Connection::open(&endpoints[self.index % endpoints.len()]).await {
             Ok(fresh) => {
                 *connection = fresh;
                 true
@@ -148,4 +150,4 @@ impl Sender {
     }
 }
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);

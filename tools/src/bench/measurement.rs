@@ -1,80 +1,81 @@
-//! What a load measured.
+//! The results of a load run.
 
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
 use serde_json::{Value, json};
 
-/// Latencies, counts and what it cost. Times before the end of the warm-up are left out.
+/// Latencies, request counts and CPU time, excluding the warm-up period.
 #[derive(Clone, Debug)]
 pub struct Measurement {
-    /// In microseconds.
+    /// Latencies of successful requests, in microseconds.
     pub latencies: Histogram<u64>,
-    /// Answers in each [`INTERVAL`] of the time measured.
-    pub answers: Vec<u64>,
-    /// From the end of the warm-up to the last answer, or to the end of the load if that is later.
+    /// The number of successful responses in each [`INTERVAL`] of the measured period.
+    pub responses: Vec<u64>,
+    /// The time from the end of the warm-up to the last response or the end of the load, whichever
+    /// is later.
     pub time: Duration,
     /// Rows that each request writes or reads.
     pub rows: u64,
-    /// Requests that were not answered with a success.
+    /// The number of failed requests.
     pub failed: u64,
-    /// What the first of them was answered.
+    /// The error message of the first failed request.
     pub first_failure: Option<String>,
-    /// Processor time of the servers that were named, in the order in which they were.
-    pub processor: Vec<Duration>,
+    /// The CPU time of each measured process, in the configured order.
+    pub cpu_times: Vec<Duration>,
 }
 
 impl Measurement {
-    /// Nothing yet.
+    /// Creates an empty measurement.
     ///
     /// # Panics
     ///
-    /// Never: the bounds are good.
+    /// Never: the histogram bounds are valid constants.
     #[must_use]
     pub fn new(rows: u64, time: Duration) -> Self {
         let latencies = Histogram::new_with_bounds(1, LATENCY_MAX, 3);
         Self {
-            latencies: latencies.expect("good bounds"),
-            answers: vec![0; whole(time.as_secs_f64() / INTERVAL.as_secs_f64()).max(1)],
+            latencies: latencies.expect("valid histogram bounds"),
+            responses: vec![0; whole(time.as_secs_f64() / INTERVAL.as_secs_f64()).max(1)],
             time,
             rows,
             failed: 0,
             first_failure: None,
-            processor: Vec::new(),
+            cpu_times: Vec::new(),
         }
     }
 
-    /// An answer that came `at` this time after the warm-up, `latency` after its request.
-    pub fn answer(&mut self, at: Duration, latency: Duration) {
+    /// Records a successful response that arrived `at` after the end of the warm-up.
+    pub fn record_success(&mut self, at: Duration, latency: Duration) {
         let micros = u64::try_from(latency.as_micros()).unwrap_or(LATENCY_MAX);
         self.latencies.saturating_record(micros.max(1));
         self.time = self.time.max(at);
-        let place = whole(at.as_secs_f64() / INTERVAL.as_secs_f64());
-        if place >= self.answers.len() {
-            self.answers.resize(place + 1, 0);
+        let index = whole(at.as_secs_f64() / INTERVAL.as_secs_f64());
+        if index >= self.responses.len() {
+            self.responses.resize(index + 1, 0);
         }
-        self.answers[place] += 1;
+        self.responses[index] += 1;
     }
 
-    /// A request that failed.
-    pub fn fail(&mut self, why: String) {
+    /// Records a failed request.
+    pub fn record_failure(&mut self, error: String) {
         self.failed += 1;
-        self.first_failure.get_or_insert(why);
+        self.first_failure.get_or_insert(error);
     }
 
-    /// Adds what another connection measured.
+    /// Merges the measurement of another connection into this one.
     ///
     /// # Panics
     ///
-    /// Never: all have the same bounds.
+    /// Never: all histograms have the same bounds.
     pub fn add(&mut self, other: Self) {
         self.latencies
             .add(&other.latencies)
             .expect("the same bounds");
         self.time = self.time.max(other.time);
-        let intervals = self.answers.len().max(other.answers.len());
-        self.answers.resize(intervals, 0);
-        for (sum, more) in self.answers.iter_mut().zip(&other.answers) {
+        let intervals = self.responses.len().max(other.responses.len());
+        self.responses.resize(intervals, 0);
+        for (sum, more) in self.responses.iter_mut().zip(&other.responses) {
             *sum += more;
         }
         self.failed += other.failed;
@@ -93,16 +94,16 @@ impl Measurement {
         self.latencies.value_at_quantile(quantile)
     }
 
-    /// Processor time per request in microseconds, of each server.
+    /// The CPU time per request of each measured process, in microseconds.
     #[must_use]
-    pub fn processor_per_request(&self) -> Vec<f64> {
+    pub fn cpu_per_request(&self) -> Vec<f64> {
         let requests = self.latencies.len().max(1) as f64;
-        let each = self.processor.iter();
+        let each = self.cpu_times.iter();
         each.map(|time| time.as_secs_f64() * 1e6 / requests)
             .collect()
     }
 
-    /// For people, one line.
+    /// Formats a one-line summary.
     #[must_use]
     pub fn line(&self) -> String {
         let mut line = format!(
@@ -117,18 +118,18 @@ impl Measurement {
         if self.rows > 1 {
             line += &format!("  {:.0} rows/s", self.rate() * self.rows as f64);
         }
-        let processor = self.processor_per_request();
-        if !processor.is_empty() {
-            let each: Vec<String> = processor.iter().map(|us| format!("{us:.0}")).collect();
+        let cpu_times = self.cpu_per_request();
+        if !cpu_times.is_empty() {
+            let each: Vec<String> = cpu_times.iter().map(|us| format!("{us:.0}")).collect();
             line += &format!("  cpu us/request {}", each.join(" "));
         }
-        if let Some(why) = &self.first_failure {
-            line += &format!("  {} FAILED, the first: {why}", self.failed);
+        if let Some(error) = &self.first_failure {
+            line += &format!("  {} FAILED, first error: {error}", self.failed);
         }
         line
     }
 
-    /// For programs.
+    /// Formats the results as JSON.
     #[must_use]
     pub fn json(&self) -> Value {
         json!({
@@ -143,28 +144,28 @@ impl Measurement {
                 "p99_9": self.latency(0.999), "max": self.latencies.max(),
                 "mean": self.latencies.mean(),
             },
-            "processor_us_per_request": self.processor_per_request(),
-            "answers_per_interval": self.answers,
+            "cpu_us_per_request": self.cpu_per_request(),
+            "responses_per_interval": self.responses,
             "interval_seconds": INTERVAL.as_secs_f64(),
         })
     }
 }
 
-/// The whole part of a number that is not negative.
+/// Truncates a number to an integer, clamping negative values to 0.
 #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
 fn whole(number: f64) -> usize {
     number.max(0.0) as usize
 }
 
-/// The middle of some figures; of an even number, the upper one of the two.
+/// Returns the median. For an even count, returns the upper of the two middle values.
 #[must_use]
-pub fn median(figures: &[f64]) -> f64 {
-    let mut sorted = figures.to_vec();
+pub fn median(values: &[f64]) -> f64 {
+    let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
     sorted.get(sorted.len() / 2).copied().unwrap_or(f64::NAN)
 }
 
-/// What throughput over time is counted by.
+/// The bucket width for throughput over time.
 pub const INTERVAL: Duration = Duration::from_millis(250);
 /// One minute in microseconds.
 const LATENCY_MAX: u64 = 60_000_000;

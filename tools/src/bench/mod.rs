@@ -1,19 +1,20 @@
-//! Load for anything that speaks rqlite's HTTP API, and what the machine itself can do.
+//! A load generator for servers that implement rqlite's HTTP API, and baselines to compare with.
 //!
-//! A *load* is a workload on some connections for some time: in a closed loop, where each connection
-//! sends its next request when it has the answer to the last, or in an open loop, where requests are
-//! due at fixed times and their latency counts from then, however late they were sent. What came of
-//! it is a [`Measurement`]. [`floors`] measures what nothing built on this machine can beat.
+//! A [`Load`] sends a workload over a number of connections for a fixed time and yields a
+//! [`Measurement`]. In a closed loop, each connection sends its next request when it receives the
+//! previous response. In an open loop, requests are scheduled at fixed times, and latency is
+//! measured from the scheduled time even if a request is sent late. [`baselines`] measures the
+//! limits of the machine itself.
 
+pub mod baselines;
 pub mod connection;
 pub mod echo;
-pub mod floors;
-pub mod kept_echo;
 pub mod load;
 pub mod measurement;
 pub mod plain_server;
 pub mod plot;
 pub mod processes;
+pub mod replicated_echo;
 pub mod transaction;
 pub mod workload;
 

@@ -1,7 +1,8 @@
-//! The plainest server that does what the API asks for: JSON to SQL, plain SQLite, and JSON again, on
-//! the libraries that Wallaby uses. It has one database and no replicas, asks nobody for permission,
-//! has no limits, and every statement runs at once on the thread that received it. What Wallaby's
-//! reads lack to its rate is Wallaby's; what it lacks to the echo is the price of the API.
+//! A minimal implementation of the API on plain SQLite, built on the same libraries as Wallaby.
+//!
+//! It has no replication, authentication or limits, and runs each statement on the thread that
+//! received it. The gap to Wallaby's read throughput is Wallaby's overhead. The gap to the echo
+//! server is the cost of the API itself.
 
 use std::cell::RefCell;
 use std::io;
@@ -11,21 +12,22 @@ use rusqlite::types::{Value as Cell, ValueRef};
 use rusqlite::{Connection, Rows, params_from_iter};
 use serde_json::{Value, json};
 
-/// Serves until the process ends, from a database in the working directory; prints its address first.
+/// Prints the listening address and serves a database in the working directory until the process
+/// exits.
 ///
 /// # Errors
 ///
-/// No port can be had.
+/// Fails if the listener cannot be bound or cannot accept a connection.
 pub async fn serve() -> io::Result<()> {
-    super::echo::serve_answers(|body| {
-        let answer = DATABASE.with_borrow_mut(|kept| match kept {
-            Some(database) => database.answer(&body),
+    super::echo::serve_with(|body| {
+        let response = DATABASE.with_borrow_mut(|cached| match cached {
+            Some(database) => database.execute(&body),
             none => match Database::open() {
-                Ok(database) => none.insert(database).answer(&body),
+                Ok(database) => none.insert(database).execute(&body),
                 Err(error) => failed(&error),
             },
         });
-        std::future::ready(answer)
+        std::future::ready(response)
     })
     .await
 }
@@ -46,7 +48,7 @@ impl Database {
     }
 
     /// Runs the statements of a request.
-    pub(super) fn answer(&self, body: &[u8]) -> Bytes {
+    pub(super) fn execute(&self, body: &[u8]) -> Bytes {
         let statements: Vec<Value> = match serde_json::from_slice(body) {
             Ok(statements) => statements,
             Err(error) => return failed(&error),
@@ -60,19 +62,19 @@ impl Database {
     }
 
     /// Runs the statements of these requests, all in one transaction.
-    pub(super) fn answer_group<'a>(
+    pub(super) fn execute_batch<'a>(
         &self,
         bodies: impl Iterator<Item = &'a [u8]>,
     ) -> rusqlite::Result<Vec<Bytes>> {
         self.0.execute_batch("BEGIN IMMEDIATE")?;
-        let answers = bodies.map(|body| self.answer(body)).collect();
+        let responses = bodies.map(|body| self.execute(body)).collect();
         self.0.execute_batch("COMMIT")?;
-        Ok(answers)
+        Ok(responses)
     }
 }
 
-fn failed(why: &dyn std::fmt::Display) -> Bytes {
-    Bytes::from(json!({ "error": why.to_string() }).to_string())
+fn failed(error: &dyn std::fmt::Display) -> Bytes {
+    Bytes::from(json!({ "error": error.to_string() }).to_string())
 }
 
 fn run(connection: &Connection, statement: Value) -> rusqlite::Result<Value> {

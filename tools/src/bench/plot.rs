@@ -1,10 +1,10 @@
-//! A picture of measurements: latency by percentile, and throughput over time.
+//! SVG charts of measurements: latency by percentile, and throughput over time.
 
 use std::fmt::Write as _;
 
 use super::measurement::{INTERVAL, Measurement};
 
-/// An SVG with a line for each measurement.
+/// Renders both charts with one line per measurement.
 #[must_use]
 pub fn svg(title: &str, measured: &[(String, &Measurement)]) -> String {
     let mut svg = format!(
@@ -32,9 +32,9 @@ pub fn svg(title: &str, measured: &[(String, &Measurement)]) -> String {
         .fold(0.0_f64, |end, (x, _)| end.max(*x));
     let marks = [0.0, end / 2.0, end].map(|second| (second, format!("{second:.1}")));
     rates.draw(&mut svg, &lines, &marks);
-    for (place, (name, _)) in measured.iter().enumerate() {
-        let (x, y) = (MARGIN + 200.0 * place as f64, HEIGHT - 12.0);
-        let (colour, name) = (COLOURS[place % COLOURS.len()], escaped(name));
+    for (index, (name, _)) in measured.iter().enumerate() {
+        let (x, y) = (MARGIN + 200.0 * index as f64, HEIGHT - 12.0);
+        let (colour, name) = (COLOURS[index % COLOURS.len()], escaped(name));
         push(
             &mut svg,
             format_args!("<text x=\"{x:.0}\" y=\"{y:.0}\" fill=\"{colour}\">{name}</text>\n"),
@@ -52,7 +52,7 @@ struct Panel {
 }
 
 impl Panel {
-    /// Lines over marks of the horizontal axis; the vertical one begins at 0.
+    /// Draws the lines, with `marks` as the x-axis ticks. The y-axis starts at 0.
     fn draw(&self, svg: &mut String, lines: &[Line], marks: &[(f64, String)]) {
         let points = || lines.iter().flatten();
         let x_max = marks.last().map_or(1.0, |(x, _)| x.max(1e-9));
@@ -92,11 +92,11 @@ impl Panel {
                 ),
             );
         }
-        for (place, line) in lines.iter().enumerate() {
+        for (index, line) in lines.iter().enumerate() {
             let points = line.iter();
             let points = points.map(|(x, y)| format!("{:.1},{:.1}", x_of(*x), y_of(*y)));
             let points: Vec<String> = points.collect();
-            let (points, colour) = (points.join(" "), COLOURS[place % COLOURS.len()]);
+            let (points, colour) = (points.join(" "), COLOURS[index % COLOURS.len()]);
             push(
                 svg,
                 format_args!(
@@ -108,7 +108,7 @@ impl Panel {
     }
 }
 
-/// Each nine more is as far again.
+/// Maps a quantile to a logarithmic axis on which 90%, 99% and 99.9% are equally spaced.
 fn nines(share: f64) -> f64 {
     -(1.0 - share).log10()
 }
@@ -123,14 +123,15 @@ fn by_percentile(one: &Measurement) -> Line {
 
 fn over_time(one: &Measurement) -> Line {
     let seconds = INTERVAL.as_secs_f64();
-    let counts = one.answers.iter().enumerate();
+    let counts = one.responses.iter().enumerate();
     counts
-        .map(|(place, count)| (place as f64 * seconds, *count as f64 / seconds))
+        .map(|(index, count)| (index as f64 * seconds, *count as f64 / seconds))
         .collect()
 }
 
 fn push(svg: &mut String, what: std::fmt::Arguments) {
-    svg.write_fmt(what).expect("a string takes all");
+    svg.write_fmt(what)
+        .expect("writing to a String cannot fail");
 }
 
 fn escaped(text: &str) -> String {

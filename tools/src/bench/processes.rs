@@ -1,9 +1,10 @@
-//! What processes of this machine take, from `/proc` (Linux; elsewhere nothing is known).
+//! CPU and memory usage of local processes, read from `/proc`. Reports zero on systems other than
+//! Linux.
 
 use std::fs;
 use std::time::Duration;
 
-/// Processor time of each so far, in user and kernel mode; zero for one that is gone.
+/// The user and system CPU time of each process so far; zero for a process that has exited.
 #[must_use]
 pub fn times(process_ids: &[u32]) -> Vec<Duration> {
     process_ids.iter().map(|id| time(*id)).collect()
@@ -13,14 +14,14 @@ fn time(process_id: u32) -> Duration {
     let Ok(stat) = fs::read_to_string(format!("/proc/{process_id}/stat")) else {
         return Duration::ZERO;
     };
-    // The name in brackets may contain anything, so fields are counted from behind it.
+    // The parenthesised command name can contain anything, so count the fields after it.
     let fields = stat.rsplit_once(')').map_or("", |(_, fields)| fields);
     let ticks = fields.split_ascii_whitespace().skip(11).take(2);
     let ticks: u64 = ticks.filter_map(|field| field.parse::<u64>().ok()).sum();
     Duration::from_secs_f64(ticks as f64 / TICKS_PER_SECOND)
 }
 
-/// Resident memory in bytes; 0 for a process that is gone.
+/// Resident memory in bytes; 0 for a process that has exited.
 #[must_use]
 pub fn resident_bytes(process_id: u32) -> u64 {
     let status = fs::read_to_string(format!("/proc/{process_id}/status")).unwrap_or_default();
@@ -29,5 +30,5 @@ pub fn resident_bytes(process_id: u32) -> u64 {
     kib.unwrap_or(0) << 10
 }
 
-/// `USER_HZ`, which Linux promises to user space on every machine it runs on today.
+/// `USER_HZ`, which is 100 on all current Linux platforms.
 const TICKS_PER_SECOND: f64 = 100.0;

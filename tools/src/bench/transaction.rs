@@ -1,4 +1,5 @@
-//! Transactions of six kinds, written out as SQL: what the bytes that they cost are compared with.
+//! Six kinds of transaction as literal SQL, for comparing replicated bytes with the size of the SQL
+//! text.
 
 use std::fmt::Write as _;
 
@@ -7,22 +8,22 @@ use wal_tests::seed::Random;
 /// A kind of transaction.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Transaction {
-    /// A row behind the last one.
+    /// Appends a row.
     Append,
-    /// A number in a random row, without an index.
+    /// Updates an unindexed integer in a random row.
     Integer,
-    /// A text in a random row, without an index.
+    /// Updates unindexed text in a random row.
     Text,
-    /// A number in a random row, with an index.
+    /// Updates an indexed integer in a random row.
     Indexed,
-    /// A row under a random UUID.
+    /// Inserts a row with a random UUID as its key.
     Uuid,
-    /// An order: three items, and what they and the customer are left with.
+    /// Inserts an order with three items and updates the product and customer balances.
     Order,
 }
 
 impl Transaction {
-    /// All of them, each with the name of its workload and what it does.
+    /// All kinds, each with its workload name and a description.
     pub const ALL: [(Self, &'static str, &'static str); 6] = [
         (Self::Append, "sql-append", "sequential insert"),
         (Self::Integer, "sql-integer", "random integer update"),
@@ -32,7 +33,7 @@ impl Transaction {
         (Self::Order, "sql-order", "order, 7 statements"),
     ];
 
-    /// The tables that they need.
+    /// The statements that create the required tables.
     #[must_use]
     pub fn schema() -> &'static [&'static str] {
         &[
@@ -46,14 +47,14 @@ impl Transaction {
              total INTEGER)",
             "CREATE TABLE IF NOT EXISTS bench_items(id INTEGER PRIMARY KEY, product INTEGER, \
              quantity INTEGER)",
-            // Filled in random order, as indexes are that have been in use for a while.
+            // Created up front so that it fills in random order, like an index in production.
             "CREATE INDEX IF NOT EXISTS bench_accounts_score ON bench_accounts(score)",
         ]
     }
 
-    /// Fills these tables with the rows from one number to another.
+    /// The statements that populate the tables with rows `first` to `last`.
     #[must_use]
-    pub fn filling(first: u64, last: u64) -> [String; 2] {
+    pub fn populate(first: u64, last: u64) -> [String; 2] {
         let numbers = format!(
             "WITH RECURSIVE s(i) AS (SELECT {first} UNION ALL SELECT i + 1 FROM s WHERE i < {last})"
         );
@@ -72,7 +73,7 @@ impl Transaction {
         ]
     }
 
-    /// Its statements. Rows from 1 to `rows` are there.
+    /// Generates the statements of one transaction, assuming that rows 1 to `rows` exist.
     #[must_use]
     pub fn statements(self, random: &mut Random, rows: u64) -> Vec<String> {
         let row = 1 + random.number_below(rows.max(1));
@@ -119,14 +120,14 @@ fn uuid(random: &mut Random) -> String {
 fn order(random: &mut Random, row: u64, value: u64) -> Vec<String> {
     let mut items = Vec::new();
     let mut taken = String::new();
-    for place in 0..3 {
+    for index in 0..3 {
         let product = 1 + random.number_below(1000);
         items.push(format!(
             "INSERT INTO bench_items(product, quantity) VALUES({product}, {})",
             1 + value % 9
         ));
-        let comma = if place == 0 { "" } else { ", " };
-        write!(taken, "{comma}{product}").expect("a string takes all");
+        let comma = if index == 0 { "" } else { ", " };
+        write!(taken, "{comma}{product}").expect("writing to a String cannot fail");
     }
     let mut statements = vec![format!(
         "INSERT INTO bench_orders(customer, total) VALUES({row}, {value})"

@@ -1,49 +1,50 @@
-//! What is sent: statements, and the tables that they need.
+//! The benchmark workloads: their statements and the tables that they need.
 
 use std::fmt::Write as _;
 
 use bytes::Bytes;
 use wal_tests::seed::Random;
 
-use super::connection::{Call, Connection};
+use super::connection::{Connection, Request};
 use super::transaction::Transaction;
+use crate::BoxError;
 
 /// A kind of request.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Workload {
-    /// One row, with a parameter.
+    /// Inserts one row with a parameterised statement.
     Insert,
-    /// One transaction of 100 such statements.
+    /// Inserts 100 rows in one transaction.
     Batch,
-    /// Sets the column of a random row that has no index.
+    /// Updates an unindexed column of a random row.
     Update,
-    /// Sets the column of a random row that has an index.
+    /// Updates an indexed column of a random row.
     UpdateIndexed,
     /// Reads a random row by its key.
     Read(Level),
     /// Nine reads with level `weak` for each update.
     Mixed,
-    /// One row of 64 KiB.
+    /// Inserts one row of 64 KiB.
     Large,
-    /// Written out as SQL.
+    /// Sends a transaction as literal SQL, without parameters.
     Sql(Transaction),
 }
 
-/// What a read is to guarantee.
+/// The read consistency level.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Level {
-    /// Whatever this node has.
+    /// Reads the local state of the node.
     None,
-    /// What this node has if it believes that it leads.
+    /// Reads the local state if the node believes that it is the leader.
     Weak,
-    /// What was committed before.
+    /// Sees every write that committed before the read started.
     Linearizable,
-    /// As a write, through the log.
+    /// Goes through the Raft log, like a write.
     Strong,
 }
 
 impl Workload {
-    /// All of them, by name.
+    /// All workloads with their names.
     pub const ALL: [(Self, &'static str); 16] = [
         (Self::Insert, "insert"),
         (Self::Batch, "batch"),
@@ -63,20 +64,24 @@ impl Workload {
         sql(5),
     ];
 
-    /// The one of this name.
+    /// Looks up a workload by name.
     ///
     /// # Errors
     ///
-    /// Which names there are.
-    pub fn named(name: &str) -> Result<Self, String> {
+    /// Fails if the name is unknown. The error lists the valid names.
+    pub fn named(name: &str) -> Result<Self, BoxError> {
         let found = Self::ALL.iter().find(|(_, known)| *known == name);
         found.map(|(workload, _)| *workload).ok_or_else(|| {
             let names: Vec<&str> = Self::ALL.iter().map(|(_, name)| *name).collect();
-            format!("no workload {name:?}; there are {}", names.join(", "))
+            format!(
+                "unknown workload {name:?}; expected one of: {}",
+                names.join(", ")
+            )
+            .into()
         })
     }
 
-    /// Its name.
+    /// The name used on the command line.
     #[must_use]
     pub fn name(self) -> &'static str {
         let found = Self::ALL.iter().find(|(workload, _)| *workload == self);
@@ -89,12 +94,12 @@ impl Workload {
         if self == Self::Batch { BATCH_ROWS } else { 1 }
     }
 
-    /// Creates its table if it is not there, and fills it.
+    /// Creates and populates the workload's tables if necessary.
     ///
     /// # Errors
     ///
-    /// What was answered.
-    pub async fn prepare(self, connection: &mut Connection, rows: u64) -> Result<(), String> {
+    /// Fails if a request fails.
+    pub async fn prepare(self, connection: &mut Connection, rows: u64) -> Result<(), BoxError> {
         let sql = match self {
             Self::Insert | Self::Batch => {
                 "CREATE TABLE IF NOT EXISTS bench_log(id INTEGER PRIMARY KEY, name TEXT, n INTEGER)"
@@ -108,19 +113,19 @@ impl Workload {
         execute(connection, sql).await
     }
 
-    /// The next request.
+    /// Generates the next request.
     #[must_use]
-    pub fn next(self, random: &mut Random, rows: u64) -> Call {
+    pub fn next(self, random: &mut Random, rows: u64) -> Request {
         let row = 1 + random.number_below(rows.max(1));
         let value = random.number_below(1_000_000);
         let (path, body) = match self {
             Self::Insert => (EXECUTE, format!("[{}]", insertion(value))),
             Self::Batch => {
                 let mut body = String::with_capacity(8 << 10);
-                for place in 0..BATCH_ROWS {
-                    let start = if place == 0 { '[' } else { ',' };
+                for index in 0..BATCH_ROWS {
+                    let start = if index == 0 { '[' } else { ',' };
                     body.push(start);
-                    body.push_str(&insertion(value + place));
+                    body.push_str(&insertion(value + index));
                 }
                 body.push(']');
                 (EXECUTE_TRANSACTION, body)
@@ -142,21 +147,22 @@ impl Workload {
             Self::Large => {
                 let mut text = String::with_capacity(LARGE_BYTES + 16);
                 while text.len() < LARGE_BYTES {
-                    write!(text, "{:016x}", random.bits()).expect("a string takes all");
+                    write!(text, "{:016x}", random.bits())
+                        .expect("writing to a String cannot fail");
                 }
                 let body = format!(r#"[["INSERT INTO bench_large(name) VALUES(?)","{text}"]]"#);
                 (EXECUTE, body)
             }
         };
-        Call {
+        Request {
             path,
             body: Bytes::from(body),
         }
     }
 }
 
-const fn sql(place: usize) -> (Workload, &'static str) {
-    let (transaction, name, _) = Transaction::ALL[place];
+const fn sql(index: usize) -> (Workload, &'static str) {
+    let (transaction, name, _) = Transaction::ALL[index];
     (Workload::Sql(transaction), name)
 }
 
@@ -183,13 +189,13 @@ fn selection(row: u64) -> String {
     format!(r#"[["SELECT n, name FROM bench_rows WHERE id = ?",{row}]]"#)
 }
 
-async fn prepare_rows(connection: &mut Connection, rows: u64) -> Result<(), String> {
+async fn prepare_rows(connection: &mut Connection, rows: u64) -> Result<(), BoxError> {
     let table = "CREATE TABLE IF NOT EXISTS bench_rows(id INTEGER PRIMARY KEY, n INTEGER, \
          k INTEGER, name TEXT)";
     execute(connection, table).await?;
     let mut have = count(connection, "bench_rows").await?;
     if have < rows {
-        // An index that is there already would be filled in random order.
+        // Build the index afterwards; an existing index would be filled in random order.
         execute(connection, "DROP INDEX IF EXISTS bench_rows_k").await?;
     }
     while have < rows {
@@ -207,14 +213,14 @@ async fn prepare_rows(connection: &mut Connection, rows: u64) -> Result<(), Stri
     execute(connection, index).await
 }
 
-async fn prepare_accounts(connection: &mut Connection, rows: u64) -> Result<(), String> {
+async fn prepare_accounts(connection: &mut Connection, rows: u64) -> Result<(), BoxError> {
     for sql in Transaction::schema() {
         execute(connection, sql).await?;
     }
     let mut have = count(connection, "bench_accounts").await?;
     while have < rows {
         let upto = rows.min(have + CHUNK_ROWS);
-        for sql in Transaction::filling(have + 1, upto) {
+        for sql in Transaction::populate(have + 1, upto) {
             execute(connection, &sql).await?;
         }
         have = upto;
@@ -222,29 +228,28 @@ async fn prepare_accounts(connection: &mut Connection, rows: u64) -> Result<(), 
     Ok(())
 }
 
-async fn execute(connection: &mut Connection, sql: &str) -> Result<(), String> {
+async fn execute(connection: &mut Connection, sql: &str) -> Result<(), BoxError> {
     let body = Bytes::from(serde_json::json!([sql]).to_string());
     let path = "/db/execute?timeout=120s";
-    connection.call(Call { path, body }).await.map(drop)
+    connection.send(Request { path, body }).await.map(drop)
 }
 
-/// Rows of the table, which are numbered from 1 without gaps.
-async fn count(connection: &mut Connection, table: &str) -> Result<u64, String> {
+/// Counts the rows of a table whose IDs run from 1 without gaps.
+async fn count(connection: &mut Connection, table: &str) -> Result<u64, BoxError> {
     let sql = format!("SELECT coalesce(max(id), 0) FROM {table}");
-    let call = Call {
+    let request = Request {
         path: "/db/query?level=strong&timeout=120s",
         body: Bytes::from(serde_json::json!([sql]).to_string()),
     };
-    let answer = connection.call(call).await?;
-    let parsed: serde_json::Value =
-        serde_json::from_slice(&answer).map_err(|error| error.to_string())?;
+    let response = connection.send(request).await?;
+    let parsed: serde_json::Value = serde_json::from_slice(&response)?;
     let rows = parsed["results"][0]["values"][0][0].as_u64();
-    rows.ok_or_else(|| format!("not a number of rows: {parsed}"))
+    rows.ok_or_else(|| format!("expected a row count, got {parsed}").into())
 }
 
 const EXECUTE: &str = "/db/execute";
 const EXECUTE_TRANSACTION: &str = "/db/execute?transaction";
 const BATCH_ROWS: u64 = 100;
 const LARGE_BYTES: usize = 64 << 10;
-/// Rows that are written by one statement while a table is filled.
+/// Rows inserted per statement while a table is populated.
 const CHUNK_ROWS: u64 = 50_000;

@@ -1,36 +1,37 @@
-//! Runs fuzz targets under libFuzzer, led by coverage:
+//! Runs the fuzz targets with libFuzzer's coverage-guided fuzzing.
 //!
 //! ```text
-//! cargo run -p tools --bin fuzz -- walker --seconds 60
+//! cargo run -p tools --bin fuzz -- wal_reader --seconds 60
 //! cargo run -p tools --bin fuzz -- all --seconds 600
 //! ```
 //!
-//! Works with the stable compiler: the coverage instrumentation is LLVM's, asked for by name. Needs
-//! a C++ compiler for libFuzzer. Builds in `target/fuzz`, grows the inputs it finds there in
-//! `corpus/` and keeps inputs that crash in `crashes/`; what is committed, `fuzz/corpus/`, is only
-//! read. `--merge` copies the smallest set of inputs with the same coverage into it.
+//! This works with the stable compiler, because it enables LLVM's coverage pass directly. libFuzzer
+//! requires a C++ compiler. The build is in `target/fuzz`, with new inputs in `corpus/` and
+//! crashing inputs in `crashes/` below it. The committed corpus in `fuzz/corpus/` is only read,
+//! except that `--merge` adds a minimal set of the inputs that increase coverage.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 
+use check::BoxError;
 use check::programs;
 
-/// As `cargo fuzz` sets them, without the sanitizers, which only a nightly compiler has.
+/// The flags that `cargo fuzz` uses, without the sanitizers, which require a nightly compiler.
 const FLAGS: &str = "-Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 \
      -Cllvm-args=-sanitizer-coverage-inline-8bit-counters \
      -Cllvm-args=-sanitizer-coverage-pc-table \
      -Cllvm-args=-sanitizer-coverage-trace-compares \
      -Cllvm-args=-simplifycfg-branch-fold-threshold=0";
 
-/// What was asked for.
+/// The parsed command line.
 struct Task {
     targets: Vec<String>,
     seconds: u64,
     is_merge: bool,
 }
 
-/// What libFuzzer says of a run.
+/// The statistics that libFuzzer reports for a run.
 #[derive(Default)]
 struct Report {
     executions: u64,
@@ -40,7 +41,7 @@ struct Report {
 
 fn main() -> ExitCode {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    match task(&root, std::env::args().skip(1)).and_then(|task| carry_out(&root, &task)) {
+    match task(&root, std::env::args().skip(1)).and_then(|task| run_task(&root, &task)) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
@@ -50,7 +51,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn task(root: &Path, mut arguments: impl Iterator<Item = String>) -> Result<Task, String> {
+fn task(root: &Path, mut arguments: impl Iterator<Item = String>) -> Result<Task, BoxError> {
     let known = targets(root)?;
     let mut task = Task {
         targets: Vec::new(),
@@ -64,25 +65,27 @@ fn task(root: &Path, mut arguments: impl Iterator<Item = String>) -> Result<Task
             "--seconds" => {
                 let value = arguments.next().unwrap_or_default();
                 let number = value.parse();
-                task.seconds = number.map_err(|_| format!("--seconds: {value:?} is no number"))?;
+                task.seconds =
+                    number.map_err(|_| format!("--seconds: invalid number {value:?}"))?;
             }
             name if known.iter().any(|target| target == name) => task.targets.push(argument),
             name => {
                 return Err(format!(
-                    "no target {name:?}; there are {}",
+                    "unknown target {name:?}; expected one of: {}",
                     known.join(", ")
-                ));
+                )
+                .into());
             }
         }
     }
     if task.targets.is_empty() {
-        return Err(format!("name targets, or all: {}", known.join(", ")));
+        return Err(format!("specify `all` or some of: {}", known.join(", ")).into());
     }
     Ok(task)
 }
 
-/// The programs that there are.
-fn targets(root: &Path) -> Result<Vec<String>, String> {
+/// Lists the available fuzz targets.
+fn targets(root: &Path) -> Result<Vec<String>, BoxError> {
     let folder = root.join("fuzz/fuzz_targets");
     let shown = folder.display().to_string();
     let entries = fs::read_dir(folder).map_err(|error| format!("{shown}: {error}"))?;
@@ -94,7 +97,7 @@ fn targets(root: &Path) -> Result<Vec<String>, String> {
     Ok(names)
 }
 
-fn carry_out(root: &Path, task: &Task) -> Result<bool, String> {
+fn run_task(root: &Path, task: &Task) -> Result<bool, BoxError> {
     let programs = build(root, &task.targets)?;
     println!(
         "{:12} {:>14} {:>10} {:>9}  crashes",
@@ -122,8 +125,8 @@ fn carry_out(root: &Path, task: &Task) -> Result<bool, String> {
     Ok(failures == 0)
 }
 
-/// Builds the programs and says where they are.
-fn build(root: &Path, targets: &[String]) -> Result<Vec<(String, PathBuf)>, String> {
+/// Builds the targets and returns the path of each executable.
+fn build(root: &Path, targets: &[String]) -> Result<Vec<(String, PathBuf)>, BoxError> {
     let triple = host()?;
     let directory = root.join("target/fuzz");
     let mut command = programs::cargo(&[
@@ -134,7 +137,7 @@ fn build(root: &Path, targets: &[String]) -> Result<Vec<(String, PathBuf)>, Stri
         "--package",
         "fuzz",
     ]);
-    // With a target named, the flags are not for build scripts and macros.
+    // With an explicit `--target`, RUSTFLAGS does not apply to build scripts and procedural macros.
     command.args(["--features", "libfuzzer", "--target", &triple]);
     command.arg("--target-dir").arg(&directory);
     for target in targets {
@@ -145,23 +148,23 @@ fn build(root: &Path, targets: &[String]) -> Result<Vec<(String, PathBuf)>, Stri
         .status()
         .map_err(|error| format!("cargo: {error}"))?;
     if !status.success() {
-        return Err("the programs cannot be built".to_owned());
+        return Err("failed to build the fuzz targets".into());
     }
     let folder = directory.join(triple).join("fuzz");
     let program = |target: &String| (target.clone(), folder.join(target));
     Ok(targets.iter().map(program).collect())
 }
 
-fn host() -> Result<String, String> {
+fn host() -> Result<String, BoxError> {
     let output = Command::new("rustc").arg("-vV").output();
     let output = output.map_err(|error| format!("rustc: {error}"))?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let host = text.lines().find_map(|line| line.strip_prefix("host: "));
     host.map(str::to_owned)
-        .ok_or("rustc does not say for which machine it is".to_owned())
+        .ok_or_else(|| "`rustc -vV` did not report a host triple".into())
 }
 
-fn run(root: &Path, target: &str, program: &Path, seconds: u64) -> Result<Report, String> {
+fn run(root: &Path, target: &str, program: &Path, seconds: u64) -> Result<Report, BoxError> {
     let grown = folder(&root.join("target/fuzz/corpus").join(target))?;
     let crashes = folder(&root.join("target/fuzz/crashes").join(target))?;
     let mut command = Command::new(program);
@@ -194,8 +197,8 @@ fn run(root: &Path, target: &str, program: &Path, seconds: u64) -> Result<Report
     Ok(report)
 }
 
-/// Takes what was found into the committed corpus, as far as it reaches anything new.
-fn merge(root: &Path, target: &str, program: &Path) -> Result<(), String> {
+/// Adds the new inputs that increase coverage to the committed corpus.
+fn merge(root: &Path, target: &str, program: &Path) -> Result<(), BoxError> {
     let committed = root.join("fuzz/corpus").join(target);
     let grown = folder(&root.join("target/fuzz/corpus").join(target))?;
     let status = Command::new(program)
@@ -207,17 +210,17 @@ fn merge(root: &Path, target: &str, program: &Path) -> Result<(), String> {
         .status();
     let status = status.map_err(|error| format!("{target}: {error}"))?;
     if !status.success() {
-        return Err(format!("{target}: what was found cannot be merged"));
+        return Err(format!("{target}: failed to merge the corpus").into());
     }
     println!("{target}: merged");
     Ok(())
 }
 
-fn folder(path: &Path) -> Result<PathBuf, String> {
+fn folder(path: &Path) -> Result<PathBuf, BoxError> {
     fs::create_dir_all(path).map_err(|error| format!("{}: {error}", path.display()))?;
-    // The target may change the directory it works in.
+    // Use an absolute path, because the target may change its working directory.
     path.canonicalize()
-        .map_err(|error| format!("{}: {error}", path.display()))
+        .map_err(|error| format!("{}: {error}", path.display()).into())
 }
 
 const LINES_SHOWN: usize = 40;

@@ -1,14 +1,14 @@
-//! How long checkpoints and transfers keep writes waiting.
+//! Measures how long checkpoints and snapshot transfers stall writes.
 //!
 //! ```text
 //! cargo run --release -p tools --bin holds -- --mib 512
 //! ```
 //!
-//! A node alone, and the leader of three: a client that reads an image slowly keeps checkpoints
-//! back until the WAL has so many MiB; then it goes away, and the WAL is moved while others write.
-//! Then the same MiB in one transaction. Printed are the longest time that one step of a checkpoint,
-//! or one freeze, has kept the thread that writes, and the latencies of small writes, before and
-//! meanwhile.
+//! Two scenarios run on a single node and on the leader of three nodes. In the first, a stalled
+//! snapshot download blocks checkpoints until the WAL reaches the given size; the client then
+//! disconnects, and the WAL is checkpointed under write load. In the second, one transaction writes
+//! the same amount. The output is the longest time for which a checkpoint step or a freeze blocked
+//! the writer thread, and the latency of small writes before and during the checkpoint.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -18,6 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use tools::BoxError;
 use wal_tests::client::{Client, Outcome};
 use wal_tests::cluster::{Formation, ProcessCluster};
 
@@ -33,16 +34,18 @@ fn main() -> ExitCode {
         eprintln!("usage: holds [--mib 8..900]");
         return ExitCode::FAILURE;
     };
-    let mut is_well = true;
+    let mut succeeded = true;
     for nodes in [1, 3] {
-        for is_one in [false, true] {
-            is_well &= run(nodes, mib, is_one).map_err(|why| eprintln!("holds: {why}")) == Ok(());
+        for is_single_transaction in [false, true] {
+            succeeded &= run(nodes, mib, is_single_transaction)
+                .map_err(|error| eprintln!("holds: {error}"))
+                == Ok(());
         }
     }
-    ExitCode::from(u8::from(!is_well))
+    ExitCode::from(u8::from(!succeeded))
 }
 
-fn run(nodes: usize, mib: u64, is_one: bool) -> Result<(), String> {
+fn run(nodes: usize, mib: u64, is_single_transaction: bool) -> Result<(), BoxError> {
     let mut cluster = ProcessCluster::start(nodes, &Formation::Join, &[]);
     let leader = cluster.wait_leader();
     let address = cluster.address(leader).to_owned();
@@ -57,7 +60,7 @@ fn run(nodes: usize, mib: u64, is_one: bool) -> Result<(), String> {
         &address,
         "CREATE TABLE small(id INTEGER PRIMARY KEY, v)",
     )?;
-    // More than all buffers between the node and a client that does not read.
+    // The snapshot must exceed all buffers between the node and a stalled client.
     grow(&client, &address, 64)?;
     let filled = status(&client, &address)?["data_index"].as_u64();
     wait_recorded(&client, &address, filled)?;
@@ -65,10 +68,10 @@ fn run(nodes: usize, mib: u64, is_one: bool) -> Result<(), String> {
         std::thread::sleep(Duration::from_secs(5));
         Ok(())
     })?;
-    let meanwhile = if is_one {
+    let during = if is_single_transaction {
         let rows = mib * ROWS_PER_MIB;
         write(&client, &address, &insert(rows))?;
-        Writers::run(&address, || wait_moved(&client, &address))?
+        Writers::run(&address, || wait_checkpointed(&client, &address))?
     } else {
         let stalled = stall(&address)?;
         for _ in 0..mib / GROW_MIB {
@@ -77,9 +80,9 @@ fn run(nodes: usize, mib: u64, is_one: bool) -> Result<(), String> {
         // Freezing a long WAL costs more than freezing a short one.
         drop(stall(&address)?);
         drop(stalled);
-        Writers::run(&address, || wait_moved(&client, &address))?
+        Writers::run(&address, || wait_checkpointed(&client, &address))?
     };
-    let how = if is_one {
+    let how = if is_single_transaction {
         "one transaction"
     } else {
         "a long freeze"
@@ -87,20 +90,20 @@ fn run(nodes: usize, mib: u64, is_one: bool) -> Result<(), String> {
     let after = status(&client, &address)?;
     println!("{nodes} nodes, {mib} MiB of WAL by {how}:");
     println!(
-        "  longest hold {:.1} ms of {} pieces; longest freeze {:.1} ms",
+        "  longest checkpoint stall {:.1} ms in {} chunks; longest freeze {:.1} ms",
         millis(&after["checkpoint"]["longest_us"]),
-        after["checkpoint"]["pieces"],
+        after["checkpoint"]["chunks"],
         millis(&after["snapshots"]["longest_freeze_us"]),
     );
-    println!("  writes before:    {before}");
-    println!("  writes meanwhile: {meanwhile}");
+    println!("  writes before: {before}");
+    println!("  writes during: {during}");
     Ok(())
 }
 
-fn write(client: &Client, address: &str, sql: &str) -> Result<(), String> {
+fn write(client: &Client, address: &str, sql: &str) -> Result<(), BoxError> {
     match client.execute(address, &json!([sql])) {
-        Outcome::Answered(answer) if answer.error().is_none() => Ok(()),
-        other => Err(format!("{other:?}")),
+        Outcome::Completed(answer) if answer.error().is_none() => Ok(()),
+        other => Err(format!("{other:?}").into()),
     }
 }
 
@@ -111,39 +114,39 @@ fn insert(rows: u64) -> String {
     )
 }
 
-fn grow(client: &Client, address: &str, mib: u64) -> Result<(), String> {
+fn grow(client: &Client, address: &str, mib: u64) -> Result<(), BoxError> {
     (0..mib).try_for_each(|_| write(client, address, &insert(ROWS_PER_MIB)))
 }
 
-/// Begins to read the image, and stops.
-fn stall(address: &str) -> Result<TcpStream, String> {
-    let begin = || {
+/// Starts a snapshot download and then stops reading.
+fn stall(address: &str) -> Result<TcpStream, BoxError> {
+    let begin = || -> std::io::Result<_> {
         let mut stream = TcpStream::connect(address)?;
         let head = format!("GET /wallaby/image HTTP/1.1\r\nHost: {address}\r\n\r\n");
         stream.write_all(head.as_bytes())?;
         stream.read_exact(&mut [0; 64])?;
         Ok(stream)
     };
-    begin().map_err(|error: std::io::Error| error.to_string())
+    Ok(begin()?)
 }
 
-fn status(client: &Client, address: &str) -> Result<Value, String> {
-    client.json(address, "/status?key=wallaby")
+fn status(client: &Client, address: &str) -> Result<Value, BoxError> {
+    Ok(client.json(address, "/status?key=wallaby")?)
 }
 
-fn wait_recorded(client: &Client, address: &str, index: Option<u64>) -> Result<(), String> {
-    let begun = Instant::now();
+fn wait_recorded(client: &Client, address: &str, index: Option<u64>) -> Result<(), BoxError> {
+    let started = Instant::now();
     while status(client, address)?["checkpoint"]["index"].as_u64() < index {
-        if begun.elapsed() > PATIENCE {
-            return Err(format!("no checkpoint for {PATIENCE:?}"));
+        if started.elapsed() > TIMEOUT {
+            return Err(format!("no checkpoint for {TIMEOUT:?}").into());
         }
-        std::thread::sleep(LOOK_INTERVAL);
+        std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }
 
-/// Until what is in the WAL now is in the main file, and recorded.
-fn wait_moved(client: &Client, address: &str) -> Result<(), String> {
+/// Waits until the checkpoint record covers everything that is currently in the WAL.
+fn wait_checkpointed(client: &Client, address: &str) -> Result<(), BoxError> {
     let now = status(client, address)?["data_index"].as_u64();
     wait_recorded(client, address, now)
 }
@@ -152,8 +155,8 @@ fn wait_moved(client: &Client, address: &str) -> Result<(), String> {
 struct Writers(Vec<Duration>);
 
 impl Writers {
-    /// Writes from several clients while `work` goes on.
-    fn run(address: &str, work: impl FnOnce() -> Result<(), String>) -> Result<Self, String> {
+    /// Writes from several clients while `work` runs.
+    fn run(address: &str, work: impl FnOnce() -> Result<(), BoxError>) -> Result<Self, BoxError> {
         let stop = Arc::new(AtomicBool::new(false));
         let writers: Vec<_> = (0..WRITERS)
             .map(|_| {
@@ -165,7 +168,7 @@ impl Writers {
         stop.store(true, Ordering::Relaxed);
         let mut all = Vec::new();
         for writer in writers {
-            all.extend(writer.join().map_err(|_| "a writer has panicked")??);
+            all.extend(writer.join().map_err(|_| "a writer panicked")??);
         }
         done?;
         all.sort_unstable();
@@ -179,17 +182,17 @@ impl Writers {
     }
 }
 
-fn small_writes(address: &str, stop: &AtomicBool) -> Result<Vec<Duration>, String> {
+fn small_writes(address: &str, stop: &AtomicBool) -> Result<Vec<Duration>, BoxError> {
     let client = Client::new(Duration::from_secs(60));
     let mut times = Vec::new();
     while !stop.load(Ordering::Relaxed) {
-        let begun = Instant::now();
+        let started = Instant::now();
         write(
             &client,
             address,
             "INSERT INTO small(v) VALUES(randomblob(100))",
         )?;
-        times.push(begun.elapsed());
+        times.push(started.elapsed());
     }
     Ok(times)
 }
@@ -214,5 +217,5 @@ fn millis(micros: &Value) -> f64 {
 const ROWS_PER_MIB: u64 = 256;
 const GROW_MIB: u64 = 4;
 const WRITERS: usize = 4;
-const PATIENCE: Duration = Duration::from_secs(300);
-const LOOK_INTERVAL: Duration = Duration::from_millis(10);
+const TIMEOUT: Duration = Duration::from_secs(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);

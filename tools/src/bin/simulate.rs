@@ -1,8 +1,8 @@
-//! Runs whole clusters on simulated time, network and disks, one for each seed:
-//! `cargo run --release -p tools --bin simulate -- --seeds 1..1000`. What else it takes is said in
-//! `wal_tests::simulation::command`.
+//! Runs deterministic cluster simulations with simulated time, network and disks, one per seed:
+//! `cargo run --release -p tools --bin simulate -- --seeds 1..1000`. The other options are
+//! documented in `wal_tests::simulation::command`.
 
-wal_tests::take_over!();
+wal_tests::intercept_libc!();
 
 fn main() -> std::process::ExitCode {
     wal_tests::simulation::command::main(std::env::args().skip(1))

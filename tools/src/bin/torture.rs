@@ -1,26 +1,27 @@
-//! Real nodes under seeded faults, with clients whose every answer is checked.
+//! Fault-injection test that runs real nodes under seeded faults and checks every client response.
 //!
 //! ```text
 //! cargo run --release -p tools --bin torture -- --seed 1 --minutes 10 --schedule all --nodes 5
 //! ```
 //!
-//! Run as root on Linux, each node has a network namespace of its own, and links between them that
-//! delay, lose, repeat, reorder and corrupt; otherwise nodes run on loopback and faults of links
-//! are cuts. The first line says which it is. The exit code is 0 if nothing wrong was found and all
-//! happened that must happen for the run to prove something: see `--lenient`.
+//! When run as root on Linux, each node gets its own network namespace, and the links delay, drop,
+//! duplicate, reorder and corrupt packets. Otherwise the nodes run on loopback and link faults are
+//! partitions. The first output line states the mode. The exit code is 0 if no violation was found
+//! and the run reached the minimum event counts; `--lenient` skips the latter check.
 
 use std::process::ExitCode;
 use std::time::Duration;
 
+use tools::BoxError;
 use wal_tests::torture::{self, Plan, Report, Schedule};
-use wal_tests::workload::Fate;
+use wal_tests::workload::CommitStatus;
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let (plan, lenient) = match parse(&arguments) {
         Ok(parsed) => parsed,
-        Err(why) => {
-            eprintln!("torture: {why}\n{}", usage());
+        Err(error) => {
+            eprintln!("torture: {error}\n{}", usage());
             return ExitCode::from(2);
         }
     };
@@ -32,16 +33,16 @@ fn main() -> ExitCode {
         missing(&report)
     };
     for what in &missing {
-        println!("PROVES NOTHING: {what}");
+        println!("INSUFFICIENT COVERAGE: {what}");
     }
-    if report.wrong().is_empty() && missing.is_empty() {
+    if report.violations().is_empty() && missing.is_empty() {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
     }
 }
 
-fn parse(arguments: &[String]) -> Result<(Plan, bool), String> {
+fn parse(arguments: &[String]) -> Result<(Plan, bool), BoxError> {
     let mut plan = Plan {
         seed: std::process::id().into(),
         nodes: 3,
@@ -63,9 +64,9 @@ fn parse(arguments: &[String]) -> Result<(Plan, bool), String> {
         let number = || {
             value
                 .parse::<u64>()
-                .map_err(|_| format!("{word}: {value:?} is no number"))
+                .map_err(|_| format!("{word}: invalid number {value:?}"))
         };
-        let small = || Ok::<_, String>(usize::try_from(number()?).unwrap_or(usize::MAX));
+        let small = || Ok::<_, BoxError>(usize::try_from(number()?).unwrap_or(usize::MAX));
         match word.as_str() {
             "--clients" => plan.clients = small()?.clamp(1, 200),
             "--events" => plan.events_min = small()?,
@@ -73,43 +74,39 @@ fn parse(arguments: &[String]) -> Result<(Plan, bool), String> {
             "--nodes" => plan.nodes = small()?,
             "--schedule" => {
                 let found = Schedule::named(value);
-                plan.schedule = found.ok_or_else(|| format!("there is no schedule {value:?}"))?;
+                plan.schedule = found.ok_or_else(|| format!("unknown schedule {value:?}"))?;
             }
             "--seconds" => plan.time = Duration::from_secs(number()?),
             "--seed" => plan.seed = number()?,
-            _ => return Err(format!("there is no {word}")),
+            _ => return Err(format!("unknown option {word}").into()),
         }
     }
     match plan.nodes {
         2..=7 => Ok((plan, lenient)),
-        nodes => Err(format!("{nodes} nodes are too few or too many")),
+        nodes => Err(format!("--nodes must be between 2 and 7, got {nodes}").into()),
     }
 }
 
-/// What did not happen although it must, by the length of the run.
+/// Lists the events that occurred too rarely for a run of this length to be meaningful.
 fn missing(report: &Report) -> Vec<String> {
     let minutes = report.plan.time.as_secs() / 60;
     if minutes == 0 || report.plan.schedule.name() != "all" {
         return Vec::new();
     }
-    let counted = &report.counted;
+    let totals = &report.totals;
     let found = [
-        ("elections", counted.elections as u64, 2 * minutes),
-        ("databases installed", counted.installs, minutes),
+        ("elections", totals.elections as u64, 2 * minutes),
+        ("snapshots installed", totals.installs, minutes),
+        ("log truncations", totals.truncations, minutes / 4),
+        ("transactions discarded", totals.discarded, minutes / 4),
         (
-            "entries cut off the end of logs",
-            counted.truncations,
-            minutes / 4,
-        ),
-        ("transactions discarded", counted.discarded, minutes / 4),
-        (
-            "outcomes unknown",
-            report.requests(Fate::Unknown) as u64,
+            "unknown outcomes",
+            report.requests(CommitStatus::Unknown) as u64,
             minutes,
         ),
         (
             "requests",
-            report.requests(Fate::Acknowledged) as u64,
+            report.requests(CommitStatus::Acknowledged) as u64,
             500 * minutes,
         ),
         ("faults", report.faults.total() as u64, 15 * minutes),

@@ -1,7 +1,7 @@
-// Drizzle and knex over rqlite's interface: node builders.js ADDRESS [ADDRESS ...]
+// Tests Drizzle and knex over the rqlite API: node builders.js ADDRESS [ADDRESS ...]
 //
-// Each gets a table of its own and goes on while the leader is replaced: what fails for want of an
-// answer is sent again, as an application does it, to the next node. Ends with "ok:".
+// Each library uses its own table and keeps working during a failover. A request that gets no
+// response is retried on the next node, as an application would do. Prints "ok:" on success.
 'use strict'
 
 const assert = require('node:assert/strict')
@@ -13,11 +13,11 @@ const KnexSqlite = require('knex/lib/dialects/sqlite3')
 
 const ADDRESSES = process.argv.slice(2)
 const ROWS = 600
-const PATIENCE_MS = 60000
+const TIMEOUT_MS = 60000
 
 let at = 0
 
-/// One statement; an Error with `unknown` where nobody says whether it was done.
+/// Executes one statement. Throws an Error with `unknown` set if the outcome is unknown.
 async function request (statement, parameters) {
   let response
   try {
@@ -37,14 +37,14 @@ async function request (statement, parameters) {
   return result
 }
 
-/// Does it until there is an answer. Whatever is done so may be done twice.
-async function surely (what) {
-  const deadline = Date.now() + PATIENCE_MS
+/// Retries until the outcome is known. The operation may run twice, so it must be idempotent.
+async function retry (what) {
+  const deadline = Date.now() + TIMEOUT_MS
   for (;;) {
     try {
       return await what()
     } catch (error) {
-      // Drizzle tells the cause of its errors.
+      // Drizzle wraps the original error in `cause`.
       if (!(error.unknown || error.cause?.unknown) || Date.now() > deadline) throw error
       await new Promise((resolve) => setTimeout(resolve, 100))
     }
@@ -61,13 +61,13 @@ async function withDrizzle () {
     const { values = [] } = await request(statement, parameters)
     return { rows: method === 'get' ? values[0] : values }
   })
-  await surely(() => db.run(sql`CREATE TABLE IF NOT EXISTS drizzle_people
+  await retry(() => db.run(sql`CREATE TABLE IF NOT EXISTS drizzle_people
     (id INTEGER PRIMARY KEY, name TEXT NOT NULL, friend INTEGER)`))
   for (let id = 1; id <= ROWS; id++) {
     const person = { id, name: `person ${id}`, friend: id > 1 ? id - 1 : null }
-    await surely(() => db.insert(people).values(person).onConflictDoNothing())
+    await retry(() => db.insert(people).values(person).onConflictDoNothing())
   }
-  await surely(() => db.update(people).set({ name: 'first' }).where(eq(people.id, 1)))
+  await retry(() => db.update(people).set({ name: 'first' }).where(eq(people.id, 1)))
   const [{ n }] = await db.select({ n: count() }).from(people)
   assert.equal(n, ROWS)
   const last = await db.select().from(people).where(gt(people.id, ROWS - 2))
@@ -78,7 +78,7 @@ async function withDrizzle () {
   assert.equal(deleted.name, 'person 2')
 }
 
-/// knex's dialect of SQLite, without the file.
+/// knex's SQLite dialect, with HTTP requests instead of a database file.
 class KnexRqlite extends KnexSqlite {
   _driver () { return {} }
   async acquireRawConnection () { return {} }
@@ -95,7 +95,7 @@ class KnexRqlite extends KnexSqlite {
 
 async function withKnex () {
   const knex = Knex({ client: KnexRqlite, connection: { filename: 'rqlite' }, useNullAsDefault: true })
-  if (!await surely(() => knex.schema.hasTable('knex_books'))) {
+  if (!await retry(() => knex.schema.hasTable('knex_books'))) {
     await knex.schema.createTable('knex_books', (table) => {
       table.increments('id')
       table.string('title').notNullable().unique()
@@ -105,9 +105,9 @@ async function withKnex () {
   }
   for (let id = 1; id <= ROWS; id++) {
     const book = { id, title: `book ${id}`, year: 1900 + id % 100 }
-    await surely(() => knex('knex_books').insert(book).onConflict('id').ignore())
+    await retry(() => knex('knex_books').insert(book).onConflict('id').ignore())
   }
-  await surely(() => knex('knex_books').where('year', '<', 1950).update({ title: knex.raw("title || '!'") })
+  await retry(() => knex('knex_books').where('year', '<', 1950).update({ title: knex.raw("title || '!'") })
     .where('title', 'not like', '%!'))
   const [{ n }] = await knex('knex_books').count({ n: '*' })
   assert.equal(n, ROWS)

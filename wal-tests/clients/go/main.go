@@ -1,8 +1,8 @@
 // A round trip with gorqlite: wallaby-client-tests ADDRESS LEADER [PART ...]
 //
-// ADDRESS is the node to speak to, LEADER the one that leads (the same one if it is alone), both as
-// host:port. PARTS are what to go through beyond statements: "queue". Credentials, if the node asks
-// for them, are in the environment: RQLITE_USER, RQLITE_PASSWORD.
+// ADDRESS is the node to connect to and LEADER is the leader (the same for a single node), both as
+// host:port. Each PART names an optional feature to test: "queue". If the node requires
+// credentials, set RQLITE_USER and RQLITE_PASSWORD.
 package main
 
 import (
@@ -20,7 +20,7 @@ import (
 
 const name = "\u5f53 'quoted' \U0001f418"
 
-// at is the URL of a node, with the credentials.
+// at returns the URL of a node, including credentials.
 func at(address, query string) string {
 	whole := url.URL{Scheme: "http", Host: address, Path: "/", RawQuery: query}
 	if user := os.Getenv("RQLITE_USER"); user != "" {
@@ -41,7 +41,7 @@ func equal(what string, found, expected interface{}) {
 	}
 }
 
-// fails checks the error of one statement, as the client words it.
+// fails checks the error of one statement, in the client's format.
 func fails(what string, err error, expected string) {
 	expected = "there were 1 statement errors\n" + expected
 	if err == nil || err.Error() != expected {
@@ -122,7 +122,7 @@ func failing(conn *gorqlite.Connection) {
 }
 
 func together(conn *gorqlite.Connection) {
-	// Several statements are one transaction unless the client is told otherwise.
+	// By default, the client sends several statements as one transaction.
 	statements := []string{"INSERT INTO go(id) VALUES(60)", "INSERT INTO go(id) VALUES(1)", "INSERT INTO go(id) VALUES(61)"}
 	results, err := conn.Write(statements)
 	fails("transaction", err, "UNIQUE constraint failed: go.id")
@@ -146,7 +146,7 @@ func together(conn *gorqlite.Connection) {
 }
 
 func cluster(address, leader string) {
-	// By itself the client looks for the leader in /status and /nodes, and speaks to that.
+	// By default, the client discovers the leader through /status and /nodes and connects to it.
 	conn, err := gorqlite.Open(at(address, ""))
 	check(err)
 	defer conn.Close()
@@ -194,10 +194,10 @@ func queue(conn *gorqlite.Connection) {
 	if sequence <= 0 {
 		panic("no sequence number")
 	}
-	// The client cannot ask to wait for the queue.
+	// The client has no option to wait for the queue, so poll.
 	for deadline := time.Now().Add(time.Minute); count(conn, "SELECT count(*) FROM go WHERE id >= 100") != 2; {
 		if time.Now().After(deadline) {
-			panic("the queued rows do not come")
+			panic("timed out waiting for the queued rows")
 		}
 		time.Sleep(50 * time.Millisecond)
 	}

@@ -1,9 +1,8 @@
 // A round trip with rqlite-js: node round_trip.js ADDRESS LEADER [PART ...]
 //
-// ADDRESS is the node to speak to, LEADER the one that leads (the same one if it is alone), both
-// as host:port. PARTS are what to go through beyond statements: "redirect", "queue", "backup",
-// "load". Credentials, if the node asks for them, are in the environment: RQLITE_USER,
-// RQLITE_PASSWORD.
+// ADDRESS is the node to connect to and LEADER is the leader (the same for a single node), both as
+// host:port. Each PART names an optional feature to test: "redirect", "queue", "backup", "load". If
+// the node requires credentials, set RQLITE_USER and RQLITE_PASSWORD.
 'use strict'
 
 const assert = require('node:assert/strict')
@@ -90,7 +89,7 @@ async function errors () {
   assert.equal(await failure(client.query('SELECT * FROM nowhere')), 'no such table: nowhere')
   assert.equal(await failure(client.query('DELETE FROM js')),
     'attempt to change database via query operation')
-  // A refused request is an HTTP error, and this client does not repeat a 400.
+  // A rejected request is an HTTP error, and this client does not retry a 400.
   await assert.rejects(client.execute([]), (error) => error.response.status === 400)
 }
 
@@ -112,13 +111,13 @@ async function status () {
   assert.equal(body.store.ready, true)
   assert.equal(typeof body.build.version, 'string')
   const hosts = [ADDRESS, LEADER].map((address) => `http://${address}`)
-  const answers = await new StatusApiClient(hosts, { authentication }).statusAllHosts()
-  assert.deepEqual(answers.map((answer) => answer.host), hosts)
-  assert.ok(answers.every((answer) => answer.response.status === 200))
+  const responses = await new StatusApiClient(hosts, { authentication }).statusAllHosts()
+  assert.deepEqual(responses.map((response) => response.host), hosts)
+  assert.ok(responses.every((response) => response.response.status === 200))
 }
 
 async function severalHosts () {
-  // A host that does not answer is skipped; the client learns nothing from that but to go on.
+  // The client skips an unreachable host, but does not remember that it is unreachable.
   const hosts = [`http://${ADDRESS}`, `http://${LEADER}`, 'http://127.0.0.1:1']
   const several = new DataApiClient(hosts, { authentication })
   for (let turn = 0; turn < hosts.length; turn += 1) {
@@ -130,16 +129,16 @@ async function severalHosts () {
 async function credentials () {
   const wrong = { authentication: { username: USER, password: 'wrong' } }
   for (const options of [wrong, {}]) {
-    const refused = new DataApiClient(HOST, options)
+    const rejected = new DataApiClient(HOST, options)
     const unauthorized = (error) => error.response.status === 401
-    await assert.rejects(refused.query('SELECT 1'), unauthorized)
-    await assert.rejects(refused.execute('DELETE FROM js'), unauthorized)
+    await assert.rejects(rejected.query('SELECT 1'), unauthorized)
+    await assert.rejects(rejected.execute('DELETE FROM js'), unauthorized)
   }
 }
 
 async function redirects () {
-  // The client sends no such parameter by itself any more, but still follows what it leads to. It
-  // means to remember the leader then, and never does: it compares hosts path and all.
+  // The client no longer sends `redirect` itself, but still follows redirects. It fails to remember
+  // the leader afterwards, because its host comparison includes the path.
   const sql = "INSERT INTO js(id, name) VALUES(70, 'redirected')"
   const { status, body } = await client.post('/db/execute?redirect', sql, { useLeader: true })
   assert.deepEqual([status, body], [200, { results: [{ last_insert_id: 70, rows_affected: 1 }] }])
@@ -171,9 +170,9 @@ async function backup () {
 async function load () {
   const api = new BackupApiClient(HOST, { authentication })
   const sql = "CREATE TABLE js_loaded (id INTEGER);\nINSERT INTO js_loaded VALUES(5);\n"
-  const answer = JSON.parse(await collected(await api.load(sql)))
-  assert.equal(answer.error, undefined)
-  assert.equal(answer.results[0].error, undefined)
+  const response = JSON.parse(await collected(await api.load(sql)))
+  assert.equal(response.error, undefined)
+  assert.equal(response.results[0].error, undefined)
   assert.deepEqual(await rows('SELECT id FROM js_loaded'), [{ id: 5 }])
 }
 

@@ -1,8 +1,8 @@
-// A write of unknown outcome is sent once: node unknown.js ADDRESS PID PID
+// Checks that a write with an unknown outcome is not retried: node unknown.js ADDRESS PID PID
 //
-// The client repeats what is answered with one of the statuses in its list, POST or not. This
-// stops the other nodes of a cluster of three while writes through ADDRESS are on their way, until
-// some are answered with "outcome unknown", and then looks whether any is there twice.
+// The client retries certain HTTP statuses, even for POST. This script stops the other two nodes of
+// a three-node cluster during writes through ADDRESS, until some writes fail with "outcome
+// unknown". It then checks that no row was inserted twice.
 'use strict'
 
 const assert = require('node:assert/strict')
@@ -15,10 +15,10 @@ const client = new DataApiClient(`http://${ADDRESS}`)
 const signal = (name) => PIDS.forEach((pid) => process.kill(Number(pid), name))
 const ROUNDS = 20
 
-// What became of each write: 'acknowledged', or the text of its refusal.
-const fates = new Map()
+// The outcome of each write: 'acknowledged', or the error text.
+const outcomes = new Map()
 
-// Answers of unknown outcome, those that the client does not show included.
+// Counts "outcome unknown" responses, including those that the client hides.
 let unknown = 0
 axios.interceptors.response.use(undefined, (error) => {
   unknown += JSON.stringify(error.response?.data ?? '').includes('outcome unknown') ? 1 : 0
@@ -30,9 +30,9 @@ async function write (name) {
   try {
     const { body } = await client.post('/db/execute?timeout=700ms', sql)
     assert.deepEqual(body.results[0].error, undefined)
-    fates.set(name, 'acknowledged')
+    outcomes.set(name, 'acknowledged')
   } catch (error) {
-    fates.set(name, JSON.stringify(error.response?.data ?? error.message))
+    outcomes.set(name, JSON.stringify(error.response?.data ?? error.message))
   }
 }
 
@@ -50,7 +50,7 @@ async function main () {
   const created = await client.execute('CREATE TABLE once (name TEXT)')
   assert.equal(created.hasError(), false)
   for (let round = 0; round < ROUNDS && unknown === 0; round += 1) {
-    // A chain of writes, so that one is on its way at whatever moment the others stop.
+    // Write continuously, so that a write is in flight whenever the other nodes stop.
     let stopped = false
     const chain = async (lane) => {
       for (let i = 0; !stopped; i += 1) {
@@ -74,12 +74,12 @@ async function main () {
     'SELECT name, count(*) FROM once GROUP BY name', { level: 'strong' })
   const counts = new Map(body.results[0].values)
   for (const [name, count] of counts) {
-    assert.equal(count, 1, `${name} is there ${count} times; its fate was: ${fates.get(name)}`)
+    assert.equal(count, 1, `${name} was inserted ${count} times; outcome: ${outcomes.get(name)}`)
   }
-  for (const [name, fate] of fates) {
-    assert.ok(fate !== 'acknowledged' || counts.has(name), `${name} was acknowledged and is lost`)
+  for (const [name, outcome] of outcomes) {
+    assert.ok(outcome !== 'acknowledged' || counts.has(name), `${name} was acknowledged and is lost`)
   }
-  console.log(`ok: ${fates.size} writes, ${unknown} of unknown outcome`)
+  console.log(`ok: ${outcomes.size} writes, ${unknown} of unknown outcome`)
 }
 
 main().catch((error) => {

@@ -1,7 +1,7 @@
-"""Sends mails to Mailpit and looks whether it kept them: python mail.py SMTP_PORT HTTP_PORT
+"""Sends messages to Mailpit and checks that it stored them: python mail.py SMTP_PORT HTTP_PORT
 
-A mail that is not accepted is sent again, as mail servers do; so it may be there twice, and never not
-at all.
+A message that is not accepted is sent again, as a mail server would do. Duplicates are therefore
+allowed, but losses are not.
 """
 
 import json
@@ -11,14 +11,14 @@ import time
 import urllib.request
 
 MAILS = 400
-PATIENCE = 60
+TIMEOUT = 60
 
 smtp, http = (int(port) for port in sys.argv[1:])
 
 
 def send(number):
     text = f"Subject: number {number}\r\nMessage-ID: <{number}@example.org>\r\n\r\nmail {number}\r\n"
-    with smtplib.SMTP("127.0.0.1", smtp, timeout=PATIENCE) as server:
+    with smtplib.SMTP("127.0.0.1", smtp, timeout=TIMEOUT) as server:
         server.sendmail("fiona@example.org", ["declan@example.org"], text)
 
 
@@ -26,7 +26,7 @@ def stored():
     subjects, start = [], 0
     while True:
         url = f"http://127.0.0.1:{http}/api/v1/messages?limit=100&start={start}"
-        page = json.load(urllib.request.urlopen(url, timeout=PATIENCE))["messages"]
+        page = json.load(urllib.request.urlopen(url, timeout=TIMEOUT))["messages"]
         if not page:
             return subjects
         subjects += [mail["Subject"] for mail in page]
@@ -35,7 +35,7 @@ def stored():
 
 sent_again = 0
 for number in range(MAILS):
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + TIMEOUT
     while True:
         try:
             send(number)

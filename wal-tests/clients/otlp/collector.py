@@ -1,9 +1,9 @@
-"""A collector of OpenTelemetry: prints each span and each metric that it is sent, one JSON a line.
+"""An OpenTelemetry collector that prints each received span and metric as one line of JSON.
 
-collector.py PORT SERVICES [CERTIFICATE KEY AUTHORITY]
+collector.py PORT SERVICES [CERTIFICATE KEY CA]
 
-SERVICES: traces, metrics, or both with a comma. With the files it speaks TLS, and demands a
-certificate of that authority.
+SERVICES is "traces", "metrics" or "traces,metrics". With the three files, the collector uses TLS
+and requires a client certificate signed by the given CA.
 """
 
 import asyncio
@@ -22,17 +22,17 @@ def attributes(owner):
     return {each.key: getattr(each.value, each.value.WhichOneof("value")) for each in owner.attributes}
 
 
-def tell(what, resource, item, **more):
+def emit(what, resource, item, **more):
     shown = MessageToDict(item, always_print_fields_with_no_presence=True)
     line = {"what": what, "resource": attributes(resource), **shown, **more}
     print(json.dumps(line), flush=True)
 
 
-def tell_spans(request):
+def emit_spans(request):
     for of_resource in request.resource_spans:
         for of_scope in of_resource.scope_spans:
             for span in of_scope.spans:
-                tell(
+                emit(
                     "span",
                     of_resource.resource,
                     span,
@@ -44,21 +44,21 @@ def tell_spans(request):
                 )
 
 
-def tell_metrics(request):
+def emit_metrics(request):
     for of_resource in request.resource_metrics:
         for of_scope in of_resource.scope_metrics:
             for metric in of_scope.metrics:
-                tell("metric", of_resource.resource, metric)
+                emit("metric", of_resource.resource, metric)
 
 
-def handler(request_type, response_type, tell_all):
+def handler(request_type, response_type, emit_all):
     async def export(stream):
         request = await stream.recv_message()
         sent = request.SerializeToString(deterministic=True)
         request.DiscardUnknownFields()
         known = request.SerializeToString(deterministic=True)
-        assert sent == known, "there are fields that nobody knows"
-        tell_all(request)
+        assert sent == known, "the request has unknown fields"
+        emit_all(request)
         await stream.send_message(response_type())
 
     return Handler(export, Cardinality.UNARY_UNARY, request_type, response_type)
@@ -78,13 +78,13 @@ SERVICES = {
         "trace.v1.TraceService",
         traces.ExportTraceServiceRequest,
         traces.ExportTraceServiceResponse,
-        tell_spans,
+        emit_spans,
     ),
     "metrics": Service(
         "metrics.v1.MetricsService",
         metrics.ExportMetricsServiceRequest,
         metrics.ExportMetricsServiceResponse,
-        tell_metrics,
+        emit_metrics,
     ),
 }
 
@@ -92,8 +92,8 @@ SERVICES = {
 async def main(port, services, *files):
     context = None
     if files:
-        certificate, key, authority = files
-        context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=authority)
+        certificate, key, ca = files
+        context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=ca)
         context.load_cert_chain(certificate, key)
         context.verify_mode = ssl.CERT_REQUIRED
         context.set_alpn_protocols(["h2"])

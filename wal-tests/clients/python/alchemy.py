@@ -1,6 +1,6 @@
 """A round trip with SQLAlchemy through sqlalchemy-rqlite: alchemy.py ADDRESS LEADER
 
-Credentials, if the node asks for them, are in the environment: RQLITE_USER, RQLITE_PASSWORD.
+If the node requires credentials, set RQLITE_USER and RQLITE_PASSWORD.
 """
 
 import datetime
@@ -13,7 +13,7 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 
 ADDRESS, LEADER = sys.argv[1:3]
-MOMENT = datetime.datetime(2024, 1, 2, 3, 4, 5, 678)
+TIMESTAMP = datetime.datetime(2024, 1, 2, 3, 4, 5, 678)
 
 
 class Base(orm.DeclarativeBase):
@@ -49,19 +49,19 @@ def equal(found, expected, what):
 
 
 def ours(names):
-    """Without those of other tests."""
+    """Filters out the tables of other tests."""
     return [name for name in names if name in Base.metadata.tables]
 
 
 def connect(address):
-    # The driver returns dates as objects already, which SQLAlchemy is told with native_datetime.
+    # The driver already returns dates as objects; native_datetime tells SQLAlchemy so.
     host, port = address.rsplit(":", 1)
     url = sa.URL.create("rqlite+pyrqlite", os.environ.get("RQLITE_USER"),
                         os.environ.get("RQLITE_PASSWORD"), host, int(port))
     engine = sa.create_engine(url, native_datetime=True)
     with engine.connect() as connection:
         version = connection.execute(sa.text("SELECT sqlite_version()")).scalar_one()
-    # The dialect does not ask for the version, without which SQLAlchemy cannot reflect columns.
+    # The dialect does not query the version, which SQLAlchemy needs to reflect columns.
     engine.dialect.server_version_info = tuple(int(part) for part in version.split("."))
     return engine
 
@@ -70,8 +70,8 @@ def books(engine):
     with orm.Session(engine) as session:
         tove = Author(name="Tove \u5f53")
         tove.books.append(Book(
-            title="it's \"quoted\" & <marked>", written=MOMENT, printed=MOMENT.date(),
-            sold_at=MOMENT, in_print=True, cover=bytes(range(256)), weight=1.5,
+            title="it's \"quoted\" & <marked>", written=TIMESTAMP, printed=TIMESTAMP.date(),
+            sold_at=TIMESTAMP, in_print=True, cover=bytes(range(256)), weight=1.5,
             price=decimal.Decimal("12.25"), isbn=2**62 + 1))
         tove.books.append(Book(in_print=False))
         session.add(tove)
@@ -80,7 +80,7 @@ def books(engine):
     with orm.Session(engine) as session:
         first, second = session.scalars(sa.select(Author)).one().books
         equal((first.title, first.written, first.printed, first.sold_at),
-              ("it's \"quoted\" & <marked>", MOMENT, MOMENT.date(), MOMENT), "texts and times")
+              ("it's \"quoted\" & <marked>", TIMESTAMP, TIMESTAMP.date(), TIMESTAMP), "texts and times")
         equal((first.in_print, first.cover, first.weight, first.price, first.isbn),
               (True, bytes(range(256)), 1.5, decimal.Decimal("12.25"), 2**62 + 1), "values")
         equal((second.title, second.written, second.in_print, second.cover, second.price),
@@ -89,7 +89,7 @@ def books(engine):
 
 def changes(engine):
     with orm.Session(engine) as session:
-        # SQLAlchemy checks the row counts of these by itself.
+        # SQLAlchemy itself checks the row counts of these statements.
         book = session.get(Book, 2)
         book.title = "renamed"
         session.commit()
@@ -157,7 +157,7 @@ def main():
     logging.disable(logging.CRITICAL)
     engine = connect(ADDRESS)
     Base.metadata.create_all(engine)
-    Base.metadata.create_all(engine)  # Finds that all are there.
+    Base.metadata.create_all(engine)  # Must detect that all tables exist.
     steps = [books, changes, errors, reflection]
     for step in steps:
         step(engine)

@@ -1,8 +1,8 @@
 """A round trip with pyrqlite, the DB-API client: dbapi.py ADDRESS LEADER [PART ...]
 
-ADDRESS is the node to speak to, LEADER the one that leads (the same one if it is alone), both as
-host:port. PARTS are what to go through beyond statements: "redirect", "queue". Credentials, if
-the node asks for them, are in the environment: RQLITE_USER, RQLITE_PASSWORD.
+ADDRESS is the node to connect to and LEADER is the leader (the same for a single node), both as
+host:port. Each PART names an optional feature to test: "redirect", "queue". If the node requires
+credentials, set RQLITE_USER and RQLITE_PASSWORD.
 """
 
 import datetime
@@ -33,7 +33,7 @@ def rows(connection, sql, parameters=None, **options):
 
 
 def failure(connection, sql):
-    """The text with which a statement fails."""
+    """Returns the error message of a statement that must fail."""
     try:
         connection.cursor().execute(sql)
     except dbapi.Error as error:
@@ -73,7 +73,7 @@ def writing(connection):
 def reading(connection):
     for level in (None, "none", "weak", "linearizable", "strong"):
         if level == "none" and ADDRESS != LEADER:
-            continue  # Local to a follower: true, and perhaps old.
+            continue  # A local read on a follower may be stale.
         found = rows(connection, "SELECT id, name, data FROM py WHERE id < 3", consistency=level)
         equal(found, [(1, "fiona", b"\x00\xde\xad\xff"),
                       (2, "\u5f53 'quoted' \U0001f418", None)], f"rows at {level}")
@@ -93,14 +93,14 @@ def reading(connection):
 def types(_):
     connection = connect(detect_types=dbapi.PARSE_DECLTYPES)
     big, day = 2**63 - 1, datetime.date(2024, 2, 29)
-    moment = datetime.datetime(2024, 2, 29, 23, 59, 58, 120000)
+    timestamp = datetime.datetime(2024, 2, 29, 23, 59, 58, 120000)
     cursor = connection.cursor()
     cursor.execute("INSERT INTO py_types VALUES(?, ?, ?, ?, ?, ?)",
-                   (big, 1e-7, True, day, moment, None))
+                   (big, 1e-7, True, day, timestamp, None))
     cursor.execute("INSERT INTO py_types VALUES(?, ?, ?, ?, ?, ?)",
                    (-big - 1, 1e21, False, None, None, None))
     found = rows(connection, "SELECT i, r, b, d, t, n FROM py_types ORDER BY i DESC")
-    equal(found, [(big, 1e-7, True, day, moment, None),
+    equal(found, [(big, 1e-7, True, day, timestamp, None),
                   (-big - 1, 1e21, False, None, None, None)], "types")
     equal([type(value) for value in found[0]],
           [int, float, bool, datetime.date, datetime.datetime, type(None)], "their classes")
@@ -132,7 +132,7 @@ def transactions(connection):
     equal(rows(connection, "SELECT count(*) FROM py WHERE id >= 200"), [(0,)], "rolled back")
     cursor.executemany("INSERT INTO py(id, name) VALUES(?, ?)", [(200, "a"), (201, "b")])
     equal(rows(connection, "SELECT count(*) FROM py WHERE id >= 200"), [(2,)], "committed")
-    # These mean nothing to rqlite and must not disturb.
+    # These calls have no effect with rqlite, and must not fail.
     connection.commit()
     connection.rollback()
     connection.ping()

@@ -1,13 +1,16 @@
-"""moto's S3 with faults, behind TLS: `faults.py PORT SEED PERCENT COUNT CERTIFICATE KEY`. The
-file COUNT says how many there were. There is a bucket called `bucket`.
+"""moto's S3 server over TLS, with fault injection.
 
-throttled   503, and nothing is done
-lost        it is done, and the answer is 500: whoever asks again has it done twice
-cut         it is done, and half of the answer arrives
-late        it is done after a moment
-disordered  a listing in another order
+    faults.py PORT SEED PERCENT COUNT CERTIFICATE KEY
 
-Below `away/` there is one fault only: the second part of an object is throttled a dozen times.
+The number of injected faults is written to the file COUNT. The server has one bucket, `bucket`.
+
+    throttled   responds with 503 without executing the request
+    lost        executes the request but responds with 500, so a retry executes it twice
+    cut         executes the request and sends half of the response
+    late        executes the request after a short delay
+    disordered  shuffles a listing
+
+Under `away/`, the only fault is that the second part of a multipart upload is throttled 12 times.
 """
 
 import random
@@ -33,7 +36,7 @@ class Faults:
         self.percent = percent
         self.lock = threading.Lock()
         self.made = 0
-        self.absence = iter(["throttled"] * 12)
+        self.outage = iter(["throttled"] * 12)
 
     def draw(self, is_listing):
         with self.lock:
@@ -47,7 +50,7 @@ class Faults:
     def __call__(self, environ, start_response):
         query = environ["QUERY_STRING"]
         if "/away/" in environ["PATH_INFO"]:
-            fault = next(self.absence, None) if "partNumber=2" in query else None
+            fault = next(self.outage, None) if "partNumber=2" in query else None
         else:
             fault = self.draw("list-type" in query)
         if fault == "throttled":
@@ -56,8 +59,8 @@ class Faults:
             return [b"<Error><Code>SlowDown</Code></Error>"]
         if fault == "late":
             time.sleep(0.05)
-        answer = []
-        body = b"".join(self.store(environ, lambda *head, **_: answer.append(head)))
+        response = []
+        body = b"".join(self.store(environ, lambda *head, **_: response.append(head)))
         if fault == "lost":
             start_response("500 Internal Server Error", [])
             return [b"<Error><Code>InternalError</Code></Error>"]
@@ -65,7 +68,7 @@ class Faults:
             entries = re.findall(rb"<Contents>.*?</Contents>", body, re.DOTALL)
             shuffled = self.random.sample(entries, len(entries))
             body = re.sub(rb"<Contents>.*?</Contents>", lambda _: shuffled.pop(), body, flags=re.DOTALL)
-        start_response(*answer[0][:2])
+        start_response(*response[0][:2])
         return self.cut(environ, body) if fault == "cut" else [body]
 
     @staticmethod

@@ -1,4 +1,4 @@
-"""Has SQLAlchemy's own suite for dialects run with the rqlite dialect as it is published."""
+"""Configures SQLAlchemy's dialect test suite to use the published rqlite dialect."""
 
 import pytest
 from sqlalchemy.dialects import registry
@@ -12,7 +12,7 @@ from sqlalchemy.testing.plugin.pytestplugin import *  # noqa: E402,F401,F403
 
 
 def _server_version(self, connection):
-    """The dialect does not say it, and SQLAlchemy decides by it how to read schemas."""
+    """The dialect does not report the version, which SQLAlchemy needs to reflect schemas."""
     version = connection.exec_driver_sql("SELECT sqlite_version()").scalar()
     return tuple(int(part) for part in version.split("."))
 

@@ -1,4 +1,4 @@
-"""What the suite is not to ask of a database that has one schema and keeps nothing for a connection."""
+"""Excludes the tests that need multiple schemas or per-connection state."""
 
 from sqlalchemy.testing import exclusions
 from sqlalchemy.testing.requirements import SuiteRequirements

@@ -1,13 +1,17 @@
-//! `wallaby serve` over the VFS of `wal_tests::faulty_vfs`, with the few flags that tests give it.
-//! A node that goes out of service is left running, so that it can be asked why.
+//! A minimal `wallaby serve` with fault injection, running on `wal_tests::faulty_vfs`.
 //!
-//! The Unix socket `DATA-DIRECTORY.control` takes one line per connection and answers with one: a
-//! fault to arm ("ok"), `disarm` or `state` ("struck" or "waiting"), or `halt` with the line of its
-//! log at which the process is to stop ("ok"; see `wal_tests::halt`). The variable `WAL_HALT_AT`
-//! names such a line from the start.
+//! Only the flags that tests use are supported. A node that goes out of service keeps running, so
+//! that a test can query the reason.
 //!
-//! With the variable `WAL_TRACE` it appends all that it does to its files to the file
-//! `DATA-DIRECTORY.trace`, and with `WAL_FAULT` one of these calls fails (`wal_tests::recorder`).
+//! The Unix socket `DATA-DIRECTORY.control` accepts one command line per connection:
+//!
+//! * A VFS fault arms that fault. The reply is "ok".
+//! * `disarm` and `state` reply "triggered" or "armed".
+//! * `halt` followed by a halt point stops the process at that log line (see `wal_tests::halt`).
+//!   The reply is "ok". `WAL_HALT_AT` sets a halt point at startup.
+//!
+//! If `WAL_TRACE` is set, every file operation is appended to `DATA-DIRECTORY.trace`. `WAL_FAULT`
+//! makes one of those operations fail (see `wal_tests::recorder`).
 
 #[path = "../interposed.rs"]
 mod interposed;
@@ -34,7 +38,7 @@ fn main() -> std::process::ExitCode {
     {
         halt::arm(halt);
     }
-    let logged: Targets = LOGGED.parse().expect("targets and their levels");
+    let logged: Targets = LOG_FILTER.parse().expect("invalid log filter");
     let lines = tracing_subscriber::fmt::layer()
         .with_writer(|| halt::Log)
         .with_ansi(false);
@@ -42,11 +46,11 @@ fn main() -> std::process::ExitCode {
         .with(lines)
         .with(logged)
         .init();
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let runtime = tokio::runtime::Runtime::new().expect("failed to start the runtime");
     match runtime.block_on(serve()) {
         Ok(()) => std::process::ExitCode::SUCCESS,
         Err(error) => {
-            // Nobody is left to be told if stderr is gone.
+            // A failed write to stderr cannot be reported.
             let _ = writeln!(std::io::stderr(), "node_with_faults: {error}");
             std::process::ExitCode::FAILURE
         }
@@ -57,13 +61,13 @@ async fn serve() -> Result<(), Box<dyn std::error::Error>> {
     let (options, http_addr) = options(std::env::args().skip(1))?;
     record(&options.data_dir)?;
     let control = options.data_dir.with_extension("control");
-    // Left over from the process before, or not there.
+    // Remove the socket of the previous process, if any.
     let _ = std::fs::remove_file(&control);
     let control = UnixListener::bind(control)?;
     std::thread::spawn(move || {
         for stream in control.incoming().flatten() {
-            // A test that does not wait for the answer has no use for it.
-            let _ = obey(&stream);
+            // The test may disconnect without reading the reply.
+            let _ = handle_control(&stream);
         }
     });
     let listener = TcpListener::bind(&http_addr).await?;
@@ -92,7 +96,7 @@ fn record(data_dir: &Path) -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-fn obey(mut stream: &UnixStream) -> std::io::Result<()> {
+fn handle_control(mut stream: &UnixStream) -> std::io::Result<()> {
     let mut line = String::new();
     BufReader::new(stream).read_line(&mut line)?;
     if let Some(halt) = line.strip_prefix("halt ") {
@@ -102,20 +106,20 @@ fn obey(mut stream: &UnixStream) -> std::io::Result<()> {
                 .as_bytes(),
         );
     }
-    let answer = match (line.trim(), line.parse()) {
-        ("disarm", _) if faulty_vfs::disarm() => "waiting".to_owned(),
-        ("state", _) if faulty_vfs::is_armed() => "waiting".to_owned(),
-        ("disarm" | "state", _) => "struck".to_owned(),
+    let reply = match (line.trim(), line.parse()) {
+        ("disarm", _) if faulty_vfs::disarm() => "armed".to_owned(),
+        ("state", _) if faulty_vfs::is_armed() => "armed".to_owned(),
+        ("disarm" | "state", _) => "triggered".to_owned(),
         (_, Ok(fault)) => {
             faulty_vfs::arm(fault);
             "ok".to_owned()
         }
         (_, Err(error)) => error,
     };
-    stream.write_all(answer.as_bytes())
+    stream.write_all(reply.as_bytes())
 }
 
-/// Reads `serve`, flags with their values, and the data directory.
+/// Parses `serve`, flags with their values, and the data directory.
 fn options(
     mut arguments: impl Iterator<Item = String>,
 ) -> Result<(NodeOptions, String), Box<dyn std::error::Error>> {
@@ -123,7 +127,7 @@ fn options(
     let mut data_dir = None;
     while let Some(argument) = arguments.next() {
         if argument.starts_with('-') {
-            let value = arguments.next().ok_or("a flag without a value")?;
+            let value = arguments.next().ok_or("missing flag value")?;
             flags.push((argument, value));
         } else if argument != "serve" {
             data_dir = Some(PathBuf::from(argument));
@@ -138,8 +142,8 @@ fn options(
             "-raft-addr" => options.raft_addr = value,
             "-join" => options.join = value.split(',').map(str::to_owned).collect(),
             "-bootstrap-expect" => options.bootstrap_expect = value.parse()?,
-            "-raft-heartbeat-timeout" => options.heartbeat = Some(span(&value)?),
-            "-raft-election-timeout" => options.election = Some(span(&value)?),
+            "-raft-heartbeat-timeout" => options.heartbeat = Some(parse_duration(&value)?),
+            "-raft-election-timeout" => options.election = Some(parse_duration(&value)?),
             "-log-tail" => options.log_tail_bytes = value.parse()?,
             "-log-segment" => options.log_segment_bytes = value.parse()?,
             "-raft-snap-wal-size" => options.checkpoint_wal_bytes = value.parse()?,
@@ -150,22 +154,23 @@ fn options(
             "-die-with-parent" => rustix::process::set_parent_process_death_signal(Some(
                 rustix::process::Signal::KILL,
             ))?,
-            _ => return Err(format!("the flag {flag} is not known here").into()),
+            _ => return Err(format!("unsupported flag {flag}").into()),
         }
     }
     let http_addr = options.http_adv_addr.clone();
     Ok((options, http_addr))
 }
 
-/// Reads `250ms` or `1s`.
-fn span(text: &str) -> Result<Duration, std::num::ParseIntError> {
+/// Parses a duration such as `250ms` or `1s`.
+fn parse_duration(text: &str) -> Result<Duration, std::num::ParseIntError> {
     match text.strip_suffix("ms") {
         Some(millis) => Ok(Duration::from_millis(millis.parse()?)),
         None => Ok(Duration::from_secs(text.trim_end_matches('s').parse()?)),
     }
 }
 
-/// Every step of a transfer of the database is a line, so that tests can halt there.
-const LOGGED: &str = "info,openraft=off,quinn=warn,quinn_proto=warn,rustls=warn,\
-    wallaby_node::peers::image_receiver=trace,wallaby_node::peers::image_sender=trace,\
-    wallaby_node::store::owner=debug,wallaby_node::store::recovery=debug,wallaby_node::store::spool=trace";
+/// The log filter. Every step of a snapshot transfer is logged, so that tests can halt there.
+const LOG_FILTER: &str = "info,openraft=off,quinn=warn,quinn_proto=warn,rustls=warn,\
+    wallaby_node::peers::snapshot_receiver=trace,wallaby_node::peers::snapshot_sender=trace,\
+    wallaby_node::store::writer_thread=debug,wallaby_node::store::recovery=debug,\
+    wallaby_node::store::spool=trace";

@@ -1,51 +1,53 @@
-//! The list-append checker, after Elle: finds out from the lists that were read in which order
-//! transactions wrote, derives what depends on what, and looks for circles. It does not look at
-//! indexes or places that the server gave.
+//! A list-append checker based on Elle (Kingsbury and Alvaro, 2020).
 //!
-//! Verified, of all transactions that append to lists or read them at a level that promises the
-//! newest, together: strict serializability, as far as lists show it. Each circle is named:
+//! The checker infers the version order of each list from the values that were read, builds the
+//! dependency graph of the transactions, and searches it for cycles. It does not use the log
+//! indexes or journal positions that the server reported.
 //!
-//! | Name | The circle has |
+//! Verified: strict serializability, as far as the lists reveal it, of all transactions that append
+//! to lists or read them at level linearizable or strong. Cycles are classified as in Adya (1999):
+//!
+//! | Name | Edges in the cycle |
 //! |---|---|
-//! | G0 | only writes over writes |
-//! | G1c | also reads of what was written |
-//! | G-single | one write over what was read (a lost update, a stale or a skewed read) |
-//! | G2 | more than one (write skew, a long fork) |
-//! | ... in real time | also something that was over before something else began |
+//! | G0 | only write-write |
+//! | G1c | write-write and write-read |
+//! | G-single | exactly one read-write (lost update, stale read, read skew) |
+//! | G2 | more than one read-write (write skew, long fork) |
+//! | ... in real time | also real-time precedence |
 //!
-//! And without circles: reads of what was refused (G1a), of what was not yet all of it (G1b), of
-//! what nobody wrote, of something twice, of lists that contradict each other, and of less than the
-//! transaction itself had written.
+//! The checker also detects aborted reads (G1a), intermediate reads (G1b), elements that were never
+//! written, duplicate elements, incompatible list orders, and transactions that miss their own
+//! writes.
 //!
-//! Not verified: keys that nobody read; transactions that read nothing and write what nobody reads;
-//! reads at the levels none and weak; operations on other tables. A transaction of unknown fate
-//! counts as soon as somebody saw a part of it, and never earlier.
+//! Not verified: keys that were never read; transactions that read nothing and whose writes are
+//! never read; reads at levels none and weak; operations on other tables. A transaction with an
+//! unknown outcome counts as committed only once one of its writes has been observed.
 
 use std::collections::{HashMap, HashSet};
 
 use super::order::{Graph, Reason};
-use crate::history::{Action, Answer, Fate, Operation};
+use crate::history::{Action, CommitStatus, Operation, Output};
 
-/// A contradiction. Operations are named by their numbers.
+/// A consistency anomaly. Operations are identified by their IDs.
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum Anomaly {
-    /// G1a: this operation read what that one was refused.
+    /// G1a: the first operation read a write of the second, which was rejected.
     AbortedRead(u64, u64),
-    /// Operations each of which must be before the next, and the last before the first.
-    Circle(&'static str, Vec<(u64, Reason)>),
-    /// This operation read a list that does not begin as, or is not the beginning of, another one.
+    /// A dependency cycle: each operation must precede the next, and the last the first.
+    Cycle(&'static str, Vec<(u64, Reason)>),
+    /// The operation read a list that is not a prefix of the longest list read for that key.
     ContradictingLists(u64),
-    /// This operation read an element twice.
+    /// The operation read a list with a duplicate element.
     Duplicate(u64),
-    /// G1b: this operation read a part of what that one wrote.
+    /// G1b: the first operation read an intermediate write of the second.
     IntermediateRead(u64, u64),
-    /// This operation did not read what it wrote itself.
+    /// The operation's reads are inconsistent with its own earlier reads or writes.
     Internal(u64),
-    /// This operation read an element that nobody wrote.
-    Invented(u64, i64),
+    /// The operation read an element that was never written.
+    Phantom(u64, i64),
 }
 
-/// All anomalies; none is what one wants to see.
+/// Returns all anomalies, sorted.
 #[must_use]
 pub fn check(operations: &[Operation]) -> Vec<Anomaly> {
     let transactions: Vec<&Operation> = operations.iter().filter(|it| takes_part(it)).collect();
@@ -54,7 +56,7 @@ pub fn check(operations: &[Operation]) -> Vec<Anomaly> {
     let mut graph = Graph::new(transactions.len());
     lists.add_edges(&transactions, &mut graph);
     add_real_time(&transactions, &mut graph);
-    found.extend(name_circles(&transactions, &graph));
+    found.extend(classify_cycles(&transactions, &graph));
     found.sort();
     found.dedup();
     found
@@ -65,13 +67,14 @@ fn takes_part(operation: &Operation) -> bool {
     operation.is_current() && operation.actions.iter().any(lists)
 }
 
-/// What the lists that were read tell.
+/// The version orders and reads inferred from a history.
 struct Lists {
-    /// Who appended what, and whether it was the last that it appended there.
+    /// Maps key and element to the appending transaction, and whether the element was that
+    /// transaction's last append to the key.
     writers: HashMap<(u64, i64), (usize, bool)>,
-    /// The longest list that was read of each key.
+    /// The longest list that was read for each key.
     orders: HashMap<u64, Vec<i64>>,
-    /// What each transaction read of a key before it wrote to it: transaction, key, elements.
+    /// External reads: transaction, key, and the number of elements written by other transactions.
     reads: Vec<(usize, u64, usize)>,
 }
 
@@ -91,13 +94,13 @@ impl Lists {
             }
         }
         for (at, transaction) in transactions.iter().enumerate() {
-            lists.judge(at, transaction, transactions, found);
+            lists.check_reads(at, transaction, transactions, found);
         }
         lists
     }
 
-    /// Looks at what one transaction read.
-    fn judge(
+    /// Checks and records the reads of one transaction.
+    fn check_reads(
         &mut self,
         at: usize,
         transaction: &Operation,
@@ -116,10 +119,10 @@ impl Lists {
         }
         let mut own: HashMap<u64, Vec<i64>> = HashMap::new();
         let mut seen: HashMap<u64, Vec<i64>> = HashMap::new();
-        for (action, answer) in transaction.actions.iter().zip(&transaction.answers) {
-            match (action, answer) {
+        for (action, output) in transaction.actions.iter().zip(&transaction.outputs) {
+            match (action, output) {
                 (Action::Append { key, value }, _) => own.entry(*key).or_default().push(*value),
-                (Action::ReadList(key), Answer::Numbers(list)) => {
+                (Action::ReadList(key), Output::Numbers(list)) => {
                     let own = own.get(key).map_or(&[][..], Vec::as_slice);
                     let Some(foreign) = list.strip_suffix(own) else {
                         found.push(Anomaly::Internal(id));
@@ -135,12 +138,12 @@ impl Lists {
             }
         }
         for (key, list) in seen {
-            self.judge_elements(at, transactions, key, &list, found);
+            self.check_elements(at, transactions, key, &list, found);
         }
     }
 
-    /// Looks at where the elements of a list come from that others wrote.
-    fn judge_elements(
+    /// Checks the origin of the list elements that other transactions wrote.
+    fn check_elements(
         &self,
         at: usize,
         transactions: &[&Operation],
@@ -153,8 +156,10 @@ impl Lists {
         for &value in list {
             last = self.writers.get(&(key, value)).copied();
             match last {
-                None => found.push(Anomaly::Invented(id, value)),
-                Some((writer, _)) if transactions[writer].fate == Fate::Refused => {
+                None => found.push(Anomaly::Phantom(id, value)),
+                Some((writer, _))
+                    if transactions[writer].commit_status == CommitStatus::Rejected =>
+                {
                     found.push(Anomaly::AbortedRead(id, transactions[writer].id));
                 }
                 Some(_) => {}
@@ -170,7 +175,7 @@ impl Lists {
 
     fn add_edges(&self, transactions: &[&Operation], graph: &mut Graph) {
         let writer = |key: u64, value: i64| self.writers.get(&(key, value)).map(|found| found.0);
-        // Whatever was appended and is not in the longest list that was read came after it.
+        // An acknowledged append that is missing from the longest list is ordered after that list.
         let mut unseen: HashMap<u64, Vec<usize>> = HashMap::new();
         for (&(key, value), &(at, _)) in &self.writers {
             let acknowledged = transactions[at].is_acknowledged();
@@ -214,11 +219,11 @@ impl Lists {
     }
 }
 
-/// The lists that a transaction read, whole.
+/// Returns the key and contents of each list that a transaction read.
 fn lists_read(transaction: &Operation) -> impl Iterator<Item = (u64, &[i64])> {
-    let answered = transaction.actions.iter().zip(&transaction.answers);
-    answered.filter_map(|(action, answer)| match (action, answer) {
-        (Action::ReadList(key), Answer::Numbers(list)) => Some((*key, list.as_slice())),
+    let answered = transaction.actions.iter().zip(&transaction.outputs);
+    answered.filter_map(|(action, output)| match (action, output) {
+        (Action::ReadList(key), Output::Numbers(list)) => Some((*key, list.as_slice())),
         _ => None,
     })
 }
@@ -239,8 +244,8 @@ fn writers(transactions: &[&Operation]) -> HashMap<(u64, i64), (usize, bool)> {
     writers
 }
 
-/// What was over before something else began. A moment after each end carries that on, so that
-/// there are as many edges as operations and not their square.
+/// Adds real-time precedence edges. The edges pass through a chain of auxiliary nodes, one per
+/// completion, which keeps their number linear instead of quadratic.
 fn add_real_time(transactions: &[&Operation], graph: &mut Graph) {
     let mut ends: Vec<(u64, usize)> = Vec::new();
     for (at, transaction) in transactions.iter().enumerate() {
@@ -251,29 +256,29 @@ fn add_real_time(transactions: &[&Operation], graph: &mut Graph) {
     ends.sort_unstable();
     let mut begins: Vec<(u64, usize)> = Vec::new();
     for (at, transaction) in transactions.iter().enumerate() {
-        if transaction.fate != Fate::Refused {
+        if transaction.commit_status != CommitStatus::Rejected {
             begins.push((transaction.begun, at));
         }
     }
     begins.sort_unstable();
     let mut ended = ends.into_iter().peekable();
-    let mut moment = None;
+    let mut point = None;
     for (begun, at) in begins {
         while let Some((_, before)) = ended.next_if(|(end, _)| *end < begun) {
             let next = graph.add_node();
             graph.add(before, next, Reason::RealTime);
-            if let Some(earlier) = moment {
+            if let Some(earlier) = point {
                 graph.add(earlier, next, Reason::RealTime);
             }
-            moment = Some(next);
+            point = Some(next);
         }
-        if let Some(moment) = moment {
-            graph.add(moment, at, Reason::RealTime);
+        if let Some(point) = point {
+            graph.add(point, at, Reason::RealTime);
         }
     }
 }
 
-fn name_circles(transactions: &[&Operation], graph: &Graph) -> Vec<Anomaly> {
+fn classify_cycles(transactions: &[&Operation], graph: &Graph) -> Vec<Anomaly> {
     use Reason::{ReadWrite, RealTime, WriteRead, WriteWrite};
     let kinds: [(&str, &[Reason], &[Reason]); 8] = [
         ("G0", &[WriteWrite], &[WriteWrite]),
@@ -300,13 +305,13 @@ fn name_circles(transactions: &[&Operation], graph: &Graph) -> Vec<Anomaly> {
     let mut known: HashSet<usize> = HashSet::new();
     let mut found = Vec::new();
     for (name, one, rest) in kinds {
-        for circle in graph.circles(one, rest) {
-            // Moments are of no interest.
-            let named: Vec<(usize, Reason)> = circle
+        for cycle in graph.cycles(one, rest) {
+            // Drop the auxiliary real-time nodes.
+            let named: Vec<(usize, Reason)> = cycle
                 .into_iter()
                 .filter(|(at, _)| *at < transactions.len())
                 .collect();
-            // One that is a worse kind already.
+            // Skip a cycle that was already reported under a more severe class.
             if named.iter().all(|(at, _)| known.contains(at)) {
                 continue;
             }
@@ -314,7 +319,7 @@ fn name_circles(transactions: &[&Operation], graph: &Graph) -> Vec<Anomaly> {
             let named = named
                 .into_iter()
                 .map(|(at, reason)| (transactions[at].id, reason));
-            found.push(Anomaly::Circle(name, named.collect()));
+            found.push(Anomaly::Cycle(name, named.collect()));
         }
     }
     found

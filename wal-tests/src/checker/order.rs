@@ -1,28 +1,28 @@
-//! Graphs of operations that must come one after the other, and the circles in them.
+//! A dependency graph of operations, with cycle detection.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
-/// Why one operation comes before another.
+/// The kind of dependency that orders the source of an edge before its target.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub enum Reason {
-    /// The other one wrote over what it wrote.
+    /// The target overwrote a write of the source.
     WriteWrite,
-    /// The other one read what it wrote.
+    /// The target read a write of the source.
     WriteRead,
-    /// The other one wrote over what it read.
+    /// The target overwrote a value that the source read (an anti-dependency).
     ReadWrite,
-    /// It was over before the other one began.
+    /// The source completed before the target began.
     RealTime,
 }
 
-/// Nodes and the edges between them.
+/// A directed graph with labelled edges.
 #[derive(Clone, Debug, Default)]
 pub struct Graph {
     edges: Vec<Vec<(usize, Reason)>>,
 }
 
 impl Graph {
-    /// So many nodes and no edges.
+    /// Creates a graph with `nodes` nodes and no edges.
     #[must_use]
     pub fn new(nodes: usize) -> Self {
         Self {
@@ -30,26 +30,26 @@ impl Graph {
         }
     }
 
-    /// Adds an edge, unless it leads back to where it begins.
+    /// Adds an edge. Self-loops are ignored.
     pub fn add(&mut self, from: usize, to: usize, reason: Reason) {
         if from != to {
             self.edges[from].push((to, reason));
         }
     }
 
-    /// Adds a node without edges.
+    /// Adds a node and returns its index.
     pub fn add_node(&mut self) -> usize {
         self.edges.push(Vec::new());
         self.edges.len() - 1
     }
 
-    /// A short circle in each component that has one: an edge for one of the reasons `one`, and then
-    /// edges for the reasons `rest` that lead back. Each node comes with the reason why it is before
-    /// the next.
+    /// Finds at most one short cycle per strongly connected component. A cycle consists of one edge
+    /// of a kind in `one`, followed by edges of kinds in `rest`. Each node is returned with the
+    /// kind of its outgoing edge.
     #[must_use]
-    pub fn circles(&self, one: &[Reason], rest: &[Reason]) -> Vec<Vec<(usize, Reason)>> {
+    pub fn cycles(&self, one: &[Reason], rest: &[Reason]) -> Vec<Vec<(usize, Reason)>> {
         let reasons = [one, rest].concat();
-        let mut circles = Vec::new();
+        let mut cycles = Vec::new();
         for component in self.components(&reasons) {
             if component.len() < 2 {
                 continue;
@@ -74,12 +74,12 @@ impl Graph {
                     }
                 }
             }
-            circles.extend(shortest);
+            cycles.extend(shortest);
         }
-        circles
+        cycles
     }
 
-    /// A shortest path over edges for these reasons.
+    /// Finds a shortest path within `inside` that uses only edges of the given kinds.
     fn path(
         &self,
         from: usize,
@@ -111,7 +111,7 @@ impl Graph {
         None
     }
 
-    /// Strongly connected components over edges for these reasons (Tarjan, without recursion).
+    /// Finds the strongly connected components over edges of the given kinds (iterative Tarjan).
     fn components(&self, reasons: &[Reason]) -> Vec<Vec<usize>> {
         let count = self.edges.len();
         let mut search = Search {
@@ -126,7 +126,7 @@ impl Graph {
             if search.number[root] != usize::MAX {
                 continue;
             }
-            // A node, and the edge that is to be looked at next.
+            // Each entry is a node and the index of its next unvisited edge.
             let mut path = vec![(root, 0)];
             search.enter(root);
             while let Some((node, edge)) = path.last_mut() {
@@ -190,7 +190,7 @@ impl Search {
     }
 }
 
-/// Edges of a component with which a circle is tried: one is enough.
+/// The maximum number of starting edges tried per component. Finding one cycle is enough.
 const TRIES_MAX: usize = 500;
 
 #[cfg(test)]
@@ -202,36 +202,36 @@ mod tests {
     const ALL: [Reason; 4] = [WriteWrite, WriteRead, ReadWrite, RealTime];
 
     #[test]
-    fn circles_are_found_and_chains_are_not() {
+    fn finds_cycles_but_not_chains() {
         let mut graph = Graph::new(6);
         for (from, to) in [(0, 1), (1, 2), (2, 3), (0, 3), (4, 5)] {
             graph.add(from, to, WriteRead);
         }
         graph.add(3, 3, WriteRead);
-        assert_eq!(graph.circles(&ALL, &ALL), Vec::<Vec<_>>::new());
+        assert_eq!(graph.cycles(&ALL, &ALL), Vec::<Vec<_>>::new());
         graph.add(3, 1, ReadWrite);
-        assert_eq!(graph.circles(&[WriteRead], &[WriteRead]).len(), 0);
-        let circles = graph.circles(&[ReadWrite], &[WriteWrite, WriteRead]);
+        assert_eq!(graph.cycles(&[WriteRead], &[WriteRead]).len(), 0);
+        let cycles = graph.cycles(&[ReadWrite], &[WriteWrite, WriteRead]);
         assert_eq!(
-            circles,
+            cycles,
             [vec![(3, ReadWrite), (1, WriteRead), (2, WriteRead)]]
         );
-        // With a second edge of that kind on every way back, one is not enough.
+        // A cycle with two read-write edges does not match a search that allows only one.
         let mut graph = Graph::new(2);
         graph.add(0, 1, ReadWrite);
         graph.add(1, 0, ReadWrite);
-        assert_eq!(graph.circles(&[ReadWrite], &[WriteWrite]).len(), 0);
-        assert_eq!(graph.circles(&[ReadWrite], &ALL).len(), 1);
+        assert_eq!(graph.cycles(&[ReadWrite], &[WriteWrite]).len(), 0);
+        assert_eq!(graph.cycles(&[ReadWrite], &ALL).len(), 1);
     }
 
     #[test]
-    fn each_component_gives_one_circle() {
+    fn finds_one_cycle_per_component() {
         let mut graph = Graph::new(7);
         for (from, to) in [(0, 1), (1, 0), (1, 2), (2, 3), (3, 4), (4, 2), (5, 6)] {
             graph.add(from, to, RealTime);
         }
-        let circles = graph.circles(&ALL, &ALL);
-        let mut lengths: Vec<usize> = circles.iter().map(Vec::len).collect();
+        let cycles = graph.cycles(&ALL, &ALL);
+        let mut lengths: Vec<usize> = cycles.iter().map(Vec::len).collect();
         lengths.sort_unstable();
         assert_eq!(lengths, [2, 3]);
     }

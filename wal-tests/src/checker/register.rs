@@ -1,29 +1,30 @@
-//! The register checker: is there an order of the operations on each register, within real time,
-//! in which every answer is right? The search of Wing and Gong with Lowe's cache of states. It does
-//! not look at indexes or places that the server gave.
+//! A linearizability checker for single registers.
 //!
-//! Verified, of operations on single registers (set, compare and set, read at a level that promises
-//! the newest), register by register: linearizability.
+//! For each register, the checker searches for an order of the operations that respects real time
+//! and explains every result. It uses the algorithm of Wing and Gong with Lowe's memoization of
+//! states, and does not use the log indexes or journal positions that the server reported.
 //!
-//! Not verified: what holds between registers; requests with more than one action; reads at the
-//! levels none and weak. A set or compare-and-set of unknown fate may have been done at any moment
-//! after it began, or never. A register for which the search would take too long is reported as
-//! undecided, never as right.
+//! Verified: linearizability of set, compare-and-set, and reads at level linearizable or strong.
+//!
+//! Not verified: consistency across registers; requests with more than one action; reads at levels
+//! none and weak. A write with an unknown outcome may take effect at any time after it began, or
+//! never. If the search exceeds its step limit, the register is reported as undecided, never as
+//! linearizable.
 
 use std::collections::{BTreeMap, HashSet};
 
-use crate::history::{Action, Answer, Fate, Operation};
+use crate::history::{Action, CommitStatus, Operation, Output};
 
-/// What was found.
+/// The result of the check.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Verdict {
-    /// Registers for whose operations there is no order.
+    /// The keys of registers that are not linearizable.
     pub wrong: Vec<u64>,
-    /// Registers for which none was found in the time there is, though there may be one.
+    /// The keys of registers for which the search reached its step limit.
     pub undecided: Vec<u64>,
-    /// Registers for which there is one.
+    /// The number of linearizable registers.
     pub right: usize,
-    /// Operations on all of them.
+    /// The total number of operations checked.
     pub operations: usize,
 }
 
@@ -51,7 +52,7 @@ pub fn check(operations: &[Operation]) -> Verdict {
 /// An operation on one register.
 struct Call {
     begun: u64,
-    /// `u64::MAX` if it need not have been done.
+    /// `u64::MAX` if the outcome is unknown, so the operation may never have taken effect.
     ended: u64,
     kind: Kind,
 }
@@ -60,19 +61,19 @@ struct Call {
 enum Kind {
     Read(Option<i64>),
     Set(i64),
-    /// From, to, and whether it was done, if that is known.
+    /// The expected value, the new value, and whether the swap succeeded, if known.
     Cas(i64, i64, Option<bool>),
 }
 
 impl Kind {
-    /// The state after it; `None` if it cannot have happened in this one.
+    /// Returns the next state, or `None` if the operation is impossible in `state`.
     fn step(self, state: Option<i64>) -> Option<Option<i64>> {
         match self {
             Self::Read(seen) => (seen == state).then_some(state),
             Self::Set(value) => Some(Some(value)),
             Self::Cas(from, to, done) => {
                 let fits = state == Some(from);
-                // Of unknown fate: one that did nothing may as well never have been.
+                // With an unknown outcome, a failed swap is equivalent to one that never ran.
                 let happened = done.unwrap_or(true) == fits;
                 happened.then_some(if fits { Some(to) } else { state })
             }
@@ -80,22 +81,22 @@ impl Kind {
     }
 }
 
-/// An operation as a call, if it is one on a single register that may have been done.
+/// Converts a single-register operation that may have taken effect into its key and a [`Call`].
 fn call(operation: &Operation) -> Option<(u64, Call)> {
     let [action] = operation.actions.as_slice() else {
         return None;
     };
     let known = operation.is_acknowledged();
-    if operation.fate == Fate::Refused || !operation.is_current() {
+    if operation.commit_status == CommitStatus::Rejected || !operation.is_current() {
         return None;
     }
-    let (key, kind) = match (action, operation.answers.first()) {
-        (Action::ReadRegister(key), Some(Answer::Numbers(seen))) => {
+    let (key, kind) = match (action, operation.outputs.first()) {
+        (Action::ReadRegister(key), Some(Output::Numbers(seen))) => {
             (*key, Kind::Read(seen.first().copied()))
         }
         (Action::Set { key, value }, _) => (*key, Kind::Set(*value)),
-        (Action::Cas { key, from, to }, answer) => {
-            let done = known.then(|| answer == Some(&Answer::Changed(1)));
+        (Action::Cas { key, from, to }, output) => {
+            let done = known.then(|| output == Some(&Output::Changed(1)));
             (*key, Kind::Cas(*from, *to, done))
         }
         _ => return None,
@@ -108,42 +109,42 @@ fn call(operation: &Operation) -> Option<(u64, Call)> {
     Some((key, call))
 }
 
-/// The search for an order. Begins and ends are a list in the order of time, from which operations
-/// are lifted as they get their place.
+/// The search state. Invocations and completions form a doubly linked list in time order. An
+/// operation is unlinked from the list when it is linearized.
 struct Search<'a> {
     calls: &'a [Call],
-    /// By time: an operation, and whether this is its end.
+    /// In time order: the operation, and whether the event is its completion.
     events: Vec<(usize, bool)>,
-    /// The event after each one; the last place is the head of the list.
+    /// The successor of each event. The last element is the list head.
     next: Vec<usize>,
     previous: Vec<usize>,
-    /// Where the end of each operation is.
+    /// The index in `events` of each operation's completion.
     end_of: Vec<usize>,
     begin_of: Vec<usize>,
     done: Vec<u64>,
     state: Option<i64>,
-    /// Operations in the order found so far, each with the state before it.
+    /// The operations linearized so far, each with the state before it.
     order: Vec<(usize, Option<i64>)>,
     known: HashSet<(Vec<u64>, Option<i64>)>,
 }
 
 impl<'a> Search<'a> {
     fn new(calls: &'a [Call]) -> Self {
-        let mut moments: Vec<(u64, bool, usize)> = Vec::new();
+        let mut points: Vec<(u64, bool, usize)> = Vec::new();
         for (at, call) in calls.iter().enumerate() {
-            // At one moment, what begins is not after what ends.
-            moments.push((call.begun, false, at));
-            moments.push((call.ended, true, at));
+            // On a tie, invocations sort before completions.
+            points.push((call.begun, false, at));
+            points.push((call.ended, true, at));
         }
-        moments.sort_unstable();
-        let events: Vec<(usize, bool)> = moments.iter().map(|&(_, end, at)| (at, end)).collect();
+        points.sort_unstable();
+        let events: Vec<(usize, bool)> = points.iter().map(|&(_, end, at)| (at, end)).collect();
         let head = events.len();
         let (mut begin_of, mut end_of) = (vec![0; calls.len()], vec![0; calls.len()]);
-        for (place, &(at, is_end)) in events.iter().enumerate() {
+        for (position, &(at, is_end)) in events.iter().enumerate() {
             if is_end {
-                end_of[at] = place;
+                end_of[at] = position;
             } else {
-                begin_of[at] = place;
+                begin_of[at] = position;
             }
         }
         Self {
@@ -160,7 +161,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Whether there is an order; `None` after so many steps.
+    /// Returns whether a linearization exists, or `None` after `steps_max` steps.
     fn run(mut self, steps_max: usize) -> Option<bool> {
         let head = self.events.len();
         let mut at = self.next[head];
@@ -175,10 +176,10 @@ impl<'a> Search<'a> {
                     false => self.next[at],
                 };
             } else if self.calls[call].ended == u64::MAX {
-                // All that is left need not have been done.
+                // All remaining operations have unknown outcomes and can be omitted.
                 return Some(true);
             } else {
-                // It is over and has no place yet: an earlier decision was wrong.
+                // This operation completed without being linearized, so backtrack.
                 let Some((last, before)) = self.order.pop() else {
                     return Some(false);
                 };
@@ -192,14 +193,14 @@ impl<'a> Search<'a> {
         None
     }
 
-    /// Gives an operation the next place, unless it cannot have it or that was tried.
+    /// Linearizes an operation next, unless that is impossible or was already explored.
     fn try_next(&mut self, call: usize) -> bool {
         let kind = self.calls[call].kind;
         let Some(state) = kind.step(self.state) else {
             return false;
         };
-        // What need not have been done has a place only right before what cannot be without it:
-        // from any other place it can move there, or away.
+        // Pruning: an operation with an unknown outcome is placed only directly before an operation
+        // that depends on it. From any other position it can be moved there or omitted.
         if let Some(&(last, before)) = self.order.last()
             && self.calls[last].ended == u64::MAX
             && kind.step(before).is_some()
@@ -224,7 +225,7 @@ impl<'a> Search<'a> {
         self.previous[next] = previous;
     }
 
-    /// Undoes [`Self::lift`], last lifted first.
+    /// Undoes [`Self::lift`]. Must be called in reverse order of lifting.
     fn put_back(&mut self, at: usize) {
         let (previous, next) = (self.previous[at], self.next[at]);
         self.next[previous] = at;
@@ -232,5 +233,5 @@ impl<'a> Search<'a> {
     }
 }
 
-/// A few seconds for one register.
+/// The step limit per register, which takes a few seconds to reach.
 const STEPS_MAX: usize = 5_000_000;

@@ -1,37 +1,37 @@
-//! The checker of sets that only grow, and of sums that stay. It does not look at indexes or places
-//! that the server gave.
+//! A checker for grow-only sets and bank balances. It does not use the log indexes or journal
+//! positions that the server reported.
 //!
-//! Verified, of reads at every level: of any two reads of a set, one saw all that the other saw (a
-//! long fork would be two reads each of which lacks what the other has); no element is one that was
-//! refused or that nobody inserted; the balances of all accounts are what they were together, and
-//! none is below zero.
+//! Verified, for reads at every level:
 //!
-//! Not verified: how old what was read is, and whether anything is lost: that is up to the checkers
-//! that know of time.
+//! * Of any two reads of a set, one is a subset of the other (no long fork).
+//! * No read returns an element that was rejected or never inserted.
+//! * The sum of all balances is constant, and no balance is negative.
+//!
+//! Not verified: staleness and lost writes, which the real-time checkers cover.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use crate::history::{ACCOUNTS, Action, Answer, BALANCE, Fate, Operation};
+use crate::history::{ACCOUNTS, Action, BALANCE, CommitStatus, Operation, Output};
 
-/// A contradiction. Operations are named by their numbers.
+/// A consistency anomaly. Operations are identified by their IDs.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Anomaly {
-    /// This read saw an element that was refused or that nobody inserted.
+    /// The read returned an element that was rejected or never inserted.
     AbortedRead(u64, i64),
-    /// Each of these two reads lacks what the other one saw.
+    /// Each of the two reads lacks an element that the other returned.
     LongFork(u64, u64),
-    /// This read saw money that was made or lost.
+    /// The read returned a wrong total, a wrong number of accounts, or a negative balance.
     WrongSum(u64),
 }
 
-/// All anomalies; none is what one wants to see. And how many reads were looked at.
+/// Returns all anomalies and the number of reads checked.
 #[must_use]
 pub fn check(operations: &[Operation]) -> (Vec<Anomaly>, usize) {
-    let mut inserted: HashMap<(u64, i64), Fate> = HashMap::new();
+    let mut inserted: HashMap<(u64, i64), CommitStatus> = HashMap::new();
     for operation in operations {
         for action in &operation.actions {
             if let Action::Insert { key, value } = action {
-                inserted.insert((*key, *value), operation.fate);
+                inserted.insert((*key, *value), operation.commit_status);
             }
         }
     }
@@ -42,25 +42,25 @@ pub fn check(operations: &[Operation]) -> (Vec<Anomaly>, usize) {
         .iter()
         .filter(|operation| operation.is_acknowledged())
     {
-        for (action, answer) in operation.actions.iter().zip(&operation.answers) {
-            match (action, answer) {
-                (Action::ReadSet(key), Answer::Numbers(seen)) => {
+        for (action, output) in operation.actions.iter().zip(&operation.outputs) {
+            match (action, output) {
+                (Action::ReadSet(key), Output::Numbers(seen)) => {
                     let bad = seen.iter().filter(|&&value| {
                         inserted
                             .get(&(*key, value))
-                            .is_none_or(|&it| it == Fate::Refused)
+                            .is_none_or(|&it| it == CommitStatus::Rejected)
                     });
                     anomalies.extend(bad.map(|&it| Anomaly::AbortedRead(operation.id, it)));
                     let seen = seen.iter().copied().collect();
                     reads.entry(*key).or_default().push((operation.id, seen));
                     count += 1;
                 }
-                (Action::ReadAccounts, Answer::Numbers(balances)) => {
+                (Action::ReadAccounts, Output::Numbers(balances)) => {
                     let sum: i64 = balances.iter().sum();
-                    let is_right = balances.len() as u64 == ACCOUNTS
+                    let is_valid = balances.len() as u64 == ACCOUNTS
                         && sum == BALANCE * balances.len() as i64
                         && balances.iter().all(|&balance| balance >= 0);
-                    if !is_right {
+                    if !is_valid {
                         anomalies.push(Anomaly::WrongSum(operation.id));
                     }
                     count += 1;

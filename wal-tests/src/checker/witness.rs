@@ -1,89 +1,96 @@
-//! The index-witness checker: puts all operations into the order that the server says they have,
-//! and looks whether that order can be true. Linear time, but for sorting.
+//! The index-witness checker, which validates the serial order that the server reports. Apart from
+//! sorting, it runs in linear time.
 //!
-//! Verified, of operations with a row in the journal and of all reads:
+//! Verified, for journalled writes and all reads:
 //!
-//! * An acknowledged write is in the journal, once, at the place that it was told; a refused one is
-//!   not; one of unknown fate is there at most once; nothing else is there, and no place is empty.
-//! * The index in the log that writes were told never falls from one place to the next.
-//! * Everything replayed in this order on a model gives the answers that clients were given.
-//! * Real time: what was over before something else began has an earlier place. That is asked of
-//!   writes, and of reads at the levels linearizable and strong. No read of any level saw a write
-//!   that began only after the read was over.
-//! * A read that was asked with the index of an earlier write saw that write.
-//! * On one node, from one start to the next, no later read of level none saw less.
+//! * An acknowledged write is in the journal exactly once, at the reported position. A rejected
+//!   write is absent, and a write with an unknown outcome appears at most once. The journal has no
+//!   other rows and no gaps.
+//! * The reported log indexes do not decrease with the journal position.
+//! * Replaying the operations in this order on a model yields the results that the clients
+//!   received.
+//! * The order respects real time for writes and for reads at levels linearizable and strong. No
+//!   read at any level observes a write that began after the read completed.
+//! * A read that specified the index of an earlier write observes that write.
+//! * Reads at level none are monotonic within one incarnation of a node.
 //!
-//! Not verified: writes without a row in the journal, and reads of what they write; answers of writes of unknown fate; how old
-//! the data of levels none and weak is; when a refused write might have been done; whether an
-//! answer came in reasonable time. The order is the server's: a lie about it is found only where
-//! it contradicts results or real time, which is why the checkers in [`super::register`] and
-//! [`super::append`] do without it. What was never acknowledged proves nothing: see the counts.
+//! Not verified: writes without a journal row and reads of their data; the results of writes with
+//! an unknown outcome; staleness at levels none and weak; the timing of rejected writes; latency.
+//!
+//! The order comes from the server, so a wrong order is detected only if it contradicts results or
+//! real time. For that reason [`super::register`] and [`super::append`] do not rely on it. A
+//! history without acknowledged operations passes trivially, so callers should also check
+//! [`Checked`].
 
 use std::collections::{HashMap, HashSet};
 
-use crate::history::{Action, Answer, Fate, Level, Model, Operation, Reach, Thing};
+use crate::history::{Access, Action, CommitStatus, Level, Model, Object, Operation, Output};
 
-/// A contradiction. Operations are named by their numbers.
+/// A consistency violation. Operations are identified by their IDs.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Violation {
-    /// An operation is in the journal twice.
+    /// The operation is in the journal twice.
     Duplicate(u64),
-    /// An operation saw a write that had not begun when it was over.
-    FromTheFuture(u64),
-    /// A row in the journal that nobody asked for.
-    Invented(u64),
-    /// The index of this write is smaller than that of the one before.
-    IndexFell(u64),
+    /// The read observed a write that began after the read completed.
+    FutureRead(u64),
+    /// The journal contains an operation that no client sent.
+    Phantom(u64),
+    /// The write's log index is missing or lower than that of an earlier write.
+    IndexDecreased(u64),
     /// An acknowledged write is not in the journal.
     Lost(u64),
-    /// An acknowledged write is at another place than it was told.
+    /// An acknowledged write is not at the reported journal position.
     Misplaced(u64),
-    /// A place in the journal is empty.
+    /// The journal has a gap at this position.
     Missing(u64),
-    /// A refused write is in the journal.
-    Refused(u64),
-    /// A later read on one node saw less.
-    SawLess(u64),
-    /// An operation is placed before one that was over when it began.
+    /// A rejected write is in the journal.
+    Rejected(u64),
+    /// The read observed an older state than an earlier read on the same node.
+    NonMonotonicRead(u64),
+    /// The operation is ordered before one that completed before it began.
     Stale(u64),
-    /// An operation was answered something else than the model says.
-    WrongAnswer(u64, Option<Answer>),
+    /// The operation's output differs from the model's, which is given.
+    WrongOutput(u64, Option<Output>),
 }
 
-/// What was checked, so that nobody takes nothing for a proof.
+/// The number of operations checked, so that callers can reject a vacuous pass.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Checked {
     /// Acknowledged writes replayed.
     pub writes: usize,
-    /// Writes of unknown fate that turned out to be done.
+    /// Writes with an unknown outcome that turned out to be committed.
     pub unknown_done: usize,
-    /// Reads at a level that promises the newest.
+    /// Reads at level linearizable or strong.
     pub current_reads: usize,
-    /// Other reads.
+    /// Reads at level none or weak.
     pub other_reads: usize,
 }
 
-/// All violations; none is what one wants to see. `journal` is what the database holds at the end:
-/// number and operation, in ascending order.
+/// Returns all violations and the number of operations checked. `journal` holds the position and
+/// operation ID of each row of the final journal, in ascending order.
 #[must_use]
 pub fn check(operations: &[Operation], journal: &[(u64, u64)]) -> (Vec<Violation>, Checked) {
     let mut violations = Vec::new();
-    let places = places(operations, journal, &mut violations);
+    let positions = positions(operations, journal, &mut violations);
     let mut writes: Vec<(u64, &Operation)> = Vec::new();
     let mut reads: Vec<(u64, &Operation)> = Vec::new();
     for operation in operations {
-        match operation.reach {
-            Reach::Write { journalled: true } => {
-                writes.extend(places.get(&operation.id).map(|&place| (place, operation)));
+        match operation.access {
+            Access::Write { journalled: true } => {
+                writes.extend(
+                    positions
+                        .get(&operation.id)
+                        .map(|&position| (position, operation)),
+                );
             }
-            Reach::Read(_) if operation.is_acknowledged() => {
-                reads.extend(operation.place.map(|place| (place, operation)));
+            Access::Read(_) if operation.is_acknowledged() => {
+                reads.extend(operation.position.map(|position| (position, operation)));
             }
-            Reach::Write { journalled: false } | Reach::Read(_) => {}
+            Access::Write { journalled: false } | Access::Read(_) => {}
         }
     }
-    writes.sort_by_key(|(place, _)| *place);
-    reads.sort_by_key(|(place, _)| *place);
+    writes.sort_by_key(|(position, _)| *position);
+    reads.sort_by_key(|(position, _)| *position);
     let checked = Checked {
         writes: writes
             .iter()
@@ -103,19 +110,19 @@ pub fn check(operations: &[Operation], journal: &[(u64, u64)]) -> (Vec<Violation
     (violations, checked)
 }
 
-/// Where each operation is in the journal.
-fn places(
+/// Maps each operation ID to its journal position, and checks the journal against the outcomes.
+fn positions(
     operations: &[Operation],
     journal: &[(u64, u64)],
     violations: &mut Vec<Violation>,
 ) -> HashMap<u64, u64> {
-    let mut places = HashMap::new();
-    for (expected, &(place, id)) in (1..).zip(journal) {
-        if place != expected {
+    let mut positions = HashMap::new();
+    for (expected, &(position, id)) in (1..).zip(journal) {
+        if position != expected {
             violations.push(Violation::Missing(expected));
             break;
         }
-        if places.insert(id, place).is_some() {
+        if positions.insert(id, position).is_some() {
             violations.push(Violation::Duplicate(id));
         }
     }
@@ -124,72 +131,71 @@ fn places(
         .iter()
         .filter(|operation| operation.is_journalled())
     {
-        let found = places.get(&operation.id).copied();
+        let found = positions.get(&operation.id).copied();
         known += usize::from(found.is_some());
-        match (operation.fate, found) {
-            (Fate::Acknowledged, None) => violations.push(Violation::Lost(operation.id)),
-            (Fate::Acknowledged, place) if place != operation.place => {
+        match (operation.commit_status, found) {
+            (CommitStatus::Acknowledged, None) => violations.push(Violation::Lost(operation.id)),
+            (CommitStatus::Acknowledged, position) if position != operation.position => {
                 violations.push(Violation::Misplaced(operation.id));
             }
-            (Fate::Refused, Some(_)) => violations.push(Violation::Refused(operation.id)),
+            (CommitStatus::Rejected, Some(_)) => violations.push(Violation::Rejected(operation.id)),
             _ => {}
         }
     }
-    if known < places.len() {
+    if known < positions.len() {
         let asked: HashSet<u64> = operations.iter().map(|operation| operation.id).collect();
-        let invented = places.keys().filter(|id| !asked.contains(id));
-        violations.extend(invented.map(|&id| Violation::Invented(id)));
+        let phantom = positions.keys().filter(|id| !asked.contains(id));
+        violations.extend(phantom.map(|&id| Violation::Phantom(id)));
     }
-    places
+    positions
 }
 
-/// The index that writes were told must not fall from one place to the next. Writes of one group
-/// have the same.
+/// Checks that log indexes do not decrease with the position. Writes in a batch share an index.
 fn check_indexes(writes: &[(u64, &Operation)], violations: &mut Vec<Violation>) {
     let mut highest = 0;
     for (_, write) in writes.iter().filter(|(_, write)| write.is_acknowledged()) {
         let index = write.index.unwrap_or(0);
         if index < highest || index == 0 {
-            violations.push(Violation::IndexFell(write.id));
+            violations.push(Violation::IndexDecreased(write.id));
         }
         highest = highest.max(index);
     }
 }
 
-/// What is written without rows in the journal: nobody knows when.
-fn unordered(operations: &[Operation]) -> HashSet<Thing> {
-    let bare = Reach::Write { journalled: false };
+/// Returns the objects written without a journal row. The order of those writes is unknown.
+fn unordered(operations: &[Operation]) -> HashSet<Object> {
+    let bare = Access::Write { journalled: false };
     let bare = operations
         .iter()
-        .filter(|operation| operation.reach == bare);
-    bare.flat_map(|operation| operation.actions.iter().map(Action::thing))
+        .filter(|operation| operation.access == bare);
+    bare.flat_map(|operation| operation.actions.iter().map(Action::object))
         .collect()
 }
 
-/// Does everything again, in the order of the places, and compares the answers.
+/// Replays the operations on the model in journal order and compares the outputs.
 fn replay(
     writes: &[(u64, &Operation)],
     reads: &[(u64, &Operation)],
-    unordered: &HashSet<Thing>,
+    unordered: &HashSet<Object>,
     violations: &mut Vec<Violation>,
 ) {
     let mut model = Model::default();
     let mut reads = reads.iter().peekable();
     let mut compare = |model: &mut Model, operation: &Operation| {
         for (at, action) in operation.actions.iter().enumerate() {
-            if unordered.contains(&action.thing()) {
+            if unordered.contains(&action.object()) {
                 continue;
             }
             let expected = model.apply(action);
-            let answered = operation.answers.get(at);
+            let answered = operation.outputs.get(at);
             if operation.is_acknowledged() && (expected.is_none() || answered != expected.as_ref())
             {
-                violations.push(Violation::WrongAnswer(operation.id, expected));
+                violations.push(Violation::WrongOutput(operation.id, expected));
             }
         }
     };
-    for (place, write) in writes {
-        while let Some((_, read)) = reads.next_if(|(seen, _)| seen < place) {
+    for (position, write) in writes {
+        while let Some((_, read)) = reads.next_if(|(seen, _)| seen < position) {
             compare(&mut model, read);
         }
         compare(&mut model, write);
@@ -204,7 +210,7 @@ fn check_real_time(
     reads: &[(u64, &Operation)],
     violations: &mut Vec<Violation>,
 ) {
-    // The latest moment at which any write up to here began.
+    // The latest start time of any write up to each position.
     let mut latest_begin = 0;
     let mut begins = Vec::with_capacity(writes.len());
     for (_, write) in writes {
@@ -214,27 +220,27 @@ fn check_real_time(
         latest_begin = latest_begin.max(write.begun);
         begins.push(latest_begin);
     }
-    // The earliest moment at which any write from here on was over.
+    // The earliest completion time of any write from each position on.
     let mut ends = vec![u64::MAX; writes.len() + 1];
     for at in (0..writes.len()).rev() {
         ends[at] = ends[at + 1].min(writes[at].1.end());
     }
     for (seen, read) in reads {
-        let after = writes.partition_point(|(place, _)| place <= seen);
+        let after = writes.partition_point(|(position, _)| position <= seen);
         if after > 0 && begins[after - 1] > read.ended {
-            violations.push(Violation::FromTheFuture(read.id));
+            violations.push(Violation::FutureRead(read.id));
         }
         if read.is_current() && ends[after] < read.begun {
             violations.push(Violation::Stale(read.id));
         }
     }
     let current = reads.iter().filter(|(_, read)| read.is_current());
-    let fell = saw_less(current.copied().collect());
+    let fell = non_monotonic_reads(current.copied().collect());
     violations.extend(fell.into_iter().map(Violation::Stale));
 }
 
-/// Reads that saw less than one that was over when they began.
-fn saw_less(mut reads: Vec<(u64, &Operation)>) -> Vec<u64> {
+/// Returns the reads that observed an older state than a read that completed before they began.
+fn non_monotonic_reads(mut reads: Vec<(u64, &Operation)>) -> Vec<u64> {
     let mut by_end = reads.clone();
     by_end.sort_by_key(|(_, read)| read.ended);
     reads.sort_by_key(|(_, read)| read.begun);
@@ -252,19 +258,23 @@ fn saw_less(mut reads: Vec<(u64, &Operation)>) -> Vec<u64> {
     found
 }
 
-/// What was promised to those who ask for less than the newest.
+/// Checks the session guarantees: read-your-writes and monotonic reads.
 fn check_sessions(reads: &[(u64, &Operation)], violations: &mut Vec<Violation>) {
     let mut by_node: HashMap<(u8, u32), Vec<(u64, &Operation)>> = HashMap::new();
     for &(seen, read) in reads {
         if seen < read.floor {
             violations.push(Violation::Stale(read.id));
         }
-        if read.reach == Reach::Read(Level::None) {
+        if read.access == Access::Read(Level::None) {
             let on_node = by_node.entry((read.node, read.start)).or_default();
             on_node.push((seen, read));
         }
     }
     for reads in by_node.into_values() {
-        violations.extend(saw_less(reads).into_iter().map(Violation::SawLess));
+        violations.extend(
+            non_monotonic_reads(reads)
+                .into_iter()
+                .map(Violation::NonMonotonicRead),
+        );
     }
 }

@@ -1,132 +1,132 @@
-//! The actions that requests consist of, and what they are answered.
+//! The actions that make up a request, and their outputs.
 
-/// One action. Keys of different tables have nothing to do with each other.
+/// A read or write of one object. Each table has its own key space.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub enum Action {
     /// Adds to a counter.
     Add {
-        /// Which counter.
+        /// The counter.
         key: u64,
-        /// How much.
+        /// The amount to add.
         amount: i64,
     },
-    /// Puts a number at the end of a list.
+    /// Appends a number to a list.
     Append {
-        /// Which list.
+        /// The list.
         key: u64,
-        /// What; no two are equal.
+        /// The element, which is unique within the history.
         value: i64,
     },
-    /// Changes a register if it holds what is expected.
+    /// Compare-and-set on a register.
     Cas {
-        /// Which register.
+        /// The register.
         key: u64,
-        /// What it must hold.
+        /// The expected value.
         from: i64,
-        /// What it then holds.
+        /// The new value.
         to: i64,
     },
-    /// Makes a table with an index and some rows.
+    /// Creates a table with an index and one row.
     Create {
-        /// Which table; each is made once at most.
+        /// The table. Each table is created at most once.
         key: u64,
     },
-    /// Deletes what [`Action::Fill`] has put in.
+    /// Deletes the rows written by [`Action::Fill`].
     Clear {
-        /// Which one.
+        /// The key of the rows.
         key: u64,
     },
     /// Drops a table.
     Drop {
-        /// Which table.
+        /// The table.
         key: u64,
     },
     /// Writes many large rows.
     Fill {
-        /// Under which key.
+        /// The key of the rows.
         key: u64,
-        /// How many.
+        /// The number of rows.
         rows: i64,
-        /// Bytes of each.
+        /// The size of each row in bytes.
         bytes: i64,
     },
-    /// Puts a number into a set.
+    /// Inserts a number into a set.
     Insert {
-        /// Which set.
+        /// The set.
         key: u64,
-        /// What; no two are equal.
+        /// The element, which is unique within the history.
         value: i64,
     },
     /// Adds a column to a table.
     Widen {
-        /// Which table.
+        /// The table.
         key: u64,
     },
-    /// All balances, by account.
+    /// Reads all balances, ordered by account.
     ReadAccounts,
-    /// A counter.
+    /// Reads a counter.
     ReadCounter(u64),
-    /// Rows and bytes that [`Action::Fill`] has put in.
+    /// Reads the number of rows and bytes written by [`Action::Fill`].
     ReadFilled(u64),
-    /// A list, in its order.
+    /// Reads a list.
     ReadList(u64),
-    /// A register; empty if it was never set.
+    /// Reads a register. The output is empty if the register was never set.
     ReadRegister(u64),
-    /// A set, in ascending order.
+    /// Reads a set, in ascending order.
     ReadSet(u64),
-    /// The numbers of the tables made by [`Action::Create`], in ascending order.
+    /// Reads the keys of the tables created by [`Action::Create`], in ascending order.
     ReadTables,
     /// Sets a register.
     Set {
-        /// Which register.
+        /// The register.
         key: u64,
-        /// What it then holds.
+        /// The new value.
         value: i64,
     },
-    /// Moves money from one account to another, if there is enough.
+    /// Transfers money between accounts if the source has a sufficient balance.
     Transfer {
-        /// From which account.
+        /// The source account.
         from: u64,
-        /// To which.
+        /// The destination account.
         to: u64,
-        /// How much.
+        /// The amount to transfer.
         amount: i64,
     },
 }
 
-/// What an action was answered.
+/// The result of an action.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
-pub enum Answer {
-    /// So many rows were changed.
+pub enum Output {
+    /// The number of rows changed.
     Changed(i64),
-    /// Done; the number of rows says nothing.
+    /// The action succeeded and has no meaningful row count.
     Done,
-    /// These numbers were read.
+    /// The numbers that were read.
     Numbers(Vec<i64>),
 }
 
 impl Action {
-    /// What it reads or writes.
+    /// The object that the action reads or writes.
     #[must_use]
-    pub fn thing(&self) -> Thing {
+    pub fn object(&self) -> Object {
         match *self {
-            Self::ReadAccounts | Self::Transfer { .. } => Thing::Accounts,
-            Self::Add { key, .. } | Self::ReadCounter(key) => Thing::Counter(key),
+            Self::ReadAccounts | Self::Transfer { .. } => Object::Accounts,
+            Self::Add { key, .. } | Self::ReadCounter(key) => Object::Counter(key),
             Self::Clear { key } | Self::Fill { key, .. } | Self::ReadFilled(key) => {
-                Thing::Filled(key)
+                Object::Filled(key)
             }
-            Self::Append { key, .. } | Self::ReadList(key) => Thing::List(key),
+            Self::Append { key, .. } | Self::ReadList(key) => Object::List(key),
             Self::Cas { key, .. } | Self::Set { key, .. } | Self::ReadRegister(key) => {
-                Thing::Register(key)
+                Object::Register(key)
             }
-            Self::Insert { key, .. } | Self::ReadSet(key) => Thing::Set(key),
+            Self::Insert { key, .. } | Self::ReadSet(key) => Object::Set(key),
             Self::Create { .. } | Self::Drop { .. } | Self::Widen { .. } | Self::ReadTables => {
-                Thing::Tables
+                Object::Tables
             }
         }
     }
 
-    /// Whether it changes nothing.
+    /// Returns whether the action is read-only.
     #[must_use]
     pub fn is_read(&self) -> bool {
         matches!(
@@ -142,9 +142,9 @@ impl Action {
     }
 }
 
-/// Something that actions read and write.
+/// An object that actions read and write.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
-pub enum Thing {
+pub enum Object {
     /// All accounts.
     Accounts,
     /// A counter.
@@ -157,12 +157,12 @@ pub enum Thing {
     Register(u64),
     /// A set.
     Set(u64),
-    /// All tables that come and go.
+    /// All tables that the workload creates and drops.
     Tables,
 }
 
-/// Accounts of the bank.
+/// The number of bank accounts.
 pub const ACCOUNTS: u64 = 8;
 
-/// What each of them holds at first.
+/// The initial balance of each account.
 pub const BALANCE: i64 = 100;

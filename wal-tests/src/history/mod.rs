@@ -1,17 +1,16 @@
-//! What clients did, when, and what they were told: the input of the checkers.
+//! The history of client operations, with their timing and results. This is the checkers' input.
 //!
-//! A request is a few small actions on tables that everybody shares. Each request that changes
-//! something also adds a row to a journal, in the same transaction: the number of that row is the
-//! place of the request among all others, as the database itself has it. A read asks for the last
-//! number together with the data. Requests without such a row use keys of their own
-//! ([`Operation::is_journalled`]).
+//! A request consists of a few actions on tables that all clients share. A journalled write also
+//! inserts a row into a journal table in the same transaction, so the row number is the request's
+//! position in the database's serial order. A read returns the last journal position together with
+//! its data. Writes without a journal row use separate keys (see [`Operation::is_journalled`]).
 
 mod action;
 mod model;
 mod operation;
 mod request;
 
-pub use action::{ACCOUNTS, Action, Answer, BALANCE, Thing};
+pub use action::{ACCOUNTS, Action, BALANCE, Object, Output};
 pub use model::Model;
-pub use operation::{Fate, Level, Operation, Reach};
-pub use request::{SCHEMA, read, understand_read, understand_write, write};
+pub use operation::{Access, CommitStatus, Level, Operation};
+pub use request::{SCHEMA, parse_read, parse_write, read, write};

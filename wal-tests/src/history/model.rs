@@ -1,8 +1,8 @@
-//! What the tables hold after a row of requests, by a model that shares nothing with SQLite.
+//! A reference model of the workload's tables, independent of SQLite.
 
 use std::collections::{BTreeSet, HashMap};
 
-use super::action::{ACCOUNTS, Action, Answer, BALANCE};
+use super::action::{ACCOUNTS, Action, BALANCE, Output};
 
 /// The state of all tables.
 #[derive(Clone, Debug)]
@@ -31,43 +31,43 @@ impl Default for Model {
 }
 
 impl Model {
-    /// Does what the action says. `None` if it cannot be done in this state: then the whole request
-    /// must have failed.
-    pub fn apply(&mut self, action: &Action) -> Option<Answer> {
-        let answer = match *action {
+    /// Applies an action and returns its output. Returns `None` if the action is invalid in this
+    /// state, in which case the whole request must have failed.
+    pub fn apply(&mut self, action: &Action) -> Option<Output> {
+        let output = match *action {
             Action::Add { key, amount } => {
                 *self.counters.entry(key).or_default() += amount;
-                Answer::Changed(1)
+                Output::Changed(1)
             }
             Action::Append { key, value } => {
                 self.lists.entry(key).or_default().push(value);
-                Answer::Changed(1)
+                Output::Changed(1)
             }
             Action::Cas { key, from, to } => {
                 let fits = self.registers.get(&key) == Some(&from);
                 if fits {
                     self.registers.insert(key, to);
                 }
-                Answer::Changed(i64::from(fits))
+                Output::Changed(i64::from(fits))
             }
-            Action::Create { key } => self.tables.insert(key).then_some(Answer::Done)?,
+            Action::Create { key } => self.tables.insert(key).then_some(Output::Done)?,
             Action::Clear { key } => {
-                Answer::Changed(self.filled.remove(&key).map_or(0, |(rows, _)| rows))
+                Output::Changed(self.filled.remove(&key).map_or(0, |(rows, _)| rows))
             }
-            Action::Drop { key } => self.tables.remove(&key).then_some(Answer::Done)?,
+            Action::Drop { key } => self.tables.remove(&key).then_some(Output::Done)?,
             Action::Fill { key, rows, bytes } => {
                 let filled = self.filled.entry(key).or_default();
                 *filled = (filled.0 + rows, filled.1 + rows * bytes);
-                Answer::Changed(rows)
+                Output::Changed(rows)
             }
             Action::Insert { key, value } => {
                 let is_new = self.sets.entry(key).or_default().insert(value);
-                is_new.then_some(Answer::Changed(1))?
+                is_new.then_some(Output::Changed(1))?
             }
-            Action::Widen { key } => self.tables.contains(&key).then_some(Answer::Done)?,
+            Action::Widen { key } => self.tables.contains(&key).then_some(Output::Done)?,
             Action::Set { key, value } => {
                 self.registers.insert(key, value);
-                Answer::Changed(1)
+                Output::Changed(1)
             }
             Action::Transfer { from, to, amount } => {
                 let [from, to] = [from, to].map(|account| usize::try_from(account).ok());
@@ -77,11 +77,11 @@ impl Model {
                     self.accounts[from] -= amount;
                     *self.accounts.get_mut(to)? += amount;
                 }
-                Answer::Changed(if has_enough { 2 } else { 0 })
+                Output::Changed(if has_enough { 2 } else { 0 })
             }
-            _ => Answer::Numbers(self.read(action)),
+            _ => Output::Numbers(self.read(action)),
         };
-        Some(answer)
+        Some(output)
     }
 
     fn read(&self, action: &Action) -> Vec<i64> {

@@ -1,68 +1,68 @@
-//! One request, and its record.
+//! The record of one client request.
 
-use super::action::{Action, Answer};
-pub use crate::workload::Fate;
+use super::action::{Action, Output};
+pub use crate::workload::CommitStatus;
 
-/// A request and what came of it.
+/// A request and its outcome.
 #[derive(Clone, Debug)]
 pub struct Operation {
-    /// No two operations have the same.
+    /// A unique ID.
     pub id: u64,
-    /// Who asked; a client asks one thing after the other.
+    /// The client that sent the request. Each client sends requests sequentially.
     pub client: u32,
-    /// Of which node.
+    /// The node that received the request.
     pub node: u8,
-    /// How often that node had been started anew when the answer came.
+    /// The incarnation of that node, which changes with every restart.
     pub start: u32,
-    /// What was asked.
+    /// The actions of the request.
     pub actions: Vec<Action>,
-    /// How far it reaches.
-    pub reach: Reach,
-    /// When it was sent: nanoseconds since some moment, the same for all.
+    /// Whether the request is a read or a write.
+    pub access: Access,
+    /// When the request was sent, in nanoseconds since an origin shared by all clients.
     pub begun: u64,
-    /// When the answer came; of no use unless it is acknowledged.
+    /// When the response arrived. Meaningful only if the request was acknowledged.
     pub ended: u64,
-    /// What is known of it.
-    pub fate: Fate,
-    /// The answers, one for each action; none unless it is acknowledged.
-    pub answers: Vec<Answer>,
-    /// The index in the log, as the server said.
+    /// The outcome as known to the client.
+    pub commit_status: CommitStatus,
+    /// One output per action. Empty unless the request was acknowledged.
+    pub outputs: Vec<Output>,
+    /// The Raft log index reported by the server.
     pub index: Option<u64>,
-    /// Of a write, its number in the journal; of a read, the last one that it saw. As the server
-    /// said.
-    pub place: Option<u64>,
-    /// The place that a read must have seen at least, because it was asked with the index that a
-    /// write at that place was answered with.
+    /// The journal position reported by the server: a write's own position, or the last position
+    /// that a read observed.
+    pub position: Option<u64>,
+    /// The minimum journal position that a read must observe, because the read specified the log
+    /// index of the write at that position.
     pub floor: u64,
 }
 
-/// What a request may do.
+/// The access mode of a request.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
-pub enum Reach {
-    /// It only reads, in one statement.
+pub enum Access {
+    /// A read, as a single statement.
     Read(Level),
-    /// It writes, in one transaction.
+    /// A write, as a single transaction.
     Write {
-        /// Whether that includes a row in the journal.
+        /// Whether the transaction inserts a journal row.
         journalled: bool,
     },
 }
 
-/// The level of a read.
+/// The consistency level of a read.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub enum Level {
-    /// What the node has.
+    /// Reads the node's local state.
     None,
-    /// What the node has that takes itself for the leader.
+    /// Reads the state of the node that believes it is the leader.
     Weak,
-    /// The newest.
+    /// Reads the latest committed state.
     Linearizable,
-    /// The newest, by way of the log.
+    /// Reads the latest committed state through the Raft log.
     Strong,
 }
 
 impl Level {
-    /// As the API has it.
+    /// The name of the level in the HTTP API.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -73,7 +73,7 @@ impl Level {
         }
     }
 
-    /// Whether it promises the newest.
+    /// Returns whether the level guarantees the latest committed state.
     #[must_use]
     pub fn is_current(self) -> bool {
         self >= Self::Linearizable
@@ -81,29 +81,29 @@ impl Level {
 }
 
 impl Operation {
-    /// Whether it has, if it was done, a row in the journal.
+    /// Returns whether the operation inserts a journal row when it commits.
     #[must_use]
     pub fn is_journalled(&self) -> bool {
-        self.reach == Reach::Write { journalled: true }
+        self.access == Access::Write { journalled: true }
     }
 
-    /// Whether it was told that it is done.
+    /// Returns whether the operation was acknowledged.
     #[must_use]
     pub fn is_acknowledged(&self) -> bool {
-        self.fate == Fate::Acknowledged
+        self.commit_status == CommitStatus::Acknowledged
     }
 
-    /// Whether it takes part in what holds in real time: writes, and reads of a level that promises
-    /// the newest.
+    /// Returns whether real-time guarantees apply: for writes, and for reads at level linearizable
+    /// or strong.
     #[must_use]
     pub fn is_current(&self) -> bool {
-        match self.reach {
-            Reach::Read(level) => level.is_current(),
-            Reach::Write { .. } => true,
+        match self.access {
+            Access::Read(level) => level.is_current(),
+            Access::Write { .. } => true,
         }
     }
 
-    /// When it was over: never, for a write of unknown fate.
+    /// The completion time, or `u64::MAX` if the operation was not acknowledged.
     #[must_use]
     pub fn end(&self) -> u64 {
         if self.is_acknowledged() {

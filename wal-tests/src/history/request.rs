@@ -1,10 +1,10 @@
-//! Actions as SQL, and answers in rqlite's JSON as answers to actions.
+//! Translates actions to SQL, and rqlite JSON results to action outputs.
 
 use serde_json::{Value, json};
 
-use super::action::{Action, Answer};
+use super::action::{Action, Output};
 
-/// Makes all tables.
+/// The statements that create the workload's tables.
 pub const SCHEMA: [&str; 9] = [
     "CREATE TABLE journal(n INTEGER PRIMARY KEY, operation INTEGER)",
     "CREATE TABLE register(key INTEGER PRIMARY KEY, value INTEGER)",
@@ -13,14 +13,14 @@ pub const SCHEMA: [&str; 9] = [
     "CREATE TABLE counter(key INTEGER PRIMARY KEY, n INTEGER)",
     "CREATE TABLE large(key INTEGER, row INTEGER, body BLOB, PRIMARY KEY(key, row))",
     "CREATE TABLE account(id INTEGER PRIMARY KEY, balance INTEGER CHECK(balance >= 0))",
-    // ACCOUNTS of them, each with BALANCE.
+    // Inserts ACCOUNTS accounts, each with BALANCE.
     "INSERT INTO account WITH RECURSIVE c(i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM c \
      WHERE i < 7) SELECT i, 100 FROM c",
     crate::workload::TABLE,
 ];
 
-/// The statements of a request that writes. `journalled`: the number of the operation, for the
-/// journal.
+/// Builds the statements of a write request. `journalled` is the operation ID to insert into the
+/// journal, if any.
 #[must_use]
 pub fn write(actions: &[Action], journalled: Option<u64>) -> Value {
     let mut statements = Vec::new();
@@ -36,8 +36,8 @@ pub fn write(actions: &[Action], journalled: Option<u64>) -> Value {
     json!(statements)
 }
 
-/// The one statement of a request that reads: the last number in the journal, and then a column for
-/// each action. One statement sees one state.
+/// Builds a read request that returns the last journal position and one column per action. It is a
+/// single statement, so all columns come from one state.
 #[must_use]
 pub fn read(actions: &[Action]) -> Value {
     let columns: Vec<String> = actions.iter().map(column).collect();
@@ -45,72 +45,72 @@ pub fn read(actions: &[Action]) -> Value {
     json!([format!("SELECT {last}, {}", columns.join(", "))])
 }
 
-/// The number in the journal and the answers in the results of [`write()`].
+/// Extracts the journal position and the outputs from the results of [`write()`].
 ///
 /// # Errors
 ///
-/// What is wrong with them; a statement that failed as well.
-pub fn understand_write(
+/// Fails if a statement failed or a result is missing or malformed.
+pub fn parse_write(
     actions: &[Action],
     journalled: bool,
     results: &[Value],
-) -> Result<(Option<u64>, Vec<Answer>), String> {
+) -> Result<(Option<u64>, Vec<Output>), String> {
     if let Some(error) = results.iter().find_map(|result| result["error"].as_str()) {
         return Err(error.to_owned());
     }
     let mut results = results.iter();
     let mut next = || results.next().ok_or("a result is missing");
-    let place = match journalled {
-        true => Some(next()?["last_insert_id"].as_u64().ok_or("no number")?),
+    let position = match journalled {
+        true => Some(next()?["last_insert_id"].as_u64().ok_or("missing row ID")?),
         false => None,
     };
-    let mut answers = Vec::new();
+    let mut outputs = Vec::new();
     for action in actions {
         let result = next()?;
-        answers.push(match action {
+        outputs.push(match action {
             action if action.is_read() => numbers(&result["values"][0][0])?,
             Action::Create { .. } => {
-                // Its index and its row.
+                // Skip the results of CREATE INDEX and INSERT.
                 next()?;
                 next()?;
-                Answer::Done
+                Output::Done
             }
-            Action::Drop { .. } | Action::Widen { .. } => Answer::Done,
-            _ => Answer::Changed(result["rows_affected"].as_i64().unwrap_or(0)),
+            Action::Drop { .. } | Action::Widen { .. } => Output::Done,
+            _ => Output::Changed(result["rows_affected"].as_i64().unwrap_or(0)),
         });
     }
-    Ok((place, answers))
+    Ok((position, outputs))
 }
 
-/// The same for [`read()`].
+/// Extracts the journal position and the outputs from the result of [`read()`].
 ///
 /// # Errors
 ///
-/// What is wrong with them.
-pub fn understand_read(actions: &[Action], result: &Value) -> Result<(u64, Vec<Answer>), String> {
+/// Fails if the statement failed or the result is malformed.
+pub fn parse_read(actions: &[Action], result: &Value) -> Result<(u64, Vec<Output>), String> {
     if let Some(error) = result["error"].as_str() {
         return Err(error.to_owned());
     }
     let row = &result["values"][0];
-    // Nothing in the journal yet.
-    let place = row[0].as_u64().unwrap_or(0);
-    let answers = (1..=actions.len()).map(|column| numbers(&row[column]));
-    Ok((place, answers.collect::<Result<_, _>>()?))
+    // The position is NULL while the journal is empty.
+    let position = row[0].as_u64().unwrap_or(0);
+    let outputs = (1..=actions.len()).map(|column| numbers(&row[column]));
+    Ok((position, outputs.collect::<Result<_, _>>()?))
 }
 
-/// A number, numbers with commas between them, or nothing.
-fn numbers(cell: &Value) -> Result<Answer, String> {
+/// Parses NULL, a number, or a comma-separated list of numbers.
+fn numbers(cell: &Value) -> Result<Output, String> {
     let text = match cell {
-        Value::Null => return Ok(Answer::Numbers(Vec::new())),
+        Value::Null => return Ok(Output::Numbers(Vec::new())),
         Value::String(text) => text.clone(),
         other => other.to_string(),
     };
-    let parse = |part: &str| part.parse().map_err(|_| format!("no number: {part}"));
+    let parse = |part: &str| part.parse().map_err(|_| format!("invalid number: {part}"));
     let numbers: Result<_, String> = text.split(',').map(parse).collect();
-    Ok(Answer::Numbers(numbers?))
+    Ok(Output::Numbers(numbers?))
 }
 
-/// A subquery with what an action reads.
+/// Builds the subquery of a read action.
 fn column(action: &Action) -> String {
     match action {
         Action::ReadAccounts => {
@@ -135,7 +135,7 @@ fn column(action: &Action) -> String {
     }
 }
 
-/// The statements of an action that changes something.
+/// Builds the statements of a write action.
 fn change(action: &Action) -> Vec<Value> {
     let statement = match action {
         Action::Add { key, amount } => json!([
@@ -197,7 +197,7 @@ mod tests {
     use crate::history::action::ACCOUNTS;
     use crate::seed::Random;
 
-    /// Runs a request on SQLite and gives the results the form that the server gives them.
+    /// Runs a request on SQLite and returns the results in the server's JSON format.
     fn run(database: &rusqlite::Connection, statements: &Value) -> Vec<Value> {
         let statements = statements.as_array().unwrap();
         let mut results = Vec::new();
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn the_model_answers_as_sqlite_does() {
+    fn model_matches_sqlite() {
         let mut random = Random::new(7);
         let database = rusqlite::Connection::open_in_memory().unwrap();
         for statement in SCHEMA {
@@ -275,7 +275,7 @@ mod tests {
         let mut done = 0;
         for next in 0..2000 {
             let action = any(&mut random, next);
-            // The same rows twice would be an error, and clients do not do it.
+            // Filling a key twice violates the primary key, and clients never do it.
             if let Action::Fill { key, .. } = action
                 && !filled.insert(key)
             {
@@ -290,15 +290,15 @@ mod tests {
             let actions = [action];
             if actions[0].is_read() {
                 let results = run(&database, &read(&actions));
-                let (place, answers) = understand_read(&actions, &results[0]).unwrap();
-                assert_eq!(answers, [expected], "{actions:?}");
-                assert_eq!(place, done);
+                let (position, outputs) = parse_read(&actions, &results[0]).unwrap();
+                assert_eq!(outputs, [expected], "{actions:?}");
+                assert_eq!(position, done);
             } else {
                 let results = run(&database, &write(&actions, Some(7)));
-                let (place, answers) = understand_write(&actions, true, &results).unwrap();
-                assert_eq!(answers, [expected], "{actions:?}");
+                let (position, outputs) = parse_write(&actions, true, &results).unwrap();
+                assert_eq!(outputs, [expected], "{actions:?}");
                 done += 1;
-                assert_eq!(place, Some(done));
+                assert_eq!(position, Some(done));
             }
         }
         assert!(done > 300);

@@ -1,27 +1,27 @@
-//! Ethernet frames, as far as a switch has to know them.
+//! The minimal Ethernet frame handling that the switch needs.
 
 use crate::seed::Random;
 
-/// The hardware address of a place. The first byte says: given out locally, to one place only.
-pub(super) fn hardware_address(subnet: u8, place: usize) -> [u8; 6] {
-    let place = u8::try_from(place).expect("a switch has few places");
-    [0x02, b'W', b'A', b'L', subnet, place]
+/// The MAC address of a switch port. The first byte marks it as locally administered unicast.
+pub(super) fn hardware_address(subnet: u8, port: usize) -> [u8; 6] {
+    let port = u8::try_from(port).expect("too many switch ports");
+    [0x02, b'W', b'A', b'L', subnet, port]
 }
 
-/// The place that a frame is for; `None` for what is for everybody or for nobody here, such as the
-/// announcements of IPv6.
+/// Returns the destination port of a frame, or `None` for broadcast, multicast (such as IPv6
+/// announcements) and foreign addresses.
 pub(super) fn destination(frame: &[u8], subnet: u8) -> Option<usize> {
-    let place = usize::from(*frame.get(5)?);
-    (frame[..6] == hardware_address(subnet, place)).then_some(place)
+    let port = usize::from(*frame.get(5)?);
+    (frame[..6] == hardware_address(subnet, port)).then_some(port)
 }
 
-/// Flips one bit. In a datagram of UDP that is one of the payload, and the checksum goes, so that
-/// the system delivers it and whoever receives it has to notice. Anything else the system itself
-/// finds damaged and drops.
+/// Flips one bit of a frame. For UDP, the bit is in the payload and the checksum is cleared, so
+/// that the kernel delivers the datagram and the application must detect the corruption. The kernel
+/// drops other corrupt frames itself.
 pub(super) fn corrupt(frame: &mut [u8], random: &mut Random) {
     let payload = match udp(frame) {
         Some(header) => {
-            // No checksum, says RFC 768.
+            // Zero means "no checksum" (RFC 768).
             frame[header + 6..header + 8].fill(0);
             header + 8
         }
@@ -33,7 +33,7 @@ pub(super) fn corrupt(frame: &mut [u8], random: &mut Random) {
     }
 }
 
-/// Where the UDP header of a frame begins, if it has one and nothing is split.
+/// Returns the offset of the UDP header, if the frame is an unfragmented IPv4 UDP datagram.
 fn udp(frame: &[u8]) -> Option<usize> {
     let is_ipv4 = frame.get(12..14)? == [0x08, 0x00] && frame.get(14)? >> 4 == 4;
     let is_whole = u16::from_be_bytes([*frame.get(20)?, *frame.get(21)?]) & 0x3fff == 0;
@@ -42,14 +42,14 @@ fn udp(frame: &[u8]) -> Option<usize> {
     (is_ipv4 && is_whole && is_udp && frame.len() > header + 8).then_some(header)
 }
 
-/// Destination, source and kind.
+/// The size of the Ethernet header: destination, source and EtherType.
 const ETHERNET_BYTES: usize = 14;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// A datagram of four bytes from place 1 to place 2 of subnet 7.
+    /// A four-byte datagram from port 1 to port 2 of subnet 7.
     fn datagram() -> Vec<u8> {
         let mut frame = hardware_address(7, 2).to_vec();
         frame.extend(hardware_address(7, 1));
@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_says_whom_it_is_for() {
+    fn parses_destination_port() {
         let mut frame = datagram();
         assert_eq!(destination(&frame, 7), Some(2));
         assert_eq!(destination(&frame, 8), None);
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn a_corrupted_datagram_has_one_other_bit_in_its_payload_and_no_checksum() {
+    fn udp_corruption_flips_payload_bit_and_clears_checksum() {
         let mut random = Random::new(1);
         for _ in 0..100 {
             let mut frame = datagram();
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_datagram_is_damaged_behind_its_addresses() {
+    fn non_udp_corruption_preserves_ethernet_header() {
         let mut random = Random::new(1);
         for length in 0..60 {
             let mut frame = vec![0x55; length];

@@ -1,19 +1,18 @@
-//! The network between the nodes of a test, each with an address of its own where the machine lets
-//! it, and what a test can do to it.
+//! The fault-injecting network between the node processes of a test. It has two implementations:
 //!
 //! | | namespaces | loopback |
 //! |---|---|---|
-//! | takes | root, `/dev/net/tun`, `ip` and `nsenter` | nothing |
-//! | a node has | an address and a network card of its own | two ports |
-//! | carries | frames: QUIC and HTTP, what the system makes of them included | datagrams of QUIC |
-//! | can be cut, held and made lossy | yes, the way to the clients as well | between nodes |
-//! | delay, jitter, rate, duplicates, other order, flipped bits | yes | no |
+//! | requires | root, `/dev/net/tun`, `ip` and `nsenter` | nothing |
+//! | each node has | its own IP address and interface | two ports |
+//! | carries | Ethernet frames: QUIC and HTTP, through the kernel's stack | QUIC datagrams |
+//! | cut, hold, loss | between nodes and to clients | between nodes |
+//! | delay, jitter, bandwidth, duplication, reordering, corruption | yes | no |
 //!
-//! Namespaces are used where they can be had; where they cannot, the first test that wanted them
-//! says so on stderr, past the harness that keeps what passing tests print. `WAL_NETWORK=namespaces`
-//! makes it a failure not to get them, `WAL_NETWORK=loopback` does without.
+//! Namespaces are used if they are available. Otherwise, the first test that wanted them prints a
+//! notice to stderr, bypassing output capture. `WAL_NETWORK=namespaces` turns the fallback into a
+//! failure, and `WAL_NETWORK=loopback` forces it.
 
-mod conduct;
+mod conditions;
 mod frame;
 mod namespace;
 mod switch;
@@ -26,31 +25,31 @@ use crate::links::{Links, Rule};
 use namespace::Namespaces;
 use switch::Switch;
 
-pub use conduct::Conduct;
+pub use conditions::LinkConditions;
 pub use switch::Counts;
 
-/// What is between the nodes.
+/// The network between the nodes.
 pub enum Network {
-    /// Gates on loopback.
-    Gates(Links),
+    /// UDP proxies on loopback.
+    Proxies(Links),
     /// A switch between namespaces.
     Switched(Switched),
 }
 
 /// Namespaces and the switch between them.
 pub struct Switched {
-    // Ends first: then no card is in use any more when the namespaces go.
+    // Dropped first, so that no TAP device is in use when the namespaces are deleted.
     switch: Switch,
     namespaces: Namespaces,
     nodes: usize,
 }
 
 impl Switched {
-    /// A switch between so many nodes and the test itself, all links open.
+    /// Creates a switch between `nodes` nodes and the test process, with all links open.
     ///
     /// # Errors
     ///
-    /// Why this machine does not let this process have it.
+    /// Fails if this process cannot create network namespaces or TAP devices.
     pub fn open(nodes: usize, seed: u64) -> Result<Self, String> {
         let (namespaces, devices) = Namespaces::create(nodes)?;
         let switch = Switch::start(devices, namespaces.subnet(), seed);
@@ -61,11 +60,12 @@ impl Switched {
         })
     }
 
-    /// As [`Self::open`]; `None` where the test is to go on without, and why is said.
+    /// Like [`Self::open`], but prints the reason and returns `None` if the test must fall back to
+    /// loopback.
     ///
     /// # Panics
     ///
-    /// When namespaces were demanded and cannot be had.
+    /// If `WAL_NETWORK=namespaces` is set and namespaces are unavailable.
     #[must_use]
     pub fn open_if_possible(nodes: usize, seed: u64) -> Option<Self> {
         let wanted = std::env::var("WAL_NETWORK").unwrap_or_default();
@@ -83,7 +83,7 @@ impl Switched {
         }
     }
 
-    /// The place of the test itself, after those of the nodes: where the clients are.
+    /// The switch port of the test process, where the clients run. It follows the nodes' ports.
     #[must_use]
     pub fn clients(&self) -> usize {
         self.nodes
@@ -95,23 +95,23 @@ impl Switched {
         self.namespaces.address(node)
     }
 
-    /// The name of a node's namespace, as `ip netns` knows it.
+    /// The `ip netns` name of a node's namespace.
     #[must_use]
     pub fn namespace(&self, node: usize) -> String {
         self.namespaces.name(node)
     }
 
-    /// Sets how frames travel from one place to another.
-    pub fn set(&self, from: usize, to: usize, conduct: Conduct) {
-        self.switch.set(from, to, conduct);
+    /// Sets the link conditions from one switch port to another.
+    pub fn set(&self, from: usize, to: usize, conditions: LinkConditions) {
+        self.switch.set(from, to, conditions);
     }
 
-    /// Waits until all that was sent has arrived, is lost or is held.
+    /// Waits until every frame sent so far is delivered, dropped or held.
     pub fn wait_idle(&self) {
         self.switch.wait_idle();
     }
 
-    /// What became of the frames so far.
+    /// The frame counters so far.
     #[must_use]
     pub fn counts(&self) -> Counts {
         self.switch.counts()
@@ -119,37 +119,37 @@ impl Switched {
 }
 
 impl Network {
-    /// How many nodes it connects.
+    /// The number of nodes.
     #[must_use]
     pub fn nodes(&self) -> usize {
         match self {
-            Self::Gates(links) => links.nodes(),
+            Self::Proxies(links) => links.nodes(),
             Self::Switched(switched) => switched.nodes,
         }
     }
 
-    /// The switch, with all that it can do and gates cannot.
+    /// The switch, which supports more faults than the UDP proxies, if it is in use.
     #[must_use]
     pub fn switched(&self) -> Option<&Switched> {
         match self {
-            Self::Gates(_) => None,
+            Self::Proxies(_) => None,
             Self::Switched(switched) => Some(switched),
         }
     }
 
-    /// What it is, for people.
+    /// A human-readable name of the implementation.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
-            Self::Gates(_) => "UDP gates on loopback",
+            Self::Proxies(_) => "UDP proxies on loopback",
             Self::Switched(_) => "a switch between network namespaces",
         }
     }
 
-    /// Sets the rule for what `from` sends to `to`; what was held until now arrives.
+    /// Sets the rule for traffic from `from` to `to`. Opening a link delivers its held traffic.
     pub fn set(&self, from: usize, to: usize, rule: Rule) {
         match self {
-            Self::Gates(links) => links.set(from, to, rule),
+            Self::Proxies(links) => links.set(from, to, rule),
             Self::Switched(switched) => switched.set(from, to, rule.into()),
         }
     }
@@ -160,7 +160,7 @@ impl Network {
         self.set(other, one, rule);
     }
 
-    /// Sets the rule for all links from and to a node, but those to the clients.
+    /// Sets the rule for all links between a node and the other nodes. Client links are unaffected.
     pub fn set_around(&self, node: usize, rule: Rule) {
         for other in (0..self.nodes()).filter(|&other| other != node) {
             self.set_pair(node, other, rule);
@@ -174,30 +174,30 @@ impl Network {
         }
     }
 
-    /// Datagrams or frames lost so far.
+    /// The number of datagrams or frames dropped so far.
     #[must_use]
     pub fn lost(&self) -> usize {
         match self {
-            Self::Gates(links) => links.lost(),
+            Self::Proxies(links) => links.lost(),
             Self::Switched(switched) => switched.counts().lost,
         }
     }
 }
 
-/// The ports of a node that has an address of its own: rqlite's.
+/// The HTTP and Raft addresses of a node with its own IP address, on rqlite's default ports.
 #[must_use]
 pub fn addresses_at(address: Ipv4Addr) -> (SocketAddr, SocketAddr) {
     ((address, 4001).into(), (address, 4002).into())
 }
 
-/// Tells whoever runs the tests, once, and not only when one fails.
+/// Prints the fallback notice once per process, even if the tests pass.
 fn announce(why: &str) {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
-        // Not by `eprintln`, which the harness of the tests keeps to itself.
+        // The test harness would capture `eprintln`.
         let _ = writeln!(
             std::io::stderr(),
-            "skipped: no network namespaces ({why}); the nodes run on loopback, behind UDP gates"
+            "skipped: no network namespaces ({why}); using UDP proxies on loopback"
         );
     });
 }

@@ -1,4 +1,4 @@
-//! Namespaces of the system in which each node has an address, and a network card, of its own.
+//! Linux network namespaces that give each node its own IP address and TAP interface.
 //!
 //! ```text
 //!   namespace of node 1      namespace of node 2      namespace of the test
@@ -8,8 +8,8 @@
 //!         +------------------- the switch ------------------+
 //! ```
 //!
-//! Who has which hardware address is told to each beforehand: a question about it that is lost
-//! would look to the nodes like an error, and not like a network that loses things.
+//! The neighbor (ARP) tables are static. A dropped ARP request would surface as a socket error on
+//! the node instead of as packet loss.
 
 use std::fmt::Write as _;
 use std::io::Write as _;
@@ -22,24 +22,24 @@ use tappers::{Interface, Tap};
 use super::frame::hardware_address;
 use crate::ports::take;
 
-/// Namespaces, gone with this value; what runs in them keeps them alive.
+/// The namespaces of one test. They are deleted on drop, and live on while a process uses them.
 pub(super) struct Namespaces {
     subnet: u8,
     nodes: usize,
-    /// Says that the subnet is taken.
+    /// Reserves the subnet against other test processes.
     _taken: UnixListener,
 }
 
 impl Namespaces {
-    /// A namespace for each node, and the network cards: the nodes', and last the one of the
-    /// process itself.
+    /// Creates one namespace per node. Returns the nodes' TAP devices, followed by the device of
+    /// the test process.
     ///
     /// # Errors
     ///
-    /// Why this machine does not let this process have them.
+    /// Fails without root, without iproute2, or if a namespace or device cannot be created.
     pub(super) fn create(nodes: usize) -> Result<(Self, Vec<Tap>), String> {
         if !rustix::process::geteuid().is_root() {
-            return Err("they take root".to_owned());
+            return Err("root is required".to_owned());
         }
         ip(&["-V"])?;
         let (subnet, taken) = reserve_subnet()?;
@@ -49,14 +49,14 @@ impl Namespaces {
             _taken: taken,
         };
         let mut devices = Vec::new();
-        for place in 0..=nodes {
-            if place < nodes {
-                let name = namespaces.name(place);
-                // Left over from a process that was killed.
+        for port in 0..=nodes {
+            if port < nodes {
+                let name = namespaces.name(port);
+                // A killed process may have left the namespace behind.
                 let _ = ip(&["netns", "delete", &name]);
                 ip(&["netns", "add", &name])?;
             }
-            devices.push(namespaces.furnish(place)?);
+            devices.push(namespaces.create_device(port)?);
         }
         Ok((namespaces, devices))
     }
@@ -66,34 +66,34 @@ impl Namespaces {
         format!("wallaby-{}-{}", self.subnet, node + 1)
     }
 
-    /// The address of a node, or of the test.
-    pub(super) fn address(&self, place: usize) -> Ipv4Addr {
-        let last = if place == self.nodes { 254 } else { place + 1 };
-        let last = u8::try_from(last).expect("there are few nodes");
+    /// The IP address of a switch port: a node or the test process.
+    pub(super) fn address(&self, port: usize) -> Ipv4Addr {
+        let last = if port == self.nodes { 254 } else { port + 1 };
+        let last = u8::try_from(last).expect("too many nodes");
         Ipv4Addr::new(198, 18, self.subnet, last)
     }
 
-    /// Whose hardware addresses these are.
+    /// The subnet number, which is also part of the MAC addresses.
     pub(super) fn subnet(&self) -> u8 {
         self.subnet
     }
 
-    /// Makes the network card of a place.
-    fn furnish(&self, place: usize) -> Result<Tap, String> {
-        let device_name = format!("wal{}p{}", self.subnet, place + 1);
-        let device = card(&device_name).map_err(|error| format!("{device_name}: {error}"))?;
-        let hardware = |place| {
-            let bytes = hardware_address(self.subnet, place);
+    /// Creates and configures the TAP device of a switch port.
+    fn create_device(&self, port: usize) -> Result<Tap, String> {
+        let device_name = format!("wal{}p{}", self.subnet, port + 1);
+        let device = open_tap(&device_name).map_err(|error| format!("{device_name}: {error}"))?;
+        let hardware = |port| {
+            let bytes = hardware_address(self.subnet, port);
             bytes.map(|byte| format!("{byte:02x}")).join(":")
         };
         let mut batch = format!(
             "link set dev {device_name} address {} addrgenmode none\n\
              address add {}/24 dev {device_name}\n\
              link set dev {device_name} up\n",
-            hardware(place),
-            self.address(place),
+            hardware(port),
+            self.address(port),
         );
-        for other in (0..=self.nodes).filter(|&other| other != place) {
+        for other in (0..=self.nodes).filter(|&other| other != port) {
             let address = self.address(other);
             let lladdr = hardware(other);
             writeln!(
@@ -102,10 +102,10 @@ impl Namespaces {
             )
             .expect("writing to a string");
         }
-        if place == self.nodes {
+        if port == self.nodes {
             ip_batch(&[], &batch)?;
         } else {
-            let name = self.name(place);
+            let name = self.name(port);
             ip(&["link", "set", "dev", &device_name, "netns", &name])?;
             let batch = format!("link set dev lo up\n{batch}");
             ip_batch(&["-netns", &name], &batch)?;
@@ -117,32 +117,32 @@ impl Namespaces {
 impl Drop for Namespaces {
     fn drop(&mut self) {
         for node in 0..self.nodes {
-            // One that was not made cannot be deleted.
+            // Deletion fails if the namespace was never created.
             let _ = ip(&["netns", "delete", &self.name(node)]);
         }
     }
 }
 
-/// A network card that sends to and receives from whoever has the value.
-fn card(name: &str) -> std::io::Result<Tap> {
-    let mut card = Tap::new_named(Interface::new(name)?)?;
-    card.set_nonblocking(true)?;
-    Ok(card)
+/// Creates a non-blocking TAP device.
+fn open_tap(name: &str) -> std::io::Result<Tap> {
+    let mut open_tap = Tap::new_named(Interface::new(name)?)?;
+    open_tap.set_nonblocking(true)?;
+    Ok(open_tap)
 }
 
-/// A subnet of those that are for tests of networks (RFC 2544), and what keeps others from it.
+/// Reserves a subnet of the benchmarking range (RFC 2544) until the listener is dropped.
 fn reserve_subnet() -> Result<(u8, UnixListener), String> {
     let mut subnets = 0..=u8::MAX;
     let taken = subnets.find_map(|subnet| Some((subnet, take(&format!("subnet-{subnet}"))?)));
     taken.ok_or_else(|| "all subnets are taken".to_owned())
 }
 
-/// Runs `ip` of iproute2.
+/// Runs iproute2's `ip`.
 fn ip(arguments: &[&str]) -> Result<(), String> {
     ip_batch(arguments, "")
 }
 
-/// Runs `ip` with commands to read, if there are any.
+/// Runs `ip`, passing `batch` on stdin unless it is empty.
 fn ip_batch(arguments: &[&str], batch: &str) -> Result<(), String> {
     let mut command = Command::new("ip");
     command.args(arguments);
@@ -155,8 +155,8 @@ fn ip_batch(arguments: &[&str], batch: &str) -> Result<(), String> {
         .stderr(Stdio::piped())
         .spawn();
     let mut child = child.map_err(|error| format!("ip: {error}"))?;
-    let mut stdin = child.stdin.take().expect("it is piped");
-    // If it does not read, it says why.
+    let mut stdin = child.stdin.take().expect("stdin is piped");
+    // If `ip` exits without reading, its stderr explains why.
     let _ = stdin.write_all(batch.as_bytes());
     drop(stdin);
     let output = child

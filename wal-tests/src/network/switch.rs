@@ -1,5 +1,5 @@
-//! The switch: a thread that reads what one network card sends and hands it to the one that it is
-//! for, in the way that the link between the two prescribes.
+//! A software Ethernet switch. One thread forwards frames between TAP devices and applies the
+//! conditions of each link.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -11,54 +11,54 @@ use std::time::{Duration, Instant};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tappers::Tap;
 
-use super::conduct::Conduct;
+use super::conditions::LinkConditions;
 use super::frame;
 use crate::seed::Random;
 
-/// A running switch. It ends with the value.
+/// A running switch, which stops on drop.
 pub(super) struct Switch {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
 }
 
-/// What became of the frames.
+/// Frame counters of the switch.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Counts {
-    /// Carried from one place to another, each as often as it arrived.
+    /// Frames delivered, including duplicates.
     pub carried: usize,
-    /// Lost to a cut, to chance, or to a full queue.
+    /// Frames dropped by a cut link, random loss or a full queue.
     pub lost: usize,
-    /// Arrived twice.
+    /// Frames duplicated.
     pub duplicated: usize,
-    /// Kept back, for others to overtake them.
+    /// Frames delayed to cause reordering.
     pub reordered: usize,
-    /// Had a bit flipped.
+    /// Frames with a flipped bit.
     pub corrupted: usize,
 }
 
 struct Shared {
     state: Mutex<State>,
     stop: AtomicBool,
-    /// How often the thread has found nothing to read and had nothing to deliver later.
+    /// The number of loop iterations in which nothing was read and no frame was scheduled.
     idle_rounds: AtomicU64,
 }
 
 struct State {
-    /// By the place that sends, then by the one that receives.
-    conducts: Vec<Vec<Conduct>>,
+    /// Indexed by source port, then by destination port.
+    link_conditions: Vec<Vec<LinkConditions>>,
     counts: Counts,
 }
 
-/// What only the thread knows.
-struct Wires {
+/// The private state of the switch thread.
+struct Forwarder {
     shared: Arc<Shared>,
     devices: Vec<Tap>,
     subnet: u8,
     random: Random,
-    /// By when they are due; of those due at once, the earlier one first.
+    /// Scheduled frames, ordered by due time and then by arrival.
     waiting: BinaryHeap<Reverse<Frame>>,
     held: Vec<Vec<VecDeque<Vec<u8>>>>,
-    /// When the link has carried what it was given.
+    /// The time at which each rate-limited link finishes sending its queue.
     busy_until: Vec<Vec<Instant>>,
     frames: u64,
 }
@@ -72,39 +72,39 @@ struct Frame {
 }
 
 impl Switch {
-    /// A switch between these network cards, with all links open.
+    /// Starts a switch between the devices, with all links open.
     pub(super) fn start(devices: Vec<Tap>, subnet: u8, seed: u64) -> Self {
-        let places = devices.len();
+        let ports = devices.len();
         let shared = Arc::new(Shared {
             state: Mutex::new(State {
-                conducts: vec![vec![Conduct::OPEN; places]; places],
+                link_conditions: vec![vec![LinkConditions::OPEN; ports]; ports],
                 counts: Counts::default(),
             }),
             stop: AtomicBool::new(false),
             idle_rounds: AtomicU64::new(0),
         });
-        let wires = Wires {
+        let forwarder = Forwarder {
             shared: Arc::clone(&shared),
             devices,
             subnet,
             random: Random::new(seed),
             waiting: BinaryHeap::new(),
-            held: vec![vec![VecDeque::new(); places]; places],
-            busy_until: vec![vec![Instant::now(); places]; places],
+            held: vec![vec![VecDeque::new(); ports]; ports],
+            busy_until: vec![vec![Instant::now(); ports]; ports],
             frames: 0,
         };
         let thread = std::thread::Builder::new().name("switch".to_owned());
         let thread = thread
-            .spawn(move || wires.run())
-            .expect("a thread can be started");
+            .spawn(move || forwarder.run())
+            .expect("failed to spawn a thread");
         Self {
             shared,
             thread: Some(thread),
         }
     }
 
-    pub(super) fn set(&self, from: usize, to: usize, conduct: Conduct) {
-        self.shared.lock().conducts[from][to] = conduct;
+    pub(super) fn set(&self, from: usize, to: usize, conditions: LinkConditions) {
+        self.shared.lock().link_conditions[from][to] = conditions;
     }
 
     pub(super) fn counts(&self) -> Counts {
@@ -113,7 +113,7 @@ impl Switch {
 
     pub(super) fn wait_idle(&self) {
         let rounds = || self.shared.idle_rounds.load(Ordering::SeqCst);
-        // The round that ends next may have looked at the cards before this call.
+        // The current iteration may have polled the devices before this call.
         let wanted = rounds() + 2;
         while rounds() < wanted {
             std::thread::sleep(PAUSE_MAX);
@@ -125,7 +125,7 @@ impl Drop for Switch {
     fn drop(&mut self) {
         self.shared.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
-            // It has said why, and a second panic would hide it.
+            // If the thread panicked, a second panic would hide its message.
             let _ = thread.join();
         }
     }
@@ -137,16 +137,16 @@ impl Shared {
     }
 }
 
-impl Wires {
+impl Forwarder {
     fn run(mut self) {
         let mut buffer = vec![0; FRAME_BYTES_MAX];
         while !self.shared.stop.load(Ordering::Relaxed) {
             self.wait();
             let mut has_read = false;
             for from in 0..self.devices.len() {
-                // A bounded number of each, so that none is kept waiting by another.
+                // Bound the reads per device, so that no device starves the others.
                 for _ in 0..BATCH {
-                    // Nothing there, or a card that is gone with its namespace.
+                    // Either no frame is ready, or the device was deleted with its namespace.
                     let Ok(length) = self.devices[from].recv(&mut buffer) else {
                         break;
                     };
@@ -166,36 +166,37 @@ impl Wires {
         }
     }
 
-    /// Waits until there is something to read, or something is due.
+    /// Waits until a device is readable or a scheduled frame is due.
     fn wait(&self) {
         let due = self.waiting.peek().map(|Reverse(frame)| frame.due);
         let now = Instant::now();
         let pause = due.map_or(PAUSE_MAX, |due| due.saturating_duration_since(now));
-        let pause = Timespec::try_from(pause.min(PAUSE_MAX)).expect("it is short");
-        let mut cards: Vec<_> = self
+        let pause =
+            Timespec::try_from(pause.min(PAUSE_MAX)).expect("the poll timeout fits a timespec");
+        let mut poll_fds: Vec<_> = self
             .devices
             .iter()
             .map(|device| PollFd::new(device, PollFlags::IN))
             .collect();
-        // Interrupted, or a card is gone: the loop finds out.
-        let _ = poll(&mut cards, Some(&pause));
+        // The main loop handles interruptions and deleted devices.
+        let _ = poll(&mut poll_fds, Some(&pause));
     }
 
-    /// Decides what becomes of a frame.
+    /// Delivers, schedules, holds or drops a frame according to the link conditions.
     fn take(&mut self, from: usize, to: usize, bytes: Vec<u8>) {
         let shared = Arc::clone(&self.shared);
         let mut state = shared.lock();
-        let conduct = state.conducts[from][to];
-        if conduct == Conduct::OPEN && self.held[from][to].is_empty() {
-            // The usual case, and the only one in which nothing has to be kept.
+        let conditions = state.link_conditions[from][to];
+        if conditions == LinkConditions::OPEN && self.held[from][to].is_empty() {
+            // Fast path: the frame needs no buffering.
             let sent = self.devices[to].send(&bytes).is_ok();
             state.counts.carried += usize::from(sent);
             state.counts.lost += usize::from(!sent);
             return;
         }
-        if conduct.cut || self.chance(conduct.loss) {
+        if conditions.cut || self.chance(conditions.loss) {
             state.counts.lost += 1;
-        } else if conduct.hold {
+        } else if conditions.hold {
             let held = &mut self.held[from][to];
             held.push_back(bytes);
             if held.len() > HELD_MAX {
@@ -203,26 +204,26 @@ impl Wires {
                 state.counts.lost += 1;
             }
         } else {
-            self.send_late(from, to, conduct, bytes, &mut state.counts);
+            self.send_late(from, to, conditions, bytes, &mut state.counts);
         }
     }
 
-    /// Puts a frame among those that are due later.
+    /// Schedules a frame for delayed delivery.
     fn send_late(
         &mut self,
         from: usize,
         to: usize,
-        conduct: Conduct,
+        conditions: LinkConditions,
         mut bytes: Vec<u8>,
         counts: &mut Counts,
     ) {
         let now = Instant::now();
-        let mut due = now + conduct.delay;
-        if !conduct.jitter.is_zero() {
-            let share = u32::try_from(self.random.below(1000)).expect("it is below 1000");
-            due += conduct.jitter * share / 1000;
+        let mut due = now + conditions.delay;
+        if !conditions.jitter.is_zero() {
+            let share = u32::try_from(self.random.below(1000)).expect("the value is below 1000");
+            due += conditions.jitter * share / 1000;
         }
-        if let Some(rate) = conduct.bytes_per_second {
+        if let Some(rate) = conditions.bytes_per_second {
             let begin = self.busy_until[from][to].max(now);
             if begin > now + QUEUE_TIME_MAX {
                 counts.lost += 1;
@@ -233,15 +234,15 @@ impl Wires {
             self.busy_until[from][to] = end;
             due += end - now;
         }
-        if self.chance(conduct.reorder) {
+        if self.chance(conditions.reorder) {
             counts.reordered += 1;
             due += OVERTAKEN_BY;
         }
-        if self.chance(conduct.corrupt) {
+        if self.chance(conditions.corrupt) {
             counts.corrupted += 1;
             frame::corrupt(&mut bytes, &mut self.random);
         }
-        if self.chance(conduct.duplicate) {
+        if self.chance(conditions.duplicate) {
             counts.duplicated += 1;
             self.push(due, to, bytes.clone());
         }
@@ -258,15 +259,15 @@ impl Wires {
         }));
     }
 
-    /// Sends on what was held by links that hold no more; what a cut link held is lost.
+    /// Forwards the frames of links that are no longer held. A cut link drops its held frames.
     fn release_held(&mut self) {
         for from in 0..self.devices.len() {
             for to in 0..self.devices.len() {
                 if self.held[from][to].is_empty() {
                     continue;
                 }
-                let conduct = self.shared.lock().conducts[from][to];
-                if !conduct.hold || conduct.cut {
+                let conditions = self.shared.lock().link_conditions[from][to];
+                if !conditions.hold || conditions.cut {
                     for bytes in std::mem::take(&mut self.held[from][to]) {
                         self.take(from, to, bytes);
                     }
@@ -295,20 +296,20 @@ impl Wires {
     }
 }
 
-/// More than the largest frame of a card that nobody has told to send larger ones (1514).
+/// Larger than the largest frame at the default MTU (1514 bytes).
 const FRAME_BYTES_MAX: usize = 2048;
 
-/// Frames that are read from one card before the next one's turn.
+/// The maximum number of frames read from one device per iteration.
 const BATCH: usize = 64;
 
-/// How long at most until the thread sees that a rule has changed.
+/// The poll timeout, which bounds how long a change of conditions goes unnoticed.
 const PAUSE_MAX: Duration = Duration::from_millis(5);
 
-/// How much later a frame arrives that is to be overtaken.
+/// The extra delay of a reordered frame.
 const OVERTAKEN_BY: Duration = Duration::from_millis(10);
 
-/// What a link of limited rate keeps for later.
+/// The maximum queueing delay of a rate-limited link.
 const QUEUE_TIME_MAX: Duration = Duration::from_millis(500);
 
-/// Frames that a held link keeps.
+/// The maximum number of frames queued on a held link.
 const HELD_MAX: usize = 4096;

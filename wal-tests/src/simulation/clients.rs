@@ -1,79 +1,81 @@
-//! Clients, and what they may expect.
+//! Simulated clients and the guarantees that they check.
 //!
-//! Each client writes one request after the other: some rows that no other request writes, and its
-//! own *mark*, which it raises to the number of the request. A read gives the marks of all clients.
+//! Each client sends requests sequentially. A write inserts a few unique rows and raises the
+//! client's *mark* to the sequence number of the request. A read returns the marks of all clients.
 //!
-//! Verified of reads, at all levels: no mark is above what its client has begun to write, and none
-//! is the number of a request that was certainly not committed. Linearizable and strong: no mark is
-//! below what was acknowledged, or read at these levels, before the read began. Without guarantee:
-//! on one life of a node, no mark goes back; and with a least index, none is below the writes up to
-//! it. Of writes: an acknowledged write has a higher index than all that were acknowledged before
-//! it began. The rows are compared with the database in the end, by the
-//! [`checker`](crate::checker).
+//! Verified:
 //!
-//! Half of the writes have a key, and are sent again, to any node, while nobody knows what became of
-//! them: their rows are there once.
+//! * All reads: no mark exceeds the last write that its client started, and no mark belongs to a
+//!   rejected write.
+//! * Linearizable and strong reads: no mark is below a value that was acknowledged, or read at
+//!   these levels, before the read began.
+//! * Reads at level none: marks are monotonic within one incarnation of a node, and a read with a
+//!   minimum index observes all writes up to that index.
+//! * Writes: an acknowledged write has a higher index than every write acknowledged before it
+//!   began. At the end, the [`checker`](crate::checker) compares the rows with the database.
 //!
-//! Not verified: how old weak reads are; isolation between statements of different requests beyond
-//! that; and time-outs.
+//! Half of the writes have an idempotency key and are retried on random nodes while their outcome
+//! is unknown. Their rows must not be duplicated.
+//!
+//! Not verified: the staleness of weak reads, any further isolation between requests, and timeouts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use node::{
-    Answer, Level, Parameter, ReadRequest, Refusal, Request, Served, Shape, Statement, Value,
-    WriteKey, WriteRequest,
+    IdempotencyKey, Level, Parameter, ReadRequest, Request, RequestError, RequestKind, SqlResponse,
+    Statement, StatementResult, Value, WriteRequest,
 };
 
 use super::cluster::Cluster;
 use crate::seed::Random;
-use crate::workload::{Attempt, Fate, History};
+use crate::workload::{Attempt, CommitStatus, History};
 
-/// The table of marks; that of the rows is the workload's.
+/// Creates the table of marks. The rows go into the workload's table.
 pub const MARKS: &str = "CREATE TABLE mark(client INTEGER PRIMARY KEY, value INTEGER NOT NULL)";
 
-/// What all clients know together.
+/// The combined observations of all clients.
 #[derive(Default)]
-pub struct Book {
-    /// The rows.
+pub struct Ledger {
+    /// The rows that were written, with their outcomes.
     pub history: History,
-    /// Last request begun, by client.
+    /// The last write started by each client.
     begun: Vec<u64>,
-    /// Last one acknowledged.
+    /// The last acknowledged write of each client.
     acknowledged: Vec<u64>,
-    /// The highest mark read by a linearizable or strong read that has ended.
+    /// The highest mark of each client returned by a completed linearizable or strong read.
     seen: Vec<u64>,
-    /// Certainly not committed.
-    refused: BTreeSet<(usize, u64)>,
-    /// Marks that were read.
+    /// The client and mark of each write that is known not to be committed.
+    rejected: BTreeSet<(usize, u64)>,
+    /// The client and mark of each value that was read.
     read: BTreeSet<(usize, u64)>,
-    /// Marks read without guarantee, by life.
-    by_life: BTreeMap<u32, Vec<u64>>,
+    /// The highest marks read at level none, per node incarnation.
+    by_incarnation: BTreeMap<u32, Vec<u64>>,
     index_max: u64,
-    /// Index and marks of acknowledged writes.
+    /// The log index, client and mark of each acknowledged write.
     indexes: Vec<(u64, usize, u64)>,
-    /// How many operations ended how.
-    pub tally: Counters,
+    /// Operation counts by outcome.
+    pub counters: Counters,
 }
 
-/// How many operations ended how.
+/// Operation counts by outcome.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Counters {
-    /// Requests that were acknowledged.
+    /// Acknowledged writes.
     pub acknowledged: u64,
-    /// Requests that were certainly not committed.
-    pub refused: u64,
-    /// Requests of which nobody knows.
+    /// Writes that are known not to be committed.
+    pub rejected: u64,
+    /// Writes with an unknown outcome.
     pub unknown: u64,
-    /// Reads that were answered.
+    /// Successful reads.
     pub reads: u64,
-    /// Reads that were not.
+    /// Failed reads.
     pub reads_failed: u64,
 }
 
-impl Book {
-    /// For so many clients.
+impl Ledger {
+    /// Creates an empty ledger for `clients` clients.
     #[must_use]
     pub fn new(clients: usize) -> Self {
         Self {
@@ -84,47 +86,48 @@ impl Book {
         }
     }
 
-    /// What can be said only in the end: marks that were read and never committed.
+    /// Returns the dirty reads: marks that were read although their write was rejected. The result
+    /// is complete only at the end of the run.
     #[must_use]
     pub fn dirty(&self) -> Vec<(usize, u64)> {
-        self.refused.intersection(&self.read).copied().collect()
+        self.rejected.intersection(&self.read).copied().collect()
     }
 
-    /// What the marks must be at least.
+    /// The lower bound of each client's mark.
     #[must_use]
     pub fn least(&self) -> Vec<u64> {
         let pairs = self.acknowledged.iter().zip(&self.seen);
         pairs.map(|(told, seen)| *told.max(seen)).collect()
     }
 
-    /// What the marks can be at most.
+    /// The upper bound of each client's mark.
     #[must_use]
     pub fn most(&self) -> &[u64] {
         &self.begun
     }
 
-    /// Notes marks that were found in the end.
+    /// Records the marks found in the final database.
     pub fn found(&mut self, marks: &[u64]) {
         self.read.extend(marks.iter().copied().enumerate());
     }
 }
 
-/// One client.
+/// A simulated client.
 pub struct Client {
-    /// Its number, from 0.
+    /// The client's index, from 0.
     pub number: usize,
-    /// What it works on.
+    /// The cluster under test.
     pub cluster: Arc<Cluster>,
-    /// What it shares with the others.
-    pub book: Arc<Mutex<Book>>,
-    /// What it does.
+    /// The ledger shared by all clients.
+    pub ledger: Arc<Mutex<Ledger>>,
+    /// The source of the client's random choices.
     pub random: Random,
-    /// The longest time that it does nothing.
+    /// The maximum pause between requests.
     pub pause_max: Duration,
 }
 
 impl Client {
-    /// Works until the time is over.
+    /// Sends requests until the simulated time reaches `until`.
     pub async fn work(mut self, until: Duration) {
         while super::threads::elapsed() < until {
             if self.random.chance(60) {
@@ -138,11 +141,11 @@ impl Client {
         }
     }
 
-    fn book(&self) -> MutexGuard<'_, Book> {
-        self.book.lock().unwrap_or_else(PoisonError::into_inner)
+    fn ledger(&self) -> MutexGuard<'_, Ledger> {
+        self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// One that runs, if any does.
+    /// Picks a random running node.
     fn some_node(&mut self) -> Option<usize> {
         let running = self.cluster.running();
         (!running.is_empty()).then(|| self.random.pick(&running))
@@ -153,9 +156,9 @@ impl Client {
             return;
         };
         let (value, index_before) = {
-            let mut book = self.book();
-            book.begun[self.number] += 1;
-            (book.begun[self.number], book.index_max)
+            let mut ledger = self.ledger();
+            ledger.begun[self.number] += 1;
+            (ledger.begun[self.number], ledger.index_max)
         };
         let name = format!("{}-{value}", self.number);
         let rows: Vec<(String, String)> = (0..1 + self.random.below(3))
@@ -163,72 +166,77 @@ impl Client {
             .collect();
         let timeout = Duration::from_millis(500 + self.random.number_below(4500));
         let mut write = WriteRequest::new(writes(self.number, value, &rows), timeout);
-        let is_named = self.random.chance(50);
-        write.key = is_named.then(|| WriteKey::new(None, name.as_bytes(), &[]));
+        let has_key = self.random.chance(50);
+        write.key = has_key.then(|| IdempotencyKey::new(None, name.as_bytes(), &[]));
         let mut attempts = 0;
-        let (asked, fate, index) = loop {
-            // As an HTTP client waits a little longer than it has told the node to.
-            let patience = timeout + Duration::from_millis(500);
-            let asking = self.cluster.execute(node, write.clone());
-            let asked = tokio::time::timeout(patience, asking).await;
-            let (fate, index) = match &asked {
-                Ok(Some(Ok(served))) if is_done(served) => (Fate::Acknowledged, served.raft_index),
-                Ok(Some(Err(Refusal::Unknown(_) | Refusal::TimedOut(_))) | None) | Err(_) => {
-                    (Fate::Unknown, None)
+        let (outcome, commit_status, index) = loop {
+            // Like an HTTP client, wait slightly longer than the timeout sent to the node.
+            let client_timeout = timeout + Duration::from_millis(500);
+            let pending = self.cluster.execute(node, write.clone());
+            let outcome = tokio::time::timeout(client_timeout, pending).await;
+            let (commit_status, index) = match &outcome {
+                Ok(Some(Ok(response))) if is_done(response) => {
+                    (CommitStatus::Acknowledged, response.raft_index)
                 }
-                // What is refused now may have been done before.
-                Ok(Some(Err(_))) if attempts > 0 => (Fate::Unknown, None),
-                // A statement failed, and with it the transaction; or all was refused.
-                Ok(Some(Ok(_) | Err(_))) => (Fate::Refused, None),
+                Ok(Some(Err(RequestError::Unknown(_) | RequestError::TimedOut(_))) | None)
+                | Err(_) => (CommitStatus::Unknown, None),
+                // A rejected retry does not rule out that an earlier attempt committed.
+                Ok(Some(Err(_))) if attempts > 0 => (CommitStatus::Unknown, None),
+                // The request was rejected, or a failed statement rolled the transaction back.
+                Ok(Some(Ok(_) | Err(_))) => (CommitStatus::Rejected, None),
             };
             attempts += 1;
             let next = self.some_node();
-            match next.filter(|_| is_named && fate == Fate::Unknown && attempts < ATTEMPTS_MAX) {
+            match next.filter(|_| {
+                has_key && commit_status == CommitStatus::Unknown && attempts < ATTEMPTS_MAX
+            }) {
                 Some(next) => node = next,
-                None => break (asked, fate, index),
+                None => break (outcome, commit_status, index),
             }
             let pause = Duration::from_millis(self.random.number_below(1000));
             tokio::time::sleep(pause).await;
         };
-        let why = match &asked {
-            Ok(Some(Err(refusal))) => refusal.to_string(),
-            Ok(Some(Ok(served))) if fate != Fate::Acknowledged => format!("{:?}", served.reply),
-            Ok(None) => "it stopped".to_owned(),
-            Err(_) => "no answer".to_owned(),
+        let why = match &outcome {
+            Ok(Some(Err(rejection))) => rejection.to_string(),
+            Ok(Some(Ok(response))) if commit_status != CommitStatus::Acknowledged => {
+                format!("{:?}", response.reply)
+            }
+            Ok(None) => "the node stopped".to_owned(),
+            Err(_) => "no response".to_owned(),
             Ok(Some(Ok(_))) => String::new(),
         };
         let (client, events) = (self.number, &self.cluster.events);
-        events.note(&format!(
-            "client {client} write {value} at node {} -> {fate:?} {index:?} {why}",
+        events.record(&format!(
+            "client {client} write {value} at node {} -> {commit_status:?} {index:?} {why}",
             node + 1
         ));
-        self.record_write(value, index_before, fate, index, rows);
+        self.record_write(value, index_before, commit_status, index, rows);
     }
 
     fn record_write(
         &self,
         value: u64,
         index_before: u64,
-        fate: Fate,
+        commit_status: CommitStatus,
         index: Option<u64>,
         rows: Vec<(String, String)>,
     ) {
-        let mut book = self.book();
+        let mut ledger = self.ledger();
         let attempts = rows.into_iter().map(|(key, payload)| Attempt {
             request: format!("{}-{value}", self.number),
             key,
             payload,
-            fate,
+            commit_status,
         });
-        book.history.attempts.extend(attempts);
-        match fate {
-            Fate::Acknowledged => {
-                book.acknowledged[self.number] = value;
-                book.tally.acknowledged += 1;
+        ledger.history.attempts.extend(attempts);
+        match commit_status {
+            CommitStatus::Acknowledged => {
+                ledger.acknowledged[self.number] = value;
+                ledger.counters.acknowledged += 1;
                 match index {
                     Some(index) if index > index_before => {
-                        book.index_max = book.index_max.max(index);
-                        book.indexes.push((index, self.number, value));
+                        ledger.index_max = ledger.index_max.max(index);
+                        ledger.indexes.push((index, self.number, value));
                     }
                     index => self.cluster.events.violation(&format!(
                         "write {value} of client {} has index {index:?}, but began after \
@@ -237,15 +245,16 @@ impl Client {
                     )),
                 }
             }
-            Fate::Refused => {
-                book.refused.insert((self.number, value));
-                book.tally.refused += 1;
+            CommitStatus::Rejected => {
+                ledger.rejected.insert((self.number, value));
+                ledger.counters.rejected += 1;
             }
-            Fate::Unknown => book.tally.unknown += 1,
+            CommitStatus::Unknown => ledger.counters.unknown += 1,
         }
     }
 
-    /// Most are short; some need several pages, a few more than one log entry.
+    /// Generates a payload. Most are short, some span several pages, and a few exceed one log
+    /// entry.
     fn payload(&mut self) -> String {
         let bytes = match self.random.below(100) {
             0 => 100_000 + self.random.below(200_000),
@@ -273,71 +282,74 @@ impl Client {
         let request = Request {
             statements: vec![statement],
             transaction: false,
-            shape: Shape::Query,
-            statement_time_max: None,
+            kind: RequestKind::Query,
+            statement_timeout: None,
             qualify_columns: false,
         };
         let mut read = ReadRequest::new(request, level, timeout);
-        let life = self.cluster.life_number(node).unwrap_or(0);
+        let incarnation = self.cluster.incarnation_number(node).unwrap_or(0);
         let waits_for_index = level == Level::None && self.random.chance(30);
         let least = {
-            let book = self.book();
+            let ledger = self.ledger();
             if waits_for_index {
-                read.index_min = book.index_max;
+                read.index_min = ledger.index_max;
             }
             match level {
-                Level::Linearizable | Level::Strong => book.least(),
+                Level::Linearizable | Level::Strong => ledger.least(),
                 Level::None => {
-                    let floor = book.by_life.get(&life).cloned();
-                    let mut floor = floor.unwrap_or_else(|| vec![0; book.begun.len()]);
-                    let covered = book.indexes.iter();
+                    let floor = ledger.by_incarnation.get(&incarnation).cloned();
+                    let mut floor = floor.unwrap_or_else(|| vec![0; ledger.begun.len()]);
+                    let covered = ledger.indexes.iter();
                     for (_, client, value) in covered.filter(|(index, ..)| *index <= read.index_min)
                     {
                         floor[*client] = floor[*client].max(*value);
                     }
                     floor
                 }
-                Level::Weak => vec![0; book.begun.len()],
+                Level::Weak => vec![0; ledger.begun.len()],
             }
         };
-        let patience = timeout + Duration::from_millis(500);
-        let asked = tokio::time::timeout(patience, self.cluster.query(node, read)).await;
-        let marks = match &asked {
-            Ok(Some(Ok(served))) => marks(served, least.len()),
+        let client_timeout = timeout + Duration::from_millis(500);
+        let outcome = tokio::time::timeout(client_timeout, self.cluster.query(node, read)).await;
+        let marks = match &outcome {
+            Ok(Some(Ok(response))) => marks(response, least.len()),
             _ => None,
         };
         let (client, events) = (self.number, &self.cluster.events);
-        events.note(&format!(
+        events.record(&format!(
             "client {client} reads {level:?} at node {} -> {marks:?}",
             node + 1
         ));
         let Some(marks) = marks else {
-            self.book().tally.reads_failed += 1;
+            self.ledger().counters.reads_failed += 1;
             return;
         };
-        self.check(node, level, life, &least, &marks);
+        self.check(node, level, incarnation, &least, &marks);
     }
 
-    fn check(&self, node: usize, level: Level, life: u32, least: &[u64], marks: &[u64]) {
-        let mut book = self.book();
-        book.tally.reads += 1;
-        book.read.extend(marks.iter().copied().enumerate());
+    fn check(&self, node: usize, level: Level, incarnation: u32, least: &[u64], marks: &[u64]) {
+        let mut ledger = self.ledger();
+        ledger.counters.reads += 1;
+        ledger.read.extend(marks.iter().copied().enumerate());
         for (client, &mark) in marks.iter().enumerate() {
-            if mark < least[client] || mark > book.begun[client] {
+            if mark < least[client] || mark > ledger.begun[client] {
                 self.cluster.events.violation(&format!(
                     "a read at level {level:?} on node {} sees mark {mark} of client {client}, \
                      which must be from {} to {}",
                     node + 1,
                     least[client],
-                    book.begun[client]
+                    ledger.begun[client]
                 ));
             }
         }
         let floor = match level {
-            Level::Linearizable | Level::Strong => &mut book.seen,
+            Level::Linearizable | Level::Strong => &mut ledger.seen,
             Level::None => {
                 let clients = marks.len();
-                book.by_life.entry(life).or_insert_with(|| vec![0; clients])
+                ledger
+                    .by_incarnation
+                    .entry(incarnation)
+                    .or_insert_with(|| vec![0; clients])
             }
             Level::Weak => return,
         };
@@ -347,16 +359,16 @@ impl Client {
     }
 }
 
-/// How often a write with a key is sent at most.
+/// The maximum number of attempts for a write with an idempotency key.
 const ATTEMPTS_MAX: u32 = 8;
 
-fn is_done(served: &Served) -> bool {
-    let failed = |answer: &Answer| matches!(answer, Answer::Failed(_));
-    let mut outcomes = served.reply.outcomes.iter();
-    served.reply.error.is_none() && !outcomes.any(|outcome| failed(&outcome.answer))
+fn is_done(response: &SqlResponse) -> bool {
+    let failed = |result: &StatementResult| matches!(result, StatementResult::Failed(_));
+    let mut outcomes = response.reply.outcomes.iter();
+    response.reply.error.is_none() && !outcomes.any(|outcome| failed(&outcome.result))
 }
 
-/// Rows and mark of one request, as one transaction.
+/// Builds the transaction that inserts the rows and raises the client's mark.
 fn writes(client: usize, value: u64, rows: &[(String, String)]) -> Request {
     let parameter = |value: Value| Parameter { name: None, value };
     let text = |text: &String| parameter(Value::Text(text.clone().into_bytes()));
@@ -374,18 +386,18 @@ fn writes(client: usize, value: u64, rows: &[(String, String)]) -> Request {
     Request {
         statements: rows.iter().map(insert).chain([raise]).collect(),
         transaction: true,
-        shape: Shape::Execute,
-        statement_time_max: None,
+        kind: RequestKind::Execute,
+        statement_timeout: None,
         qualify_columns: false,
     }
 }
 
-/// The marks of all clients; `None` if there are none to be read yet.
-fn marks(served: &Served, clients: usize) -> Option<Vec<u64>> {
-    let [outcome] = served.reply.outcomes.as_slice() else {
+/// Extracts the marks of all clients, or `None` if the query returned no result set.
+fn marks(response: &SqlResponse, clients: usize) -> Option<Vec<u64>> {
+    let [outcome] = response.reply.outcomes.as_slice() else {
         return None;
     };
-    let Answer::Rows(rows) = &outcome.answer else {
+    let StatementResult::Rows(rows) = &outcome.result else {
         return None;
     };
     let mut marks = vec![0; clients];

@@ -1,11 +1,11 @@
-//! Whole nodes and their lives: started, stopped in order, killed, cut from power, paused.
+//! The simulated nodes and their lifecycle: start, graceful stop, crash, power loss and pause.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use node::{
-    ClusterKey, Node, NodeCounter, NodeOptions, NodeStatus, ReadRequest, Refusal, Served,
+    ClusterKey, Node, NodeCounter, NodeOptions, NodeStatus, ReadRequest, RequestError, SqlResponse,
     WriteRequest,
 };
 use tokio::sync::{mpsc, oneshot};
@@ -15,54 +15,60 @@ use super::events::Events;
 use super::network::Network;
 use super::threads;
 use crate::files::Keep;
-use crate::linked::FrozenImage;
+use crate::in_process::DatabaseSnapshot;
 
-/// What a node is asked to do, as through its HTTP interface.
-enum Call {
+/// A command to a node's thread. It takes the place of the HTTP interface.
+enum Command {
     Close(oneshot::Sender<()>),
-    Execute(WriteRequest, oneshot::Sender<Result<Served, Refusal>>),
-    Image(oneshot::Sender<Result<FrozenImage, Refusal>>),
-    Query(ReadRequest, oneshot::Sender<Result<Served, Refusal>>),
+    Execute(
+        WriteRequest,
+        oneshot::Sender<Result<SqlResponse, RequestError>>,
+    ),
+    Snapshot(oneshot::Sender<Result<DatabaseSnapshot, RequestError>>),
+    Query(
+        ReadRequest,
+        oneshot::Sender<Result<SqlResponse, RequestError>>,
+    ),
 }
 
-/// Some nodes on their network.
+/// A simulated cluster.
 pub struct Cluster {
-    /// The network between them.
+    /// The network between the nodes.
     pub network: Network,
-    /// What happens.
+    /// The event log of the run.
     pub events: Arc<Events>,
     dir: PathBuf,
-    seats: Vec<Mutex<Seat>>,
-    lives: Mutex<u32>,
+    slots: Vec<Mutex<Slot>>,
+    incarnations: Mutex<u32>,
     counts: Mutex<Counts>,
 }
 
-/// The place of a node.
-struct Seat {
+/// The state of one cluster member, running or not.
+struct Slot {
     dir: PathBuf,
     disk: Disk,
-    life: Option<Life>,
+    incarnation: Option<Incarnation>,
 }
 
-/// From one start to its end.
+/// One run of a node, from start to stop.
 #[derive(Clone)]
-struct Life {
+struct Incarnation {
     group: u32,
-    calls: mpsc::UnboundedSender<Call>,
+    commands: mpsc::UnboundedSender<Command>,
     node: Arc<OnceLock<Node>>,
     is_paused: bool,
 }
 
-/// What happened on all nodes in all their lives.
+/// Counters summed over all incarnations of all nodes.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Counts {
-    /// Times that a node was started.
+    /// Node starts.
     pub starts: u64,
-    /// Databases received from a leader.
+    /// Snapshots installed.
     pub installs: u64,
-    /// Log entries that another leader replaced.
+    /// Log entries truncated because they conflicted with a new leader's log.
     pub cut_off: u64,
-    /// Transactions that were executed and given up.
+    /// Transactions that were executed and then discarded.
     pub discarded: u64,
 }
 
@@ -73,19 +79,19 @@ impl Counts {
             found.map_or(0, |count| count.value)
         };
         let counters = node.counters().all();
-        let installs = NodeCounter::ImagesInstalled;
-        self.installs += counters[node::Counted::place(installs)].value;
+        let installs = NodeCounter::SnapshotsInstalled;
+        self.installs += counters[node::Counted::index(installs)].value;
         self.cut_off += status.log_cut_off;
         self.discarded += stage("Executed").saturating_sub(stage("Applied"));
     }
 }
 
 impl Cluster {
-    /// Nodes that are to found a cluster together, none of them running.
+    /// Prepares nodes that will bootstrap a cluster, without starting them.
     ///
     /// # Panics
     ///
-    /// When the directory cannot be used.
+    /// If the cluster key cannot be written to `dir`.
     #[must_use]
     pub fn new(
         nodes: usize,
@@ -94,70 +100,72 @@ impl Cluster {
         events: Arc<Events>,
         disks_lie: bool,
     ) -> Self {
-        let key = ClusterKey::generate().expect("there are random bytes");
-        key.write_new(&dir.join("key")).expect("a new file");
-        let seat = |node: usize| {
-            Mutex::new(Seat {
+        let key = ClusterKey::generate().expect("failed to generate a cluster key");
+        key.write_new(&dir.join("key"))
+            .expect("failed to create the file");
+        let slot = |node: usize| {
+            Mutex::new(Slot {
                 dir: dir.join(format!("node{}-0", node + 1)),
                 disk: Disk::new(disks_lie),
-                life: None,
+                incarnation: None,
             })
         };
         Self {
             network,
             events,
             dir: dir.to_owned(),
-            seats: (0..nodes).map(seat).collect(),
-            lives: Mutex::default(),
+            slots: (0..nodes).map(slot).collect(),
+            incarnations: Mutex::default(),
             counts: Mutex::default(),
         }
     }
 
-    /// How many nodes there are.
+    /// The number of nodes, running or not.
     #[must_use]
     pub fn size(&self) -> usize {
-        self.seats.len()
+        self.slots.len()
     }
 
-    /// The nodes that run.
+    /// The indexes of the running nodes.
     #[must_use]
     pub fn running(&self) -> Vec<usize> {
-        let runs = |node: &usize| self.life(*node).is_some();
+        let runs = |node: &usize| self.incarnation(*node).is_some();
         (0..self.size()).filter(runs).collect()
     }
 
     /// Whether a node is paused.
     #[must_use]
     pub fn is_paused(&self, node: usize) -> bool {
-        self.life(node).is_some_and(|life| life.is_paused)
+        self.incarnation(node)
+            .is_some_and(|incarnation| incarnation.is_paused)
     }
 
-    fn seat(&self, node: usize) -> MutexGuard<'_, Seat> {
-        lock(&self.seats[node])
+    fn slot(&self, node: usize) -> MutexGuard<'_, Slot> {
+        lock(&self.slots[node])
     }
 
-    fn life(&self, node: usize) -> Option<Life> {
-        self.seat(node).life.clone()
+    fn incarnation(&self, node: usize) -> Option<Incarnation> {
+        self.slot(node).incarnation.clone()
     }
 
-    fn options(&self, node: usize, seat: &Seat) -> NodeOptions {
+    fn options(&self, node: usize, slot: &Slot) -> NodeOptions {
         let address = |node: usize| Network::address(node).to_string();
         let name = format!("node{}", node + 1);
         let http = format!("{name}:4001");
-        let mut options = NodeOptions::new(seat.dir.clone(), address(node), http);
+        let mut options = NodeOptions::new(slot.dir.clone(), address(node), http);
         options.name = Some(name);
         options.join = (0..self.size()).map(address).collect();
         options.bootstrap_expect = self.size() as u64;
-        options.settle_time_max = Duration::from_secs(60);
+        options.bootstrap_timeout = Duration::from_secs(60);
         options.cluster_key = Some(self.dir.join("key"));
         options.sockets = Arc::new(self.network.clone());
-        options.log_files = Some(Arc::new(seat.disk.clone()));
+        options.log_files = Some(Arc::new(slot.disk.clone()));
         options.readers = 2;
         options.heap_bytes_max = 1 << 30;
-        // Nodes tell each other of their room up to what such a transaction needs. More of it is
-        // there on any disk, so it is the same in each run.
+        // Nodes report their free disk space, capped at what the largest transaction needs. Every
+        // disk has more than this, so the reported value is the same in every run.
         options.transaction_bytes_max = 64 << 20;
-        // Small, so that a minute sees what weeks see otherwise.
+        // Small limits make a one-minute run exercise paths that otherwise take weeks to reach.
         options.entry_bytes_max = 128 << 10;
         options.log_segment_bytes = 256 << 10;
         options.log_tail_bytes = 64 << 10;
@@ -172,144 +180,157 @@ impl Cluster {
     ///
     /// # Panics
     ///
-    /// When it runs, or there are no more threads.
+    /// If the node is already running or its thread cannot be spawned.
     pub fn start(&self, node: usize) {
-        let mut seat = self.seat(node);
-        assert!(seat.life.is_none(), "node {} runs already", node + 1);
-        let group = self.next_life();
-        self.events.note(&format!("node {} starts", node + 1));
-        let (calls, asked) = mpsc::unbounded_channel();
+        let mut slot = self.slot(node);
+        assert!(
+            slot.incarnation.is_none(),
+            "node {} is already running",
+            node + 1
+        );
+        let group = self.next_incarnation();
+        self.events.record(&format!("node {} starts", node + 1));
+        let (commands, asked) = mpsc::unbounded_channel();
         let shared = Arc::new(OnceLock::new());
-        let life = Life {
+        let incarnation = Incarnation {
             group,
-            calls,
+            commands,
             node: Arc::clone(&shared),
             is_paused: false,
         };
-        seat.life = Some(life);
-        let options = self.options(node, &seat);
+        slot.incarnation = Some(incarnation);
+        let options = self.options(node, &slot);
         let events = Arc::clone(&self.events);
-        let thread = std::thread::Builder::new().name(format!("life {group}"));
+        let thread = std::thread::Builder::new().name(format!("incarnation {group}"));
         let started = thread.spawn(move || {
             threads::enter(group);
-            live(node, options, asked, &shared, &events);
+            run_node(node, options, asked, &shared, &events);
         });
-        drop(started.expect("a thread can be started"));
+        drop(started.expect("failed to spawn a thread"));
         lock(&self.counts).starts += 1;
     }
 
-    /// A number that no group had before.
-    fn next_life(&self) -> u32 {
-        let mut lives = lock(&self.lives);
-        *lives += 1;
-        *lives
+    /// Allocates a new thread group number.
+    fn next_incarnation(&self) -> u32 {
+        let mut incarnations = lock(&self.incarnations);
+        *incarnations += 1;
+        *incarnations
     }
 
-    /// Ends a node at once: nothing that it is doing goes on. `keep` says what of the log is found
-    /// afterwards; everything else is found as it was written.
+    /// Crashes a node. `keep` selects which unsynced changes of the Raft log survive. All other
+    /// files survive as written.
     ///
     /// # Panics
     ///
-    /// When it does not run, or its directory cannot be copied.
+    /// If the node is not running or its directory cannot be copied.
     pub fn crash(&self, node: usize, keep: Keep, seed: u64) {
         self.count(node);
-        let life = self.seat(node).life.take().expect("the node runs");
-        threads::freeze(life.group);
+        let incarnation = self
+            .slot(node)
+            .incarnation
+            .take()
+            .expect("the node is not running");
+        threads::freeze(incarnation.group);
         self.network.unplug(node);
-        let number = self.next_life();
-        let mut seat = self.seat(node);
-        seat.disk = seat.disk.restart(keep, seed);
-        // The old life has its files open, with locks that this process cannot take from itself.
+        let number = self.next_incarnation();
+        let mut slot = self.slot(node);
+        slot.disk = slot.disk.restart(keep, seed);
+        // The frozen threads keep their file locks, so the node restarts from a copy.
         let next = self.dir.join(format!("node{}-{number}", node + 1));
-        if seat.dir.exists() {
-            copy(&seat.dir, &next).expect("a data directory can be copied");
+        if slot.dir.exists() {
+            copy(&slot.dir, &next).expect("failed to copy the data directory");
         }
-        seat.dir = next;
-        drop(seat);
+        slot.dir = next;
+        drop(slot);
         self.events
-            .note(&format!("node {} crashes, {keep:?}", node + 1));
-        // Whoever holds on to it would end what a crash does not end.
-        std::mem::forget(life);
+            .record(&format!("node {} crashes, {keep:?}", node + 1));
+        // Dropping the incarnation would run shutdown code, which a real crash does not.
+        std::mem::forget(incarnation);
     }
 
-    /// Stops a node in order.
+    /// Shuts a node down gracefully.
     pub async fn stop(&self, node: usize) {
         self.count(node);
-        let Some(life) = self.life(node) else { return };
-        self.events.note(&format!("node {} stops", node + 1));
+        let Some(incarnation) = self.incarnation(node) else {
+            return;
+        };
+        self.events.record(&format!("node {} stops", node + 1));
         let (done, closed) = oneshot::channel();
-        let asked = life.calls.send(Call::Close(done));
+        let asked = incarnation.commands.send(Command::Close(done));
         let closed = async { asked.is_ok() && closed.await.is_ok() };
-        let closed = tokio::time::timeout(CLOSE_PATIENCE, closed).await;
+        let closed = tokio::time::timeout(CLOSE_TIMEOUT, closed).await;
         if closed != Ok(true) {
             self.events
-                .violation(&format!("node {} does not close: {closed:?}", node + 1));
+                .violation(&format!("node {} failed to close: {closed:?}", node + 1));
         }
-        self.events.note(&format!("node {} has stopped", node + 1));
-        self.seat(node).life = None;
+        self.events
+            .record(&format!("node {} has stopped", node + 1));
+        self.slot(node).incarnation = None;
     }
 
-    /// Stops all threads of a node where they are.
+    /// Pauses all threads of a node.
     pub fn pause(&self, node: usize) {
-        if let Some(life) = &mut self.seat(node).life {
-            life.is_paused = true;
-            threads::pause(life.group);
-            self.events.note(&format!("node {} is paused", node + 1));
+        if let Some(incarnation) = &mut self.slot(node).incarnation {
+            incarnation.is_paused = true;
+            threads::pause(incarnation.group);
+            self.events.record(&format!("node {} is paused", node + 1));
         }
     }
 
-    /// Lets them go on.
+    /// Resumes a paused node.
     pub fn resume(&self, node: usize) {
-        if let Some(life) = &mut self.seat(node).life
-            && life.is_paused
+        if let Some(incarnation) = &mut self.slot(node).incarnation
+            && incarnation.is_paused
         {
-            life.is_paused = false;
-            threads::resume(life.group);
-            self.events.note(&format!("node {} goes on", node + 1));
+            incarnation.is_paused = false;
+            threads::resume(incarnation.group);
+            self.events.record(&format!("node {} resumes", node + 1));
         }
     }
 
-    /// Makes a node's disk slow, or quick again.
+    /// Sets whether a node's disk is slow.
     pub fn slow_disk(&self, node: usize, is_slow: bool) {
-        if let Some(life) = self.life(node) {
-            threads::slow_down(life.group, is_slow);
-            let what = if is_slow { "slow" } else { "quick" };
+        if let Some(incarnation) = self.incarnation(node) {
+            threads::slow_down(incarnation.group, is_slow);
+            let what = if is_slow { "slow" } else { "fast" };
             self.events
-                .note(&format!("the disk of node {} is {what}", node + 1));
+                .record(&format!("the disk of node {} is {what}", node + 1));
         }
     }
 
-    /// Whether a node has ended itself.
+    /// Returns whether a node has aborted.
     #[must_use]
     pub fn has_aborted(&self, node: usize) -> bool {
-        self.life(node)
-            .is_some_and(|life| threads::has_aborted(life.group))
+        self.incarnation(node)
+            .is_some_and(|incarnation| threads::has_aborted(incarnation.group))
     }
 
-    /// What a running node says about itself; `None` if it cannot say anything.
+    /// The status of a node, or `None` if the node is stopped, paused or still opening.
     #[must_use]
     pub fn status(&self, node: usize) -> Option<NodeStatus> {
-        let life = self.life(node).filter(|life| !life.is_paused)?;
-        life.node.get().map(Node::status)
+        let incarnation = self
+            .incarnation(node)
+            .filter(|incarnation| !incarnation.is_paused)?;
+        incarnation.node.get().map(Node::status)
     }
 
     fn count(&self, node: usize) {
         if let Some(status) = self.status(node)
-            && let Some(life) = self.life(node)
-            && let Some(node) = life.node.get()
+            && let Some(incarnation) = self.incarnation(node)
+            && let Some(node) = incarnation.node.get()
         {
             lock(&self.counts).add(&status, node);
         }
     }
 
-    /// What happened on all nodes, those that run now included.
+    /// The counters of all past and current incarnations.
     #[must_use]
     pub fn counts(&self) -> Counts {
         let mut counts = *lock(&self.counts);
         for node in self.running() {
             if let Some(status) = self.status(node)
-                && let Some(life) = self.life(node)
-                && let Some(node) = life.node.get()
+                && let Some(incarnation) = self.incarnation(node)
+                && let Some(node) = incarnation.node.get()
             {
                 counts.add(&status, node);
             }
@@ -317,64 +338,68 @@ impl Cluster {
         counts
     }
 
-    /// Has a node execute something. `None`: no answer, ever.
+    /// Sends a write to a node. Returns `None` if the node stopped without responding.
     pub async fn execute(
         &self,
         node: usize,
         write: WriteRequest,
-    ) -> Option<Result<Served, Refusal>> {
-        self.ask(node, |answer| Call::Execute(write, answer)).await
+    ) -> Option<Result<SqlResponse, RequestError>> {
+        self.ask(node, |reply| Command::Execute(write, reply)).await
     }
 
-    /// Has a node answer a query.
-    pub async fn query(&self, node: usize, read: ReadRequest) -> Option<Result<Served, Refusal>> {
-        self.ask(node, |answer| Call::Query(read, answer)).await
+    /// Sends a query to a node. Returns `None` if the node stopped without responding.
+    pub async fn query(
+        &self,
+        node: usize,
+        read: ReadRequest,
+    ) -> Option<Result<SqlResponse, RequestError>> {
+        self.ask(node, |reply| Command::Query(read, reply)).await
     }
 
-    /// The bytes of a node's database.
-    pub async fn image(&self, node: usize) -> Option<Result<FrozenImage, Refusal>> {
-        self.ask(node, Call::Image).await
+    /// Takes a snapshot of a node's database.
+    pub async fn snapshot(&self, node: usize) -> Option<Result<DatabaseSnapshot, RequestError>> {
+        self.ask(node, Command::Snapshot).await
     }
 
     async fn ask<T>(
         &self,
         node: usize,
-        call: impl FnOnce(oneshot::Sender<T>) -> Call,
+        command: impl FnOnce(oneshot::Sender<T>) -> Command,
     ) -> Option<T> {
-        let life = self.life(node)?;
-        let (answer, answered) = oneshot::channel();
-        life.calls.send(call(answer)).ok()?;
-        answered.await.ok()
+        let incarnation = self.incarnation(node)?;
+        let (reply, received) = oneshot::channel();
+        incarnation.commands.send(command(reply)).ok()?;
+        received.await.ok()
     }
 
-    /// The life of a node: its end tells a session that it has moved.
+    /// The number of a node's current incarnation, which changes with every restart.
     #[must_use]
-    pub fn life_number(&self, node: usize) -> Option<u32> {
-        self.life(node).map(|life| life.group)
+    pub fn incarnation_number(&self, node: usize) -> Option<u32> {
+        self.incarnation(node).map(|incarnation| incarnation.group)
     }
 }
 
-/// The thread of one life.
-fn live(
+/// The main thread of one incarnation.
+fn run_node(
     number: usize,
     options: NodeOptions,
-    mut asked: mpsc::UnboundedReceiver<Call>,
+    mut asked: mpsc::UnboundedReceiver<Command>,
     shared: &OnceLock<Node>,
     events: &Arc<Events>,
 ) {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
-    let runtime = runtime.expect("a runtime can be started");
+    let runtime = runtime.expect("failed to start the runtime");
     runtime.block_on(async move {
         let node = match Node::open(options).await {
             Ok(node) => node,
             Err(error) => {
-                let what = format!("node {} does not open: {error}", number + 1);
+                let what = format!("node {} failed to open: {error}", number + 1);
                 return events.violation(&what);
             }
         };
-        events.note(&format!("node {} is open", number + 1));
+        events.record(&format!("node {} is open", number + 1));
         drop(shared.set(node.clone()));
         let mut failure = node.failure();
         let watched = Arc::clone(events);
@@ -383,46 +408,46 @@ fn live(
                 watched.violation(&format!("node {} has failed: {:?}", number + 1, *why));
             }
         });
-        while let Some(call) = asked.recv().await {
+        while let Some(command) = asked.recv().await {
             let node = node.clone();
-            match call {
-                Call::Close(done) => {
+            match command {
+                Command::Close(done) => {
                     node.close().await;
-                    // The stopper may have given up.
+                    // The caller may have timed out.
                     let _ = done.send(());
                     return;
                 }
-                call => drop(tokio::spawn(serve(node, call))),
+                command => drop(tokio::spawn(serve(node, command))),
             }
         }
     });
 }
 
-/// Whoever asked may have gone away.
-async fn serve(node: Node, call: Call) {
-    match call {
-        Call::Close(_) => {}
-        Call::Execute(write, answer) => drop(answer.send(node.execute(write).await)),
-        Call::Image(answer) => drop(answer.send(image(&node).await)),
-        Call::Query(read, answer) => drop(answer.send(node.query(read).await)),
+/// Runs a command. Send errors are ignored, because the caller may have timed out.
+async fn serve(node: Node, command: Command) {
+    match command {
+        Command::Close(_) => {}
+        Command::Execute(write, reply) => drop(reply.send(node.execute(write).await)),
+        Command::Snapshot(reply) => drop(reply.send(snapshot(&node).await)),
+        Command::Query(read, reply) => drop(reply.send(node.query(read).await)),
     }
 }
 
-async fn image(node: &Node) -> Result<FrozenImage, Refusal> {
-    let mut reader = node.image().await?;
+async fn snapshot(node: &Node) -> Result<DatabaseSnapshot, RequestError> {
+    let mut reader = node.snapshot_reader().await?;
     let mut bytes = Vec::new();
     while let Some(run) = reader.next().await {
-        let run = run.map_err(|error| Refusal::Failed(error.to_string()))?;
+        let run = run.map_err(|error| RequestError::Failed(error.to_string()))?;
         bytes.extend_from_slice(&run);
     }
-    Ok(FrozenImage {
+    Ok(DatabaseSnapshot {
         data_index: reader.data_index(),
         hash: reader.database_hash(),
         bytes,
     })
 }
 
-/// Copies a directory to a place where there is nothing.
+/// Recursively copies a directory. The destination must not exist.
 pub(crate) fn copy(from: &Path, to: &Path) -> std::io::Result<()> {
     std::fs::create_dir(to)?;
     for entry in std::fs::read_dir(from)? {
@@ -441,5 +466,5 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A node that is closed hands over and checkpoints; it waits for nobody for longer than this.
-const CLOSE_PATIENCE: Duration = Duration::from_secs(60);
+/// The timeout of a graceful shutdown, which includes a leadership transfer and a checkpoint.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);

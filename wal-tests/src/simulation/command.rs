@@ -1,13 +1,13 @@
-//! The command `simulate`: runs of many seeds, each in a process of its own.
+//! The `simulate` command, which runs one simulation per seed, each in its own process.
 //!
 //! ```text
 //! simulate --seeds 1..100 [--seconds 60] [--nodes 3] [--lying-disks] [--twice] [--jobs 2] [--within 60]
 //! simulate --seed 7 [--seconds 60] [--nodes 3] [--lying-disks] [--quiet]
 //! ```
 //!
-//! The first says how each seed ended, the sums of the figures, and for a failure the command that
-//! plays it again. With `--twice` each seed runs twice, and the two must have the same events. After
-//! `--within` seconds no further one is begun. The second is one run, with its events.
+//! The first form prints the result of each seed, the summed metrics, and a replay command for each
+//! failure. With `--twice`, each seed runs twice and both runs must produce the same events. No new
+//! run starts after `--within` seconds. The second form runs one seed and prints its events.
 
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::{Mutex, PoisonError};
@@ -20,31 +20,31 @@ use super::trial::{self, Plan};
 
 use crate::scratch;
 
-/// What is asked for.
+/// The command-line options.
 #[derive(Clone, Debug)]
-pub struct Asked {
-    /// First and last seed.
+pub struct Options {
+    /// The first and last seed, inclusive.
     pub seeds: (u64, u64),
-    /// How long things go wrong.
+    /// The duration of fault injection, in simulated seconds.
     pub seconds: u64,
-    /// `None`: drawn.
+    /// The cluster size, or `None` to derive it from the seed.
     pub nodes: Option<usize>,
     /// Whether each seed runs twice.
     pub twice: bool,
-    /// Runs at a time.
+    /// The number of concurrent runs.
     pub jobs: usize,
-    /// No run is begun after so long.
+    /// The real time after which no new run starts.
     pub within: Option<Duration>,
-    /// One run, in this process.
+    /// Whether to run a single seed in this process.
     pub is_single: bool,
-    /// Without its events.
+    /// Whether to suppress the event log.
     pub is_quiet: bool,
-    /// On disks that sync later than they say, while the power fails again and again: such a run
-    /// must end badly.
+    /// Whether disks acknowledge syncs early while the power fails repeatedly. Such a run must
+    /// fail, which tests the checks themselves.
     pub disks_lie: bool,
 }
 
-impl Default for Asked {
+impl Default for Options {
     fn default() -> Self {
         Self {
             seeds: (1, 10),
@@ -60,54 +60,54 @@ impl Default for Asked {
     }
 }
 
-impl Asked {
-    /// Reads the arguments of the command.
+impl Options {
+    /// Parses the command-line arguments.
     ///
     /// # Errors
     ///
-    /// What is wrong with them.
+    /// Fails on an unknown flag or a missing or invalid value.
     pub fn parse(arguments: impl IntoIterator<Item = String>) -> Result<Self, String> {
-        let mut asked = Self::default();
+        let mut options = Self::default();
         let mut arguments = arguments.into_iter();
         while let Some(flag) = arguments.next() {
             let mut value = || arguments.next().ok_or(format!("{flag} needs a value"));
             match flag.as_str() {
-                "--seeds" => asked.seeds = range(&value()?)?,
+                "--seeds" => options.seeds = range(&value()?)?,
                 "--seed" => {
                     let seed = number(&value()?)?;
-                    (asked.seeds, asked.is_single) = ((seed, seed), true);
+                    (options.seeds, options.is_single) = ((seed, seed), true);
                 }
-                "--seconds" => asked.seconds = number(&value()?)?,
-                "--nodes" => asked.nodes = Some(number(&value()?)?),
-                "--jobs" => asked.jobs = number(&value()?)?,
-                "--within" => asked.within = Some(Duration::from_secs(number(&value()?)?)),
-                "--twice" => asked.twice = true,
-                "--lying-disks" => asked.disks_lie = true,
-                "--quiet" => asked.is_quiet = true,
-                _ => return Err(format!("{flag} is not known; see the head of the source")),
+                "--seconds" => options.seconds = number(&value()?)?,
+                "--nodes" => options.nodes = Some(number(&value()?)?),
+                "--jobs" => options.jobs = number(&value()?)?,
+                "--within" => options.within = Some(Duration::from_secs(number(&value()?)?)),
+                "--twice" => options.twice = true,
+                "--lying-disks" => options.disks_lie = true,
+                "--quiet" => options.is_quiet = true,
+                _ => return Err(format!("unknown flag {flag}; see simulation/command.rs")),
             }
         }
-        Ok(asked)
+        Ok(options)
     }
 }
 
-impl Asked {
-    /// The arguments for one run.
-    fn words(&self, seed: u64) -> Vec<String> {
-        let mut words = vec!["--seed".to_owned(), seed.to_string()];
-        words.extend(["--seconds".to_owned(), self.seconds.to_string()]);
+impl Options {
+    /// The arguments that run a single seed.
+    fn run_arguments(&self, seed: u64) -> Vec<String> {
+        let mut run_arguments = vec!["--seed".to_owned(), seed.to_string()];
+        run_arguments.extend(["--seconds".to_owned(), self.seconds.to_string()]);
         if let Some(nodes) = self.nodes {
-            words.extend(["--nodes".to_owned(), nodes.to_string()]);
+            run_arguments.extend(["--nodes".to_owned(), nodes.to_string()]);
         }
         if self.disks_lie {
-            words.push("--lying-disks".to_owned());
+            run_arguments.push("--lying-disks".to_owned());
         }
-        words
+        run_arguments
     }
 }
 
 fn number<T: std::str::FromStr>(text: &str) -> Result<T, String> {
-    text.parse().map_err(|_| format!("{text:?} is no number"))
+    text.parse().map_err(|_| format!("invalid number {text:?}"))
 }
 
 fn range(text: &str) -> Result<(u64, u64), String> {
@@ -117,17 +117,17 @@ fn range(text: &str) -> Result<(u64, u64), String> {
     }
 }
 
-/// Does what is asked.
+/// Runs the command.
 #[must_use]
 pub fn main(arguments: impl IntoIterator<Item = String>) -> ExitCode {
-    match Asked::parse(arguments) {
+    match Options::parse(arguments) {
         Err(why) => {
             eprintln!("simulate: {why}");
             ExitCode::from(2)
         }
-        Ok(asked) if asked.is_single => single(&asked),
-        Ok(asked) => {
-            if many(&asked) {
+        Ok(options) if options.is_single => run_single(&options),
+        Ok(options) => {
+            if run_seeds(&options) {
                 ExitCode::SUCCESS
             } else {
                 ExitCode::FAILURE
@@ -136,22 +136,22 @@ pub fn main(arguments: impl IntoIterator<Item = String>) -> ExitCode {
     }
 }
 
-fn single(asked: &Asked) -> ExitCode {
-    // Not simulated itself: ends a run that hangs outside of simulated time.
+fn run_single(options: &Options) -> ExitCode {
+    // A watchdog outside the simulation ends a run that blocks in real time.
     std::thread::spawn(|| {
-        std::thread::sleep(PATIENCE);
-        println!("VIOLATION: the run hangs");
+        std::thread::sleep(TIMEOUT);
+        println!("VIOLATION: the run timed out");
         std::process::exit(4);
     });
     let plan = Plan {
-        seed: asked.seeds.0,
-        nodes: asked.nodes,
-        length: Duration::from_secs(asked.seconds),
-        prints: !asked.is_quiet,
-        disks_lie: asked.disks_lie,
+        seed: options.seeds.0,
+        nodes: options.nodes,
+        length: Duration::from_secs(options.seconds),
+        prints: !options.is_quiet,
+        disks_lie: options.disks_lie,
     };
-    // Its name is drawn outside: inside, where a clock begins anew, several runs at a time would
-    // draw the same one, and those that come later another, of their own randomness.
+    // Choose the directory name outside the simulation. Inside, concurrent runs would choose the
+    // same name, and the retries after a collision would make the runs nondeterministic.
     let dir = scratch::in_memory();
     threads::run(plan.seed, move || {
         let verdict = trial::run(plan, dir.path());
@@ -160,10 +160,10 @@ fn single(asked: &Asked) -> ExitCode {
             println!("VIOLATION: {violation}");
         }
         println!("{DIGEST}{:08x}", crc32fast::hash(verdict.events.as_bytes()));
-        for (name, value) in verdict.figures.all() {
-            println!("{FIGURE}{name}={value}");
+        for (name, value) in verdict.metrics.all() {
+            println!("{METRIC}{name}={value}");
         }
-        println!("{}", verdict.figures);
+        println!("{}", verdict.metrics);
         if verdict.violations.is_empty() {
             ExitCode::SUCCESS
         } else {
@@ -172,61 +172,61 @@ fn single(asked: &Asked) -> ExitCode {
     });
 }
 
-/// What one run said.
+/// The parsed output of one run.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-struct Said {
+struct RunOutput {
     is_good: bool,
     digest: String,
-    figures: Vec<(String, u64)>,
+    metrics: Vec<(String, u64)>,
     violations: Vec<String>,
 }
 
-/// Runs all seeds. Whether all are good.
-fn many(asked: &Asked) -> bool {
+/// Runs all seeds and returns whether all of them passed.
+fn run_seeds(options: &Options) -> bool {
     let begun = Instant::now();
-    let (first, last) = asked.seeds;
+    let (first, last) = options.seeds;
     let next = Mutex::new(first);
     let sums: Mutex<Sums> = Mutex::default();
     std::thread::scope(|scope| {
         let (next, sums) = (&next, &sums);
-        for job in 0..asked.jobs.max(1) {
+        for job in 0..options.jobs.max(1) {
             scope.spawn(move || {
-                stay(job);
+                pin_to_cpu(job);
                 loop {
                     let seed = {
                         let mut next = next.lock().unwrap_or_else(PoisonError::into_inner);
                         *next += 1;
                         *next - 1
                     };
-                    let is_late = asked.within.is_some_and(|time| begun.elapsed() > time);
+                    let is_late = options.within.is_some_and(|time| begun.elapsed() > time);
                     if seed > last || is_late {
                         return;
                     }
                     let begun = Instant::now();
-                    let said = both(asked, seed);
+                    let run = check_seed(options, seed);
                     let took = begun.elapsed().as_secs_f64();
                     let mut sums = sums.lock().unwrap_or_else(PoisonError::into_inner);
-                    sums.add(asked, seed, &said, took);
+                    sums.add(options, seed, &run, took);
                 }
             });
         }
     });
     let sums = sums.into_inner().unwrap_or_else(PoisonError::into_inner);
     println!(
-        "{} seeds, {} bad, {:.0} s",
+        "{} seeds, {} failed, {:.0} s",
         sums.good + sums.bad,
         sums.bad,
         begun.elapsed().as_secs_f64()
     );
-    for (name, sum, runs) in &sums.figures {
+    for (name, sum, runs) in &sums.metrics {
         println!("{name:>14} {sum:>12} in {runs} runs");
     }
     sums.bad == 0
 }
 
-/// Has what this thread starts run on one processor. Only one thread of a simulation runs at a time,
-/// and to wake the next one on another processor takes longer than most of them run.
-fn stay(job: usize) {
+/// Pins this thread and its child processes to one CPU. A simulation runs one thread at a time, and
+/// a cross-CPU wakeup takes longer than most of its turns.
+fn pin_to_cpu(job: usize) {
     let Ok(allowed) = sched_getaffinity(None) else {
         return;
     };
@@ -237,7 +237,7 @@ fn stay(job: usize) {
     };
     let mut only = CpuSet::new();
     only.set(*cpu);
-    // Where that is refused, it is slower.
+    // A failure only makes the run slower.
     let _ = sched_setaffinity(None, &only);
 }
 
@@ -245,94 +245,94 @@ fn stay(job: usize) {
 struct Sums {
     good: u64,
     bad: u64,
-    /// Name, sum, and how many runs had any.
-    figures: Vec<(String, u64, u64)>,
+    /// The name and sum of each metric, and the number of runs in which it was nonzero.
+    metrics: Vec<(String, u64, u64)>,
 }
 
 impl Sums {
-    fn add(&mut self, asked: &Asked, seed: u64, said: &Said, took: f64) {
-        for (name, value) in &said.figures {
-            let found = self.figures.iter_mut().find(|(known, ..)| known == name);
+    fn add(&mut self, options: &Options, seed: u64, run: &RunOutput, took: f64) {
+        for (name, value) in &run.metrics {
+            let found = self.metrics.iter_mut().find(|(known, ..)| known == name);
             if let Some((_, sum, runs)) = found {
                 *sum += value;
                 *runs += u64::from(*value > 0);
             } else {
                 let runs = u64::from(*value > 0);
-                self.figures.push((name.clone(), *value, runs));
+                self.metrics.push((name.clone(), *value, runs));
             }
         }
-        if said.is_good {
+        if run.is_good {
             self.good += 1;
-            println!("seed {seed}: good, {took:.1} s, events {}", said.digest);
+            println!("seed {seed}: passed, {took:.1} s, events {}", run.digest);
             return;
         }
         self.bad += 1;
-        println!("seed {seed}: BAD, {took:.1} s");
-        for violation in &said.violations {
+        println!("seed {seed}: FAILED, {took:.1} s");
+        for violation in &run.violations {
             println!("    {violation}");
         }
         println!(
             "    to replay: cargo run --release -p tools --bin simulate -- {}",
-            asked.words(seed).join(" ")
+            options.run_arguments(seed).join(" ")
         );
     }
 }
 
-fn both(asked: &Asked, seed: u64) -> Said {
-    let mut said = one(asked, seed);
-    if asked.twice {
-        let again = one(asked, seed);
-        if again != said {
-            said.is_good = false;
-            let what = format!("two runs differ: {} and {}", said.digest, again.digest);
-            said.violations.push(what);
+fn check_seed(options: &Options, seed: u64) -> RunOutput {
+    let mut run = spawn_run(options, seed);
+    if options.twice {
+        let again = spawn_run(options, seed);
+        if again != run {
+            run.is_good = false;
+            let what = format!("two runs differ: {} and {}", run.digest, again.digest);
+            run.violations.push(what);
         }
     }
-    said
+    run
 }
 
-fn one(asked: &Asked, seed: u64) -> Said {
-    let this = std::env::current_exe().expect("this program has a file");
+fn spawn_run(options: &Options, seed: u64) -> RunOutput {
+    let this = std::env::current_exe().expect("failed to locate the current executable");
     let mut command = Command::new(this);
-    command.arg("--quiet").args(asked.words(seed));
+    command.arg("--quiet").args(options.run_arguments(seed));
     command.stdin(Stdio::null()).stderr(Stdio::inherit());
     match command.output() {
         Ok(output) => {
             let text = String::from_utf8_lossy(&output.stdout).into_owned();
             read(&text, output.status.success(), &output.status.to_string())
         }
-        Err(error) => Said {
+        Err(error) => RunOutput {
             violations: vec![error.to_string()],
-            ..Said::default()
+            ..RunOutput::default()
         },
     }
 }
 
-fn read(text: &str, is_good: bool, status: &str) -> Said {
-    let mut said = Said {
+fn read(text: &str, is_good: bool, status: &str) -> RunOutput {
+    let mut run = RunOutput {
         is_good,
-        ..Said::default()
+        ..RunOutput::default()
     };
     for line in text.lines() {
         if let Some(digest) = line.strip_prefix(DIGEST) {
-            digest.clone_into(&mut said.digest);
+            digest.clone_into(&mut run.digest);
         } else if let Some(violation) = line.strip_prefix("VIOLATION: ") {
-            said.violations.push(violation.to_owned());
+            run.violations.push(violation.to_owned());
         } else if let Some((name, value)) = line
-            .strip_prefix(FIGURE)
-            .and_then(|figure| figure.split_once('='))
+            .strip_prefix(METRIC)
+            .and_then(|metric| metric.split_once('='))
         {
-            said.figures
+            run.metrics
                 .push((name.to_owned(), value.parse().unwrap_or(0)));
         }
     }
-    if !is_good && said.violations.is_empty() {
-        said.violations.push(format!("it ended with {status}"));
+    if !is_good && run.violations.is_empty() {
+        run.violations.push(format!("the run ended with {status}"));
     }
-    said
+    run
 }
 
-/// Real time for one run.
-const PATIENCE: Duration = Duration::from_secs(900);
+/// The real-time limit of one run.
+const TIMEOUT: Duration = Duration::from_secs(900);
 const DIGEST: &str = "events: ";
-const FIGURE: &str = "figure: ";
+const METRIC: &str = "metric: ";

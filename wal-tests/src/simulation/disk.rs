@@ -1,4 +1,4 @@
-//! The disk under a node's log: syncs take time, and a power cut takes what was not synced.
+//! The simulated disk for a node's Raft log. Syncs take time, and a power loss drops unsynced data.
 
 use std::io;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use raft::log::{File, Files};
 use super::threads;
 use crate::files::{FaultyFiles, Keep};
 
-/// The files of one log through all lives of its node. Clones are the same disk.
+/// The Raft log files of one node, across restarts. Clones share the disk.
 #[derive(Clone, Default)]
 pub struct Disk {
     files: FaultyFiles,
@@ -18,8 +18,8 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// An empty disk. One that lies says that it has synced, and does so later: a run on such disks
-    /// must be found out.
+    /// Creates an empty disk. If `lies` is set, the disk acknowledges a sync before the data is
+    /// durable, and the simulation must detect the resulting data loss.
     #[must_use]
     pub fn new(lies: bool) -> Self {
         Self {
@@ -28,7 +28,7 @@ impl Disk {
         }
     }
 
-    /// As it is found after a crash.
+    /// Simulates a crash and returns the disk as it is after the restart.
     #[must_use]
     pub fn restart(&self, keep: Keep, seed: u64) -> Self {
         Self {
@@ -92,14 +92,15 @@ impl File for DiskFile {
         self.file.write_at(bytes, offset)
     }
 
-    /// Durable at the end of the time that it takes: a power cut meanwhile finds nothing synced.
+    /// The data becomes durable only when the sync completes. A power loss during the sync can lose
+    /// it.
     fn sync_data(&self) -> io::Result<()> {
         threads::sync();
         if self.lies {
             let file = Arc::clone(&self.file);
             std::thread::spawn(move || {
                 std::thread::sleep(LIE);
-                // Nobody waits for it.
+                // The caller has already been told that the sync succeeded.
                 drop(file.sync_data());
             });
             return Ok(());
@@ -108,5 +109,5 @@ impl File for DiskFile {
     }
 }
 
-/// How long a disk that lies keeps what it says it has synced.
+/// How long a lying disk delays a sync that it has acknowledged.
 const LIE: Duration = Duration::from_millis(300);

@@ -1,62 +1,62 @@
-//! The log of a run: what happened, and when. Two runs of one seed have the same.
+//! The timestamped event log of a run. Runs with the same seed produce the same log.
 
 use std::fmt::Write as _;
 use std::sync::{Mutex, PoisonError};
 
 use super::threads;
 
-/// The log.
+/// The event log.
 #[derive(Default)]
-pub struct Events(Mutex<Kept>);
+pub struct Events(Mutex<Log>);
 
 #[derive(Default)]
-struct Kept {
+struct Log {
     lines: Vec<String>,
     violations: Vec<String>,
     prints: bool,
 }
 
 impl Events {
-    /// A log that is printed as it is written.
+    /// Creates a log. If `prints` is set, each event is also printed when it is recorded.
     #[must_use]
     pub fn printed(prints: bool) -> Self {
-        Self(Mutex::new(Kept {
+        Self(Mutex::new(Log {
             prints,
-            ..Kept::default()
+            ..Log::default()
         }))
     }
 
-    /// Notes something.
-    pub fn note(&self, what: &str) {
+    /// Records an event.
+    pub fn record(&self, what: &str) {
         let mut line = String::new();
         let seconds = threads::elapsed().as_secs_f64();
-        write!(line, "{seconds:12.6} {what}").expect("text can be written");
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if kept.prints {
+        write!(line, "{seconds:12.6} {what}").expect("writing to a string");
+        let mut log = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if log.prints {
             println!("{line}");
         }
-        kept.lines.push(line);
+        log.lines.push(line);
     }
 
-    /// Notes something that must not happen.
+    /// Records an invariant violation.
     pub fn violation(&self, what: &str) {
-        self.note(&format!("VIOLATION: {what}"));
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        kept.violations.push(what.to_owned());
+        self.record(&format!("VIOLATION: {what}"));
+        let mut log = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        log.violations.push(what.to_owned());
     }
 
-    /// All that must not have happened.
+    /// All violations recorded so far.
     #[must_use]
     pub fn violations(&self) -> Vec<String> {
-        let kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        kept.violations.clone()
+        let log = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        log.violations.clone()
     }
 
-    /// All lines.
+    /// The complete log as text.
     #[must_use]
     pub fn text(&self) -> String {
-        let kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut text = kept.lines.join("\n");
+        let log = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut text = log.lines.join("\n");
         text.push('\n');
         text
     }

@@ -1,4 +1,4 @@
-//! What goes wrong, drawn from the seed.
+//! Seeded fault injection for the simulation.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,56 +9,56 @@ use super::threads;
 use crate::files::Keep;
 use crate::seed::Random;
 
-/// Does harm to a cluster, and undoes it.
+/// Injects faults into a cluster and heals them. The name comes from Jepsen.
 pub struct Nemesis {
     cluster: Arc<Cluster>,
     random: Random,
-    /// How often it did something.
+    /// The number of faults injected.
     pub faults: u64,
-    /// Whether it does nothing but cut the power of all nodes at once.
+    /// Whether the only fault is a simultaneous power loss on all nodes.
     only_power: bool,
 }
 
-/// One kind of harm.
+/// A kind of fault.
 #[derive(Clone, Copy, Debug)]
-enum Harm {
+enum Fault {
     CrashAll,
     CrashOne,
     Cut,
-    CutOff,
+    Isolate,
     Delay,
     Hold,
     Lose,
     OneWay,
     Pause,
     SlowDisk,
-    Stay,
+    Idle,
     Stop,
 }
 
-const HARMS: [Harm; 17] = [
-    Harm::CrashAll,
-    Harm::CrashOne,
-    Harm::CrashOne,
-    Harm::CrashOne,
-    Harm::Cut,
-    Harm::CutOff,
-    Harm::CutOff,
-    Harm::CutOff,
-    Harm::Delay,
-    Harm::Hold,
-    Harm::Hold,
-    Harm::Lose,
-    Harm::OneWay,
-    Harm::Pause,
-    Harm::SlowDisk,
-    Harm::Stay,
-    Harm::Stop,
+const FAULTS: [Fault; 17] = [
+    Fault::CrashAll,
+    Fault::CrashOne,
+    Fault::CrashOne,
+    Fault::CrashOne,
+    Fault::Cut,
+    Fault::Isolate,
+    Fault::Isolate,
+    Fault::Isolate,
+    Fault::Delay,
+    Fault::Hold,
+    Fault::Hold,
+    Fault::Lose,
+    Fault::OneWay,
+    Fault::Pause,
+    Fault::SlowDisk,
+    Fault::Idle,
+    Fault::Stop,
 ];
 
 impl Nemesis {
-    /// One for this cluster. It does all kinds of harm, or with `only_power` nothing but cut the
-    /// power of all nodes at once.
+    /// Creates a nemesis. If `only_power` is set, the only fault is a simultaneous power loss on
+    /// all nodes.
     #[must_use]
     pub fn new(cluster: Arc<Cluster>, random: Random, only_power: bool) -> Self {
         Self {
@@ -69,15 +69,15 @@ impl Nemesis {
         }
     }
 
-    /// Does harm until the time is over, then undoes what is left.
-    pub async fn rage(&mut self, until: Duration) {
+    /// Injects faults until the simulated time reaches `until`, then heals the cluster.
+    pub async fn run(&mut self, until: Duration) {
         while threads::elapsed() < until {
             self.wait(300, 3000).await;
-            let harm = match self.only_power {
-                true => Harm::CrashAll,
-                false => self.random.pick(&HARMS),
+            let fault = match self.only_power {
+                true => Fault::CrashAll,
+                false => self.random.pick(&FAULTS),
             };
-            // Mostly the leader, for it has the most to lose.
+            // Prefer the leader, whose failure has the largest effect.
             let node = match self.leader() {
                 Some(leader) if self.random.chance(50) => leader,
                 _ => self.random.below(self.cluster.size()),
@@ -85,14 +85,14 @@ impl Nemesis {
             self.faults += 1;
             self.cluster
                 .events
-                .note(&format!("fault {harm:?} of node {}", node + 1));
-            self.harm(harm, node).await;
-            self.bury();
+                .record(&format!("fault {fault:?} of node {}", node + 1));
+            self.inject(fault, node).await;
+            self.reap_aborted();
             if self.random.chance(70) {
-                self.mend();
+                self.heal();
             }
         }
-        self.mend();
+        self.heal();
     }
 
     fn leader(&self) -> Option<usize> {
@@ -108,11 +108,11 @@ impl Nemesis {
         tokio::time::sleep(Duration::from_millis(ms)).await;
     }
 
-    async fn harm(&mut self, harm: Harm, node: usize) {
+    async fn inject(&mut self, fault: Fault, node: usize) {
         let network = self.cluster.network.clone();
         let other = (node + 1 + self.random.below(self.cluster.size() - 1)) % self.cluster.size();
-        match harm {
-            Harm::CrashAll => {
+        match fault {
+            Fault::CrashAll => {
                 let keep = match self.only_power {
                     true => Keep::Nothing,
                     false => self.random.pick(&Keep::ALL),
@@ -122,52 +122,52 @@ impl Nemesis {
                 }
                 self.wait(1, 1000).await;
             }
-            Harm::CrashOne => {
+            Fault::CrashOne => {
                 let keep = self.random.pick(&Keep::ALL);
                 self.crash(node, keep);
-                // Now and then long enough to be left behind.
+                // Some outages are long enough that the node needs a snapshot.
                 let most = self.random.pick(&[300, 2000, 10_000]);
                 self.wait(1, most).await;
             }
-            Harm::Cut => {
+            Fault::Cut => {
                 network.change(node, other, |link| link.is_cut = true);
                 network.change(other, node, |link| link.is_cut = true);
                 self.wait(200, 4000).await;
             }
-            Harm::CutOff => {
+            Fault::Isolate => {
                 network.change_around(node, |link| link.is_cut = true);
                 let most = self.random.pick(&[500, 3000, 10_000]);
                 self.wait(200, most).await;
             }
-            Harm::Delay => {
+            Fault::Delay => {
                 let longest = self.random.pick(&[20_000, 100_000, 400_000]);
                 network.change_around(node, |link| link.delay_micros = (1000, longest));
                 self.wait(500, 5000).await;
             }
-            Harm::Hold => {
+            Fault::Hold => {
                 network.change_around(node, |link| link.is_held = true);
                 self.wait(100, 2500).await;
             }
-            Harm::Lose => {
+            Fault::Lose => {
                 self.lose();
                 self.wait(500, 5000).await;
             }
-            Harm::OneWay => {
+            Fault::OneWay => {
                 network.change(node, other, |link| link.is_cut = true);
                 self.wait(200, 4000).await;
             }
-            Harm::Pause => {
+            Fault::Pause => {
                 self.cluster.pause(node);
                 self.wait(50, 3000).await;
                 self.cluster.resume(node);
             }
-            Harm::SlowDisk => {
+            Fault::SlowDisk => {
                 self.cluster.slow_disk(node, true);
                 self.wait(500, 5000).await;
                 self.cluster.slow_disk(node, false);
             }
-            Harm::Stay => self.wait(500, 4000).await,
-            Harm::Stop => {
+            Fault::Idle => self.wait(500, 4000).await,
+            Fault::Stop => {
                 if self.cluster.running().contains(&node) {
                     self.cluster.stop(node).await;
                 }
@@ -176,7 +176,7 @@ impl Nemesis {
         }
     }
 
-    /// Loses and doubles some datagrams on all links.
+    /// Drops and duplicates a share of the datagrams on all links.
     fn lose(&mut self) {
         let percent = self.random.pick(&[2, 10, 30]);
         for node in 0..self.cluster.size() {
@@ -194,8 +194,8 @@ impl Nemesis {
         }
     }
 
-    /// Takes away nodes that have ended themselves.
-    fn bury(&mut self) {
+    /// Reports aborted nodes as violations and marks them as crashed.
+    fn reap_aborted(&mut self) {
         for node in self.cluster.running() {
             if self.cluster.has_aborted(node) {
                 self.cluster
@@ -206,8 +206,8 @@ impl Nemesis {
         }
     }
 
-    /// Opens all links and starts what does not run.
-    fn mend(&mut self) {
+    /// Restores all links, resumes paused nodes and starts stopped nodes.
+    fn heal(&mut self) {
         self.cluster.network.heal();
         for node in 0..self.cluster.size() {
             self.cluster.resume(node);
@@ -215,6 +215,6 @@ impl Nemesis {
                 self.cluster.start(node);
             }
         }
-        self.cluster.events.note("all is mended");
+        self.cluster.events.record("all faults healed");
     }
 }

@@ -1,25 +1,27 @@
-//! Whole nodes in one process, on simulated time, threads, network and disks: everything that
-//! happens follows from a seed, and can be played again.
+//! Deterministic simulation of a cluster in one process. Time, thread scheduling, the network and
+//! the disks are derived from a seed, so every run can be replayed.
 //!
-//! The nodes are those that ship: openraft, our log, QUIC, SQLite, their threads and runtimes. What
-//! is replaced is what is under them:
+//! The nodes run the production code: openraft, the Raft log, QUIC, SQLite, and their threads and
+//! runtimes. Only the layers below them are replaced.
 //!
-//! | | by |
+//! | Module | Provides |
 //! |---|---|
-//! | `threads` | threads that run one at a time, in an order drawn from the seed, on a virtual clock |
-//! | `system` | the C library's functions for time, randomness, waiting and threads, made to use it |
-//! | `network` | UDP: delays, loss, duplicates, cut and held links, each direction by itself |
-//! | `disk` | the log's files: what was not synced is lost with the power |
-//! | `cluster` | nodes and their lives |
-//! | `clients` | clients and what they may expect |
-//! | `faults` | what goes wrong |
+//! | `threads` | a seeded scheduler that runs one thread at a time on a virtual clock |
+//! | `system` | replacements for the libc time, randomness, blocking and thread functions |
+//! | `network` | UDP with delay, loss, duplication, and cut or held links, per direction |
+//! | `disk` | Raft log files that lose unsynced data on power loss |
+//! | `cluster` | the nodes and their lifecycle |
+//! | `clients` | the clients and the guarantees that they check |
+//! | `faults` | fault injection |
 //! | `trial` | one run and its verdict |
-//! | `command` | many runs, each in a process of its own |
+//! | `command` | many runs, each in its own process |
 //!
-//! Not covered: threads change only where one waits, so races between instructions are not found;
-//! only the log loses what was not synced, all other files are found as they were written; HTTP is
-//! left out, requests go to [`Node`](node::Node) directly; and nothing takes processor
-//! time.
+//! Not covered:
+//!
+//! * Threads switch only when they block, so instruction-level races are not found.
+//! * Only the Raft log loses unsynced data. All other files survive as written.
+//! * There is no HTTP layer. Requests go directly to [`Node`](node::Node).
+//! * Computation takes no simulated time.
 
 pub mod clients;
 pub mod cluster;

@@ -1,5 +1,5 @@
-//! The network: datagrams between nodes are delayed, lost, doubled, held and cut as each direction
-//! of each link is told, and delivered by a thread of the world.
+//! The simulated UDP network. Each direction of each link can delay, drop, duplicate or hold
+//! datagrams. A simulated thread delivers them.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
@@ -18,23 +18,23 @@ use transport::Sockets;
 use super::threads;
 use crate::seed::Random;
 
-/// One direction between two nodes.
+/// The conditions of one direction of a link.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Link {
-    /// Nothing arrives.
+    /// All datagrams are dropped.
     pub is_cut: bool,
-    /// What is sent waits until this ends.
+    /// Datagrams are queued until this is cleared.
     pub is_held: bool,
-    /// So many of 100 are lost.
+    /// The percentage of datagrams that are dropped.
     pub lost_percent: u64,
-    /// So many of 100 arrive twice.
+    /// The percentage of datagrams that are duplicated.
     pub doubled_percent: u64,
-    /// The shortest and the longest way, in microseconds; so datagrams overtake each other.
+    /// The minimum and maximum delay in microseconds. Random delays also reorder datagrams.
     pub delay_micros: (u64, u64),
 }
 
 impl Link {
-    /// As between machines in one room.
+    /// A healthy LAN link.
     pub const GOOD: Self = Self {
         is_cut: false,
         is_held: false,
@@ -44,18 +44,18 @@ impl Link {
     };
 }
 
-/// What has happened to datagrams so far.
+/// Datagram counters.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Traffic {
-    /// Sent by nodes.
+    /// Datagrams scheduled for delivery, including duplicates.
     pub sent: u64,
-    /// Lost on the way, for whatever reason.
+    /// Datagrams dropped by a link.
     pub lost: u64,
-    /// A checksum over all of them: who sent what to whom, and when.
+    /// A checksum of the time, source, destination and contents of every datagram.
     pub digest: u32,
 }
 
-/// The network. Clones are the same one.
+/// A handle to the network. Clones share the network.
 #[derive(Clone)]
 pub struct Network(Arc<Shared>);
 
@@ -67,14 +67,14 @@ struct Shared {
 struct State {
     links: Vec<Vec<Link>>,
     sockets: BTreeMap<SocketAddr, Arc<Inbox>>,
-    under_way: BinaryHeap<Reverse<Datagram>>,
+    in_flight: BinaryHeap<Reverse<Datagram>>,
     held: VecDeque<Datagram>,
     random: Random,
     traffic: Traffic,
     digest: crc32fast::Hasher,
 }
 
-/// In the order in which they arrive.
+/// A datagram, ordered by arrival time.
 #[derive(Clone, Eq, Ord, PartialEq, PartialOrd)]
 struct Datagram {
     arrives: Instant,
@@ -85,18 +85,18 @@ struct Datagram {
 }
 
 impl Network {
-    /// A good network between so many nodes, and the thread that delivers.
+    /// Creates a healthy network between `nodes` nodes and starts its delivery thread.
     ///
     /// # Panics
     ///
-    /// When there are no more threads to be had.
+    /// If the thread cannot be spawned.
     #[must_use]
     pub fn start(nodes: usize, random: Random) -> Self {
         let network = Self(Arc::new(Shared {
             state: Mutex::new(State {
                 links: vec![vec![Link::GOOD; nodes]; nodes],
                 sockets: BTreeMap::new(),
-                under_way: BinaryHeap::new(),
+                in_flight: BinaryHeap::new(),
                 held: VecDeque::new(),
                 random,
                 traffic: Traffic::default(),
@@ -107,14 +107,14 @@ impl Network {
         let shared = Arc::clone(&network.0);
         let thread = std::thread::Builder::new().name("network".to_owned());
         let started = thread.spawn(move || shared.deliver());
-        drop(started.expect("a thread can be started"));
+        drop(started.expect("failed to spawn a thread"));
         network
     }
 
-    /// Where a node listens.
+    /// The listening address of a node.
     #[must_use]
     pub fn address(node: usize) -> SocketAddr {
-        let last = u8::try_from(node + 1).expect("a few nodes");
+        let last = u8::try_from(node + 1).expect("too many nodes");
         SocketAddr::from((Ipv4Addr::new(10, 0, 0, last), 4002))
     }
 
@@ -145,7 +145,7 @@ impl Network {
         }
     }
 
-    /// Makes all links good.
+    /// Resets all links to [`Link::GOOD`].
     pub fn heal(&self) {
         for node in 0..self.nodes() {
             self.change_around(node, |link| *link = Link::GOOD);
@@ -156,12 +156,12 @@ impl Network {
         self.0.lock().links.len()
     }
 
-    /// Takes away the socket of a node that crashed.
+    /// Unbinds the socket of a crashed node.
     pub fn unplug(&self, node: usize) {
         self.0.lock().sockets.remove(&Self::address(node));
     }
 
-    /// What has happened so far.
+    /// The datagram counters so far.
     #[must_use]
     pub fn traffic(&self) -> Traffic {
         let state = self.0.lock();
@@ -180,12 +180,12 @@ fn node_at(addr: SocketAddr) -> usize {
 }
 
 impl State {
-    /// When the next datagram arrives.
+    /// The arrival time of the next datagram.
     fn first(&self) -> Option<Instant> {
-        self.under_way.peek().map(|Reverse(first)| first.arrives)
+        self.in_flight.peek().map(|Reverse(first)| first.arrives)
     }
 
-    /// Decides what becomes of a datagram.
+    /// Schedules, holds or drops a datagram according to its link.
     fn send(&mut self, datagram: Datagram) {
         let (from, to) = (node_at(datagram.from), node_at(datagram.to));
         let Some(link) = self.links.get(from).and_then(|row| row.get(to)).copied() else {
@@ -211,7 +211,7 @@ impl State {
             let arrives = Instant::now() + Duration::from_micros(micros);
             self.traffic.sent += 1;
             let number = self.traffic.sent;
-            self.under_way.push(Reverse(Datagram {
+            self.in_flight.push(Reverse(Datagram {
                 arrives,
                 number,
                 ..datagram.clone()
@@ -237,7 +237,7 @@ impl Shared {
                     .wait(state)
                     .unwrap_or_else(PoisonError::into_inner),
                 Some(Duration::ZERO) => {
-                    let Some(Reverse(datagram)) = state.under_way.pop() else {
+                    let Some(Reverse(datagram)) = state.in_flight.pop() else {
                         continue;
                     };
                     let inbox = state.sockets.get(&datagram.to).cloned();
@@ -278,7 +278,7 @@ impl Sockets for Network {
     }
 }
 
-/// What has arrived for a socket.
+/// The receive buffer of a socket.
 #[derive(Default)]
 struct Inbox(Mutex<(VecDeque<Datagram>, Option<Waker>)>);
 
@@ -286,7 +286,7 @@ impl Inbox {
     fn push(&self, datagram: Datagram) {
         let waker = {
             let mut inbox = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-            // A receiver that is too slow loses some.
+            // A full receive buffer drops the datagram.
             if inbox.0.len() < INBOX_MAX {
                 inbox.0.push_back(datagram);
             }
@@ -393,7 +393,7 @@ impl UdpPoller for AlwaysWritable {
     }
 }
 
-/// Datagrams that held links keep.
+/// The maximum number of datagrams queued on all held links.
 const HELD_MAX: usize = 4096;
-/// Datagrams that a socket keeps until they are read: 4 MiB of 1400 bytes each.
+/// The capacity of a receive buffer in datagrams: about 4 MiB at 1400 bytes each.
 const INBOX_MAX: usize = 3000;

@@ -1,8 +1,8 @@
-//! What the operating system does for simulated threads: time, randomness, waiting, threads.
+//! Simulated replacements for the libc time, randomness, blocking and thread functions.
 //!
-//! A program that says [`take_over!`](crate::take_over) has these functions instead of those of the
-//! C library, in Rust code and in C code alike. Called by a thread that is not simulated they do
-//! what the C library does.
+//! In a binary that invokes [`intercept_libc!`](crate::intercept_libc), these functions replace
+//! libc's for both Rust and C code. When called from a thread that is not simulated, they forward
+//! to libc.
 
 #![allow(unsafe_code)]
 #![allow(clippy::missing_safety_doc)]
@@ -18,18 +18,18 @@ pub use libc::{
     timespec, timeval, useconds_t,
 };
 
-use super::threads::{self, On, Thread};
+use super::threads::{self, Thread, WaitOn};
 
-/// What a thread begins with.
+/// The entry point of a pthread.
 pub type Start = extern "C" fn(*mut c_void) -> *mut c_void;
 
-/// The C library's own function of this name.
+/// Looks up the real libc function with this name.
 macro_rules! real {
     ($name:literal as $type:ty) => {{
         static FOUND: AtomicPtr<c_void> = AtomicPtr::new(ptr::null_mut());
         let found = find(&FOUND, $name);
         #[allow(unused_unsafe)]
-        // SAFETY: the C library's function of this name has this type.
+        // SAFETY: the type matches the signature of the libc function.
         let found = unsafe { std::mem::transmute::<*mut c_void, $type>(found) };
         found
     }};
@@ -38,25 +38,25 @@ macro_rules! real {
 fn find(known: &AtomicPtr<c_void>, name: &CStr) -> *mut c_void {
     let mut found = known.load(Ordering::Relaxed);
     if found.is_null() {
-        // SAFETY: the name ends with a zero.
+        // SAFETY: the name is NUL-terminated.
         found = unsafe { libc::dlsym(libc::RTLD_NEXT, name.as_ptr()) };
-        assert!(!found.is_null(), "the C library has all of these");
+        assert!(!found.is_null(), "libc function not found");
         known.store(found, Ordering::Relaxed);
     }
     found
 }
 
-/// Called by the first thread before any other is simulated.
+/// Initializes the module. The first simulated thread calls this before it spawns any other.
 pub(super) fn prepare() {
     KEY.get_or_init(|| {
         let mut key = 0;
-        // SAFETY: `key` is written.
+        // SAFETY: `key` is valid for writes.
         let made = unsafe { libc::pthread_key_create(&raw mut key, Some(ended)) };
-        assert_eq!(made, 0, "a key can be made");
+        assert_eq!(made, 0, "pthread_key_create failed");
         key
     });
-    // Turns are handed over fastest where nothing has to be moved. Allowed to fail.
-    // SAFETY: a set of processors is plain data.
+    // Pin to one CPU, which makes thread switches fastest. A failure is harmless.
+    // SAFETY: `cpu_set_t` is plain data, for which all zeros is valid.
     unsafe {
         let mut set: libc::cpu_set_t = std::mem::zeroed();
         let here = libc::sched_getcpu();
@@ -69,15 +69,15 @@ pub(super) fn prepare() {
 
 static KEY: OnceLock<libc::pthread_key_t> = OnceLock::new();
 
-/// Runs after everything else that a thread does at its end.
+/// The destructor of the thread-specific key, which runs last when a thread exits.
 extern "C" fn ended(thread: *mut c_void) {
-    // SAFETY: the value of the key is a thread, which is never freed.
+    // SAFETY: the key's value points to a `Thread`, which is never freed.
     let thread = unsafe { &*thread.cast::<Thread>() };
     thread.end();
 }
 
-/// Which of these epoll descriptors have something.
-pub(super) fn look_at(descriptors: &[c_int]) -> Vec<bool> {
+/// Returns which of the epoll descriptors are ready.
+pub(super) fn poll_ready(descriptors: &[c_int]) -> Vec<bool> {
     let mut polled: Vec<libc::pollfd> = descriptors
         .iter()
         .map(|&fd| libc::pollfd {
@@ -96,14 +96,14 @@ pub(super) fn look_at(descriptors: &[c_int]) -> Vec<bool> {
 pub(super) fn wake_for_turn(turn: &AtomicU32) {
     let address = turn.as_ptr() as c_long;
     let operation = c_long::from(libc::FUTEX_WAKE | libc::FUTEX_PRIVATE_FLAG);
-    // SAFETY: a futex that lives for ever.
+    // SAFETY: the futex word is never freed.
     unsafe { real_syscall(libc::SYS_futex, address, operation, 1, 0, 0, 0) };
 }
 
 pub(super) fn sleep_until_turn(turn: &AtomicU32) {
     let address = turn.as_ptr() as c_long;
     let operation = c_long::from(libc::FUTEX_WAIT | libc::FUTEX_PRIVATE_FLAG);
-    // SAFETY: a futex that lives for ever.
+    // SAFETY: the futex word is never freed.
     unsafe { real_syscall(libc::SYS_futex, address, operation, 0, 0, 0, 0) };
 }
 
@@ -119,12 +119,12 @@ unsafe fn real_syscall(
     f: c_long,
 ) -> c_long {
     let real = real!(c"syscall" as Syscall);
-    // SAFETY: passed on as it came.
+    // SAFETY: the caller's arguments are forwarded unchanged.
     unsafe { real(number, a, b, c, d, e, f) }
 }
 
 fn fail(why: c_int) -> c_long {
-    // SAFETY: every thread has its own.
+    // SAFETY: errno is thread-local.
     unsafe { *libc::__errno_location() = why };
     -1
 }
@@ -139,19 +139,19 @@ pub unsafe fn syscall(
     f: c_long,
 ) -> c_long {
     if threads::current().is_none() {
-        // SAFETY: passed on as it came.
+        // SAFETY: the caller's arguments are forwarded unchanged.
         return unsafe { real_syscall(number, a, b, c, d, e, f) };
     }
     match number {
-        // SAFETY: the arguments of this call.
+        // SAFETY: the caller passes the arguments of futex(2).
         libc::SYS_futex => unsafe { futex(a, b, c, d, e, f) },
         libc::SYS_getrandom => {
             let length = usize::try_from(b).unwrap_or(0);
-            // SAFETY: the caller's buffer.
+            // SAFETY: the caller passes a writable buffer of this length.
             threads::fill(unsafe { std::slice::from_raw_parts_mut(a as *mut u8, length) });
             b
         }
-        // SAFETY: passed on as it came.
+        // SAFETY: the caller's arguments are forwarded unchanged.
         _ => unsafe { real_syscall(number, a, b, c, d, e, f) },
     }
 }
@@ -162,14 +162,14 @@ unsafe fn futex(a: c_long, b: c_long, c: c_long, d: c_long, e: c_long, f: c_long
     let address = usize::try_from(a).expect("an address");
     match command {
         libc::FUTEX_WAIT | libc::FUTEX_WAIT_BITSET => {
-            // SAFETY: the caller's futex.
+            // SAFETY: the caller passes a valid futex word.
             let value = unsafe { &*(a as *const AtomicU32) }.load(Ordering::SeqCst);
             if c_long::from(value) != c & 0xffff_ffff {
                 return fail(libc::EAGAIN);
             }
             let until = match d as *const timespec {
                 time if time.is_null() => u64::MAX,
-                // SAFETY: the caller's time.
+                // SAFETY: the caller passes a valid timespec.
                 time => match nanos(unsafe { &*time }) {
                     nanos if command == libc::FUTEX_WAIT => threads::now() + nanos,
                     nanos if operation & libc::FUTEX_CLOCK_REALTIME != 0 => {
@@ -178,7 +178,7 @@ unsafe fn futex(a: c_long, b: c_long, c: c_long, d: c_long, e: c_long, f: c_long
                     nanos => nanos.saturating_sub(MONOTONIC_NANOS),
                 },
             };
-            if threads::wait(On::Address(address), until) {
+            if threads::wait(WaitOn::Address(address), until) {
                 fail(libc::ETIMEDOUT)
             } else {
                 0
@@ -189,12 +189,12 @@ unsafe fn futex(a: c_long, b: c_long, c: c_long, d: c_long, e: c_long, f: c_long
             let woken = threads::wake(address, count);
             if woken < count {
                 // A thread that is not simulated may wait there as well.
-                // SAFETY: passed on as it came.
+                // SAFETY: the caller's arguments are forwarded unchanged.
                 unsafe { real_syscall(libc::SYS_futex, a, b, c, d, e, f) };
             }
             c_long::try_from(woken).unwrap_or(c_long::MAX)
         }
-        // SAFETY: passed on as it came.
+        // SAFETY: the caller's arguments are forwarded unchanged.
         _ => unsafe { real_syscall(libc::SYS_futex, a, b, c, d, e, f) },
     }
 }
@@ -202,10 +202,10 @@ unsafe fn futex(a: c_long, b: c_long, c: c_long, d: c_long, e: c_long, f: c_long
 pub unsafe fn getrandom(buffer: *mut c_void, length: size_t, flags: c_uint) -> ssize_t {
     if threads::current().is_none() {
         type Real = unsafe extern "C" fn(*mut c_void, size_t, c_uint) -> ssize_t;
-        // SAFETY: passed on as it came.
+        // SAFETY: the caller's arguments are forwarded unchanged.
         return unsafe { real!(c"getrandom" as Real)(buffer, length, flags) };
     }
-    // SAFETY: the caller's buffer.
+    // SAFETY: the caller passes a writable buffer of this length.
     threads::fill(unsafe { std::slice::from_raw_parts_mut(buffer.cast::<u8>(), length) });
     ssize_t::try_from(length).unwrap_or(ssize_t::MAX)
 }
@@ -217,7 +217,7 @@ fn nanos(time: &timespec) -> u64 {
         .saturating_add(part(time.tv_nsec))
 }
 
-fn moment(clock: clockid_t) -> Option<u64> {
+fn virtual_time(clock: clockid_t) -> Option<u64> {
     threads::current()?;
     match clock {
         libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE => Some(REAL_NANOS + threads::now()),
@@ -230,7 +230,7 @@ fn moment(clock: clockid_t) -> Option<u64> {
 }
 
 fn seconds(nanos: u64) -> time_t {
-    time_t::try_from(nanos / SECOND).expect("some thousand years")
+    time_t::try_from(nanos / SECOND).expect("the time exceeds time_t")
 }
 
 fn rest(nanos: u64) -> c_long {
@@ -238,12 +238,12 @@ fn rest(nanos: u64) -> c_long {
 }
 
 pub unsafe fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_int {
-    let Some(now) = moment(clock) else {
+    let Some(now) = virtual_time(clock) else {
         type Real = unsafe extern "C" fn(clockid_t, *mut timespec) -> c_int;
-        // SAFETY: passed on as it came.
+        // SAFETY: the caller's arguments are forwarded unchanged.
         return unsafe { real!(c"clock_gettime" as Real)(clock, time) };
     };
-    // SAFETY: the caller's.
+    // SAFETY: the caller passes a valid pointer.
     unsafe {
         (*time).tv_sec = seconds(now);
         (*time).tv_nsec = rest(now);
@@ -252,12 +252,12 @@ pub unsafe fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_int {
 }
 
 pub unsafe fn gettimeofday(time: *mut timeval, zone: *mut c_void) -> c_int {
-    let Some(now) = moment(libc::CLOCK_REALTIME) else {
+    let Some(now) = virtual_time(libc::CLOCK_REALTIME) else {
         type Real = unsafe extern "C" fn(*mut timeval, *mut c_void) -> c_int;
-        // SAFETY: passed on as it came.
+        // SAFETY: the caller's arguments are forwarded unchanged.
         return unsafe { real!(c"gettimeofday" as Real)(time, zone) };
     };
-    // SAFETY: the caller's.
+    // SAFETY: the caller passes a valid pointer.
     unsafe {
         (*time).tv_sec = seconds(now);
         (*time).tv_usec = rest(now) / 1000;
@@ -266,78 +266,79 @@ pub unsafe fn gettimeofday(time: *mut timeval, zone: *mut c_void) -> c_int {
 }
 
 pub unsafe fn time(time: *mut time_t) -> time_t {
-    let Some(now) = moment(libc::CLOCK_REALTIME) else {
+    let Some(now) = virtual_time(libc::CLOCK_REALTIME) else {
         type Real = unsafe extern "C" fn(*mut time_t) -> time_t;
-        // SAFETY: passed on as it came.
+        // SAFETY: the caller's arguments are forwarded unchanged.
         return unsafe { real!(c"time" as Real)(time) };
     };
     let now = seconds(now);
     if !time.is_null() {
-        // SAFETY: the caller's.
+        // SAFETY: the caller passes a valid pointer.
         unsafe { *time = now };
     }
     now
 }
 
-pub unsafe fn nanosleep(asked: *const timespec, left: *mut timespec) -> c_int {
+pub unsafe fn nanosleep(requested: *const timespec, left: *mut timespec) -> c_int {
     if threads::current().is_none() {
         type Real = unsafe extern "C" fn(*const timespec, *mut timespec) -> c_int;
-        // SAFETY: passed on as it came.
-        return unsafe { real!(c"nanosleep" as Real)(asked, left) };
+        // SAFETY: the caller's arguments are forwarded unchanged.
+        return unsafe { real!(c"nanosleep" as Real)(requested, left) };
     }
-    // SAFETY: the caller's.
-    let until = threads::now() + nanos(unsafe { &*asked });
-    threads::wait(On::Clock, until);
+    // SAFETY: the caller passes a valid pointer.
+    let until = threads::now() + nanos(unsafe { &*requested });
+    threads::wait(WaitOn::Clock, until);
     0
 }
 
 pub unsafe fn clock_nanosleep(
     clock: clockid_t,
     flags: c_int,
-    asked: *const timespec,
+    requested: *const timespec,
     left: *mut timespec,
 ) -> c_int {
-    let Some(now) = moment(clock) else {
+    let Some(now) = virtual_time(clock) else {
         type Real = unsafe extern "C" fn(clockid_t, c_int, *const timespec, *mut timespec) -> c_int;
-        // SAFETY: passed on as it came.
-        return unsafe { real!(c"clock_nanosleep" as Real)(clock, flags, asked, left) };
+        // SAFETY: the caller's arguments are forwarded unchanged.
+        return unsafe { real!(c"clock_nanosleep" as Real)(clock, flags, requested, left) };
     };
-    // SAFETY: the caller's.
-    let asked = nanos(unsafe { &*asked });
+    // SAFETY: the caller passes a valid pointer.
+    let requested = nanos(unsafe { &*requested });
     let span = if flags & libc::TIMER_ABSTIME == 0 {
-        asked
+        requested
     } else {
-        asked.saturating_sub(now)
+        requested.saturating_sub(now)
     };
-    threads::wait(On::Clock, threads::now() + span);
+    threads::wait(WaitOn::Clock, threads::now() + span);
     0
 }
 
 pub unsafe fn usleep(micros: useconds_t) -> c_int {
     if threads::current().is_none() {
         type Real = unsafe extern "C" fn(useconds_t) -> c_int;
-        // SAFETY: passed on as it came.
+        // SAFETY: the caller's arguments are forwarded unchanged.
         return unsafe { real!(c"usleep" as Real)(micros) };
     }
-    threads::wait(On::Clock, threads::now() + u64::from(micros) * 1000);
+    threads::wait(WaitOn::Clock, threads::now() + u64::from(micros) * 1000);
     0
 }
 
 pub unsafe fn sched_yield() -> c_int {
     if threads::current().is_none() {
         type Real = unsafe extern "C" fn() -> c_int;
-        // SAFETY: passed on as it came.
+        // SAFETY: the caller's arguments are forwarded unchanged.
         return unsafe { real!(c"sched_yield" as Real)() };
     }
-    threads::give_way();
+    threads::yield_turn();
     0
 }
 
-/// A simulated process does not lose power unless its disk says so, so its syncs only take time.
+/// Only takes simulated time. Power loss is modelled by the simulated disk, so no real sync is
+/// needed.
 pub unsafe fn fsync(fd: c_int) -> c_int {
     if threads::current().is_none() {
         type Real = unsafe extern "C" fn(c_int) -> c_int;
-        // SAFETY: passed on as it came.
+        // SAFETY: the caller's arguments are forwarded unchanged.
         return unsafe { real!(c"fsync" as Real)(fd) };
     }
     threads::sync();
@@ -347,30 +348,30 @@ pub unsafe fn fsync(fd: c_int) -> c_int {
 pub unsafe fn fdatasync(fd: c_int) -> c_int {
     if threads::current().is_none() {
         type Real = unsafe extern "C" fn(c_int) -> c_int;
-        // SAFETY: passed on as it came.
+        // SAFETY: the caller's arguments are forwarded unchanged.
         return unsafe { real!(c"fdatasync" as Real)(fd) };
     }
     threads::sync();
     0
 }
 
-/// SQLite's randomness has no other source, then.
+/// Hides `/dev/urandom`, so that SQLite seeds its generator from the simulated time and process ID.
 pub unsafe fn open(path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
-    // SAFETY: the caller's.
+    // SAFETY: the caller passes a valid pointer.
     if threads::current().is_some() && unsafe { CStr::from_ptr(path) } == c"/dev/urandom" {
         fail(libc::ENOENT);
         return -1;
     }
     type Real = unsafe extern "C" fn(*const c_char, c_int, ...) -> c_int;
-    // SAFETY: passed on as it came.
+    // SAFETY: the caller's arguments are forwarded unchanged.
     unsafe { real!(c"open64" as Real)(path, flags, mode) }
 }
 
-/// Processes are not told apart by their numbers.
+/// Returns a fixed process ID, so that runs are reproducible.
 pub unsafe fn getpid() -> pid_t {
     if threads::current().is_none() {
         type Real = unsafe extern "C" fn() -> pid_t;
-        // SAFETY: passed on as it came.
+        // SAFETY: the caller's arguments are forwarded unchanged.
         return unsafe { real!(c"getpid" as Real)() };
     }
     4000
@@ -381,7 +382,7 @@ pub unsafe fn abort() -> ! {
         threads::abort();
     }
     type Real = unsafe extern "C" fn() -> !;
-    // SAFETY: passed on as it came.
+    // SAFETY: the caller's arguments are forwarded unchanged.
     unsafe { real!(c"abort" as Real)() }
 }
 
@@ -395,7 +396,7 @@ pub unsafe fn epoll_wait(
 ) -> c_int {
     let real = real!(c"epoll_wait" as EpollWait);
     if threads::current().is_none() {
-        // SAFETY: passed on as it came.
+        // SAFETY: the caller's arguments are forwarded unchanged.
         return unsafe { real(fd, events, events_max, millis) };
     }
     let until = match u64::try_from(millis) {
@@ -404,16 +405,16 @@ pub unsafe fn epoll_wait(
     };
     let mut timed_out = millis == 0;
     loop {
-        // SAFETY: passed on as it came, but for the time.
+        // SAFETY: the caller's arguments are forwarded, with a zero timeout.
         let found = unsafe { real(fd, events, events_max, 0) };
         if found != 0 || timed_out {
             return found;
         }
-        timed_out = threads::wait(On::Descriptor(fd), until);
+        timed_out = threads::wait(WaitOn::Descriptor(fd), until);
     }
 }
 
-struct Begun {
+struct ThreadStart {
     thread: &'static Thread,
     start: Start,
     argument: *mut c_void,
@@ -430,19 +431,19 @@ pub unsafe fn pthread_create(
 ) -> c_int {
     let real = real!(c"pthread_create" as PthreadCreate);
     if threads::current().is_none() {
-        // SAFETY: passed on as it came.
+        // SAFETY: the caller's arguments are forwarded unchanged.
         return unsafe { real(handle, attributes, start, argument) };
     }
     let thread = threads::add();
-    let begun = Box::into_raw(Box::new(Begun {
+    let begun = Box::into_raw(Box::new(ThreadStart {
         thread,
         start,
         argument,
     }));
-    // SAFETY: passed on as it came, with ours before the caller's start.
+    // SAFETY: the caller's arguments are forwarded, and `begin` wraps the caller's entry point.
     let result = unsafe { real(handle, attributes, begin, begun.cast()) };
     if result == 0 {
-        // SAFETY: written by the call.
+        // SAFETY: the successful call initialized `handle`.
         thread.handle.set(unsafe { *handle });
     } else {
         threads::forget(thread);
@@ -451,13 +452,13 @@ pub unsafe fn pthread_create(
 }
 
 extern "C" fn begin(begun: *mut c_void) -> *mut c_void {
-    let begun = begun.cast::<Begun>();
-    // SAFETY: made by `pthread_create`, for this thread alone.
+    let begun = begun.cast::<ThreadStart>();
+    // SAFETY: `pthread_create` allocated the argument for this thread alone.
     let thread = unsafe { (*begun).thread };
     thread.start();
     // SAFETY: as above.
     let begun = unsafe { Box::from_raw(begun) };
-    let key = KEY.get().expect("made before the first thread");
+    let key = KEY.get().expect("`prepare` was not called");
     // SAFETY: the key exists.
     unsafe { libc::pthread_setspecific(*key, ptr::from_ref(thread).cast()) };
     (begun.start)(begun.argument)
@@ -468,30 +469,31 @@ pub unsafe fn pthread_join(handle: pthread_t, result: *mut *mut c_void) -> c_int
         threads::wait_for_end(handle);
     }
     type Real = unsafe extern "C" fn(pthread_t, *mut *mut c_void) -> c_int;
-    // SAFETY: passed on as it came.
+    // SAFETY: the caller's arguments are forwarded unchanged.
     unsafe { real!(c"pthread_join" as Real)(handle, result) }
 }
 
 const SECOND: u64 = 1_000_000_000;
-/// What the monotonic clock shows in the beginning: something has been going on before.
+/// The initial value of the monotonic clock, which is nonzero as on a real machine.
 const MONOTONIC_NANOS: u64 = 100_000 * SECOND;
-/// What the other clock shows: some day in 2027.
+/// The initial value of the real-time clock: a day in January 2027.
 const REAL_NANOS: u64 = 1_800_000_000 * SECOND;
 
-/// Puts the simulated operating system under a program. To be said once, in its main file.
+/// Replaces the libc functions with their simulated versions. Invoke this once, in the root module
+/// of a binary.
 #[macro_export]
-macro_rules! take_over {
+macro_rules! intercept_libc {
     () => {
         #[allow(unsafe_code, clippy::missing_safety_doc)]
-        mod taken_over {
+        mod intercepted_libc {
             use std::ffi::{c_char, c_int, c_long, c_uint, c_void};
             use $crate::simulation::system::{self as to, *};
 
-            $crate::take_over! { @each
+            $crate::intercept_libc! { @each
                 fn abort() -> !;
                 fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_int;
                 fn clock_nanosleep(
-                    clock: clockid_t, flags: c_int, asked: *const timespec, left: *mut timespec,
+                    clock: clockid_t, flags: c_int, requested: *const timespec, left: *mut timespec,
                 ) -> c_int;
                 fn epoll_wait(
                     fd: c_int, events: *mut epoll_event, events_max: c_int, millis: c_int,
@@ -501,7 +503,7 @@ macro_rules! take_over {
                 fn getpid() -> pid_t;
                 fn getrandom(buffer: *mut c_void, length: size_t, flags: c_uint) -> ssize_t;
                 fn gettimeofday(time: *mut timeval, zone: *mut c_void) -> c_int;
-                fn nanosleep(asked: *const timespec, left: *mut timespec) -> c_int;
+                fn nanosleep(requested: *const timespec, left: *mut timespec) -> c_int;
                 fn pthread_create(
                     handle: *mut pthread_t, attributes: *const pthread_attr_t, start: Start,
                     argument: *mut c_void,

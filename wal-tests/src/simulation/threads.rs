@@ -1,23 +1,23 @@
-//! Threads that run one at a time, on a clock that stands still while any of them does.
+//! A deterministic scheduler that runs one thread at a time on a virtual clock.
 //!
-//! A simulated thread is a real thread that runs only when it is its turn. It gives the turn away
-//! where it would block: `system` brings it here instead. Then one of those that
-//! could go on is drawn; if there is none, the clock goes to the moment for which the next one
-//! waits. So the order of everything, and every time, follows from the seed.
+//! A simulated thread is a real thread that runs only during its turn. When it would block,
+//! `system` calls into this module, which passes the turn to a randomly chosen ready thread. If no
+//! thread is ready, the clock advances to the earliest deadline. The order and time of every event
+//! therefore depend only on the seed.
 //!
 //! ```text
 //!            turn                    waits (futex, epoll, sleep, join)
 //!   Ready ----------> Running -------------------------------------> Waiting
 //!     ^                                                                 |
-//!     +---------------------- woken, or the time has come --------------+
+//!     +---------------------- woken, or deadline reached ---------------+
 //! ```
 //!
-//! Threads belong to groups: a node's life is a group, and whatever a thread starts is in its
-//! group. A group can be *frozen*: none of its threads ever runs again, as after `kill -9`; or
-//! *paused* until it is resumed, as by SIGSTOP.
+//! Each thread belongs to a group, which it inherits from the thread that spawned it. Each
+//! incarnation of a node is one group. A *frozen* group never runs again, as after `kill -9`. A
+//! *paused* group does not run until it is resumed, as after SIGSTOP.
 //!
-//! Nobody may block in a way that does not lead here while others are to run; a lock inside C
-//! code, held by a thread that waits, would be one. Such a run hangs and is ended from outside.
+//! A thread must not block in a way that bypasses this module, for example on a C mutex that a
+//! waiting thread holds. Such a run hangs until a watchdog ends it.
 
 use std::cell::{Cell, UnsafeCell};
 use std::collections::BTreeSet;
@@ -30,20 +30,20 @@ use std::time::Duration;
 use super::system;
 use crate::seed::Random;
 
-/// A simulated thread. Never freed: a frozen one may be looked at for ever.
+/// A simulated thread. It is never freed, because a frozen thread keeps referring to it.
 pub(super) struct Thread {
     number: u32,
     pub(super) handle: Cell<libc::pthread_t>,
     group: Cell<u32>,
     state: Cell<State>,
-    /// Whether its last wait ended by the clock.
+    /// Whether the last wait reached its deadline.
     timed_out: Cell<bool>,
-    /// 1: it is its turn, and it has not noticed yet.
+    /// A futex word that is 1 from when the thread is given the turn until the thread wakes up.
     turn: AtomicU32,
 }
 
-// SAFETY: all cells are touched only by the thread whose turn it is; turns are handed over through
-// `turn`, with release and acquire.
+// SAFETY: only the thread that has the turn accesses the cells, and turns are passed through `turn`
+// with release and acquire ordering.
 #[allow(unsafe_code)]
 unsafe impl Sync for Thread {}
 
@@ -51,31 +51,31 @@ unsafe impl Sync for Thread {}
 enum State {
     Ready,
     Running,
-    Waiting { on: On, until: u64, number: u64 },
+    Waiting { on: WaitOn, until: u64, number: u64 },
 }
 
-/// What a thread waits for besides the clock.
+/// The event that a thread waits for, besides its deadline.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum On {
-    /// Somebody wakes this futex.
+pub(super) enum WaitOn {
+    /// A wakeup of the futex at this address.
     Address(usize),
-    /// This epoll descriptor has something.
+    /// Readiness of this epoll descriptor.
     Descriptor(c_int),
-    /// This thread has ended.
+    /// The exit of this thread.
     End(u32),
-    /// Nothing else.
+    /// Only the deadline.
     Clock,
 }
 
-/// Everything but the threads' own; touched only by the one whose turn it is.
+/// The scheduler state, accessed only by the thread that has the turn.
 struct World {
     threads: Vec<&'static Thread>,
     ready: Vec<&'static Thread>,
-    /// Nanoseconds since the beginning.
+    /// Nanoseconds since the start of the simulation.
     now: u64,
-    /// Draws who goes on, and how long things take.
+    /// Chooses the next thread and the duration of syncs.
     random: Random,
-    /// What the operating system gives as random bytes.
+    /// The source of the bytes that `getrandom` returns.
     entropy: Random,
     started: u32,
     waits: u64,
@@ -85,20 +85,20 @@ struct World {
     slow: BTreeSet<u32>,
 }
 
-struct Place(UnsafeCell<Option<World>>);
+struct WorldCell(UnsafeCell<Option<World>>);
 
-// SAFETY: written once before the first turn, and from then on touched only by the thread whose
-// turn it is.
+// SAFETY: the cell is written once before the first turn, and then accessed only by the thread that
+// has the turn.
 #[allow(unsafe_code)]
-unsafe impl Sync for Place {}
+unsafe impl Sync for WorldCell {}
 
-static WORLD: Place = Place(UnsafeCell::new(None));
+static WORLD: WorldCell = WorldCell(UnsafeCell::new(None));
 
 thread_local! {
     static CURRENT: Cell<*const Thread> = const { Cell::new(ptr::null()) };
 }
 
-/// The calling thread, if it is simulated. Then it is its turn.
+/// Returns the calling thread if it is simulated, in which case it has the turn.
 pub(super) fn current() -> Option<&'static Thread> {
     let current = CURRENT.get();
     // SAFETY: threads are never freed.
@@ -108,24 +108,25 @@ pub(super) fn current() -> Option<&'static Thread> {
     }
 }
 
-/// `look` must not block, nor call anything that does.
+/// Calls `look` with the scheduler state. `look` must not block.
 fn world<T>(look: impl FnOnce(&mut World) -> T) -> T {
-    // SAFETY: only simulated threads come here, it is their turn, and `look` does not come back.
+    // SAFETY: the caller is a simulated thread that has the turn, and `look` does not re-enter.
     #[allow(unsafe_code)]
     let world = unsafe { &mut *WORLD.0.get() };
-    look(world.as_mut().expect("there is a world before its threads"))
+    look(world.as_mut().expect("the simulation has not started"))
 }
 
-/// Runs `root` as the first simulated thread, in group 0, and ends the process with its code.
+/// Runs `root` as the first simulated thread, in group 0. Exits the process with status 0 if `root`
+/// succeeds and 1 otherwise.
 pub fn run(seed: u64, root: impl FnOnce() -> ExitCode + Send + 'static) -> ! {
     let first = std::thread::Builder::new().name("world".to_owned());
     let first = first.spawn(move || {
         begin(seed);
         let code = root();
-        // The other threads end where they are.
+        // Exit without joining the other threads.
         std::process::exit(i32::from(code != ExitCode::SUCCESS));
     });
-    let joined = first.expect("a thread can be started").join();
+    let joined = first.expect("failed to spawn a thread").join();
     unreachable!("the first thread ends the process: {joined:?}");
 }
 
@@ -186,7 +187,7 @@ impl World {
         self.paused.is_empty() || !self.paused.contains(&thread.group.get())
     }
 
-    /// Draws who goes on. `None`: nobody ever will.
+    /// Chooses the next thread to run. Returns `None` on deadlock.
     fn next(&mut self) -> Option<&'static Thread> {
         loop {
             let can: Vec<usize> = (0..self.ready.len())
@@ -194,7 +195,7 @@ impl World {
                 .collect();
             if !can.is_empty() {
                 let drawn = can[self.random.below(can.len())];
-                // Nothing takes no time at all.
+                // Every turn advances the clock.
                 self.now += TURN_NANOS;
                 return Some(self.ready.remove(drawn));
             }
@@ -204,23 +205,23 @@ impl World {
         }
     }
 
-    /// Wakes those whose descriptors have something.
+    /// Wakes the threads whose descriptors are ready, and returns whether there were any.
     fn wake_descriptors(&mut self) -> bool {
         let mut waiting = Vec::new();
         let mut descriptors = Vec::new();
         for &thread in &self.threads {
             if let State::Waiting { on, .. } = thread.state.get()
-                && let On::Descriptor(fd) = on
+                && let WaitOn::Descriptor(fd) = on
                 && self.may_run(thread)
             {
                 waiting.push(thread);
                 descriptors.push(fd);
             }
         }
-        let has_something = system::look_at(&descriptors);
+        let is_ready = system::poll_ready(&descriptors);
         let mut any = false;
-        for (thread, has_something) in waiting.into_iter().zip(has_something) {
-            if has_something {
+        for (thread, is_ready) in waiting.into_iter().zip(is_ready) {
+            if is_ready {
                 self.wake(thread, false);
                 any = true;
             }
@@ -231,7 +232,7 @@ impl World {
         any
     }
 
-    /// Moves the clock to the next moment for which somebody waits.
+    /// Advances the clock to the earliest deadline. Returns `false` if there is none.
     fn advance(&mut self) -> bool {
         let moment = |world: &Self, thread: &Thread| match thread.state.get() {
             State::Waiting { until, number, .. } if until < u64::MAX && world.may_run(thread) => {
@@ -258,10 +259,10 @@ impl World {
     }
 }
 
-/// Gives the turn to the next one. With `me`, returns when it is its turn again.
+/// Passes the turn to the next thread. If `me` is given, returns when `me` has the turn again.
 fn pass(me: Option<&'static Thread>) {
     let Some(next) = world(World::next) else {
-        stuck();
+        report_deadlock();
     };
     next.state.set(State::Running);
     if me.is_some_and(|me| ptr::eq(me, next)) {
@@ -274,8 +275,8 @@ fn pass(me: Option<&'static Thread>) {
     }
 }
 
-/// Waits for something, or until a moment. Returns whether it was the moment that came.
-pub(super) fn wait(on: On, until: u64) -> bool {
+/// Waits for an event or the deadline `until`. Returns `true` if the deadline was reached.
+pub(super) fn wait(on: WaitOn, until: u64) -> bool {
     let me = current().expect("only simulated threads wait here");
     world(|world| {
         world.waits += 1;
@@ -286,21 +287,21 @@ pub(super) fn wait(on: On, until: u64) -> bool {
     me.timed_out.get()
 }
 
-/// Lets others go first.
-pub(super) fn give_way() {
-    let me = current().expect("only simulated threads give way");
+/// Lets other ready threads run.
+pub(super) fn yield_turn() {
+    let me = current().expect("only simulated threads yield here");
     world(|world| world.wake(me, false));
     pass(Some(me));
 }
 
-/// Wakes up to `count` of those who wait on a futex, the longest waiting first.
+/// Wakes up to `count` waiters of a futex in FIFO order, and returns their number.
 pub(super) fn wake(address: usize, count: usize) -> usize {
     world(|world| {
         let mut waiting: Vec<_> = world
             .threads
             .iter()
             .filter_map(|&thread| match thread.state.get() {
-                State::Waiting { on, number, .. } if on == On::Address(address) => {
+                State::Waiting { on, number, .. } if on == WaitOn::Address(address) => {
                     Some((number, thread))
                 }
                 _ => None,
@@ -315,36 +316,36 @@ pub(super) fn wake(address: usize, count: usize) -> usize {
     })
 }
 
-/// A thread that the calling one is about to start.
+/// Registers a thread that the caller is about to spawn.
 pub(super) fn add() -> &'static Thread {
     let group = current().map_or(0, |me| me.group.get());
     world(|world| world.add(group))
 }
 
-/// The thread could not be started.
+/// Unregisters a thread that could not be spawned.
 pub(super) fn forget(thread: &'static Thread) {
     world(|world| world.remove(|other| ptr::eq(other, thread)));
 }
 
 impl Thread {
-    /// What a thread does first.
+    /// Waits for the thread's first turn. A new thread calls this first.
     pub(super) fn start(&'static self) {
         self.take_turn();
         CURRENT.set(self);
     }
 
-    /// What a thread does last.
+    /// Unregisters the thread and wakes its joiners. An exiting thread calls this last.
     pub(super) fn end(&'static self) {
         world(|world| {
             world.remove(|other| ptr::eq(other, self));
-            let end = On::End(self.number);
+            let end = WaitOn::End(self.number);
             for thread in world.threads.clone() {
                 if matches!(thread.state.get(), State::Waiting { on, .. } if on == end) {
                     world.wake(thread, false);
                 }
             }
         });
-        pass_for_good();
+        yield_forever();
     }
 
     fn take_turn(&self) {
@@ -354,10 +355,10 @@ impl Thread {
     }
 }
 
-/// Gives the turn away and never wants it back.
-fn pass_for_good() {
+/// Passes the turn to the next thread and leaves the simulation.
+fn yield_forever() {
     let Some(next) = world(World::next) else {
-        stuck();
+        report_deadlock();
     };
     next.state.set(State::Running);
     CURRENT.set(ptr::null());
@@ -365,7 +366,7 @@ fn pass_for_good() {
     system::wake_for_turn(&next.turn);
 }
 
-/// Waits for the end of another thread, if it is a simulated one that goes on.
+/// Waits for another thread to exit, if that thread is simulated and still registered.
 pub(super) fn wait_for_end(handle: libc::pthread_t) {
     let number = world(|world| {
         let found = world.threads.iter();
@@ -373,19 +374,19 @@ pub(super) fn wait_for_end(handle: libc::pthread_t) {
         found.next().map(|thread| thread.number)
     });
     if let Some(number) = number {
-        wait(On::End(number), u64::MAX);
+        wait(WaitOn::End(number), u64::MAX);
     }
 }
 
-/// Nanoseconds since the beginning. Asking takes some.
+/// Nanoseconds since the start of the simulation. Each call advances the clock slightly.
 pub(super) fn now() -> u64 {
     world(|world| {
-        world.now += ASKING_NANOS;
+        world.now += CLOCK_READ_NANOS;
         world.now
     })
 }
 
-/// Random bytes.
+/// Fills `bytes` with seeded random data.
 pub(super) fn fill(bytes: &mut [u8]) {
     world(|world| {
         for chunk in bytes.chunks_mut(8) {
@@ -395,8 +396,8 @@ pub(super) fn fill(bytes: &mut [u8]) {
     });
 }
 
-/// What a sync of a file costs: most take a fraction of a millisecond, some take long, and on a
-/// slow disk all do.
+/// Waits for the duration of a file sync. Most syncs take less than a millisecond, a few take much
+/// longer, and on a slow disk all do.
 pub(super) fn sync() {
     let me = current().expect("only simulated threads sync here");
     let until = world(|world| {
@@ -407,10 +408,10 @@ pub(super) fn sync() {
         };
         world.now + micros * 1000
     });
-    wait(On::Clock, until);
+    wait(WaitOn::Clock, until);
 }
 
-/// The calling thread's group ends here, as a process does that aborts.
+/// Terminates the calling thread's group, like a process abort. Returns only in group 0.
 pub(super) fn abort() {
     let me = current().expect("only simulated threads abort here");
     let group = me.group.get();
@@ -421,7 +422,7 @@ pub(super) fn abort() {
         world.aborted.push(group);
         world.remove(|thread| thread.group.get() == group);
     });
-    pass_for_good();
+    yield_forever();
     loop {
         me.take_turn();
     }
@@ -433,8 +434,8 @@ pub fn enter(group: u32) {
     me.group.set(group);
 }
 
-/// Does something as a thread of this group, so that what it starts belongs there. Without simulated
-/// threads it is just done.
+/// Runs `task` as a member of `group`, so that the threads it spawns belong to that group. Outside
+/// a simulation, simply runs `task`.
 pub fn within<T>(group: u32, task: impl FnOnce() -> T) -> T {
     let Some(me) = current() else { return task() };
     let before = me.group.replace(group);
@@ -443,7 +444,7 @@ pub fn within<T>(group: u32, task: impl FnOnce() -> T) -> T {
     done
 }
 
-/// No thread of the group runs ever again.
+/// Stops all threads of the group permanently.
 pub fn freeze(group: u32) {
     world(|world| {
         world.remove(|thread| thread.group.get() == group);
@@ -456,12 +457,12 @@ pub fn pause(group: u32) {
     world(|world| world.paused.insert(group));
 }
 
-/// Lets them run again.
+/// Resumes a paused group.
 pub fn resume(group: u32) {
     world(|world| world.paused.remove(&group));
 }
 
-/// Makes the disk of a group slow, or quick again.
+/// Sets whether the group's disk is slow.
 pub fn slow_down(group: u32, is_slow: bool) {
     world(|world| {
         if is_slow {
@@ -472,31 +473,28 @@ pub fn slow_down(group: u32, is_slow: bool) {
     });
 }
 
-/// Whether the group ended itself.
+/// Returns whether the group has aborted.
 #[must_use]
 pub fn has_aborted(group: u32) -> bool {
     world(|world| world.aborted.contains(&group))
 }
 
-/// Time since the beginning.
+/// The simulated time since the start.
 #[must_use]
 pub fn elapsed() -> Duration {
     world(|world| Duration::from_nanos(world.now))
 }
 
-/// How often a thread has waited.
+/// The total number of waits by all threads.
 #[must_use]
 pub fn waits() -> u64 {
     world(|world| world.waits)
 }
 
-/// Everybody waits for somebody, and nobody for the clock.
-fn stuck() -> ! {
+/// Prints the state of every thread and exits. Called when all threads wait without a deadline.
+fn report_deadlock() -> ! {
     world(|world| {
-        eprintln!(
-            "nobody can go on, at {:?}:",
-            Duration::from_nanos(world.now)
-        );
+        eprintln!("deadlock at {:?}:", Duration::from_nanos(world.now));
         for thread in &world.threads {
             let (group, state) = (thread.group.get(), thread.state.get());
             eprintln!("thread {} of group {group}: {state:?}", thread.number);
@@ -505,10 +503,10 @@ fn stuck() -> ! {
     std::process::exit(3);
 }
 
-/// What a turn costs at least.
+/// The minimum simulated duration of a turn.
 const TURN_NANOS: u64 = 1000;
-/// What it takes until somebody notices what has arrived at a real socket: nodes that call and refuse
-/// each other would do so without end at one moment.
+/// The latency of noticing data on a real socket. Without it, nodes that keep dialing and rejecting
+/// each other would loop forever while the clock stands still.
 const ARRIVAL_NANOS: u64 = 20_000;
-/// What looking at the clock costs, so that whoever does nothing else is late some day.
-const ASKING_NANOS: u64 = 40;
+/// The cost of reading the clock, so that a loop that only polls the clock reaches its deadline.
+const CLOCK_READ_NANOS: u64 = 40;

@@ -1,4 +1,4 @@
-//! One run: a cluster, its clients and its nemesis, from one seed; and the verdict.
+//! Runs one simulation, with a cluster, clients and a nemesis, and checks the result.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -6,69 +6,69 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use node::{Level, ReadRequest, Refusal, Served, Shape, WriteRequest};
+use node::{Level, ReadRequest, RequestError, RequestKind, SqlResponse, WriteRequest};
 
-use super::clients::{Book, Client, Counters, MARKS};
+use super::clients::{Client, Counters, Ledger, MARKS};
 use super::cluster::{Cluster, Counts};
 use super::events::Events;
 use super::faults::Nemesis;
 use super::network::Network;
 use super::threads;
-use crate::linked::{FrozenImage, request};
+use crate::in_process::{DatabaseSnapshot, request};
 use crate::seed::Random;
 use crate::{checker, workload};
 
-/// How a run is made.
+/// The parameters of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
-    /// All follows from it.
+    /// The seed that determines the run.
     pub seed: u64,
-    /// How many nodes; `None`: drawn.
+    /// The cluster size, or `None` to derive it from the seed.
     pub nodes: Option<usize>,
-    /// How long things go wrong.
+    /// The duration of fault injection.
     pub length: Duration,
     /// Whether events are printed as they happen.
     pub prints: bool,
-    /// Whether disks sync later than they say, and the power fails again and again.
+    /// Whether disks acknowledge syncs early while the power fails repeatedly.
     pub disks_lie: bool,
 }
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Verdict {
-    /// What must not have happened; empty is good.
+    /// The invariant violations. The run passed if there are none.
     pub violations: Vec<String>,
-    /// All events.
+    /// The event log.
     pub events: String,
-    /// Figures.
-    pub figures: Figures,
+    /// The metrics of the run.
+    pub metrics: Metrics,
 }
 
-/// What a run went through.
+/// Metrics that show what a run exercised.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Figures {
-    /// Nodes.
+pub struct Metrics {
+    /// The cluster size.
     pub nodes: usize,
-    /// Simulated time.
+    /// The simulated duration in seconds.
     pub seconds: f64,
-    /// Things that went wrong on purpose.
+    /// Faults injected.
     pub faults: u64,
-    /// The last term.
+    /// The highest Raft term.
     pub terms: u64,
-    /// Datagrams.
+    /// Datagrams scheduled for delivery.
     pub datagrams: u64,
-    /// Of those, lost.
+    /// Datagrams dropped.
     pub lost: u64,
-    /// Times that a thread waited.
+    /// Waits by all threads.
     pub waits: u64,
-    /// What happened on the nodes.
+    /// The counters of the nodes.
     pub counts: Counts,
-    /// What clients were told.
-    pub tally: Counters,
+    /// The counters of the clients.
+    pub counters: Counters,
 }
 
-impl Figures {
-    /// Names and values, in one order.
+impl Metrics {
+    /// The name and value of each metric, in a fixed order.
     #[must_use]
     pub fn all(&self) -> [(&'static str, u64); 14] {
         [
@@ -76,13 +76,13 @@ impl Figures {
             ("starts", self.counts.starts),
             ("elections", self.terms),
             ("installs", self.counts.installs),
-            ("cut off", self.counts.cut_off),
+            ("truncated", self.counts.cut_off),
             ("discarded", self.counts.discarded),
-            ("acknowledged", self.tally.acknowledged),
-            ("refused", self.tally.refused),
-            ("unknown", self.tally.unknown),
-            ("reads", self.tally.reads),
-            ("unread", self.tally.reads_failed),
+            ("acknowledged", self.counters.acknowledged),
+            ("rejected", self.counters.rejected),
+            ("unknown", self.counters.unknown),
+            ("reads", self.counters.reads),
+            ("failed reads", self.counters.reads_failed),
             ("datagrams", self.datagrams),
             ("lost", self.lost),
             ("waits", self.waits),
@@ -90,7 +90,7 @@ impl Figures {
     }
 }
 
-impl fmt::Display for Figures {
+impl fmt::Display for Metrics {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} nodes, {:.1} s", self.nodes, self.seconds)?;
         self.all()
@@ -99,12 +99,12 @@ impl fmt::Display for Figures {
     }
 }
 
-/// Makes a run, with the nodes' directories in this one, which is empty. To be called by the first
+/// Runs a simulation with the nodes' data in the empty directory `dir`. Must be called by the first
 /// thread of [`threads::run`].
 ///
 /// # Panics
 ///
-/// When there is no room for them.
+/// If `dir` is not writable.
 #[must_use]
 pub fn run(plan: Plan, dir: &Path) -> Verdict {
     let events = Arc::new(Events::printed(plan.prints));
@@ -122,20 +122,20 @@ pub fn run(plan: Plan, dir: &Path) -> Verdict {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
-    let runtime = runtime.expect("a runtime can be started");
-    let figures = runtime.block_on(trial(plan, Arc::new(cluster), random));
+    let runtime = runtime.expect("failed to start the runtime");
+    let metrics = runtime.block_on(trial(plan, Arc::new(cluster), random));
     let verdict = Verdict {
         violations: events.violations(),
         events: events.text(),
-        figures,
+        metrics,
     };
-    // Without waiting for anybody.
+    // Dropping the runtime would wait for its tasks.
     std::mem::forget(runtime);
     verdict
 }
 
-async fn trial(plan: Plan, cluster: Arc<Cluster>, mut random: Random) -> Figures {
-    let book = Arc::new(Mutex::new(Book::new(CLIENTS)));
+async fn trial(plan: Plan, cluster: Arc<Cluster>, mut random: Random) -> Metrics {
+    let ledger = Arc::new(Mutex::new(Ledger::new(CLIENTS)));
     let watch = tokio::spawn(watch(Arc::clone(&cluster)));
     let mut nemesis = Nemesis::new(Arc::clone(&cluster), random.fork(), plan.disks_lie);
     let mut clients = Vec::new();
@@ -147,25 +147,28 @@ async fn trial(plan: Plan, cluster: Arc<Cluster>, mut random: Random) -> Figures
             let client = Client {
                 number,
                 cluster: Arc::clone(&cluster),
-                book: Arc::clone(&book),
+                ledger: Arc::clone(&ledger),
                 random: random.fork(),
                 pause_max,
             };
             clients.push(tokio::spawn(client.work(until)));
         }
-        nemesis.rage(until).await;
+        nemesis.run(until).await;
         for client in clients {
-            client.await.expect("clients do not panic");
+            client.await.expect("a client panicked");
         }
-        end(&cluster, &book).await;
+        end(&cluster, &ledger).await;
     }
     watch.abort();
     let terms = cluster.running().into_iter();
     let terms = terms.filter_map(|node| cluster.status(node).map(|status| status.term));
     let terms = terms.max().unwrap_or(0);
     let (traffic, counts) = (cluster.network.traffic(), cluster.counts());
-    let tally = book.lock().unwrap_or_else(PoisonError::into_inner).tally;
-    let figures = Figures {
+    let counters = ledger
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .counters;
+    let metrics = Metrics {
         nodes: cluster.size(),
         seconds: threads::elapsed().as_secs_f64(),
         faults: nemesis.faults,
@@ -174,17 +177,17 @@ async fn trial(plan: Plan, cluster: Arc<Cluster>, mut random: Random) -> Figures
         lost: traffic.lost,
         waits: threads::waits(),
         counts,
-        tally,
+        counters,
     };
     cluster
         .events
-        .note(&format!("{figures}; datagrams {:08x}", traffic.digest));
-    // A cluster that is dropped would be closed.
+        .record(&format!("{metrics}; datagrams {:08x}", traffic.digest));
+    // Dropping the cluster would close its nodes.
     std::mem::forget(cluster);
-    figures
+    metrics
 }
 
-/// Starts the nodes and makes the tables.
+/// Starts the nodes and creates the tables. Returns `false` on timeout.
 async fn begin(cluster: &Arc<Cluster>) -> bool {
     for node in 0..cluster.size() {
         cluster.start(node);
@@ -192,20 +195,23 @@ async fn begin(cluster: &Arc<Cluster>) -> bool {
     let tables = [workload::TABLE, MARKS];
     let begin = threads::elapsed();
     loop {
-        let write = WriteRequest::new(request(&tables, Shape::Execute), Duration::from_secs(5));
+        let write = WriteRequest::new(
+            request(&tables, RequestKind::Execute),
+            Duration::from_secs(5),
+        );
         if let Some(Ok(_)) = cluster.execute(0, write).await {
             return true;
         }
-        if threads::elapsed() > begin + START_PATIENCE {
-            cluster.events.violation("the cluster does not come up");
+        if threads::elapsed() > begin + STARTUP_TIMEOUT {
+            cluster.events.violation("the cluster failed to start");
             return false;
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
-/// Notes how the nodes are, and looks for what cannot be: two leaders of one term, two databases at
-/// one index.
+/// Periodically logs the node states and checks the invariants: one leader per term, one database
+/// hash per index, and no corrupt pages.
 async fn watch(cluster: Arc<Cluster>) {
     let mut leaders: BTreeMap<u64, usize> = BTreeMap::new();
     let mut hashes: BTreeMap<u64, (usize, String)> = BTreeMap::new();
@@ -238,8 +244,8 @@ async fn watch(cluster: Arc<Cluster>) {
                     cluster.events.violation(&what);
                 }
             }
-            if !status.repair.damaged.is_empty() {
-                let what = format!("node {}: {:?}", node + 1, status.repair.damaged);
+            if !status.repair.corrupt_pages.is_empty() {
+                let what = format!("node {}: {:?}", node + 1, status.repair.corrupt_pages);
                 cluster.events.violation(&what);
             }
             let state = status.state.chars().next().unwrap_or('?');
@@ -248,102 +254,104 @@ async fn watch(cluster: Arc<Cluster>) {
                 status.term, status.applied_index, status.last_log_index, status.purged_index
             ));
         }
-        if rounds.is_multiple_of(ROUNDS_PER_NOTE) {
+        if rounds.is_multiple_of(ROUNDS_PER_EVENT) {
             let traffic = cluster.network.traffic();
             let states = states.join(", ");
-            let note = format!("[{states}] {} {:08x}", traffic.sent, traffic.digest);
-            cluster.events.note(&note);
+            let record = format!("[{states}] {} {:08x}", traffic.sent, traffic.digest);
+            cluster.events.record(&record);
         }
     }
 }
 
-/// After all is mended: the cluster must come back, its nodes must be equal, and what they contain
-/// must be what the clients were told.
-async fn end(cluster: &Arc<Cluster>, book: &Arc<Mutex<Book>>) {
+/// Runs the final checks after all faults are healed. The cluster must recover, and all databases
+/// must be identical and consistent with the outcomes that the clients received.
+async fn end(cluster: &Arc<Cluster>, ledger: &Arc<Mutex<Ledger>>) {
     let begin = threads::elapsed();
-    let images = loop {
+    let snapshots = loop {
         let problem = match converged(cluster).await {
-            Ok(images) => break images,
+            Ok(snapshots) => break snapshots,
             Err(problem) => problem,
         };
-        if threads::elapsed() > begin + END_PATIENCE {
-            let what = format!("the cluster does not come back: {problem}");
+        if threads::elapsed() > begin + CONVERGENCE_TIMEOUT {
+            let what = format!("the cluster did not recover: {problem}");
             return cluster.events.violation(&what);
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     };
     let took = (threads::elapsed() - begin).as_secs_f64();
-    cluster.events.note(&format!("converged after {took:.3} s"));
-    for (node, image) in images.iter().enumerate().skip(1) {
-        if image.bytes != images[0].bytes {
-            let what = format!("the bytes of node {} are not those of node 1", node + 1);
+    cluster
+        .events
+        .record(&format!("converged after {took:.3} s"));
+    for (node, snapshot) in snapshots.iter().enumerate().skip(1) {
+        if snapshot.bytes != snapshots[0].bytes {
+            let what = format!("the databases of nodes 1 and {} differ", node + 1);
             cluster.events.violation(&what);
         }
     }
-    let mut book = book.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Err(error) = compare(&images[0], &mut book, &cluster.events) {
+    let mut ledger = ledger.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Err(error) = compare(&snapshots[0], &mut ledger, &cluster.events) {
         let what = format!("the database cannot be read: {error}");
         cluster.events.violation(&what);
     }
-    for (client, mark) in book.dirty() {
+    for (client, mark) in ledger.dirty() {
         cluster.events.violation(&format!(
-            "mark {mark} of client {client} was read and is certainly not committed"
+            "dirty read of mark {mark} of client {client}, which was rejected"
         ));
     }
 }
 
-/// The images of all nodes, once all have applied the same and serve it.
-async fn converged(cluster: &Cluster) -> Result<Vec<FrozenImage>, String> {
+/// Returns the snapshots of all nodes if all of them serve reads and have the same data index.
+async fn converged(cluster: &Cluster) -> Result<Vec<DatabaseSnapshot>, String> {
     let write = WriteRequest::new(
         request(
             &["INSERT INTO mark VALUES(1000, 1) ON CONFLICT DO NOTHING"],
-            Shape::Execute,
+            RequestKind::Execute,
         ),
         Duration::from_secs(5),
     );
-    answered(cluster.execute(0, write).await)?;
+    received(cluster.execute(0, write).await)?;
     for node in 0..cluster.size() {
-        let read = request(&["SELECT 1"], Shape::Query);
+        let read = request(&["SELECT 1"], RequestKind::Query);
         let read = ReadRequest::new(read, Level::Linearizable, Duration::from_secs(5));
-        answered(cluster.query(node, read).await)?;
+        received(cluster.query(node, read).await)?;
     }
-    let mut images: Vec<FrozenImage> = Vec::new();
+    let mut snapshots: Vec<DatabaseSnapshot> = Vec::new();
     for node in 0..cluster.size() {
-        let image = cluster.image(node).await.ok_or("it stopped")?;
-        let image = image.map_err(|refusal| refusal.to_string())?;
-        if let Some(first) = images.first()
-            && first.data_index != image.data_index
+        let snapshot = cluster.snapshot(node).await.ok_or("the node stopped")?;
+        let snapshot = snapshot.map_err(|rejection| rejection.to_string())?;
+        if let Some(first) = snapshots.first()
+            && first.data_index != snapshot.data_index
         {
-            let (one, other) = (first.data_index, image.data_index);
+            let (one, other) = (first.data_index, snapshot.data_index);
             return Err(format!("node {} has index {other}, not {one}", node + 1));
         }
-        images.push(image);
+        snapshots.push(snapshot);
     }
-    Ok(images)
+    Ok(snapshots)
 }
 
-fn answered(asked: Option<Result<Served, Refusal>>) -> Result<(), String> {
+fn received(asked: Option<Result<SqlResponse, RequestError>>) -> Result<(), String> {
     match asked {
-        None => Err("it stopped".to_owned()),
-        Some(Err(refusal)) => Err(refusal.to_string()),
+        None => Err("the node stopped".to_owned()),
+        Some(Err(rejection)) => Err(rejection.to_string()),
         Some(Ok(_)) => Ok(()),
     }
 }
 
-/// Compares a database with what the clients know.
+/// Checks a database against the clients' ledger.
 fn compare(
-    image: &FrozenImage,
-    book: &mut Book,
+    snapshot: &DatabaseSnapshot,
+    ledger: &mut Ledger,
     events: &Events,
 ) -> Result<(), Box<dyn std::error::Error>> {
     let file = tempfile::NamedTempFile::new()?;
-    std::fs::write(file.path(), &image.bytes)?;
+    std::fs::write(file.path(), &snapshot.bytes)?;
     let database = rusqlite::Connection::open(file.path())?;
     let sound: String = database.query_row("PRAGMA integrity_check", [], |row| row.get(0))?;
     if sound != "ok" {
-        events.violation(&format!("integrity_check says {sound}"));
+        events.violation(&format!("integrity_check failed: {sound}"));
     }
-    for violation in checker::check(&book.history, &checker::items(&database)?) {
+    for violation in checker::check(&ledger.history, &checker::items(&database)?) {
         events.violation(&format!("{violation:?}"));
     }
     let mut marks = Vec::new();
@@ -353,20 +361,20 @@ fn compare(
         let mark: i64 = database.query_row(mark, [client], |row| row.get(0))?;
         marks.push(u64::try_from(mark)?);
     }
-    let bounds = book.least().into_iter().zip(book.most().to_vec());
+    let bounds = ledger.least().into_iter().zip(ledger.most().to_vec());
     for (client, (mark, (least, most))) in marks.iter().zip(bounds).enumerate() {
         if *mark < least || *mark > most {
-            let what = format!("mark {mark} of client {client} is not from {least} to {most}");
+            let what = format!("mark {mark} of client {client} is outside {least}..={most}");
             events.violation(&what);
         }
     }
-    book.found(&marks);
+    ledger.found(&marks);
     Ok(())
 }
 
 const CLIENTS: usize = 4;
 const WATCH_INTERVAL: Duration = Duration::from_millis(50);
-const ROUNDS_PER_NOTE: u64 = 20;
-/// Simulated, as all times here.
-const START_PATIENCE: Duration = Duration::from_secs(60);
-const END_PATIENCE: Duration = Duration::from_secs(120);
+const ROUNDS_PER_EVENT: u64 = 20;
+/// In simulated time, like all durations in this module.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);

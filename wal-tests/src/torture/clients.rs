@@ -1,4 +1,5 @@
-//! The clients: each asks one thing after the other, of any node, and writes down what it was told.
+//! The torture test's clients. Each sends requests sequentially to random nodes and records the
+//! outcomes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
@@ -9,26 +10,26 @@ use std::time::{Duration, Instant};
 use rusqlite::Connection;
 use serde_json::{Value, json};
 
-use super::mix::{Asked, Mix};
+use super::mix::{Mix, NextRequest};
 use crate::client::{Client, Outcome};
-use crate::history::{self, Action, Answer, Fate, Level, Operation, Reach, Thing};
+use crate::history::{self, Access, Action, CommitStatus, Level, Object, Operation, Output};
 use crate::seed::Random;
 use crate::workload::{Attempt, History};
 
-/// Clients at work.
+/// The running client threads.
 pub(super) struct Clients {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
 }
 
-/// What clients have in common.
+/// The state shared by the clients.
 struct Shared {
     since: Instant,
     stop: AtomicBool,
     next_id: AtomicU64,
     acknowledged: AtomicUsize,
     addresses: Vec<String>,
-    /// How often each node was started anew.
+    /// The incarnation counter of each node.
     starts: Arc<Vec<AtomicU32>>,
     record: Mutex<Record>,
 }
@@ -37,17 +38,17 @@ struct Shared {
 struct Record {
     operations: Vec<Operation>,
     queued: History,
-    tally: Counters,
+    counters: Counters,
 }
 
-/// How many requests there were, by kind and fate, and the reasons of those that failed.
+/// Request counts and failure reasons.
 #[derive(Clone, Debug, Default)]
 pub struct Counters {
-    /// Kind, fate, how many.
-    pub requests: BTreeMap<(&'static str, Fate), usize>,
-    /// The text of a failure, without its numbers, and how often it was given.
+    /// The number of requests by kind and outcome.
+    pub requests: BTreeMap<(&'static str, CommitStatus), usize>,
+    /// The number of occurrences of each error message, with digits masked.
     pub reasons: BTreeMap<String, usize>,
-    /// Answers that are no answers to what was asked.
+    /// Responses that do not match their request.
     pub malformed: Vec<String>,
 }
 
@@ -64,15 +65,15 @@ impl Clients {
             record: Mutex::default(),
         });
         let start = |number: usize| {
-            let number = u32::try_from(number).expect("there are few clients");
-            let one = One {
+            let number = u32::try_from(number).expect("too many clients");
+            let one = Worker {
                 number,
                 shared: Arc::clone(&shared),
-                client: Client::new(ANSWER_TIME_MAX),
+                client: Client::new(REQUEST_TIMEOUT),
                 random: random.fork(),
                 mix: Mix::new(number),
                 index: 0,
-                place: 0,
+                position: 0,
             };
             std::thread::spawn(move || one.work())
         };
@@ -85,11 +86,11 @@ impl Clients {
         self.shared.acknowledged.load(Ordering::Relaxed)
     }
 
-    /// Waits until so many requests are acknowledged.
+    /// Waits until `goal` requests are acknowledged in total.
     ///
     /// # Panics
     ///
-    /// After a long time.
+    /// After three minutes.
     #[track_caller]
     pub(super) fn wait_acknowledged(&self, goal: usize) {
         let deadline = Instant::now() + Duration::from_secs(180);
@@ -103,53 +104,53 @@ impl Clients {
         }
     }
 
-    /// Where it is counted how often each node was started anew: before its end is brought about,
-    /// and again before it is started.
+    /// The incarnation counters. The nemesis increments a node's counter before it stops the node,
+    /// and again before it restarts the node.
     pub(super) fn starts(&self) -> Arc<Vec<AtomicU32>> {
         Arc::clone(&self.shared.starts)
     }
 
-    /// Ends the clients, each after the request that it waits for.
+    /// Stops the clients after their current requests and returns their records.
     pub(super) fn stop(self) -> (Vec<Operation>, History, Counters) {
         self.shared.stop.store(true, Ordering::Relaxed);
         for thread in self.threads {
-            thread.join().expect("clients do not panic");
+            thread.join().expect("a client panicked");
         }
-        let record = std::mem::take(&mut *self.shared.record.lock().expect("nobody panicked"));
-        (record.operations, record.queued, record.tally)
+        let record = std::mem::take(&mut *self.shared.record.lock().expect("a client panicked"));
+        (record.operations, record.queued, record.counters)
     }
 }
 
-/// One client.
-struct One {
+/// One client thread.
+struct Worker {
     number: u32,
     shared: Arc<Shared>,
     client: Client,
     random: Random,
     mix: Mix,
-    /// Of its last acknowledged write.
+    /// The log index and journal position of the client's last acknowledged journalled write.
     index: u64,
-    place: u64,
+    position: u64,
 }
 
-impl One {
+impl Worker {
     fn work(mut self) {
         while !self.shared.stop.load(Ordering::Relaxed) {
             let id = self.shared.next_id.fetch_add(1, Ordering::Relaxed);
-            let asked = self.mix.next(id, &mut self.random);
+            let request = self.mix.next(id, &mut self.random);
             let node = self.random.below(self.shared.addresses.len());
-            let fate = match asked {
-                Asked::Queued { wait } => self.queue(id, node, wait),
-                Asked::Actions {
+            let commit_status = match request {
+                NextRequest::Queued { wait } => self.queue(id, node, wait),
+                NextRequest::Actions {
                     kind,
                     actions,
-                    reach,
-                } => self.ask(id, node, kind, actions, reach),
+                    access,
+                } => self.send(id, node, kind, actions, access),
             };
-            if fate == Fate::Acknowledged {
+            if commit_status == CommitStatus::Acknowledged {
                 self.shared.acknowledged.fetch_add(1, Ordering::Relaxed);
             } else {
-                // A dead node refuses at once; without a pause its clients would do nothing else.
+                // A dead node refuses connections immediately, so back off to avoid a busy loop.
                 std::thread::sleep(Duration::from_millis(30));
             }
         }
@@ -159,59 +160,59 @@ impl One {
         u64::try_from(self.shared.since.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// One request, from its actions to its record.
-    fn ask(
+    /// Sends one request and records the operation.
+    fn send(
         &mut self,
         id: u64,
         node: usize,
         kind: &'static str,
         actions: Vec<Action>,
-        reach: Reach,
-    ) -> Fate {
+        access: Access,
+    ) -> CommitStatus {
         let mut operation = Operation {
             id,
             client: self.number,
-            node: u8::try_from(node).expect("there are few nodes"),
+            node: u8::try_from(node).expect("too many nodes"),
             start: self.shared.starts[node].load(Ordering::SeqCst),
             actions,
-            reach,
+            access,
             begun: self.now(),
             ended: u64::MAX,
-            fate: Fate::Unknown,
-            answers: Vec::new(),
+            commit_status: CommitStatus::Unknown,
+            outputs: Vec::new(),
             index: None,
-            place: None,
+            position: None,
             floor: 0,
         };
         let address = self.shared.addresses[node].clone();
-        let outcome = match reach {
-            Reach::Read(level) => self.read(&address, level, &mut operation),
-            Reach::Write { journalled } => self.write(&address, journalled, &operation),
+        let outcome = match access {
+            Access::Read(level) => self.read(&address, level, &mut operation),
+            Access::Write { journalled } => self.write(&address, journalled, &operation),
         };
         operation.ended = self.now();
-        // What was restarted meanwhile belongs to neither time.
+        // A read that overlaps a restart belongs to neither incarnation and gets its own number.
         let start = self.shared.starts[node].load(Ordering::SeqCst);
         let stayed = start == operation.start;
-        let failure = self.understand(outcome, &mut operation);
-        if !stayed && reach == Reach::Read(Level::None) {
+        let failure = self.record_outcome(outcome, &mut operation);
+        if !stayed && access == Access::Read(Level::None) {
             operation.start = u32::MAX - u32::try_from(id % 0x4000_0000).unwrap_or(0);
         }
-        let fate = operation.fate;
-        let mut record = self.shared.record.lock().expect("clients do not panic");
-        record.tally.count(kind, fate, failure);
-        let is_read = matches!(reach, Reach::Read(_));
-        // A read that failed says nothing.
-        if fate == Fate::Acknowledged || !is_read {
+        let commit_status = operation.commit_status;
+        let mut record = self.shared.record.lock().expect("a client panicked");
+        record.counters.count(kind, commit_status, failure);
+        let is_read = matches!(access, Access::Read(_));
+        // A failed read carries no information for the checkers.
+        if commit_status == CommitStatus::Acknowledged || !is_read {
             record.operations.push(operation);
         }
-        fate
+        commit_status
     }
 
     fn read(&mut self, address: &str, level: Level, operation: &mut Operation) -> Outcome {
         let mut endpoint = format!("/db/query?level={}", level.name());
         if !level.is_current() && self.index > 0 && self.random.chance(40) {
             endpoint.push_str(&format!("&raft_index={}", self.index));
-            operation.floor = self.place;
+            operation.floor = self.position;
         }
         let statements = history::read(&operation.actions);
         self.client.write(address, &endpoint, &statements)
@@ -228,102 +229,104 @@ impl One {
         self.client.write(address, endpoint, &statements)
     }
 
-    /// Fills in what came of it; returns why it failed, if it did.
-    fn understand(&mut self, outcome: Outcome, operation: &mut Operation) -> Option<Failure> {
-        let answer = match outcome {
-            Outcome::Answered(answer) => answer,
+    /// Stores the outcome in `operation` and returns the failure, if any.
+    fn record_outcome(&mut self, outcome: Outcome, operation: &mut Operation) -> Option<Failure> {
+        let response = match outcome {
+            Outcome::Completed(response) => response,
             Outcome::NotCommitted(why) => {
-                operation.fate = Fate::Refused;
-                return Some(Failure::Said(why));
+                operation.commit_status = CommitStatus::Rejected;
+                return Some(Failure::Reported(why));
             }
-            Outcome::Unknown(why) => return Some(Failure::Said(why)),
+            Outcome::Unknown(why) => return Some(Failure::Reported(why)),
         };
-        if let Some(error) = answer.error() {
-            // The transaction failed as a whole.
-            operation.fate = Fate::Refused;
-            return Some(Failure::Said(error.to_owned()));
+        if let Some(error) = response.error() {
+            // A failed statement rolls back the whole transaction.
+            operation.commit_status = CommitStatus::Rejected;
+            return Some(Failure::Reported(error.to_owned()));
         }
         let actions = &operation.actions;
-        let understood = match operation.reach {
-            Reach::Read(_) => match answer.results.as_slice() {
-                [result] => history::understand_read(actions, result)
-                    .map(|(place, answers)| (Some(place), answers)),
-                _ => Err("not one result".to_owned()),
+        let parsed = match operation.access {
+            Access::Read(_) => match response.results.as_slice() {
+                [result] => history::parse_read(actions, result)
+                    .map(|(position, outputs)| (Some(position), outputs)),
+                _ => Err("expected exactly one result".to_owned()),
             },
-            Reach::Write { journalled } => {
-                history::understand_write(actions, journalled, &answer.results)
+            Access::Write { journalled } => {
+                history::parse_write(actions, journalled, &response.results)
             }
         };
-        match understood {
-            Ok((place, answers)) => {
-                operation.fate = Fate::Acknowledged;
-                operation.answers = answers;
-                operation.place = place;
-                operation.index = answer.raft_index;
+        match parsed {
+            Ok((position, outputs)) => {
+                operation.commit_status = CommitStatus::Acknowledged;
+                operation.outputs = outputs;
+                operation.position = position;
+                operation.index = response.raft_index;
                 if operation.is_journalled() {
-                    self.index = answer.raft_index.unwrap_or(0);
-                    self.place = place.unwrap_or(0);
+                    self.index = response.raft_index.unwrap_or(0);
+                    self.position = position.unwrap_or(0);
                 }
                 self.mix.learn(operation);
                 None
             }
             Err(why) => {
-                let what = format!("{actions:?} was answered {:?}: {why}", answer.results);
+                let what = format!("{actions:?} returned {:?}: {why}", response.results);
                 Some(Failure::Malformed(what))
             }
         }
     }
 
-    /// A row by way of the queue, of whose fate only one who waits is told.
-    fn queue(&mut self, id: u64, node: usize, wait: bool) -> Fate {
+    /// Sends a queued write. Its outcome is known only if `wait` is set.
+    fn queue(&mut self, id: u64, node: usize, wait: bool) -> CommitStatus {
         let endpoint = match wait {
             true => "/db/execute?queue&wait",
             false => "/db/execute?queue",
         };
-        let attempt = |fate| Attempt {
+        let attempt = |commit_status| Attempt {
             key: id.to_string(),
             payload: format!("{:016x}", id.wrapping_mul(0x9e37_79b9_7f4a_7c15)),
             request: id.to_string(),
-            fate,
+            commit_status,
         };
-        let Attempt { key, payload, .. } = attempt(Fate::Unknown);
+        let Attempt { key, payload, .. } = attempt(CommitStatus::Unknown);
         let insert = json!([["INSERT INTO item(key, payload) VALUES(?, ?)", key, payload]]);
         let address = &self.shared.addresses[node];
         let (told, failure) = match self.client.write(address, endpoint, &insert) {
-            Outcome::Answered(answer) if answer.error().is_none() => (Fate::Acknowledged, None),
-            Outcome::Answered(answer) => {
-                let error = answer.error().unwrap_or_default().to_owned();
-                (Fate::Unknown, Some(Failure::Said(error)))
+            Outcome::Completed(response) if response.error().is_none() => {
+                (CommitStatus::Acknowledged, None)
             }
-            Outcome::NotCommitted(why) => (Fate::Refused, Some(Failure::Said(why))),
-            Outcome::Unknown(why) => (Fate::Unknown, Some(Failure::Said(why))),
+            Outcome::Completed(response) => {
+                let error = response.error().unwrap_or_default().to_owned();
+                (CommitStatus::Unknown, Some(Failure::Reported(error)))
+            }
+            Outcome::NotCommitted(why) => (CommitStatus::Rejected, Some(Failure::Reported(why))),
+            Outcome::Unknown(why) => (CommitStatus::Unknown, Some(Failure::Reported(why))),
         };
-        let fate = match (told, wait) {
-            // It is in the queue of a node that may die.
-            (Fate::Acknowledged, false) => Fate::Unknown,
+        let commit_status = match (told, wait) {
+            // The write is only queued, and is lost if the node crashes.
+            (CommitStatus::Acknowledged, false) => CommitStatus::Unknown,
             (told, _) => told,
         };
-        let mut record = self.shared.record.lock().expect("clients do not panic");
+        let mut record = self.shared.record.lock().expect("a client panicked");
         let kind = if wait { "queue and wait" } else { "queue" };
-        record.tally.count(kind, told, failure);
-        record.queued.attempts.push(attempt(fate));
+        record.counters.count(kind, told, failure);
+        record.queued.attempts.push(attempt(commit_status));
         told
     }
 }
 
 /// Why a request was not acknowledged.
 enum Failure {
-    Said(String),
+    Reported(String),
     Malformed(String),
 }
 
 impl Counters {
-    fn count(&mut self, kind: &'static str, fate: Fate, failure: Option<Failure>) {
-        *self.requests.entry((kind, fate)).or_default() += 1;
+    fn count(&mut self, kind: &'static str, commit_status: CommitStatus, failure: Option<Failure>) {
+        *self.requests.entry((kind, commit_status)).or_default() += 1;
         match failure {
             None => {}
             Some(Failure::Malformed(what)) => self.malformed.push(what),
-            Some(Failure::Said(why)) => {
+            Some(Failure::Reported(why)) => {
                 let words: String = why
                     .chars()
                     .map(|c| if c.is_ascii_digit() { '#' } else { c })
@@ -339,7 +342,7 @@ impl Counters {
     }
 }
 
-/// Number and operation of every row of the journal, in the order of the numbers.
+/// Reads the position and operation ID of every journal row, ordered by position.
 pub(super) fn journal(database: &Connection) -> rusqlite::Result<Vec<(u64, u64)>> {
     let mut select = database.prepare("SELECT n, operation FROM journal ORDER BY n")?;
     let rows = select.query_map([], |row| {
@@ -349,25 +352,25 @@ pub(super) fn journal(database: &Connection) -> rusqlite::Result<Vec<(u64, u64)>
     rows.collect()
 }
 
-/// Adds a read of each register, list and set that anybody wrote to, after everything else: so the
-/// checkers that believe only what was read learn how it ended.
+/// Appends a final read of every register, list and set in the history, so that the checkers that
+/// rely only on reads see the final state.
 pub(super) fn add_last_reads(
     operations: &mut Vec<Operation>,
     database: &Connection,
 ) -> rusqlite::Result<()> {
-    let mut things: BTreeSet<Thing> = BTreeSet::new();
+    let mut objects: BTreeSet<Object> = BTreeSet::new();
     let (mut latest, mut id) = (0, 0);
     for operation in operations.iter() {
         let ended = operation.is_acknowledged().then_some(operation.ended);
         latest = latest.max(operation.begun).max(ended.unwrap_or(0));
         id = id.max(operation.id);
-        things.extend(operation.actions.iter().map(Action::thing));
+        objects.extend(operation.actions.iter().map(Action::object));
     }
-    for thing in things {
-        let action = match thing {
-            Thing::Register(key) => Action::ReadRegister(key),
-            Thing::List(key) => Action::ReadList(key),
-            Thing::Set(key) => Action::ReadSet(key),
+    for object in objects {
+        let action = match object {
+            Object::Register(key) => Action::ReadRegister(key),
+            Object::List(key) => Action::ReadList(key),
+            Object::Set(key) => Action::ReadSet(key),
             _ => continue,
         };
         let actions = vec![action];
@@ -382,26 +385,26 @@ pub(super) fn add_last_reads(
         })?;
         id += 1;
         let result = json!({ "values": [[0, cell]] });
-        let answers = history::understand_read(&actions, &result);
-        let (_, answers): (u64, Vec<Answer>) = answers.expect("SQLite gave these values");
+        let outputs = history::parse_read(&actions, &result);
+        let (_, outputs): (u64, Vec<Output>) = outputs.expect("failed to parse the final read");
         operations.push(Operation {
             id,
             client: u32::MAX,
             node: u8::MAX,
             start: 0,
             actions,
-            reach: Reach::Read(Level::Strong),
+            access: Access::Read(Level::Strong),
             begun: latest + 1,
             ended: latest + 2,
-            fate: Fate::Acknowledged,
-            answers,
+            commit_status: CommitStatus::Acknowledged,
+            outputs,
             index: None,
-            place: None,
+            position: None,
             floor: 0,
         });
     }
     Ok(())
 }
 
-/// How long a client waits for its answer: through an election, and not much longer.
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(3);
+/// The clients' request timeout, which is just long enough to cover an election.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);

@@ -1,70 +1,70 @@
-//! What the nemesis can do.
+//! The faults that the nemesis can inject.
 
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub enum Fault {
-    /// SIGKILL, and a start soon after.
+    /// Kills a node with SIGKILL and restarts it shortly after.
     Kill,
-    /// The same to all nodes at once.
+    /// Kills and restarts all nodes at once.
     KillAll,
-    /// The same to the leader.
+    /// Kills and restarts the leader.
     KillLeader,
-    /// SIGTERM, and a start soon after.
+    /// Stops a node with SIGTERM and restarts it shortly after.
     Stop,
-    /// The same to all nodes at once.
+    /// Stops and restarts all nodes at once.
     StopAll,
-    /// SIGSTOP, and SIGCONT soon after.
+    /// Pauses a node with SIGSTOP and resumes it shortly after.
     Pause,
-    /// The same to the leader.
+    /// Pauses and resumes the leader.
     PauseLeader,
-    /// A node reaches no other one, and none reaches it.
+    /// Partitions a node from all other nodes.
     Isolate,
-    /// The same to the leader.
+    /// Partitions the leader from all other nodes.
     IsolateLeader,
-    /// Two groups of nodes do not reach each other.
+    /// Partitions the cluster into two groups.
     Halves,
-    /// Two nodes reach each other only by way of the others.
+    /// Cuts the link between two nodes, which both still reach the others.
     Bridge,
-    /// A node is heard, and hears nobody.
+    /// Drops all traffic from other nodes to a node.
     Deaf,
-    /// A node hears, and is heard by nobody.
+    /// Drops all traffic from a node to other nodes.
     Mute,
-    /// A node is cut off and back again, several times in a second.
+    /// Partitions and reconnects a node several times per second.
     Flap,
-    /// Some links are slow, unevenly.
+    /// Adds delay and jitter to a node's links.
     Slow,
-    /// All links lose some packets.
+    /// Drops some packets on all links.
     Lossy,
-    /// All links carry some packets twice.
+    /// Duplicates some packets on all links.
     Duplicate,
-    /// All links change the order of some packets.
+    /// Reorders some packets on all links.
     Reorder,
-    /// All links flip a bit in some packets.
+    /// Flips a bit in some packets on all links.
     Corrupt,
-    /// A node's links carry little.
+    /// Limits the bandwidth of a node's links.
     Narrow,
-    /// Clients and a node do not reach each other, though nodes do.
+    /// Partitions a node from the clients, but not from the other nodes.
     ClientsCut,
-    /// Clients and nodes lose packets to each other.
+    /// Drops some packets between the clients and the nodes.
     ClientsLossy,
-    /// A node's disk is full for a while.
+    /// Fills a node's disk temporarily.
     DiskFull,
-    /// A node comes back without its data.
+    /// Restarts a node with an empty data directory.
     Wipe,
-    /// A bit flips in the database file of a node that works.
+    /// Flips a bit in the database file of a running node.
     FlipDatabase,
-    /// A bit flips in the log of a node that is down.
+    /// Stops a node and flips a bit in its Raft log.
     FlipLog,
-    /// Another node is asked to lead.
+    /// Transfers leadership to a node.
     Transfer,
-    /// A node is removed, and comes back as a new one without data.
+    /// Removes a node from the cluster and rejoins it with an empty data directory.
     Replace,
-    /// A node is asked for a checkpoint.
+    /// Requests a checkpoint on a node.
     Snapshot,
 }
 
 impl Fault {
-    /// All of them.
+    /// All variants.
     pub const ALL: [Self; 29] = [
         Self::Kill,
         Self::KillAll,
@@ -97,9 +97,9 @@ impl Fault {
         Self::Snapshot,
     ];
 
-    /// Whether it takes the nodes that it strikes out of the majority.
+    /// Returns whether the affected nodes cannot take part in a quorum.
     #[must_use]
-    pub fn takes_out(self) -> bool {
+    pub fn makes_unavailable(self) -> bool {
         !matches!(
             self,
             Self::Bridge
@@ -117,13 +117,13 @@ impl Fault {
         )
     }
 
-    /// Whether it takes all nodes out at once.
+    /// Returns whether the fault takes all nodes down at once.
     #[must_use]
-    pub fn strikes_all(self) -> bool {
+    pub fn affects_all(self) -> bool {
         matches!(self, Self::KillAll | Self::StopAll)
     }
 
-    /// Whether a node loses what it had, so that all others must have it.
+    /// Returns whether a node loses data, which the other nodes must then have.
     #[must_use]
     pub fn loses_data(self) -> bool {
         matches!(
@@ -132,9 +132,9 @@ impl Fault {
         )
     }
 
-    /// Whether it is one of links.
+    /// Returns whether this is a network fault.
     #[must_use]
-    pub fn is_of_links(self) -> bool {
+    pub fn is_link_fault(self) -> bool {
         matches!(
             self,
             Self::Isolate
@@ -147,7 +147,7 @@ impl Fault {
         ) || self.needs_switch()
     }
 
-    /// Whether gates on loopback cannot do it.
+    /// Returns whether the fault requires the switch, because the UDP proxies cannot simulate it.
     #[must_use]
     pub fn needs_switch(self) -> bool {
         matches!(
@@ -163,9 +163,9 @@ impl Fault {
         )
     }
 
-    /// Whether it strikes the leader, whoever that is.
+    /// Returns whether the fault targets the current leader.
     #[must_use]
-    pub fn strikes_leader(self) -> bool {
+    pub fn targets_leader(self) -> bool {
         matches!(
             self,
             Self::KillLeader | Self::PauseLeader | Self::IsolateLeader

@@ -1,40 +1,40 @@
-//! What a client asks for next: a little of everything, on keys that many clients share for a
-//! while.
+//! The request mix of the torture test. All clients work on a small, slowly changing set of keys,
+//! so that their requests conflict.
 
 use std::collections::HashMap;
 
-use crate::history::{ACCOUNTS, Action, Answer, Level, Operation, Reach};
+use crate::history::{ACCOUNTS, Access, Action, Level, Operation, Output};
 use crate::seed::Random;
 
-/// What one client remembers.
+/// The request generator of one client.
 pub(super) struct Mix {
     client: u64,
-    /// What it saw last in registers.
+    /// The last value that the client observed in each register.
     registers: HashMap<u64, i64>,
-    /// Its own tables, and whether each was widened.
+    /// The client's own tables, and whether a column was added to each.
     tables: Vec<(u64, bool)>,
-    /// Keys under which it has large rows.
+    /// The keys under which the client has large rows.
     filled: Vec<u64>,
 }
 
-/// A request to be made.
-pub(super) enum Asked {
-    /// A row by way of the queue.
+/// A request to send.
+pub(super) enum NextRequest {
+    /// A queued write of one row.
     Queued {
-        /// Whether to wait until it was sent.
+        /// Whether to wait until the queue has flushed the write.
         wait: bool,
     },
-    /// Anything else.
+    /// A read or a regular write.
     Actions {
-        /// For the table of the report.
+        /// The label of the request in the report.
         kind: &'static str,
         actions: Vec<Action>,
-        reach: Reach,
+        access: Access,
     },
 }
 
-const JOURNALLED: Reach = Reach::Write { journalled: true };
-const BARE: Reach = Reach::Write { journalled: false };
+const JOURNALLED: Access = Access::Write { journalled: true };
+const BARE: Access = Access::Write { journalled: false };
 
 impl Mix {
     pub(super) fn new(client: u32) -> Self {
@@ -46,10 +46,10 @@ impl Mix {
         }
     }
 
-    /// The next request. `id` is its number: values made from it are like no others.
-    pub(super) fn next(&mut self, id: u64, random: &mut Random) -> Asked {
-        let value = i64::try_from(id).expect("there are not so many operations");
-        let (kind, actions, reach) = match random.below(100) {
+    /// Generates the next request. Written values are derived from the unique `id`.
+    pub(super) fn next(&mut self, id: u64, random: &mut Random) -> NextRequest {
+        let value = i64::try_from(id).expect("too many operations");
+        let (kind, actions, access) = match random.below(100) {
             0..26 => self.register(id, value, random),
             26..46 => list(id, value, random),
             46..58 => bank(random),
@@ -60,21 +60,21 @@ impl Mix {
             92..94 => self.large(id, random),
             _ => {
                 let wait = random.chance(50);
-                return Asked::Queued { wait };
+                return NextRequest::Queued { wait };
             }
         };
-        Asked::Actions {
+        NextRequest::Actions {
             kind,
             actions,
-            reach,
+            access,
         }
     }
 
-    /// Takes note of an answer.
+    /// Updates the generator from an acknowledged operation.
     pub(super) fn learn(&mut self, operation: &Operation) {
-        for (action, answer) in operation.actions.iter().zip(&operation.answers) {
-            match (action, answer) {
-                (Action::ReadRegister(key), Answer::Numbers(seen)) => {
+        for (action, output) in operation.actions.iter().zip(&operation.outputs) {
+            match (action, output) {
+                (Action::ReadRegister(key), Output::Numbers(seen)) => {
                     if let Some(&value) = seen.first() {
                         self.registers.insert(*key, value);
                     }
@@ -82,7 +82,7 @@ impl Mix {
                 (Action::Set { key, value }, _) => {
                     self.registers.insert(*key, *value);
                 }
-                (Action::Cas { key, to, .. }, Answer::Changed(1)) => {
+                (Action::Cas { key, to, .. }, Output::Changed(1)) => {
                     self.registers.insert(*key, *to);
                 }
                 (Action::Create { key }, _) => self.tables.push((*key, false)),
@@ -100,15 +100,15 @@ impl Mix {
         id: u64,
         value: i64,
         random: &mut Random,
-    ) -> (&'static str, Vec<Action>, Reach) {
+    ) -> (&'static str, Vec<Action>, Access) {
         let bare = random.chance(40);
         let key = key(id, 8, random) + if bare { BARE_KEYS } else { 0 };
         let write = if bare { BARE } else { JOURNALLED };
         let known = self.registers.get(&key).copied();
         match (random.below(10), known) {
             (0..4, _) => {
-                let reach = Reach::Read(current(random));
-                ("register read", vec![Action::ReadRegister(key)], reach)
+                let access = Access::Read(current(random));
+                ("register read", vec![Action::ReadRegister(key)], access)
             }
             (4..8, Some(from)) => {
                 let to = value;
@@ -119,17 +119,17 @@ impl Mix {
         }
     }
 
-    /// Its own tables only: what another client drops meanwhile would be an error, which proves
-    /// nothing.
-    fn schema(&mut self, id: u64, random: &mut Random) -> (&'static str, Vec<Action>, Reach) {
+    /// Generates a schema request. A client changes only its own tables, because a concurrent drop
+    /// by another client would cause an uninformative error.
+    fn schema(&mut self, id: u64, random: &mut Random) -> (&'static str, Vec<Action>, Access) {
         if random.chance(25) {
-            let reach = Reach::Read(level(random));
-            return ("schema read", vec![Action::ReadTables], reach);
+            let access = Access::Read(level(random));
+            return ("schema read", vec![Action::ReadTables], access);
         }
         let action = if self.tables.len() < 3 {
             Action::Create { key: id }
         } else if self.tables[0].1 || random.chance(30) {
-            // Whether that works or not, it is forgotten.
+            // Forget the table whether or not the drop succeeds.
             let (key, _) = self.tables.remove(0);
             Action::Drop { key }
         } else {
@@ -141,7 +141,7 @@ impl Mix {
         ("schema change", vec![action], JOURNALLED)
     }
 
-    fn large(&mut self, id: u64, random: &mut Random) -> (&'static str, Vec<Action>, Reach) {
+    fn large(&mut self, id: u64, random: &mut Random) -> (&'static str, Vec<Action>, Access) {
         if self.filled.len() >= 2 {
             let key = self.filled.remove(0);
             return ("large delete", vec![Action::Clear { key }], JOURNALLED);
@@ -149,10 +149,10 @@ impl Mix {
         if random.chance(30)
             && let Some(&key) = self.filled.first()
         {
-            let reach = Reach::Read(level(random));
-            return ("large read", vec![Action::ReadFilled(key)], reach);
+            let access = Access::Read(level(random));
+            return ("large read", vec![Action::ReadFilled(key)], access);
         }
-        // Up to half a megabyte, which is several entries of the log.
+        // Up to half a megabyte, which spans several log entries.
         let rows = 10 + i64::try_from(random.below(120)).unwrap_or(0);
         let key = id * 1000 + self.client;
         let fill = Action::Fill {
@@ -164,19 +164,23 @@ impl Mix {
     }
 }
 
-fn list(id: u64, value: i64, random: &mut Random) -> (&'static str, Vec<Action>, Reach) {
+fn list(id: u64, value: i64, random: &mut Random) -> (&'static str, Vec<Action>, Access) {
     let bare = random.chance(30);
     let mut any_key = || key(id, 6, random) + if bare { BARE_KEYS } else { 0 };
     let keys = [any_key(), any_key(), any_key()];
     if random.chance(40) {
         let count = 1 + random.below(3);
         let actions = keys[..count].iter().map(|&key| Action::ReadList(key));
-        return ("list read", actions.collect(), Reach::Read(current(random)));
+        return (
+            "list read",
+            actions.collect(),
+            Access::Read(current(random)),
+        );
     }
     let write = if bare { BARE } else { JOURNALLED };
     let mut actions = Vec::new();
     let count = 1 + random.below(3);
-    // Four values at most belong to one operation.
+    // Each operation owns four unique values.
     for (part, &key) in (0..).zip(&keys[..count]) {
         actions.push(match random.below(3) {
             0 if part > 0 => Action::ReadList(key),
@@ -189,10 +193,10 @@ fn list(id: u64, value: i64, random: &mut Random) -> (&'static str, Vec<Action>,
     ("list append", actions, write)
 }
 
-fn bank(random: &mut Random) -> (&'static str, Vec<Action>, Reach) {
+fn bank(random: &mut Random) -> (&'static str, Vec<Action>, Access) {
     if random.chance(40) {
-        let reach = Reach::Read(level(random));
-        return ("bank read", vec![Action::ReadAccounts], reach);
+        let access = Access::Read(level(random));
+        return ("bank read", vec![Action::ReadAccounts], access);
     }
     let from = random.number_below(ACCOUNTS);
     let to = (from + 1 + random.number_below(ACCOUNTS - 1)) % ACCOUNTS;
@@ -201,12 +205,12 @@ fn bank(random: &mut Random) -> (&'static str, Vec<Action>, Reach) {
     ("bank transfer", vec![transfer], JOURNALLED)
 }
 
-/// Many small sets: reads of two that each lack what the other has would be a long fork.
-fn set(id: u64, value: i64, random: &mut Random) -> (&'static str, Vec<Action>, Reach) {
+/// Generates a request on one of several small sets, whose reads can reveal a long fork.
+fn set(id: u64, value: i64, random: &mut Random) -> (&'static str, Vec<Action>, Access) {
     let key = key(id, 6, random);
     if random.chance(50) {
-        let reach = Reach::Read(level(random));
-        ("set read", vec![Action::ReadSet(key)], reach)
+        let access = Access::Read(level(random));
+        ("set read", vec![Action::ReadSet(key)], access)
     } else {
         (
             "set insert",
@@ -216,30 +220,30 @@ fn set(id: u64, value: i64, random: &mut Random) -> (&'static str, Vec<Action>, 
     }
 }
 
-fn counter(id: u64, random: &mut Random) -> (&'static str, Vec<Action>, Reach) {
+fn counter(id: u64, random: &mut Random) -> (&'static str, Vec<Action>, Access) {
     let key = key(id, 2, random);
     if random.chance(40) {
-        let reach = Reach::Read(level(random));
-        return ("counter read", vec![Action::ReadCounter(key)], reach);
+        let access = Access::Read(level(random));
+        return ("counter read", vec![Action::ReadCounter(key)], access);
     }
     let amount = i64::try_from(random.below(9)).unwrap_or(0) - 4;
     ("counter add", vec![Action::Add { key, amount }], JOURNALLED)
 }
 
-/// Something of everything, in one state.
-fn snapshot(id: u64, random: &mut Random) -> (&'static str, Vec<Action>, Reach) {
+/// Generates a read of several kinds of objects from one state.
+fn snapshot(id: u64, random: &mut Random) -> (&'static str, Vec<Action>, Access) {
     let actions = vec![
         Action::ReadRegister(key(id, 8, random)),
         Action::ReadSet(key(id, 6, random)),
         Action::ReadAccounts,
         Action::ReadCounter(key(id, 2, random)),
     ];
-    ("snapshot read", actions, Reach::Read(level(random)))
+    ("snapshot read", actions, Access::Read(level(random)))
 }
 
-/// One of a few keys that are in use at the time.
+/// Picks one of the `count` keys of the current key set, or occasionally of the previous set.
 fn key(id: u64, count: u64, random: &mut Random) -> u64 {
-    let era = (id / ERA).saturating_sub(u64::from(random.chance(15)));
+    let era = (id / OPERATIONS_PER_KEY_SET).saturating_sub(u64::from(random.chance(15)));
     era * 10 + random.number_below(count)
 }
 
@@ -252,7 +256,7 @@ fn level(random: &mut Random) -> Level {
     }
 }
 
-/// A level that promises the newest.
+/// Picks level linearizable or strong.
 fn current(random: &mut Random) -> Level {
     match random.below(10) {
         0..8 => Level::Linearizable,
@@ -260,9 +264,9 @@ fn current(random: &mut Random) -> Level {
     }
 }
 
-/// Operations after which other keys are used: lists stay short, and the search for an order of one
-/// register small.
-const ERA: u64 = 1500;
+/// The number of operations after which the clients move to new keys. This keeps the lists short
+/// and the linearizability search of each register small.
+const OPERATIONS_PER_KEY_SET: u64 = 1500;
 
-/// Keys that only requests without a row in the journal use.
+/// The offset of the keys reserved for writes without a journal row.
 const BARE_KEYS: u64 = 1 << 40;

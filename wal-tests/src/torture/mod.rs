@@ -1,14 +1,14 @@
-//! Clusters of real processes under seeded faults, with clients whose every answer is checked.
+//! The torture test: a Jepsen-style test of a cluster of real processes under seeded faults.
 //!
-//! [`run()`] starts the nodes, has clients work through the public API, lets the nemesis do what its
-//! schedule says, ends all faults, waits until the nodes agree, compares their page images byte by
-//! byte, and hands what the clients were told to all checkers.
+//! [`run()`] starts the nodes and runs clients against the public API while the nemesis injects the
+//! faults of its schedule. It then heals all faults, waits for convergence, compares the databases
+//! byte by byte, and passes the recorded history to all checkers.
 //!
-//! The seed decides what clients ask and which faults follow each other; how the threads and
-//! processes of the machine interleave it does not.
+//! The seed determines the requests and the sequence of faults, but not the interleaving of threads
+//! and processes.
 
 mod clients;
-mod damage;
+mod disks;
 mod fault;
 mod mix;
 mod nemesis;
@@ -19,7 +19,7 @@ mod schedule;
 use std::time::{Duration, Instant};
 
 use crate::checker;
-use crate::client::Image;
+use crate::client::Snapshot;
 use crate::cluster::{Formation, ProcessCluster};
 use crate::history::SCHEMA;
 use crate::network::Switched;
@@ -27,31 +27,31 @@ use crate::partition;
 use crate::seed::Random;
 
 use clients::Clients;
-use damage::Disks;
+use disks::Disks;
 use nemesis::Nemesis;
 use sampler::Sampler;
 
 pub use clients::Counters;
 pub use fault::Fault;
-pub use nemesis::Struck;
+pub use nemesis::InjectedFaults;
 pub use report::{Report, Verdicts};
-pub use sampler::Counted;
+pub use sampler::NodeTotals;
 pub use schedule::Schedule;
 
-/// What is to be run.
+/// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Decides everything that is decided by chance.
+    /// The seed of all random choices.
     pub seed: u64,
-    /// How many nodes.
+    /// The cluster size.
     pub nodes: usize,
-    /// For how long faults are begun.
+    /// The duration of fault injection.
     pub time: Duration,
-    /// Goes on beyond that until so many faults have begun.
+    /// Fault injection continues beyond `time` until this many faults have been injected.
     pub events_min: usize,
-    /// Which faults, and how many.
+    /// The kinds and frequency of faults.
     pub schedule: Schedule,
-    /// How many clients, each of which asks one thing after the other.
+    /// The number of concurrent clients.
     pub clients: usize,
 }
 
@@ -59,8 +59,8 @@ pub struct Plan {
 ///
 /// # Panics
 ///
-/// When the cluster does not become whole again, or its nodes differ: that is a bug. So the last
-/// thing said tells more than a report could.
+/// If the cluster does not recover or its databases differ. Either is a bug, and the panic message
+/// is more useful than a report would be.
 #[must_use]
 pub fn run(plan: &Plan) -> Report {
     let begin = Instant::now();
@@ -83,13 +83,13 @@ pub fn run(plan: &Plan) -> Report {
     nemesis.run();
     let (disks, network, faults, mut cluster) = nemesis.finish();
     clients.wait_acknowledged(clients.acknowledged() + 50);
-    let (operations, queued, tally) = clients.stop();
-    let counted = sampler.stop();
+    let (operations, queued, counters) = clients.stop();
+    let totals = sampler.stop();
     cluster.wait_all_ready();
-    let image = cluster.assert_identical();
+    let snapshot = cluster.assert_identical();
     cluster.assert_healthy_logs();
     let checking = Instant::now();
-    let verdicts = judge(&cluster, &image, operations, &queued);
+    let verdicts = run_checkers(&cluster, &snapshot, operations, &queued);
     for node in 0..cluster.size() {
         cluster.kill(node);
     }
@@ -98,14 +98,14 @@ pub fn run(plan: &Plan) -> Report {
         network: network.name(),
         frames: network.switched().map(Switched::counts),
         faults,
-        tally,
-        counted,
-        image_bytes: image.bytes.len(),
+        counters,
+        totals,
+        snapshot_bytes: snapshot.bytes.len(),
         time: begin.elapsed(),
         checking: checking.elapsed(),
         verdicts,
     };
-    if !report.wrong().is_empty() {
+    if !report.violations().is_empty() {
         disks.copy();
         cluster.keep();
     }
@@ -119,22 +119,22 @@ fn create_tables(cluster: &ProcessCluster) {
     let _ = outcome.expect_success();
 }
 
-/// Asks all checkers. The image tells which requests were done, and what the last state is: a last
-/// read of everything, after all else.
-fn judge(
+/// Runs all checkers. The snapshot supplies the journal of committed requests and the final state,
+/// which is appended to the history as a last read of every object.
+fn run_checkers(
     cluster: &ProcessCluster,
-    image: &Image,
+    snapshot: &Snapshot,
     mut operations: Vec<crate::history::Operation>,
     queued: &crate::workload::History,
 ) -> Verdicts {
-    let database = cluster.open(image);
-    let journal = clients::journal(&database).expect("the journal can be read");
+    let database = cluster.open(snapshot);
+    let journal = clients::journal(&database).expect("failed to read the journal");
     let (witness, checked) = checker::witness::check(&operations, &journal);
-    clients::add_last_reads(&mut operations, &database).expect("the tables can be read");
+    clients::add_last_reads(&mut operations, &database).expect("failed to read the tables");
     let registers = checker::register::check(&operations);
     let lists = checker::append::check(&operations);
     let (sets, set_reads) = checker::set::check(&operations);
-    let rows = checker::items(&database).expect("the table of queued rows can be read");
+    let rows = checker::items(&database).expect("failed to read the queued rows");
     Verdicts {
         witness,
         checked,
@@ -147,8 +147,8 @@ fn judge(
     }
 }
 
-/// Checkpoints after little, a log that is soon cut behind them, so that who was away for a moment
-/// receives pages and not entries; transactions that need parts.
+/// Small limits that cause frequent checkpoints and log purges, so that a briefly absent node needs
+/// a snapshot, and that split large transactions into chunks.
 const FLAGS: [&str; 14] = [
     "-raft-snap-wal-size",
     "262144",
@@ -160,7 +160,7 @@ const FLAGS: [&str; 14] = [
     "4194304",
     "-entry-bytes",
     "131072",
-    // Damage is to be found soon, and not by chance.
+    // Scrub aggressively, so that corruption is detected quickly and reliably.
     "-scrub-rate",
     "67108864",
     "-scrub-interval",

@@ -1,9 +1,9 @@
-//! Brings the faults about, and ends them.
+//! The nemesis, which injects and heals the faults of the torture test.
 //!
-//! A node is out while it is down, paused, cut off, or on its way back: until it says that it has
-//! everything and has a vote. Only as many may be out at a time as the schedule allows. What loses
-//! data strikes only while all nodes are there and all links are open: what is nowhere else could
-//! not come back.
+//! A node is unavailable ("out") while it is down, paused, partitioned or recovering. It has
+//! recovered once it reports that it is caught up and a voter. The schedule limits how many nodes
+//! may be out at once. Faults that destroy data are injected only while all nodes are up and all
+//! links are open, so that the data still exists on other nodes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,32 +14,32 @@ use serde_json::json;
 
 use super::Plan;
 use super::clients::Clients;
-use super::damage::{self, Disks};
+use super::disks::{self, Disks};
 use super::fault::Fault;
 use crate::client::Client;
 use crate::cluster::ProcessCluster;
 use crate::links::Rule;
-use crate::network::{Conduct, Network};
+use crate::network::{LinkConditions, Network};
 use crate::seed::Random;
 
-/// What was done.
+/// A record of the injected faults.
 #[derive(Clone, Debug, Default)]
-pub struct Struck {
-    /// How many faults of each kind have begun.
+pub struct InjectedFaults {
+    /// The number of injected faults by kind.
     pub events: BTreeMap<Fault, usize>,
-    /// Processes that ended though nothing was done to them.
+    /// Descriptions of the processes that exited unexpectedly.
     pub unexpected_ends: Vec<String>,
 }
 
-impl Struck {
-    /// All faults together.
+impl InjectedFaults {
+    /// The total number of injected faults.
     #[must_use]
     pub fn total(&self) -> usize {
         self.events.values().sum()
     }
 }
 
-/// The nemesis, and all that it may touch.
+/// The nemesis and the resources that it manipulates.
 pub(super) struct Nemesis<'a> {
     plan: &'a Plan,
     cluster: ProcessCluster,
@@ -48,37 +48,37 @@ pub(super) struct Nemesis<'a> {
     starts: Arc<Vec<AtomicU32>>,
     clients: &'a Clients,
     random: Random,
-    /// Impatient: a node that does not answer is not there.
+    /// A client with a short timeout. A node that does not respond in time counts as unavailable.
     client: Client,
     states: Vec<State>,
-    /// Whose disk was full since they were ready last: they may still find out, and end.
+    /// Whether each node's disk was full since the node was last ready. Such a node may still exit.
     was_full: Vec<bool>,
     links: Vec<LinkFault>,
-    struck: Struck,
+    injected: InjectedFaults,
 }
 
-/// How a node is.
+/// The state of a node.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum State {
-    /// It works, as far as anybody knows.
+    /// Running and believed to be healthy.
     Up,
-    /// It has been started, and is not ready yet.
-    Coming,
-    /// It is to be started then.
+    /// Started or resumed, but not ready yet.
+    Starting,
+    /// Stopped until the given time.
     Down(Instant),
-    /// It is to go on then.
+    /// Paused until the given time.
     Paused(Instant),
-    /// Its disk is full until then, and it may end.
+    /// The disk is full until the given time, and the node may exit.
     Full(Instant),
 }
 
-/// A fault of links.
+/// An active network fault.
 struct LinkFault {
     fault: Fault,
     until: Instant,
-    /// From, to, and how.
-    conducts: Vec<(usize, usize, Conduct)>,
-    /// The nodes that it takes out.
+    /// The source, destination and conditions of each affected link.
+    link_conditions: Vec<(usize, usize, LinkConditions)>,
+    /// The nodes that the fault makes unavailable.
     out: Vec<usize>,
 }
 
@@ -103,38 +103,38 @@ impl<'a> Nemesis<'a> {
             random,
             client: Client::new(Duration::from_secs(2)),
             links: Vec::new(),
-            struck: Struck::default(),
+            injected: InjectedFaults::default(),
         }
     }
 
-    /// Strikes until the time is up and it was often enough.
+    /// Injects faults until the planned time has elapsed and the minimum number is reached.
     pub(super) fn run(&mut self) {
         let begin = Instant::now();
-        let patience = self.plan.time * 4 + Duration::from_secs(30);
+        let timeout = self.plan.time * 4 + Duration::from_secs(30);
         let mut next = begin;
-        let mut said = begin;
+        let mut last_report = begin;
         loop {
             let now = Instant::now();
             let spent = now - begin;
-            let enough = self.struck.total() >= self.plan.events_min;
-            if spent >= patience || (spent >= self.plan.time && enough) {
+            let enough = self.injected.total() >= self.plan.events_min;
+            if spent >= timeout || (spent >= self.plan.time && enough) {
                 return;
             }
             self.end_faults(now);
-            self.look_after_nodes();
+            self.poll_nodes();
             if now >= next {
-                // Many cannot strike just now; it is enough that one can.
+                // Many faults are not applicable in the current state, so try several.
                 if let Some((fault, node)) = (0..20).find_map(|_| self.choose()) {
-                    self.strike(fault, node);
+                    self.inject(fault, node);
                 }
                 next = Instant::now() + self.plan.schedule.gap(&mut self.random);
             }
-            if said.elapsed() > Duration::from_secs(60) {
-                said = Instant::now();
+            if last_report.elapsed() > Duration::from_secs(60) {
+                last_report = Instant::now();
                 println!(
                     "after {:.0} s: {} faults, {} requests acknowledged",
                     spent.as_secs_f64(),
-                    self.struck.total(),
+                    self.injected.total(),
                     self.clients.acknowledged()
                 );
             }
@@ -142,30 +142,30 @@ impl<'a> Nemesis<'a> {
         }
     }
 
-    /// Ends all faults and waits until all nodes are there. The disks are in use until the cluster
-    /// ends.
+    /// Heals all faults and waits until all nodes have recovered. The returned disks must outlive
+    /// the cluster's processes.
     ///
     /// # Panics
     ///
-    /// When that takes for ever.
-    pub(super) fn finish(mut self) -> (Disks, Network, Struck, ProcessCluster) {
-        let deadline = Instant::now() + PATIENCE;
+    /// If the cluster does not recover in time.
+    pub(super) fn finish(mut self) -> (Disks, Network, InjectedFaults, ProcessCluster) {
+        let deadline = Instant::now() + TIMEOUT;
         let end = Instant::now() + Duration::from_secs(3600);
         self.end_faults(end);
         while self.out() > 0 {
             assert!(
                 Instant::now() < deadline,
-                "not whole again: {:?}",
+                "the cluster did not recover: {:?}",
                 self.states
             );
-            self.look_after_nodes();
+            self.poll_nodes();
             self.end_faults(end);
             std::thread::sleep(TICK);
         }
-        (self.disks, self.network, self.struck, self.cluster)
+        (self.disks, self.network, self.injected, self.cluster)
     }
 
-    /// A fault that may strike now, and the node that it is to strike.
+    /// Picks a random fault and target node. Returns `None` if the fault is not applicable now.
     fn choose(&mut self) -> Option<(Fault, usize)> {
         let faults = self.plan.schedule.faults();
         if faults.is_empty() {
@@ -173,7 +173,7 @@ impl<'a> Nemesis<'a> {
         }
         let fault = self.random.pick(faults);
         let nodes = self.states.len();
-        let node = match fault.strikes_leader() {
+        let node = match fault.targets_leader() {
             true => self.cluster.leader()?,
             false => self.random.below(nodes),
         };
@@ -182,14 +182,14 @@ impl<'a> Nemesis<'a> {
         let limit = self.plan.schedule.out_max(nodes);
         let possible = (!fault.needs_switch() || self.network.switched().is_some())
             && (fault != Fault::DiskFull || self.disks.exist())
-            && (!fault.strikes_all() || out == 0)
+            && (!fault.affects_all() || out == 0)
             && (!fault.loses_data() || (out == 0 && self.links.is_empty()))
-            && (!fault.takes_out() || fault.strikes_all() || (is_up && out < limit))
-            && (fault.takes_out() || self.states[node] == State::Up);
+            && (!fault.makes_unavailable() || fault.affects_all() || (is_up && out < limit))
+            && (fault.makes_unavailable() || self.states[node] == State::Up);
         possible.then_some((fault, node))
     }
 
-    /// How many nodes are out.
+    /// The number of unavailable nodes.
     fn out(&self) -> usize {
         let out = |&node: &usize| self.states[node] != State::Up || self.is_cut_off(node);
         (0..self.states.len()).filter(out).count()
@@ -199,10 +199,10 @@ impl<'a> Nemesis<'a> {
         self.links.iter().any(|fault| fault.out.contains(&node))
     }
 
-    fn strike(&mut self, fault: Fault, node: usize) {
+    fn inject(&mut self, fault: Fault, node: usize) {
         let until = Instant::now() + self.plan.schedule.length(&mut self.random);
-        if fault.is_of_links() {
-            self.strike_links(fault, node, until);
+        if fault.is_link_fault() {
+            self.inject_link_fault(fault, node, until);
             self.count(fault);
             return;
         }
@@ -219,9 +219,10 @@ impl<'a> Nemesis<'a> {
             }
             Fault::Stop => self.stop(node, until),
             Fault::StopAll => {
-                // All at once, for the last one alone waits long for others to hand over to.
+                // Signal all nodes at once. Otherwise the last node waits a long time for a
+                // leadership transfer.
                 for node in 0..self.states.len() {
-                    self.new_time(node);
+                    self.next_incarnation(node);
                     self.cluster.terminate(node);
                 }
                 for node in 0..self.states.len() {
@@ -248,12 +249,12 @@ impl<'a> Nemesis<'a> {
             }
             Fault::FlipDatabase => {
                 let dir = self.cluster.data_dir(node);
-                matches!(damage::flip_database(dir, &mut self.random), Ok(Some(_)))
+                matches!(disks::flip_database(dir, &mut self.random), Ok(Some(_)))
             }
             Fault::FlipLog => {
                 let stopped = self.stop(node, until);
                 let dir = self.cluster.data_dir(node);
-                stopped && matches!(damage::flip_log(dir, &mut self.random), Ok(Some(_)))
+                stopped && matches!(disks::flip_log(dir, &mut self.random), Ok(Some(_)))
             }
             Fault::Transfer => self.transfer(node),
             Fault::Replace => self.replace(node, until),
@@ -269,80 +270,81 @@ impl<'a> Nemesis<'a> {
     }
 
     fn count(&mut self, fault: Fault) {
-        *self.struck.events.entry(fault).or_default() += 1;
+        *self.injected.events.entry(fault).or_default() += 1;
     }
 
-    /// What a node answers from now on belongs to another time.
-    fn new_time(&self, node: usize) {
+    /// Increments the node's incarnation counter, which separates its reads across a restart.
+    fn next_incarnation(&self, node: usize) {
         self.starts[node].fetch_add(1, Ordering::SeqCst);
     }
 
     fn kill(&mut self, node: usize, until: Instant) {
-        self.new_time(node);
+        self.next_incarnation(node);
         self.cluster.kill(node);
         self.states[node] = State::Down(until);
     }
 
-    /// Ends a node as an operator would; false if it had ended already.
+    /// Stops a node gracefully. Returns `false` if it had already exited.
     fn stop(&mut self, node: usize, until: Instant) -> bool {
         if self.cluster.has_ended(node) {
             return false;
         }
-        self.new_time(node);
+        self.next_incarnation(node);
         self.cluster.stop(node);
         self.states[node] = State::Down(until);
         true
     }
 
     fn wipe(&self, node: usize) {
-        damage::wipe(self.cluster.data_dir(node)).expect("nobody uses the directory");
+        disks::wipe(self.cluster.data_dir(node)).expect("failed to wipe the data directory");
     }
 
     fn transfer(&self, node: usize) -> bool {
         let body = json!({ "id": name(node) }).to_string();
         let address = self.cluster.address(node);
-        let answer = self
+        let response = self
             .client
             .post(address, "/leader", "application/json", body.as_bytes());
-        answer.is_ok_and(|answer| answer.status == 200)
+        response.is_ok_and(|response| response.status == 200)
     }
 
-    /// Removes a node from the cluster, and lets it come back with nothing.
+    /// Removes a node from the cluster and schedules its restart with an empty data directory.
     fn replace(&mut self, node: usize, until: Instant) -> bool {
         let other = (node + 1) % self.states.len();
         let removed = self.client.remove(self.cluster.address(other), &name(node));
-        if !removed.is_ok_and(|answer| answer.status == 200) {
+        if !removed.is_ok_and(|response| response.status == 200) {
             return false;
         }
-        self.new_time(node);
+        self.next_incarnation(node);
         self.cluster.kill(node);
         self.states[node] = State::Down(until);
         self.wipe(node);
         true
     }
 
-    fn strike_links(&mut self, fault: Fault, node: usize, until: Instant) {
+    fn inject_link_fault(&mut self, fault: Fault, node: usize, until: Instant) {
         let nodes = self.states.len();
         let others: Vec<usize> = (0..nodes).filter(|&other| other != node).collect();
         let other = others[self.random.below(others.len())];
-        let both = |one: usize, another: usize, conduct: Conduct| {
-            [(one, another, conduct), (another, one, conduct)]
+        let both = |one: usize, another: usize, conditions: LinkConditions| {
+            [(one, another, conditions), (another, one, conditions)]
         };
-        let around = |conduct: Conduct| -> Vec<_> {
+        let around = |conditions: LinkConditions| -> Vec<_> {
             others
                 .iter()
-                .flat_map(|&other| both(node, other, conduct))
+                .flat_map(|&other| both(node, other, conditions))
                 .collect()
         };
-        let conduct = harm(fault, &mut self.random);
+        let conditions = fault_conditions(fault, &mut self.random);
         let mut out = Vec::new();
-        let conducts = match fault {
+        let link_conditions = match fault {
             Fault::Isolate | Fault::IsolateLeader | Fault::Flap => {
                 out.push(node);
-                around(Conduct::CUT)
+                around(LinkConditions::CUT)
             }
             Fault::Halves => {
-                // The smaller half, with the node in it, is as large as is allowed.
+                // The side that contains `node` has a random size, up to the limit of unavailable
+                // nodes.
                 let free = self.plan.schedule.out_max(nodes).saturating_sub(self.out());
                 let size = (1 + self.random.below(free.max(1))).min(nodes - 1);
                 out = (0..size).map(|step| (node + step) % nodes).collect();
@@ -350,73 +352,82 @@ impl<'a> Nemesis<'a> {
                 let pairs = (0..nodes).flat_map(|one| (0..nodes).map(move |other| (one, other)));
                 let apart = pairs.filter(|&(one, other)| is_out(one) != is_out(other));
                 apart
-                    .map(|(one, other)| (one, other, Conduct::CUT))
+                    .map(|(one, other)| (one, other, LinkConditions::CUT))
                     .collect()
             }
-            Fault::Bridge => both(node, other, Conduct::CUT).to_vec(),
+            Fault::Bridge => both(node, other, LinkConditions::CUT).to_vec(),
             Fault::Deaf => {
                 out.push(node);
                 others
                     .iter()
-                    .map(|&other| (other, node, Conduct::CUT))
+                    .map(|&other| (other, node, LinkConditions::CUT))
                     .collect()
             }
             Fault::Mute => {
                 out.push(node);
                 others
                     .iter()
-                    .map(|&other| (node, other, Conduct::CUT))
+                    .map(|&other| (node, other, LinkConditions::CUT))
                     .collect()
             }
-            Fault::Narrow | Fault::Slow => around(conduct),
-            Fault::ClientsCut => both(node, nodes, conduct).to_vec(),
+            Fault::Narrow | Fault::Slow => around(conditions),
+            Fault::ClientsCut => both(node, nodes, conditions).to_vec(),
             Fault::ClientsLossy => (0..nodes)
-                .flat_map(|one| both(one, nodes, conduct))
+                .flat_map(|one| both(one, nodes, conditions))
                 .collect(),
             _ => {
                 let pairs = (0..nodes).flat_map(|one| (0..nodes).map(move |other| (one, other)));
                 let pairs = pairs.filter(|(one, other)| one != other);
-                pairs.map(|(one, other)| (one, other, conduct)).collect()
+                pairs.map(|(one, other)| (one, other, conditions)).collect()
             }
         };
         self.links.push(LinkFault {
             fault,
             until,
-            conducts,
+            link_conditions,
             out,
         });
         self.set_links(Instant::now());
     }
 
-    /// Gives every link what the faults together prescribe.
+    /// Applies the combined conditions of all active network faults to every link.
     fn set_links(&self, now: Instant) {
         let nodes = self.states.len();
-        let mut conducts: BTreeMap<(usize, usize), Conduct> = BTreeMap::new();
+        let mut link_conditions: BTreeMap<(usize, usize), LinkConditions> = BTreeMap::new();
         for fault in &self.links {
             let left = fault.until.saturating_duration_since(now).as_millis();
             let is_open = fault.fault == Fault::Flap && (left / FLAP_MILLIS).is_multiple_of(2);
-            for &(from, to, conduct) in &fault.conducts {
-                let conduct = if is_open { Conduct::OPEN } else { conduct };
-                let known = conducts.entry((from, to)).or_default();
-                *known = known.and(conduct);
+            for &(from, to, conditions) in &fault.link_conditions {
+                let conditions = if is_open {
+                    LinkConditions::OPEN
+                } else {
+                    conditions
+                };
+                let known = link_conditions.entry((from, to)).or_default();
+                *known = known.and(conditions);
             }
         }
-        let conduct = |from, to| conducts.get(&(from, to)).copied().unwrap_or_default();
+        let conditions = |from, to| {
+            link_conditions
+                .get(&(from, to))
+                .copied()
+                .unwrap_or_default()
+        };
         for from in 0..=nodes {
             for to in (0..=nodes).filter(|&to| to != from) {
                 match &self.network {
-                    Network::Switched(switched) => switched.set(from, to, conduct(from, to)),
-                    Network::Gates(links) if from < nodes && to < nodes => {
-                        let cut = conduct(from, to).cut;
+                    Network::Switched(switched) => switched.set(from, to, conditions(from, to)),
+                    Network::Proxies(links) if from < nodes && to < nodes => {
+                        let cut = conditions(from, to).cut;
                         links.set(from, to, if cut { Rule::Cut } else { Rule::Open });
                     }
-                    Network::Gates(_) => {}
+                    Network::Proxies(_) => {}
                 }
             }
         }
     }
 
-    /// Ends what is over.
+    /// Heals the faults that have expired.
     fn end_faults(&mut self, now: Instant) {
         let flaps = self.links.iter().any(|fault| fault.fault == Fault::Flap);
         let before = self.links.len();
@@ -427,33 +438,33 @@ impl<'a> Nemesis<'a> {
         for node in 0..self.states.len() {
             match self.states[node] {
                 State::Down(until) if until <= now => {
-                    self.new_time(node);
+                    self.next_incarnation(node);
                     self.cluster.start_node(node);
-                    self.states[node] = State::Coming;
+                    self.states[node] = State::Starting;
                 }
                 State::Paused(until) if until <= now => {
                     self.cluster.resume(node);
-                    self.states[node] = State::Coming;
+                    self.states[node] = State::Starting;
                 }
                 State::Full(until) if until <= now => {
                     self.disks.enlarge(node);
                     if self.cluster.has_ended(node) {
                         self.cluster.wait_end(node);
-                        self.new_time(node);
+                        self.next_incarnation(node);
                         self.cluster.start_node(node);
                     }
-                    self.states[node] = State::Coming;
+                    self.states[node] = State::Starting;
                 }
                 _ => {}
             }
         }
     }
 
-    /// Finds out who is ready again, and who has ended by itself.
-    fn look_after_nodes(&mut self) {
+    /// Detects nodes that have recovered, and restarts nodes that exited on their own.
+    fn poll_nodes(&mut self) {
         for node in 0..self.states.len() {
             let state = self.states[node];
-            let ends_by_itself = matches!(state, State::Up | State::Coming);
+            let ends_by_itself = matches!(state, State::Up | State::Starting);
             if ends_by_itself && self.cluster.has_ended(node) {
                 let status = self.cluster.wait_end(node);
                 let log = self.cluster.log_text(node);
@@ -461,20 +472,20 @@ impl<'a> Nemesis<'a> {
                 let what = format!("{} while {state:?}: {status}: {last}", name(node));
                 if !self.was_full[node] {
                     println!("{what}");
-                    self.struck.unexpected_ends.push(what);
+                    self.injected.unexpected_ends.push(what);
                 }
-                self.new_time(node);
+                self.next_incarnation(node);
                 self.cluster.start_node(node);
-                self.states[node] = State::Coming;
+                self.states[node] = State::Starting;
             }
-            if state == State::Coming && !self.is_cut_off(node) && self.is_ready(node) {
+            if state == State::Starting && !self.is_cut_off(node) && self.is_ready(node) {
                 self.states[node] = State::Up;
                 self.was_full[node] = false;
             }
         }
     }
 
-    /// Whether a node has everything and a vote.
+    /// Returns whether a node is caught up and a voter.
     fn is_ready(&self, node: usize) -> bool {
         let address = self.cluster.address(node);
         let ready = self.client.get(address, "/readyz?sync&timeout=500ms");
@@ -486,42 +497,42 @@ impl<'a> Nemesis<'a> {
     }
 }
 
-/// How links are harmed by a fault.
-fn harm(fault: Fault, random: &mut Random) -> Conduct {
+/// Chooses the link conditions for a network fault.
+fn fault_conditions(fault: Fault, random: &mut Random) -> LinkConditions {
     let millis = |most: usize, random: &mut Random| {
         Duration::from_millis(1 + u64::try_from(random.below(most)).unwrap_or(0))
     };
     let percent =
         |most: usize, random: &mut Random| u8::try_from(1 + random.below(most)).unwrap_or(1);
-    let open = Conduct::OPEN;
+    let open = LinkConditions::OPEN;
     match fault {
-        Fault::Slow => Conduct {
+        Fault::Slow => LinkConditions {
             delay: millis(150, random),
             jitter: millis(100, random),
             ..open
         },
-        Fault::Lossy | Fault::ClientsLossy => Conduct {
+        Fault::Lossy | Fault::ClientsLossy => LinkConditions {
             loss: percent(30, random),
             ..open
         },
-        Fault::Duplicate => Conduct {
+        Fault::Duplicate => LinkConditions {
             duplicate: percent(50, random),
             ..open
         },
-        Fault::Reorder => Conduct {
+        Fault::Reorder => LinkConditions {
             reorder: percent(40, random),
             jitter: millis(20, random),
             ..open
         },
-        Fault::Corrupt => Conduct {
+        Fault::Corrupt => LinkConditions {
             corrupt: percent(30, random),
             ..open
         },
-        Fault::Narrow => Conduct {
+        Fault::Narrow => LinkConditions {
             bytes_per_second: Some(50_000 + u32::try_from(random.below(500_000)).unwrap_or(0)),
             ..open
         },
-        _ => Conduct::CUT,
+        _ => LinkConditions::CUT,
     }
 }
 
@@ -529,11 +540,11 @@ fn name(node: usize) -> String {
     format!("node{}", node + 1)
 }
 
-/// How often the nemesis looks around.
+/// The interval of the nemesis loop.
 const TICK: Duration = Duration::from_millis(20);
 
-/// How long a flapping link stays as it is.
+/// How long a flapping link stays in each state.
 const FLAP_MILLIS: u128 = 120;
 
-/// How long the cluster may take to be whole again.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// The time allowed for the cluster to recover at the end.
+const TIMEOUT: Duration = Duration::from_secs(120);

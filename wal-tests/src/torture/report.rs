@@ -1,4 +1,4 @@
-//! What a run shows.
+//! The report of a torture run.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,66 +7,66 @@ use std::time::Duration;
 use super::Plan;
 use super::clients::Counters;
 use super::fault::Fault;
-use super::nemesis::Struck;
-use super::sampler::Counted;
+use super::nemesis::InjectedFaults;
+use super::sampler::NodeTotals;
 use crate::checker::{self, append, register, set, witness};
-use crate::history::Fate;
+use crate::history::CommitStatus;
 use crate::network::Counts;
 
-/// A run and its verdict.
+/// The statistics and verdict of a run.
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// What was to be run.
+    /// The parameters of the run.
     pub plan: Plan,
-    /// What was between the nodes.
+    /// The name of the network implementation.
     pub network: &'static str,
-    /// What became of the frames, where there was a switch.
+    /// The frame counters, if the switch was used.
     pub frames: Option<Counts>,
-    /// What the nemesis did.
-    pub faults: Struck,
-    /// What clients were told.
-    pub tally: Counters,
-    /// What the nodes counted.
-    pub counted: Counted,
-    /// Bytes of the page images that were compared.
-    pub image_bytes: usize,
-    /// How long it all took.
+    /// The injected faults.
+    pub faults: InjectedFaults,
+    /// The clients' request counts.
+    pub counters: Counters,
+    /// The nodes' counters.
+    pub totals: NodeTotals,
+    /// The size of the compared snapshots in bytes.
+    pub snapshot_bytes: usize,
+    /// The total duration of the run.
     pub time: Duration,
-    /// How long the checkers took of that.
+    /// The part of the duration spent in the checkers.
     pub checking: Duration,
-    /// What they found.
+    /// The results of the checkers.
     pub verdicts: Verdicts,
 }
 
-/// What the checkers found.
+/// The results of the checkers.
 #[derive(Clone, Debug)]
 pub struct Verdicts {
-    /// By the order that the server gives.
+    /// Violations found by the index-witness checker.
     pub witness: Vec<witness::Violation>,
-    /// How much that one checked.
+    /// The number of operations that the index-witness checker checked.
     pub checked: witness::Checked,
-    /// Of single registers.
+    /// The result of the register checker.
     pub registers: register::Verdict,
-    /// Of lists.
+    /// Anomalies found by the list-append checker.
     pub lists: Vec<append::Anomaly>,
-    /// Of sets and balances.
+    /// Anomalies in sets and balances.
     pub sets: Vec<set::Anomaly>,
-    /// Reads of sets and balances that were checked.
+    /// The number of set and balance reads checked.
     pub set_reads: usize,
-    /// Of queued rows.
+    /// Violations among the queued writes.
     pub queue: Vec<checker::Violation>,
-    /// Queued rows.
+    /// The number of queued writes.
     pub queued: usize,
 }
 
 impl Verdicts {
-    /// Everything that is wrong, as texts.
+    /// Describes every violation that the checkers found.
     #[must_use]
-    pub fn wrong(&self) -> Vec<String> {
+    pub fn violations(&self) -> Vec<String> {
         let mut wrong: Vec<String> = Vec::new();
         wrong.extend(self.witness.iter().map(|it| format!("witness: {it:?}")));
         let registers = self.registers.wrong.iter();
-        wrong.extend(registers.map(|key| format!("register {key}: no order explains it")));
+        wrong.extend(registers.map(|key| format!("register {key}: not linearizable")));
         wrong.extend(self.lists.iter().map(|it| format!("lists: {it:?}")));
         wrong.extend(self.sets.iter().map(|it| format!("sets: {it:?}")));
         wrong.extend(self.queue.iter().map(|it| format!("queue: {it:?}")));
@@ -75,44 +75,49 @@ impl Verdicts {
 }
 
 impl Report {
-    /// Everything that is wrong, as texts; none is what one wants to see.
+    /// Describes every violation, malformed response and unexpected exit. Empty if the run passed.
     #[must_use]
-    pub fn wrong(&self) -> Vec<String> {
-        let mut wrong = self.verdicts.wrong();
-        let malformed = self.tally.malformed.iter();
-        wrong.extend(malformed.map(|what| format!("answer: {what}")));
+    pub fn violations(&self) -> Vec<String> {
+        let mut wrong = self.verdicts.violations();
+        let malformed = self.counters.malformed.iter();
+        wrong.extend(malformed.map(|what| format!("response: {what}")));
         let ended = self.faults.unexpected_ends.iter();
         wrong.extend(ended.map(|what| format!("process: {what}")));
         wrong
     }
 
-    /// Requests of this fate.
+    /// The number of requests with the given outcome.
     #[must_use]
-    pub fn requests(&self, fate: Fate) -> usize {
-        let tally = self.tally.requests.iter();
-        let of_fate = tally.filter(|((_, found), _)| *found == fate);
-        of_fate.map(|(_, count)| count).sum()
+    pub fn requests(&self, commit_status: CommitStatus) -> usize {
+        let counters = self.counters.requests.iter();
+        let with_status = counters.filter(|((_, found), _)| *found == commit_status);
+        with_status.map(|(_, count)| count).sum()
     }
 
     fn requests_by_kind(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut kinds: BTreeMap<&str, [usize; 3]> = BTreeMap::new();
-        for ((kind, fate), count) in &self.tally.requests {
-            let at = match fate {
-                Fate::Acknowledged => 0,
-                Fate::Refused => 1,
-                Fate::Unknown => 2,
+        for ((kind, commit_status), count) in &self.counters.requests {
+            let at = match commit_status {
+                CommitStatus::Acknowledged => 0,
+                CommitStatus::Rejected => 1,
+                CommitStatus::Unknown => 2,
             };
             kinds.entry(kind).or_default()[at] += count;
         }
         writeln!(
             f,
             "{:28}{:>13}{:>9}{:>9}",
-            "requests", "acknowledged", "refused", "unknown"
+            "requests", "acknowledged", "rejected", "unknown"
         )?;
-        let total = [Fate::Acknowledged, Fate::Refused, Fate::Unknown].map(|it| self.requests(it));
+        let total = [
+            CommitStatus::Acknowledged,
+            CommitStatus::Rejected,
+            CommitStatus::Unknown,
+        ]
+        .map(|it| self.requests(it));
         for (kind, counts) in kinds.into_iter().chain([("all", total)]) {
-            let [acknowledged, refused, unknown] = counts;
-            writeln!(f, "  {kind:26}{acknowledged:13}{refused:9}{unknown:9}")?;
+            let [acknowledged, rejected, unknown] = counts;
+            writeln!(f, "  {kind:26}{acknowledged:13}{rejected:9}{unknown:9}")?;
         }
         Ok(())
     }
@@ -136,20 +141,22 @@ impl Report {
         writeln!(f, "  {line}")
     }
 
-    fn what_happened(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let counted = &self.counted;
-        let unknown = self.requests(Fate::Unknown);
-        let all = unknown + self.requests(Fate::Acknowledged) + self.requests(Fate::Refused);
-        writeln!(f, "what must have happened for all this to prove anything")?;
+    fn coverage(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let totals = &self.totals;
+        let unknown = self.requests(CommitStatus::Unknown);
+        let all = unknown
+            + self.requests(CommitStatus::Acknowledged)
+            + self.requests(CommitStatus::Rejected);
+        writeln!(f, "coverage")?;
         let rows = [
-            ("elections", counted.elections as u64),
-            ("databases installed", counted.installs),
-            ("entries cut off the end of logs", counted.truncations),
-            ("transactions discarded", counted.discarded),
-            ("damaged pages found", counted.damaged),
-            ("damaged pages mended", counted.repaired),
-            ("checkpoints", counted.checkpoints),
-            ("processes", counted.processes as u64),
+            ("elections", totals.elections as u64),
+            ("snapshots installed", totals.installs),
+            ("log entries truncated", totals.truncations),
+            ("transactions discarded", totals.discarded),
+            ("corrupt pages detected", totals.corrupt),
+            ("corrupt pages repaired", totals.repaired),
+            ("checkpoints", totals.checkpoints),
+            ("processes", totals.processes as u64),
         ];
         for (name, count) in rows {
             writeln!(f, "  {name:36}{count:9}")?;
@@ -166,12 +173,12 @@ impl Report {
             } = frames;
             writeln!(
                 f,
-                "  frames: {carried} carried, {lost} lost, {duplicated} twice, {reordered} out of \
-                 order, {corrupted} with a bit flipped"
+                "  frames: {carried} carried, {lost} lost, {duplicated} duplicated, \
+                 {reordered} reordered, {corrupted} corrupted"
             )?;
         }
-        writeln!(f, "  the most frequent reasons not to acknowledge:")?;
-        let mut reasons: Vec<_> = self.tally.reasons.iter().collect();
+        writeln!(f, "  most frequent errors:")?;
+        let mut reasons: Vec<_> = self.counters.reasons.iter().collect();
         reasons.sort_by_key(|(_, count)| std::cmp::Reverse(**count));
         for (reason, count) in reasons.into_iter().take(8) {
             writeln!(f, "  {count:9}  {}", reason.replace('\n', " "))?;
@@ -195,15 +202,15 @@ impl fmt::Display for Report {
         )?;
         self.requests_by_kind(f)?;
         self.faults_by_kind(f)?;
-        self.what_happened(f)?;
+        self.coverage(f)?;
         let verdicts = &self.verdicts;
         let checked = &verdicts.checked;
         let registers = &verdicts.registers;
         writeln!(f, "checkers ({:.1} s)", self.checking.as_secs_f64())?;
         writeln!(
             f,
-            "  index witness: {} violations in {} writes, {} of unknown fate that were done, {} \
-             reads of the newest, {} other reads",
+            "  index witness: {} violations in {} writes, {} unknown outcomes committed, {} \
+             linearizable reads, {} other reads",
             verdicts.witness.len(),
             checked.writes,
             checked.unknown_done,
@@ -212,7 +219,7 @@ impl fmt::Display for Report {
         )?;
         writeln!(
             f,
-            "  registers: {} wrong, {} undecided, {} right; {} operations",
+            "  registers: {} violations, {} undecided, {} linearizable; {} operations",
             registers.wrong.len(),
             registers.undecided.len(),
             registers.right,
@@ -225,16 +232,16 @@ impl fmt::Display for Report {
         writeln!(f, "  queue: {queue} violations in {queued} rows")?;
         writeln!(
             f,
-            "  page images: equal on all nodes, {} bytes each",
-            self.image_bytes
+            "  databases: identical on all nodes, {} bytes each",
+            self.snapshot_bytes
         )?;
-        let wrong = self.wrong();
+        let wrong = self.violations();
         for what in wrong.iter().take(50) {
-            writeln!(f, "WRONG: {what}")?;
+            writeln!(f, "VIOLATION: {what}")?;
         }
         match wrong.len() {
-            0 => write!(f, "verdict: nothing wrong found"),
-            count => write!(f, "verdict: {count} things wrong"),
+            0 => write!(f, "verdict: no violations found"),
+            count => write!(f, "verdict: {count} violations"),
         }
     }
 }

@@ -1,5 +1,4 @@
-//! Asks the nodes again and again what they have counted, so that what a process counted before it
-//! was killed is not lost with it.
+//! Polls the nodes' counters periodically, so that the counts of a killed process are not lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,37 +13,37 @@ use crate::client::Client;
 /// A running sampler.
 pub(super) struct Sampler {
     stop: Arc<AtomicBool>,
-    thread: JoinHandle<Counted>,
+    thread: JoinHandle<NodeTotals>,
 }
 
-/// What all processes of all nodes have counted, as far as they could be asked in time.
+/// Counters summed over all processes of all nodes, as of each process's last sample.
 #[derive(Clone, Debug, Default)]
-pub struct Counted {
-    /// Terms in which some node led.
+pub struct NodeTotals {
+    /// Terms that had a leader.
     pub elections: usize,
-    /// Databases received because a node was behind the log.
+    /// Snapshots installed.
     pub installs: u64,
-    /// Entries cut off the end of a log again, because another leader replaced them.
+    /// Log entries truncated because they conflicted with a new leader's log.
     pub truncations: u64,
-    /// Transactions that were run and discarded.
+    /// Transactions that were executed and then discarded.
     pub discarded: u64,
-    /// Damaged pages that were found.
-    pub damaged: u64,
-    /// Of those, the ones that were mended.
+    /// Corrupt pages detected.
+    pub corrupt: u64,
+    /// Corrupt pages repaired.
     pub repaired: u64,
     /// Checkpoints.
     pub checkpoints: u64,
-    /// Processes that were seen.
+    /// Distinct processes sampled.
     pub processes: usize,
 }
 
-/// The last answer of one process.
+/// The last sample of one process.
 #[derive(Clone, Copy, Default)]
 struct Last {
     installs: u64,
     truncations: u64,
     discarded: u64,
-    damaged: u64,
+    corrupt: u64,
     repaired: u64,
     checkpoints: u64,
 }
@@ -71,10 +70,10 @@ impl Sampler {
         Self { stop, thread }
     }
 
-    /// Asks once more, and adds up.
-    pub(super) fn stop(self) -> Counted {
+    /// Takes a final sample and returns the totals.
+    pub(super) fn stop(self) -> NodeTotals {
         self.stop.store(true, Ordering::Relaxed);
-        self.thread.join().expect("the sampler does not panic")
+        self.thread.join().expect("the sampler panicked")
     }
 }
 
@@ -85,7 +84,7 @@ fn look(
     processes: &mut BTreeMap<(usize, u64), Last>,
     terms: &mut BTreeSet<String>,
 ) {
-    // One that does not answer has nothing to add.
+    // Skip a node that does not respond.
     let Ok(status) = client.json(address, "/status") else {
         return;
     };
@@ -100,26 +99,26 @@ fn look(
     if raft["state"] == "Leader" {
         terms.extend(raft["term"].as_str().map(str::to_owned));
     } else {
-        // Of one that leads, the transaction in the air would count as discarded.
+        // Not sampled on a leader, where an in-flight proposal would count as discarded.
         let stages = &ours["stages"];
         let difference = number(&stages["Executed"]).saturating_sub(number(&stages["Applied"]));
         last.discarded = last.discarded.max(difference);
     }
     last.installs = number(&variables["store"]["num_restores"]);
     last.checkpoints = number(&variables["db"]["checkpoints"]);
-    last.truncations = number(&ours["log_cut_off"]);
-    last.damaged = number(&ours["repair"]["found"]);
+    last.truncations = number(&ours["log_truncated_entries"]);
+    last.corrupt = number(&ours["repair"]["found"]);
     last.repaired = number(&ours["repair"]["repaired"]);
 }
 
-fn sum(processes: &BTreeMap<(usize, u64), Last>, elections: usize) -> Counted {
+fn sum(processes: &BTreeMap<(usize, u64), Last>, elections: usize) -> NodeTotals {
     let total = |of: fn(&Last) -> u64| processes.values().map(of).sum();
-    Counted {
+    NodeTotals {
         elections,
         installs: total(|last| last.installs),
         truncations: total(|last| last.truncations),
         discarded: total(|last| last.discarded),
-        damaged: total(|last| last.damaged),
+        corrupt: total(|last| last.corrupt),
         repaired: total(|last| last.repaired),
         checkpoints: total(|last| last.checkpoints),
         processes: processes.len(),

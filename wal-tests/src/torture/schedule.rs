@@ -1,4 +1,4 @@
-//! Which faults, how often, for how long.
+//! Fault schedules: the kinds, frequency and duration of faults.
 
 use std::time::Duration;
 
@@ -14,16 +14,16 @@ use crate::seed::Random;
 pub struct Schedule {
     name: &'static str,
     faults: Vec<Fault>,
-    /// From the begin of one fault to that of the next.
+    /// The range of the interval between the starts of two faults.
     gap: (Duration, Duration),
-    /// How long one lasts.
+    /// The range of the duration of a fault.
     length: (Duration, Duration),
-    /// Nodes that may be out at a time; `None` is all but a majority.
+    /// The maximum number of unavailable nodes. `None` means that a majority stays available.
     out_max: Option<usize>,
 }
 
 impl Schedule {
-    /// The schedule of a name.
+    /// Looks up a schedule by name.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         let (name, faults) = TABLE.into_iter().find(|(found, _)| *found == name)?;
@@ -41,25 +41,25 @@ impl Schedule {
         })
     }
 
-    /// All names, for people.
+    /// The names of all schedules.
     #[must_use]
     pub fn names() -> Vec<&'static str> {
         TABLE.iter().map(|(name, _)| *name).collect()
     }
 
-    /// Its name.
+    /// The name of the schedule.
     #[must_use]
     pub fn name(&self) -> &'static str {
         self.name
     }
 
-    /// Whether nodes need disks of their own.
+    /// Returns whether each node needs its own file system, for disk-full faults.
     #[must_use]
     pub fn needs_disks(&self) -> bool {
         self.faults.contains(&DiskFull)
     }
 
-    /// How many of so many nodes may be out at a time.
+    /// The maximum number of unavailable nodes in a cluster of `nodes` nodes.
     #[must_use]
     pub fn out_max(&self, nodes: usize) -> usize {
         self.out_max.unwrap_or((nodes - 1) / 2)
@@ -79,12 +79,12 @@ impl Schedule {
 }
 
 fn between((least, most): (Duration, Duration), random: &mut Random) -> Duration {
-    let share = u32::try_from(random.below(1000)).expect("it is below 1000");
+    let share = u32::try_from(random.below(1000)).expect("the value is below 1000");
     least + (most - least) * share / 1000
 }
 
-/// Name and faults. `short` is for where there is little time; in `blackout` there need not be a
-/// majority.
+/// The name and faults of each schedule. `short` has more frequent, shorter faults for quick runs.
+/// `blackout` allows the loss of quorum.
 const TABLE: [(&str, &[Fault]); 9] = [
     ("all", &Fault::ALL),
     ("short", &Fault::ALL),

@@ -1,8 +1,9 @@
-//! Every node decides alike which deltas take effect, whether it ran on, was restarted, or was fed
-//! the whole database in between.
+//! The fence accepts and rejects the same deltas on every node, whether the node kept running,
+//! restarted, or installed a snapshot.
 //!
-//! Nodes do not propose what the fence rejects if they can help it, so the test puts such entries
-//! into the logs of stopped nodes: the same into each, as if a leader had replicated them.
+//! A leader normally avoids proposing a delta that the fence would reject. The test therefore
+//! appends such entries to the logs of stopped nodes, identically on each, as if a leader had
+//! replicated them.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,15 +16,14 @@ use openraft::storage::{IOFlushed, RaftLogStorage};
 use raft::log::{Log, LogIdentity, LogOptions, RealFiles};
 use raft::{Entry, Member, Payload, log_id_of, position_of};
 use wal::{
-    ClusterId, CommitTime, DatabaseHash, Delta, DeltaHeader, DeltaWriter, Encoding, PageCount,
-    PageNumber, PageSize, Part, Position,
+    Chunk, ClusterId, CommitTime, DatabaseHash, Delta, DeltaHeader, DeltaWriter, Encoding,
+    PageCount, PageNumber, PageSize, Position,
 };
-use wal_tests::apart::simulated;
-use wal_tests::linked::{LinkedCluster, PATIENCE};
+use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::links::Rule;
 use wal_tests::seed::{Random, seed};
+use wal_tests::subprocess::simulated;
 
-/// What an entry carries.
 type Content = EntryPayload<Payload, u64, Member>;
 
 const SEGMENT_BYTES: u64 = 1 << 20;
@@ -34,23 +34,23 @@ fn tune(options: &mut NodeOptions) {
     options.checkpoint_wal_bytes = 256 << 10;
 }
 
-/// Makes entries that look like a leader's and must not have an effect.
+/// Forges entries that look like a leader's but must have no effect.
 struct Forger {
     cluster: ClusterId,
     sequence: u64,
-    /// The hash after the last data entries of the log: a delta on one of them that names another
-    /// is refused before any fence.
+    /// The database hash after each of the last data entries. A delta that is based on one of them
+    /// but carries a different hash is rejected before it reaches the fence.
     hashes: BTreeMap<Position, DatabaseHash>,
-    /// The kinds of entries that have to come before any comes again: whatever the seed, four
-    /// rounds have them all.
+    /// The kinds of entry not yet used in this cycle. Drawing without replacement covers every kind
+    /// within four rounds, for any seed.
     kinds_left: Vec<usize>,
     random: Random,
 }
 
 impl Forger {
-    /// The payloads of some entries, given the base of a delta that would be accepted now.
+    /// Generates a few payloads. `base` is the base position that the fence would accept now.
     fn payloads(&mut self, base: Position) -> Vec<Content> {
-        let whole = Part::WHOLE;
+        let whole = Chunk::WHOLE;
         let mut payloads = Vec::new();
         for _ in 0..2 + self.random.below(3) {
             self.sequence += 1;
@@ -66,16 +66,16 @@ impl Forger {
                 0 => payloads.push(self.delta(None, whole)),
                 1 => payloads.push(self.delta(Some(stale), whole)),
                 2 => payloads.push(self.delta(Some(future), whole)),
-                // Parts without the ones before them, and stages that nobody completes.
-                3 => payloads.push(self.delta(Some(base), Part { number: 2, of: 2 })),
-                4 => payloads.push(self.delta(Some(base), Part { number: 1, of: 2 })),
+                // Chunks without their predecessors, and transactions that are never completed.
+                3 => payloads.push(self.delta(Some(base), Chunk { number: 2, of: 2 })),
+                4 => payloads.push(self.delta(Some(base), Chunk { number: 1, of: 2 })),
                 5 => {
-                    payloads.push(self.delta(Some(base), Part { number: 1, of: 3 }));
-                    payloads.push(EntryPayload::Normal(Payload::mark()));
-                    payloads.push(self.delta(Some(base), Part { number: 3, of: 3 }));
+                    payloads.push(self.delta(Some(base), Chunk { number: 1, of: 3 }));
+                    payloads.push(EntryPayload::Normal(Payload::noop()));
+                    payloads.push(self.delta(Some(base), Chunk { number: 3, of: 3 }));
                 }
                 6 => payloads.push(EntryPayload::Blank),
-                _ => payloads.push(EntryPayload::Normal(Payload::mark())),
+                _ => payloads.push(EntryPayload::Normal(Payload::noop())),
             }
         }
         payloads
@@ -85,11 +85,11 @@ impl Forger {
         if self.kinds_left.is_empty() {
             self.kinds_left.extend(0..8);
         }
-        let place = self.random.below(self.kinds_left.len());
-        self.kinds_left.swap_remove(place)
+        let index = self.random.below(self.kinds_left.len());
+        self.kinds_left.swap_remove(index)
     }
 
-    fn delta(&mut self, base: Option<Position>, part: Part) -> Content {
+    fn delta(&mut self, base: Option<Position>, chunk: Chunk) -> Content {
         let size = PageSize::DEFAULT;
         let header = DeltaHeader {
             cluster: self.cluster,
@@ -99,24 +99,24 @@ impl Forger {
             base,
             page_size: size,
             page_count: PageCount(1),
-            hash_before: match base.filter(|_| part.is_first()) {
+            hash_before: match base.filter(|_| chunk.is_first()) {
                 Some(base) => self.hashes.get(&base).copied().unwrap_or_default(),
                 None => DatabaseHash(0),
             },
             hash_after: DatabaseHash(0),
-            part,
+            chunk,
             time: CommitTime::default(),
         };
         let mut delta = DeltaWriter::new(header, Encoding::Raw);
-        // Whoever writes this page has lost its database.
+        // Applying this page would destroy the database.
         delta.push(PageNumber::FIRST, &vec![0xee; size.len()]);
         EntryPayload::Normal(Payload(delta.finish()))
     }
 }
 
-/// Appends entries to the log of a stopped node; with `committed` the node is told that they are.
+/// Appends entries to the log of a stopped node, and marks them committed if `committed` is set.
 fn append(
-    cluster: &LinkedCluster,
+    cluster: &InProcessCluster,
     dir: &Path,
     identity: LogIdentity,
     entries: Vec<Entry>,
@@ -147,7 +147,7 @@ fn open(dir: &Path, identity: LogIdentity) -> Log {
     Log::open(Arc::new(files), identity, sizes).unwrap()
 }
 
-/// The last entry of the log, and the last data entry, of a stopped node.
+/// Returns the positions of a stopped node's last entry and last data entry.
 fn ends(dir: &Path, identity: LogIdentity, data_index: u64) -> (Position, Position) {
     let log = open(dir, identity);
     let data = log.read_blocking(data_index, data_index, 1).unwrap();
@@ -156,8 +156,8 @@ fn ends(dir: &Path, identity: LogIdentity, data_index: u64) -> (Position, Positi
     ends
 }
 
-/// The hashes after the last data entry of a stopped node, and after the entry before it if that is
-/// one as well.
+/// Returns the database hash after a stopped node's last data entry, and after the preceding entry
+/// if that is also a data entry.
 fn hashes(dir: &Path, identity: LogIdentity, data_index: u64) -> BTreeMap<Position, DatabaseHash> {
     let log = open(dir, identity);
     let entries = [data_index - 1, data_index]
@@ -176,10 +176,11 @@ fn hashes(dir: &Path, identity: LogIdentity, data_index: u64) -> BTreeMap<Positi
     hashes
 }
 
-/// Stops all nodes at the same place, puts the same entries into their logs, and starts them.
-fn forge(cluster: &mut LinkedCluster, forger: &mut Forger) {
+/// Stops all nodes at the same index, appends the same forged entries to each log, and restarts
+/// them.
+fn forge(cluster: &mut InProcessCluster, forger: &mut Forger) {
     cluster.wait_converged();
-    // Nobody can be elected while they stop one after the other.
+    // Prevent an election while the nodes stop one by one.
     cluster.links().set_all(Rule::Cut);
     let data_index = cluster.status(0).data_index;
     let identities: Vec<LogIdentity> = (0..3)
@@ -210,7 +211,7 @@ fn forge(cluster: &mut LinkedCluster, forger: &mut Forger) {
     for node in 0..3 {
         let found = ends(&dirs[node], identities[node], data_index);
         assert_eq!(found, (last, base), "node {}", node + 1);
-        // One that knows they are committed passes them when it starts, the others when Raft says.
+        // Entries marked committed are applied at startup; the others when Raft commits them.
         let committed = forger.random.below(2) == 0;
         append(
             cluster,
@@ -229,14 +230,14 @@ fn forge(cluster: &mut LinkedCluster, forger: &mut Forger) {
     for node in 0..3 {
         let status = cluster.status(node);
         assert_eq!(status.out_of_service, None);
-        assert_eq!(status.data_index, data_index, "nothing of it had an effect");
+        assert_eq!(status.data_index, data_index, "a forged entry was applied");
         assert!(status.applied_index > last.index);
     }
 }
 
-/// Keeps a follower away until it needs the whole database. It is stopped, for what is on its way
-/// to a follower that is only cut off may arrive later.
-fn feed_database(cluster: &mut LinkedCluster) {
+/// Stops a follower until it needs a snapshot. A partition is not enough, because entries in
+/// transit could still arrive later.
+fn force_snapshot(cluster: &mut InProcessCluster) {
     let leader = cluster.wait_leader();
     let slow = (leader + 1) % 3;
     let end = cluster.status(slow).last_log_index;
@@ -244,7 +245,7 @@ fn feed_database(cluster: &mut LinkedCluster) {
     cluster.wait("the log to be purged", |cluster| {
         let leader = cluster.wait_leader();
         let _ = cluster.commit(leader, &["INSERT INTO t(v) VALUES(hex(randomblob(8000)))"]);
-        // Whoever leads when the follower is back.
+        // Either of the other nodes may be the leader when the follower returns.
         let others = (0..3).filter(|&node| node != slow);
         let purged = others.map(|node| cluster.status(node).purged_index);
         match purged.min() {
@@ -254,20 +255,20 @@ fn feed_database(cluster: &mut LinkedCluster) {
     });
     cluster.start_node(slow);
     cluster.wait_converged();
-    cluster.wait("the end of the transfer", |cluster| {
+    cluster.wait("the snapshot to be installed", |cluster| {
         match cluster.status(slow).purged_index {
             purged if purged > end => Ok(()),
-            purged => Err(format!("it was at {end}, its log begins at {purged}")),
+            purged => Err(format!("last index was {end}, log starts at {purged}")),
         }
     });
 }
 
 #[test]
-fn nodes_that_were_restarted_or_fed_the_database_reject_and_accept_like_the_others() {
+fn fence_is_consistent_across_restarts_and_snapshots() {
     simulated(|| {
         let mut random = Random::new(seed());
         let rounds = std::env::var("WAL_ROUNDS").map_or(4, |rounds| rounds.parse().unwrap());
-        let mut cluster = LinkedCluster::start(3, 1, tune);
+        let mut cluster = InProcessCluster::start(3, 1, tune);
         let leader = cluster.wait_leader();
         let _ = cluster.commit(leader, &["CREATE TABLE t(id INTEGER PRIMARY KEY, v TEXT)"]);
         let id = u128::from_str_radix(&cluster.status(leader).cluster_id, 16).unwrap();
@@ -285,11 +286,16 @@ fn nodes_that_were_restarted_or_fed_the_database_reject_and_accept_like_the_othe
             forge(&mut cluster, &mut forger);
             for _ in 0..random.below(3) {
                 let leader = cluster.wait_leader();
-                let read = cluster.query(leader, Level::Strong, "SELECT count(*) FROM t", PATIENCE);
+                let read = cluster.query(
+                    leader,
+                    Level::Strong,
+                    "SELECT count(*) FROM t",
+                    WAIT_TIMEOUT,
+                );
                 assert!(read.is_ok(), "{read:?}");
             }
             match random.below(3) {
-                0 => feed_database(&mut cluster),
+                0 => force_snapshot(&mut cluster),
                 1 => {
                     let node = random.below(3);
                     cluster.stop(node);
@@ -302,15 +308,15 @@ fn nodes_that_were_restarted_or_fed_the_database_reject_and_accept_like_the_othe
                     cluster.heal();
                 }
             }
-            // The next delta's base is from before all this.
+            // The base of the next delta predates the forged entries and the fault.
             let leader = cluster.wait_leader();
             let _ = cluster.commit(leader, &["INSERT INTO t(v) VALUES('after')"]);
             let _ = cluster.assert_identical();
         }
-        // A membership change, and a node that never saw the entries that were rejected.
+        // Finish with a membership change that adds a node that never saw the rejected entries.
         cluster.start_node(3);
         let leader = cluster.wait_leader();
-        cluster.wait("the fourth node to vote", |cluster| {
+        cluster.wait("the fourth node to become a voter", |cluster| {
             let members = cluster.status(leader).members;
             let voters = members.iter().filter(|member| member.voter).count();
             (voters == 4)

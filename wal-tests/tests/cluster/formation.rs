@@ -1,17 +1,17 @@
-//! Clusters form although nodes die while they do, and take back a node that has lost its disk.
+//! Cluster formation: bootstrap while nodes are killed, and rejoining after the loss of a disk.
 
 use std::time::Duration;
 
-use wal_tests::apart::simulated;
-use wal_tests::linked::{LinkedCluster, PATIENCE};
+use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::seed::{Random, seed};
+use wal_tests::subprocess::simulated;
 
-/// How the nodes find together: all at once, or two of them join the first.
-const WAYS: [(usize, usize); 2] = [(3, 0), (1, 2)];
+/// Pairs of (bootstrapping, joining) nodes: all three bootstrap together, or two join the first.
+const FORMATIONS: [(usize, usize); 2] = [(3, 0), (1, 2)];
 
-/// Checks that all nodes are voters of one cluster, and that it works.
+/// Asserts that all nodes are voters of the same cluster and that each accepts a write.
 #[track_caller]
-fn assert_one_cluster(cluster: &LinkedCluster) {
+fn assert_one_cluster(cluster: &InProcessCluster) {
     cluster.wait("all nodes to be voters", |cluster| {
         for node in 0..cluster.size() {
             let status = cluster.status(node);
@@ -25,11 +25,11 @@ fn assert_one_cluster(cluster: &LinkedCluster) {
     let id = |node| cluster.status(node).cluster_id;
     for node in 0..cluster.size() {
         assert_eq!(id(node), id(0), "node {}", node + 1);
-        // One that was killed just now may be asked over a connection to its life before.
+        // Retry: a request may use a stale connection to a node that has just restarted.
         cluster.wait("a write to be served", |cluster| {
             let sql = ["CREATE TABLE IF NOT EXISTS t(v)", "INSERT INTO t VALUES(1)"];
-            let served = cluster.execute(node, &sql, PATIENCE);
-            served.map(drop).map_err(|refusal| refusal.to_string())
+            let response = cluster.execute(node, &sql, WAIT_TIMEOUT);
+            response.map(drop).map_err(|error| error.to_string())
         });
     }
     cluster.assert_identical();
@@ -37,11 +37,11 @@ fn assert_one_cluster(cluster: &LinkedCluster) {
 
 #[test]
 #[ignore = "long: cargo test-all"]
-fn nodes_that_are_killed_while_they_find_together_form_exactly_one_cluster() {
+fn crashes_during_bootstrap_form_one_cluster() {
     simulated(|| {
         let mut random = Random::new(seed());
-        for (nodes, spares) in WAYS.repeat(4) {
-            let mut cluster = LinkedCluster::prepare(nodes, spares, |_| {});
+        for (nodes, spares) in FORMATIONS.repeat(4) {
+            let mut cluster = InProcessCluster::prepare(nodes, spares, |_| {});
             (0..3).for_each(|node| cluster.start_node(node));
             for _ in 0..6 {
                 std::thread::sleep(Duration::from_millis(random.below(700) as u64));
@@ -55,10 +55,10 @@ fn nodes_that_are_killed_while_they_find_together_form_exactly_one_cluster() {
 }
 
 #[test]
-fn a_node_that_lost_its_directory_takes_its_own_place_again() {
+fn wiped_node_rejoins_with_new_raft_id() {
     simulated(|| {
-        for (nodes, spares) in WAYS {
-            let mut cluster = LinkedCluster::prepare(nodes, spares, |_| {});
+        for (nodes, spares) in FORMATIONS {
+            let mut cluster = InProcessCluster::prepare(nodes, spares, |_| {});
             (0..3).for_each(|node| cluster.start_node(node));
             assert_one_cluster(&cluster);
             let mut ids = vec![cluster.status(2).raft_id];
@@ -68,10 +68,10 @@ fn a_node_that_lost_its_directory_takes_its_own_place_again() {
                 cluster.start_node(2);
                 assert_one_cluster(&cluster);
                 let id = cluster.status(2).raft_id;
-                assert!(!ids.contains(&id), "{id} is used again: {ids:?}");
+                assert!(!ids.contains(&id), "Raft id {id} was reused: {ids:?}");
                 ids.push(id);
             }
-            // With an old id still a voter, these two would not be a majority of it and them.
+            // If an old Raft id were still a voter, the two remaining nodes would have no quorum.
             cluster.kill(2);
             let leader = cluster.wait_leader();
             let _ = cluster.commit(leader, &["INSERT INTO t VALUES(2)"]);

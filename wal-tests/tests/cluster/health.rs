@@ -4,15 +4,20 @@ use std::thread::sleep;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use node::{Check, Problem, Severity};
-use wal_tests::apart::simulated;
-use wal_tests::linked::LinkedCluster;
+use wal_tests::in_process::InProcessCluster;
 use wal_tests::links::Rule;
+use wal_tests::subprocess::simulated;
 
 /// The simulated time within which every node knows of a change.
 const PROPAGATION: Duration = Duration::from_secs(3);
 
 /// The problem that `observer` shows for a check on `node`.
-fn problem(cluster: &LinkedCluster, observer: usize, check: Check, node: usize) -> Option<Problem> {
+fn problem(
+    cluster: &InProcessCluster,
+    observer: usize,
+    check: Check,
+    node: usize,
+) -> Option<Problem> {
     let name = cluster.status(node).name;
     let mut findings = cluster.node(observer).health().findings.into_iter();
     let found = findings.find(|it| it.check == check.name() && it.node == name);
@@ -20,9 +25,9 @@ fn problem(cluster: &LinkedCluster, observer: usize, check: Check, node: usize) 
 }
 
 #[test]
-fn reports_and_watchdogs_reach_other_nodes_while_a_member_is_dead() {
+fn problems_propagate_while_member_is_down() {
     simulated(|| {
-        let mut cluster = LinkedCluster::start(3, 0, |_| {});
+        let mut cluster = InProcessCluster::start(3, 0, |_| {});
         cluster.kill(2);
         let seen = || {
             sleep(PROPAGATION);
@@ -48,12 +53,12 @@ fn reports_and_watchdogs_reach_other_nodes_while_a_member_is_dead() {
 }
 
 #[test]
-fn a_follower_shows_the_leaders_recovery_window_and_archive_lag() {
+fn follower_reports_leader_archive_status() {
     simulated(|| {
-        let cluster = LinkedCluster::start(3, 0, |options| options.is_archived = true);
+        let cluster = InProcessCluster::start(3, 0, |options| options.is_archived = true);
         let leader = cluster.wait_leader();
         let follower = (leader + 1) % 3;
-        cluster.node(leader).note_archive(|status| {
+        cluster.node(leader).update_archive_status(|status| {
             status.recovery_window = Some((UNIX_EPOCH, UNIX_EPOCH + Duration::from_secs(1)));
             status.unarchived_since = Some(Instant::now());
         });
@@ -69,9 +74,9 @@ fn a_follower_shows_the_leaders_recovery_window_and_archive_lag() {
 }
 
 #[test]
-fn a_member_that_responds_but_stops_applying_is_reported() {
+fn stalled_member_is_reported() {
     simulated(|| {
-        let cluster = LinkedCluster::start(3, 0, |_| {});
+        let cluster = InProcessCluster::start(3, 0, |_| {});
         let leader = cluster.wait_leader();
         let (stalled, observer) = ((leader + 1) % 3, (leader + 2) % 3);
         cluster.links().set_pair(leader, stalled, Rule::Cut);

@@ -1,26 +1,26 @@
-//! Whole clusters inside one process: on simulated time, and joined by links that the test controls;
-//! and one of real processes.
+//! Cluster tests. The nodes run in one process, on simulated time, over links that the test
+//! controls. Only `smoke` uses real processes.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
-mod closing;
-mod errands;
+mod chaos;
+mod chunks;
 mod fence;
-mod flight;
 mod formation;
+mod forwarding;
 mod health;
-mod keys;
-mod load_permits;
+mod hostile_peers;
+mod idempotency;
+mod in_flight;
+mod load_auth;
 mod members;
+mod no_leader;
 mod partition;
-mod parts;
 mod reads;
 mod settings;
+mod shutdown;
 mod simulation;
 mod smoke;
-mod storm;
-mod strangers;
-mod vacancy;
 mod writers;
 
-wal_tests::take_over!();
+wal_tests::intercept_libc!();

@@ -1,15 +1,15 @@
-//! Members that go away: for a while, for too long, and in the middle of a change.
+//! Member failures: short outages, reaping after long ones, and failure during a membership change.
 
 use std::time::Duration;
 
-use node::{Level, MemberRole, Refusal};
-use wal_tests::apart::simulated;
-use wal_tests::linked::{LinkedCluster, PATIENCE};
+use node::{Level, MemberRole, RequestError};
+use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::links::Rule;
+use wal_tests::subprocess::simulated;
 
-/// Waits until these nodes agree on the members; the leader counts as a voter.
+/// Waits until the nodes in `at` report the expected members. The leader counts as a voter.
 #[track_caller]
-fn wait_members(cluster: &LinkedCluster, at: &[usize], expected: &[(&str, MemberRole)]) {
+fn wait_members(cluster: &InProcessCluster, at: &[usize], expected: &[(&str, MemberRole)]) {
     cluster.wait(&format!("the members {expected:?}"), |cluster| {
         for &node in at {
             let members = cluster.status(node).members;
@@ -38,9 +38,9 @@ const ALL: [(&str, MemberRole); 4] = [
 
 #[test]
 #[ignore = "long: cargo test-all"]
-fn silent_members_are_removed_each_after_its_own_time_and_never_a_majority() {
+fn unreachable_members_are_reaped_after_timeout() {
     simulated(|| {
-        let mut cluster = LinkedCluster::prepare(1, 3, |options| {
+        let mut cluster = InProcessCluster::prepare(1, 3, |options| {
             options.reap_voters = Duration::from_secs(30);
             options.reap_replicas = Duration::from_secs(20);
             options.replica = options.name.as_deref() == Some("node4");
@@ -49,7 +49,7 @@ fn silent_members_are_removed_each_after_its_own_time_and_never_a_majority() {
         wait_members(&cluster, &[0, 1, 2, 3], &ALL);
         let _ = cluster.commit(0, &["CREATE TABLE t(v)"]);
         let is_kept_for =
-            |cluster: &LinkedCluster, seconds: u64, expected: &[(&str, MemberRole)]| {
+            |cluster: &InProcessCluster, seconds: u64, expected: &[(&str, MemberRole)]| {
                 std::thread::sleep(Duration::from_secs(seconds));
                 wait_members(cluster, &[0], expected);
             };
@@ -61,13 +61,13 @@ fn silent_members_are_removed_each_after_its_own_time_and_never_a_majority() {
         is_kept_for(&cluster, 28, &ALL[..3]);
         std::thread::sleep(Duration::from_secs(4));
         wait_members(&cluster, &[0, 1], &ALL[..2]);
-        // Of two, one is no majority: it is silent, and it stays.
+        // One of two voters is not a majority, so the unreachable voter is not reaped.
         cluster.kill(1);
         std::thread::sleep(Duration::from_secs(100));
         cluster.start_node(1);
         wait_members(&cluster, &[0, 1], &ALL[..2]);
         let _ = cluster.commit(1, &["INSERT INTO t VALUES(1)"]);
-        // Who joins a leader of long standing is not silent because nothing was heard of it before.
+        // The reap timeout of a new member starts when it joins, not when the leader was elected.
         cluster.start_node(3);
         let with_replica = [ALL[0], ALL[1], ALL[3]];
         wait_members(&cluster, &[0, 1, 3], &with_replica);
@@ -75,16 +75,16 @@ fn silent_members_are_removed_each_after_its_own_time_and_never_a_majority() {
     });
 }
 
-fn rows(cluster: &LinkedCluster, row: &str) -> usize {
+fn rows(cluster: &InProcessCluster, row: &str) -> usize {
     let sql = format!("SELECT v FROM t WHERE v = '{row}'");
-    let found = cluster.query(0, Level::Linearizable, &sql, PATIENCE);
-    crate::flight::fixture::texts(&found.unwrap(), 0).len()
+    let found = cluster.query(0, Level::Linearizable, &sql, WAIT_TIMEOUT);
+    crate::in_flight::fixture::texts(&found.unwrap(), 0).len()
 }
 
 #[test]
-fn a_write_at_the_moment_at_which_the_leader_dies_is_told_what_became_of_it() {
+fn write_during_leader_crash_reports_true_outcome() {
     simulated(|| {
-        let mut cluster = LinkedCluster::start(3, 0, |_| {});
+        let mut cluster = InProcessCluster::start(3, 0, |_| {});
         let _ = cluster.commit(0, &["CREATE TABLE t(v UNIQUE)"]);
         let mut unknown = 0;
         for round in 0..20 {
@@ -92,35 +92,36 @@ fn a_write_at_the_moment_at_which_the_leader_dies_is_told_what_became_of_it() {
             let row = format!("round {round}");
             cluster.kill(leader);
             let sql = format!("INSERT INTO t VALUES('{row}')");
-            let outcome = cluster.execute((leader + 1) % 3, &[&sql], PATIENCE);
+            let outcome = cluster.execute((leader + 1) % 3, &[&sql], WAIT_TIMEOUT);
             cluster.start_node(leader);
             cluster.wait_ready();
             match outcome {
                 Ok(_) => assert_eq!(rows(&cluster, &row), 1, "{row} was acknowledged"),
-                Err(Refusal::LeaderNotFound) => assert_eq!(rows(&cluster, &row), 0),
-                // It was on its way to the leader, which took what became of it to its grave.
-                Err(Refusal::Unknown(_)) => {
+                Err(RequestError::LeaderNotFound) => assert_eq!(rows(&cluster, &row), 0),
+                // The write was forwarded, and the leader died without replying.
+                Err(RequestError::Unknown(_)) => {
                     assert!(rows(&cluster, &row) <= 1);
                     unknown += 1;
                 }
                 other => panic!("{other:?}"),
             }
         }
-        println!("{unknown} of 20 writes reached the leader that was dead already");
+        println!("{unknown} of 20 writes were forwarded to the dead leader");
     });
 }
 
 #[test]
-fn the_next_leader_finishes_a_change_that_was_left_half_done() {
+fn new_leader_completes_interrupted_membership_change() {
     simulated(|| {
-        let mut cluster = LinkedCluster::start(5, 0, |_| {});
+        let mut cluster = InProcessCluster::start(5, 0, |_| {});
         let _ = cluster.commit(0, &["CREATE TABLE t(v)"]);
         cluster.wait_converged();
         let leader = cluster.wait_leader();
         let others: Vec<usize> = (0..5).filter(|&node| node != leader).collect();
         let (removed, away) = (others[0], &others[2..]);
-        // The first entry needs a majority of the new members too, and the leader reaches but one of
-        // them: it is in the logs of the leader, that one, and the node that is to go.
+        // The joint configuration also needs a majority of the new voters, and the leader reaches
+        // only one of the others. The entry is therefore in three logs: the leader's, that voter's,
+        // and the log of the node being removed.
         away.iter()
             .for_each(|&node| cluster.links().set_around(node, Rule::Cut));
         let (node, name) = (cluster.node(leader), format!("node{}", removed + 1));
@@ -128,8 +129,11 @@ fn the_next_leader_finishes_a_change_that_was_left_half_done() {
             node.remove_member(name, true, Duration::from_millis(500), None)
                 .await
         });
-        assert!(cluster.join(removal).is_err(), "it is not complete");
-        let index = |cluster: &LinkedCluster, node| cluster.status(node).membership_index;
+        assert!(
+            cluster.join(removal).is_err(),
+            "the removal must not complete"
+        );
+        let index = |cluster: &InProcessCluster, node| cluster.status(node).membership_index;
         cluster.wait("the first entry to arrive", |cluster| {
             let first = index(cluster, leader);
             let reached = [removed, others[1]].map(|node| index(cluster, node));
@@ -143,8 +147,8 @@ fn the_next_leader_finishes_a_change_that_was_left_half_done() {
                 cluster.links().set_pair(node, other, Rule::Open);
             }
         }
-        // Three of the four that stay are enough, whatever has become of the one that led.
-        cluster.wait("the change to be finished", |cluster| {
+        // Three of the four remaining voters are a quorum, even without the old leader.
+        cluster.wait("the membership change to complete", |cluster| {
             for &node in &others[1..] {
                 let status = cluster.status(node);
                 let voters = status.members.iter().filter(|member| member.voter).count();
@@ -156,9 +160,9 @@ fn the_next_leader_finishes_a_change_that_was_left_half_done() {
             Ok(())
         });
         cluster.heal();
-        cluster.wait("the removed node to know", |cluster| {
-            let sentence = cluster.status(removed).removed;
-            sentence.map(drop).ok_or_else(|| "it does not".to_owned())
+        cluster.wait("the removed node to learn of its removal", |cluster| {
+            let reason = cluster.status(removed).removed;
+            reason.map(drop).ok_or_else(|| "not yet".to_owned())
         });
         cluster.stop(removed);
         cluster.wait_leader();

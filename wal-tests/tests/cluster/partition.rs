@@ -1,56 +1,58 @@
-//! Nodes that cannot all reach each other, or stand still: the others go on, the one that is alone
-//! refuses what it cannot keep, and in the end all have the same bytes.
+//! Network partitions and paused nodes: the majority stays available, the isolated node rejects
+//! requests that it cannot guarantee, and all nodes end up byte-identical.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use node::{Level, MemberRole, NodeOptions, Refusal};
+use node::{Level, MemberRole, NodeOptions, RequestError};
 use rustls::pki_types::PrivatePkcs8KeyDer;
-use wal_tests::apart::simulated;
-use wal_tests::linked::{LinkedCluster, PATIENCE};
+use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::links::Rule;
 use wal_tests::seed::{Random, seed};
+use wal_tests::subprocess::simulated;
 
 use crate::writers::Writers;
 
-/// Enough for every writer to have been through several groups.
+/// Enough rows for every writer to take part in several batches.
 const ROWS: usize = 40;
 
-fn begin(tune: impl Fn(&mut NodeOptions)) -> (LinkedCluster, Writers) {
-    let cluster = LinkedCluster::start(3, 0, tune);
+fn begin(tune: impl Fn(&mut NodeOptions)) -> (InProcessCluster, Writers) {
+    let cluster = InProcessCluster::start(3, 0, tune);
     let writers = Writers::start(&cluster, 4, &mut Random::new(seed()));
     (cluster, writers)
 }
 
-/// A node that leads nobody and hears nobody who does serves only its own copy.
+/// Asserts that a node without a leader serves only reads at level `none`.
 #[track_caller]
-fn assert_leaderless(cluster: &LinkedCluster, node: usize) {
+fn assert_leaderless(cluster: &InProcessCluster, node: usize) {
     let short = Duration::from_millis(400);
     let count = "SELECT count(*) FROM item";
     for level in [Level::Weak, Level::Linearizable, Level::Strong] {
-        let answer = cluster.query(node, level, count, short);
-        assert!(answer.is_err(), "{level:?}: {answer:?}");
+        let result = cluster.query(node, level, count, short);
+        assert!(result.is_err(), "{level:?}: {result:?}");
     }
     let insert = "INSERT INTO item(key, payload) VALUES('cut off', '')";
     let outcome = cluster.execute(node, &[insert], short);
-    let is_refused = matches!(
+    let is_rejected = matches!(
         outcome,
-        Err(Refusal::LeaderNotFound | Refusal::NotCommitted(_) | Refusal::Unknown(_))
+        Err(RequestError::LeaderNotFound
+            | RequestError::NotCommitted(_)
+            | RequestError::Unknown(_))
     );
-    assert!(is_refused, "{outcome:?}");
+    assert!(is_rejected, "{outcome:?}");
     assert!(cluster.query(node, Level::None, count, short).is_ok());
 }
 
 #[test]
-fn the_others_go_on_without_a_leader_that_is_cut_off() {
+fn majority_replaces_isolated_leader() {
     simulated(|| {
         let (cluster, writers) = begin(|_| {});
         let old = cluster.wait_leader();
         cluster.cut_off(old);
         cluster.wait_leader_other_than(old);
-        // At once: nobody is elected before the old leader's time is up.
+        // No wait is needed: a new leader is elected only after the old lease has expired.
         assert_leaderless(&cluster, old);
         writers.wait_more(&cluster, ROWS);
         writers.finish(&cluster);
@@ -58,7 +60,7 @@ fn the_others_go_on_without_a_leader_that_is_cut_off() {
 }
 
 #[test]
-fn a_leader_whose_words_do_not_arrive_is_replaced_although_it_hears_the_others() {
+fn leader_that_cannot_send_is_replaced() {
     simulated(|| {
         let (cluster, writers) = begin(|_| {});
         let old = cluster.wait_leader();
@@ -72,7 +74,7 @@ fn a_leader_whose_words_do_not_arrive_is_replaced_although_it_hears_the_others()
 }
 
 #[test]
-fn a_leader_that_hears_nobody_is_replaced_although_the_others_hear_it() {
+fn leader_that_cannot_receive_is_replaced() {
     simulated(|| {
         let (cluster, writers) = begin(|_| {});
         let old = cluster.wait_leader();
@@ -86,28 +88,28 @@ fn a_leader_that_hears_nobody_is_replaced_although_the_others_hear_it() {
 }
 
 #[test]
-fn writes_go_on_when_two_nodes_reach_each_other_only_by_way_of_the_third() {
+fn writes_continue_under_bridge_partition() {
     simulated(|| {
         let (cluster, writers) = begin(|_| {});
         let leader = cluster.wait_leader();
         let (cut, bridge) = ((leader + 1) % 3, (leader + 2) % 3);
         cluster.links().set_pair(leader, cut, Rule::Cut);
         writers.wait_more(&cluster, 2 * ROWS);
-        // The bridge reaches everybody, so whatever is asked of it is served.
+        // The bridge node reaches both others, so it can serve every request.
         for _ in 0..3 {
             let count = "SELECT count(*) FROM item";
-            let served = cluster.query(bridge, Level::Linearizable, count, PATIENCE);
-            assert!(served.is_ok(), "{served:?}");
+            let response = cluster.query(bridge, Level::Linearizable, count, WAIT_TIMEOUT);
+            assert!(response.is_ok(), "{response:?}");
         }
-        // And when the one that everybody reaches is asked to lead, all three work.
+        // With the bridge node as the leader, all three nodes are available.
         cluster.wait("the bridge to lead", |cluster| {
             let to = Some(format!("node{}", bridge + 1));
-            let asked = cluster.at(bridge, |node| async move {
+            let transfer = cluster.at(bridge, |node| async move {
                 node.step_down(to, true, Duration::from_secs(2), None).await
             });
-            let answer = cluster.join(asked);
+            let result = cluster.join(transfer);
             let leads = cluster.leader() == Some(bridge);
-            leads.then_some(()).ok_or_else(|| format!("{answer:?}"))
+            leads.then_some(()).ok_or_else(|| format!("{result:?}"))
         });
         writers.wait_more(&cluster, ROWS);
         writers.finish(&cluster);
@@ -116,7 +118,7 @@ fn writes_go_on_when_two_nodes_reach_each_other_only_by_way_of_the_third() {
 
 #[test]
 #[ignore = "long: cargo test-all"]
-fn a_leader_that_stood_still_finds_that_the_others_went_on() {
+fn paused_leader_is_replaced() {
     simulated(|| {
         let (cluster, writers) = begin(|_| {});
         for _ in 0..5 {
@@ -132,7 +134,7 @@ fn a_leader_that_stood_still_finds_that_the_others_went_on() {
 }
 
 #[test]
-fn a_node_whose_disk_was_wiped_is_filled_again_while_another_one_is_cut_off_in_turn() {
+fn wiped_node_recovers_and_restores_quorum() {
     simulated(|| {
         let (mut cluster, writers) = begin(|options| {
             options.log_segment_bytes = 1 << 20;
@@ -144,11 +146,11 @@ fn a_node_whose_disk_was_wiped_is_filled_again_while_another_one_is_cut_off_in_t
         cluster.wipe(wiped);
         writers.wait_more(&cluster, ROWS);
         cluster.start_node(wiped);
-        // It must be a full member again, for the cluster now depends on it.
-        cluster.wait("the wiped node to have its vote for good", |cluster| {
-            let status = cluster.status(cluster.leader().ok_or("none leads")?);
+        // The wiped node must be a voter again, because the quorum is about to depend on it.
+        cluster.wait("the wiped node to become a voter", |cluster| {
+            let status = cluster.status(cluster.leader().ok_or("no leader")?);
             let voters = status.members.iter().filter(|member| member.voter).count();
-            // While the change is under way, the place that it had before is there too.
+            // During the membership change, the node's old Raft id is still listed.
             let is_done = (voters, status.members.len()) == (3, 3)
                 && status.committed_index >= status.membership_index
                 && cluster.status(wiped).role == MemberRole::Voter;
@@ -162,23 +164,23 @@ fn a_node_whose_disk_was_wiped_is_filled_again_while_another_one_is_cut_off_in_t
     });
 }
 
-/// Has something at this address that refuses every connection, and counts them.
+/// Listens on `addr`, refuses every connection and counts the attempts.
 async fn refuse(addr: SocketAddr, refused: Arc<AtomicUsize>) {
-    let made = rcgen::generate_simple_self_signed(["refuses".to_owned()]).unwrap();
-    let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
-    let config = quinn::ServerConfig::with_single_cert(vec![made.cert.into()], key.into());
+    let certified = rcgen::generate_simple_self_signed(["refuses".to_owned()]).unwrap();
+    let key = PrivatePkcs8KeyDer::from(certified.signing_key.serialize_der());
+    let config = quinn::ServerConfig::with_single_cert(vec![certified.cert.into()], key.into());
     let endpoint = quinn::Endpoint::server(config.unwrap(), addr).unwrap();
-    while let Some(call) = endpoint.accept().await {
+    while let Some(incoming) = endpoint.accept().await {
         refused.fetch_add(1, Ordering::Relaxed);
-        call.refuse();
+        incoming.refuse();
     }
 }
 
-/// Each call costs both sides the beginning of a handshake.
+/// Each connection attempt costs both sides the start of a handshake.
 #[test]
-fn a_peer_that_refuses_is_not_called_again_at_once() {
+fn reconnect_backs_off_after_refused_connection() {
     simulated(|| {
-        let mut cluster = LinkedCluster::start(3, 0, |_| {});
+        let mut cluster = InProcessCluster::start(3, 0, |_| {});
         let follower = (cluster.wait_leader() + 1) % 3;
         cluster.stop(follower);
         let addr = cluster.options(follower).raft_addr.parse().unwrap();
@@ -186,7 +188,7 @@ fn a_peer_that_refuses_is_not_called_again_at_once() {
         cluster.spawn(refuse(addr, Arc::clone(&refused)));
         std::thread::sleep(Duration::from_secs(10));
         let refused = refused.load(Ordering::Relaxed);
-        println!("{refused} calls in 10 s");
+        println!("{refused} connection attempts in 10 s");
         assert!((10..1000).contains(&refused), "{refused}");
     });
 }

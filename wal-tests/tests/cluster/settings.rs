@@ -1,21 +1,24 @@
-//! What a client sets for the whole cluster.
+//! Cluster-wide settings that a client changes with a pragma.
 
-use node::Answer;
-use wal_tests::apart::simulated;
-use wal_tests::linked::{LinkedCluster, PATIENCE};
+use node::StatementResult;
+use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
+use wal_tests::subprocess::simulated;
 
-/// Whether whoever leads refuses a row without a parent.
-fn is_enforced(cluster: &LinkedCluster) -> bool {
+/// Returns whether the current leader rejects a row that has no parent.
+fn is_enforced(cluster: &InProcessCluster) -> bool {
     let leader = cluster.wait_leader();
     let orphan = ["INSERT INTO child VALUES(99)"];
-    let served = cluster.execute(leader, &orphan, PATIENCE).unwrap();
-    matches!(served.reply.outcomes[0].answer, Answer::Failed(_))
+    let response = cluster.execute(leader, &orphan, WAIT_TIMEOUT).unwrap();
+    matches!(
+        response.reply.outcomes[0].result,
+        StatementResult::Failed(_)
+    )
 }
 
 #[test]
-fn foreign_keys_stay_as_a_client_has_set_them_whoever_leads() {
+fn foreign_keys_setting_survives_failover_and_restart() {
     simulated(|| {
-        let mut cluster = LinkedCluster::start(3, 0, |_| {});
+        let mut cluster = InProcessCluster::start(3, 0, |_| {});
         let leader = cluster.wait_leader();
         let schema = [
             "CREATE TABLE parent(id INTEGER PRIMARY KEY)",
@@ -41,7 +44,7 @@ fn foreign_keys_stay_as_a_client_has_set_them_whoever_leads() {
         for node in 0..3 {
             cluster.start_node(node);
         }
-        assert!(is_enforced(&cluster), "after a crash of all");
+        assert!(is_enforced(&cluster), "after all nodes crashed");
         let _ = cluster.commit(cluster.wait_leader(), &["PRAGMA foreign_keys(0);"]);
         assert!(!is_enforced(&cluster));
     });

@@ -1,14 +1,15 @@
-//! Whole clusters on simulated time, threads, network and disks; see `wal_tests::simulation`.
+//! Deterministic simulation of whole clusters, with simulated time, threads, network and disks. See
+//! `wal_tests::simulation`.
 //!
-//! `WAL_SIMULATIONS=n` runs so many new seeds, or as many as begin within `WAL_SECONDS`; what plays
-//! a bad one again is printed with it. The same in release and with more figures:
-//! `cargo run --release -p tools --bin simulate`.
+//! `WAL_SIMULATIONS=n` runs `n` new seeds, or as many as start within `WAL_SECONDS`. A failing seed
+//! is printed with the command that replays it. For a release build with more metrics, use `cargo
+//! run --release -p tools --bin simulate`.
 
 use std::process::Command;
 
 use wal_tests::seed::seed;
 
-/// Runs the program; whether it was satisfied, and what it printed.
+/// Runs the simulator. Returns whether it succeeded, and its standard output.
 fn simulate(arguments: &[&str]) -> (bool, String) {
     let output = Command::new(env!("CARGO_BIN_EXE_simulated_cluster"))
         .args(arguments)
@@ -19,22 +20,22 @@ fn simulate(arguments: &[&str]) -> (bool, String) {
     (output.status.success(), text)
 }
 
-/// The sum of a figure over all runs.
-fn figure(text: &str, name: &str) -> u64 {
+/// Returns the sum of a metric over all runs.
+fn metric(text: &str, name: &str) -> u64 {
     let line = text
         .lines()
         .find(|line| line.trim_start().starts_with(name));
-    let line = line.unwrap_or_else(|| panic!("{name} is printed"));
+    let line = line.unwrap_or_else(|| panic!("metric {name} is missing from the output"));
     let sum = line.trim_start().trim_start_matches(name);
     sum.split_whitespace().next().unwrap().parse().unwrap()
 }
 
 #[test]
 #[ignore = "long: cargo test-all"]
-fn clusters_keep_their_promises_whatever_goes_wrong() {
+fn clusters_preserve_invariants_under_faults() {
     let wanted = std::env::var("WAL_SIMULATIONS").ok();
     let wanted: Option<u64> = wanted.map(|seeds| seeds.parse().unwrap());
-    let (is_good, text) = match wanted {
+    let (passed, text) = match wanted {
         Some(seeds) => {
             let first = seed();
             let seeds = format!("{first}..{}", first + seeds - 1);
@@ -43,60 +44,63 @@ fn clusters_keep_their_promises_whatever_goes_wrong() {
         }
         None => simulate(&["--seeds", &format!("1..{SEEDS}"), "--within", SECONDS]),
     };
-    assert!(is_good, "the bad seeds and how to replay them are above");
-    let seeds = text.lines().filter(|line| line.contains(": good")).count() as u64;
+    assert!(passed, "see above for the failed seeds and replay commands");
+    let seeds = text
+        .lines()
+        .filter(|line| line.contains(": passed"))
+        .count() as u64;
     assert!(
-        figure(&text, "elections") > seeds,
-        "only the first election"
+        metric(&text, "elections") > seeds,
+        "no election occurred after the first"
     );
-    assert!(figure(&text, "acknowledged") > 100 * seeds);
-    if seeds >= SEEDS_THAT_SEE_ALL {
-        for what in ["installs", "cut off", "discarded", "refused", "unknown"] {
-            assert!(figure(&text, what) > 0, "nothing of {what} has happened");
+    assert!(metric(&text, "acknowledged") > 100 * seeds);
+    if seeds >= FULL_COVERAGE_SEEDS {
+        for what in ["installs", "truncated", "discarded", "rejected", "unknown"] {
+            assert!(metric(&text, what) > 0, "no `{what}` event occurred");
         }
     }
 }
 
 #[test]
 #[ignore = "long: cargo test-all"]
-fn a_seed_that_was_bad_once_is_good() {
-    for seed in SEEDS_THAT_FOUND {
-        let (is_good, _) = simulate(&["--seeds", &format!("{seed}..{seed}")]);
-        assert!(is_good);
+fn regression_seeds_pass() {
+    for seed in REGRESSION_SEEDS {
+        let (passed, _) = simulate(&["--seeds", &format!("{seed}..{seed}")]);
+        assert!(passed);
     }
 }
 
 #[test]
 #[ignore = "long: cargo test-all"]
-fn a_seed_gives_the_same_events_again() {
-    let (is_good, text) = simulate(&["--seeds", "101..102", "--seconds", "5", "--twice"]);
-    assert!(is_good);
-    let digests: Vec<&str> = text.lines().filter(|line| line.contains("good")).collect();
+fn same_seed_replays_same_events() {
+    let (passed, text) = simulate(&["--seeds", "101..102", "--seconds", "5", "--twice"]);
+    assert!(passed);
+    let digests: Vec<&str> = text
+        .lines()
+        .filter(|line| line.contains("passed"))
+        .collect();
     assert_eq!(digests.len(), 2);
     let events = |line: &str| line.rsplit(' ').next().unwrap().to_owned();
     assert_ne!(
         events(digests[0]),
         events(digests[1]),
-        "another seed differs"
+        "different seeds must produce different events"
     );
 }
 
-/// A run that cannot end badly would prove nothing.
+/// Self-test: the simulation must be able to detect data loss.
 #[test]
-fn disks_that_lie_about_syncs_are_found_out() {
+fn lost_syncs_are_detected() {
     let arguments = ["--seeds", "201..201", "--seconds", "10", "--lying-disks"];
-    let (is_good, text) = simulate(&arguments);
-    assert!(
-        !is_good,
-        "acknowledged writes were lost and nobody has noticed"
-    );
+    let (passed, text) = simulate(&arguments);
+    assert!(!passed, "the loss of acknowledged writes was not detected");
     assert!(text.contains("to replay: cargo run --release -p tools --bin simulate -- --seed"));
 }
 
-/// As many as everybody can wait for, and no more begun after so long.
+/// Default number of seeds. No new seed starts after `SECONDS`.
 const SEEDS: u64 = 8;
 const SECONDS: &str = "45";
-/// The database was closed under an entry that was being applied.
-const SEEDS_THAT_FOUND: [u64; 1] = [846];
-/// By then everything has happened somewhere.
-const SEEDS_THAT_SEE_ALL: u64 = 20;
+/// Seeds that found a bug. 846: the database was closed while an entry was being applied.
+const REGRESSION_SEEDS: [u64; 1] = [846];
+/// The number of seeds after which every kind of event is expected to have occurred.
+const FULL_COVERAGE_SEEDS: u64 = 20;

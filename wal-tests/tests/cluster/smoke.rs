@@ -1,9 +1,9 @@
-//! One cluster of real processes, so that every `cargo test` has seen the program itself.
+//! Smoke test with real processes, so that every `cargo test` exercises the server binary.
 
 use wal_tests::cluster::{Formation, ProcessCluster};
 
 #[test]
-fn three_processes_survive_the_death_of_their_leader_with_every_write() {
+fn leader_crash_loses_no_writes() {
     let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
     let write = |cluster: &ProcessCluster, node, sql: &str| {
         let written = cluster.client().execute_sql(cluster.address(node), sql);
@@ -17,9 +17,11 @@ fn three_processes_survive_the_death_of_their_leader_with_every_write() {
     write(&cluster, next, "INSERT INTO t VALUES('after')");
     cluster.start_node(leader);
     cluster.wait_all_ready();
-    let image = cluster.assert_identical();
+    let snapshot = cluster.assert_identical();
     let rows = "SELECT group_concat(v) FROM t";
-    let rows = cluster.open(&image).query_row(rows, (), |row| row.get(0));
+    let rows = cluster
+        .open(&snapshot)
+        .query_row(rows, (), |row| row.get(0));
     assert_eq!(rows, Ok("before,after".to_owned()));
     cluster.assert_healthy_logs();
 }

@@ -1,23 +1,24 @@
-//! Writers at work while things go wrong, and what they were told.
+//! A concurrent write workload for fault tests, which records the outcome of every request.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use node::{Parameter, Refusal, Request, Served, Shape, Statement, Value, WriteRequest};
+use node::{
+    Parameter, Request, RequestError, RequestKind, SqlResponse, Statement, Value, WriteRequest,
+};
 use tokio::task::JoinHandle;
 use wal_tests::checker;
-use wal_tests::linked::{LinkedCluster, SharedNode, current};
+use wal_tests::in_process::{InProcessCluster, SharedNode, current};
 use wal_tests::seed::Random;
-use wal_tests::workload::{Attempt, Fate, History, TABLE};
+use wal_tests::workload::{Attempt, CommitStatus, History, TABLE};
 
-/// Some writers, who write through all nodes until [`Self::finish`].
+/// Clients that write through all nodes until [`Self::finish`].
 pub(crate) struct Writers {
     record: Arc<Record>,
     tasks: Vec<JoinHandle<()>>,
 }
 
-/// What all writers share.
 #[derive(Default)]
 struct Record {
     history: Mutex<History>,
@@ -25,8 +26,8 @@ struct Record {
 }
 
 impl Writers {
-    /// Makes their table and has them begin.
-    pub(crate) fn start(cluster: &LinkedCluster, writers: usize, random: &mut Random) -> Self {
+    /// Creates the table and starts the writers.
+    pub(crate) fn start(cluster: &InProcessCluster, writers: usize, random: &mut Random) -> Self {
         let _ = cluster.commit(cluster.wait_leader(), &[TABLE]);
         let record = Arc::new(Record::default());
         let start = |writer| {
@@ -40,15 +41,15 @@ impl Writers {
         writers
     }
 
-    /// Waits until so many more rows are acknowledged.
+    /// Waits until `rows` more rows are acknowledged.
     #[track_caller]
-    pub(crate) fn wait_more(&self, cluster: &LinkedCluster, rows: usize) {
+    pub(crate) fn wait_more(&self, cluster: &InProcessCluster, rows: usize) {
         let acknowledged = || {
             self.record
                 .history
                 .lock()
                 .unwrap()
-                .count(Fate::Acknowledged)
+                .count(CommitStatus::Acknowledged)
         };
         let goal = acknowledged() + rows;
         cluster.wait("rows to be acknowledged", |_| match acknowledged() {
@@ -57,10 +58,10 @@ impl Writers {
         });
     }
 
-    /// Opens all links and ends the writers. All nodes must have the same bytes, and these must be
-    /// what the writers were told.
+    /// Heals all links and stops the writers. Asserts that all nodes are byte-identical and that
+    /// the database matches the recorded outcomes.
     #[track_caller]
-    pub(crate) fn finish(self, cluster: &LinkedCluster) {
+    pub(crate) fn finish(self, cluster: &InProcessCluster) {
         cluster.heal();
         self.wait_more(cluster, 20);
         self.record.stop.store(true, Ordering::Relaxed);
@@ -70,13 +71,13 @@ impl Writers {
         let database = cluster.assert_identical();
         let found = checker::items(&database).unwrap();
         let history = self.record.history.lock().unwrap();
-        let count = |fate| history.count(fate);
+        let count = |commit_status| history.count(commit_status);
         println!(
-            "{} nodes: {} acknowledged, {} refused, {} unknown; {} rows; {} datagrams lost",
+            "{} nodes: {} acknowledged, {} rejected, {} unknown; {} rows; {} datagrams lost",
             cluster.size(),
-            count(Fate::Acknowledged),
-            count(Fate::Refused),
-            count(Fate::Unknown),
+            count(CommitStatus::Acknowledged),
+            count(CommitStatus::Rejected),
+            count(CommitStatus::Unknown),
             found.len(),
             cluster.links().lost(),
         );
@@ -84,7 +85,8 @@ impl Writers {
     }
 }
 
-/// Rows of one request: usually a few small ones, now and then more than fit into one log entry.
+/// Generates the rows of one request: usually a few small ones, sometimes more than fit in one log
+/// entry.
 fn rows(writer: usize, request: usize, random: &mut Random) -> Vec<(String, String)> {
     let (count, bytes_max) = match random.below(20) {
         0 => (40, 8000),
@@ -111,20 +113,20 @@ fn insert(rows: &[(String, String)]) -> Request {
     Request {
         statements: rows.iter().map(statement).collect(),
         transaction: true,
-        shape: Shape::Execute,
-        statement_time_max: None,
+        kind: RequestKind::Execute,
+        statement_timeout: None,
         qualify_columns: false,
     }
 }
 
-fn fate(outcome: &Result<Served, Refusal>) -> Fate {
+fn commit_status(outcome: &Result<SqlResponse, RequestError>) -> CommitStatus {
     match outcome {
-        Ok(served) => {
-            assert_eq!(served.reply.error, None);
-            Fate::Acknowledged
+        Ok(response) => {
+            assert_eq!(response.reply.error, None);
+            CommitStatus::Acknowledged
         }
-        Err(Refusal::Unknown(_)) => Fate::Unknown,
-        Err(_) => Fate::Refused,
+        Err(RequestError::Unknown(_)) => CommitStatus::Unknown,
+        Err(_) => CommitStatus::Rejected,
     }
 }
 
@@ -138,20 +140,22 @@ async fn write(writer: usize, nodes: Vec<SharedNode>, record: Arc<Record>, mut r
         requests += 1;
         let rows = rows(writer, requests, &mut random);
         let timeout = Duration::from_millis(500 + 500 * random.below(8) as u64);
-        let asked = WriteRequest::new(insert(&rows), timeout);
-        let answer = node.run(|node| async move { node.execute(asked).await });
-        // A node that is paused or dead answers nobody.
-        let outcome = tokio::time::timeout(timeout + Duration::from_secs(1), answer).await;
-        let fate = outcome.map_or(Fate::Unknown, |outcome| fate(&outcome.unwrap()));
+        let write = WriteRequest::new(insert(&rows), timeout);
+        let pending = node.run(|node| async move { node.execute(write).await });
+        // A paused or killed node never replies.
+        let outcome = tokio::time::timeout(timeout + Duration::from_secs(1), pending).await;
+        let commit_status = outcome.map_or(CommitStatus::Unknown, |outcome| {
+            commit_status(&outcome.unwrap())
+        });
         let request = format!("{writer}-{requests}");
         let attempts = rows.into_iter().map(|(key, payload)| Attempt {
             key,
             payload,
             request: request.clone(),
-            fate,
+            commit_status,
         });
         record.history.lock().unwrap().attempts.extend(attempts);
-        // Simulated nodes take no time: without a pause a second would have thousands of writes.
+        // Execution takes no simulated time, so the pause is what limits the write rate.
         tokio::time::sleep(Duration::from_millis(20 + random.below(40) as u64)).await;
     }
 }

@@ -1,6 +1,6 @@
-//! Crashes of nodes at every call that changes a file, recorded by functions that stand in front of
-//! the C library's; so it is a program of its own.
+//! Crash tests at every system call that modifies a file. The calls are recorded by interposing the
+//! C library's functions, which is why these tests need their own binary.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod crash_points;

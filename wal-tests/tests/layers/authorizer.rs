@@ -1,26 +1,26 @@
-//! What clients may not do, on the writer and on the readers, and what must not be forbidden.
+//! The SQL authorizer: which statements and pragmas clients may and may not run.
 
 use std::sync::Arc;
 
 use rusqlite::Connection;
-use sql::{Answer, Reply, Request, Shape, Statement, Writer, WriterOptions};
+use sql::{Reply, Request, RequestKind, Statement, StatementResult, Writer, WriterOptions};
 use wal_tests::scratch;
 
-fn request(shape: Shape, sql: &str) -> Request {
+fn request(kind: RequestKind, sql: &str) -> Request {
     Request {
         statements: vec![Statement {
             sql: sql.to_owned(),
             parameters: Vec::new(),
         }],
         transaction: false,
-        shape,
-        statement_time_max: None,
+        kind,
+        statement_timeout: None,
         qualify_columns: false,
     }
 }
 
-/// Runs texts one after the other, each in a group of its own.
-fn run(options: &WriterOptions, shape: Shape, texts: &[&str]) -> Vec<Reply> {
+/// Runs the texts in order, each in its own batch.
+fn run(options: &WriterOptions, kind: RequestKind, texts: &[&str]) -> Vec<Reply> {
     let directory = scratch::on_disk();
     let connection = Connection::open(directory.path().join("db")).unwrap();
     connection
@@ -29,28 +29,28 @@ fn run(options: &WriterOptions, shape: Shape, texts: &[&str]) -> Vec<Reply> {
     let mut writer = Writer::new(&connection, options).unwrap();
     let mut replies = Vec::new();
     for sql in texts {
-        let end = writer.run(&connection, &[request(shape, sql)]);
+        let end = writer.run(&connection, &[request(kind, sql)]);
         replies.extend(end.replies);
     }
     let mode: String = connection
         .query_row("PRAGMA journal_mode", [], |row| row.get(0))
         .unwrap();
-    assert_eq!(mode, "wal", "nothing has switched the journal mode");
+    assert_eq!(mode, "wal", "the journal mode must not change");
     let synchronous: i64 = connection
         .query_row("PRAGMA synchronous", [], |row| row.get(0))
         .unwrap();
-    assert_eq!(synchronous, 2, "nothing has switched synchronous");
+    assert_eq!(synchronous, 2, "`synchronous` must not change");
     replies
 }
 
-fn only(reply: &Reply) -> Answer {
+fn only(reply: &Reply) -> StatementResult {
     assert_eq!(reply.error, None);
     assert_eq!(reply.outcomes.len(), 1);
-    reply.outcomes[0].answer.clone()
+    reply.outcomes[0].result.clone()
 }
 
 #[test]
-fn pragmas_that_would_take_the_database_away_are_refused_with_the_whole_request() {
+fn disallowed_pragmas_reject_whole_request() {
     let texts = [
         "PRAGMA JOURNAL_MODE=DELETE",
         "  PRAGMA synchronous = NORMAL",
@@ -71,40 +71,44 @@ fn pragmas_that_would_take_the_database_away_are_refused_with_the_whole_request(
         "EXPLAIN QUERY PLAN PRAGMA wal_checkpoint",
         "PRAGMA/**/journal_mode/**/=/**/off",
     ];
-    let refused = Reply {
+    let rejected = Reply {
         outcomes: Vec::new(),
         error: Some("disallowed pragma".to_owned()),
     };
-    for shape in [Shape::Execute, Shape::Query, Shape::Unified] {
-        let replies = run(&WriterOptions::default(), shape, &texts);
+    for kind in [
+        RequestKind::Execute,
+        RequestKind::Query,
+        RequestKind::Unified,
+    ] {
+        let replies = run(&WriterOptions::default(), kind, &texts);
         for (sql, reply) in texts.iter().zip(&replies) {
-            assert_eq!(*reply, refused, "{shape:?} {sql}");
+            assert_eq!(*reply, rejected, "{kind:?} {sql}");
         }
     }
 }
 
 #[test]
-fn nothing_of_a_request_with_a_disallowed_pragma_runs() {
+fn request_with_disallowed_pragma_does_not_run() {
     let texts = [
         "INSERT INTO t VALUES (1, 1); PRAGMA synchronous=OFF",
         "SELECT count(*) FROM t",
     ];
-    let replies = run(&WriterOptions::default(), Shape::Unified, &texts);
-    let Answer::Rows(rows) = only(&replies[1]) else {
+    let replies = run(&WriterOptions::default(), RequestKind::Unified, &texts);
+    let StatementResult::Rows(rows) = only(&replies[1]) else {
         panic!("rows expected");
     };
     assert_eq!(rows.values, [[sql::Value::Integer(0)]]);
 }
 
 #[test]
-fn statements_that_reach_beyond_the_database_are_refused() {
+fn access_outside_the_database_is_rejected() {
     let directory = scratch::on_disk();
     let outside = directory.path().join("outside.db");
     let outside = outside.to_str().unwrap();
     let attach = format!("ATTACH '{outside}' AS other");
     let vacuum = format!("VACUUM INTO '{outside}'");
     let nested = format!("VACUUM main INTO (SELECT '{outside}')");
-    let detail_attach = "a cluster keeps one database; ATTACH and DETACH are not served";
+    let detail_attach = "a cluster has a single database; ATTACH and DETACH are not supported";
     let detail_vacuum = "VACUUM INTO would write a file on the server";
     let temporary = "temporary objects would be shared by all clients of this node, \
          and are not replicated";
@@ -130,34 +134,42 @@ fn statements_that_reach_beyond_the_database_are_refused() {
         ("CREATE VIRTUAL TABLE temp.s USING fts5(x)", temporary),
     ];
     let texts: Vec<&str> = table.iter().map(|(sql, _)| *sql).collect();
-    for shape in [Shape::Execute, Shape::Unified] {
-        let replies = run(&WriterOptions::default(), shape, &texts);
+    for kind in [RequestKind::Execute, RequestKind::Unified] {
+        let replies = run(&WriterOptions::default(), kind, &texts);
         for ((sql, detail), reply) in table.iter().zip(&replies) {
-            let expected = Answer::Failed(format!("not authorized: {detail}"));
+            let expected = StatementResult::Failed(format!("not authorized: {detail}"));
             assert_eq!(only(reply), expected, "{sql}");
         }
     }
     let files: Vec<_> = std::fs::read_dir(directory.path()).unwrap().collect();
-    assert!(files.is_empty(), "nothing was written: {files:?}");
+    assert!(files.is_empty(), "unexpected files: {files:?}");
 }
 
-/// What would reach beyond the database, or harm others, and a word of the reason.
-const REFUSED_PRAGMAS: [(&str, &str); 6] = [
+/// Pragmas that affect files outside the database or other clients, each with a fragment of its
+/// error.
+const REJECTED_PRAGMAS: [(&str, &str); 6] = [
     ("PRAGMA writable_schema=ON", "unreadable"),
     ("PRAGMA max_page_count=1", "all clients"),
     ("PRAGMA hard_heap_limit=1", "all clients"),
     ("PRAGMA soft_heap_limit=1", "all clients"),
-    ("PRAGMA temp_store_directory='/tmp'", "elsewhere"),
-    ("PRAGMA main.data_store_directory='/tmp'", "elsewhere"),
+    ("PRAGMA temp_store_directory='/tmp'", "outside the database"),
+    (
+        "PRAGMA main.data_store_directory='/tmp'",
+        "outside the database",
+    ),
 ];
 
 #[test]
-fn only_pragmas_that_would_harm_others_are_refused() {
-    let texts = REFUSED_PRAGMAS.map(|(sql, _)| sql);
-    for shape in [Shape::Execute, Shape::Query, Shape::Unified] {
-        let replies = run(&WriterOptions::default(), shape, &texts);
-        for ((sql, why), reply) in REFUSED_PRAGMAS.iter().zip(&replies) {
-            let Answer::Failed(text) = only(reply) else {
+fn harmful_pragmas_are_rejected() {
+    let texts = REJECTED_PRAGMAS.map(|(sql, _)| sql);
+    for kind in [
+        RequestKind::Execute,
+        RequestKind::Query,
+        RequestKind::Unified,
+    ] {
+        let replies = run(&WriterOptions::default(), kind, &texts);
+        for ((sql, why), reply) in REJECTED_PRAGMAS.iter().zip(&replies) {
+            let StatementResult::Failed(text) = only(reply) else {
                 panic!("{sql} is accepted");
             };
             assert!(text.starts_with("not authorized: PRAGMA "), "{text}");
@@ -166,7 +178,7 @@ fn only_pragmas_that_would_harm_others_are_refused() {
     }
 }
 
-/// Each pragma that this SQLite knows, with its value.
+/// Returns every pragma that this SQLite build supports, with its current value.
 fn settings(connection: &Connection) -> Vec<(String, Option<String>)> {
     let names = "SELECT DISTINCT name FROM pragma_pragma_list ORDER BY name";
     let mut names = connection.prepare(names).unwrap();
@@ -175,7 +187,7 @@ fn settings(connection: &Connection) -> Vec<(String, Option<String>)> {
     for name in names.map(|name| name.unwrap()) {
         let name: String = name;
         let mut value = None;
-        // These do something, or answer differently each time.
+        // These pragmas have side effects or return a different value each time.
         if ![
             "wal_checkpoint",
             "optimize",
@@ -195,7 +207,7 @@ fn settings(connection: &Connection) -> Vec<(String, Option<String>)> {
 }
 
 #[test]
-fn whatever_pragma_a_request_sends_the_next_one_finds_the_connection_as_it_was() {
+fn pragmas_do_not_leak_into_next_request() {
     let directory = scratch::on_disk();
     let connection = Connection::open(directory.path().join("db")).unwrap();
     connection
@@ -207,7 +219,7 @@ fn whatever_pragma_a_request_sends_the_next_one_finds_the_connection_as_it_was()
     assert!(before.len() > 60, "{before:?}");
     for value in ["1", "0", "on", "off", "17", "'x'"] {
         for (name, _) in &before {
-            // Their value is the database's or the cluster's.
+            // These values are stored in the database or apply to the whole cluster.
             let persistent = [
                 "application_id",
                 "user_version",
@@ -218,24 +230,24 @@ fn whatever_pragma_a_request_sends_the_next_one_finds_the_connection_as_it_was()
                 continue;
             }
             let sql = format!("PRAGMA {name}={value}");
-            let end = writer.run(&connection, &[request(Shape::Execute, &sql)]);
+            let end = writer.run(&connection, &[request(RequestKind::Execute, &sql)]);
             let reply = &end.replies[0];
-            let is_refused = matches!(reply.outcomes.first(), Some(outcome)
-                if matches!(outcome.answer, Answer::Failed(_)));
-            let is_known = REFUSED_PRAGMAS
+            let is_rejected = matches!(reply.outcomes.first(), Some(outcome)
+                if matches!(outcome.result, StatementResult::Failed(_)));
+            let is_known = REJECTED_PRAGMAS
                 .iter()
                 .any(|(sql, _)| sql.contains(name.as_str()))
-                // There is no table of that name.
+                // These take a table name, and no table has the given name.
                 || name.ends_with("_check")
                 || name == "lock_proxy_file";
-            assert!(!is_refused || is_known, "{sql}: {reply:?}");
+            assert!(!is_rejected || is_known, "{sql}: {reply:?}");
             assert_eq!(settings(&connection), before, "{sql}");
         }
     }
 }
 
 #[test]
-fn a_pragma_of_the_connection_holds_to_the_end_of_its_request() {
+fn connection_pragma_lasts_until_end_of_request() {
     let directory = scratch::on_disk();
     let connection = Connection::open(directory.path().join("db")).unwrap();
     let schema = "PRAGMA journal_mode=WAL; CREATE TABLE t(x CHECK (x > 0)); \
@@ -254,18 +266,18 @@ fn a_pragma_of_the_connection_holds_to_the_end_of_its_request() {
         };
         let all = Request {
             statements: texts.iter().map(statement).collect(),
-            ..request(Shape::Execute, "")
+            ..request(RequestKind::Execute, "")
         };
         let end = writer.run(&connection, &[all]);
         let outcomes = end.replies.into_iter().flat_map(|reply| reply.outcomes);
-        let failed = outcomes.map(|outcome| matches!(outcome.answer, Answer::Failed(_)));
+        let failed = outcomes.map(|outcome| matches!(outcome.result, StatementResult::Failed(_)));
         failed.collect::<Vec<_>>()
     };
     let broken = "INSERT INTO t VALUES (-1)";
     let ignore = "PRAGMA ignore_check_constraints=ON";
     assert_eq!(failures(&[broken, ignore, broken]), [true, false, false]);
     assert_eq!(failures(&[broken]), [true]);
-    // As Prisma and Drizzle migrate.
+    // Prisma and Drizzle migrations use this pattern.
     let defer = "PRAGMA defer_foreign_keys=ON";
     let (child, parent) = (
         "INSERT INTO child VALUES (1)",
@@ -279,8 +291,12 @@ fn a_pragma_of_the_connection_holds_to_the_end_of_its_request() {
 }
 
 #[test]
-fn settings_that_only_tune_a_connection_are_accepted_and_left_out() {
-    for shape in [Shape::Execute, Shape::Query, Shape::Unified] {
+fn tuning_pragmas_are_accepted_and_ignored() {
+    for kind in [
+        RequestKind::Execute,
+        RequestKind::Query,
+        RequestKind::Unified,
+    ] {
         let texts = [
             "PRAGMA cache_size=17",
             "PRAGMA busy_timeout(17)",
@@ -288,13 +304,13 @@ fn settings_that_only_tune_a_connection_are_accepted_and_left_out() {
             "PRAGMA MMAP_SIZE=17000",
             "PRAGMA cache_spill=0",
         ];
-        let replies = run(&WriterOptions::default(), shape, &texts);
-        let written = Answer::Written {
+        let replies = run(&WriterOptions::default(), kind, &texts);
+        let written = StatementResult::Written {
             last_insert_id: 0,
             rows_affected: 0,
         };
         for (sql, reply) in texts.iter().zip(&replies) {
-            assert_eq!(only(reply), written, "{shape:?} {sql}");
+            assert_eq!(only(reply), written, "{kind:?} {sql}");
         }
     }
     let texts = [
@@ -302,25 +318,29 @@ fn settings_that_only_tune_a_connection_are_accepted_and_left_out() {
         "PRAGMA cache_size=17",
         "PRAGMA cache_size",
     ];
-    let replies = run(&WriterOptions::default(), Shape::Unified, &texts);
-    assert_eq!(only(&replies[0]), only(&replies[2]), "it was left out");
+    let replies = run(&WriterOptions::default(), RequestKind::Unified, &texts);
+    assert_eq!(
+        only(&replies[0]),
+        only(&replies[2]),
+        "the pragma must be ignored"
+    );
 }
 
 #[test]
 fn extensions_cannot_be_loaded() {
-    for shape in [Shape::Execute, Shape::Unified] {
+    for kind in [RequestKind::Execute, RequestKind::Unified] {
         let direct = "SELECT load_extension('x')";
         let in_view = "CREATE VIEW v AS SELECT load_extension('x'); SELECT * FROM v";
-        let replies = run(&WriterOptions::default(), shape, &[direct, in_view]);
+        let replies = run(&WriterOptions::default(), kind, &[direct, in_view]);
         assert_eq!(
             only(&replies[0]),
-            Answer::Failed("not authorized".to_owned())
+            StatementResult::Failed("not authorized".to_owned())
         );
-        assert!(matches!(only(&replies[1]), Answer::Failed(_)));
+        assert!(matches!(only(&replies[1]), StatementResult::Failed(_)));
     }
 }
 
-/// Run one after the other.
+/// Statements that must be allowed. Later ones depend on earlier ones.
 const ALLOWED: [&str; 57] = [
     "PRAGMA journal_mode",
     "PRAGMA synchronous",
@@ -382,12 +402,12 @@ const ALLOWED: [&str; 57] = [
 ];
 
 #[test]
-fn ordinary_statements_and_reading_pragmas_are_allowed() {
-    for shape in [Shape::Execute, Shape::Unified] {
-        let replies = run(&WriterOptions::default(), shape, &ALLOWED);
+fn ordinary_statements_and_read_pragmas_are_allowed() {
+    for kind in [RequestKind::Execute, RequestKind::Unified] {
+        let replies = run(&WriterOptions::default(), kind, &ALLOWED);
         for (sql, reply) in ALLOWED.iter().zip(&replies) {
             assert!(
-                !matches!(only(reply), Answer::Failed(_)),
+                !matches!(only(reply), StatementResult::Failed(_)),
                 "{sql}: {reply:?}"
             );
         }
@@ -395,29 +415,30 @@ fn ordinary_statements_and_reading_pragmas_are_allowed() {
 }
 
 #[test]
-fn a_statement_compiled_again_is_judged_for_the_client_that_runs_it() {
-    // The pragma is allowed to a writer; the same text must not pass as a query afterwards.
+fn recompiled_statement_is_authorized_again() {
+    // The pragma is allowed in a write request. The cached statement must not then pass as a query.
     let directory = scratch::on_disk();
     let connection = Connection::open(directory.path().join("db")).unwrap();
     connection.execute_batch("PRAGMA journal_mode=WAL").unwrap();
     let mut writer = Writer::new(&connection, &WriterOptions::default()).unwrap();
     let sql = "PRAGMA user_version=7";
-    let mut one = |shape| {
-        let end = writer.run(&connection, &[request(shape, sql)]);
+    let mut one = |kind| {
+        let end = writer.run(&connection, &[request(kind, sql)]);
         only(&end.replies[0])
     };
-    let written = Answer::Written {
+    let written = StatementResult::Written {
         last_insert_id: 0,
         rows_affected: 0,
     };
-    assert_eq!(one(Shape::Execute), written);
-    let refused = Answer::Failed("attempt to change database via query operation".to_owned());
-    assert_eq!(one(Shape::Query), refused);
-    assert_eq!(one(Shape::Execute), written);
+    assert_eq!(one(RequestKind::Execute), written);
+    let rejected =
+        StatementResult::Failed("attempt to change database via query operation".to_owned());
+    assert_eq!(one(RequestKind::Query), rejected);
+    assert_eq!(one(RequestKind::Execute), written);
 }
 
 #[test]
-fn shadow_tables_are_written_by_their_modules_only() {
+fn shadow_tables_are_read_only_for_clients() {
     let texts = [
         "CREATE VIRTUAL TABLE words USING fts5(a)",
         "CREATE VIRTUAL TABLE boxes USING rtree(id, x0, x1)",
@@ -431,17 +452,17 @@ fn shadow_tables_are_written_by_their_modules_only() {
         "DROP TABLE boxes_node",
     ];
     let texts: Vec<&str> = texts.into_iter().chain(attacks).collect();
-    for shape in [Shape::Execute, Shape::Unified] {
-        let replies = run(&WriterOptions::default(), shape, &texts);
+    for kind in [RequestKind::Execute, RequestKind::Unified] {
+        let replies = run(&WriterOptions::default(), kind, &texts);
         for (sql, reply) in texts.iter().zip(&replies) {
-            let has_failed = matches!(only(reply), Answer::Failed(_));
+            let has_failed = matches!(only(reply), StatementResult::Failed(_));
             assert_eq!(has_failed, attacks.contains(sql), "{sql}: {reply:?}");
         }
     }
 }
 
 #[test]
-fn the_list_of_databases_does_not_say_where_they_are() {
+fn database_list_hides_file_path() {
     use sql::Value;
 
     let texts = [
@@ -452,14 +473,14 @@ fn the_list_of_databases_does_not_say_where_they_are() {
         "EXPLAIN PRAGMA database_list",
         "EXPLAIN SELECT * FROM pragma_database_list",
     ];
-    for shape in [Shape::Query, Shape::Unified] {
-        let replies = run(&WriterOptions::default(), shape, &texts);
+    for kind in [RequestKind::Query, RequestKind::Unified] {
+        let replies = run(&WriterOptions::default(), kind, &texts);
         for (number, reply) in replies.iter().enumerate() {
             let sql = texts[number];
-            let Answer::Rows(rows) = only(reply) else {
+            let StatementResult::Rows(rows) = only(reply) else {
                 panic!("{sql}: {reply:?}");
             };
-            // The file of this test is in a directory for temporary ones.
+            // The database is under the temporary directory, whose path must not appear.
             let shown = format!("{rows:?}");
             let directory = std::env::temp_dir();
             let bytes = format!("{:?}", directory.to_str().unwrap().as_bytes());

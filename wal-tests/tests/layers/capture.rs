@@ -1,4 +1,5 @@
-//! Transactions on the writing connection: captured at COMMIT, released or discarded by the gate.
+//! Capture of transactions on the write connection: at COMMIT, the gate releases or discards the
+//! captured pages.
 
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
@@ -7,16 +8,16 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use pages::{
-    AutoVacuum, Captured, Checkpoint, CommitVerdict, Database, DatabaseOptions, Gate, StartLock,
+    AutoVacuum, Captured, Checkpoint, CommitDecision, Database, DatabaseOptions, Gate, StartLock,
 };
 use rusqlite::{Connection, ErrorCode};
 use wal::{Delta, PageSize};
-use wal_tests::apart::end_of;
-use wal_tests::replica::{Replica, reader, redo};
 use wal_tests::scratch;
+use wal_tests::subprocess::isolated_output;
+use wal_tests::test_database::{TestDatabase, reader, redo};
 
-fn create(dir: &Path, options: DatabaseOptions) -> Replica {
-    Replica::create(dir, PageSize::DEFAULT, AutoVacuum::None, options)
+fn create(dir: &Path, options: DatabaseOptions) -> TestDatabase {
+    TestDatabase::create(dir, PageSize::DEFAULT, AutoVacuum::None, options)
 }
 
 fn count(connection: &Connection) -> i64 {
@@ -25,12 +26,12 @@ fn count(connection: &Connection) -> i64 {
         .unwrap()
 }
 
-/// What plain SQLite makes of the files if the process died now.
+/// Returns the row count that plain SQLite would recover if the process died now.
 fn count_after_crash(path: &Path) -> i64 {
     let copies = scratch::in_memory();
     let copy = copies.path().join("copy");
     for suffix in ["", "-wal"] {
-        // In another process: closing the main file in this one would drop SQLite's locks on it.
+        // Copy in a child process: closing the main file here would release SQLite's locks on it.
         let from = format!("{}{suffix}", path.display());
         let to = format!("{}{suffix}", copy.display());
         assert!(
@@ -44,33 +45,33 @@ fn count_after_crash(path: &Path) -> i64 {
     count(&Connection::open(copy).unwrap())
 }
 
-/// Looks at the database while it is asked.
+/// A gate that records the visible and the recoverable row count while a commit is pending.
 struct Watcher {
     path: PathBuf,
     seen: Arc<Mutex<Vec<(i64, i64)>>>,
-    verdict: CommitVerdict,
+    decision: CommitDecision,
 }
 
 impl Gate for Watcher {
-    fn commit(&mut self, _: &Captured<'_>) -> CommitVerdict {
+    fn commit(&mut self, _: &Captured<'_>) -> CommitDecision {
         // The first transaction creates the table.
         if self.path.with_extension("watch").exists() {
             let seen = (count(&reader(&self.path)), count_after_crash(&self.path));
             self.seen.lock().unwrap().push(seen);
-            return self.verdict;
+            return self.decision;
         }
-        CommitVerdict::Release
+        CommitDecision::Release
     }
 }
 
 #[test]
-fn until_the_gate_has_released_it_a_transaction_is_nowhere() {
-    for verdict in [CommitVerdict::Release, CommitVerdict::Discard] {
-        // With a spool file and a tiny cache too.
+fn transaction_is_invisible_until_gate_releases_it() {
+    for decision in [CommitDecision::Release, CommitDecision::Discard] {
+        // Test both in-memory capture and the spool file, with a tiny page cache.
         for spool_bytes_max in [64 << 20, 0] {
             let dir = scratch::in_memory();
             let mut node = create(dir.path(), DatabaseOptions::default());
-            let at = wal_tests::replica::position(2);
+            let at = wal_tests::test_database::position(2);
             node.checkpoint(Checkpoint::Passive).unwrap();
             node.database.save_record(at, Some(at), b"").unwrap();
             let path = node.path().to_owned();
@@ -80,7 +81,7 @@ fn until_the_gate_has_released_it_a_transaction_is_nowhere() {
             let gate = Box::new(Watcher {
                 path: path.clone(),
                 seen: Arc::clone(&seen),
-                verdict,
+                decision,
             });
             let options = DatabaseOptions {
                 spool_bytes_max,
@@ -95,9 +96,9 @@ fn until_the_gate_has_released_it_a_transaction_is_nowhere() {
                           FROM c WHERE i < 100) SELECT zeroblob(1000) FROM c";
             let outcome = sql.execute_batch(insert);
             assert_eq!(*seen.lock().unwrap(), [(0, 0)]);
-            let expected = match verdict {
-                CommitVerdict::Release => 100,
-                CommitVerdict::Discard => 0,
+            let expected = match decision {
+                CommitDecision::Release => 100,
+                CommitDecision::Discard => 0,
             };
             assert_eq!(outcome.is_ok(), expected == 100);
             assert!(sql.is_autocommit());
@@ -109,7 +110,7 @@ fn until_the_gate_has_released_it_a_transaction_is_nowhere() {
 }
 
 #[test]
-fn after_a_discard_the_connection_goes_on_as_if_nothing_had_been() {
+fn connection_is_usable_after_discard() {
     let dir = scratch::in_memory();
     let node = create(dir.path(), DatabaseOptions::default());
     node.sql()
@@ -132,7 +133,7 @@ fn after_a_discard_the_connection_goes_on_as_if_nothing_had_been() {
 }
 
 #[test]
-fn a_transaction_without_changes_asks_nobody() {
+fn empty_transaction_does_not_reach_gate() {
     let dir = scratch::in_memory();
     let node = create(dir.path(), DatabaseOptions::default());
     node.sql().execute_batch("CREATE TABLE t(a)").unwrap();
@@ -144,7 +145,7 @@ fn a_transaction_without_changes_asks_nobody() {
 }
 
 #[test]
-fn a_transaction_above_the_limit_is_full_and_leaves_the_connection_usable() {
+fn oversized_transaction_fails_with_disk_full() {
     for cache_spill in ["ON", "OFF"] {
         let dir = scratch::in_memory();
         let options = DatabaseOptions {
@@ -170,7 +171,7 @@ fn a_transaction_above_the_limit_is_full_and_leaves_the_connection_usable() {
 }
 
 #[test]
-fn the_writing_connection_stays_in_wal_mode() {
+fn write_connection_stays_in_wal_mode() {
     let dir = scratch::in_memory();
     let node = create(dir.path(), DatabaseOptions::default());
     node.sql().execute_batch("CREATE TABLE t(a)").unwrap();
@@ -187,7 +188,7 @@ fn the_writing_connection_stays_in_wal_mode() {
 }
 
 #[test]
-fn a_database_in_use_here_is_refused_to_a_second_connection_on_the_same_vfs() {
+fn second_connection_on_same_vfs_cannot_write() {
     let dir = scratch::in_memory();
     let node = create(dir.path(), DatabaseOptions::default());
     node.sql().execute_batch("CREATE TABLE t(a)").unwrap();
@@ -199,12 +200,12 @@ fn a_database_in_use_here_is_refused_to_a_second_connection_on_the_same_vfs() {
 }
 
 #[test]
-fn a_database_may_move_to_its_thread_and_an_image_to_many() {
+fn database_is_send_and_snapshot_is_sync() {
     const fn sent<T: Send>() {}
     const fn shared<T: Sync>() {}
     sent::<Database>();
-    sent::<pages::Image>();
-    shared::<pages::Image>();
+    sent::<pages::DatabaseSnapshot>();
+    shared::<pages::DatabaseSnapshot>();
     let dir = scratch::in_memory();
     let mut node = create(dir.path(), DatabaseOptions::default());
     std::thread::spawn(move || {
@@ -216,12 +217,12 @@ fn a_database_may_move_to_its_thread_and_an_image_to_many() {
 }
 
 #[test]
-fn a_commit_that_would_bypass_the_gate_aborts_the_process() {
-    let end = end_of(|| {
-        // Nobody would remove another one.
+fn commit_bypassing_gate_aborts_process() {
+    let end = isolated_output(|| {
+        // The process aborts, so an in-memory directory would never be removed.
         let dir = scratch::on_disk();
         let node = create(dir.path(), DatabaseOptions::default());
-        // Without its syncs SQLite would publish what the gate has never seen.
+        // Without xSync calls, SQLite would publish a transaction that the gate has not seen.
         node.sql()
             .execute_batch("PRAGMA synchronous = OFF; CREATE TABLE t(a)")
             .unwrap();
@@ -232,14 +233,14 @@ fn a_commit_that_would_bypass_the_gate_aborts_the_process() {
 const SIGABRT: i32 = 6;
 
 #[test]
-#[ignore = "writes 4 GiB; by hand after a change of capture: cargo test --test layers lock_byte -- --ignored"]
-fn the_lock_byte_page_is_neither_captured_nor_hashed_by_hand() {
+#[ignore = "writes 4 GiB; run manually after changing capture: cargo test --test layers lock_byte -- --ignored"]
+fn lock_byte_page_is_not_captured_or_hashed_by_hand() {
     let dir = scratch::on_disk();
     let size = PageSize::new(65536).unwrap();
     let [leader, follower] = ["leader", "follower"].map(|name| {
         let dir = dir.path().join(name);
         std::fs::create_dir(&dir).unwrap();
-        Replica::create(&dir, size, AutoVacuum::None, DatabaseOptions::default())
+        TestDatabase::create(&dir, size, AutoVacuum::None, DatabaseOptions::default())
     });
     let (mut leader, mut follower) = (leader, follower);
     leader.sql().execute_batch("CREATE TABLE t(body)").unwrap();
@@ -262,7 +263,7 @@ fn the_lock_byte_page_is_neither_captured_nor_hashed_by_hand() {
     for node in [&mut leader, &mut follower] {
         assert!(node.checkpoint(Checkpoint::Passive).unwrap().complete);
         assert_eq!(count(&node.reader()), 2);
-        let image = node.database.image().unwrap();
+        let image = node.database.snapshot().unwrap();
         let mut page = vec![1; size.len()];
         image.read(size.lock_byte_page(), &mut page).unwrap();
         assert!(page.iter().all(|byte| *byte == 0));

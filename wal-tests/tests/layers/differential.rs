@@ -1,6 +1,8 @@
-//! A leader executes random SQL, a follower gets the captured pages, plain SQLite runs the same
-//! statements. After every commit leader and follower must be equal byte for byte; in the end plain
-//! SQLite must have the same rows.
+//! Differential test of page replication.
+//!
+//! A leader executes random SQL, a follower injects the captured pages, and plain SQLite runs the
+//! same statements. Leader and follower must be byte-identical after every commit, and plain SQLite
+//! must have the same rows at the end.
 //!
 //! `WAL_SEEDS=5000` runs more seeds, `WAL_SEED=n` replays one.
 
@@ -14,22 +16,22 @@ use pages::{AutoVacuum, Checkpoint, DatabaseOptions};
 use rusqlite::Connection;
 use rusqlite::types::Value;
 use wal::{Delta, PageSize};
-use wal_tests::replica::Replica;
 use wal_tests::scratch;
 use wal_tests::seed::Random;
 use wal_tests::sql_workload::{Step, Workload};
+use wal_tests::test_database::TestDatabase;
 
 const STEPS: usize = 30;
 
 #[test]
-fn a_follower_of_pages_equals_its_leader_after_every_commit() {
+fn follower_equals_leader_after_every_commit() {
     let number = |name: &str| std::env::var(name).ok().map(|n| n.parse::<u64>().unwrap());
     if let Some(seed) = number("WAL_SEED") {
         run(seed);
         return;
     }
     let seeds = number("WAL_SEEDS").unwrap_or(30);
-    // By day the same ones, which are known to convict a planted mistake.
+    // Default runs use fixed seeds that are known to detect a mutant.
     let first = number("WAL_SEEDS").map_or(0, |_| wal_tests::seed::seed());
     let next = AtomicU64::new(first);
     let threads = thread::available_parallelism().map_or(1, usize::from);
@@ -52,8 +54,8 @@ fn a_follower_of_pages_equals_its_leader_after_every_commit() {
 }
 
 struct Trio {
-    leader: Replica,
-    follower: Replica,
+    leader: TestDatabase,
+    follower: TestDatabase,
     plain: Connection,
 }
 
@@ -121,12 +123,12 @@ fn replica(
     page_size: u32,
     auto_vacuum: AutoVacuum,
     options: DatabaseOptions,
-) -> Replica {
+) -> TestDatabase {
     std::fs::create_dir(dir).unwrap();
-    Replica::create(dir, PageSize::new(page_size).unwrap(), auto_vacuum, options)
+    TestDatabase::create(dir, PageSize::new(page_size).unwrap(), auto_vacuum, options)
 }
 
-fn checkpoint(replica: &mut Replica, random: &mut Random) {
+fn checkpoint(replica: &mut TestDatabase, random: &mut Random) {
     let wait = Duration::from_millis(1);
     let kind = random.pick(&[
         Checkpoint::Passive,
@@ -134,7 +136,7 @@ fn checkpoint(replica: &mut Replica, random: &mut Random) {
         Checkpoint::Truncate { wait },
     ]);
     let backfill = replica.checkpoint(kind).unwrap();
-    assert!(backfill.complete, "nobody is in the way");
+    assert!(backfill.complete, "no reader should block the checkpoint");
 }
 
 impl Trio {
@@ -142,12 +144,12 @@ impl Trio {
         let before = self.leader.decisions.asked();
         self.leader.decisions.discard(discard);
         let committed = match step {
-            Step::Alone(statement) => self.alone(statement, discard),
-            Step::Group(statements, commit) => self.group(statements, *commit, discard),
+            Step::Single(statement) => self.alone(statement, discard),
+            Step::Transaction(statements, commit) => self.group(statements, *commit, discard),
         };
         assert!(self.leader.sql().is_autocommit());
         let asked = self.leader.decisions.asked() - before;
-        assert!(asked <= 1, "one transaction is one question");
+        assert!(asked <= 1, "a transaction must reach the gate at most once");
         let released = self.leader.decisions.take();
         assert_eq!(
             released.len(),
@@ -161,7 +163,7 @@ impl Trio {
         self.compare();
     }
 
-    /// Runs a statement by itself. Returns whether it was committed.
+    /// Runs a statement in autocommit mode. Returns whether it was committed.
     fn alone(&self, statement: &str, discard: bool) -> bool {
         let asked = self.leader.decisions.asked();
         let leader = run_to_end(self.leader.sql(), statement);
@@ -179,7 +181,7 @@ impl Trio {
         true
     }
 
-    /// Runs a group. Returns whether it was committed.
+    /// Runs statements in one transaction. Returns whether it was committed.
     fn group(&self, statements: &[String], commit: bool, discard: bool) -> bool {
         for connection in [self.leader.sql(), &self.plain] {
             connection.execute_batch("BEGIN IMMEDIATE").unwrap();
@@ -200,7 +202,7 @@ impl Trio {
         }
         let asked = self.leader.decisions.asked();
         let ended = self.leader.sql().execute_batch("COMMIT");
-        // Without changes there is nothing to ask, and nothing to discard.
+        // A transaction without changes never reaches the gate, so it cannot be discarded.
         let discarded = discard && self.leader.decisions.asked() > asked;
         assert_eq!(ended.is_ok(), !discarded, "{ended:?}");
         let plain = if discarded { "ROLLBACK" } else { "COMMIT" };
@@ -219,7 +221,7 @@ impl Trio {
     }
 }
 
-/// Steps a statement through all its rows: `PRAGMA incremental_vacuum` works while it is stepped.
+/// Steps through all rows, because `PRAGMA incremental_vacuum` does its work while being stepped.
 fn run_to_end(connection: &Connection, sql: &str) -> rusqlite::Result<()> {
     let mut statement = connection.prepare(sql)?;
     let mut rows = statement.query(())?;
@@ -228,10 +230,10 @@ fn run_to_end(connection: &Connection, sql: &str) -> rusqlite::Result<()> {
 }
 
 fn integrity_check(connection: &Connection) {
-    let answer: String = connection
+    let result: String = connection
         .query_row("PRAGMA integrity_check", (), |row| row.get(0))
         .unwrap();
-    assert_eq!(answer, "ok");
+    assert_eq!(result, "ok");
 }
 
 /// The schema and all rows of all tables.

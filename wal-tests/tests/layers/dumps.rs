@@ -1,4 +1,4 @@
-//! A dump gives back what it was made of, whatever kinds of tables there are.
+//! Dumping a database and loading the dump reproduces the database, for every kind of table.
 
 use std::path::Path;
 use std::time::Duration;
@@ -8,7 +8,8 @@ use sql::{Extensions, Script, build, dump};
 use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
 
-/// A schema each, and how a row `{n}` gets in. What has no rows of its own comes after what it needs.
+/// Pairs of a schema and an INSERT template for row `{n}`. Views and other derived objects follow
+/// the tables that they depend on.
 const KINDS: [(&str, &str); 12] = [
     (
         "CREATE TABLE plain(id INTEGER PRIMARY KEY AUTOINCREMENT, v, w TEXT DEFAULT 'x;y'); \
@@ -102,7 +103,7 @@ fn fill(database: &Connection, random: &mut Random) {
     }
 }
 
-/// Everything that can be asked of a database, as text.
+/// Returns the schema, the integrity check result and all queryable rows as text.
 fn content(path: &Path) -> Vec<String> {
     let database = Connection::open(path).unwrap();
     let all = |sql: &str| -> Vec<String> {
@@ -145,7 +146,7 @@ fn content(path: &Path) -> Vec<String> {
 }
 
 #[test]
-fn a_dump_of_any_tables_loads_as_the_same() {
+fn dump_round_trips_all_table_kinds() {
     let mut random = Random::new(seed());
     for _ in 0..25 {
         let dir = scratch::on_disk();

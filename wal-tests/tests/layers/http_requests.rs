@@ -1,5 +1,5 @@
-//! What HTTP clients send, without a node: request bodies, query parameters, durations. The
-//! tables hold what rqlite does.
+//! Parsing of HTTP request bodies, query parameters and durations, without a node. The expected
+//! values are rqlite's.
 
 use std::time::Duration;
 
@@ -7,16 +7,16 @@ use node::{Level, Parameter, Statement, Value};
 use wal_tests::seed::{Random, seed};
 use wallaby_http::encoding::duration;
 use wallaby_http::encoding::request::{
-    RequestError, is_plain_text, parse_statements, plain_statement,
+    ParseError, is_plain_text, parse_statements, plain_statement,
 };
-use wallaby_http::server::parameters::{LevelAsked, ParameterError, Parameters};
+use wallaby_http::server::parameters::{ParameterError, Parameters, RequestedLevel};
 
 fn text(text: &str) -> Value {
     Value::Text(text.as_bytes().to_vec())
 }
 
 #[test]
-fn a_body_that_is_not_a_list_of_statements_is_refused_with_rqlites_text() {
+fn invalid_body_is_rejected_with_rqlite_message() {
     let deep = format!("[[\"SQL\",{}", "[".repeat(100_000));
     let table: &[(&str, &str)] = &[
         ("[]", "no statements"),
@@ -55,11 +55,11 @@ fn a_body_that_is_not_a_list_of_statements_is_refused_with_rqlites_text() {
         let error = parse_statements(body.as_bytes()).unwrap_err();
         assert_eq!(&error.to_string(), expected, "body {body:.60}");
     }
-    assert_eq!(parse_statements(b"[]"), Err(RequestError::NoStatements));
+    assert_eq!(parse_statements(b"[]"), Err(ParseError::NoStatements));
 }
 
 #[test]
-fn all_forms_of_a_body_become_statements() {
+fn all_body_forms_are_parsed() {
     let statement = |sql: &str, parameters: Vec<(Option<&str>, Value)>| Statement {
         sql: sql.to_owned(),
         parameters: parameters
@@ -95,7 +95,7 @@ fn all_forms_of_a_body_become_statements() {
 }
 
 #[test]
-fn parameters_are_bound_with_the_storage_class_that_rqlite_gives_them() {
+fn parameter_storage_classes_match_rqlite() {
     let table: &[(&str, Value)] = &[
         ("1", Value::Integer(1)),
         ("-9223372036854775808", Value::Integer(i64::MIN)),
@@ -137,13 +137,13 @@ fn parameters_are_bound_with_the_storage_class_that_rqlite_gives_them() {
 }
 
 #[test]
-fn bytes_that_are_not_utf8_in_a_body_are_replaced_one_by_one() {
+fn invalid_utf8_is_replaced_per_byte() {
     let statements = parse_statements(b"[\"a\xff\xe2\x82b\"]").unwrap();
     assert_eq!(statements[0].sql, "a\u{fffd}\u{fffd}\u{fffd}b");
 }
 
 #[test]
-fn escapes_for_half_of_a_surrogate_pair_are_replaced_one_by_one() {
+fn unpaired_surrogates_are_replaced() {
     let table = [
         (r#"["a\ud800b"]"#, "a\u{fffd}b"),
         (
@@ -167,19 +167,19 @@ fn escapes_for_half_of_a_surrogate_pair_are_replaced_one_by_one() {
     ] {
         assert_eq!(
             parse_statements(body.as_bytes()),
-            Err(RequestError::Json),
+            Err(ParseError::Json),
             "{body}"
         );
     }
 }
 
 #[test]
-fn no_damaged_body_panics() {
+fn corrupt_body_does_not_panic() {
     let mut random = Random::new(seed());
-    let sound = br#"["A",["C",1,"t",[1,2],"x'ff'"],["D",{"z":1e5,"a":null,"b":[3]}],["\u00e9"]]"#;
-    let (mut accepted, mut refused) = (0, 0);
+    let intact = br#"["A",["C",1,"t",[1,2],"x'ff'"],["D",{"z":1e5,"a":null,"b":[3]}],["\u00e9"]]"#;
+    let (mut accepted, mut rejected) = (0, 0);
     for _ in 0..20_000 {
-        let mut body = sound.to_vec();
+        let mut body = intact.to_vec();
         for _ in 0..=random.below(3) {
             let at = random.below(body.len());
             match random.below(3) {
@@ -190,17 +190,17 @@ fn no_damaged_body_panics() {
         }
         match parse_statements(&body) {
             Ok(statements) => accepted += usize::from(!statements.is_empty()),
-            Err(error) => refused += usize::from(!error.to_string().is_empty()),
+            Err(error) => rejected += usize::from(!error.to_string().is_empty()),
         }
     }
     assert!(
-        accepted > 100 && refused > 100,
-        "{accepted} accepted, {refused} refused"
+        accepted > 100 && rejected > 100,
+        "{accepted} accepted, {rejected} rejected"
     );
 }
 
 #[test]
-fn query_parameters_are_checked_with_rqlites_texts() {
+fn invalid_query_parameters_use_rqlite_messages() {
     let table = [
         ("x=%ZZ", "invalid URL escape \"%ZZ\""),
         ("x=%4", "invalid URL escape \"%4\""),
@@ -219,11 +219,11 @@ fn query_parameters_are_checked_with_rqlites_texts() {
         ("freshness_strict", "freshness_strict requires freshness"),
         (
             "level=linearisable",
-            "level cannot be \"linearisable\": it is one of none, weak, linearizable, strong, auto",
+            "level cannot be \"linearisable\"; valid values are none, weak, linearizable, strong, auto",
         ),
         (
             "fmt=sqlite",
-            "fmt cannot be \"sqlite\": it is one of binary, delete, sql",
+            "fmt cannot be \"sqlite\"; valid values are binary, delete, sql",
         ),
         ("q=", "query parameter not set"),
         ("q", "query parameter not set"),
@@ -242,7 +242,7 @@ fn query_parameters_are_checked_with_rqlites_texts() {
 }
 
 #[test]
-fn query_parameters_are_read() {
+fn query_parameters_are_parsed() {
     let query = "pretty=false&&transaction&timeout=1.5s&timeout=x&unknown=%41&db_timeout=50ms\
                  &q=SELECT+%271%27%3B&freshness=1s&freshness_strict&Timings&retries=-3";
     let parameters = Parameters::parse(query).unwrap();
@@ -253,7 +253,7 @@ fn query_parameters_are_read() {
     assert_eq!(cut.timeout, Duration::from_secs(1));
     assert_eq!(cut.linearizable_timeout, Duration::from_secs(1));
     assert_eq!(
-        parameters.statement_time_max,
+        parameters.statement_timeout,
         Some(Duration::from_millis(50))
     );
     assert_eq!(parameters.text("q"), Some("SELECT '1';"));
@@ -272,26 +272,29 @@ fn query_parameters_are_read() {
     let defaults = Parameters::parse("db_timeout=0").unwrap();
     assert_eq!(defaults.timeout, Duration::from_secs(30));
     assert_eq!(defaults.linearizable_timeout, Duration::from_secs(10));
-    assert_eq!(defaults.statement_time_max, None);
+    assert_eq!(defaults.statement_timeout, None);
     assert_eq!(
         Parameters::parse("timeout=-5s").unwrap().timeout,
         Duration::ZERO
     );
 
     for (query, level) in [
-        ("", LevelAsked::Fixed(Level::Weak)),
-        ("level=none", LevelAsked::Fixed(Level::None)),
-        ("level=Strong", LevelAsked::Fixed(Level::Strong)),
-        ("level=LINEARIZABLE", LevelAsked::Fixed(Level::Linearizable)),
-        ("level=auto", LevelAsked::Auto),
-        ("level=", LevelAsked::Fixed(Level::Weak)),
+        ("", RequestedLevel::Fixed(Level::Weak)),
+        ("level=none", RequestedLevel::Fixed(Level::None)),
+        ("level=Strong", RequestedLevel::Fixed(Level::Strong)),
+        (
+            "level=LINEARIZABLE",
+            RequestedLevel::Fixed(Level::Linearizable),
+        ),
+        ("level=auto", RequestedLevel::Auto),
+        ("level=", RequestedLevel::Fixed(Level::Weak)),
     ] {
         assert_eq!(Parameters::parse(query).unwrap().level(), level, "{query}");
     }
 }
 
 #[test]
-fn durations_are_read_and_written_as_go_does() {
+fn duration_format_matches_go() {
     let nanoseconds = |text: &str| duration::parse(text).map(|value| value.as_nanos());
     let table = [
         ("0", 0),

@@ -1,4 +1,4 @@
-//! Changes injected into a database that others are reading.
+//! Injection of changes into a database that has concurrent readers.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -10,26 +10,26 @@ use std::time::Duration;
 use pages::{AutoVacuum, Change, Checkpoint, DatabaseOptions, Error};
 use rusqlite::Connection;
 use wal::{DatabaseHash, Delta, PageCount, PageSize, WalHeader, index};
-use wal_tests::replica::{Replica, both, reader, run, with_change};
 use wal_tests::scratch;
 use wal_tests::seed::Random;
+use wal_tests::test_database::{TestDatabase, reader, replicate, run, with_change};
 
 const WAIT: Duration = Duration::from_millis(2);
 
-fn create(dir: &Path, page_size: u32) -> Replica {
+fn create(dir: &Path, page_size: u32) -> TestDatabase {
     std::fs::create_dir_all(dir).unwrap();
     let page_size = PageSize::new(page_size).unwrap();
-    Replica::create(dir, page_size, AutoVacuum::None, DatabaseOptions::default())
+    TestDatabase::create(dir, page_size, AutoVacuum::None, DatabaseOptions::default())
 }
 
-/// Runs the `sqlite3` command line program; `None` if it is not installed.
+/// Runs the `sqlite3` shell. Returns `None` if it is not installed.
 fn sqlite3(database: &Path, sql: &str) -> Option<Output> {
     Command::new("sqlite3").arg(database).arg(sql).output().ok()
 }
 
-/// Copies database and WAL, not the WAL-index, as a crash would leave them. In another process:
-/// opening and closing the main file in this one would drop SQLite's locks on it.
-fn crash_copy(replica: &Replica, to: &Path) -> PathBuf {
+/// Copies the database and the WAL without the WAL-index, as a crash would leave them. Uses a child
+/// process, because closing the main file here would release SQLite's locks on it.
+fn crash_copy(replica: &TestDatabase, to: &Path) -> PathBuf {
     std::fs::create_dir_all(to).unwrap();
     let copy = to.join("copy");
     for suffix in ["", "-wal"] {
@@ -59,18 +59,18 @@ fn recovered_pages(copy: &Path, page_size: usize) -> Vec<Vec<u8>> {
 }
 
 fn integrity_check(connection: &Connection) {
-    let answer: String = connection
+    let result: String = connection
         .query_row("PRAGMA integrity_check", (), |row| row.get(0))
         .unwrap();
-    assert_eq!(answer, "ok");
+    assert_eq!(result, "ok");
 }
 
 const ACCOUNTS: u32 = 400;
 const MONEY: i64 = 400_000;
 
-/// Accounts far apart, whose balances always sum up to the same.
-fn bank(leader: &Replica, follower: &mut Replica) {
-    both(
+/// Creates accounts that are spread over many pages and whose balances always sum to `MONEY`.
+fn bank(leader: &TestDatabase, follower: &mut TestDatabase) {
+    replicate(
         leader,
         follower,
         &format!(
@@ -82,7 +82,7 @@ fn bank(leader: &Replica, follower: &mut Replica) {
     );
 }
 
-/// A transfer, or something larger that touches other pages and the schema.
+/// Returns a transfer transaction that also changes other pages or the schema.
 fn transfer(random: &mut Random) -> String {
     let (from, to) = (1 + random.number_below(400), 1 + random.number_below(400));
     let amount = random.number_below(50);
@@ -105,7 +105,7 @@ fn transfer(random: &mut Random) -> String {
     )
 }
 
-/// Reads in transactions, short and long, until told to stop. Returns how often.
+/// Runs short and long read transactions until `stop` is set. Returns how many ran.
 fn read_until(path: &Path, stop: &AtomicBool) -> usize {
     let connection = reader(path);
     connection.busy_timeout(Duration::from_secs(10)).unwrap();
@@ -144,7 +144,7 @@ fn read_until(path: &Path, stop: &AtomicBool) -> usize {
 }
 
 #[test]
-fn readers_of_all_kinds_see_each_injected_change_whole_or_not_at_all() {
+fn readers_see_injected_changes_atomically() {
     let dir = scratch::in_memory();
     let leader = create(&dir.path().join("leader"), 1024);
     let mut follower = create(&dir.path().join("follower"), 1024);
@@ -164,13 +164,13 @@ fn readers_of_all_kinds_see_each_injected_change_whole_or_not_at_all() {
                 else {
                     return;
                 };
-                let answer = String::from_utf8_lossy(&output.stdout);
-                assert_eq!(answer.trim(), MONEY.to_string(), "{output:?}");
+                let result = String::from_utf8_lossy(&output.stdout);
+                assert_eq!(result.trim(), MONEY.to_string(), "{output:?}");
             }
         });
         let mut random = Random::new(1);
         for _ in 0..1500 {
-            both(&leader, &mut follower, &transfer(&mut random));
+            replicate(&leader, &mut follower, &transfer(&mut random));
             if random.chance(2) {
                 follower
                     .checkpoint(Checkpoint::Restart { wait: WAIT })
@@ -190,13 +190,13 @@ fn readers_of_all_kinds_see_each_injected_change_whole_or_not_at_all() {
     assert_eq!(leader.database.hash(), follower.database.hash());
 }
 
-fn wal_header(replica: &Replica) -> WalHeader {
+fn wal_header(replica: &TestDatabase) -> WalHeader {
     let wal = std::fs::read(replica.path().with_file_name("db.sqlite-wal")).unwrap();
     WalHeader::parse(&wal).unwrap()
 }
 
 #[test]
-fn the_wal_starts_afresh_only_when_no_reader_needs_it_and_then_with_new_salts() {
+fn wal_restarts_with_new_salts_after_readers_finish() {
     let dir = scratch::in_memory();
     let leader = create(&dir.path().join("leader"), 1024);
     let mut follower = create(&dir.path().join("follower"), 1024);
@@ -210,17 +210,17 @@ fn the_wal_starts_afresh_only_when_no_reader_needs_it_and_then_with_new_salts() 
         .execute_batch("PRAGMA cache_size = 1; BEGIN")
         .unwrap();
     let (before, header) = (sum(), wal_header(&follower));
-    // The reader's state is the newest, so it does not keep the checkpoint from being complete.
+    // The reader is at the latest state, so it does not block a complete checkpoint.
     let backfill = follower.checkpoint(Checkpoint::Passive).unwrap();
     assert!(backfill.complete);
     let change = "UPDATE account SET balance = 0, filler = zeroblob(650)";
-    both(&leader, &mut follower, change);
+    replicate(&leader, &mut follower, change);
     assert_eq!(sum(), before);
     assert_eq!(wal_header(&follower), header);
     reader.execute_batch("COMMIT").unwrap();
     assert_ne!(sum(), before);
     assert!(follower.checkpoint(Checkpoint::Passive).unwrap().complete);
-    both(&leader, &mut follower, "DELETE FROM account WHERE id = 1");
+    replicate(&leader, &mut follower, "DELETE FROM account WHERE id = 1");
     let fresh = wal_header(&follower);
     let salts = |header: WalHeader| header.salts.0.split_at(4).0.to_vec();
     assert_ne!(salts(fresh), salts(header));
@@ -230,7 +230,7 @@ fn the_wal_starts_afresh_only_when_no_reader_needs_it_and_then_with_new_salts() 
 }
 
 #[test]
-fn either_node_may_write_the_next_transaction() {
+fn either_node_can_write_next_transaction() {
     let dir = scratch::in_memory();
     let mut nodes = [
         create(&dir.path().join("a"), 512),
@@ -244,14 +244,14 @@ fn either_node_may_write_the_next_transaction() {
         let (writer, other) = if random.chance(50) { (a, b) } else { (b, a) };
         let sql = transfer(&mut random);
         if random.chance(20) {
-            // Executed here, committed by somebody else: rolled back, then injected.
+            // The transaction is rolled back here, committed by the other node, then injected here.
             writer.decisions.discard(true);
             assert!(writer.sql().execute_batch(&sql).is_err());
             assert!(writer.sql().is_autocommit());
             writer.decisions.discard(false);
-            both(other, writer, &sql);
+            replicate(other, writer, &sql);
         } else {
-            both(writer, other, &sql);
+            replicate(writer, other, &sql);
         }
         for node in &mut nodes {
             if random.chance(5) {
@@ -267,7 +267,7 @@ fn either_node_may_write_the_next_transaction() {
 }
 
 #[test]
-fn sqlite_recovers_an_injected_wal_by_itself() {
+fn sqlite_recovers_injected_wal() {
     let dir = scratch::in_memory();
     for page_size in [512, 4096, 65536] {
         let base = dir.path().join(page_size.to_string());
@@ -277,7 +277,7 @@ fn sqlite_recovers_an_injected_wal_by_itself() {
         let mut random = Random::new(3);
         for round in 0..3 {
             for _ in 0..20 {
-                both(&leader, &mut follower, &transfer(&mut random));
+                replicate(&leader, &mut follower, &transfer(&mut random));
             }
             let copy = crash_copy(&follower, &base.join(format!("copy{round}")));
             let pages = recovered_pages(&copy, page_size as usize);
@@ -290,11 +290,11 @@ fn sqlite_recovers_an_injected_wal_by_itself() {
 }
 
 #[test]
-fn many_regions_of_the_wal_index_are_filled_and_used() {
+fn injection_spans_multiple_wal_index_regions() {
     let dir = scratch::in_memory();
     let leader = create(&dir.path().join("leader"), 512);
     let mut follower = create(&dir.path().join("follower"), 512);
-    both(
+    replicate(
         &leader,
         &mut follower,
         "CREATE TABLE t(id INTEGER PRIMARY KEY, body)",
@@ -304,7 +304,7 @@ fn many_regions_of_the_wal_index_are_filled_and_used() {
             "WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c WHERE i < {rows})
              INSERT INTO t(body) SELECT zeroblob(400) FROM c; UPDATE t SET body = id WHERE id < 50"
         );
-        both(&leader, &mut follower, &sql);
+        replicate(&leader, &mut follower, &sql);
     }
     assert!(follower.database.wal_bytes().unwrap() > 3 * 4096 * 536);
     assert!(leader.database.page_hashes().sum() == follower.database.hash());
@@ -316,10 +316,10 @@ fn many_regions_of_the_wal_index_are_filled_and_used() {
     assert_eq!(rows, 25_031);
 }
 
-/// Makes the WAL-index look as if a writer had died after it entered `frames` frames.
-fn leave_half_written_tail(replica: &Replica, frames: u32) {
+/// Makes the WAL-index look as if a writer had crashed after adding `frames` uncommitted frames.
+fn leave_half_written_tail(replica: &TestDatabase, frames: u32) {
     let shm = format!("{}-shm", replica.path().display());
-    // Again in other processes: closing the file in this one would drop SQLite's locks.
+    // Use child processes: closing the file here would release SQLite's locks.
     let bytes = Command::new("cat").arg(&shm).output().unwrap().stdout;
     let header = wal::IndexHeader::parse_copies(&bytes).unwrap();
     let mut region: Box<index::Region> = Box::new(bytes[..index::REGION_BYTES].try_into().unwrap());
@@ -344,7 +344,7 @@ fn leave_half_written_tail(replica: &Replica, frames: u32) {
 }
 
 #[test]
-fn what_a_dead_writer_left_in_the_wal_index_is_cleaned_up() {
+fn stale_wal_index_entries_are_cleaned_up() {
     let dir = scratch::in_memory();
     let mut leader = create(&dir.path().join("leader"), 512);
     let mut follower = create(&dir.path().join("follower"), 512);
@@ -356,22 +356,22 @@ fn what_a_dead_writer_left_in_the_wal_index_is_cleaned_up() {
             1 + u32::try_from(random.number_below(300)).unwrap(),
         );
         if round % 2 == 0 {
-            both(&leader, &mut follower, &transfer(&mut random));
+            replicate(&leader, &mut follower, &transfer(&mut random));
         } else {
-            // SQLite's own writer comes across it.
-            both(&follower, &mut leader, &transfer(&mut random));
+            // Let SQLite's own write path encounter the stale entries.
+            replicate(&follower, &mut leader, &transfer(&mut random));
         }
         integrity_check(&follower.reader());
         assert!(leader.database.hash() == follower.database.hash());
         follower
             .checkpoint(Checkpoint::Restart { wait: WAIT })
             .unwrap();
-        both(&leader, &mut follower, &transfer(&mut random));
+        replicate(&leader, &mut follower, &transfer(&mut random));
     }
 }
 
 #[test]
-fn another_process_can_read_but_neither_write_nor_checkpoint() {
+fn other_process_can_read_but_not_write_or_checkpoint() {
     let dir = scratch::in_memory();
     let leader = create(&dir.path().join("leader"), 4096);
     let mut follower = create(&dir.path().join("follower"), 4096);
@@ -408,13 +408,13 @@ fn another_process_can_read_but_neither_write_nor_checkpoint() {
             .len()
             > 0
     );
-    both(&leader, &mut follower, "INSERT INTO log VALUES (1, 2)");
+    replicate(&leader, &mut follower, "INSERT INTO log VALUES (1, 2)");
     let output = sqlite3(follower.path(), "SELECT count(*) FROM log").unwrap();
     assert_eq!(output.stdout, b"1\n");
 }
 
 #[test]
-fn an_image_stays_as_it_was_and_keeps_checkpoints_away() {
+fn snapshot_is_stable_and_blocks_checkpoints() {
     let dir = scratch::in_memory();
     let mut node = create(&dir.path().join("node"), 1024);
     let mut other = create(&dir.path().join("other"), 1024);
@@ -426,9 +426,9 @@ fn an_image_stays_as_it_was_and_keeps_checkpoints_away() {
             assert!(backfill.complete);
         }
         let (before, hash) = (node.pages(), node.database.hash());
-        let image = node.database.image().unwrap();
+        let image = node.database.snapshot().unwrap();
         for _ in 0..50 {
-            both(&node, &mut other, &transfer(&mut random));
+            replicate(&node, &mut other, &transfer(&mut random));
             for kind in [Checkpoint::Passive, Checkpoint::Truncate { wait: WAIT }] {
                 assert!(!node.checkpoint(kind).unwrap().complete);
             }
@@ -456,9 +456,9 @@ fn an_image_stays_as_it_was_and_keeps_checkpoints_away() {
     }
 }
 
-/// Changes one thing about a delta and injects it.
+/// Injects a delta after altering it with `wrong`.
 fn inject_wrong(
-    follower: &mut Replica,
+    follower: &mut TestDatabase,
     delta: &Delta,
     wrong: impl FnOnce(&mut Change<'_, '_>),
 ) -> Result<(), Error> {
@@ -469,9 +469,9 @@ fn inject_wrong(
 }
 
 /// Injects only the first pages of a delta.
-fn inject_first(follower: &mut Replica, delta: &Delta, pages: usize) -> Result<(), Error> {
+fn inject_first(follower: &mut TestDatabase, delta: &Delta, pages: usize) -> Result<(), Error> {
     let mut pages = delta
-        .whole_pages()
+        .full_pages()
         .map(|page| page.map_err(Error::from))
         .take(pages);
     follower.database.inject(Change {
@@ -483,7 +483,7 @@ fn inject_first(follower: &mut Replica, delta: &Delta, pages: usize) -> Result<(
 }
 
 #[test]
-fn a_wrong_change_is_refused_and_leaves_no_trace() {
+fn invalid_change_is_rejected_without_side_effects() {
     let dir = scratch::in_memory();
     let leader = create(&dir.path().join("leader"), 1024);
     let mut follower = create(&dir.path().join("follower"), 1024);
@@ -514,13 +514,19 @@ fn a_wrong_change_is_refused_and_leaves_no_trace() {
         let count = delta.header().page_count.0;
         for count in [0, 1, count - 1, count + 1] {
             let wrong = inject_wrong(&mut follower, delta, |c| c.page_count = PageCount(count));
-            assert!(matches!(wrong, Err(Error::Change { .. })), "{wrong:?}");
+            assert!(
+                matches!(wrong, Err(Error::InvalidChange { .. })),
+                "{wrong:?}"
+            );
         }
         for pages in [0, delta.len() - 1] {
             let wrong = inject_first(&mut follower, delta, pages);
-            assert!(matches!(wrong, Err(Error::Change { .. })), "{wrong:?}");
+            assert!(
+                matches!(wrong, Err(Error::InvalidChange { .. })),
+                "{wrong:?}"
+            );
         }
-        // What was written of it must not come back after a crash either.
+        // Frames written for a rejected change must not reappear after a crash either.
         let copy = crash_copy(&follower, &dir.path().join(format!("copy{round}")));
         assert!(recovered_pages(&copy, 1024) == before);
         assert!(follower.pages() == before);
@@ -534,7 +540,7 @@ fn a_wrong_change_is_refused_and_leaves_no_trace() {
 }
 
 #[test]
-fn nothing_is_injected_into_an_open_transaction() {
+fn injection_into_open_transaction_fails() {
     let dir = scratch::in_memory();
     let leader = create(&dir.path().join("leader"), 1024);
     let mut follower = create(&dir.path().join("follower"), 1024);

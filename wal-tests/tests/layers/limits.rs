@@ -1,5 +1,5 @@
-//! What one statement or request may take, limit by limit. A process of its own, because SQLite
-//! knows only one bound on its memory.
+//! Resource limits for statements and requests. Tests that use SQLite run in a separate process,
+//! because SQLite's heap limit is process-wide.
 
 use std::sync::Arc;
 use std::sync::mpsc;
@@ -8,26 +8,29 @@ use std::time::Duration;
 use pages::limit_heap;
 use rusqlite::Connection;
 use sql::{
-    Answer, Extensions, Interest, Limits, Outcome, Readers, ReadersOptions, Reply, Request, Rows,
-    Shape, Statement, Value, Writer, WriterOptions,
+    CancelToken, Extensions, Limits, Outcome, Readers, ReadersOptions, Reply, Request, RequestKind,
+    Rows, Statement, StatementResult, Value, Writer, WriterOptions,
 };
-use wal_tests::apart::alone;
 use wal_tests::scratch;
-use wallaby_http::encoding::request::{RequestError, parse_statements};
-use wallaby_http::encoding::response::{Envelope, Form, Pieces, TooLong, render, render_within};
+use wal_tests::subprocess::isolated;
+use wallaby_http::encoding::request::{ParseError, parse_statements};
+use wallaby_http::encoding::response::{
+    Chunks, Envelope, Format, ResponseTooLarge, render, render_within,
+};
 
-/// SQLite's memory in this test.
+/// SQLite's heap limit in these tests.
 const HEAP_BYTES: u64 = 96 << 20;
 
-/// The first answer to one text, from a writer (`Unified`) or from a reader (`Query`).
-struct Bench {
+/// A writer and a reader pool on one database. `RequestKind::Query` runs on the readers, and the
+/// other shapes on the writer.
+struct Fixture {
     readers: Readers,
     writer: Writer,
     connection: Connection,
     _directory: scratch::Dir,
 }
 
-impl Bench {
+impl Fixture {
     fn new(limits: Limits) -> Self {
         limit_heap(HEAP_BYTES);
         let directory = scratch::on_disk();
@@ -58,63 +61,63 @@ impl Bench {
         }
     }
 
-    fn ask(&mut self, shape: Shape, sql: &str) -> Answer {
+    fn run(&mut self, kind: RequestKind, sql: &str) -> StatementResult {
         let request = Request {
             statements: vec![Statement {
                 sql: sql.to_owned(),
                 parameters: Vec::new(),
             }],
             transaction: false,
-            shape,
-            statement_time_max: Some(Duration::from_secs(60)),
+            kind,
+            statement_timeout: Some(Duration::from_secs(60)),
             qualify_columns: false,
         };
-        let reply = if shape == Shape::Query {
+        let reply = if kind == RequestKind::Query {
             let (send, receive) = mpsc::channel();
             let done = Box::new(move |reply| send.send(reply).unwrap());
-            let interest = Interest::default();
-            self.readers.submit(request, interest, done).unwrap();
+            let cancel_token = CancelToken::default();
+            self.readers.submit(request, cancel_token, done).unwrap();
             receive.recv().unwrap()
         } else {
             let end = self.writer.run(&self.connection, &[request]);
             end.replies.into_iter().next().unwrap()
         };
         match reply.error {
-            Some(error) => Answer::Failed(error),
-            None => reply.outcomes[0].answer.clone(),
+            Some(error) => StatementResult::Failed(error),
+            None => reply.outcomes[0].result.clone(),
         }
     }
 }
 
-impl Drop for Bench {
+impl Drop for Fixture {
     fn drop(&mut self) {
         self.readers.close();
     }
 }
 
 #[track_caller]
-fn assert_fails(bench: &mut Bench, sql: &str, expected: &[&str]) {
-    for shape in [Shape::Unified, Shape::Query] {
+fn assert_fails(fixture: &mut Fixture, sql: &str, expected: &[&str]) {
+    for kind in [RequestKind::Unified, RequestKind::Query] {
         let shown: String = sql.chars().take(100).collect();
-        match bench.ask(shape, sql) {
-            Answer::Failed(error) => assert!(
+        match fixture.run(kind, sql) {
+            StatementResult::Failed(error) => assert!(
                 expected.iter().any(|expected| error.contains(expected)),
-                "{shape:?} {shown}: {error}"
+                "{kind:?} {shown}: {error}"
             ),
-            other => panic!("{shape:?} {shown}: {other:?}"),
+            other => panic!("{kind:?} {shown}: {other:?}"),
         }
-        let after = bench.ask(shape, "SELECT 7");
+        let after = fixture.run(kind, "SELECT 7");
         assert!(
-            matches!(&after, Answer::Rows(rows) if rows.values == [[Value::Integer(7)]]),
-            "after {shape:?} {shown}: {after:?}"
+            matches!(&after, StatementResult::Rows(rows) if rows.values == [[Value::Integer(7)]]),
+            "after {kind:?} {shown}: {after:?}"
         );
     }
 }
 
 #[test]
 fn values_patterns_depths_and_arguments_are_bounded() {
-    alone(|| {
-        let mut bench = Bench::new(Limits::default());
+    isolated(|| {
+        let mut fixture = Fixture::new(Limits::default());
         let nested = |open: &str, close: &str, depth: usize| {
             format!("SELECT {}1{}", open.repeat(depth), close.repeat(depth))
         };
@@ -169,29 +172,30 @@ fn values_patterns_depths_and_arguments_are_bounded() {
                 &["malformed JSON"],
             ),
         ] {
-            assert_fails(&mut bench, &sql, expected);
+            assert_fails(&mut fixture, &sql, expected);
         }
-        // As much as SQLite allows. Patterns are matched recursively, which takes stack.
+        // These are at SQLite's limits and must succeed. Pattern matching is recursive and needs
+        // stack.
         let texts = "replace(hex(zeroblob(24990)), '00', 'a') LIKE replace(hex(zeroblob(24990)), '00', '%a')";
         for sql in [
             format!("SELECT {texts}"),
             format!("SELECT max(1{})", ",1".repeat(999)),
         ] {
-            let answer = bench.ask(Shape::Query, &sql);
+            let result = fixture.run(RequestKind::Query, &sql);
             assert!(
-                matches!(&answer, Answer::Rows(rows) if rows.values == [[Value::Integer(1)]]),
-                "{answer:?}"
+                matches!(&result, StatementResult::Rows(rows) if rows.values == [[Value::Integer(1)]]),
+                "{result:?}"
             );
         }
     });
 }
 
 #[test]
-fn functions_that_nothing_could_interrupt_refuse_what_takes_too_long() {
-    alone(|| {
-        let mut bench = Bench::new(Limits::default());
+fn uninterruptible_functions_reject_large_inputs() {
+    isolated(|| {
+        let mut fixture = Fixture::new(Limits::default());
         let text = |bytes: u32| format!("replace(hex(zeroblob({})), '0', 'a')", bytes / 2);
-        let long = |name: &str| format!("{name}() of values as long as these would take too long");
+        let long = |name: &str| format!("{name}() would take too long on values of this size");
         for (sql, name) in [
             (
                 format!("SELECT instr({0}, {0} || 'b')", text(1_000_000)),
@@ -232,12 +236,12 @@ fn functions_that_nothing_could_interrupt_refuse_what_takes_too_long() {
                 "jsonb_patch",
             ),
         ] {
-            assert_fails(&mut bench, &sql, &[&long(name)]);
+            assert_fails(&mut fixture, &sql, &[&long(name)]);
         }
     });
 }
 
-/// Values of all kinds, among them texts that are not UTF-8.
+/// Values of every storage class, including text that is not valid UTF-8.
 const VALUES: [&str; 22] = [
     "NULL",
     "''",
@@ -264,11 +268,11 @@ const VALUES: [&str; 22] = [
 ];
 
 #[test]
-fn replaced_functions_answer_as_those_of_sqlite() {
-    alone(|| {
-        let bench = Bench::new(Limits::default());
+fn overridden_functions_match_sqlite() {
+    isolated(|| {
+        let fixture = Fixture::new(Limits::default());
         let oracle = Connection::open_in_memory().unwrap();
-        // The types, the bytes, and whether the result counts as JSON.
+        // Compare the type, the bytes, and whether the result has the JSON subtype.
         let shown = |connection: &Connection, call: &str| {
             let sql = format!("SELECT typeof({call}), hex({call}), quote(json_array({call}))");
             let row = connection.query_row(&sql, [], |row| {
@@ -294,7 +298,7 @@ fn replaced_functions_answer_as_those_of_sqlite() {
                     .collect();
                 calls.extend(VALUES.map(|third| format!("replace({first}, {second}, {third})")));
                 for call in calls {
-                    let (ours, theirs) = (shown(&bench.connection, &call), shown(&oracle, &call));
+                    let (ours, theirs) = (shown(&fixture.connection, &call), shown(&oracle, &call));
                     assert_eq!(ours, theirs, "{call}");
                     count += 1;
                 }
@@ -306,10 +310,11 @@ fn replaced_functions_answer_as_those_of_sqlite() {
 
 #[test]
 #[ignore = "long: cargo test-all"]
-fn what_needs_too_much_memory_fails_and_gives_it_back() {
-    alone(|| {
-        let mut bench = Bench::new(Limits::default());
-        // Aggregates report only at their end what they could not keep, so these end.
+fn out_of_memory_fails_and_releases_memory() {
+    isolated(|| {
+        let mut fixture = Fixture::new(Limits::default());
+        // Aggregates report an allocation failure only when they finish, so the input must be
+        // finite.
         let rows = "WITH RECURSIVE c(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM c LIMIT 120000)";
         for sql in [
             format!("{rows} SELECT group_concat(randomblob(1000)) FROM c"),
@@ -326,7 +331,7 @@ fn what_needs_too_much_memory_fails_and_gives_it_back() {
             ),
         ] {
             assert_fails(
-                &mut bench,
+                &mut fixture,
                 &sql,
                 &["out of memory", "too big", "result too large"],
             );
@@ -335,27 +340,28 @@ fn what_needs_too_much_memory_fails_and_gives_it_back() {
 }
 
 #[test]
-fn rows_are_counted_while_they_are_collected() {
-    alone(|| {
+fn result_limit_applies_while_collecting_rows() {
+    isolated(|| {
         let limits = Limits {
             result_bytes_max: 1 << 20,
             ..Limits::default()
         };
-        let mut bench = Bench::new(limits);
+        let mut fixture = Fixture::new(limits);
         let rows =
             "WITH RECURSIVE c(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM c) SELECT x FROM c";
-        assert_fails(&mut bench, rows, &["-http-max-response"]);
+        assert_fails(&mut fixture, rows, &["-http-max-response"]);
         assert_fails(
-            &mut bench,
+            &mut fixture,
             "SELECT zeroblob(2000000)",
             &["-http-max-response"],
         );
         let returning = format!("INSERT INTO t {rows} LIMIT 100000 RETURNING x");
-        let Answer::Failed(error) = bench.ask(Shape::Execute, &returning) else {
-            panic!("its rows were too many");
+        let StatementResult::Failed(error) = fixture.run(RequestKind::Execute, &returning) else {
+            panic!("the RETURNING rows must exceed the limit");
         };
         assert!(error.contains("-http-max-response"), "{error}");
-        let Answer::Rows(rows) = bench.ask(Shape::Query, "SELECT count(*) FROM t") else {
+        let StatementResult::Rows(rows) = fixture.run(RequestKind::Query, "SELECT count(*) FROM t")
+        else {
             panic!("rows expected");
         };
         assert_eq!(rows.values, [[Value::Integer(0)]], "nothing was inserted");
@@ -363,9 +369,9 @@ fn rows_are_counted_while_they_are_collected() {
 }
 
 #[test]
-fn a_body_of_too_many_values_is_refused_before_they_are_kept() {
+fn body_with_too_many_values_is_rejected() {
     let many = |value: &str, count: usize| format!("[{}]", vec![value; count].join(","));
-    let too_many = Err(RequestError::TooMany(1_000_000));
+    let too_many = Err(ParseError::TooMany(1_000_000));
     for body in [
         many("\"\"", 1_000_000),
         many("[]", 600_000),
@@ -374,7 +380,7 @@ fn a_body_of_too_many_values_is_refused_before_they_are_kept() {
     ] {
         assert_eq!(parse_statements(body.as_bytes()), too_many);
     }
-    // Commas and brackets in strings do not count, nor does what follows the first value.
+    // Commas and brackets inside strings do not count, nor does data after the first JSON value.
     let text = format!(
         "[\"SELECT '{}\\\"{}'\"]",
         "[,{".repeat(400_000),
@@ -388,7 +394,7 @@ fn a_body_of_too_many_values_is_refused_before_they_are_kept() {
 }
 
 #[test]
-fn nested_bodies_are_refused_at_any_depth() {
+fn deeply_nested_body_is_rejected() {
     for (open, close) in [("[", "]"), ("{\"a\":", "}"), ("[\"SELECT ?\",", "]")] {
         for depth in [100, 1000, 100_000] {
             let body = format!("[{}1{}]", open.repeat(depth), close.repeat(depth));
@@ -400,19 +406,19 @@ fn nested_bodies_are_refused_at_any_depth() {
 }
 
 #[test]
-fn an_answer_that_grows_too_long_in_json_is_not_rendered() {
+fn oversized_json_response_is_not_rendered() {
     let envelope = |associative| Envelope {
-        shape: Shape::Query,
+        kind: RequestKind::Query,
         elapsed: Duration::ZERO,
         raft_index: None,
-        form: Form {
+        format: Format {
             associative,
-            ..Form::default()
+            ..Format::default()
         },
     };
     let reply = Reply {
         outcomes: vec![Outcome {
-            answer: Answer::Rows(Rows {
+            result: StatementResult::Rows(Rows {
                 columns: vec!["n".repeat(10_000)],
                 types: vec!["text".to_owned()],
                 declared: vec![true],
@@ -422,24 +428,24 @@ fn an_answer_that_grows_too_long_in_json_is_not_rendered() {
         }],
         error: None,
     };
-    // Each row repeats the names.
+    // The associative format repeats the column names in each row.
     let whole = render(&reply, &envelope(true));
     assert!(whole.len() > 10_000_000);
     assert_eq!(
         render_within(&reply, &envelope(true), 1 << 20),
-        Err(TooLong(1 << 20))
+        Err(ResponseTooLarge(1 << 20))
     );
     assert_eq!(
         render_within(&reply, &envelope(false), 5000),
-        Err(TooLong(5000))
+        Err(ResponseTooLarge(5000))
     );
     assert!(render_within(&reply, &envelope(false), 1 << 20).is_ok());
 }
 
 #[test]
-fn a_long_answer_is_rendered_in_pieces_that_are_the_same_as_the_whole() {
+fn chunked_response_equals_unchunked() {
     let rows = |count: usize| Outcome {
-        answer: Answer::Rows(Rows {
+        result: StatementResult::Rows(Rows {
             columns: vec!["id".to_owned(), "name".to_owned(), "id".to_owned()],
             types: vec!["integer".to_owned(), "text".to_owned(), String::new()],
             declared: vec![true, true, false],
@@ -454,7 +460,7 @@ fn a_long_answer_is_rendered_in_pieces_that_are_the_same_as_the_whole() {
         elapsed: Duration::from_millis(3),
     };
     let failed = Outcome {
-        answer: Answer::Failed("no such table: x".to_owned()),
+        result: StatementResult::Failed("no such table: x".to_owned()),
         elapsed: Duration::ZERO,
     };
     let reply = Reply {
@@ -463,18 +469,21 @@ fn a_long_answer_is_rendered_in_pieces_that_are_the_same_as_the_whole() {
     };
     for associative in [false, true] {
         let envelope = Envelope {
-            shape: Shape::Query,
+            kind: RequestKind::Query,
             elapsed: Duration::from_millis(7),
             raft_index: Some(8),
-            form: Form {
+            format: Format {
                 associative,
                 timings: true,
-                ..Form::default()
+                ..Format::default()
             },
         };
-        let pieces: Vec<Vec<u8>> = Pieces::new(reply.clone(), envelope).collect();
-        assert!(pieces.len() > 10, "{} pieces", pieces.len());
-        assert!(pieces.iter().all(|piece| piece.len() < 80 << 10));
-        assert!(pieces.concat() == render(&reply, &envelope), "they differ");
+        let chunks: Vec<Vec<u8>> = Chunks::new(reply.clone(), envelope).collect();
+        assert!(chunks.len() > 10, "{} chunks", chunks.len());
+        assert!(chunks.iter().all(|chunk| chunk.len() < 80 << 10));
+        assert!(
+            chunks.concat() == render(&reply, &envelope),
+            "chunked and unchunked output differ"
+        );
     }
 }

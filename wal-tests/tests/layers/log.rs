@@ -1,4 +1,5 @@
-//! The log as a node uses it: restarts, a seeded model, and damage done to files at rest. Power cuts and failing disks are in `log_crash.rs`.
+//! The Raft log: restarts, a randomized model test, and corruption of files at rest. Power loss and
+//! I/O errors are covered in `log_crash.rs`.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -16,7 +17,7 @@ use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
 
 #[test]
-fn a_closed_log_is_found_as_it_was_left_on_a_real_disk() {
+fn log_survives_reopen_on_real_disk() {
     let directory = scratch::on_disk();
     let open = || {
         let files = Arc::new(RealFiles::open(directory.path()).unwrap());
@@ -50,7 +51,7 @@ fn a_closed_log_is_found_as_it_was_left_on_a_real_disk() {
 }
 
 #[test]
-fn a_log_in_use_is_not_opened_twice() {
+fn open_log_cannot_be_opened_twice() {
     let directory = scratch::on_disk();
     let first = RealFiles::open(directory.path()).unwrap();
     let second = RealFiles::open(directory.path())
@@ -62,7 +63,7 @@ fn a_log_in_use_is_not_opened_twice() {
 }
 
 #[test]
-fn a_log_does_what_the_model_does_whatever_the_order_of_calls() {
+fn random_operations_match_model() {
     let seed = seed();
     let mut random = Random::new(seed);
     for round in 0..8 {
@@ -73,13 +74,13 @@ fn a_log_does_what_the_model_does_whatever_the_order_of_calls() {
         let (files, mut model) = (FaultyFiles::new(), Model::default());
         let mut files = files;
         let mut session = Session::open(&files, options).unwrap();
-        for (place, op) in script(&mut random, 150, 6000).iter().enumerate() {
+        for (step, op) in script(&mut random, 150, 6000).iter().enumerate() {
             session.submit(op).unwrap();
             model.apply(op);
-            let story = format!("round {round}, call {place}");
+            let context = format!("round {round}, operation {step}");
             match random.below(8) {
                 0 => session.wait().unwrap(),
-                1 => check_reads(&session, &model, &mut random, &story),
+                1 => check_reads(&session, &model, &mut random, &context),
                 2 => {
                     session.wait().unwrap();
                     if random.below(2) == 0 {
@@ -90,13 +91,13 @@ fn a_log_does_what_the_model_does_whatever_the_order_of_calls() {
                 }
                 _ => {}
             }
-            assert_eq!(session.observe(), model, "{story}: {op:?}");
+            assert_eq!(session.observe(), model, "{context}: {op:?}");
         }
     }
 }
 
-/// Ranges, limits, streams and key ids against the model.
-fn check_reads(session: &Session, model: &Model, random: &mut Random, story: &str) {
+/// Checks range reads, limited reads, streams and key log ids against the model.
+fn check_reads(session: &Session, model: &Model, random: &mut Random, context: &str) {
     let end = model.next_index() + 2;
     let from = random.below(usize::try_from(end).unwrap()) as u64;
     let to = from + random.below(12) as u64;
@@ -110,13 +111,16 @@ fn check_reads(session: &Session, model: &Model, random: &mut Random, story: &st
         assert_eq!(
             log.try_get_log_entries(from..to).await.unwrap(),
             expected,
-            "{story}"
+            "{context}"
         );
         let limited = log.limited_get_log_entries(from, to).await.unwrap();
-        assert_eq!(limited, expected, "{story}: nothing here reaches the limit");
+        assert_eq!(
+            limited, expected,
+            "{context}: nothing here reaches the limit"
+        );
         let stream = log.entries_stream(from..to).await;
         let streamed: Vec<_> = stream.try_collect().await.unwrap();
-        assert_eq!(streamed, expected, "{story}");
+        assert_eq!(streamed, expected, "{context}");
         if let (Some(first), Some(last)) = (expected.first(), expected.last()) {
             let keys = log
                 .get_key_log_ids(first.log_id..=last.log_id)
@@ -125,7 +129,7 @@ fn check_reads(session: &Session, model: &Model, random: &mut Random, story: &st
             let ids: Vec<LogId> = expected.iter().map(|entry| entry.log_id).collect();
             let lasts = ids.chunk_by(|a, b| a.leader_id == b.leader_id);
             let lasts: Vec<LogId> = lasts.map(|run| run[run.len() - 1]).collect();
-            assert_eq!(keys, lasts, "{story}: the last entry of each leader");
+            assert_eq!(keys, lasts, "{context}: the last entry of each leader");
         }
     });
     let one = session.log.read_blocking(from, to, 0).unwrap();
@@ -143,13 +147,13 @@ fn check_reads(session: &Session, model: &Model, random: &mut Random, story: &st
         assert_eq!(
             one,
             Vec::from_iter(nearest),
-            "{story}: a limit of nothing still gives one"
+            "{context}: a zero limit must still return one entry"
         );
     }
 }
 
 #[test]
-fn a_purge_deletes_segments_and_forgets_neither_vote_nor_committed() {
+fn purge_deletes_segments_and_keeps_hard_state() {
     let mut files = FaultyFiles::new();
     let mut session = Session::open(&files, SMALL).unwrap();
     session.perform(&Op::Vote(vote(8))).unwrap();
@@ -159,7 +163,7 @@ fn a_purge_deletes_segments_and_forgets_neither_vote_nor_committed() {
     session.perform(&Op::Committed(log_id(8, 58))).unwrap();
     let before = (session.log.bytes(), files.image().len());
     session.perform(&Op::Purge(log_id(8, 57))).unwrap();
-    // The purge is acknowledged before the files go: the next call comes after that.
+    // A purge is acknowledged before its files are deleted. Later appends wait for the deletion.
     session.perform(&Op::Append(entry(8, 60, 800))).unwrap();
     session.perform(&Op::Append(entry(8, 61, 800))).unwrap();
     assert!(
@@ -181,7 +185,7 @@ fn a_purge_deletes_segments_and_forgets_neither_vote_nor_committed() {
 }
 
 #[test]
-fn a_log_of_another_cluster_or_node_is_refused_and_the_error_says_whose_it_is() {
+fn identity_mismatch_is_rejected() {
     let files = FaultyFiles::new();
     Session::open(&files, SMALL).unwrap().log.close();
     for other in [
@@ -198,7 +202,7 @@ fn a_log_of_another_cluster_or_node_is_refused_and_the_error_says_whose_it_is() 
             .err()
             .unwrap();
         assert!(
-            matches!(error, LogError::Foreign { found, .. } if found == IDENTITY),
+            matches!(error, LogError::IdentityMismatch { found, .. } if found == IDENTITY),
             "{error}"
         );
         assert!(
@@ -209,7 +213,7 @@ fn a_log_of_another_cluster_or_node_is_refused_and_the_error_says_whose_it_is() 
     }
 }
 
-/// A closed log of several segments, and what it contains.
+/// Returns a closed log with several segments, and its expected content.
 fn closed_log(random: &mut Random) -> (FaultyFiles, Model) {
     let files = FaultyFiles::new();
     let mut session = Session::open(&files, SMALL).unwrap();
@@ -222,52 +226,55 @@ fn closed_log(random: &mut Random) -> (FaultyFiles, Model) {
 }
 
 #[test]
-fn a_flipped_bit_anywhere_in_a_closed_log_is_refused_or_harmless() {
+fn flipped_bit_is_rejected_or_harmless() {
     let mut random = Random::new(seed());
-    let (mut refused, mut harmless) = (0, 0);
-    // Some logs have hardly a byte that is blank.
-    while refused <= 30 || harmless <= 10 {
-        flip_bits(&mut random, &mut refused, &mut harmless);
+    let (mut rejected, mut harmless) = (0, 0);
+    // Repeat, because some logs have almost no unused bytes.
+    while rejected <= 30 || harmless <= 10 {
+        flip_bits(&mut random, &mut rejected, &mut harmless);
     }
 }
 
-fn flip_bits(random: &mut Random, refused: &mut u32, harmless: &mut u32) {
+fn flip_bits(random: &mut Random, rejected: &mut u32, harmless: &mut u32) {
     let (files, model) = closed_log(random);
     for (name, bytes) in files.image() {
         for _ in 0..120 {
             let bit = random.below(bytes.len() * 8);
-            let damaged = files.restart(Keep::Process, 0);
-            damaged.damage(&name, |bytes| bytes[bit / 8] ^= 1 << (bit % 8));
-            let story = format!("bit {bit} of {name}");
-            match Session::open(&damaged, SMALL) {
+            let corrupted = files.restart(Keep::Process, 0);
+            corrupted.corrupt(&name, |bytes| bytes[bit / 8] ^= 1 << (bit % 8));
+            let context = format!("bit {bit} of {name}");
+            match Session::open(&corrupted, SMALL) {
                 Ok(session) => {
                     *harmless += 1;
-                    assert_eq!(session.observe(), model, "{story}: lost in silence");
+                    assert_eq!(session.observe(), model, "{context}: silent data loss");
                 }
                 Err(LogError::Corrupt { file, offset, .. }) => {
-                    *refused += 1;
+                    *rejected += 1;
                     assert!(
                         file.ends_with(&name),
-                        "{story}: the error names {}",
+                        "{context}: the error names {}",
                         file.display()
                     );
                     assert!(
                         offset <= bit as u64 / 8,
-                        "{story}: the error names offset {offset}"
+                        "{context}: the error names offset {offset}"
                     );
                 }
-                // The version stands for itself, before the checksum.
+                // The version is checked before the checksum.
                 Err(LogError::Unsupported { file, .. }) => {
-                    assert!(file.ends_with(&name) && (64..96).contains(&bit), "{story}");
+                    assert!(
+                        file.ends_with(&name) && (64..96).contains(&bit),
+                        "{context}"
+                    );
                 }
-                Err(error) => panic!("{story}: {error}"),
+                Err(error) => panic!("{context}: {error}"),
             }
         }
     }
 }
 
 #[test]
-fn a_damaged_interior_is_refused_with_the_way_out() {
+fn mid_log_corruption_is_rejected_with_advice() {
     let files = FaultyFiles::new();
     let mut session = Session::open(&files, LogOptions::default()).unwrap();
     for index in 0..3 {
@@ -275,8 +282,8 @@ fn a_damaged_interior_is_refused_with_the_way_out() {
     }
     let files = files.restart(Keep::Nothing, 0);
     let name = files.image().into_keys().next().unwrap();
-    // The second batch: the header of the segment is 512 bytes, the first batch 32 + 16 + 136.
-    files.damage(&name, |bytes| bytes[512 + 184 + 60] ^= 1);
+    // Corrupt the second batch. The segment header is 512 bytes and the first batch 32 + 16 + 136.
+    files.corrupt(&name, |bytes| bytes[512 + 184 + 60] ^= 1);
     let error = Session::open(&files, LogOptions::default()).err().unwrap();
     assert!(
         matches!(error, LogError::Corrupt { offset: 696, .. }),
@@ -294,7 +301,7 @@ fn a_damaged_interior_is_refused_with_the_way_out() {
 }
 
 #[test]
-fn a_torn_tail_is_cut_and_the_log_goes_on_behind_what_was_whole() {
+fn torn_tail_is_truncated() {
     let files = FaultyFiles::new();
     let mut session = Session::open(&files, LogOptions::default()).unwrap();
     for index in 0..3 {
@@ -302,7 +309,7 @@ fn a_torn_tail_is_cut_and_the_log_goes_on_behind_what_was_whole() {
     }
     let files = files.restart(Keep::Nothing, 0);
     let name = files.image().into_keys().next().unwrap();
-    files.damage(&name, |bytes| bytes[512 + 2 * 184 + 60] ^= 1);
+    files.corrupt(&name, |bytes| bytes[512 + 2 * 184 + 60] ^= 1);
     let mut session = Session::open(&files, LogOptions::default()).unwrap();
     assert_eq!(session.observe().entries.len(), 2);
     session.perform(&Op::Append(entry(2, 2, 100))).unwrap();
@@ -314,26 +321,27 @@ fn a_torn_tail_is_cut_and_the_log_goes_on_behind_what_was_whole() {
 }
 
 #[test]
-fn a_missing_segment_is_refused_unless_nothing_in_it_was_needed() {
+fn missing_segment_is_rejected_unless_obsolete() {
     let mut random = Random::new(seed());
     for _ in 0..5 {
         let (files, model) = closed_log(&mut random);
         let names: Vec<String> = files.image().into_keys().collect();
-        // The last one cannot be missed: nothing comes after it.
-        for (place, name) in names[..names.len() - 1].iter().enumerate() {
-            let damaged = files.restart(Keep::Process, 0);
-            damaged.lose(name);
-            match Session::open(&damaged, SMALL) {
+        // Loss of the last segment is undetectable, because no later segment reveals the gap.
+        for (step, name) in names[..names.len() - 1].iter().enumerate() {
+            let corrupted = files.restart(Keep::Process, 0);
+            corrupted.lose(name);
+            match Session::open(&corrupted, SMALL) {
                 Err(error) => assert!(matches!(error, LogError::Corrupt { .. }), "{name}: {error}"),
-                // The oldest one may hold nothing but what was truncated or purged since.
-                Ok(session) => assert!(place == 0 && session.observe() == model, "{name}"),
+                // The oldest segment may hold only entries that have since been truncated or
+                // purged.
+                Ok(session) => assert!(step == 0 && session.observe() == model, "{name}"),
             }
         }
     }
 }
 
 #[test]
-fn the_oldest_segment_is_missed_when_its_entries_were_not_purged() {
+fn missing_unpurged_oldest_segment_is_rejected() {
     let files = FaultyFiles::new();
     let mut session = Session::open(&files, SMALL).unwrap();
     for index in 0..30 {
@@ -352,12 +360,12 @@ fn the_oldest_segment_is_missed_when_its_entries_were_not_purged() {
 }
 
 #[test]
-fn a_segment_under_a_wrong_name_is_refused() {
+fn misnamed_segment_is_rejected() {
     let mut random = Random::new(seed());
     let (files, _) = closed_log(&mut random);
     let names: Vec<String> = files.image().into_keys().collect();
     let last = names.last().unwrap();
-    // Its number is right; the index at which it begins is not.
+    // Keep the segment number but change the first index.
     let other = last
         .replace(".log", "")
         .split('-')
@@ -374,11 +382,11 @@ fn a_segment_under_a_wrong_name_is_refused() {
 }
 
 #[test]
-fn a_newer_version_is_refused_by_name() {
+fn newer_version_is_unsupported() {
     let files = FaultyFiles::new();
     Session::open(&files, SMALL).unwrap().log.close();
     let name = files.image().into_keys().next().unwrap();
-    files.damage(&name, |bytes| bytes[8] = 2);
+    files.corrupt(&name, |bytes| bytes[8] = 2);
     let error = Session::open(&files, SMALL).err().unwrap();
     assert!(
         matches!(error, LogError::Unsupported { version: 2, .. }),
@@ -387,7 +395,7 @@ fn a_newer_version_is_refused_by_name() {
 }
 
 #[test]
-fn an_entry_larger_than_a_segment_gets_one_of_its_own_size() {
+fn oversized_entry_gets_its_own_segment() {
     let files = FaultyFiles::new();
     let mut session = Session::open(&files, SMALL).unwrap();
     let mut model = Model::default();
@@ -406,7 +414,7 @@ fn an_entry_larger_than_a_segment_gets_one_of_its_own_size() {
 }
 
 #[test]
-fn the_durable_mark_steps_back_with_a_truncation_and_waits_are_exact() {
+fn truncation_lowers_durable_position() {
     let files = FaultyFiles::new();
     let mut session = Session::open(&files, SMALL).unwrap();
     for index in 0..5 {
@@ -417,8 +425,8 @@ fn the_durable_mark_steps_back_with_a_truncation_and_waits_are_exact() {
     assert_eq!(durable.borrow().last, last(5, 4));
     session.perform(&Op::Truncate(Some(log_id(5, 1)))).unwrap();
     assert_eq!(durable.borrow().last, last(5, 1));
-    // The new entry is of a lower term than the one it replaces: comparing positions would call
-    // it durable at once.
+    // The new entry has a lower term than the entry it replaces, so comparing positions would
+    // wrongly report it as already durable.
     session.submit(&Op::Append(entry(2, 2, 10))).unwrap();
     session
         .block_on(session.log.wait_durable(position_of(&log_id(2, 2))))
@@ -434,13 +442,13 @@ fn the_durable_mark_steps_back_with_a_truncation_and_waits_are_exact() {
 }
 
 #[test]
-fn a_committed_position_is_durable_when_persisting_it_returns() {
+fn persist_committed_is_durable_on_return() {
     let files = FaultyFiles::new();
     let mut session = Session::open(&files, SMALL).unwrap();
     for index in 0..4 {
         session.perform(&Op::Append(entry(1, index, 10))).unwrap();
     }
-    // On its own the position waits for the next batch ...
+    // `save_committed` defers the write until the next batch.
     let mut log = session.log.clone();
     session
         .block_on(log.save_committed(Some(log_id(1, 1))))
@@ -448,7 +456,7 @@ fn a_committed_position_is_durable_when_persisting_it_returns() {
     assert_eq!(session.log.committed(), None);
     session.perform(&Op::Append(entry(1, 4, 10))).unwrap();
     assert_eq!(session.log.committed(), Some(position_of(&log_id(1, 1))));
-    // ... and asked for, it does not.
+    // `persist_committed_blocking` writes the position immediately.
     let position = position_of(&log_id(1, 3));
     session.log.persist_committed_blocking(position).unwrap();
     assert_eq!(session.log.committed(), Some(position));
@@ -458,23 +466,22 @@ fn a_committed_position_is_durable_when_persisting_it_returns() {
 }
 
 #[test]
-fn entries_that_leave_a_gap_are_refused_whole() {
+fn append_with_gap_is_rejected() {
     let mut session = Session::open(&FaultyFiles::new(), SMALL).unwrap();
     session.perform(&Op::Append(entry(1, 0, 10))).unwrap();
     let before = session.observe();
     let run = vec![entry(1, 1, 10), entry(1, 3, 10)];
     assert!(session.append(run).is_err());
     assert_eq!(session.observe(), before);
-    assert_eq!(
-        session.log.failure(),
-        None,
-        "a refused call is not a failed disk"
+    assert!(
+        session.log.failure().is_none(),
+        "a rejected append must not latch the log"
     );
     session.perform(&Op::Append(entry(1, 1, 10))).unwrap();
 }
 
 #[test]
-fn a_closed_log_takes_no_calls_and_closing_twice_adds_nothing() {
+fn closed_log_rejects_writes_and_close_is_idempotent() {
     let files = FaultyFiles::new();
     let mut session = Session::open(&files, SMALL).unwrap();
     session.perform(&Op::Append(entry(1, 0, 10))).unwrap();
@@ -491,7 +498,7 @@ fn a_closed_log_takes_no_calls_and_closing_twice_adds_nothing() {
 }
 
 #[test]
-fn a_full_disk_latches_the_log_with_a_clear_error_and_loses_nothing() {
+fn full_disk_latches_log_without_loss() {
     let files = FaultyFiles::new();
     let mut session = Session::open(&files, SMALL).unwrap();
     let mut model = Model::default();
@@ -501,10 +508,11 @@ fn a_full_disk_latches_the_log_with_a_clear_error_and_loses_nothing() {
         model.apply(&op);
     }
     let _ = files.clone().with_fault(1, wal_tests::files::Fault::Full);
-    let refused = session.perform(&Op::Append(entry(1, 20, 300))).unwrap_err();
-    let failure = session.log.failed().borrow().clone().unwrap();
+    let rejected = session.perform(&Op::Append(entry(1, 20, 300))).unwrap_err();
+    let failure = session.log.failure().unwrap().to_string();
+    assert!(session.log.failed().borrow().is_some());
     assert!(failure.contains("no storage space"), "{failure}");
-    assert!(refused.to_string().contains(&failure), "{refused}");
+    assert!(rejected.to_string().contains(&failure), "{rejected}");
     let names: BTreeSet<String> = files.image().into_keys().collect();
     assert!(
         names.iter().any(|name| failure.contains(name.as_str())),

@@ -1,9 +1,14 @@
-//! The log, with the power cut at every call it makes to the file system, and every call failing.
+//! Crash tests of the Raft log: power loss or an I/O error at every file system call.
 //!
-//! Checked each time: everything acknowledged is there; what is there is what was submitted, in
-//! order, up to some point; recovering twice is recovering once; what recovery has shown survives a
-//! power cut; and the log can go on. Not checked here: damage to bytes that were synced
-//! (`log.rs`), and openraft on top.
+//! After each fault the tests check that:
+//!
+//! - every acknowledged operation is present;
+//! - the recovered state matches a prefix of the submitted operations;
+//! - recovery is idempotent;
+//! - the recovered state survives another power loss;
+//! - the log accepts new entries.
+//!
+//! Corruption of synced data is covered in `log.rs`. Openraft itself is not tested here.
 
 use super::log_model::{Model, Op, SMALL, Session, entry, log_id, models, script};
 use openraft::storage::RaftLogStorage;
@@ -11,24 +16,24 @@ use raft::log::LogOptions;
 use wal_tests::files::{Fault, FaultyFiles, Keep};
 use wal_tests::seed::{Random, seed};
 
-/// Runs a script until its end or the first failing call. `pipelined` = acknowledgements are
-/// waited for only now and then, so that batches hold many records.
+/// Runs a script until it ends or an operation fails, and returns `(acked, submitted)`. If
+/// `pipelined`, waits for acknowledgements only occasionally, so that batches hold many records.
 fn run(files: &FaultyFiles, ops: &[Op], options: LogOptions, pipelined: bool) -> (usize, usize) {
     let Ok(mut session) = Session::open(files, options) else {
         return (0, 0);
     };
-    for (place, op) in ops.iter().enumerate() {
-        let wait = !pipelined || place % 7 == 6;
+    for (position, op) in ops.iter().enumerate() {
+        let wait = !pipelined || position % 7 == 6;
         if session.submit(op).is_err() || (wait && session.wait().is_err()) {
             break;
         }
     }
-    // Refusals do not undo what was acknowledged before them.
+    // A failure does not undo earlier acknowledgements.
     drop(session.wait());
     (session.acked, session.submitted)
 }
 
-/// How many calls the script makes when nothing goes wrong, opening and closing included.
+/// Counts the file system calls of a fault-free run, including open and close.
 fn calls(ops: &[Op], options: LogOptions, pipelined: bool) -> u64 {
     let files = FaultyFiles::new();
     let mut session = Session::open(&files, options).unwrap();
@@ -43,45 +48,45 @@ fn calls(ops: &[Op], options: LogOptions, pipelined: bool) -> u64 {
     files.calls()
 }
 
-/// Opens what a crash left and checks it against the script.
-fn check(files: &FaultyFiles, models: &[Model], acked: usize, submitted: usize, story: &str) {
+/// Recovers the log after a crash and checks it against the model states.
+fn check(files: &FaultyFiles, models: &[Model], acked: usize, submitted: usize, context: &str) {
     let session = match Session::open(files, SMALL) {
         Ok(session) => session,
-        Err(error) => panic!("{story}: cannot open: {error}"),
+        Err(error) => panic!("{context}: cannot open: {error}"),
     };
     let observed = session.observe();
     let explained = models[acked..=submitted].contains(&observed);
     assert!(
         explained,
-        "{story}: {acked} acknowledged of {submitted}, and found {observed:#?}\nbut expected at \
+        "{context}: {acked} acknowledged of {submitted}, and found {observed:#?}\nbut expected at \
          least {:#?}",
         models[acked]
     );
 
-    // Recovered once more, by a process that found the first one dead: nothing is written anew.
+    // A second recovery after a process crash must not write anything.
     let image = files.image();
     let again = files.restart(Keep::Process, 0);
     let session = Session::open(&again, SMALL).unwrap();
     assert_eq!(
         session.observe(),
         observed,
-        "{story}: the second recovery found another log"
+        "{context}: the second recovery found a different log"
     );
     assert!(
         again.image() == image,
-        "{story}: the second recovery changed the files"
+        "{context}: the second recovery changed the files"
     );
 
-    // What recovery has shown may have been acted upon: it must survive.
+    // Raft may have acted on the recovered state, so that state must be durable.
     let powerless = again.restart(Keep::Nothing, 0);
     let session = Session::open(&powerless, SMALL).unwrap();
     assert_eq!(
         session.observe(),
         observed,
-        "{story}: what recovery showed was not durable"
+        "{context}: the recovered state was not durable"
     );
 
-    // And the log goes on, whether or not the power was cut in between.
+    // The log must accept appends, with or without a power loss in between.
     for kept in [Keep::Process, Keep::Nothing] {
         let files = again.restart(kept, 0);
         let mut session = Session::open(&files, SMALL).unwrap();
@@ -93,7 +98,7 @@ fn check(files: &FaultyFiles, models: &[Model], acked: usize, submitted: usize, 
         assert_eq!(
             session.observe(),
             expected,
-            "{story}: an entry after recovery was lost"
+            "{context}: an entry after recovery was lost"
         );
     }
 }
@@ -105,32 +110,32 @@ fn crash_everywhere(ops: &[Op], pipelined: bool, seed: u64) {
         let files = FaultyFiles::new().with_fault(call, Fault::Crash);
         let (acked, submitted) = run(&files, ops, SMALL, pipelined);
         for keep in Keep::ALL {
-            let story = format!(
+            let context = format!(
                 "crash at call {call} ({}), {keep:?} kept",
                 files.last_call()
             );
             let found = files.restart(keep, seed ^ call);
-            check(&found, &models, acked, submitted, &story);
+            check(&found, &models, acked, submitted, &context);
         }
     }
 }
 
 #[test]
-fn a_power_cut_at_any_call_loses_nothing_acknowledged() {
+fn power_loss_at_any_call_keeps_acknowledged_entries() {
     let seed = seed();
     let ops = script(&mut Random::new(seed), 32, 6000);
     crash_everywhere(&ops, false, seed);
 }
 
 #[test]
-fn a_power_cut_within_large_batches_loses_nothing_acknowledged() {
+fn power_loss_in_large_batch_keeps_acknowledged_entries() {
     let seed = seed();
     let ops = script(&mut Random::new(seed), 60, 1500);
     crash_everywhere(&ops, true, seed);
 }
 
 #[test]
-fn a_second_power_cut_during_recovery_loses_nothing_acknowledged() {
+fn power_loss_during_recovery_keeps_acknowledged_entries() {
     let seed = seed();
     let mut random = Random::new(seed);
     let ops = script(&mut random, 60, 6000);
@@ -148,10 +153,10 @@ fn a_second_power_cut_during_recovery_loses_nothing_acknowledged() {
                 .with_fault(second_call, Fault::Crash);
             let opened = Session::open(&recovering, SMALL).is_ok();
             for second in Keep::ALL {
-                let story =
+                let context =
                     format!("crash at {call}, {first:?}, then at {second_call}, {second:?}");
                 let found = recovering.restart(second, noise ^ second_call);
-                check(&found, &models, acked, submitted, &story);
+                check(&found, &models, acked, submitted, &context);
             }
             if opened {
                 break;
@@ -162,7 +167,7 @@ fn a_second_power_cut_during_recovery_loses_nothing_acknowledged() {
 
 #[test]
 #[ignore = "long: cargo test-all"]
-fn a_power_cut_while_a_segment_grows_loses_nothing_acknowledged() {
+fn power_loss_during_segment_growth_keeps_acknowledged_entries() {
     let seed = seed();
     let options = LogOptions {
         segment_bytes: 3 << 20,
@@ -176,7 +181,7 @@ fn a_power_cut_while_a_segment_grows_loses_nothing_acknowledged() {
         let files = FaultyFiles::new().with_fault(call, Fault::Crash);
         let (acked, submitted) = run(&files, &ops, options, false);
         let keep = Keep::ALL[(seed.wrapping_add(call) % 5) as usize];
-        let story = format!(
+        let context = format!(
             "crash at call {call} ({}), {keep:?} kept",
             files.last_call()
         );
@@ -185,21 +190,21 @@ fn a_power_cut_while_a_segment_grows_loses_nothing_acknowledged() {
             &models,
             acked,
             submitted,
-            &story,
+            &context,
         );
     }
 }
 
-/// The committed position travels with whatever batch comes next. Were it written ahead of its
-/// entry, the next start would find an entry committed that the log does not have.
+/// The commit position is written with the next batch. If it were written before its entry, the
+/// next startup would find a committed entry missing from the log.
 #[test]
-fn a_committed_position_is_never_durable_before_its_entry() {
+fn commit_position_is_never_durable_before_its_entry() {
     let last = 30;
     for call in 1.. {
         let files = FaultyFiles::new().with_fault(call, Fault::Crash);
         if let Ok(mut session) = Session::open(&files, SMALL) {
             let mut log = session.log.clone();
-            // One submission that takes many batches; the position is noted while they queue.
+            // One append that spans many batches. The position is saved while they are queued.
             let queued = session.append((0..=last).map(|index| entry(1, index, 1500)).collect());
             drop(session.block_on(log.save_committed(Some(log_id(1, last)))));
             let waited = session.wait();
@@ -221,10 +226,10 @@ fn a_committed_position_is_never_durable_before_its_entry() {
     }
 }
 
-/// A failed call latches the log: it says so, acknowledges nothing more and touches nothing more.
-/// The next process finds everything acknowledged, and what it finds is durable.
+/// A failed call latches the log, which then reports the failure, acknowledges nothing and stops
+/// accessing its files. The next process recovers every acknowledged operation durably.
 #[test]
-fn any_failing_call_latches_the_log_and_loses_nothing() {
+fn any_io_error_latches_log_without_loss() {
     let seed = seed();
     let ops = script(&mut Random::new(seed), 24, 6000);
     let models = models(&ops);
@@ -232,52 +237,55 @@ fn any_failing_call_latches_the_log_and_loses_nothing() {
     let mut latched = 0;
     for fault in [Fault::Io, Fault::Full, Fault::Short] {
         for call in 1..=calls {
-            let story = format!("{fault:?} at call {call}");
+            let context = format!("{fault:?} at call {call}");
             let files = FaultyFiles::new().with_fault(call, fault);
             let Ok(mut session) = Session::open(&files, SMALL) else {
-                check(&files.restart(Keep::Process, 0), &models, 0, 0, &story);
+                check(&files.restart(Keep::Process, 0), &models, 0, 0, &context);
                 continue;
             };
-            let refused = ops.iter().position(|op| session.perform(op).is_err());
+            let rejected = ops.iter().position(|op| session.perform(op).is_err());
             let (acked, submitted) = (session.acked, session.submitted);
-            if refused.is_some() {
+            if rejected.is_some() {
                 latched += 1;
                 let failure = session.log.failure();
-                assert!(failure.is_some(), "{story}: a call failed, the log goes on");
+                assert!(
+                    failure.is_some(),
+                    "{context}: an operation failed but the log is not latched"
+                );
                 let before = files.calls();
                 for op in &ops {
                     assert!(
                         session.perform(op).is_err(),
-                        "{story}: a latched log took {op:?}"
+                        "{context}: a latched log accepted {op:?}"
                     );
                 }
                 session.log.close();
                 assert_eq!(
                     files.calls(),
                     before,
-                    "{story}: a latched log touched its files"
+                    "{context}: a latched log touched its files"
                 );
             }
             for keep in Keep::ALL {
-                let story = format!("{story}, then {keep:?} kept");
+                let context = format!("{context}, then {keep:?} kept");
                 check(
                     &files.restart(keep, seed ^ call),
                     &models,
                     acked,
                     submitted,
-                    &story,
+                    &context,
                 );
             }
         }
     }
     assert!(
         latched > calls / 2,
-        "only {latched} of the faults were noticed"
+        "only {latched} of the faults were detected"
     );
 }
 
 #[test]
-fn a_short_write_is_continued_and_nobody_notices() {
+fn short_write_is_continued() {
     let ops = script(&mut Random::new(seed()), 25, 6000);
     let models = models(&ops);
     for call in 1..=calls(&ops, SMALL, false) {

@@ -1,4 +1,4 @@
-//! The log as openraft uses it: its own conformance suite for log stores.
+//! Runs openraft's conformance suite for log stores against the Raft log.
 
 use std::io;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use raft::log::{Log, RealFiles};
 use raft::{Applied, LogId, StoredMembership, TypeConfig};
 use wal_tests::scratch;
 
-/// The least that openraft accepts as a state machine.
+/// A minimal state machine, which the suite requires.
 #[derive(Clone, Default)]
 struct Machine(Arc<tokio::sync::Mutex<MachineState>>);
 
@@ -100,6 +100,6 @@ impl StoreBuilder<TypeConfig, Log, Machine, scratch::Dir> for Builder {
 }
 
 #[tokio::test]
-async fn the_log_passes_the_conformance_suite_of_openraft() {
+async fn log_passes_openraft_conformance_suite() {
     Suite::test_all(Builder).await.unwrap();
 }

@@ -1,21 +1,22 @@
-//! The layers one by one, inside the test's own process: formats, the log, SQL, HTTP texts, QUIC, and
-//! the rules of the repository. No node runs here.
+//! In-process tests of the individual layers: formats, the Raft log, SQL execution, HTTP encoding
+//! and the QUIC transport, plus the repository rules in `tidy`. No server process is started.
 
 #![allow(
     clippy::unwrap_used,
     clippy::cast_possible_truncation,
-    reason = "a test that cannot go on has failed, and the numbers here are small"
+    reason = "a panic fails the test, and the numbers here are small"
 )]
 
 mod authorizer;
+mod batch;
 mod capture;
+mod chunks;
 mod differential;
 mod dumps;
 mod format;
-mod group;
-mod http_bytes;
+mod http_encoding;
 mod http_requests;
-mod http_text;
+mod http_responses;
 mod inject;
 mod integrity;
 mod limits;
@@ -25,7 +26,6 @@ mod log_model;
 mod log_suite;
 mod network;
 mod page_check;
-mod parts;
 mod readers;
 mod recovery;
 mod shrink;

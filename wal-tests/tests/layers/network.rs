@@ -1,8 +1,10 @@
-//! The switch between network namespaces: every way of treating a link does to real datagrams of
-//! real sockets what it says, in its own direction and in no other.
+//! Tests of the harness's virtual switch between network namespaces.
 //!
-//! Where namespaces cannot be had, these tests say so on stderr and prove nothing; with
-//! `WAL_NETWORK=namespaces` they fail.
+//! Each link fault must affect real UDP datagrams as specified, and only in the configured
+//! direction.
+//!
+//! If namespaces are unavailable, the tests are skipped with a message on stderr. With
+//! `WAL_NETWORK=namespaces` they fail instead.
 
 use std::fs::File;
 use std::net::UdpSocket;
@@ -10,9 +12,9 @@ use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
-use wal_tests::network::{Conduct, Switched, addresses_at};
+use wal_tests::network::{LinkConditions, Switched, addresses_at};
 
-/// As many as the receiver's socket keeps while nobody reads.
+/// Datagrams per burst. They all fit in the receive buffer of a socket that is not being read.
 const NUMBERS: u32 = 200;
 
 struct Pair {
@@ -28,23 +30,23 @@ impl Pair {
         Some(Self { switched, sockets })
     }
 
-    fn set(&self, conduct: Conduct) {
+    fn set(&self, conduct: LinkConditions) {
         self.switched.set(0, 1, conduct);
     }
 
-    /// Has node 0 send numbers to node 1, and returns what arrived, in that order; a datagram that
-    /// is not as it was sent counts as `None`.
+    /// Sends numbered datagrams from node 0 to node 1 and returns the numbers in arrival order. A
+    /// corrupt datagram yields `None`.
     fn send_numbers(&self) -> Vec<Option<u32>> {
         let (_, to) = addresses_at(self.switched.address(1));
         for number in 0..NUMBERS {
             self.sockets[0].send_to(&datagram(number), to).unwrap();
-            // Far below what would fill the card's queue.
+            // Pace the sends so that the interface queue never fills.
             std::thread::sleep(Duration::from_micros(200));
         }
         self.received()
     }
 
-    /// All that arrives at node 1 of what was sent.
+    /// Waits until the switch is idle, then drains the socket of node 1.
     fn received(&self) -> Vec<Option<u32>> {
         self.switched.wait_idle();
         let mut buffer = [0; 200];
@@ -57,11 +59,12 @@ impl Pair {
     }
 }
 
-/// A socket in the namespace of a node.
+/// Binds a socket in the network namespace of `node`.
 fn socket(switched: &Switched, node: usize) -> UdpSocket {
     let (_, own) = addresses_at(switched.address(node));
     let namespace = File::open(format!("/run/netns/{}", switched.namespace(node))).unwrap();
-    // A thread of its own, which stays there; the socket does as well.
+    // Entering a namespace affects the calling thread, so use a temporary one. The socket stays in
+    // the namespace.
     let open = move || {
         let kind = Some(LinkNameSpaceType::Network);
         move_into_link_name_space(namespace.as_fd(), kind).unwrap();
@@ -73,7 +76,7 @@ fn socket(switched: &Switched, node: usize) -> UdpSocket {
     std::thread::spawn(open).join().unwrap()
 }
 
-/// The number again and again, so that no flipped bit makes another one of it.
+/// Repeats the number, so that a flipped bit cannot produce another valid datagram.
 fn datagram(number: u32) -> Vec<u8> {
     number.to_le_bytes().repeat(25)
 }
@@ -83,52 +86,52 @@ fn in_order() -> Vec<Option<u32>> {
 }
 
 #[test]
-fn an_open_link_carries_everything_once_and_in_order() {
+fn open_link_delivers_once_and_in_order() {
     let Some(pair) = Pair::open() else { return };
     assert_eq!(pair.send_numbers(), in_order());
     assert_eq!(pair.switched.counts().lost, 0);
 }
 
 #[test]
-fn a_cut_link_carries_nothing_and_the_other_direction_does_not_care() {
+fn cut_link_drops_only_one_direction() {
     let Some(pair) = Pair::open() else { return };
-    pair.set(Conduct::CUT);
+    pair.set(LinkConditions::CUT);
     assert_eq!(pair.send_numbers(), []);
     let (_, to) = addresses_at(pair.switched.address(0));
     pair.sockets[1].send_to(&datagram(5), to).unwrap();
     pair.switched.wait_idle();
     assert!(pair.sockets[0].recv_from(&mut [0; 200]).is_ok());
-    pair.set(Conduct::OPEN);
+    pair.set(LinkConditions::OPEN);
     assert_eq!(pair.send_numbers(), in_order());
 }
 
 #[test]
-fn a_held_link_keeps_what_it_is_given_until_it_opens() {
+fn held_link_buffers_until_opened() {
     let Some(pair) = Pair::open() else { return };
-    let hold = Conduct {
+    let hold = LinkConditions {
         hold: true,
-        ..Conduct::OPEN
+        ..LinkConditions::OPEN
     };
     pair.set(hold);
     assert_eq!(pair.send_numbers(), []);
-    pair.set(Conduct::OPEN);
+    pair.set(LinkConditions::OPEN);
     assert_eq!(pair.received(), in_order());
 }
 
 #[test]
-fn loss_loses_some_and_duplication_repeats_some() {
+fn link_drops_and_duplicates_datagrams() {
     let Some(pair) = Pair::open() else { return };
-    let lossy = Conduct {
+    let lossy = LinkConditions {
         loss: 50,
-        ..Conduct::OPEN
+        ..LinkConditions::OPEN
     };
     pair.set(lossy);
     let found = pair.send_numbers();
     assert!((50..150).contains(&found.len()), "{} of 200", found.len());
-    assert!(found.is_sorted(), "what is not lost is in order");
-    let twice = Conduct {
+    assert!(found.is_sorted(), "surviving datagrams must be in order");
+    let twice = LinkConditions {
         duplicate: 50,
-        ..Conduct::OPEN
+        ..LinkConditions::OPEN
     };
     pair.set(twice);
     let found = pair.send_numbers();
@@ -137,16 +140,16 @@ fn loss_loses_some_and_duplication_repeats_some() {
 }
 
 #[test]
-fn reordering_changes_the_order_and_nothing_else() {
+fn reordering_changes_only_the_order() {
     let Some(pair) = Pair::open() else { return };
     let conducts = [
-        Conduct {
+        LinkConditions {
             reorder: 30,
-            ..Conduct::OPEN
+            ..LinkConditions::OPEN
         },
-        Conduct {
+        LinkConditions {
             jitter: Duration::from_millis(20),
-            ..Conduct::OPEN
+            ..LinkConditions::OPEN
         },
     ];
     for conduct in conducts {
@@ -159,26 +162,26 @@ fn reordering_changes_the_order_and_nothing_else() {
 }
 
 #[test]
-fn corruption_reaches_the_receiver_whose_system_does_not_see_it() {
+fn corrupt_datagrams_reach_the_receiver() {
     let Some(pair) = Pair::open() else { return };
-    let corrupt = Conduct {
+    let corrupt = LinkConditions {
         corrupt: 50,
-        ..Conduct::OPEN
+        ..LinkConditions::OPEN
     };
     pair.set(corrupt);
     let found = pair.send_numbers();
-    assert_eq!(found.len(), 200, "none is lost on the way");
-    let damaged = found.iter().filter(|number| number.is_none()).count();
-    assert!((50..150).contains(&damaged), "{damaged} of 200");
-    assert_eq!(pair.switched.counts().corrupted, damaged);
+    assert_eq!(found.len(), 200, "no datagram may be lost");
+    let corrupted = found.iter().filter(|number| number.is_none()).count();
+    assert!((50..150).contains(&corrupted), "{corrupted} of 200");
+    assert_eq!(pair.switched.counts().corrupted, corrupted);
 }
 
 #[test]
-fn delay_and_a_limited_rate_make_what_arrives_arrive_later() {
+fn delay_and_rate_limit_slow_delivery() {
     let Some(pair) = Pair::open() else { return };
-    let slow = Conduct {
+    let slow = LinkConditions {
         delay: Duration::from_millis(100),
-        ..Conduct::OPEN
+        ..LinkConditions::OPEN
     };
     pair.set(slow);
     let (_, to) = addresses_at(pair.switched.address(1));
@@ -187,12 +190,12 @@ fn delay_and_a_limited_rate_make_what_arrives_arrive_later() {
     pair.switched.wait_idle();
     pair.sockets[1].recv_from(&mut [0; 200]).unwrap();
     assert!(begin.elapsed() >= slow.delay);
-    let narrow = Conduct {
+    let narrow = LinkConditions {
         bytes_per_second: Some(10_000),
-        ..Conduct::OPEN
+        ..LinkConditions::OPEN
     };
     pair.set(narrow);
-    // At 142 bytes each, 20 of them take 284 ms, and of 200 the queue drops most.
+    // At 142 bytes each, 20 datagrams take 284 ms. Most of a burst of 200 overflows the queue.
     let begin = Instant::now();
     for number in 0..20 {
         pair.sockets[0].send_to(&datagram(number), to).unwrap();

@@ -1,5 +1,5 @@
-//! Pages as readers get them: compared with what was written to their place, whatever way SQLite
-//! takes to them. `WAL_SEED=n` replays which bits flip.
+//! Page verification on reads: every page is checked against its recorded hash, on each of SQLite's
+//! read paths. `WAL_SEED=n` replays the bit flips.
 
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
@@ -7,21 +7,22 @@ use std::path::Path;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use pages::{AutoVacuum, Checkpoint, DatabaseOptions, Error, PageCheck, PagePlace};
+use pages::{AutoVacuum, Checkpoint, DatabaseOptions, Error, PageCheck, PageLocation};
 use sql::{
-    Extensions, Interest, Limits, Readers, ReadersOptions, Reply, Request, Shape, Statement, Unread,
+    CancelToken, CorruptRead, Extensions, Limits, Readers, ReadersOptions, Reply, Request,
+    RequestKind, Statement,
 };
 use wal::{PageNumber, PageSize, Stored};
-use wal_tests::replica::{Replica, both, run};
 use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
+use wal_tests::test_database::{TestDatabase, replicate, run};
 
 const ALL: &str = "SELECT sum(length(v)), sum(instr(v, 'z')) FROM t";
 
-/// A table in the main file, of values that each take more than one page.
-fn filled(dir: &Path, rows: u32, value_bytes: u32) -> Replica {
+/// Creates a table of `rows` values of `value_bytes` each, checkpointed into the main file.
+fn filled(dir: &Path, rows: u32, value_bytes: u32) -> TestDatabase {
     let options = DatabaseOptions::default();
-    let mut node = Replica::create(dir, PageSize::DEFAULT, AutoVacuum::None, options);
+    let mut node = TestDatabase::create(dir, PageSize::DEFAULT, AutoVacuum::None, options);
     node.sql()
         .execute_batch(&format!(
             "CREATE TABLE t(id INTEGER PRIMARY KEY, v TEXT);
@@ -33,15 +34,15 @@ fn filled(dir: &Path, rows: u32, value_bytes: u32) -> Replica {
     node
 }
 
-fn checkpoint(node: &mut Replica) {
+fn checkpoint(node: &mut TestDatabase) {
     let kind = Checkpoint::Restart {
         wait: Duration::from_secs(1),
     };
     assert!(node.checkpoint(kind).unwrap().complete);
 }
 
-/// Nothing is left in the WAL.
-fn move_all(node: &mut Replica) {
+/// Checkpoints all frames and truncates the WAL.
+fn truncate_wal(node: &mut TestDatabase) {
     let kind = Checkpoint::Truncate {
         wait: Duration::from_secs(1),
     };
@@ -57,24 +58,24 @@ fn readers(path: &Path, page_check: Option<&Arc<PageCheck>>) -> Readers {
         limits: Limits::default(),
         extensions: Extensions::default(),
     };
-    Readers::open_watched(options, page_check.cloned()).unwrap()
+    Readers::open_verified(options, page_check.cloned()).unwrap()
 }
 
-fn query(readers: &Readers, sql: &str) -> Result<Reply, Unread> {
+fn query(readers: &Readers, sql: &str) -> Result<Reply, CorruptRead> {
     let request = Request {
         statements: vec![Statement {
             sql: sql.to_owned(),
             parameters: Vec::new(),
         }],
         transaction: false,
-        shape: Shape::Query,
-        statement_time_max: None,
+        kind: RequestKind::Query,
+        statement_timeout: None,
         qualify_columns: false,
     };
     let (send, receive) = mpsc::channel();
     let done = Box::new(move |read| send.send(read).unwrap());
     readers
-        .submit_watched(request, Interest::default(), done)
+        .submit_verified(request, CancelToken::default(), done)
         .unwrap();
     receive.recv().unwrap()
 }
@@ -87,10 +88,10 @@ fn flip(path: &Path, offset: usize, bit: usize) {
     file.write_all_at(&byte, offset as u64).unwrap();
 }
 
-/// Long values are read past SQLite's page cache, and the last page of each only as far as the value
-/// goes: a bit in any of these is found nevertheless.
+/// SQLite reads overflow pages without its page cache, and reads only the used part of the last
+/// one. A flipped bit in any of them must still be detected.
 #[test]
-fn no_flipped_bit_is_ever_in_an_answer() {
+fn flipped_bit_never_reaches_a_result() {
     let mut random = Random::new(seed());
     let dir = scratch::on_disk();
     let node = filled(dir.path(), 200, 30_000);
@@ -98,43 +99,46 @@ fn no_flipped_bit_is_ever_in_an_answer() {
     let path = node.path().to_owned();
     let bytes = usize::try_from(path.metadata().unwrap().len()).unwrap();
     let readers = readers(&path, Some(&page_check));
-    let good = query(&readers, ALL).unwrap().outcomes[0].answer.clone();
-    let mut met = 0;
+    let good = query(&readers, ALL).unwrap().outcomes[0].result.clone();
+    let mut detected = 0;
     for _ in 0..60 {
         let (offset, bit) = (4096 + random.below(bytes - 4096), random.below(8));
         flip(&path, offset, bit);
         let page = u32::try_from(offset / 4096 + 1).unwrap();
-        let place = PagePlace::Main(PageNumber::new(page).unwrap());
+        let location = PageLocation::Main(PageNumber::new(page).unwrap());
         match query(&readers, ALL) {
-            Err(unread) => {
-                assert_eq!(unread.damage.place, place);
-                met += 1;
+            Err(error) => {
+                assert_eq!(error.corruption.location, location);
+                detected += 1;
             }
             // SQLite still has the page in its cache.
             Ok(reply) => {
-                assert_eq!(reply.outcomes[0].answer, good);
-                assert!(!page_check.recheck(place));
+                assert_eq!(reply.outcomes[0].result, good);
+                assert!(!page_check.recheck(location));
             }
         }
-        let damage = page_check.damaged()[0];
-        // The right image is taken, and nothing else.
+        let corruption = page_check.corrupt_pages()[0];
+        // Repair accepts only the correct page image.
         let mut image = vec![0; 4096];
         let file = std::fs::File::open(&path).unwrap();
         let begin = (offset / 4096 * 4096) as u64;
         file.read_exact_at(&mut image, begin).unwrap();
-        assert!(!page_check.mend(damage, &image).unwrap());
+        assert!(!page_check.repair(corruption, &image).unwrap());
         image[offset % 4096] ^= 1 << bit;
-        assert!(page_check.mend(damage, &image).unwrap());
-        assert_eq!(query(&readers, ALL).unwrap().outcomes[0].answer, good);
+        assert!(page_check.repair(corruption, &image).unwrap());
+        assert_eq!(query(&readers, ALL).unwrap().outcomes[0].result, good);
     }
-    assert_eq!((page_check.found(), page_check.mended()), (60, 60));
-    assert!(met > 30, "{met}");
+    assert_eq!(
+        (page_check.detected_count(), page_check.repaired_count()),
+        (60, 60)
+    );
+    assert!(detected > 30, "{detected}");
     readers.close();
 }
 
-/// Readers at all ages of the database, while transactions and checkpoints of all kinds go on.
+/// Readers and the scrub run while transactions and checkpoints of every kind change the database.
 #[test]
-fn nothing_is_taken_for_damage_that_is_none() {
+fn concurrent_checkpoints_cause_no_false_positives() {
     let mut random = Random::new(seed());
     let dir = scratch::on_disk();
     let mut node = filled(dir.path(), 100, 3000);
@@ -182,19 +186,19 @@ fn nothing_is_taken_for_damage_that_is_none() {
         query(&readers, ALL).unwrap();
     }
     drop(stop);
-    println!("{} passes of the scrub meanwhile", scrub.join().unwrap());
-    assert_eq!(page_check.found(), 0);
+    println!("{} concurrent scrub passes", scrub.join().unwrap());
+    assert_eq!(page_check.detected_count(), 0);
     readers.close();
 }
 
-/// Prints what comparing costs; nothing depends on it.
+/// Prints the cost of page verification. Asserts nothing about it.
 #[test]
-fn what_comparing_costs_is_printed() {
+fn print_verification_overhead() {
     let dir = scratch::on_disk();
     let node = filled(dir.path(), 4000, 3000);
     let page_check = Arc::clone(node.database.page_check());
     let pages = f64::from(node.database.page_count().0);
-    for (what, page_check) in [("plain", None), ("compared", Some(&page_check))] {
+    for (what, page_check) in [("plain", None), ("verified", Some(&page_check))] {
         let readers = readers(node.path(), page_check);
         let mut best = Duration::MAX;
         for _ in 0..5 {
@@ -208,52 +212,60 @@ fn what_comparing_costs_is_printed() {
     }
 }
 
-/// What changed in a page says nothing to whoever has another version of it.
+/// A patch is only valid for the exact base page. A follower with a corrupt base rejects the patch
+/// until the page is repaired, and a leader with a corrupt base stores the full page.
 #[test]
-fn a_change_to_a_damaged_page_is_stored_whole_and_waits_where_it_is_injected() {
+fn corrupt_page_is_not_used_as_patch_base() {
     let (one, other) = (scratch::on_disk(), scratch::on_disk());
     let options = DatabaseOptions::default();
-    let create = |dir: &Path| Replica::create(dir, PageSize::DEFAULT, AutoVacuum::None, options);
+    let create =
+        |dir: &Path| TestDatabase::create(dir, PageSize::DEFAULT, AutoVacuum::None, options);
     let (mut leader, mut follower) = (create(one.path()), create(other.path()));
-    both(
+    replicate(
         &leader,
         &mut follower,
         "CREATE TABLE t(id INTEGER PRIMARY KEY, v TEXT)",
     );
     let fill = "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n WHERE i < 200) \
          INSERT INTO t SELECT i, hex(randomblob(20)) FROM n";
-    both(&leader, &mut follower, fill);
-    move_all(&mut leader);
-    move_all(&mut follower);
+    replicate(&leader, &mut follower, fill);
+    truncate_wal(&mut leader);
+    truncate_wal(&mut follower);
     leader.decisions.patches(true);
 
     let update = "UPDATE t SET v = 'short' WHERE id IN (1, 200)";
-    let sound = run(&leader, "UPDATE t SET v = 'sound' WHERE id IN (1, 200)");
+    let intact = run(&leader, "UPDATE t SET v = 'sound' WHERE id IN (1, 200)");
     assert!(
-        sound[0].len() == 2
-            && sound[0]
+        intact[0].len() == 2
+            && intact[0]
                 .page_table()
                 .all(|entry| entry.stored == Stored::Patch)
     );
-    let page = sound[0].page_numbers().max().unwrap();
+    let page = intact[0].page_numbers().max().unwrap();
     let offset = usize::try_from(page.offset(PageSize::DEFAULT)).unwrap() + 4000;
     let good = std::fs::read(follower.path()).unwrap();
     flip(follower.path(), offset, 3);
-    let (before, hash) = (follower.database.hash(), sound[0].header().hash_after);
-    let Err(Error::Damaged(damage)) = follower.inject(&sound[0]) else {
-        panic!("a patch was applied to a damaged page");
+    let (before, hash) = (follower.database.hash(), intact[0].header().hash_after);
+    let Err(Error::CorruptPage(corruption)) = follower.inject(&intact[0]) else {
+        panic!("a patch was applied to a corrupt page");
     };
     assert_eq!(
-        (damage.place, follower.database.hash()),
-        (PagePlace::Main(page), before)
+        (corruption.location, follower.database.hash()),
+        (PageLocation::Main(page), before)
     );
     let image = &good[offset - 4000..offset + 96];
-    assert!(follower.database.page_check().mend(damage, image).unwrap());
-    follower.inject(&sound[0]).unwrap();
+    assert!(
+        follower
+            .database
+            .page_check()
+            .repair(corruption, image)
+            .unwrap()
+    );
+    follower.inject(&intact[0]).unwrap();
     assert_eq!(follower.database.hash(), hash);
 
-    // The leader has the page in SQLite's cache, and writes it anew without having read it.
-    move_all(&mut leader);
+    // The page is in the leader's SQLite cache, so the leader rewrites it without reading the file.
+    truncate_wal(&mut leader);
     leader
         .sql()
         .query_row("SELECT count(*), max(v) FROM t", [], |_| Ok(()))
@@ -261,8 +273,8 @@ fn a_change_to_a_damaged_page_is_stored_whole_and_waits_where_it_is_injected() {
     flip(leader.path(), offset, 3);
     let changed = run(&leader, update);
     for entry in changed[0].page_table() {
-        let is_damaged = entry.first == page;
-        assert_eq!(entry.stored != Stored::Patch, is_damaged, "{entry:?}");
+        let is_corrupt = entry.first == page;
+        assert_eq!(entry.stored != Stored::Patch, is_corrupt, "{entry:?}");
     }
     follower.inject(&changed[0]).unwrap();
     assert!(leader.pages() == follower.pages());

@@ -1,4 +1,4 @@
-//! Start-up: the empty database, the start lock, the checkpoint record, and redo.
+//! Startup: the empty database, the start lock, the checkpoint record, and redo.
 
 use std::io::Write;
 use std::os::unix::fs::FileExt;
@@ -7,21 +7,21 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use pages::{
-    AutoVacuum, Change, Checkpoint, DatabaseOptions, Error, Installation, Record, Redo, StartLock,
-    genesis_page,
+    AutoVacuum, Change, Checkpoint, CheckpointRecord, DatabaseOptions, Error, Installation, Redo,
+    StartLock, genesis_page,
 };
 use rusqlite::{Connection, ErrorCode};
 use wal::{Delta, PageSize};
-use wal_tests::replica::{Replica, position, redo, with_change};
 use wal_tests::scratch;
 use wal_tests::seed::Random;
 use wal_tests::sql_workload::{Step, Workload};
+use wal_tests::test_database::{TestDatabase, position, redo, with_change};
 
 const PAGE_BYTES: usize = 1024;
 
-fn create(dir: &Path) -> Replica {
+fn create(dir: &Path) -> TestDatabase {
     let size = PageSize::new(1024).unwrap();
-    Replica::create(
+    TestDatabase::create(
         dir,
         size,
         AutoVacuum::Incremental,
@@ -29,7 +29,7 @@ fn create(dir: &Path) -> Replica {
     )
 }
 
-fn save(node: &mut Replica, index: u64) {
+fn save(node: &mut TestDatabase, index: u64) {
     let backfill = node.checkpoint(Checkpoint::Passive).unwrap();
     assert!(backfill.complete);
     node.database
@@ -38,11 +38,11 @@ fn save(node: &mut Replica, index: u64) {
 }
 
 /// Runs steps of a workload and returns the deltas.
-fn work(node: &Replica, workload: &mut Workload, steps: usize) -> Vec<Delta> {
+fn work(node: &TestDatabase, workload: &mut Workload, steps: usize) -> Vec<Delta> {
     for _ in 0..steps {
         match workload.step() {
-            Step::Alone(statement) => drop(node.sql().execute_batch(&statement)),
-            Step::Group(statements, commit) => {
+            Step::Single(statement) => drop(node.sql().execute_batch(&statement)),
+            Step::Transaction(statements, commit) => {
                 node.sql().execute_batch("BEGIN").unwrap();
                 for statement in statements {
                     drop(node.sql().execute_batch(&statement));
@@ -59,16 +59,16 @@ fn work(node: &Replica, workload: &mut Workload, steps: usize) -> Vec<Delta> {
         .collect()
 }
 
-fn first(node: &Replica, workload: &mut Workload) {
-    let Step::Group(statements, _) = workload.first() else {
-        panic!("a group");
+fn first(node: &TestDatabase, workload: &mut Workload) {
+    let Step::Transaction(statements, _) = workload.first() else {
+        panic!("the first step must be a transaction");
     };
     node.sql().execute_batch(&statements.join(";")).unwrap();
     assert!(!node.decisions.take().is_empty());
 }
 
 #[test]
-fn page_1_of_an_empty_database_is_what_sqlite_itself_writes() {
+fn genesis_page_matches_sqlite() {
     let dir = scratch::in_memory();
     for size in [512, 1024, 2048, 4096, 8192, 16384, 32768, 65536] {
         for (auto_vacuum, pragma) in [
@@ -95,7 +95,7 @@ fn page_1_of_an_empty_database_is_what_sqlite_itself_writes() {
 }
 
 #[test]
-fn the_start_lock_waits_for_another_process_and_names_it() {
+fn start_lock_waits_for_and_names_other_process() {
     let dir = scratch::in_memory();
     let mut node = create(dir.path());
     save(&mut node, 2);
@@ -113,11 +113,11 @@ fn the_start_lock_waits_for_another_process_and_names_it() {
     input
         .write_all(b"SELECT count(*) FROM sqlite_schema;\n")
         .unwrap();
-    // Its answer says that it has the database open.
-    let mut answer = [0; 2];
-    std::io::Read::read_exact(other.stdout.as_mut().unwrap(), &mut answer).unwrap();
+    // Output from the shell proves that it has opened the database.
+    let mut result = [0; 2];
+    std::io::Read::read_exact(other.stdout.as_mut().unwrap(), &mut result).unwrap();
     let Err(Error::InUse { pid, .. }) = StartLock::acquire(dir.path(), Duration::ZERO) else {
-        panic!("not locked out");
+        panic!("the start lock was acquired while the database was in use");
     };
     assert_eq!(pid, Some(other.id()));
     drop(other.stdin.take());
@@ -126,10 +126,10 @@ fn the_start_lock_waits_for_another_process_and_names_it() {
 }
 
 #[test]
-fn a_database_is_opened_once_in_a_process_and_again_when_nothing_is_left_of_it() {
+fn start_lock_is_held_until_last_snapshot_drops() {
     let dir = scratch::in_memory();
     let node = create(dir.path());
-    let image = node.database.image().unwrap();
+    let image = node.database.snapshot().unwrap();
     let held = || StartLock::acquire(dir.path(), Duration::from_secs(60));
     assert!(matches!(held(), Err(Error::InUse { .. })));
     node.database.close().unwrap();
@@ -139,12 +139,12 @@ fn a_database_is_opened_once_in_a_process_and_again_when_nothing_is_left_of_it()
 }
 
 #[test]
-fn a_damaged_record_is_refused() {
+fn corrupt_checkpoint_record_is_rejected() {
     let dir = scratch::in_memory();
-    assert_eq!(Record::load(dir.path()).unwrap(), None);
+    assert_eq!(CheckpointRecord::load(dir.path()).unwrap(), None);
     let mut node = create(dir.path());
     save(&mut node, 7);
-    let record = Record::load(dir.path()).unwrap().unwrap();
+    let record = CheckpointRecord::load(dir.path()).unwrap().unwrap();
     assert_eq!(
         (record.applied, record.data),
         (position(7), Some(position(7)))
@@ -157,7 +157,7 @@ fn a_damaged_record_is_refused() {
     let bytes = std::fs::read(&path).unwrap();
     let load = |bytes: &[u8]| {
         std::fs::write(&path, bytes).unwrap();
-        Record::load(dir.path())
+        CheckpointRecord::load(dir.path())
     };
     for length in 0..bytes.len() {
         assert!(
@@ -166,9 +166,9 @@ fn a_damaged_record_is_refused() {
         );
     }
     for bit in 0..bytes.len() * 8 {
-        let mut damaged = bytes.clone();
-        damaged[bit / 8] ^= 1 << (bit % 8);
-        assert!(load(&damaged).is_err(), "bit {bit}");
+        let mut corrupted = bytes.clone();
+        corrupted[bit / 8] ^= 1 << (bit % 8);
+        assert!(load(&corrupted).is_err(), "bit {bit}");
     }
     assert!(load(&[bytes.as_slice(), b"more"].concat()).is_err());
     let mut newer = bytes.clone();
@@ -179,37 +179,37 @@ fn a_damaged_record_is_refused() {
     ));
     assert_eq!(load(&bytes).unwrap(), Some(record));
     node.sql().execute_batch("CREATE TABLE t(a)").unwrap();
-    node.count_on_wal(8);
-    let over = Record::load(dir.path()).unwrap().unwrap();
+    node.save_overlay_record(8);
+    let over = CheckpointRecord::load(dir.path()).unwrap().unwrap();
     let frames = node.database.backfilled().unwrap().wal_frames;
     assert_eq!(over.overlay.map(|overlay| overlay.frames), Some(frames));
     assert_eq!((over.applied, over.is_closed), (position(8), false));
 }
 
 #[test]
-fn a_damaged_table_of_page_hashes_is_made_anew_from_the_pages() {
+fn corrupt_page_hashes_are_rebuilt() {
     let dir = scratch::in_memory();
     let mut node = create(dir.path());
     save(&mut node, 2);
     drop(node);
     let path = dir.path().join("pages.hash");
     let bytes = std::fs::read(&path).unwrap();
-    let record = Record::load(dir.path()).unwrap().unwrap();
+    let record = CheckpointRecord::load(dir.path()).unwrap().unwrap();
     let recovered = || redo(dir.path(), &[]).map(|(_lock, hashes)| hashes.sum());
     for bit in 0..bytes.len() * 8 {
-        let mut damaged = bytes.clone();
-        damaged[bit / 8] ^= 1 << (bit % 8);
-        std::fs::write(&path, damaged).unwrap();
+        let mut corrupted = bytes.clone();
+        corrupted[bit / 8] ^= 1 << (bit % 8);
+        std::fs::write(&path, corrupted).unwrap();
         assert_eq!(recovered().unwrap(), record.hash, "bit {bit}");
     }
     for length in 0..bytes.len() {
         std::fs::write(&path, &bytes[..length]).unwrap();
         assert_eq!(recovered().unwrap(), record.hash, "{length} bytes");
     }
-    // With a page damaged as well, nobody can say what is right.
-    let mut damaged = bytes.clone();
-    damaged[16] ^= 1;
-    std::fs::write(&path, damaged).unwrap();
+    // If a page is corrupt as well, the hashes cannot be rebuilt.
+    let mut corrupted = bytes.clone();
+    corrupted[16] ^= 1;
+    std::fs::write(&path, corrupted).unwrap();
     let file = std::fs::OpenOptions::new()
         .write(true)
         .open(dir.path().join("db.sqlite"))
@@ -221,13 +221,13 @@ fn a_damaged_table_of_page_hashes_is_made_anew_from_the_pages() {
 }
 
 #[test]
-fn the_record_says_whether_the_file_was_touched() {
+fn checkpoint_record_detects_modified_file() {
     let dir = scratch::in_memory();
     let mut node = create(dir.path());
     node.sql().execute_batch("CREATE TABLE t(a)").unwrap();
     save(&mut node, 2);
     node.database.close().unwrap();
-    let record = Record::load(dir.path()).unwrap().unwrap();
+    let record = CheckpointRecord::load(dir.path()).unwrap().unwrap();
     let (lock, _) = redo(dir.path(), &[]).unwrap();
     assert!(record.matches(&lock).unwrap());
     drop(lock);
@@ -242,7 +242,7 @@ fn the_record_says_whether_the_file_was_touched() {
 }
 
 #[test]
-fn nothing_is_recorded_before_the_checkpoint_is_complete() {
+fn checkpoint_record_requires_complete_checkpoint() {
     let dir = scratch::in_memory();
     let mut node = create(dir.path());
     node.sql().execute_batch("CREATE TABLE t(a)").unwrap();
@@ -257,26 +257,26 @@ fn nothing_is_recorded_before_the_checkpoint_is_complete() {
         })
         .unwrap();
     assert!(!backfill.complete && backfill.backfilled < backfill.wal_frames);
-    let refused = node.database.save_record(position(2), None, b"");
+    let rejected = node.database.save_record(position(2), None, b"");
     assert!(
-        matches!(refused, Err(Error::NotCheckpointed)),
-        "{refused:?}"
+        matches!(rejected, Err(Error::NotCheckpointed)),
+        "{rejected:?}"
     );
     reader.execute_batch("COMMIT").unwrap();
     save(&mut node, 2);
 }
 
-/// Damages the main file as a crash in a checkpoint can: only in pages that these deltas name, or
-/// in its length.
-fn damage(path: &Path, random: &mut Random, deltas: &[Delta]) {
+/// Corrupts the main file as a crash during a checkpoint can: only in the pages that `deltas`
+/// contain, and in its length.
+fn tear_main_file(path: &Path, random: &mut Random, deltas: &[Delta]) {
     let file = std::fs::OpenOptions::new().write(true).open(path).unwrap();
     let mut largest = 0;
     for delta in deltas {
         largest = largest.max(delta.header().page_count.0);
-        for page in delta.whole_pages() {
+        for page in delta.full_pages() {
             let (page, image) = page.unwrap();
             let offset = page.offset(delta.header().page_size);
-            // Sectors of any version, written or not, and junk.
+            // Each sector is left alone, or holds any version of the page, or holds garbage.
             for sector in 0..PAGE_BYTES / 512 {
                 let at = sector * 512;
                 let bytes = match random.number_below(4) {
@@ -289,7 +289,7 @@ fn damage(path: &Path, random: &mut Random, deltas: &[Delta]) {
         }
     }
     if random.chance(50) && largest > 0 {
-        // The length the file had at some entry: a shrink may have reached the disk first.
+        // Use the length at any entry, because a truncation may have reached the disk first.
         let pages = random.pick(
             deltas
                 .iter()
@@ -302,7 +302,7 @@ fn damage(path: &Path, random: &mut Random, deltas: &[Delta]) {
 }
 
 #[test]
-fn redo_makes_the_exact_file_out_of_whatever_a_checkpoint_leaves() {
+fn redo_restores_exact_file_after_torn_checkpoint() {
     for seed in 0..60 {
         let dir = scratch::in_memory();
         let mut random = Random::new(seed);
@@ -314,20 +314,22 @@ fn redo_makes_the_exact_file_out_of_whatever_a_checkpoint_leaves() {
         let record = std::fs::read(dir.path().join("checkpoint")).unwrap();
         let case = random.number_below(3);
         let patches = random.chance(60);
-        // What was moved halfway is made up below, out of whole pages.
+        // Case 0 simulates a partial checkpoint below, which requires full page images.
         node.decisions.patches(patches && case != 0);
         let mut deltas = work(&node, &mut workload, 10);
         node.decisions.patches(patches);
         let mut moved = Vec::new();
         match case {
-            // The record counts on the WAL, and a crash came while it was moved.
+            // The checkpoint record depends on WAL frames, and the crash interrupted their
+            // checkpoint.
             0 => {
-                node.count_on_wal(3);
+                node.save_overlay_record(3);
                 moved.append(&mut deltas);
             }
-            // A crash came between the page hashes and their record: the hashes are newer.
+            // The crash came after the page hashes were written and before the checkpoint record
+            // was.
             1 => {
-                node.count_on_wal(3);
+                node.save_overlay_record(3);
                 std::fs::write(dir.path().join("checkpoint"), &record).unwrap();
             }
             _ => {}
@@ -336,7 +338,7 @@ fn redo_makes_the_exact_file_out_of_whatever_a_checkpoint_leaves() {
         let (expected, hash) = (node.pages(), node.database.hash());
         let path = node.path().to_owned();
         node.database.close().unwrap();
-        damage(&path, &mut random, &moved);
+        tear_main_file(&path, &mut random, &moved);
         if deltas.len() > 1 {
             let one_less = redo(dir.path(), &deltas[1..]);
             assert!(
@@ -346,16 +348,16 @@ fn redo_makes_the_exact_file_out_of_whatever_a_checkpoint_leaves() {
         }
         let (lock, hashes) = redo(dir.path(), &deltas).unwrap();
         assert_eq!(hashes.sum(), hash, "seed {seed}");
-        let mut node = Replica::open(lock, hashes, DatabaseOptions::default());
+        let mut node = TestDatabase::open(lock, hashes, DatabaseOptions::default());
         assert!(node.pages() == expected, "seed {seed}");
         node.sql()
             .execute_batch("CREATE TABLE after_redo(a)")
             .unwrap();
-        let answer: String = node
+        let result: String = node
             .reader()
             .query_row("PRAGMA integrity_check", (), |row| row.get(0))
             .unwrap();
-        assert_eq!(answer, "ok");
+        assert_eq!(result, "ok");
         save(&mut node, 40);
         let pages = node.pages();
         node.database.close().unwrap();
@@ -363,58 +365,58 @@ fn redo_makes_the_exact_file_out_of_whatever_a_checkpoint_leaves() {
     }
 }
 
-/// Whatever is missing of the WAL on which a record counts, no start goes on without it.
+/// Startup must fail if any WAL frame that the checkpoint record depends on is missing or corrupt.
 #[test]
-fn a_record_that_counts_on_a_wal_that_is_gone_is_no_beginning() {
+fn missing_or_corrupt_overlay_wal_is_rejected() {
     let dir = scratch::in_memory();
     let mut node = create(dir.path());
     node.sql()
         .execute_batch("CREATE TABLE t(a); INSERT INTO t VALUES(1)")
         .unwrap();
-    node.count_on_wal(2);
+    node.save_overlay_record(2);
     let (expected, wal) = (node.pages(), dir.path().join("db.sqlite-wal"));
     let path = node.path().to_owned();
     node.database.close().unwrap();
     let bytes = std::fs::read(&wal).unwrap();
-    let record = Record::load(dir.path()).unwrap().unwrap();
+    let record = CheckpointRecord::load(dir.path()).unwrap().unwrap();
     let frames = record.overlay.unwrap().frames as usize;
     let end = 32 + frames * (24 + PAGE_BYTES);
     let begin = || {
         let lock = StartLock::acquire(dir.path(), Duration::ZERO).unwrap();
         Redo::begin(lock, &record).map(drop)
     };
-    let refuse = |what: &str| {
+    let assert_rejected = |what: &str| {
         let begun = begin();
         assert!(
-            matches!(begun, Err(Error::WalGone { .. })),
+            matches!(begun, Err(Error::WalMismatch { .. })),
             "{what}: {begun:?}"
         );
     };
     std::fs::remove_file(&wal).unwrap();
-    refuse("no file");
+    assert_rejected("no file");
     for length in [0, 31, 32, end - 1] {
         std::fs::write(&wal, &bytes[..length]).unwrap();
-        refuse(&format!("{length} bytes"));
+        assert_rejected(&format!("{length} bytes"));
     }
     for at in (0..end).step_by(97).chain([16, 20, 24, end - 1]) {
-        let mut damaged = bytes[..end].to_vec();
-        damaged[at] ^= 1;
-        std::fs::write(&wal, damaged).unwrap();
-        refuse(&format!("byte {at}"));
+        let mut corrupted = bytes[..end].to_vec();
+        corrupted[at] ^= 1;
+        std::fs::write(&wal, corrupted).unwrap();
+        assert_rejected(&format!("byte {at}"));
     }
-    // What comes after it plays no part.
+    // Data after those frames is ignored.
     std::fs::write(&wal, [&bytes[..end], b"junk"].concat()).unwrap();
     begin().unwrap();
     assert!(std::fs::read(&path).unwrap() == expected.concat());
-    let plain = Record::load(dir.path()).unwrap().unwrap();
+    let plain = CheckpointRecord::load(dir.path()).unwrap().unwrap();
     assert_eq!((plain.overlay, plain.hash), (None, record.hash));
 }
 
-/// Whoever opens the file when a start-up has died in the middle of it.
+/// Plain SQLite must see a consistent database if it opens the file after a crash during redo.
 #[test]
-fn a_file_whose_redo_was_interrupted_is_the_database_of_before() {
+fn interrupted_redo_leaves_previous_database() {
     let (dir, deltas, expected) = two_tables();
-    let record = Record::load(dir.path()).unwrap().unwrap();
+    let record = CheckpointRecord::load(dir.path()).unwrap().unwrap();
     let path = dir.path().join("db.sqlite");
     let before = std::fs::read(&path).unwrap();
     let lock = StartLock::acquire(dir.path(), Duration::ZERO).unwrap();
@@ -429,9 +431,9 @@ fn a_file_whose_redo_was_interrupted_is_the_database_of_before() {
 }
 
 #[test]
-fn a_file_that_was_replaced_in_part_is_no_database() {
+fn interrupted_installation_leaves_unopenable_file() {
     let (dir, deltas, expected) = two_tables();
-    let record = Record::load(dir.path()).unwrap().unwrap();
+    let record = CheckpointRecord::load(dir.path()).unwrap().unwrap();
     let path = dir.path().join("db.sqlite");
     let begin = || {
         let lock = StartLock::acquire(dir.path(), Duration::ZERO).unwrap();
@@ -450,7 +452,7 @@ fn a_file_that_was_replaced_in_part_is_no_database() {
     assert!(agree(&path).unwrap());
 }
 
-/// A database that was recorded, and the delta and the pages of a transaction after that.
+/// Returns a checkpointed database, the delta of one later transaction, and the resulting pages.
 fn two_tables() -> (scratch::Dir, Vec<Delta>, Vec<Vec<u8>>) {
     let dir = scratch::in_memory();
     let mut node = create(dir.path());
@@ -469,7 +471,7 @@ fn two_tables() -> (scratch::Dir, Vec<Delta>, Vec<Vec<u8>>) {
     (dir, deltas, expected)
 }
 
-/// The first page of a change only.
+/// Calls `f` with a change that is truncated to its first page.
 fn one_page(delta: &Delta, f: impl FnOnce(Change<'_, '_>)) {
     with_change(delta, |change| {
         let Change {
@@ -487,7 +489,7 @@ fn one_page(delta: &Delta, f: impl FnOnce(Change<'_, '_>)) {
     });
 }
 
-/// What SQLite alone says of the two tables: whether they have as many rows.
+/// Returns whether plain SQLite sees the same row count in both tables.
 fn agree(path: &Path) -> rusqlite::Result<bool> {
     let plain = Connection::open(path).unwrap();
     let sql = "SELECT (SELECT count(*) FROM t) = (SELECT count(*) FROM u)";

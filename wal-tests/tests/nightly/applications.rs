@@ -1,16 +1,16 @@
-//! Applications that others wrote, unmodified, on three nodes whose leader is killed meanwhile. What
-//! they need is in `wal-tests/clients`.
+//! Unmodified third-party applications, run against a three-node cluster whose leader is killed
+//! during the run. Their scripts and dependencies are in `wal-tests/clients`.
 
 use std::process::{Child, Command};
 use std::thread;
 use std::time::Duration;
 
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::installed::{NO_PROXIES, Setup, command, copy, sources};
 use wal_tests::ports;
+use wal_tests::third_party::{NO_PROXIES, Setup, command, copy, sources};
 
 #[test]
-fn a_mail_server_keeps_what_it_accepted() {
+fn mailpit_keeps_accepted_mail() {
     let setup = Setup::new("mailpit");
     if !setup.has(&[&["go", "version"], &["python3", "--version"]]) {
         return;
@@ -21,18 +21,18 @@ fn a_mail_server_keeps_what_it_accepted() {
         go
     };
     let module = "github.com/axllent/mailpit@v1.33.1";
-    if !setup.reaches(go(&["list", "-m", module])) {
+    if !setup.can_reach_registry(go(&["list", "-m", module])) {
         return;
     }
     setup.run(go(&["install", module]));
-    while_the_leader_is_killed(|addresses| {
+    with_leader_crash(|addresses| {
         let ports = ports::reserve(2);
-        let [smtp, http] = [0, 1].map(|place| ports[place].to_string());
+        let [smtp, http] = [0, 1].map(|index| ports[index].to_string());
         let mut server = command(&[setup.path("bin/mailpit").to_str().unwrap()]);
         server.args(["--database", &format!("http://{}", addresses[0])]);
         server.args(["--smtp", &format!("127.0.0.1:{smtp}")]);
         server.args(["--listen", &format!("127.0.0.1:{http}")]);
-        let _server = Ending(server.envs(NO_PROXIES).spawn().unwrap());
+        let _server = KillOnDrop(server.envs(NO_PROXIES).spawn().unwrap());
         let mut mails = command(&["python3", "-B"]);
         mails.arg(sources("mailpit").join("mail.py"));
         mails.args([smtp, http]).envs(NO_PROXIES);
@@ -41,7 +41,7 @@ fn a_mail_server_keeps_what_it_accepted() {
 }
 
 #[test]
-fn what_sqlalchemy_asks_of_sqlite_it_may_ask_here() {
+fn sqlalchemy_dialect_suite_passes() {
     let setup = Setup::new("sqlalchemy");
     let folder = sources("sqlalchemy");
     let Some(python) = setup.python(&folder.join("requirements.txt")) else {
@@ -49,7 +49,7 @@ fn what_sqlalchemy_asks_of_sqlite_it_may_ask_here() {
     };
     let project = setup.path("suite");
     copy(&folder, &project);
-    while_the_leader_is_killed(|addresses| {
+    with_leader_crash(|addresses| {
         let mut suite = Command::new(&python);
         suite.args(["-B", "compare.py", &addresses[0]]);
         suite.current_dir(&project).env("PYTHONPATH", &project);
@@ -64,7 +64,7 @@ fn drizzle_and_knex_work() {
     let Some(project) = setup.javascript(&sources("builders")) else {
         return;
     };
-    while_the_leader_is_killed(|addresses| {
+    with_leader_crash(|addresses| {
         let mut builders = command(&["node", "builders.js"]);
         builders.args(addresses).current_dir(&project);
         builders.envs(NO_PROXIES);
@@ -73,7 +73,7 @@ fn drizzle_and_knex_work() {
 }
 
 #[test]
-fn the_vectors_of_sqlite_vec_survive_a_dump() {
+fn sqlite_vec_survives_dump_and_load() {
     let setup = Setup::new("sqlite-vec");
     if !setup.has(&[&["python3", "-m", "pip", "--version"]]) {
         return;
@@ -82,7 +82,7 @@ fn the_vectors_of_sqlite_vec_survive_a_dump() {
                  --timeout 10 --only-binary=:all: sqlite-vec==0.1.9 --dest";
     let mut download = command(&words.split_whitespace().collect::<Vec<_>>());
     download.arg(setup.path("wheel"));
-    if !setup.reaches(download) {
+    if !setup.can_reach_registry(download) {
         return;
     }
     let wheel = std::fs::read_dir(setup.path("wheel")).unwrap().next();
@@ -107,55 +107,57 @@ fn the_vectors_of_sqlite_vec_survive_a_dump() {
         .unwrap();
     let loaded = client.post(other.address(0), "/db/load", "text/plain", &dump.bytes);
     assert_eq!(loaded.unwrap().body, "{\"results\":[]}");
-    let question = "SELECT label, vec_to_json(e) FROM v WHERE e MATCH '[1,2,5]' AND k = 5";
+    let query = "SELECT label, vec_to_json(e) FROM v WHERE e MATCH '[1,2,5]' AND k = 5";
     let [before, after] =
-        [&one, &other].map(|node| client.query(node.address(0), "strong", question).unwrap());
+        [&one, &other].map(|node| client.query(node.address(0), "strong", query).unwrap());
     assert_eq!(before.len(), 2);
     assert_eq!(before[0][0], "nearest");
     assert_eq!(before, after);
 }
 
-/// Runs something that is given the addresses of three nodes, first that of a follower. The leader is
-/// killed when this has written for a while, and comes back.
+/// Calls `run` with the addresses of three nodes, a follower first. Once the application has
+/// written for a while, kills and restarts the leader.
 #[track_caller]
-fn while_the_leader_is_killed(run: impl FnOnce(&[String]) -> String + Send) {
+fn with_leader_crash(run: impl FnOnce(&[String]) -> String + Send) {
     let mut cluster = ProcessCluster::start(3, &Formation::Join, &[]);
     let leader = cluster.wait_leader();
     let mut addresses = cluster.addresses();
     addresses.rotate_left(leader + 1);
-    let begun = written(&cluster, &addresses[0]);
+    let begun = last_log_index(&cluster, &addresses[0]);
     let output = thread::scope(|scope| {
         let running = scope.spawn(|| run(&addresses));
-        while written(&cluster, &addresses[0]) < begun + ENTRIES_BEFORE {
-            assert!(!running.is_finished(), "it ended before the leader did");
+        while last_log_index(&cluster, &addresses[0]) < begun + ENTRIES_BEFORE {
+            assert!(!running.is_finished(), "the application exited too early");
             thread::sleep(Duration::from_millis(20));
         }
         cluster.kill(leader);
         cluster.wait_leader_other_than(leader);
         cluster.start_node(leader);
-        running.join().expect("it says itself what failed")
+        running
+            .join()
+            .expect("the application failed; see its output")
     });
     assert!(output.contains("ok: "), "{output}");
     println!("{output}");
     let _ = cluster.assert_identical();
 }
 
-/// The last entry in the log of a node.
-fn written(cluster: &ProcessCluster, address: &str) -> u64 {
+/// Returns a node's last log index.
+fn last_log_index(cluster: &ProcessCluster, address: &str) -> u64 {
     let shown = "/status?key=store.raft.last_log_index";
     let index = cluster.client().json(address, shown).unwrap();
     index.as_str().unwrap().parse().unwrap()
 }
 
-/// A process that ends with its owner.
-struct Ending(Child);
+/// A child process that is killed on drop.
+struct KillOnDrop(Child);
 
-impl Drop for Ending {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         drop(self.0.kill());
         drop(self.0.wait());
     }
 }
 
-/// Enough for tables to be there, and little of what each of them writes.
+/// Entries to wait for before killing the leader: after schema creation, but early in the workload.
 const ENTRIES_BEFORE: u64 = 100;

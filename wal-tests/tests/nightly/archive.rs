@@ -1,7 +1,7 @@
-//! The archive when nothing else is left; and on a server that speaks S3, with Litestream, which
-//! restores from it. Others wrote both.
+//! Disaster recovery from the archive after a whole cluster is lost, and compatibility with
+//! Litestream on a third-party S3 server.
 //!
-//! `WAL_DESTROYED=100` destroys so many clusters instead of 2.
+//! `WAL_DESTROYED=100` destroys 100 clusters instead of 2.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -12,13 +12,13 @@ use std::time::{Duration, Instant};
 
 use wal_tests::client::{Client, Outcome};
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::installed::{NO_PROXIES, Setup, command};
 use wal_tests::process::{Signal, binary, run};
 use wal_tests::s3::{KEYS, serve_s3};
 use wal_tests::scratch;
+use wal_tests::third_party::{NO_PROXIES, Setup, command};
 
 #[test]
-fn litestream_restores_the_same_bytes() {
+fn litestream_restores_identical_database() {
     let setup = Setup::new("litestream");
     if !install_litestream(&setup) {
         return;
@@ -48,7 +48,7 @@ fn litestream_restores_the_same_bytes() {
     };
     write("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
     for round in 0..12 {
-        // Nobody waits for a store that does not answer.
+        // Writes must not wait for an unresponsive object store.
         match round {
             4 => server.signal(Signal::STOP),
             7 => server.signal(Signal::CONT),
@@ -57,34 +57,34 @@ fn litestream_restores_the_same_bytes() {
         write("INSERT INTO t(v) VALUES (hex(randomblob(9000)))");
         sleep(Duration::from_secs(1));
     }
-    let expected = cluster.client().image(cluster.address(leader)).unwrap();
+    let expected = cluster.client().snapshot(cluster.address(leader)).unwrap();
     let file = setup.path("restored.db");
     let mut ours = Command::new(binary());
     ours.args(["restore", &url]).arg(&file);
     wait_restored(&mut cluster, ours, &file, &expected.bytes);
-    // It knows the files of pages only, and those are made a moment later.
+    // Litestream reads only the LTX files, which are uploaded slightly later.
     let mut theirs = Command::new(setup.path("bin/litestream"));
     theirs.args(["restore", "-o"]).arg(&file);
     theirs.arg(format!("{url}&forcePathStyle=true"));
     wait_restored(&mut cluster, theirs, &file, &expected.bytes);
 }
 
-/// A row that was acknowledged.
+/// An acknowledged row.
 struct Written {
     id: u32,
     sent: Instant,
     acknowledged: Instant,
 }
 
-/// A client writes until the cluster does not answer any more.
-fn write_until_the_end(address: &str, next: &AtomicU32) -> Vec<Written> {
+/// Writes rows until the first failure.
+fn write_until_failure(address: &str, next: &AtomicU32) -> Vec<Written> {
     let client = Client::new(Duration::from_secs(2));
     let mut written = Vec::new();
     loop {
         let (id, sent) = (next.fetch_add(1, Ordering::Relaxed), Instant::now());
         let sql = format!("INSERT INTO t VALUES({id}, hex(randomblob(50)))");
         match client.execute_sql(address, &sql) {
-            Outcome::Answered(answer) if answer.error().is_none() => written.push(Written {
+            Outcome::Completed(response) if response.error().is_none() => written.push(Written {
                 id,
                 sent,
                 acknowledged: Instant::now(),
@@ -95,7 +95,7 @@ fn write_until_the_end(address: &str, next: &AtomicU32) -> Vec<Written> {
 }
 
 #[test]
-fn destroyed_clusters_come_back_without_a_gap() {
+fn destroyed_cluster_restores_without_gaps() {
     let rounds = std::env::var("WAL_DESTROYED").map_or(2, |rounds| rounds.parse().unwrap());
     let (mut longest, mut over_a_second) = (Duration::ZERO, 0);
     for round in 0..rounds {
@@ -110,7 +110,7 @@ fn destroyed_clusters_come_back_without_a_gap() {
             .client()
             .execute_sql(&address, table)
             .expect_success();
-        cluster.wait("the first copy", |_| {
+        cluster.wait("the first snapshot", |_| {
             let copies = std::fs::read_dir(dir.path().join("archive/ltx/9"));
             let mut names = copies.into_iter().flatten().filter_map(Result::ok);
             let is_there = names.any(|it| it.path().extension().is_some_and(|it| it == "ltx"));
@@ -119,7 +119,7 @@ fn destroyed_clusters_come_back_without_a_gap() {
         let next = AtomicU32::new(0);
         let (written, destroyed) = std::thread::scope(|scope| {
             let writers: Vec<_> = (0..WRITERS)
-                .map(|_| scope.spawn(|| write_until_the_end(&address, &next)))
+                .map(|_| scope.spawn(|| write_until_failure(&address, &next)))
                 .collect();
             sleep(Duration::from_millis(2500 + 370 * (round % 8)));
             let destroyed = Instant::now();
@@ -130,8 +130,8 @@ fn destroyed_clusters_come_back_without_a_gap() {
         drop(cluster);
         let file = dir.path().join("restored.db");
         let restored = run(&["restore", &url, file.to_str().unwrap()]);
-        let said = String::from_utf8_lossy(&restored.stderr).into_owned();
-        assert!(restored.status.success(), "{said}");
+        let stderr = String::from_utf8_lossy(&restored.stderr).into_owned();
+        assert!(restored.status.success(), "{stderr}");
         let database = rusqlite::Connection::open(&file).unwrap();
         let mut rows = database.prepare("SELECT id FROM t").unwrap();
         let rows = rows.query_map([], |row| row.get::<_, u32>(0)).unwrap();
@@ -140,7 +140,7 @@ fn destroyed_clusters_come_back_without_a_gap() {
         let last = written.iter().filter(is_there).map(|row| row.sent).max();
         let missing = written.iter().filter(|row| !rows.contains(&row.id));
         let missing: Vec<&Written> = missing.collect();
-        // Whatever was acknowledged before something was sent that is there, is there too.
+        // No gaps: a row that was acknowledged before a restored row was sent must be restored too.
         let gap = missing.iter().find(|row| Some(row.acknowledged) < last);
         assert!(gap.is_none(), "row {:?} is missing", gap.map(|row| row.id));
         let first = missing.iter().map(|row| row.acknowledged).min();
@@ -153,13 +153,13 @@ fn destroyed_clusters_come_back_without_a_gap() {
         longest = longest.max(lost);
         over_a_second += u32::from(lost > Duration::from_secs(1));
     }
-    println!("of {rounds}: {over_a_second} lost more than a second, and {longest:?} at most");
+    println!("{over_a_second} of {rounds} runs lost over a second; worst loss {longest:?}");
 }
 
-/// As many as keep two processors busy.
+/// Enough writers to saturate two CPUs.
 const WRITERS: u32 = 32;
 
-/// Whether Litestream is there now.
+/// Installs Litestream. Returns `false` if Go or its module proxy is unavailable.
 fn install_litestream(setup: &Setup) -> bool {
     if !setup.has(&[&["go", "version"]]) {
         return false;
@@ -170,7 +170,7 @@ fn install_litestream(setup: &Setup) -> bool {
         go
     };
     let module = "github.com/benbjohnson/litestream@v0.5.18";
-    if !setup.reaches(go(&["list", "-m", module])) {
+    if !setup.can_reach_registry(go(&["list", "-m", module])) {
         return false;
     }
     let program = "github.com/benbjohnson/litestream/cmd/litestream@v0.5.18";
@@ -178,7 +178,7 @@ fn install_litestream(setup: &Setup) -> bool {
     true
 }
 
-/// Until the archive has everything.
+/// Repeats the restore command until its output file equals `expected`.
 #[track_caller]
 pub(crate) fn wait_restored(
     cluster: &mut ProcessCluster,
@@ -191,7 +191,7 @@ pub(crate) fn wait_restored(
         let _ = std::fs::remove_file(file);
         let output = restore.output().unwrap();
         let found = std::fs::read(file).unwrap_or_default();
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        (found == expected).then_some(()).ok_or(said)
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        (found == expected).then_some(()).ok_or(stderr)
     });
 }

@@ -1,6 +1,7 @@
-//! An archive in a store that throttles, loses answers, cuts them short and lists in disorder.
+//! Archiving to an object store that throttles requests, loses or truncates responses, and returns
+//! unordered listings.
 //!
-//! `WAL_FAULTS=10000` goes on until there were so many, instead of 300.
+//! `WAL_FAULTS=10000` runs until 10000 faults have been injected, instead of 300.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -9,17 +10,17 @@ use std::thread::sleep;
 use std::time::{Duration, SystemTime};
 
 use archive::{Catalog, Error, Folder, Name, Store, Target, Upload, restore};
-use wal_tests::apart::alone_with;
-use wal_tests::certificates::Authority;
+use wal_tests::certificates::CertificateAuthority;
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::installed::{NO_PROXIES, Setup, sources};
 use wal_tests::ports;
 use wal_tests::s3::{KEYS, Server};
 use wal_tests::scratch;
 use wal_tests::seed::seed;
+use wal_tests::subprocess::isolated_with;
+use wal_tests::third_party::{NO_PROXIES, Setup, sources};
 
 #[test]
-fn whatever_a_store_does_an_archive_comes_back() {
+fn archive_restores_despite_store_faults() {
     let trusted = scratch::on_disk();
     let trusted = ("SSL_CERT_DIR", trusted.path().to_str().unwrap());
     let variables: Vec<_> = KEYS
@@ -27,15 +28,15 @@ fn whatever_a_store_does_an_archive_comes_back() {
         .chain(NO_PROXIES)
         .chain([trusted])
         .collect();
-    alone_with(&variables, || {
+    isolated_with(&variables, || {
         let setup = Setup::new("a store with faults");
         let Some(python) = setup.python(&sources("s3").join("requirements.txt")) else {
             return;
         };
-        let authority = Authority::new("store");
+        let ca = CertificateAuthority::new("store");
         let trusted = std::env::var("SSL_CERT_DIR").unwrap();
-        authority.write(&Path::new(&trusted).join("store.pem"));
-        let pair = authority.issue("store");
+        ca.write(&Path::new(&trusted).join("store.pem"));
+        let pair = ca.issue("store");
         let [certificate, key, count] = ["cert.pem", "key.pem", "count"].map(|it| setup.path(it));
         std::fs::write(&certificate, pair.certificate).unwrap();
         std::fs::write(&key, pair.key).unwrap();
@@ -53,7 +54,9 @@ fn whatever_a_store_does_an_archive_comes_back() {
         };
         let at = &format!("endpoint=https://127.0.0.1:{port}&region=here");
         std::thread::scope(|scope| {
-            scope.spawn(|| outlast(&Store::open(&format!("s3://bucket/away?{at}")).unwrap()));
+            scope.spawn(|| {
+                upload_through_outage(&Store::open(&format!("s3://bucket/away?{at}")).unwrap())
+            });
             for thread in 0..THREADS {
                 let (setup, objects, expected, is_enough) =
                     (&setup, &objects, &expected, &is_enough);
@@ -61,7 +64,7 @@ fn whatever_a_store_does_an_archive_comes_back() {
                     let file = setup.path(&format!("{thread}.db"));
                     for round in 0.. {
                         let url = format!("s3://bucket/{thread}/{round}?{at}");
-                        there_and_back(&Store::open(&url).unwrap(), objects, expected, &file);
+                        round_trip(&Store::open(&url).unwrap(), objects, expected, &file);
                         if is_enough() {
                             return;
                         }
@@ -72,17 +75,17 @@ fn whatever_a_store_does_an_archive_comes_back() {
     });
 }
 
-/// One upload, although the store is away in its middle for longer than a request is repeated.
-fn outlast(store: &Store) {
+/// A multipart upload must survive an outage that outlasts the retries of a single request.
+fn upload_through_outage(store: &Store) {
     let name = Name::Snapshot(1);
     let bytes: Vec<u8> = (0..5_000_000_u32).flat_map(u32::to_le_bytes).collect();
-    let mut upload = insist(|| Upload::start(store, name, bytes.len() as u64, SystemTime::now()));
+    let mut upload = retry(|| Upload::start(store, name, bytes.len() as u64, SystemTime::now()));
     upload.write_all(&bytes).unwrap();
     upload.finish().unwrap();
     assert!(store.get(name).unwrap() == bytes);
 }
 
-/// What the archive of a node has, and the database that comes back from it.
+/// Runs a node to produce an archive. Returns its objects and the database that they restore to.
 fn history(dir: &Path) -> (Vec<(Name, Vec<u8>)>, Vec<u8>) {
     let url = format!("file://{}", dir.display());
     let flags = [
@@ -99,15 +102,15 @@ fn history(dir: &Path) -> (Vec<(Name, Vec<u8>)>, Vec<u8>) {
             .expect_success();
     };
     write("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
-    // More than an answer has at once.
+    // Too large to arrive in one chunk of a response body.
     write("INSERT INTO t(v) VALUES (randomblob(1500000))");
     for _ in 0..40 {
         write("INSERT INTO t(v) VALUES (hex(randomblob(5000)))");
         sleep(Duration::from_millis(200));
     }
-    let expected = client.image(cluster.address(leader)).unwrap().bytes;
+    let expected = client.snapshot(cluster.address(leader)).unwrap().bytes;
     let (store, file) = (Store::open(&url).unwrap(), dir.with_extension("db"));
-    cluster.wait("the archive to have everything", |_| {
+    cluster.wait("the archive to catch up", |_| {
         let restored = restored(&store, &file).map_err(|error| error.to_string())?;
         (restored == expected)
             .then_some(())
@@ -120,10 +123,10 @@ fn history(dir: &Path) -> (Vec<(Name, Vec<u8>)>, Vec<u8>) {
     (objects.collect(), expected)
 }
 
-fn there_and_back(store: &Store, objects: &[(Name, Vec<u8>)], expected: &[u8], file: &Path) {
+fn round_trip(store: &Store, objects: &[(Name, Vec<u8>)], expected: &[u8], file: &Path) {
     let now = SystemTime::now();
     for (name, bytes) in objects {
-        insist(|| {
+        retry(|| {
             if name.folder() == Folder::Log {
                 return store.put(*name, bytes);
             }
@@ -136,10 +139,10 @@ fn there_and_back(store: &Store, objects: &[(Name, Vec<u8>)], expected: &[u8], f
             upload.finish()
         });
     }
-    assert!(insist(|| restored(store, file)) == expected);
+    assert!(retry(|| restored(store, file)) == expected);
     let names: Vec<_> = objects.iter().map(|(name, _)| *name).collect();
-    insist(|| store.remove(&names));
-    let left = insist(|| store.list(Folder::Log, 0..u64::MAX));
+    retry(|| store.remove(&names));
+    let left = retry(|| store.list(Folder::Log, 0..u64::MAX));
     assert!(left.is_empty(), "{left:?}");
 }
 
@@ -156,9 +159,10 @@ fn restored(store: &Store, file: &Path) -> Result<Vec<u8>, Error> {
     Ok(bytes)
 }
 
-/// As a node does: what the store refuses is done again. What it gave wrongly is no such thing.
+/// Retries store and file errors, as a node does. Any other error, such as corrupt data, fails the
+/// test.
 #[track_caller]
-fn insist<T>(mut work: impl FnMut() -> Result<T, Error>) -> T {
+fn retry<T>(mut work: impl FnMut() -> Result<T, Error>) -> T {
     for _ in 0..ATTEMPTS {
         match work() {
             Ok(done) => return done,
@@ -166,7 +170,7 @@ fn insist<T>(mut work: impl FnMut() -> Result<T, Error>) -> T {
             Err(error) => panic!("{error}"),
         }
     }
-    panic!("{ATTEMPTS} times in vain");
+    panic!("still failing after {ATTEMPTS} attempts");
 }
 
 const THREADS: u32 = 12;

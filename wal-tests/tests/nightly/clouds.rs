@@ -1,22 +1,23 @@
-//! The archive in the clouds. Azure is Microsoft's emulator, which checks signatures. For
-//! Google the server of S3 stands in, whose requests Google's XML interface shares; nobody signs in.
+//! Archiving to cloud object stores. Azure is tested against Microsoft's emulator, which verifies
+//! signatures. Google Cloud Storage is tested without authentication against the S3 server, because
+//! its XML API uses the same requests.
 
 use std::net::TcpStream;
 use std::process::Command;
 use std::time::Instant;
 
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::installed::{NO_PROXIES, Setup, command};
 use wal_tests::ports;
 use wal_tests::process::binary;
 use wal_tests::s3::{KEYS, Server, serve_s3};
+use wal_tests::third_party::{NO_PROXIES, Setup, command};
 
 use super::archive::wait_restored;
 
 #[test]
-fn an_archive_comes_back_from_azure() {
+fn archive_restores_from_azure() {
     let setup = Setup::new("azure");
-    let is_served = || setup.reaches(command(&["npm", "view", AZURITE, "version"]));
+    let is_served = || setup.can_reach_registry(command(&["npm", "view", AZURITE, "version"]));
     if !setup.has(&[&["npm", "--version"]]) || !is_served() {
         return;
     }
@@ -53,23 +54,23 @@ fn an_archive_comes_back_from_azure() {
         ("AZURE_STORAGE_USE_EMULATOR", "true"),
         ("AZURITE_BLOB_STORAGE_URL", &url),
     ];
-    there_and_back(&setup, cluster, &variables);
+    round_trip(&setup, cluster, &variables);
 }
 
 #[test]
-fn an_archive_comes_back_by_googles_client() {
+fn archive_restores_from_gcs() {
     let setup = Setup::new("google");
     let Some((_server, port)) = serve_s3(&setup) else {
         return;
     };
     let url = format!("http://127.0.0.1:{port}");
     let variables = [("GOOGLE_BEARER_TOKEN", "any"), ("GOOGLE_BASE_URL", &url)];
-    there_and_back(&setup, prepare("gs://bucket/a"), &variables);
+    round_trip(&setup, prepare("gs://bucket/a"), &variables);
 }
 
-/// Stores are paid by the request. Unlike a directory they are slower than a commit.
+/// Object stores charge per request and, unlike a local directory, are slower than a commit.
 #[test]
-fn a_steady_load_makes_an_object_a_second_and_not_one_a_commit() {
+fn steady_load_uploads_one_object_per_second() {
     let setup = Setup::new("s3");
     let Some((_server, port)) = serve_s3(&setup) else {
         return;
@@ -109,8 +110,9 @@ fn prepare(url: &str) -> ProcessCluster {
     ProcessCluster::prepare(1, &Formation::Join, &flags)
 }
 
-/// Objects of several parts, and a node that goes on with what it finds.
-fn there_and_back(setup: &Setup, mut cluster: ProcessCluster, variables: &[(&str, &str)]) {
+/// Archives and restores twice, to cover multipart uploads and a node that resumes an existing
+/// archive.
+fn round_trip(setup: &Setup, mut cluster: ProcessCluster, variables: &[(&str, &str)]) {
     for (name, value) in variables.iter().chain(&NO_PROXIES) {
         cluster.set_variable(name, value);
     }
@@ -120,7 +122,7 @@ fn there_and_back(setup: &Setup, mut cluster: ProcessCluster, variables: &[(&str
         let (client, address) = (cluster.client(), cluster.address(0));
         let sql = format!("CREATE TABLE {table} AS SELECT randomblob(9000000)");
         let _ = client.execute_sql(address, &sql).expect_success();
-        let expected = client.image(address).unwrap();
+        let expected = client.snapshot(address).unwrap();
         let mut restore = Command::new(binary());
         restore
             .args(["restore", cluster.flag(0, "-archive")])

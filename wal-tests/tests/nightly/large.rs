@@ -1,10 +1,13 @@
-//! Large transactions in whole clusters: nobody loses the leader, memory stays bounded, others read
-//! on. And large databases: a restart costs what the log holds since the last checkpoint.
+//! Large transactions and large databases. A large transaction causes no election, uses bounded
+//! memory and does not block reads. The cost of a restart depends on the log since the last
+//! checkpoint, not on the database size.
 //!
-//! `WAL_LARGE_MIB=300 cargo test --test night large` makes the transaction larger than the
-//! default of 24 MiB; `WAL_RESTART_MIB=1024` the database that is restarted, 384 MiB by default.
-//! `WAL_ELECTION=250ms` is the node's own default; the tests' is 2s, for machines that are busy.
-//! Figures are printed with `-- --nocapture`; name a release build in `WAL_BINARY` for honest ones.
+//! - `WAL_LARGE_MIB=300 cargo test --test nightly large` sets the transaction size (default 24).
+//! - `WAL_RESTART_MIB` sets the size of the restarted database (default 384).
+//! - `WAL_ELECTION` sets the election timeout. The test uses 2s to tolerate busy machines; the
+//!   server's default is 250ms.
+//!
+//! `-- --nocapture` prints measurements. For realistic ones, set `WAL_BINARY` to a release build.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,14 +19,14 @@ use wal_tests::client::Client;
 use wal_tests::cluster::{Formation, ProcessCluster};
 
 const MIB: u64 = 1 << 20;
-/// A transaction may take so long on a busy machine.
-const TRANSACTION_PATIENCE: Duration = Duration::from_secs(600);
+/// Generous enough for a busy machine.
+const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(600);
 
 fn mebibytes(variable: &str, default: u64) -> u64 {
     std::env::var(variable).map_or(default, |mib| mib.parse().unwrap())
 }
 
-/// A number of a file in `/proc/PID`, such as `VmHWM` in `status`.
+/// Reads a numeric field from a file in `/proc/PID`, such as `VmHWM` in `status`.
 fn process_number(cluster: &ProcessCluster, node: usize, file: &str, name: &str) -> u64 {
     let path = format!("/proc/{}/{file}", cluster.process_id(node));
     let text = std::fs::read_to_string(path).unwrap();
@@ -35,7 +38,7 @@ fn process_number(cluster: &ProcessCluster, node: usize, file: &str, name: &str)
     number.unwrap().parse().unwrap()
 }
 
-/// The most memory that the node's process ever had.
+/// Returns the peak resident memory of the node's process.
 fn peak_bytes(cluster: &ProcessCluster, node: usize) -> u64 {
     process_number(cluster, node, "status", "VmHWM") * 1024
 }
@@ -57,7 +60,7 @@ fn last_log_index(cluster: &ProcessCluster, node: usize) -> u64 {
         .unwrap()
 }
 
-/// Reads from every node, again and again, as other clients do meanwhile.
+/// Background clients that read continuously from every node.
 struct Readers {
     stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<Reads>>,
@@ -103,16 +106,16 @@ impl Readers {
     }
 }
 
-/// Runs one statement while others read.
+/// Runs one statement while concurrent readers check that every node stays available.
 fn run(cluster: &ProcessCluster, node: usize, what: &str, sql: &str) {
     let readers = Readers::start(&cluster.addresses());
-    let client = Client::new(TRANSACTION_PATIENCE);
+    let client = Client::new(TRANSACTION_TIMEOUT);
     let begun = Instant::now();
     let endpoint = "/db/execute?raft_index";
-    let answer = client.write(cluster.address(node), endpoint, &json!([sql]));
+    let response = client.write(cluster.address(node), endpoint, &json!([sql]));
     let elapsed = begun.elapsed();
     let reads = readers.stop();
-    let _ = answer.expect_success();
+    let _ = response.expect_success();
     let served: Vec<usize> = reads.iter().map(|reads| reads.served).collect();
     let slowest = reads.iter().map(|reads| reads.slowest).max().unwrap();
     println!("{what}: {elapsed:.1?}; reads served {served:?}, the slowest in {slowest:.0?}");
@@ -124,17 +127,17 @@ fn run(cluster: &ProcessCluster, node: usize, what: &str, sql: &str) {
         node + 1
     );
     for reads in &reads {
-        assert_eq!(reads.failures, [""; 0], "reads meanwhile");
-        assert!(reads.served > 0, "no read was tried meanwhile");
+        assert_eq!(reads.failures, [""; 0], "concurrent reads failed");
+        assert!(reads.served > 0, "no concurrent read ran");
     }
 }
 
 #[test]
-fn a_large_transaction_costs_no_election_and_no_memory() {
+fn large_transaction_keeps_leader_and_bounds_memory() {
     let mib = mebibytes("WAL_LARGE_MIB", 24);
-    // A sixth of it in memory, so that most of it has to be spooled.
+    // Only a sixth of the transaction fits in memory, so most of it is spooled.
     let spool = (mib * MIB / 6).to_string();
-    // Far shorter than the transaction takes, far longer than a busy machine forgets a thread.
+    // Much shorter than the transaction, much longer than scheduling delays on a busy machine.
     let election = std::env::var("WAL_ELECTION").unwrap_or_else(|_| "2s".to_owned());
     let flags = ["-spool-bytes", &spool, "-raft-election-timeout", &election];
     let mut cluster = ProcessCluster::start(3, &Formation::Expect, &flags);
@@ -162,13 +165,13 @@ fn a_large_transaction_costs_no_election_and_no_memory() {
     let second = last_log_index(&cluster, leader);
     assert!(
         second - first >= mib / 2,
-        "too few parts: {first} to {second}"
+        "too few chunks: {first} to {second}"
     );
     run(&cluster, leader, &format!("VACUUM of {mib} MiB"), "VACUUM");
     let third = last_log_index(&cluster, leader);
     assert!(
         third - second >= mib / 2,
-        "too few parts: {second} to {third}"
+        "too few chunks: {second} to {third}"
     );
     let index = "CREATE INDEX all_of_it ON large(payload)";
     run(
@@ -180,12 +183,12 @@ fn a_large_transaction_costs_no_election_and_no_memory() {
     let fourth = last_log_index(&cluster, leader);
     assert!(
         fourth - third >= mib / 2,
-        "too few parts: {third} to {fourth}"
+        "too few chunks: {third} to {fourth}"
     );
 
     cluster.wait_all_ready();
-    let image = cluster.assert_identical();
-    assert!(image.bytes.len() as u64 >= mib * MIB);
+    let snapshot = cluster.assert_identical();
+    assert!(snapshot.bytes.len() as u64 >= mib * MIB);
     for node in 0..3 {
         let peak = peak_bytes(&cluster, node);
         let role = if node == leader { "leader" } else { "follower" };
@@ -203,10 +206,10 @@ fn a_large_transaction_costs_no_election_and_no_memory() {
 }
 
 #[test]
-fn an_index_larger_than_the_memory_is_built() {
+fn builds_index_larger_than_heap_limit() {
     let flags = ["-db-max-heap", "33554432"];
     let cluster = ProcessCluster::start(1, &Formation::Join, &flags);
-    let client = Client::new(TRANSACTION_PATIENCE);
+    let client = Client::new(TRANSACTION_TIMEOUT);
     let statements = json!([
         "CREATE TABLE large(payload BLOB)",
         "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 640)
@@ -224,13 +227,13 @@ fn an_index_larger_than_the_memory_is_built() {
     assert_eq!(rows[0][0], json!(640));
 }
 
-/// Kills a node alone that has a database of this size, and starts it again: the time until it is
-/// ready, and the bytes that it has read by then.
+/// Kills and restarts a single node with a database of `mib` MiB. Returns the time until the node
+/// is ready, and the bytes that it has read by then.
 fn restart(mib: u64) -> (Duration, u64) {
     let flags = ["-log-tail", "8388608", "-log-segment", "8388608"];
     let mut cluster = ProcessCluster::start(1, &Formation::Join, &flags);
     let table = "CREATE TABLE large(id INTEGER PRIMARY KEY, payload BLOB)";
-    let client = Client::new(TRANSACTION_PATIENCE);
+    let client = Client::new(TRANSACTION_TIMEOUT);
     let _ = client
         .execute_sql(cluster.address(0), table)
         .expect_success();
@@ -248,7 +251,7 @@ fn restart(mib: u64) -> (Duration, u64) {
     let elapsed = begun.elapsed();
     let read = process_number(&cluster, 0, "io", "rchar");
     let peak = peak_bytes(&cluster, 0) / MIB;
-    let client = Client::new(TRANSACTION_PATIENCE);
+    let client = Client::new(TRANSACTION_TIMEOUT);
     let rows = client.query(cluster.address(0), "strong", "SELECT count(*) FROM large");
     assert_eq!(rows.unwrap()[0][0], json!(mib / 2 * 20));
     println!(
@@ -259,15 +262,16 @@ fn restart(mib: u64) -> (Duration, u64) {
 }
 
 #[test]
-fn a_restart_after_a_kill_does_not_read_the_database() {
-    // What a restart reads is the tail of the log that is kept (8 MiB), the segments that wait to be
-    // purged (3 of 8 MiB), the WAL on which the record counts (some 16 MiB under this load, twice:
-    // it is checked before it is moved), and what was written since, which is redone: half of this.
+fn crash_restart_does_not_read_whole_database() {
+    // A restart reads the retained log tail (8 MiB), the segments that await purging (3 of 8 MiB),
+    // the WAL that the checkpoint record depends on (about 16 MiB under this load, read twice: once
+    // to verify and once to copy), and the later entries, which are replayed. That adds up to about
+    // half of this limit.
     let log_bytes_max = 192 * MIB;
     let mib = mebibytes("WAL_RESTART_MIB", 384);
     assert!(
         mib * MIB >= 2 * log_bytes_max,
-        "too small a database to tell it from the log"
+        "the database is too small to distinguish from the log"
     );
     let (_, small) = restart(4);
     let (_, large) = restart(mib);

@@ -1,4 +1,4 @@
-//! A load that is larger than anything a node keeps in memory: `WAL_LOAD_MIB`, or 160 MiB.
+//! Loads a database larger than any in-memory buffer of a node: `WAL_LOAD_MIB` MiB (default 160).
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::marked;
 use wal_tests::scratch;
 
-/// The machine may be busy with other tests, and an election is not what this is about.
+/// Long timeouts, because the machine may be busy and elections are not under test.
 const FLAGS: [&str; 8] = [
     "-entry-bytes",
     "131072",
@@ -21,7 +21,7 @@ const FLAGS: [&str; 8] = [
 ];
 
 #[test]
-fn a_load_needs_no_memory_for_the_database() {
+fn large_load_uses_bounded_memory() {
     let dir = scratch::on_disk();
     let mut cluster = ProcessCluster::start(3, &Formation::Expect, &FLAGS);
     let leader = cluster.wait_leader();
@@ -32,8 +32,8 @@ fn a_load_needs_no_memory_for_the_database() {
     let large = marked::file(dir.path(), 2, row_count);
     assert!(large.len() as u64 >= mib << 20);
     let through = cluster.address((leader + 1) % 3).to_owned();
-    let answer = client.post(&through, "/db/load", "", &warm).unwrap();
-    assert_eq!(answer.status, 200, "{}", answer.body);
+    let response = client.post(&through, "/db/load", "", &warm).unwrap();
+    assert_eq!(response.status, 200, "{}", response.body);
     let memory = |node: usize| {
         let path = format!("/proc/{}/status", cluster.process_id(node));
         let status = std::fs::read_to_string(path).unwrap();
@@ -48,18 +48,18 @@ fn a_load_needs_no_memory_for_the_database() {
             .unwrap()
     };
     let before = [0, 1, 2].map(memory);
-    let answer = client
+    let response = client
         .post(&through, "/db/load?timeout=600s", "", &large)
         .unwrap();
-    assert_eq!(answer.status, 200, "{}", answer.body);
+    assert_eq!(response.status, 200, "{}", response.body);
     let rows = json!(row_count);
     for (node, before) in before.into_iter().enumerate() {
         let count = "SELECT count(*) FROM a";
         let found = client.query(cluster.address(node), "linearizable", count);
         assert_eq!(found.unwrap(), [[rows.clone()]]);
         let grown = memory(node).saturating_sub(before);
-        // 64 MiB of it is the cache of the log, which is as large for any load. What grows with the
-        // database are the hashes of its pages, and where they are in the WAL.
+        // 64 MiB is the log cache, whatever the size of the load. Only the page hashes and the
+        // pages' WAL offsets grow with the database.
         let allowed = (64 + 48 + mib / 64) << 10;
         assert!(grown < allowed, "{grown} KiB on node {node}");
     }

@@ -1,7 +1,7 @@
-//! What takes long: torture, power cuts, large databases, whole applications. Here in short samples; see
-//! `wal-tests/README.md` for the whole of it.
+//! Long-running tests: torture, power loss, large databases and third-party applications. The
+//! defaults are short samples; see `wal-tests/README.md` for full runs.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod applications;
 mod archive;
@@ -9,6 +9,6 @@ mod archive_faults;
 mod clouds;
 mod large;
 mod load_large;
+mod low_memory;
 mod power_cuts;
-mod small;
 mod torture;

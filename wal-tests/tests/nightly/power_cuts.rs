@@ -1,14 +1,14 @@
-//! The power fails, for real: each node has an ext4 file system of its own, which is shut down in
-//! the middle of writes so that only what was synced is found again (`wal_tests::power_disk`). One
-//! node alone, and all nodes of a cluster at once.
+//! Power loss on real file systems, for a single node and for all nodes of a cluster at once. Each
+//! node has its own ext4 file system, which is shut down during writes so that only synced data
+//! survives (see `wal_tests::power_disk`).
 //!
-//! After each cut the nodes are killed, the file systems mounted again and the nodes started: all
-//! that was acknowledged is there, nothing by halves, and all nodes have the same bytes. Some cuts
-//! come while the nodes are starting.
+//! After each cut, the test kills the nodes, remounts the file systems and restarts the nodes.
+//! Every acknowledged write must be present, no write may be partial, and all nodes must be
+//! byte-identical. Some cuts occur during startup.
 //!
-//! `WAL_POWER_CUTS=2000 WAL_POWER_CUTS_OF_ALL=200` cuts more often than the 100 and 10 of the
-//! default. Who may not mount file systems skips this with a message, unless one of these variables
-//! is set.
+//! `WAL_POWER_CUTS=2000 WAL_POWER_CUTS_OF_ALL=200` raises the number of cuts from the defaults of
+//! 100 and 10. Without permission to mount file systems the tests are skipped, or fail if one of
+//! these variables is set.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader};
@@ -23,8 +23,7 @@ use wal_tests::power_disk::{Cut, PowerDisk};
 use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
 
-/// Small, so that segments begin and end, checkpoints run and the log is purged between two cuts;
-/// and an election needs no long patience where all nodes start at once.
+/// Small limits, so that segment rotation, checkpoints and log purges occur between two cuts.
 const FLAGS: [&str; 8] = [
     "-log-segment",
     "1048576",
@@ -37,10 +36,10 @@ const FLAGS: [&str; 8] = [
 ];
 const DISK_MIB: u64 = 256;
 const CLIENTS: u64 = 4;
-/// A cluster that acknowledges nothing for so long is cut all the same.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// The power is cut after this time even if too few writes were acknowledged.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How often, and whether somebody insists.
+/// Returns the number of cuts, and whether the variable is set, which forbids skipping the test.
 fn cuts(variable: &str, default: usize) -> (usize, bool) {
     let wanted = std::env::var(variable);
     let cuts = wanted
@@ -49,34 +48,34 @@ fn cuts(variable: &str, default: usize) -> (usize, bool) {
     (cuts, wanted.is_ok())
 }
 
-/// A cluster whose nodes each have a disk.
-struct Powered {
-    // Unmounted before the directories on which they are mounted go.
+/// A cluster in which each node has its own disk.
+struct PowerCutCluster {
+    // Declared first, so that the disks are unmounted before their mount points are removed.
     disks: Vec<PowerDisk>,
     cluster: ProcessCluster,
     client: Client,
     random: Random,
-    /// Of each client the highest number that was acknowledged.
+    /// The highest acknowledged sequence number of each client.
     acknowledged: BTreeMap<u64, u64>,
-    /// Of each client the highest number that may be there.
+    /// The highest sequence number of each client that may have been committed.
     attempted: BTreeMap<u64, u64>,
-    figures: Figures,
+    stats: Stats,
 }
 
 #[derive(Debug, Default)]
-struct Figures {
+struct Stats {
     cuts: usize,
     while_starting: usize,
     writes_acknowledged: u64,
     writes_checked: u64,
-    unknown_and_there: u64,
-    unknown_and_gone: u64,
+    unknown_committed: u64,
+    unknown_lost: u64,
     bytes_compared: usize,
 }
 
-impl Powered {
-    /// `None` where it cannot be done; it has said why.
-    fn start(nodes: usize, insisted: bool, seed: u64) -> Option<Self> {
+impl PowerCutCluster {
+    /// Returns `None`, after printing the reason, if this machine cannot cut power to a disk.
+    fn start(nodes: usize, required: bool, seed: u64) -> Option<Self> {
         let formation = if nodes == 1 {
             Formation::Join
         } else {
@@ -88,8 +87,8 @@ impl Powered {
             match PowerDisk::new(cluster.data_dir(node), DISK_MIB) {
                 Ok(disk) => disks.push(disk),
                 Err(why) => {
-                    println!("skipped: no power can be cut on this machine: {why}");
-                    assert!(!insisted, "{why}");
+                    println!("skipped: cannot simulate power loss here: {why}");
+                    assert!(!required, "{why}");
                     return None;
                 }
             }
@@ -102,7 +101,7 @@ impl Powered {
             random: Random::new(seed),
             acknowledged: (0..CLIENTS).map(|client| (client, 0)).collect(),
             attempted: (0..CLIENTS).map(|client| (client, 0)).collect(),
-            figures: Figures::default(),
+            stats: Stats::default(),
         };
         let leader = powered.cluster.wait_leader();
         for sql in [
@@ -121,11 +120,11 @@ impl Powered {
         0..self.disks.len()
     }
 
-    /// Clients write until the power goes; all of their numbers from their last one on.
+    /// Lets each client continue its sequence of writes until the power is cut.
     fn write_until_cut(&mut self) {
         let leader = self.cluster.wait_leader();
-        let (is_over, answered) = (AtomicBool::new(false), AtomicU64::new(0));
-        // However busy the machine is, there are some writes between two cuts.
+        let (is_over, completed) = (AtomicBool::new(false), AtomicU64::new(0));
+        // Count writes instead of time, so that some occur between two cuts on a busy machine.
         let writes = self.random.number_below(60);
         let delay = Duration::from_micros(self.random.number_below(20_000));
         let cut = match self.random.below(6) {
@@ -140,24 +139,24 @@ impl Powered {
                 let random = self.random.fork();
                 let first = self.attempted[&client] + 1;
                 let address = self.cluster.address(leader).to_owned();
-                let (is_over, answered) = (&is_over, &answered);
+                let (is_over, completed) = (&is_over, &completed);
                 writers.push(
-                    scope.spawn(move || write(&address, client, first, random, is_over, answered)),
+                    scope.spawn(move || write(&address, client, first, random, is_over, completed)),
                 );
             }
             let begin = Instant::now();
-            while answered.load(Ordering::Relaxed) < writes && begin.elapsed() < PATIENCE {
+            while completed.load(Ordering::Relaxed) < writes && begin.elapsed() < WRITE_TIMEOUT {
                 std::thread::sleep(Duration::from_micros(200));
             }
             std::thread::sleep(delay);
             let (disks, cluster) = (&self.disks, &mut self.cluster);
-            // All of them at one moment, as near as threads come to it.
+            // Cut all disks as close to simultaneously as possible.
             std::thread::scope(|scope| {
                 for disk in disks {
                     scope.spawn(move || disk.cut(cut));
                 }
             });
-            // What is answered from here on is a lie if it is an acknowledgement: it counts.
+            // Keep the nodes running briefly: a write acknowledged now must be durable too.
             std::thread::sleep(Duration::from_millis(5));
             for node in 0..disks.len() {
                 cluster.kill(node);
@@ -165,16 +164,16 @@ impl Powered {
             is_over.store(true, Ordering::Relaxed);
             results.extend(writers.into_iter().map(|writer| writer.join().unwrap()));
         });
-        self.figures.cuts += 1;
+        self.stats.cuts += 1;
         for (client, (acknowledged, attempted)) in (0..CLIENTS).zip(results) {
             let before = self.acknowledged[&client];
-            self.figures.writes_acknowledged += acknowledged.saturating_sub(before);
+            self.stats.writes_acknowledged += acknowledged.saturating_sub(before);
             self.acknowledged.insert(client, acknowledged.max(before));
             self.attempted.insert(client, attempted);
         }
     }
 
-    /// Starts all nodes on what is on their disks now, some of them only to be cut again.
+    /// Remounts the disks and starts all nodes. Sometimes cuts the power again during startup.
     fn power_up(&mut self) {
         loop {
             for disk in &self.disks {
@@ -194,12 +193,13 @@ impl Powered {
             for node in self.nodes() {
                 self.cluster.kill(node);
             }
-            self.figures.while_starting += 1;
-            self.figures.cuts += 1;
+            self.stats.while_starting += 1;
+            self.stats.cuts += 1;
         }
     }
 
-    /// Everything acknowledged is there, without a gap, and the totals are those of the rows.
+    /// Asserts that every acknowledged write is present, without gaps, and that the totals match
+    /// the rows.
     fn check(&mut self) {
         self.cluster.wait_all_ready();
         let sql = "SELECT t.client, count(*), min(number), max(number), numbers \
@@ -216,7 +216,7 @@ impl Powered {
                 panic!("{row:?}");
             };
             assert_eq!(count, max - min + 1, "client {client} has a gap: {row:?}");
-            assert_eq!(total, max, "client {client}: half a write: {row:?}");
+            assert_eq!(total, max, "client {client}: partial write: {row:?}");
             found.insert(client, max);
         }
         for client in 0..CLIENTS {
@@ -227,24 +227,24 @@ impl Powered {
                 (acknowledged..=attempted).contains(&max),
                 "client {client}: {acknowledged} acknowledged of {attempted}, and {max} found \
                  after cut {}",
-                self.figures.cuts
+                self.stats.cuts
             );
-            self.figures.unknown_and_there += max - acknowledged;
-            self.figures.unknown_and_gone += attempted - max;
-            self.figures.writes_checked += acknowledged;
+            self.stats.unknown_committed += max - acknowledged;
+            self.stats.unknown_lost += attempted - max;
+            self.stats.writes_checked += acknowledged;
             self.acknowledged.insert(client, max);
             self.attempted.insert(client, max);
         }
     }
 
-    /// The pages of all nodes are equal, and SQLite finds them sound.
+    /// Asserts that all nodes are byte-identical and pass SQLite's integrity check.
     fn compare(&mut self) {
-        let image = self.cluster.assert_identical();
-        self.figures.bytes_compared += image.bytes.len() * self.disks.len();
+        let snapshot = self.cluster.assert_identical();
+        self.stats.bytes_compared += snapshot.bytes.len() * self.disks.len();
     }
 
-    /// Rows that were checked often enough go, so that the disk stays large enough.
-    fn tidy_up(&mut self) {
+    /// Deletes old rows, which have already been checked, so that the disks do not fill up.
+    fn delete_old_rows(&mut self) {
         let leader = self.cluster.wait_leader();
         let sql = "DELETE FROM t WHERE number < (SELECT numbers FROM total \
              WHERE total.client = t.client) - 50";
@@ -253,15 +253,15 @@ impl Powered {
     }
 }
 
-/// Writes one number after the other until the power goes: the last acknowledged and the last that
-/// was tried. One in sixteen is a large transaction, in parts.
+/// Writes consecutive numbers until the power is cut. Returns the last acknowledged number and the
+/// last one that may have been committed. One write in sixteen is large enough to be chunked.
 fn write(
     address: &str,
     client: u64,
     first: u64,
     mut random: Random,
     is_over: &AtomicBool,
-    answered: &AtomicU64,
+    completed: &AtomicU64,
 ) -> (u64, u64) {
     let mut acknowledged = 0;
     let http = Client::new(Duration::from_secs(10));
@@ -275,61 +275,61 @@ fn write(
             format!("UPDATE total SET numbers = {number} WHERE client = {client}"),
         ]);
         match http.execute(address, &statements) {
-            Outcome::Answered(answer) if answer.error().is_none() => {
+            Outcome::Completed(response) if response.error().is_none() => {
                 acknowledged = number;
-                answered.fetch_add(1, Ordering::Relaxed);
+                completed.fetch_add(1, Ordering::Relaxed);
             }
             Outcome::NotCommitted(_) => return (acknowledged, number - 1),
-            Outcome::Answered(_) | Outcome::Unknown(_) => return (acknowledged, number),
+            Outcome::Completed(_) | Outcome::Unknown(_) => return (acknowledged, number),
         }
     }
-    unreachable!("there are more numbers than that")
+    unreachable!("the sequence numbers cannot run out")
 }
 
-fn run(nodes: usize, (wanted, insisted): (usize, bool), compared_every: usize) {
+fn run(nodes: usize, (wanted, required): (usize, bool), compared_every: usize) {
     let seed = seed();
-    let Some(mut powered) = Powered::start(nodes, insisted, seed) else {
+    let Some(mut powered) = PowerCutCluster::start(nodes, required, seed) else {
         return;
     };
     let begin = Instant::now();
     let mut round = 0;
-    while powered.figures.cuts < wanted {
+    while powered.stats.cuts < wanted {
         powered.write_until_cut();
         powered.power_up();
         powered.check();
         round += 1;
-        if round % compared_every == 0 || powered.figures.cuts >= wanted {
+        if round % compared_every == 0 || powered.stats.cuts >= wanted {
             powered.compare();
-            powered.tidy_up();
+            powered.delete_old_rows();
         }
     }
     powered.cluster.assert_healthy_logs();
     let seconds = begin.elapsed().as_secs_f64();
     println!(
         "{nodes} nodes: {} power cuts, 0 acknowledged writes lost, in {seconds:.1} s: {:?}",
-        powered.figures.cuts, powered.figures
+        powered.stats.cuts, powered.stats
     );
-    // A power cut that meets no writes proves nothing.
-    assert!(powered.figures.writes_acknowledged >= wanted as u64);
+    // Guard against a vacuous run without writes.
+    assert!(powered.stats.writes_acknowledged >= wanted as u64);
 }
 
 #[test]
-fn a_power_cut_of_one_node_loses_nothing_acknowledged() {
+fn single_node_keeps_acknowledged_writes() {
     run(1, cuts("WAL_POWER_CUTS", 100), 10);
 }
 
 #[test]
-fn a_power_cut_of_a_whole_cluster_loses_nothing_acknowledged() {
+fn whole_cluster_keeps_acknowledged_writes() {
     run(3, cuts("WAL_POWER_CUTS_OF_ALL", 10), 1);
 }
 
 #[test]
-fn a_disk_gets_no_power_while_another_namespace_has_it_mounted() {
+fn remount_waits_for_other_mount_namespaces() {
     let dir = scratch::on_disk();
     let mounted_on = dir.path().join("disk");
     let disk = match PowerDisk::new(&mounted_on, 16) {
         Ok(disk) => disk,
-        Err(why) => return println!("skipped: no power can be cut on this machine: {why}"),
+        Err(why) => return println!("skipped: cannot simulate power loss here: {why}"),
     };
     let mut holder = Command::new("unshare")
         .args(["--mount", "--propagation", "private"])

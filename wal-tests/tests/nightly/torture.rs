@@ -1,20 +1,21 @@
-//! A short run of everything at once: real nodes, faults of every kind one after the other, clients
-//! of every kind, all checkers. `tools`' command `torture` runs it for as long as one likes.
+//! A short torture run: real nodes, every kind of fault, every kind of client and all checkers. For
+//! longer runs, use the `torture` binary in `tools`.
 //!
-//! `WAL_SECONDS=n` and `WAL_EVENTS=n` change for how long, at least, faults are begun, and how many.
+//! `WAL_SECONDS=n` sets the minimum duration of fault injection, and `WAL_EVENTS=n` the minimum
+//! number of faults.
 
 use std::time::Duration;
 
 use wal_tests::seed::seed;
 use wal_tests::torture::{self, Fault, Plan, Schedule};
-use wal_tests::workload::Fate;
+use wal_tests::workload::CommitStatus;
 
 fn setting(name: &str, default: usize) -> usize {
     std::env::var(name).map_or(default, |text| text.parse().unwrap())
 }
 
 #[test]
-fn nothing_is_lost_stale_or_torn_while_faults_of_every_kind_follow_each_other() {
+fn invariants_hold_under_all_faults() {
     let plan = Plan {
         seed: seed(),
         nodes: 3,
@@ -25,21 +26,27 @@ fn nothing_is_lost_stale_or_torn_while_faults_of_every_kind_follow_each_other() 
     };
     let report = torture::run(&plan);
     println!("{report}");
-    assert_eq!(report.wrong(), [""; 0]);
+    assert_eq!(report.violations(), [""; 0]);
     assert_eq!(report.verdicts.registers.undecided, [0; 0]);
     assert!(report.faults.total() >= plan.events_min);
-    // What proves nothing must not look like a proof.
+    // Guard against a vacuous run.
     assert!(report.faults.events.len() >= 10, "kinds of faults");
     assert!(
         report
             .faults
             .events
             .keys()
-            .any(|fault| Fault::takes_out(*fault))
+            .any(|fault| Fault::makes_unavailable(*fault))
     );
-    assert!(report.requests(Fate::Acknowledged) >= 500, "requests");
-    assert!(report.requests(Fate::Unknown) >= 1, "unknown outcomes");
-    assert!(report.counted.elections >= 2, "elections");
+    assert!(
+        report.requests(CommitStatus::Acknowledged) >= 500,
+        "requests"
+    );
+    assert!(
+        report.requests(CommitStatus::Unknown) >= 1,
+        "unknown outcomes"
+    );
+    assert!(report.totals.elections >= 2, "elections");
     assert!(report.verdicts.checked.writes >= 200);
     assert!(report.verdicts.checked.current_reads >= 50);
     assert!(report.verdicts.checked.other_reads >= 20);

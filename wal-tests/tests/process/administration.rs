@@ -1,4 +1,5 @@
-//! The leader and the members of a cluster as clients and operators see and change them.
+//! Tests of leadership and membership through the HTTP API: redirects, forwarding, `/leader`,
+//! `/remove`, `/nodes` and stale reads.
 
 use std::time::Duration;
 
@@ -6,7 +7,7 @@ use serde_json::{Value, json};
 use wal_tests::checker;
 use wal_tests::client::Client;
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::raw::{RawAnswer, send};
+use wal_tests::raw::{RawResponse, send};
 use wal_tests::seed::{Random, seed};
 use wal_tests::workload::{self, Workload};
 
@@ -16,13 +17,13 @@ fn name(node: usize) -> String {
     format!("node{}", node + 1)
 }
 
-fn step_down(cluster: &ProcessCluster, node: usize, options: &str, body: &str) -> RawAnswer {
+fn step_down(cluster: &ProcessCluster, node: usize, options: &str, body: &str) -> RawResponse {
     let line = format!("POST /leader{options}");
     let content_type = if body.is_empty() { "" } else { JSON };
     send(cluster.address(node), &line, content_type, body)
 }
 
-fn remove(cluster: &ProcessCluster, node: usize, body: &str) -> RawAnswer {
+fn remove(cluster: &ProcessCluster, node: usize, body: &str) -> RawResponse {
     send(cluster.address(node), "DELETE /remove", JSON, body)
 }
 
@@ -54,7 +55,7 @@ fn started_with(nodes: usize, flags: &[&str]) -> ProcessCluster {
 }
 
 #[test]
-fn a_redirect_names_the_leader_and_repeats_path_and_query() {
+fn redirect_points_to_leader_with_path_and_query() {
     let mut cluster = started(3);
     let leader = cluster.wait_leader();
     let follower = cluster.address((leader + 1) % 3);
@@ -73,12 +74,16 @@ fn a_redirect_names_the_leader_and_repeats_path_and_query() {
         ("POST", "/db/load?redirect", "CREATE TABLE elsewhere(a)"),
     ] {
         let line = format!("{method} {target}");
-        let answer = send(follower, &line, JSON, body);
-        assert_eq!(answer.status, 301, "{line}");
-        assert_eq!(answer.body, "", "{line}");
+        let response = send(follower, &line, JSON, body);
+        assert_eq!(response.status, 301, "{line}");
+        assert_eq!(response.body, "", "{line}");
         let location = format!("http://{leader}{target}");
-        assert_eq!(answer.header("location"), Some(location.as_str()), "{line}");
-        assert_eq!(answer.header("x-rqlite-served-by"), None, "{line}");
+        assert_eq!(
+            response.header("location"),
+            Some(location.as_str()),
+            "{line}"
+        );
+        assert_eq!(response.header("x-rqlite-served-by"), None, "{line}");
         assert_eq!(send(leader, &line, JSON, body).status, 200, "{line}");
     }
     let malformed = send(follower, "POST /db/execute?redirect", JSON, "{}");
@@ -97,7 +102,7 @@ fn a_redirect_names_the_leader_and_repeats_path_and_query() {
 }
 
 #[test]
-fn forwarded_answers_name_the_leader_by_its_raft_address() {
+fn forwarded_response_names_leader_raft_address() {
     let mut cluster = started(3);
     let leader = cluster.wait_leader();
     let follower = cluster.address((leader + 1) % 3);
@@ -107,34 +112,37 @@ fn forwarded_answers_name_the_leader_by_its_raft_address() {
         .unwrap();
     let raft_addr = status["addr"].as_str().unwrap();
     let served_by = |address: &str, line: &str, body: &str| {
-        let answer = send(address, line, JSON, body);
-        let served_by = answer.header("x-rqlite-served-by").map(str::to_owned);
-        (answer.status, served_by)
+        let response = send(address, line, JSON, body);
+        let served_by = response.header("x-rqlite-served-by").map(str::to_owned);
+        (response.status, served_by)
     };
     let write = "[\"INSERT INTO t VALUES(1)\"]";
-    let passed_on = (200, Some(raft_addr.to_owned()));
-    assert_eq!(served_by(follower, "POST /db/execute", write), passed_on);
+    let forwarded = (200, Some(raft_addr.to_owned()));
+    assert_eq!(served_by(follower, "POST /db/execute", write), forwarded);
     assert_eq!(
         served_by(follower, "POST /db/execute?retries=3", write),
-        passed_on
+        forwarded
     );
     let read = "[\"SELECT 1\"]";
     assert_eq!(
         served_by(follower, "POST /db/query?level=AUTO", read),
-        passed_on
+        forwarded
     );
     assert_eq!(
         served_by(follower, "POST /db/request?level=auto", read),
-        passed_on
+        forwarded
     );
     let here = (200, Some(follower.to_owned()));
     assert_eq!(served_by(follower, "POST /db/query?level=None", read), here);
-    let nobody = (200, None);
+    let no_header = (200, None);
     let pragma = "[\"PRAGMA journal_mode=DELETE\"]";
-    assert_eq!(served_by(follower, "POST /db/execute", pragma), nobody);
-    assert_eq!(served_by(follower, "POST /db/execute?queue", write), nobody);
-    assert_eq!(served_by(follower, "GET /leader", ""), nobody);
-    // Limits of single statements travel to the leader.
+    assert_eq!(served_by(follower, "POST /db/execute", pragma), no_header);
+    assert_eq!(
+        served_by(follower, "POST /db/execute?queue", write),
+        no_header
+    );
+    assert_eq!(served_by(follower, "GET /leader", ""), no_header);
+    // The statement timeout is forwarded to the leader.
     let endless = "[\"WITH RECURSIVE c(x) AS (SELECT 1 UNION ALL SELECT x+1 FROM c) \
                    SELECT count(*) FROM c\"]";
     let stopped = send(follower, "POST /db/query?db_timeout=100ms", JSON, endless);
@@ -145,19 +153,19 @@ fn forwarded_answers_name_the_leader_by_its_raft_address() {
 }
 
 #[test]
-fn a_single_node_shows_itself_and_cannot_step_down() {
+fn single_node_is_leader_and_cannot_step_down() {
     let cluster = started(1);
     let address = cluster.address(0);
-    let answer = send(address, "GET /leader", "", "");
+    let response = send(address, "GET /leader", "", "");
     assert_eq!(
-        answer.header("content-type"),
+        response.header("content-type"),
         Some("application/json; charset=utf-8")
     );
-    let leader: Value = serde_json::from_str(&answer.body).unwrap();
+    let leader: Value = serde_json::from_str(&response.body).unwrap();
     let head = format!("{{\"id\":\"node1\",\"api_addr\":\"http://{address}\",\"addr\":\"");
-    assert!(answer.body.starts_with(&head), "{}", answer.body);
+    assert!(response.body.starts_with(&head), "{}", response.body);
     let flags = "\"voter\":true,\"reachable\":true,\"leader\":true,\"time\":";
-    assert!(answer.body.contains(flags), "{}", answer.body);
+    assert!(response.body.contains(flags), "{}", response.body);
     assert!(leader["time_s"].is_string());
     for (body, status, text) in [
         ("", 500, "stepdown: cannot find peer\n"),
@@ -193,9 +201,9 @@ fn a_single_node_shows_itself_and_cannot_step_down() {
         ),
     ] {
         for options in ["", "?wait"] {
-            let answer = step_down(&cluster, 0, options, body);
+            let response = step_down(&cluster, 0, options, body);
             assert_eq!(
-                (answer.status, answer.body.as_str()),
+                (response.status, response.body.as_str()),
                 (status, text),
                 "{body}"
             );
@@ -204,7 +212,7 @@ fn a_single_node_shows_itself_and_cannot_step_down() {
 }
 
 #[test]
-fn only_a_member_that_is_named_is_removed_and_never_the_last_voter() {
+fn remove_rejects_bad_bodies_and_last_voter() {
     let cluster = started(1);
     for body in [
         "",
@@ -215,8 +223,12 @@ fn only_a_member_that_is_named_is_removed_and_never_the_last_voter() {
         "{\"id\":\"a\",\"b\":1}",
         "{\"name\":\"a\"}",
     ] {
-        let answer = remove(&cluster, 0, body);
-        assert_eq!((answer.status, answer.body.as_str()), (400, ""), "{body}");
+        let response = remove(&cluster, 0, body);
+        assert_eq!(
+            (response.status, response.body.as_str()),
+            (400, ""),
+            "{body}"
+        );
     }
     let unknown = remove(&cluster, 0, "{\"id\":\"node9\"}");
     assert_eq!((unknown.status, unknown.body.as_str()), (200, ""));
@@ -229,7 +241,7 @@ fn only_a_member_that_is_named_is_removed_and_never_the_last_voter() {
 }
 
 #[test]
-fn the_leadership_moves_to_the_node_named_under_load_and_nothing_is_lost() {
+fn leadership_transfer_under_load_loses_nothing() {
     let mut random = Random::new(seed());
     let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
     let _ = cluster
@@ -237,8 +249,8 @@ fn the_leadership_moves_to_the_node_named_under_load_and_nothing_is_lost() {
         .execute_sql(cluster.address(0), workload::TABLE)
         .expect_success();
     let addresses = cluster.addresses();
-    let patience = Duration::from_secs(30);
-    let workload = Workload::start("moving", &addresses, 4, patience, &mut random);
+    let timeout = Duration::from_secs(30);
+    let workload = Workload::start("moving", &addresses, 4, timeout, &mut random);
     for round in 0..6 {
         let goal = workload.acknowledged() + 40;
         cluster.wait("acknowledged rows", |_| match workload.acknowledged() {
@@ -247,13 +259,13 @@ fn the_leadership_moves_to_the_node_named_under_load_and_nothing_is_lost() {
         });
         let old = cluster.wait_leader();
         let new = (old + 1 + random.below(2)) % 3;
-        // Whichever node is asked, and whether or not it says when it is done.
+        // The transfer works through any node, with or without `wait`.
         let asked = random.below(3);
         let options = if round % 3 == 2 { "" } else { "?wait" };
         let body = format!("{{\"id\":\"{}\"}}", name(new));
-        let answer = step_down(&cluster, asked, options, &body);
+        let response = step_down(&cluster, asked, options, &body);
         assert_eq!(
-            (answer.status, answer.body.as_str()),
+            (response.status, response.body.as_str()),
             (200, ""),
             "round {round}"
         );
@@ -264,48 +276,46 @@ fn the_leadership_moves_to_the_node_named_under_load_and_nothing_is_lost() {
                 "round {round}: from {old} by {asked}"
             );
         }
-        cluster.wait("the leader that was named", |cluster| {
-            match cluster.leader() {
-                Some(leader) if leader == new => Ok(()),
-                other => Err(format!("{other:?}, not {new}")),
-            }
+        cluster.wait("the requested leader", |cluster| match cluster.leader() {
+            Some(leader) if leader == new => Ok(()),
+            other => Err(format!("{other:?}, not {new}")),
         });
     }
-    // Without a name it is any other.
+    // Without an ID, any other voter becomes the leader.
     let old = cluster.wait_leader();
-    let answer = step_down(&cluster, (old + 1) % 3, "?wait", "");
-    assert_eq!((answer.status, answer.body.as_str()), (200, ""));
+    let response = step_down(&cluster, (old + 1) % 3, "?wait", "");
+    assert_eq!((response.status, response.body.as_str()), (200, ""));
     let _ = cluster.wait_leader_other_than(old);
     let history = workload.stop();
-    let unclear: Vec<_> = history
+    let unacknowledged: Vec<_> = history
         .attempts
         .iter()
-        .filter(|attempt| attempt.fate != workload::Fate::Acknowledged)
+        .filter(|attempt| attempt.commit_status != workload::CommitStatus::Acknowledged)
         .collect();
     assert!(
-        unclear.is_empty(),
-        "a hand-over is no reason to fail: {unclear:?}"
+        unacknowledged.is_empty(),
+        "writes failed during leadership transfer: {unacknowledged:?}"
     );
-    let image = cluster.assert_identical();
-    let database = cluster.open(&image);
+    let snapshot = cluster.assert_identical();
+    let database = cluster.open(&snapshot);
     checker::assert_kept(&history, &database);
     cluster.assert_healthy_logs();
 }
 
 #[test]
-fn members_are_removed_through_any_node_and_the_cluster_goes_on() {
-    // A busy machine is to move no term.
+fn members_are_removed_through_any_node() {
+    // A long election timeout keeps the term stable on a busy machine.
     let mut cluster = started_with(3, &["-raft-election-timeout=1s"]);
     let leader = cluster.wait_leader();
     let (stopped, last) = ((leader + 1) % 3, (leader + 2) % 3);
     cluster.kill(stopped);
-    // With the other one gone, the one that is down could not make a majority.
-    let refused = remove(&cluster, leader, &format!("{{\"id\":\"{}\"}}", name(last)));
-    let expected = "of the 2 voters that would remain only 1 can be reached";
-    assert_eq!(refused.status, 500, "{refused:?}");
-    assert!(refused.body.starts_with(expected), "{refused:?}");
+    // Removing the live follower would leave the cluster without a reachable majority.
+    let rejected = remove(&cluster, leader, &format!("{{\"id\":\"{}\"}}", name(last)));
+    let expected = "only 1 of the 2 remaining voters are reachable";
+    assert_eq!(rejected.status, 500, "{rejected:?}");
+    assert!(rejected.body.starts_with(expected), "{rejected:?}");
     insert(&cluster, last);
-    // The one that is down is removed through a follower.
+    // Remove the stopped node through a follower.
     let removed = remove(&cluster, last, &format!("{{\"id\":\"{}\"}}", name(stopped)));
     assert_eq!((removed.status, removed.body.as_str()), (200, ""));
     let names = |cluster: &ProcessCluster, node: usize| {
@@ -324,7 +334,7 @@ fn members_are_removed_through_any_node_and_the_cluster_goes_on() {
     rest.sort();
     assert_eq!(names(&cluster, leader), rest);
     insert(&cluster, last);
-    // It comes back without knowing: it leads nobody and moves no term.
+    // The removed node restarts unaware of its removal. It must not lead or advance the term.
     let term = |cluster: &ProcessCluster, node: usize| {
         let key = "/status?key=store.raft.term";
         cluster
@@ -335,12 +345,12 @@ fn members_are_removed_through_any_node_and_the_cluster_goes_on() {
     };
     let before = term(&cluster, leader);
     for flag in ["-join", "-bootstrap-expect"] {
-        crate::members::take(&mut cluster, stopped, flag).unwrap();
+        crate::membership::take(&mut cluster, stopped, flag).unwrap();
     }
     cluster.start_node(stopped);
-    cluster.wait("it to listen", |cluster| {
-        let answer = cluster.client().get(cluster.address(stopped), "/readyz");
-        answer.map_err(|error| error.to_string())
+    cluster.wait("the removed node to listen", |cluster| {
+        let response = cluster.client().get(cluster.address(stopped), "/readyz");
+        response.map_err(|error| error.to_string())
     });
     std::thread::sleep(Duration::from_secs(4));
     insert(&cluster, leader);
@@ -349,7 +359,7 @@ fn members_are_removed_through_any_node_and_the_cluster_goes_on() {
     let outside = send(cluster.address(stopped), "GET /readyz", "", "");
     assert_eq!(outside.status, 503, "{outside:?}");
     cluster.kill(stopped);
-    // The leader itself hands over first.
+    // The leader transfers leadership before it is removed.
     let removed = remove(
         &cluster,
         leader,
@@ -364,12 +374,17 @@ fn members_are_removed_through_any_node_and_the_cluster_goes_on() {
     cluster.assert_healthy_logs();
 }
 
-/// Asks for the one row through an endpoint.
-fn ask(cluster: &ProcessCluster, node: usize, endpoint: &str, options: &str) -> (u16, String) {
+/// Counts the rows of `t` through `endpoint`, and returns the status and body.
+fn count_rows(
+    cluster: &ProcessCluster,
+    node: usize,
+    endpoint: &str,
+    options: &str,
+) -> (u16, String) {
     let select = "[\"SELECT count(*) FROM t\"]";
     let line = format!("POST {endpoint}?{options}");
-    let answer = send(cluster.address(node), &line, JSON, select);
-    (answer.status, answer.body)
+    let response = send(cluster.address(node), &line, JSON, select);
+    (response.status, response.body)
 }
 
 fn is_fresh((status, body): &(u16, String)) -> bool {
@@ -382,7 +397,7 @@ fn stale() -> (u16, String) {
 }
 
 #[test]
-fn freshness_counts_on_followers_for_reads_without_guarantee_only() {
+fn freshness_applies_only_to_local_follower_reads() {
     let mut cluster = started(3);
     insert(&cluster, 0);
     cluster.wait_all_ready();
@@ -395,21 +410,24 @@ fn freshness_counts_on_followers_for_reads_without_guarantee_only() {
             "freshness=0s",
         ] {
             let options = format!("level=none&{options}");
-            let answer = ask(&cluster, follower, endpoint, &options);
-            assert!(is_fresh(&answer), "{endpoint} {options}: {answer:?}");
+            let response = count_rows(&cluster, follower, endpoint, &options);
+            assert!(is_fresh(&response), "{endpoint} {options}: {response:?}");
         }
         for strict in ["", "&freshness_strict"] {
             let nanosecond = format!("level=none&freshness=1ns{strict}");
-            assert_eq!(ask(&cluster, follower, endpoint, &nanosecond), stale());
-            let answer = ask(&cluster, leader, endpoint, &nanosecond);
-            assert!(is_fresh(&answer), "a leader is never stale: {answer:?}");
-            let answer = ask(&cluster, follower, endpoint, "freshness=1ns");
-            assert!(is_fresh(&answer), "only for level none: {answer:?}");
+            assert_eq!(
+                count_rows(&cluster, follower, endpoint, &nanosecond),
+                stale()
+            );
+            let response = count_rows(&cluster, leader, endpoint, &nanosecond);
+            assert!(is_fresh(&response), "a leader is never stale: {response:?}");
+            let response = count_rows(&cluster, follower, endpoint, "freshness=1ns");
+            assert!(is_fresh(&response), "only for level none: {response:?}");
         }
     }
 }
 
-/// What needs a leader says that there is none, and the node itself is well.
+/// Asserts that requests that need a leader return 503, while the node itself is healthy.
 fn assert_leaderless(cluster: &ProcessCluster, follower: usize) {
     let address = cluster.address(follower);
     for line in [
@@ -418,16 +436,16 @@ fn assert_leaderless(cluster: &ProcessCluster, follower: usize) {
         "GET /db/query?redirect&q=SELECT%201",
         "POST /leader?wait",
     ] {
-        let answer = send(address, line, "", "");
+        let response = send(address, line, "", "");
         assert_eq!(
-            (answer.status, answer.body.as_str()),
+            (response.status, response.body.as_str()),
             (503, "leader not found\n"),
             "{line}"
         );
     }
-    let answer = remove(cluster, follower, "{\"id\":\"node1\"}");
+    let response = remove(cluster, follower, "{\"id\":\"node1\"}");
     assert_eq!(
-        (answer.status, answer.body.as_str()),
+        (response.status, response.body.as_str()),
         (503, "leader not found\n")
     );
     let ready = send(address, "GET /readyz", "", "");
@@ -438,7 +456,7 @@ fn assert_leaderless(cluster: &ProcessCluster, follower: usize) {
 }
 
 #[test]
-fn a_follower_that_is_cut_off_says_that_there_is_no_leader() {
+fn isolated_follower_reports_no_leader() {
     let mut cluster = started(3);
     insert(&cluster, 0);
     cluster.wait_all_ready();
@@ -448,8 +466,13 @@ fn a_follower_that_is_cut_off_says_that_there_is_no_leader() {
     cluster.pause(other);
     std::thread::sleep(Duration::from_millis(2500));
     for endpoint in ["/db/query", "/db/request"] {
-        assert!(is_fresh(&ask(&cluster, follower, endpoint, "level=none")));
-        assert!(is_fresh(&ask(
+        assert!(is_fresh(&count_rows(
+            &cluster,
+            follower,
+            endpoint,
+            "level=none"
+        )));
+        assert!(is_fresh(&count_rows(
             &cluster,
             follower,
             endpoint,
@@ -457,13 +480,13 @@ fn a_follower_that_is_cut_off_says_that_there_is_no_leader() {
         )));
         for strict in ["", "&freshness_strict"] {
             let second = format!("level=none&freshness=1s{strict}");
-            assert_eq!(ask(&cluster, follower, endpoint, &second), stale());
+            assert_eq!(count_rows(&cluster, follower, endpoint, &second), stale());
         }
         for level in ["weak", "linearizable", "strong", "auto"] {
             let options = format!("level={level}&timeout=300ms");
             let expected = (503, "leader not found\n".to_owned());
             assert_eq!(
-                ask(&cluster, follower, endpoint, &options),
+                count_rows(&cluster, follower, endpoint, &options),
                 expected,
                 "{level}"
             );
@@ -491,7 +514,7 @@ fn a_follower_that_is_cut_off_says_that_there_is_no_leader() {
 }
 
 #[test]
-fn nodes_are_listed_with_those_that_do_not_answer() {
+fn nodes_endpoint_lists_unreachable_members() {
     let mut cluster = started(3);
     let leader = cluster.wait_leader();
     let down = (leader + 1) % 3;
@@ -527,12 +550,12 @@ fn nodes_are_listed_with_those_that_do_not_answer() {
         assert_eq!(node["voter"], json!(true));
         assert_eq!(node["leader"], json!(index == leader));
         assert_eq!(node["reachable"], json!(index != down));
-        let answered = index != down;
-        assert_eq!(node["version"] == json!(""), !answered);
+        let responded = index != down;
+        assert_eq!(node["version"] == json!(""), !responded);
         assert_eq!(
             node["time"].is_f64() && node["time_s"].is_string(),
-            answered
+            responded
         );
-        assert_eq!(node["error"].is_string(), !answered);
+        assert_eq!(node["error"].is_string(), !responded);
     }
 }

@@ -1,6 +1,7 @@
-//! The archive: every state comes back byte for byte, when nothing of the cluster is left.
+//! Point-in-time recovery: every archived state is restored byte for byte after the cluster is
+//! gone.
 //!
-//! `WAL_RESTORES=1000` tries so many entries and moments, drawn by chance, instead of 60.
+//! `WAL_RESTORES=1000` sets the number of random indexes and timestamps to restore (default 60).
 
 use std::fs;
 use std::path::Path;
@@ -11,13 +12,13 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use archive::{ArchiveKey, Catalog, Store, Target};
 use wal::CommitTime;
-use wal_tests::client::{Client, Image, Outcome};
+use wal_tests::client::{Client, Outcome, Snapshot};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process::run;
 use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
 
-/// Tables, rows, everything anew, much at once.
+/// The workload: schema changes, small and large writes, `VACUUM` and a load.
 const HISTORY: [&str; 11] = [
     "CREATE TABLE t(id INTEGER PRIMARY KEY, v)",
     "INSERT INTO t(v) VALUES (hex(randomblob(300)))",
@@ -32,14 +33,14 @@ const HISTORY: [&str; 11] = [
     "INSERT INTO t(v) VALUES (zeroblob(100000))",
     "DELETE FROM t WHERE id = 1",
 ];
-/// Puts an earlier state in the place of the database.
+/// Marks the step that replaces the database with an earlier state through `/db/load`.
 const LOAD: &str = "";
-/// Before these the leader is killed, and starts again.
+/// The steps before which the leader is killed and restarted.
 const KILLS: [usize; 3] = [3, 5, 8];
 
-/// A state, and between which times it was the newest.
-struct Then {
-    image: Image,
+/// A database state and the interval in which it was current, in Unix microseconds.
+struct State {
+    snapshot: Snapshot,
     begin: u64,
     end: u64,
 }
@@ -52,12 +53,12 @@ fn restore(arguments: &[&str]) -> Output {
     run(&[&["restore"], arguments].concat())
 }
 
-fn write(client: &Client, address: &str, sql: &str) -> Image {
+fn write(client: &Client, address: &str, sql: &str) -> Snapshot {
     match client.execute_sql(address, sql) {
-        Outcome::Answered(answer) => assert_eq!(answer.error(), None, "{sql}"),
+        Outcome::Completed(response) => assert_eq!(response.error(), None, "{sql}"),
         other => panic!("{sql}: {other:?}"),
     }
-    client.image(address).unwrap()
+    client.snapshot(address).unwrap()
 }
 
 fn url_of(dir: &Path) -> String {
@@ -65,20 +66,20 @@ fn url_of(dir: &Path) -> String {
 }
 
 fn wait_restored(cluster: &mut ProcessCluster, url: &str, file: &Path) {
-    cluster.wait("the archive to be there", |_| {
+    cluster.wait("the archive to be restorable", |_| {
         let restored = restore(&[url, file.to_str().unwrap()]);
-        let said = String::from_utf8_lossy(&restored.stderr).into_owned();
-        restored.status.success().then_some(()).ok_or(said)
+        let message = String::from_utf8_lossy(&restored.stderr).into_owned();
+        restored.status.success().then_some(()).ok_or(message)
     });
     fs::remove_file(file).unwrap();
 }
 
-/// Makes a history, with a second between two states.
-fn live(cluster: &mut ProcessCluster) -> Vec<Then> {
+/// Runs `HISTORY` with a second between steps, and returns the state after each step.
+fn run_history(cluster: &mut ProcessCluster) -> Vec<State> {
     let mut leader = cluster.wait_leader();
-    let mut states: Vec<Then> = Vec::new();
-    for (place, sql) in HISTORY.iter().enumerate() {
-        if KILLS.contains(&place) {
+    let mut states: Vec<State> = Vec::new();
+    for (step, sql) in HISTORY.iter().enumerate() {
+        if KILLS.contains(&step) {
             cluster.kill(leader);
             let next = cluster.wait_leader_other_than(leader);
             cluster.start_node(leader);
@@ -89,29 +90,33 @@ fn live(cluster: &mut ProcessCluster) -> Vec<Then> {
         if let Some(last) = states.last_mut() {
             last.end = now();
         }
-        let image = if *sql == LOAD {
-            let earlier = &states[4].image.bytes;
+        let snapshot = if *sql == LOAD {
+            let earlier = &states[4].snapshot.bytes;
             let loaded = client.post(address, "/db/load", "application/octet-stream", earlier);
             assert_eq!(loaded.unwrap().status, 200);
-            client.image(address).unwrap()
+            client.snapshot(address).unwrap()
         } else {
             write(client, address, sql)
         };
         let (begin, end) = (now(), u64::MAX);
-        states.push(Then { image, begin, end });
+        states.push(State {
+            snapshot,
+            begin,
+            end,
+        });
         sleep(Duration::from_millis(1100));
     }
     states
 }
 
 #[test]
-fn every_state_comes_back_when_the_cluster_is_gone() {
+fn every_state_is_restorable_after_cluster_loss() {
     let mut random = Random::new(seed());
     let dir = scratch::on_disk();
     let (url, key) = (url_of(dir.path()), dir.path().join("archive.key"));
     assert!(run(&["keygen", key.to_str().unwrap()]).status.success());
     let key_flag = format!("--archive-key={}", key.display());
-    // Parts of transactions, files of changed pages and several whole copies.
+    // Exercise transaction chunks, files of changed pages and several snapshots.
     let flags = [
         "-archive",
         &url,
@@ -122,14 +127,14 @@ fn every_state_comes_back_when_the_cluster_is_gone() {
     ];
     let mut cluster = ProcessCluster::start(3, &Formation::Join, &flags);
     cluster.wait_log(0, "started a new archive timeline");
-    let states = live(&mut cluster);
-    let last = states.last().unwrap().image.data_index;
+    let states = run_history(&mut cluster);
+    let last = states.last().unwrap().snapshot.data_index;
     let file = dir.path().join("restored.db");
     let name = file.to_str().unwrap();
-    cluster.wait("the archive to have everything", |_| {
+    cluster.wait("the archive to catch up", |_| {
         let output = restore(&[&key_flag, "--index", &last.to_string(), &url, name]);
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        output.status.success().then_some(()).ok_or(said)
+        let message = String::from_utf8_lossy(&output.stderr).into_owned();
+        output.status.success().then_some(()).ok_or(message)
     });
     drop(cluster);
     fs::remove_file(&file).unwrap();
@@ -137,37 +142,42 @@ fn every_state_comes_back_when_the_cluster_is_gone() {
     let store = Store::open(&url).unwrap();
     let store = store.with_key(Some(ArchiveKey::read(&key).unwrap()));
     let catalog = Catalog::load(&store).unwrap();
-    let expect = |target: Target, then: &Then| {
+    let expect = |target: Target, state: &State| {
         let restored = archive::restore(&catalog, None, target, &file, &mut |_| {});
         let restored = restored.unwrap_or_else(|error| panic!("{target:?}: {error}"));
-        assert!(fs::read(&file).unwrap() == then.image.bytes, "{target:?}");
-        assert_eq!(restored.hash.to_string(), then.image.hash);
+        assert!(
+            fs::read(&file).unwrap() == state.snapshot.bytes,
+            "{target:?}"
+        );
+        assert_eq!(restored.hash.to_string(), state.snapshot.hash);
         fs::remove_file(&file).unwrap();
     };
-    for then in &states {
-        expect(Target::Index(then.image.data_index), then);
-        expect(Target::Time(CommitTime(then.begin)), then);
+    for state in &states {
+        expect(Target::Index(state.snapshot.data_index), state);
+        expect(Target::Time(CommitTime(state.begin)), state);
     }
     let restores = std::env::var("WAL_RESTORES").map_or(60, |number| number.parse().unwrap());
-    let first = states[0].image.data_index;
+    let first = states[0].snapshot.data_index;
     for _ in 0..restores {
         if random.chance(50) {
             let index = first + random.number_below(last - first + 1);
-            let then = states.iter().rfind(|then| then.image.data_index <= index);
-            expect(Target::Index(index), then.unwrap());
+            let state = states
+                .iter()
+                .rfind(|state| state.snapshot.data_index <= index);
+            expect(Target::Index(index), state.unwrap());
         } else {
-            let then = &states[random.below(states.len())];
-            let lasted = then.end.min(now()) - then.begin;
-            let time = then.begin + random.number_below(lasted);
-            expect(Target::Time(CommitTime(time)), then);
+            let state = &states[random.below(states.len())];
+            let lasted = state.end.min(now()) - state.begin;
+            let time = state.begin + random.number_below(lasted);
+            expect(Target::Time(CommitTime(time)), state);
         }
     }
     expect(Target::Newest, states.last().unwrap());
-    refuse_nonsense(&url, &key_flag, name);
+    assert_invalid_targets_fail(&url, &key_flag, name);
 }
 
-/// What cannot be restored is said, and leaves nothing behind.
-fn refuse_nonsense(url: &str, key_flag: &str, name: &str) {
+/// Asserts that an invalid restore target fails with a clear error and leaves no output file.
+fn assert_invalid_targets_fail(url: &str, key_flag: &str, name: &str) {
     let listed = restore(&["--list", key_flag, url]);
     let listed = String::from_utf8(listed.stdout).unwrap();
     assert_eq!(
@@ -175,7 +185,7 @@ fn refuse_nonsense(url: &str, key_flag: &str, name: &str) {
         2,
         "expected one timeline with one span: {listed}"
     );
-    for (target, said) in [
+    for (target, message) in [
         (
             ["--index", "999999", key_flag],
             "does not reach index 999999",
@@ -187,15 +197,18 @@ fn refuse_nonsense(url: &str, key_flag: &str, name: &str) {
         (["--at", "yesterday", key_flag], "invalid time"),
         (["--at", "2001-01-01", "--list=0"], "is encrypted"),
     ] {
-        let refused = restore(&[&target[..], &[url, name]].concat());
-        let text = String::from_utf8_lossy(&refused.stderr).into_owned();
-        assert!(!refused.status.success() && text.contains(said), "{text}");
+        let rejected = restore(&[&target[..], &[url, name]].concat());
+        let text = String::from_utf8_lossy(&rejected.stderr).into_owned();
+        assert!(
+            !rejected.status.success() && text.contains(message),
+            "{text}"
+        );
         assert!(!Path::new(name).exists());
     }
 }
 
 #[test]
-fn pages_that_are_due_between_the_parts_of_a_transaction_wait_for_its_end() {
+fn page_upload_waits_for_last_transaction_chunk() {
     let dir = scratch::on_disk();
     let url = url_of(dir.path());
     let flags = [
@@ -203,7 +216,7 @@ fn pages_that_are_due_between_the_parts_of_a_transaction_wait_for_its_end() {
         &url,
         "-archive-pages-int=1s",
         "-entry-bytes=131072",
-        // Longer than a node is paused, or it takes the lead.
+        // Longer than the pause below, so that the follower does not start an election.
         "-raft-election-timeout=3s",
     ];
     let mut cluster = ProcessCluster::start(2, &Formation::Join, &flags);
@@ -214,9 +227,9 @@ fn pages_that_are_due_between_the_parts_of_a_transaction_wait_for_its_end() {
     sleep(Duration::from_secs(2));
     let large = "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n WHERE i < 2000)
                  INSERT INTO t(v) SELECT hex(randomblob(4000)) FROM n";
-    let image = std::thread::scope(|scope| {
+    let snapshot = std::thread::scope(|scope| {
         let writing = scope.spawn(|| write(&client, &address, large));
-        // Some parts are committed by then, and the others wait for the quorum.
+        // Pause the follower while some chunks are committed and the rest wait for the quorum.
         for _ in 0..4 {
             sleep(Duration::from_millis(150));
             cluster.pause(1 - leader);
@@ -226,18 +239,18 @@ fn pages_that_are_due_between_the_parts_of_a_transaction_wait_for_its_end() {
         writing.join().unwrap()
     });
     let file = dir.path().join("restored.db");
-    cluster.wait("the archive to have everything", |_| {
+    cluster.wait("the archive to catch up", |_| {
         let _ = fs::remove_file(&file);
         let output = restore(&[&url, file.to_str().unwrap()]);
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
+        let message = String::from_utf8_lossy(&output.stderr).into_owned();
         let found = fs::read(&file).unwrap_or_default();
-        (found == image.bytes).then_some(()).ok_or(said)
+        (found == snapshot.bytes).then_some(()).ok_or(message)
     });
 }
 
-/// Whatever is sent from a frozen state is outrun by the WAL.
+/// Under constant writes, the WAL outgrows its limit before the upload of a frozen state ends.
 #[test]
-fn a_database_that_outruns_its_store_gets_into_the_archive() {
+fn snapshot_completes_when_writes_outpace_the_store() {
     let dir = scratch::on_disk();
     let url = url_of(dir.path());
     let flags = [
@@ -261,17 +274,17 @@ fn a_database_that_outruns_its_store_gets_into_the_archive() {
     let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            // However the test ends.
+            // The deadline stops the writer even if the test panics.
             let begun = Instant::now();
             while !is_done.load(Ordering::Relaxed) && begun.elapsed() < Duration::from_secs(40) {
                 let sql = "INSERT OR REPLACE INTO t VALUES (2, randomblob(100000))";
                 let _ = client.execute_sql(&address, sql).expect_success();
             }
         });
-        cluster.wait("a whole copy to arrive", |_| {
+        cluster.wait("a snapshot to be archived", |_| {
             let copies = fs::read_dir(dir.path().join("archive/ltx/9"));
             let copies = copies.into_iter().flatten().map(Result::unwrap);
-            // What is on its way has another name.
+            // An incomplete upload has a different extension.
             let copies = copies.filter(|it| it.path().extension().is_some_and(|it| it == "ltx"));
             let sizes: Vec<_> = copies.map(|copy| copy.metadata().unwrap().len()).collect();
             let has_all = sizes.iter().any(|size| *size > 8_000_000);
@@ -281,13 +294,13 @@ fn a_database_that_outruns_its_store_gets_into_the_archive() {
     });
     let file = dir.path().join("restored.db");
     let restored = restore(&[&url, file.to_str().unwrap()]);
-    let said = String::from_utf8_lossy(&restored.stderr).into_owned();
-    assert!(restored.status.success(), "{said}");
+    let message = String::from_utf8_lossy(&restored.stderr).into_owned();
+    assert!(restored.status.success(), "{message}");
 }
 
-/// An old copy of its data directory has another history from there on.
+/// A node restored from an old copy of its data directory diverges from the archived history.
 #[test]
-fn a_cluster_that_went_back_does_not_spoil_its_archive() {
+fn rolled_back_cluster_preserves_old_timeline() {
     let dir = scratch::on_disk();
     let url = url_of(dir.path());
     let mut cluster = ProcessCluster::start(1, &Formation::Join, &["-archive", &url]);
@@ -329,9 +342,9 @@ fn a_cluster_that_went_back_does_not_spoil_its_archive() {
     assert!(fs::read(&file).unwrap() == kept.bytes);
 }
 
-/// Somebody removes the archive while it is written, and the node is stopped right after a commit.
+/// The archive is deleted while in use, and the node is stopped right after a commit.
 #[test]
-fn a_removed_archive_begins_anew_and_has_the_last_commit() {
+fn deleted_archive_is_recreated_with_last_commit() {
     let dir = scratch::on_disk();
     let url = url_of(dir.path());
     let flags = ["-archive", &url, "-archive-pages-int=1s"];
@@ -354,8 +367,8 @@ fn a_removed_archive_begins_anew_and_has_the_last_commit() {
     );
     assert!(cluster.stop(0).success());
     fs::write(file.with_extension("db-wal"), "of another database").unwrap();
-    let refused = restore(&[&url, name]);
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("restored.db-wal"));
+    let rejected = restore(&[&url, name]);
+    assert!(String::from_utf8_lossy(&rejected.stderr).contains("restored.db-wal"));
     fs::remove_file(file.with_extension("db-wal")).unwrap();
     assert!(restore(&[&url, name]).status.success());
     assert!(fs::read(&file).unwrap() == last.bytes);

@@ -1,4 +1,4 @@
-//! rqlite's files for automatic backups and restores.
+//! `-auto-backup` and `-auto-restore` with rqlite's configuration files.
 
 use std::fs;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use wal_tests::process::run;
 use wal_tests::scratch;
 
 #[test]
-fn a_cluster_is_backed_up_when_it_changed_and_another_one_begins_with_that() {
+fn backup_runs_on_change_and_seeds_new_cluster() {
     let dir = scratch::on_disk();
     let config = json!({
         "version": 1, "type": "file", "interval": "1s", "vacuum": true,
@@ -30,12 +30,12 @@ fn a_cluster_is_backed_up_when_it_changed_and_another_one_begins_with_that() {
     };
     write("CREATE TABLE t(v)");
     write("INSERT INTO t VALUES(1), (2), (3)");
-    let expected = client.image(cluster.address(leader)).unwrap();
+    let expected = client.snapshot(cluster.address(leader)).unwrap();
     let uploads = |cluster: &ProcessCluster, name: &str| {
         let all = client.json(cluster.address(leader), "/debug/vars").unwrap();
         all["uploader"][name].as_u64().unwrap()
     };
-    // Two of them that find nothing new: the one before has everything.
+    // After two skipped uploads, the latest backup contains every write.
     let skipped = uploads(&cluster, "num_uploads_skipped");
     cluster.wait("the backup", |cluster| {
         let now = uploads(cluster, "num_uploads_skipped");
@@ -48,12 +48,12 @@ fn a_cluster_is_backed_up_when_it_changed_and_another_one_begins_with_that() {
     assert!(expected.data_index > 0);
     drop(cluster);
 
-    let question = "SELECT v FROM t ORDER BY v";
+    let select = "SELECT v FROM t ORDER BY v";
     let backup = dir.path().join("db.gz");
     for from in [file, backup.to_str().unwrap()] {
         let mut cluster = ProcessCluster::start(1, &Formation::Join, &["-auto-restore", from]);
         cluster.wait("the restore", |cluster| {
-            let rows = client.query(cluster.address(0), "strong", question)?;
+            let rows = client.query(cluster.address(0), "strong", select)?;
             (json!(rows) == json!([[1], [2], [3]]))
                 .then_some(())
                 .ok_or(format!("{rows:?}"))
@@ -62,25 +62,25 @@ fn a_cluster_is_backed_up_when_it_changed_and_another_one_begins_with_that() {
 
     fs::remove_file(&backup).unwrap();
     let data = dir.path().join("data");
-    let refused = run(&["serve", "-auto-restore", file, data.to_str().unwrap()]);
-    let said = String::from_utf8_lossy(&refused.stderr).into_owned();
+    let rejected = run(&["serve", "-auto-restore", file, data.to_str().unwrap()]);
+    let message = String::from_utf8_lossy(&rejected.stderr).into_owned();
     assert!(
-        !refused.status.success() && said.contains("db.gz"),
-        "{said}"
+        !rejected.status.success() && message.contains("db.gz"),
+        "{message}"
     );
-    assert!(!data.exists(), "nothing was touched");
+    assert!(!data.exists(), "the data directory was created");
 }
 
-/// The archive is not there at first. It has no key, and the new one has.
+/// The source archive is missing at first. It is unencrypted, while the new archive is encrypted.
 #[test]
-fn nobody_writes_before_the_database_is_restored() {
+fn writes_are_rejected_until_restore_completes() {
     let dir = scratch::on_disk();
     let url = |name| format!("file://{}", dir.path().join(name).display());
     let mut old = ProcessCluster::start(1, &Formation::Join, &["-archive", &url("away")]);
     let client = old.client().clone();
     let table = "CREATE TABLE t AS SELECT 7 AS v";
     let _ = client.execute_sql(old.address(0), table).expect_success();
-    old.wait("the first copy", |_| {
+    old.wait("the first snapshot", |_| {
         let is_there = run(&["verify", &url("away")]).status.success();
         is_there.then_some(()).ok_or("none yet".to_owned())
     });
@@ -103,13 +103,13 @@ fn nobody_writes_before_the_database_is_restored() {
     (0..3).for_each(|node| cluster.start_node(node));
     for address in cluster.addresses() {
         for path in ["/db/execute", "/db/request", "/db/execute?queue"] {
-            cluster.wait("the refusal", |_| {
+            cluster.wait("the write to be rejected", |_| {
                 let body = br#"["CREATE TABLE t(v)"]"#;
-                let answer = client.post(&address, path, "application/json", body);
-                let answer = answer.map_err(|error| format!("{error:?}"))?;
-                assert!(answer.status >= 500, "{}", answer.body);
-                let is_said = answer.body.contains("being restored");
-                is_said.then_some(()).ok_or(answer.body)
+                let response = client.post(&address, path, "application/json", body);
+                let response = response.map_err(|error| format!("{error:?}"))?;
+                assert!(response.status >= 500, "{}", response.body);
+                let is_reported = response.body.contains("being restored");
+                is_reported.then_some(()).ok_or(response.body)
             });
         }
         for path in ["/readyz", "/db/backup"] {
@@ -130,7 +130,7 @@ fn nobody_writes_before_the_database_is_restored() {
 }
 
 #[test]
-fn a_backup_without_tables_is_restored_and_not_needed_again() {
+fn backup_without_tables_is_restored_only_once() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let backup = rusqlite::Connection::open(file.path()).unwrap();
     backup.execute_batch("PRAGMA user_version = 3").unwrap();
@@ -142,9 +142,9 @@ fn a_backup_without_tables_is_restored_and_not_needed_again() {
     cluster.wait_ready(0);
 }
 
-/// The first leader stands still while it checks the file, and another one restores it.
+/// The first leader is paused while it verifies the file, and a new leader restores the file.
 #[test]
-fn a_deposed_leader_restores_nothing_over_what_was_acknowledged() {
+fn deposed_leader_does_not_restore_over_acknowledged_writes() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let rows = "CREATE TABLE old(v UNIQUE);
         WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n WHERE i < 200000)
@@ -155,11 +155,11 @@ fn a_deposed_leader_restores_nothing_over_what_was_acknowledged() {
     let flags = ["-auto-restore", file.path().to_str().unwrap()];
     let mut cluster = ProcessCluster::prepare(3, &Formation::Expect, &flags);
     (0..3).for_each(|node| cluster.start_node(node));
-    let first = cluster.wait("a node to have the file", |cluster| {
+    let first = cluster.wait("a node to open the backup", |cluster| {
         let has_it = |node: &usize| {
             let open = fs::read_dir(format!("/proc/{}/fd", cluster.process_id(*node))).unwrap();
             let mut open = open.flatten().filter_map(|it| it.path().read_link().ok());
-            // On a busy machine the moment may be missed.
+            // On a busy machine the poll may miss the open file.
             cluster.log_text(*node).contains("is restored")
                 || open
                     .any(|it| it != file.path() && it.metadata().is_ok_and(|it| it.len() == bytes))
@@ -184,7 +184,7 @@ fn a_deposed_leader_restores_nothing_over_what_was_acknowledged() {
 }
 
 #[test]
-fn sql_that_fails_is_not_called_restored() {
+fn failed_sql_restore_is_rolled_back_and_retried() {
     for begin in ["", "BEGIN;"] {
         let file = tempfile::NamedTempFile::new().unwrap();
         let sql = format!("{begin} CREATE TABLE t(v); INSERT INTO missing VALUES(1);");

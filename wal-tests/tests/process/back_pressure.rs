@@ -1,24 +1,24 @@
-//! A follower that stands still costs the leader no memory beyond a bound in bytes, however much is
-//! written, and catches up when it goes on: by the log, or by an image where the log is gone.
+//! Back-pressure: the leader's memory stays bounded while a follower is stalled. The resumed
+//! follower catches up from the log, or from a snapshot if the log has been purged.
 //!
-//! `WAL_MIB=2000 cargo test --release --test process back_pressure -- --nocapture` writes more
-//! than the default of 160 MiB and prints what the leader took.
+//! `WAL_MIB=2000 cargo test --release --test process back_pressure -- --nocapture` writes more than
+//! the default of 160 MiB and prints the leader's memory use.
 
 use wal_tests::client::Outcome;
 use wal_tests::cluster::{Formation, ProcessCluster};
 
 const CREATE: &str = "CREATE TABLE t(id INTEGER PRIMARY KEY, v)";
-/// 4 MiB in a transaction, in parts of at most 2 MiB.
+/// A 4 MiB transaction, replicated in chunks of at most 2 MiB.
 const INSERT: &str = "INSERT INTO t(v) VALUES(randomblob(4194304))";
 const INSERT_MIB: u64 = 4;
-/// The cache of the log (64 MiB), the window of the stream (16 MiB) with what QUIC holds of it
-/// twice, one transaction on its way, and what an allocator keeps: far less than what is written.
+/// Covers the log cache (64 MiB), the stream window (16 MiB, which QUIC may hold twice), one
+/// in-flight transaction and allocator overhead. This is far less than the test writes.
 const GROWTH_MIB_MAX: u64 = 112;
 
-/// What the nodes keep of the log: the tail, and two segments that are not full or not empty yet.
+/// The log that a node retains: the tail plus two partly used segments.
 const LOG_MIB_KEPT: u64 = 64;
 
-/// MiB of memory of a process that are not pages of a file.
+/// Returns the anonymous (not file-backed) memory of a process in MiB.
 fn anonymous_mib(process: u32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap();
     let line = status
@@ -28,31 +28,30 @@ fn anonymous_mib(process: u32) -> u64 {
     kib.parse::<u64>().unwrap() >> 10
 }
 
-/// MiB of the log of a node on its disk.
+/// Returns the size of a node's log on disk in MiB.
 fn log_mib(cluster: &ProcessCluster, node: usize) -> u64 {
     let segments = std::fs::read_dir(cluster.data_dir(node).join("log")).unwrap();
-    // One may be deleted meanwhile.
+    // A segment may be deleted concurrently.
     let sizes = segments.filter_map(|segment| segment.ok()?.metadata().ok());
     sizes.map(|segment| segment.len()).sum::<u64>() >> 20
 }
 
-/// Writes through a node. On a busy machine there may be an election in between, of which one more
-/// row comes at most.
+/// Writes through a node, with retries. An election on a busy machine can cause a duplicate row.
 fn write(cluster: &mut ProcessCluster, through: usize, sql: &str) {
     cluster.wait("a write", |cluster| {
         let address = cluster.address(through);
         match cluster.client().execute_sql(address, sql) {
-            Outcome::Answered(answer) if answer.error().is_none() => Ok(()),
+            Outcome::Completed(response) if response.error().is_none() => Ok(()),
             other => Err(format!("{other:?}")),
         }
     });
 }
 
 #[test]
-fn a_follower_that_stands_still_costs_the_leader_a_bounded_amount_of_memory() {
+fn stalled_follower_uses_bounded_leader_memory() {
     let mib: u64 = std::env::var("WAL_MIB").map_or(160, |mib| mib.parse().unwrap());
-    assert!(mib > GROWTH_MIB_MAX, "too little to prove anything");
-    // A short log: what is written is soon not in it any more.
+    assert!(mib > GROWTH_MIB_MAX, "WAL_MIB must exceed the memory bound");
+    // Keep the log short, so that new entries are purged soon.
     let flags = ["-log-segment", "8388608", "-log-tail", "33554432"];
     let mut cluster = ProcessCluster::start(3, &Formation::Expect, &flags);
     let leader = cluster.wait_leader();
@@ -69,16 +68,16 @@ fn a_follower_that_stands_still_costs_the_leader_a_bounded_amount_of_memory() {
         write(&mut cluster, leader, INSERT);
         most = most.max(anonymous_mib(process));
     }
-    println!("{mib} MiB written: the leader had {before} MiB, and {most} MiB at most");
+    println!("{mib} MiB written: the leader used {before} MiB before, {most} MiB at peak");
     let growth = most - before;
     assert!(
         growth < GROWTH_MIB_MAX,
         "{growth} MiB for {mib} MiB written"
     );
-    // A fast machine has written all that before the first checkpoint lets go of the log. Any node
-    // may lead when the other goes on.
+    // A fast machine finishes writing before the first checkpoint purges the log. Wait for both
+    // running nodes, because either may be the leader when the paused node resumes.
     for node in [leader, other] {
-        cluster.wait("a log without what the paused node lacks", |cluster| {
+        cluster.wait("the log to be purged", |cluster| {
             let left = log_mib(cluster, node);
             let is_gone = left < mib - LOG_MIB_KEPT;
             is_gone.then_some(()).ok_or(format!("{left} MiB"))
@@ -87,18 +86,18 @@ fn a_follower_that_stands_still_costs_the_leader_a_bounded_amount_of_memory() {
     cluster.resume(paused);
     cluster.wait_ready(paused);
     let log = cluster.log_text(paused);
-    assert!(log.contains("receiving the database"), "{log}");
-    // A short absence, which the log bridges.
-    let images = log.matches("receiving the database").count();
+    assert!(log.contains("receiving snapshot from"), "{log}");
+    // After a short pause, the follower catches up from the log.
+    let snapshots = log.matches("receiving snapshot from").count();
     cluster.pause(other);
     for _ in 0..3 {
         write(&mut cluster, paused, INSERT);
     }
     cluster.resume(other);
     cluster.wait_ready(other);
-    assert!(!cluster.log_text(other).contains("receiving the database"));
+    assert!(!cluster.log_text(other).contains("receiving snapshot from"));
     let log = cluster.log_text(paused);
-    assert_eq!(log.matches("receiving the database").count(), images);
+    assert_eq!(log.matches("receiving snapshot from").count(), snapshots);
     let _ = cluster.assert_identical();
     cluster.assert_healthy_logs();
 }

@@ -1,5 +1,5 @@
-//! Backups from real processes: every form, from every node, while writes go on, with a client that
-//! does not read, and without the memory for the database.
+//! `/db/backup`: every format, from every node, under concurrent writes, with a stalled client and
+//! with bounded memory.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -21,12 +21,12 @@ fn client() -> Client {
 
 fn download(cluster: &ProcessCluster, node: usize, query: &str) -> Download {
     let path = format!("/db/backup{query}");
-    let answer = client().download(cluster.address(node), &path).unwrap();
-    assert_eq!(answer.status, 200, "{path}");
-    answer
+    let response = client().download(cluster.address(node), &path).unwrap();
+    assert_eq!(response.status, 200, "{path}");
+    response
 }
 
-/// Opens a copy as a file of its own, after SQLite has found it sound.
+/// Writes a backup to a file, opens it and runs `PRAGMA integrity_check`.
 fn open(bytes: &[u8], dir: &Path) -> Connection {
     let path = dir.join(format!("{:08x}.db", crc32fast::hash(bytes)));
     std::fs::write(&path, bytes).unwrap();
@@ -51,7 +51,7 @@ fn scratch_files(dir: &Path) -> Vec<String> {
 }
 
 #[test]
-fn every_form_of_a_backup_opens_and_says_what_it_is() {
+fn every_backup_format_is_valid() {
     let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     let dir = scratch::on_disk();
     let (address, client) = (cluster.address(0), client());
@@ -100,16 +100,16 @@ fn every_form_of_a_backup_opens_and_says_what_it_is() {
     loaded.execute_batch(&sql).unwrap();
     assert_eq!(count(&loaded, "big"), 100);
 
-    let refused = client.get(address, "/db/backup?fmt=sql&vacuum").unwrap();
-    let refused = (refused.status, refused.body.as_str());
-    assert_eq!(refused, (500, "invalid backup format\n"));
+    let rejected = client.get(address, "/db/backup?fmt=sql&vacuum").unwrap();
+    let rejected = (rejected.status, rejected.body.as_str());
+    assert_eq!(rejected, (500, "invalid backup format\n"));
     let posted = client.post(address, "/db/backup", "", b"").unwrap();
     assert_eq!(posted.status, 405);
     assert_eq!(scratch_files(cluster.data_dir(0)), Vec::<String>::new());
 }
 
 #[test]
-fn a_follower_sends_what_was_just_acknowledged() {
+fn follower_backup_includes_acknowledged_writes() {
     let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
     let leader = cluster.wait_leader();
     let followers: Vec<_> = (0..3).filter(|&node| node != leader).collect();
@@ -125,20 +125,20 @@ fn a_follower_sends_what_was_just_acknowledged() {
         let backup = download(&cluster, node, "");
         assert_eq!(count(&open(&backup.bytes, dir.path()), "t"), round);
     }
-    // Without a leader only the local copy is to be had.
+    // Without a leader, only a local backup is available.
     cluster.kill(leader);
     cluster.kill(followers[0]);
     let alone = cluster.address(followers[1]);
-    let refused = client.get(alone, "/db/backup?timeout=2s").unwrap();
-    let refused = (refused.status, refused.body.as_str());
-    assert_eq!(refused, (503, "leader not found\n"));
+    let rejected = client.get(alone, "/db/backup?timeout=2s").unwrap();
+    let rejected = (rejected.status, rejected.body.as_str());
+    assert_eq!(rejected, (503, "leader not found\n"));
     let local = download(&cluster, followers[1], "?noleader");
     assert_eq!(count(&open(&local.bytes, dir.path()), "t"), 20);
     cluster.assert_healthy_logs();
 }
 
 #[test]
-fn a_backup_while_writes_go_on_is_one_moment_of_the_database() {
+fn backup_is_consistent_under_concurrent_writes() {
     let flags = ["-raft-snap-wal-size", "262144"];
     let mut cluster = ProcessCluster::start(3, &Formation::Expect, &flags);
     let leader = cluster.wait_leader();
@@ -177,7 +177,7 @@ fn a_backup_while_writes_go_on_is_one_moment_of_the_database() {
         assert_eq!(found, count(&copy, "b"), "both tables or neither");
         assert!(
             found >= least,
-            "{found} rows, and {least} were acknowledged"
+            "{found} rows, but {least} were acknowledged"
         );
     }
     stop.store(true, Ordering::Relaxed);
@@ -186,7 +186,7 @@ fn a_backup_while_writes_go_on_is_one_moment_of_the_database() {
     cluster.assert_healthy_logs();
 }
 
-/// The most memory that the process has held since the last reset, and what it holds now, in KiB.
+/// Returns the peak (since the last reset) and current resident memory of a process in KiB.
 fn memory(process: u32) -> (u64, u64) {
     let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap();
     let field = |name: &str| {
@@ -197,7 +197,7 @@ fn memory(process: u32) -> (u64, u64) {
 }
 
 #[test]
-fn a_backup_needs_no_memory_for_the_database_and_a_slow_client_no_checkpoint() {
+fn backup_bounds_memory_and_does_not_block_checkpoints() {
     const MIB: u64 = 64;
     let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     let (address, client) = (cluster.address(0), client());
@@ -209,7 +209,7 @@ fn a_backup_needs_no_memory_for_the_database_and_a_slow_client_no_checkpoint() {
         let _ = client.execute_sql(address, sql).expect_success();
     }
     let process = cluster.process_id(0);
-    // Not compressed: a debug build takes a minute for that.
+    // Compression is left out because it takes a minute in a debug build.
     for form in ["", "?vacuum", "?fmt=sql", "?fmt=delete"] {
         std::fs::write(format!("/proc/{process}/clear_refs"), "5").unwrap();
         let (_, before) = memory(process);
@@ -233,13 +233,16 @@ fn a_backup_needs_no_memory_for_the_database_and_a_slow_client_no_checkpoint() {
     drop(slow);
     let deadline = std::time::Instant::now() + Duration::from_secs(60);
     while !scratch_files(cluster.data_dir(0)).is_empty() {
-        assert!(std::time::Instant::now() < deadline, "the copy stays");
+        assert!(
+            std::time::Instant::now() < deadline,
+            "scratch file not removed"
+        );
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
 #[test]
-fn what_a_crash_leaves_of_a_copy_is_removed_by_the_next_start() {
+fn leftover_backup_file_is_removed_at_startup() {
     let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     cluster.kill(0);
     let litter = cluster.data_dir(0).join("scratch-0123456789abcdef");

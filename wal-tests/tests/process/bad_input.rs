@@ -1,4 +1,4 @@
-//! What is wrong is said clearly, changes nothing, and brings nobody down.
+//! Invalid requests, command lines and data directories produce clear errors and no side effects.
 
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
@@ -11,7 +11,7 @@ use wal_tests::process;
 use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
 
-/// One node with a table of three rows.
+/// Starts one node with a table of three rows.
 fn node(flags: &[&str]) -> ProcessCluster {
     let cluster = ProcessCluster::start(1, &Formation::Join, flags);
     let statements = json!([
@@ -25,7 +25,7 @@ fn node(flags: &[&str]) -> ProcessCluster {
     cluster
 }
 
-/// Checks that the table is as `node` made it and can be written.
+/// Asserts that the table still has three rows and is writable.
 #[track_caller]
 fn assert_unharmed(cluster: &ProcessCluster) {
     let address = cluster.address(0);
@@ -42,7 +42,7 @@ fn assert_unharmed(cluster: &ProcessCluster) {
 }
 
 #[test]
-fn bodies_that_are_no_requests_are_answered_400() {
+fn malformed_bodies_return_400() {
     let cluster = node(&[]);
     for endpoint in ["/db/execute", "/db/query", "/db/request"] {
         for (body, expected) in [
@@ -54,31 +54,31 @@ fn bodies_that_are_no_requests_are_answered_400() {
             ("[[]]", "invalid request"),
             ("[]", "no statements"),
         ] {
-            let answer = cluster.client().post(
+            let response = cluster.client().post(
                 cluster.address(0),
                 endpoint,
                 "application/json",
                 body.as_bytes(),
             );
-            let answer = answer.unwrap();
+            let response = response.unwrap();
             assert_eq!(
-                (answer.status, answer.body.trim_end()),
+                (response.status, response.body.trim_end()),
                 (400, expected),
                 "{endpoint} {body}"
             );
         }
     }
     let bytes = b"[\"INSERT INTO t VALUES('\xff\xfe', 9)\", \"x\"";
-    let answer =
+    let response =
         cluster
             .client()
             .post(cluster.address(0), "/db/execute", "application/json", bytes);
-    assert_eq!(answer.unwrap().status, 400);
+    assert_eq!(response.unwrap().status, 400);
     assert_unharmed(&cluster);
 }
 
 #[test]
-fn statements_that_fail_say_why_in_their_result() {
+fn failed_statements_report_errors_in_results() {
     let cluster = node(&[]);
     for (statement, expected) in [
         (json!(["INSERT INTO nope VALUES(1)"]), "no such table: nope"),
@@ -92,19 +92,19 @@ fn statements_that_fail_say_why_in_their_result() {
         ),
         (json!(["blah"]), "near \"blah\": syntax error"),
     ] {
-        let answer = cluster
+        let response = cluster
             .client()
             .execute(cluster.address(0), &json!([statement]));
-        let Outcome::Answered(answer) = answer else {
-            panic!("{statement}: {answer:?}")
+        let Outcome::Completed(response) = response else {
+            panic!("{statement}: {response:?}")
         };
-        assert_eq!(answer.error(), Some(expected), "{statement}");
+        assert_eq!(response.error(), Some(expected), "{statement}");
     }
     assert_unharmed(&cluster);
 }
 
 #[test]
-fn a_query_cannot_write() {
+fn query_endpoint_rejects_writes() {
     let cluster = node(&[]);
     for level in ["none", "weak", "linearizable", "strong"] {
         for sql in [
@@ -112,33 +112,33 @@ fn a_query_cannot_write() {
             "CREATE TABLE u(x)",
             "INSERT INTO t VALUES(9, 9) RETURNING a",
         ] {
-            let answer = cluster
+            let response = cluster
                 .client()
                 .query(cluster.address(0), level, sql)
                 .unwrap_err();
             let expected = "attempt to change database via query operation";
-            assert!(answer.contains(expected), "{level} {sql}: {answer}");
+            assert!(response.contains(expected), "{level} {sql}: {response}");
         }
     }
     assert_unharmed(&cluster);
 }
 
 #[test]
-fn a_body_over_the_limit_is_answered_413() {
+fn oversized_body_returns_413() {
     let cluster = node(&["-http-max-body", "4096"]);
     let large = format!("[\"INSERT INTO t VALUES(9, '{}')\"]", "x".repeat(10_000));
-    let answer = cluster.client().post(
+    let response = cluster.client().post(
         cluster.address(0),
         "/db/execute",
         "application/json",
         large.as_bytes(),
     );
-    assert_eq!(answer.unwrap().status, 413);
+    assert_eq!(response.unwrap().status, 413);
     assert_unharmed(&cluster);
 }
 
 #[test]
-fn a_command_line_that_makes_no_sense_is_refused_before_anything_is_touched() {
+fn invalid_command_line_is_rejected_without_side_effects() {
     let dir = scratch::on_disk();
     let data = dir.path().join("data");
     let data = data.to_str().unwrap();
@@ -175,28 +175,28 @@ fn a_command_line_that_makes_no_sense_is_refused_before_anything_is_touched() {
     }
     assert!(
         !dir.path().join("data").exists(),
-        "the data directory was made"
+        "the data directory was created"
     );
 }
 
 #[test]
-fn a_data_directory_that_is_a_file_is_named() {
+fn file_as_data_directory_is_rejected() {
     let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &[]);
     std::fs::write(cluster.data_dir(0), b"in the way").unwrap();
     cluster.start_node(0);
     assert_eq!(cluster.wait_end(0).code(), Some(2));
-    let said = cluster.log_text(0);
+    let message = cluster.log_text(0);
     assert!(
-        said.contains("node1 is a file, not a data directory"),
-        "{said}"
+        message.contains("node1 is a file, not a data directory"),
+        "{message}"
     );
     assert_eq!(std::fs::read(cluster.data_dir(0)).unwrap(), b"in the way");
 }
 
 #[test]
-fn a_node_that_fails_after_it_has_found_its_cluster_ends() {
+fn node_exits_on_failure_after_finding_its_cluster() {
     let mut cluster = ProcessCluster::prepare(2, &Formation::Join, &[]);
-    // Alone it cannot know; it serves HTTP and looks for the other.
+    // The second node serves HTTP while it waits for the node that it joins.
     cluster.start_node(1);
     cluster.wait_log(1, "looking for a cluster");
     std::fs::write(cluster.data_dir(1).join("log"), b"in the way").unwrap();
@@ -212,7 +212,7 @@ fn a_node_that_fails_after_it_has_found_its_cluster_ends() {
 }
 
 #[test]
-fn a_cluster_key_that_is_none_is_refused() {
+fn invalid_cluster_key_is_rejected() {
     let dir = scratch::on_disk();
     let key = dir.path().join("key");
     let key = key.to_str().unwrap();
@@ -232,7 +232,7 @@ fn a_cluster_key_that_is_none_is_refused() {
     assert!(cluster.log_text(0).contains(key), "{}", cluster.log_text(0));
 }
 
-/// The segments of a node's log, in order.
+/// Returns the log segments of the node in order.
 fn segments(cluster: &ProcessCluster) -> Vec<PathBuf> {
     let files = std::fs::read_dir(cluster.data_dir(0).join("log")).unwrap();
     let mut files: Vec<PathBuf> = files.map(|file| file.unwrap().path()).collect();
@@ -241,7 +241,7 @@ fn segments(cluster: &ProcessCluster) -> Vec<PathBuf> {
     files
 }
 
-/// The segment written last, and how many of its bytes are used.
+/// Returns the last written segment and its used length in bytes.
 fn newest_segment(cluster: &ProcessCluster) -> (PathBuf, usize) {
     let used = |file: PathBuf| {
         let bytes = std::fs::read(&file).unwrap();
@@ -259,7 +259,7 @@ fn newest_segment(cluster: &ProcessCluster) -> (PathBuf, usize) {
 }
 
 #[test]
-fn damage_inside_the_log_keeps_the_node_from_starting_until_it_is_repaired() {
+fn mid_log_corruption_blocks_startup_until_repaired() {
     let mut random = Random::new(seed());
     let mut cluster = node(&[]);
     for row in 0..50 {
@@ -276,7 +276,7 @@ fn damage_inside_the_log_keeps_the_node_from_starting_until_it_is_repaired() {
     cluster.kill(0);
     let (segment, used) = newest_segment(&cluster);
     for _ in 0..3 {
-        // In the middle: many synced records follow, so this cannot be a torn write.
+        // Many synced records follow this offset, so the corruption cannot be a torn write.
         let offset = (used / 4 + random.below(used / 2)) as u64;
         let file = OpenOptions::new()
             .read(true)
@@ -293,11 +293,11 @@ fn damage_inside_the_log_keeps_the_node_from_starting_until_it_is_repaired() {
         assert_eq!(
             status.code(),
             Some(1),
-            "damage at {offset} of {used}: {log}"
+            "corruption at {offset} of {used}: {log}"
         );
         assert!(
             log.contains(name) && log.contains("restore a backup"),
-            "damage at {offset}: {log}"
+            "corruption at {offset}: {log}"
         );
         file.write_all_at(&bytes, offset).unwrap();
     }
@@ -307,7 +307,7 @@ fn damage_inside_the_log_keeps_the_node_from_starting_until_it_is_repaired() {
 }
 
 #[test]
-fn garbage_behind_the_last_synced_record_is_dropped() {
+fn garbage_after_last_synced_record_is_discarded() {
     let mut random = Random::new(seed());
     let mut cluster = node(&[]);
     for bytes in [1, 100, 5000] {
@@ -317,7 +317,7 @@ fn garbage_behind_the_last_synced_record_is_dropped() {
             .map(|_| random.bits().to_le_bytes()[0] | 1)
             .collect();
         let file = OpenOptions::new().write(true).open(&segment).unwrap();
-        // Where the next record would have been written, had it not been torn.
+        // Simulate a torn write at the offset of the next record.
         file.write_all_at(&garbage, used.next_multiple_of(8) as u64)
             .unwrap();
         cluster.start_node(0);
@@ -327,7 +327,7 @@ fn garbage_behind_the_last_synced_record_is_dropped() {
 }
 
 #[test]
-fn a_node_of_another_cluster_is_not_taken_in() {
+fn node_from_another_cluster_cannot_join() {
     let one = node(&[]);
     let mut other = node(&[]);
     assert!(other.stop(0).success());
@@ -355,7 +355,7 @@ fn a_node_of_another_cluster_is_not_taken_in() {
 }
 
 #[test]
-fn a_node_whose_name_is_taken_says_so_where_it_is_asked_and_the_others_stay_ready() {
+fn duplicate_node_id_is_reported_in_readyz() {
     let mut cluster = ProcessCluster::prepare(3, &Formation::Join, &[]);
     cluster.arguments(2)[1] = "node2".to_owned();
     for node in 0..2 {
@@ -365,11 +365,11 @@ fn a_node_whose_name_is_taken_says_so_where_it_is_asked_and_the_others_stay_read
     cluster.start_node(2);
     cluster.wait("the reason in /readyz", |cluster| {
         let asked = cluster.client().get(cluster.address(2), "/readyz");
-        let answer = asked.map_err(|error| error.to_string())?;
-        let says_it = answer.body.contains("start this one with another -node-id");
-        match answer.status {
-            503 if says_it => Ok(()),
-            _ => Err(answer.body),
+        let response = asked.map_err(|error| error.to_string())?;
+        let has_reason = response.body.contains("use a different -node-id");
+        match response.status {
+            503 if has_reason => Ok(()),
+            _ => Err(response.body),
         }
     });
     cluster.kill(2);
@@ -378,7 +378,7 @@ fn a_node_whose_name_is_taken_says_so_where_it_is_asked_and_the_others_stay_read
 }
 
 #[test]
-fn a_directory_in_use_names_the_process_that_uses_it() {
+fn locked_data_directory_error_names_the_process() {
     let mut cluster = ProcessCluster::prepare(2, &Formation::Join, &[]);
     cluster.start_node(0);
     cluster.wait_ready(0);
@@ -387,7 +387,7 @@ fn a_directory_in_use_names_the_process_that_uses_it() {
     cluster.arguments(1)[1] = "node1".to_owned();
     cluster.start_node(1);
     assert!(!cluster.wait_end(1).success());
-    let said = cluster.log_text(1);
+    let message = cluster.log_text(1);
     let named = format!("process {} is using it", cluster.process_id(0));
-    assert!(said.contains(&named), "{said}");
+    assert!(message.contains(&named), "{message}");
 }

@@ -1,5 +1,4 @@
-//! The Chinook database, loaded through a follower, against a plain SQLite that ran the same
-//! script.
+//! Loads the Chinook database through a follower and compares it with plain SQLite.
 
 use std::io::Read as _;
 
@@ -10,13 +9,13 @@ use wal_tests::cluster::{Formation, ProcessCluster};
 
 const SCRIPT: &[u8] = include_bytes!("../../../src/cli/demo/chinook.sql.gz");
 
-/// The statements of the script: each ends with a semicolon at the end of a line.
+/// Splits the script into statements. Each ends with a semicolon at the end of a line.
 fn statements(script: &str) -> Vec<&str> {
     let parts = script.split(";\n").map(str::trim);
     parts.filter(|part| !part.is_empty()).collect()
 }
 
-/// A value of plain SQLite as the JSON text in which rqlite shows it.
+/// Renders a SQLite value as rqlite's JSON.
 fn shown(value: ValueRef<'_>) -> String {
     match value {
         ValueRef::Null => "null".to_owned(),
@@ -43,8 +42,8 @@ fn plain_rows(plain: &rusqlite::Connection, sql: &str) -> Vec<Vec<String>> {
     found
 }
 
-/// A SELECT of every row and column of a table. Columns of type DATETIME are cast, because rqlite
-/// shows them in another form than SQLite stores them.
+/// Builds a SELECT of all rows and columns of a table. DATETIME columns are cast to text, because
+/// rqlite reformats them.
 fn select_all(plain: &rusqlite::Connection, table: &str) -> String {
     let sql = format!("SELECT name, type FROM pragma_table_info('{table}')");
     let mut info = plain.prepare(&sql).unwrap();
@@ -68,7 +67,7 @@ fn select_all(plain: &rusqlite::Connection, table: &str) -> String {
 }
 
 #[test]
-fn chinook_loaded_through_a_follower_reads_like_plain_sqlite() {
+fn chinook_loaded_through_follower_matches_sqlite() {
     let mut script = String::new();
     GzDecoder::new(SCRIPT).read_to_string(&mut script).unwrap();
     let plain = rusqlite::Connection::open_in_memory().unwrap();
@@ -81,8 +80,8 @@ fn chinook_loaded_through_a_follower_reads_like_plain_sqlite() {
             .execute(cluster.address(follower), &json!(batch))
             .expect_success();
     }
-    let image = cluster.assert_identical();
-    let replica = cluster.open(&image);
+    let snapshot = cluster.assert_identical();
+    let replica = cluster.open(&snapshot);
 
     let names = "SELECT json_quote(name) FROM sqlite_schema WHERE type = 'table' ORDER BY name";
     let tables = plain_rows(&plain, names);
@@ -92,7 +91,7 @@ fn chinook_loaded_through_a_follower_reads_like_plain_sqlite() {
         .map(|row| serde_json::from_str::<String>(&row[0]).unwrap());
     let tables = tables.map(|quoted| serde_json::from_str::<String>(&quoted).unwrap());
     let mut selects: Vec<String> = tables.map(|table| select_all(&plain, &table)).collect();
-    selects.extend(QUESTIONS.map(str::to_owned));
+    selects.extend(QUERIES.map(str::to_owned));
     for (turn, select) in selects.iter().enumerate() {
         let expected = plain_rows(&plain, select);
         assert!(!expected.is_empty(), "{select}");
@@ -109,12 +108,12 @@ fn chinook_loaded_through_a_follower_reads_like_plain_sqlite() {
         assert_eq!(
             plain_rows(&replica, select),
             expected,
-            "in the image: {select}"
+            "in the snapshot: {select}"
         );
     }
 }
 
-const QUESTIONS: [&str; 6] = [
+const QUERIES: [&str; 6] = [
     "SELECT count(*), sum(Milliseconds), avg(Bytes) FROM Track",
     "SELECT Country, printf('%.2f', sum(Total)) FROM Invoice JOIN Customer USING (CustomerId) \
      GROUP BY Country ORDER BY 1",

@@ -1,4 +1,4 @@
-//! Published rqlite clients work unmodified: against a node alone, and through a follower of three.
+//! Published rqlite clients work unmodified, against a single node and through a follower.
 //!
 //! The clients are installed from their registries; the programs that use them are in
 //! `wal-tests/clients`.
@@ -7,10 +7,10 @@ use std::path::Path;
 use std::process::Command;
 
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::installed::{NO_PROXIES, Setup, command, copy, sources};
+use wal_tests::third_party::{NO_PROXIES, Setup, command, copy, sources};
 
-/// Runs the programs against a node alone, then through a follower of three, then the same
-/// where credentials are needed.
+/// Runs the programs against a single node, then through a follower of a three-node cluster,
+/// without and with authentication.
 #[track_caller]
 fn round_trips(setup: &Setup, programs: &[&dyn Fn() -> Command], parts: &[&str]) {
     let users = setup.path("users.json");
@@ -36,7 +36,7 @@ fn round_trips(setup: &Setup, programs: &[&dyn Fn() -> Command], parts: &[&str])
     }
 }
 
-/// Runs what README shows in this language, within a frame if it needs one.
+/// Runs the README example for `language`, wrapped in the prefix and suffix in `frame`.
 #[track_caller]
 fn as_in_readme(setup: &Setup, language: &str, frame: [&str; 2], file: &Path, run: Command) {
     let readme = Path::new(env!("CARGO_MANIFEST_DIR")).join("../README.md");
@@ -75,7 +75,7 @@ fn python_clients_work() {
 }
 
 #[test]
-fn the_javascript_client_works() {
+fn javascript_client_works() {
     let setup = Setup::new("javascript");
     let Some(project) = setup.javascript(&sources("javascript")) else {
         return;
@@ -116,7 +116,7 @@ fn writes_of_unknown_outcome_are_sent_once(setup: &Setup, mut program: Command) 
 }
 
 #[test]
-fn the_rust_client_works() {
+fn rust_client_works() {
     let setup = Setup::new("rust");
     let project = setup.path("project");
     copy(&sources("rust"), &project);
@@ -127,10 +127,10 @@ fn the_rust_client_works() {
     };
     let mut probe = cargo(&["fetch", "--locked"]);
     probe.envs([("CARGO_HTTP_TIMEOUT", "10"), ("CARGO_NET_RETRY", "0")]);
-    if !setup.reaches(probe) {
+    if !setup.can_reach_registry(probe) {
         return;
     }
-    // Beside what the tests themselves are built into, so that the next run finds it built.
+    // Build under the tests' target directory, so that the next run reuses the build.
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).join("clients-rust");
     let mut build = cargo(&["build", "--locked", "--target-dir"]);
     build.arg(&target).env("CARGO_PROFILE_DEV_DEBUG", "0");
@@ -140,7 +140,7 @@ fn the_rust_client_works() {
 }
 
 #[test]
-fn the_go_client_works() {
+fn go_client_works() {
     let setup = Setup::new("go");
     if !setup.has(&[&["go", "version"]]) {
         return;
@@ -150,13 +150,13 @@ fn the_go_client_works() {
     let go = |words: &[&str]| {
         let mut command = command(&["go"]);
         command.args(words).current_dir(&project);
-        // On a new machine it compiles its own library first.
+        // On a new machine Go first compiles its standard library; these flags speed that up.
         let flags = std::env::var("GOFLAGS").unwrap_or_default();
         command.env("GOFLAGS", flags + " '-gcflags=all=-N -l -dwarf=false'");
         command.env("CGO_ENABLED", "0").env("GOGC", "400");
         command
     };
-    if !setup.reaches(go(&["mod", "download"])) {
+    if !setup.can_reach_registry(go(&["mod", "download"])) {
         return;
     }
     let frame = [
@@ -171,7 +171,8 @@ fn the_go_client_works() {
     round_trips(&setup, &[&program], &["queue"]);
 }
 
-/// Everybody may do what these tests and joining nodes do, and only one user what clients do.
+/// Anonymous users have the permissions that the harness and joining nodes need. Only `fiona` may
+/// run SQL.
 const USERS: &str = r#"[
     {"username": "*", "perms": ["backup", "join", "ready", "status"]},
     {"username": "fiona", "password": "p: %/@'", "perms": ["all"]}

@@ -1,10 +1,10 @@
-//! Clusters come into being, are written to from everywhere, and survive a restart.
+//! Clusters bootstrap, accept writes through every node and survive a restart.
 
 use serde_json::{Value, json};
 use wal_tests::client::Outcome;
 use wal_tests::cluster::{Formation, ProcessCluster};
 
-/// The one value that a query through this node returns.
+/// Returns the single value of a query through `node`.
 #[track_caller]
 fn value(cluster: &ProcessCluster, node: usize, level: &str, sql: &str) -> Value {
     let rows = cluster.client().query(cluster.address(node), level, sql);
@@ -20,13 +20,13 @@ fn execute(cluster: &ProcessCluster, node: usize, sql: &str) {
 }
 
 #[test]
-fn a_node_alone_starts_a_cluster_and_keeps_its_rows_over_restarts() {
+fn single_node_keeps_rows_across_restarts() {
     let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     execute(&cluster, 0, "CREATE TABLE t(v)");
     execute(&cluster, 0, "INSERT INTO t VALUES(1)");
     assert!(
         cluster.stop(0).success(),
-        "SIGTERM ends a node with exit code 0"
+        "a node must exit with status 0 on SIGTERM"
     );
     cluster.start_node(0);
     cluster.wait_ready(0);
@@ -42,7 +42,7 @@ fn a_node_alone_starts_a_cluster_and_keeps_its_rows_over_restarts() {
 }
 
 #[test]
-fn nodes_that_join_take_writes_and_reads_at_every_level() {
+fn joined_nodes_serve_writes_and_all_read_levels() {
     let mut cluster = ProcessCluster::start(3, &Formation::Join, &[]);
     execute(
         &cluster,
@@ -59,7 +59,7 @@ fn nodes_that_join_take_writes_and_reads_at_every_level() {
             node,
             &format!("INSERT INTO t(node) VALUES({node})"),
         );
-        // Acknowledged by one node, it is there on every node, wherever one asks.
+        // A write acknowledged by one node is visible through every node.
         for reader in 0..3 {
             for level in ["weak", "linearizable", "strong"] {
                 let sql = "SELECT max(node) FROM t";
@@ -69,7 +69,7 @@ fn nodes_that_join_take_writes_and_reads_at_every_level() {
     }
     let _ = cluster.assert_identical();
     for reader in 0..3 {
-        // All images are equal, so a local read must see everything too.
+        // The databases are identical, so a local read must see every row too.
         let sql = "SELECT count(*) FROM t JOIN words ON words MATCH 'word' || id";
         assert_eq!(value(&cluster, reader, "none", sql), json!(3));
     }
@@ -79,7 +79,7 @@ fn nodes_that_join_take_writes_and_reads_at_every_level() {
 }
 
 #[test]
-fn three_nodes_that_expect_each_other_form_one_cluster_and_come_back_after_a_restart() {
+fn bootstrap_expect_cluster_forms_and_survives_restart() {
     let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
     execute(&cluster, 0, "CREATE TABLE t(v)");
     execute(&cluster, 1, "INSERT INTO t VALUES('before')");
@@ -87,7 +87,7 @@ fn three_nodes_that_expect_each_other_form_one_cluster_and_come_back_after_a_res
         assert!(cluster.stop(node).success());
     }
     for node in 0..3 {
-        // With the flags of the first start: a cluster that exists is not started again.
+        // Restarting with the bootstrap flags must not bootstrap a second cluster.
         cluster.start_node(node);
     }
     cluster.wait_all_ready();
@@ -99,7 +99,7 @@ fn three_nodes_that_expect_each_other_form_one_cluster_and_come_back_after_a_res
 }
 
 #[test]
-fn large_transactions_and_vacuum_travel_in_parts_and_too_large_ones_are_refused() {
+fn large_transactions_are_chunked_and_oversized_ones_rejected() {
     let flags = [
         "-entry-bytes",
         "131072",
@@ -120,20 +120,23 @@ fn large_transactions_and_vacuum_travel_in_parts_and_too_large_ones_are_refused(
         )
     };
     execute(&cluster, follower, &rows(1000));
-    let image = cluster.assert_identical();
-    assert!(image.bytes.len() > 4_000_000, "about 30 parts of 128 KiB");
+    let snapshot = cluster.assert_identical();
+    assert!(
+        snapshot.bytes.len() > 4_000_000,
+        "about 30 chunks of 128 KiB"
+    );
 
-    let answer = cluster
+    let response = cluster
         .client()
         .execute_sql(cluster.address(follower), &rows(5000));
-    let refused = match &answer {
-        Outcome::Answered(answer) => answer.error().is_some(),
+    let rejected = match &response {
+        Outcome::Completed(response) => response.error().is_some(),
         Outcome::NotCommitted(_) => true,
         Outcome::Unknown(_) => false,
     };
     assert!(
-        refused,
-        "20 MB in one transaction of at most 8 MiB: {answer:?}"
+        rejected,
+        "20 MB in one transaction of at most 8 MiB: {response:?}"
     );
     assert_eq!(
         value(&cluster, follower, "linearizable", "SELECT count(*) FROM t"),
@@ -144,8 +147,8 @@ fn large_transactions_and_vacuum_travel_in_parts_and_too_large_ones_are_refused(
     execute(&cluster, follower, "VACUUM");
     let smaller = cluster.assert_identical();
     assert!(
-        smaller.bytes.len() * 3 < image.bytes.len() * 2,
-        "VACUUM gives pages back"
+        smaller.bytes.len() * 3 < snapshot.bytes.len() * 2,
+        "VACUUM must shrink the database"
     );
     assert_eq!(
         value(&cluster, follower, "linearizable", "SELECT count(*) FROM t"),

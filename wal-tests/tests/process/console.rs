@@ -1,4 +1,5 @@
-//! The console: one page that needs nothing from outside and lets nothing in.
+//! The web console: a single page without external resources, under a strict content security
+//! policy.
 
 mod browser;
 
@@ -8,7 +9,7 @@ use browser::Browser;
 use serde_json::json;
 use ureq::http::Response;
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::installed::Setup;
+use wal_tests::third_party::Setup;
 
 fn request(cluster: &ProcessCluster, method: &str, path: &str) -> Response<ureq::Body> {
     let agent: ureq::Agent = ureq::Agent::config_builder()
@@ -33,7 +34,7 @@ fn text(mut response: Response<ureq::Body>) -> String {
     response.body_mut().read_to_string().unwrap()
 }
 
-/// What stands between quotes behind each of these words.
+/// Returns the text from the end of each of `words` up to the next double quote.
 fn quoted(page: &str, words: &[&str]) -> BTreeSet<String> {
     let found = words.iter().flat_map(|word| page.split(word).skip(1));
     found
@@ -42,7 +43,7 @@ fn quoted(page: &str, words: &[&str]) -> BTreeSet<String> {
 }
 
 #[test]
-fn the_way_to_the_console_is_shown() {
+fn root_redirects_to_console() {
     let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     for (path, status, body) in [
         ("/", 302, "<a href=\"console/\">Found</a>.\n\n"),
@@ -70,7 +71,7 @@ fn the_way_to_the_console_is_shown() {
 }
 
 #[test]
-fn the_page_is_complete_and_closed() {
+fn console_is_self_contained_with_strict_csp() {
     let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     let head = request(&cluster, "HEAD", "/console/");
     assert_eq!(head.status(), 200);
@@ -81,7 +82,7 @@ fn the_page_is_complete_and_closed() {
         let link = format!("<a href=\"#{}\">{name}</a>", name.to_lowercase());
         assert!(page.contains(&link), "{name}");
     }
-    // The policy forbids them, so the page would not work with any.
+    // The content security policy forbids inline styles and scripts.
     for inline in ["<style", " style=", " onclick=", "<script>", "javascript:"] {
         assert!(!page.contains(inline), "{inline}");
     }
@@ -92,7 +93,7 @@ fn the_page_is_complete_and_closed() {
         if name.starts_with("data:") || name.starts_with('#') || !seen.insert(name.clone()) {
             continue;
         }
-        // Else it would not work where a proxy serves it below a path of its own.
+        // An absolute path would break behind a proxy that serves the console under a prefix.
         assert!(!name.starts_with('/'), "{name}");
         let path = format!("/console/{name}");
         let response = request(&cluster, "GET", &path);
@@ -114,7 +115,7 @@ fn the_page_is_complete_and_closed() {
         }
         assert!(!policy.contains("unsafe"), "{policy}");
         if path.starts_with("/console/manual/") {
-            // It speaks of addresses.
+            // The manual contains URLs as text.
             continue;
         }
         let content = text(response);
@@ -135,7 +136,7 @@ fn the_page_is_complete_and_closed() {
     assert!(seen.len() > 7, "{seen:?}");
 }
 
-/// A page of the console of a node alone, its scripts running; `None`: the test is skipped.
+/// Opens a console page and waits for its scripts to run. Returns `None` without Chromium.
 fn opened(setup: &Setup, cluster: &mut ProcessCluster, page: &str) -> Option<Browser> {
     if !setup.has(&[&["chromium", "--version"]]) {
         return None;
@@ -151,7 +152,7 @@ fn opened(setup: &Setup, cluster: &mut ProcessCluster, page: &str) -> Option<Bro
 }
 
 #[test]
-fn the_first_page_shows_failing_health_checks() {
+fn status_page_shows_failing_health_checks() {
     let setup = Setup::new("health in the console");
     let url = format!("file://{}", setup.path("archive").display());
     let mut cluster = ProcessCluster::start(1, &Formation::Join, &["-archive", &url]);
@@ -193,7 +194,7 @@ fn every_statement_shows_its_result() {
 }
 
 #[test]
-fn statements_are_split_as_sqlite_does_and_results_written_as_others_read_them() {
+fn statement_splitting_and_result_export_are_correct() {
     let setup = Setup::new("the scripts of the console");
     let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     let Some(mut page) = opened(&setup, &mut cluster, "query") else {

@@ -1,7 +1,8 @@
-//! The files that start nodes in containers: three nodes with exactly the flags that stand there,
-//! each in a network of its own, find each other. Addresses are in the place of names.
+//! Tests of the Docker Compose and Kubernetes manifests. Three nodes with exactly the published
+//! flags form a cluster, each in its own network namespace. Host names are replaced by IP
+//! addresses.
 //!
-//! That takes root; without it the tests say so and prove nothing.
+//! These tests require root and are skipped otherwise.
 
 use std::path::Path;
 
@@ -12,14 +13,14 @@ use wal_tests::process;
 use wal_tests::scratch;
 use wal_tests::seed::seed;
 
-/// What is started in one container.
+/// The command line of one container.
 struct Container {
-    /// The name under which the others find it.
+    /// The host name that the other containers use.
     name: String,
     arguments: Vec<String>,
 }
 
-/// The documents of a published file.
+/// Returns the YAML documents of a published manifest.
 fn published(name: &str) -> Vec<Value> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tools/packaging/container");
     let text = std::fs::read_to_string(folder.join(name)).unwrap();
@@ -29,7 +30,7 @@ fn published(name: &str) -> Vec<Value> {
         .collect()
 }
 
-/// Starts them, writes, and restarts one after the other.
+/// Starts the nodes, then writes to and restarts each in turn.
 fn start(containers: &[Container]) {
     let Some(switched) = Switched::open_if_possible(containers.len(), seed()) else {
         return;
@@ -39,17 +40,17 @@ fn start(containers: &[Container]) {
     let archive = format!("file://{}", dir.path().join("archive").display());
     let made = process::run(&["keygen", &key]);
     assert!(made.status.success(), "{made:?}");
-    let mut cluster = ProcessCluster::prepare(containers.len(), &Formation::Found, &[]);
+    let mut cluster = ProcessCluster::prepare(containers.len(), &Formation::Discovery, &[]);
     for (node, container) in containers.iter().enumerate() {
         let (http, raft) = addresses_at(switched.address(node));
         let namespace = switched.namespace(node);
-        cluster.settle_in(node, &namespace, &http.to_string(), &raft.to_string());
+        cluster.move_to_namespace(node, &namespace, &http.to_string(), &raft.to_string());
         let data = cluster.data_dir(node).display().to_string();
         let others = containers.iter().enumerate();
         let mut names: Vec<(&str, String)> = others
             .map(|(other, container)| (&*container.name, switched.address(other).to_string()))
             .collect();
-        // Last: these paths may have such names in them.
+        // Substitute paths last, because they may contain the host names.
         names.extend([("/etc/wallaby/cluster.key", key.clone()), ("/data", data)]);
         names.push(("$(ARCHIVE)", archive.clone()));
         let here = |argument: &String| {
@@ -58,7 +59,7 @@ fn start(containers: &[Container]) {
         };
         *cluster.arguments(node) = container.arguments.iter().map(here).collect();
     }
-    cluster.start_all(&Formation::Found);
+    cluster.start_all(&Formation::Discovery);
     let statements = [
         "CREATE TABLE t(v)",
         "INSERT INTO t VALUES(1)",
@@ -88,7 +89,7 @@ fn start(containers: &[Container]) {
             cluster.kill(node);
             std::fs::remove_dir_all(cluster.data_dir(node)).unwrap();
         }
-        cluster.start_all(&Formation::Found);
+        cluster.start_all(&Formation::Discovery);
         let rows = cluster
             .client()
             .query(cluster.address(0), "none", "SELECT * FROM t");
@@ -98,7 +99,7 @@ fn start(containers: &[Container]) {
 }
 
 #[test]
-fn the_services_of_compose_form_a_cluster() {
+fn compose_services_form_a_cluster() {
     let file = published("compose.yml").remove(0);
     let services = file["services"].as_object().unwrap();
     let container = |(name, service): (&String, &Value)| {
@@ -114,7 +115,7 @@ fn the_services_of_compose_form_a_cluster() {
 }
 
 #[test]
-fn the_pods_of_kubernetes_form_a_cluster() {
+fn kubernetes_pods_form_a_cluster() {
     let documents = published("kubernetes.yml");
     let find = |kind: &str, name: &str| {
         let is_it = |it: &&Value| it["kind"] == kind && it["metadata"]["name"] == name;

@@ -3,7 +3,7 @@
 use wal_tests::process;
 
 #[test]
-fn the_demo_reaches_its_proof() {
+fn demo_verifies_identical_databases() {
     let output = process::run(&["demo", "--once"]);
     let shown = String::from_utf8_lossy(&output.stdout);
     let errors = String::from_utf8_lossy(&output.stderr);

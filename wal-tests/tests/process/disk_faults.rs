@@ -1,9 +1,9 @@
-//! Checkpoints that fail, disks that fill up, transactions that are too large, and files that were
-//! changed while the node was down.
+//! Failed checkpoints, full disks, oversized transactions, and files modified while the node was
+//! down.
 //!
-//! `WAL_CHECKPOINT_KILLS=100 cargo test --test process disk_faults` kills more often than the
-//! default of 8. The tests on full disks mount small tmpfs file systems, for which they must be
-//! root; otherwise they say so and do nothing.
+//! `WAL_CHECKPOINT_KILLS=100 cargo test --test process disk_faults` raises the number of kills from
+//! the default of 8. The full-disk tests mount small tmpfs file systems, which requires root, and
+//! are skipped otherwise.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write as _;
@@ -19,11 +19,11 @@ use wal_tests::seed::{Random, seed};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_node_with_faults");
 
-/// A checkpoint after each write of many rows.
+/// Triggers a checkpoint after each write of `ROWS` rows.
 const SMALL: [&str; 2] = ["-raft-snap-wal-size", "65536"];
-/// Writes of 40 rows of 3000 bytes are beyond that.
+/// 40 rows of 3000 bytes exceed the WAL size in `SMALL`.
 const ROWS: u64 = 40;
-/// These are moved in several pieces.
+/// Enough rows for a checkpoint of several chunks.
 const MANY_ROWS: u64 = 1000;
 
 fn main_write(number: u32, failure: Failure) -> Fault {
@@ -35,7 +35,7 @@ fn main_write(number: u32, failure: Failure) -> Fault {
     }
 }
 
-/// Waits until a node says that it is out of service for this reason.
+/// Waits until `/readyz` reports that the node is out of service for `reason`.
 #[track_caller]
 fn wait_out_of_service(nodes: &mut FaultyCluster, node: usize, reason: &str) {
     let client = Client::new(Duration::from_secs(2));
@@ -50,31 +50,31 @@ fn wait_out_of_service(nodes: &mut FaultyCluster, node: usize, reason: &str) {
     });
 }
 
-/// The positions in a node's checkpoint record.
+/// Returns the bytes of the log positions in a node's checkpoint record.
 fn recorded(nodes: &FaultyCluster, node: usize) -> Vec<u8> {
     let record = fs::read(nodes.cluster.data_dir(node).join("checkpoint")).unwrap();
     record[40..88].to_vec()
 }
 
 #[test]
-fn a_node_whose_checkpoint_fails_stops_serving_and_loses_nothing() {
+fn failed_checkpoint_stops_service_without_data_loss() {
     let mut node = FaultyCluster::start(BINARY, 1, &SMALL);
     for (number, failure, rows) in [
         (1, Failure::Io, ROWS),
         (3, Failure::Full, ROWS),
         (10, Failure::Short, ROWS),
         (20, Failure::Io, ROWS),
-        // In a piece of a long WAL.
+        // Fail in a chunk of a long WAL.
         (5, Failure::Io, MANY_ROWS),
     ] {
-        node.write_well(0);
+        node.write_ok(0);
         node.arm(0, main_write(number, failure));
-        // Acknowledged: the checkpoint comes after the answer.
+        // The write is acknowledged, because the checkpoint runs after the response.
         let _ = node.write(0, rows).expect_success();
-        wait_out_of_service(&mut node, 0, "the checkpoint failed");
-        let refused = node.write(0, 1);
-        assert!(matches!(refused, Outcome::NotCommitted(_)), "{refused:?}");
-        // What a second attempt would find written may never have reached the disk.
+        wait_out_of_service(&mut node, 0, "checkpoint failed");
+        let rejected = node.write(0, 1);
+        assert!(matches!(rejected, Outcome::NotCommitted(_)), "{rejected:?}");
+        // A failed checkpoint is never retried: pages that look written may not be on disk.
         let before = recorded(&node, 0);
         assert!(node.cluster.stop(0).success());
         assert!(
@@ -88,7 +88,7 @@ fn a_node_whose_checkpoint_fails_stops_serving_and_loses_nothing() {
 }
 
 #[test]
-fn a_main_file_that_cannot_be_cut_off_stops_the_node_and_loses_nothing() {
+fn failed_truncate_stops_service_without_data_loss() {
     let mut node = FaultyCluster::start(BINARY, 1, &SMALL);
     let _ = node.write(0, ROWS).expect_success();
     let address = node.cluster.address(0).to_owned();
@@ -101,12 +101,12 @@ fn a_main_file_that_cannot_be_cut_off_stops_the_node_and_loses_nothing() {
     fault.call = Call::MainTruncate;
     node.arm(0, fault);
     let vacuum = serde_json::json!(["VACUUM"]);
-    // The node may fail between the commit and the answer, which waits for one more round of
-    // the quorum; then it has to be unknown.
+    // The response waits for one more quorum round after the commit. If the node fails in between,
+    // the outcome must be reported as unknown.
     let outcome = client.write(&address, "/db/execute", &vacuum);
-    let is_committed = matches!(outcome, Outcome::Answered(_) | Outcome::Unknown(_));
+    let is_committed = matches!(outcome, Outcome::Completed(_) | Outcome::Unknown(_));
     assert!(is_committed, "{outcome:?}");
-    wait_out_of_service(&mut node, 0, "the checkpoint failed");
+    wait_out_of_service(&mut node, 0, "checkpoint failed");
     assert!(node.cluster.stop(0).success());
     node.cluster.start_node(0);
     node.cluster.wait_ready(0);
@@ -114,14 +114,14 @@ fn a_main_file_that_cannot_be_cut_off_stops_the_node_and_loses_nothing() {
 }
 
 #[test]
-fn a_leader_whose_checkpoint_fails_makes_way_for_another_one() {
+fn leader_with_failed_checkpoint_is_replaced() {
     let mut nodes = FaultyCluster::start(BINARY, 3, &SMALL);
     let leader = nodes.cluster.wait_leader();
     nodes.arm(leader, main_write(2, Failure::Io));
     let _ = nodes.write(leader, ROWS).expect_success();
-    wait_out_of_service(&mut nodes, leader, "the checkpoint failed");
+    wait_out_of_service(&mut nodes, leader, "checkpoint failed");
     let next = nodes.cluster.wait_leader_other_than(leader);
-    nodes.write_well(next);
+    nodes.write_ok(next);
     assert!(nodes.cluster.stop(leader).success());
     nodes.cluster.start_node(leader);
     nodes.cluster.wait_all_ready();
@@ -129,12 +129,12 @@ fn a_leader_whose_checkpoint_fails_makes_way_for_another_one() {
 }
 
 #[test]
-fn a_record_that_cannot_be_written_stops_the_node_and_its_next_start_says_why() {
+fn unwritable_checkpoint_record_stops_service_and_startup() {
     let mut node = FaultyCluster::start(BINARY, 1, &SMALL);
     let in_the_way = node.cluster.data_dir(0).join("checkpoint.tmp");
     fs::create_dir(&in_the_way).unwrap();
     let _ = node.write(0, ROWS).expect_success();
-    wait_out_of_service(&mut node, 0, "the checkpoint failed");
+    wait_out_of_service(&mut node, 0, "checkpoint failed");
     assert!(node.cluster.stop(0).success());
     node.cluster.start_node(0);
     assert_eq!(node.cluster.wait_end(0).code(), Some(1));
@@ -146,7 +146,7 @@ fn a_record_that_cannot_be_written_stops_the_node_and_its_next_start_says_why() 
 }
 
 #[test]
-fn a_node_killed_in_the_middle_of_checkpoints_has_everything_after_its_restart() {
+fn kill_during_checkpoint_loses_nothing() {
     let kills = std::env::var("WAL_CHECKPOINT_KILLS").map_or(8, |kills| kills.parse().unwrap());
     let mut random = Random::new(seed());
     let mut node = FaultyCluster::start(BINARY, 1, &SMALL);
@@ -158,8 +158,8 @@ fn a_node_killed_in_the_middle_of_checkpoints_has_everything_after_its_restart()
             fault.number = 1 + number % 6;
         }
         node.arm(0, fault);
-        while node.has_struck(0) == Some(false) {
-            // The last of them meets the kill: acknowledged before it, or unknown.
+        while node.has_triggered(0) == Some(false) {
+            // The last write races with the kill: it is acknowledged or its outcome is unknown.
             let rows = if random.below(4) == 0 {
                 MANY_ROWS
             } else {
@@ -167,7 +167,7 @@ fn a_node_killed_in_the_middle_of_checkpoints_has_everything_after_its_restart()
             };
             let outcome = node.write(0, rows);
             assert!(
-                !matches!(&outcome, Outcome::Answered(answer) if answer.error().is_some()),
+                !matches!(&outcome, Outcome::Completed(response) if response.error().is_some()),
                 "{outcome:?}"
             );
         }
@@ -179,11 +179,11 @@ fn a_node_killed_in_the_middle_of_checkpoints_has_everything_after_its_restart()
 }
 
 #[test]
-fn a_transaction_that_is_too_large_is_refused_with_what_to_do_and_the_node_goes_on() {
+fn oversized_transaction_is_rejected_with_a_hint() {
     let flags = ["-max-transaction-bytes", "4000000"];
     let mut node = FaultyCluster::start(BINARY, 1, &flags);
-    node.write_well(0);
-    // At COMMIT, because it fits into SQLite's cache, and in the middle of a statement.
+    node.write_ok(0);
+    // Hit the limit mid-statement, and at COMMIT when the transaction fits in SQLite's cache.
     for flags in [None, Some("1000000")] {
         if let Some(limit) = flags {
             assert!(node.cluster.stop(0).success());
@@ -193,17 +193,17 @@ fn a_transaction_that_is_too_large_is_refused_with_what_to_do_and_the_node_goes_
             node.cluster.wait_ready(0);
         }
         let rows = if flags.is_some() { 400 } else { 3000 };
-        let refused = node.write(0, rows);
-        let text = format!("{refused:?}");
+        let rejected = node.write(0, rows);
+        let text = format!("{rejected:?}");
         assert!(text.contains("transaction too large"), "{text}");
         assert!(text.contains("-max-transaction-bytes"), "{text}");
-        node.write_well(0);
+        node.write_ok(0);
     }
     node.check(0);
 }
 
 #[test]
-fn a_main_file_that_was_changed_while_the_node_was_down_is_read_and_mended() {
+fn database_modified_offline_is_verified_and_repaired() {
     let mut node = FaultyCluster::start(BINARY, 1, &SMALL);
     for _ in 0..2 {
         let _ = node.write(0, ROWS).expect_success();
@@ -211,7 +211,7 @@ fn a_main_file_that_was_changed_while_the_node_was_down_is_read_and_mended() {
         node.cluster.start_node(0);
         node.cluster.wait_ready(0);
         let read_all = node.cluster.log_text(0).contains(READ_ALL);
-        assert!(!read_all, "a start costs the size of the database");
+        assert!(!read_all, "startup read the whole database");
     }
     assert!(node.cluster.stop(0).success());
     let file = node.cluster.data_dir(0).join("db.sqlite");
@@ -226,28 +226,28 @@ fn a_main_file_that_was_changed_while_the_node_was_down_is_read_and_mended() {
     opened.write_all_at(&[byte[0] ^ 1], offset).unwrap();
     node.cluster.start_node(0);
     node.cluster.wait_ready(0);
-    // The log still has the change that made the page what it was.
-    node.cluster.wait_log(0, "is as it should be again");
-    let mut mended = [0];
-    opened.read_exact_at(&mut mended, offset).unwrap();
-    assert_eq!(mended, byte);
+    // The page is repaired from the log, which still has its last change.
+    node.cluster.wait_log(0, "repaired page 8 ");
+    let mut repaired = [0];
+    opened.read_exact_at(&mut repaired, offset).unwrap();
+    assert_eq!(repaired, byte);
     let log = node.cluster.log_text(0);
     let finding = log
         .lines()
-        .find(|line| line.contains("is not what was written there"))
+        .find(|line| line.contains("checksum mismatch on page"))
         .unwrap();
     for part in ["db.sqlite", "page 8 ", "offset 28672"] {
         assert!(finding.contains(part), "{finding:?} lacks {part:?}");
     }
     assert!(node.cluster.stop(0).success());
-    // A copy of the file is as good as the file.
+    // Replacing the file with an identical copy is harmless.
     drop(opened);
     let copy = file.with_extension("copy");
     fs::copy(&file, &copy).unwrap();
     fs::rename(&copy, &file).unwrap();
     node.cluster.start_node(0);
     node.cluster.wait_ready(0);
-    node.write_well(0);
+    node.write_ok(0);
     assert!(node.cluster.stop(0).success());
     let touched = File::options().write(true).open(&file).unwrap();
     touched.set_modified(SystemTime::UNIX_EPOCH).unwrap();
@@ -258,14 +258,14 @@ fn a_main_file_that_was_changed_while_the_node_was_down_is_read_and_mended() {
     node.check(0);
 }
 
-/// What the log says when the whole main file is verified.
+/// The log message that announces verification of the whole database file.
 const READ_ALL: &str = "the database file was changed while the node was down";
 
-/// A small file system on a directory, unmounted when the test ends, however it ends.
+/// A small tmpfs mounted on a directory, and unmounted on drop.
 struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    /// `None` if this user may not mount.
+    /// Returns `None` if this user is not permitted to mount.
     fn mount(dir: &Path, mib: u32) -> Option<Self> {
         fs::create_dir_all(dir).unwrap();
         let size = format!("size={mib}m");
@@ -287,12 +287,12 @@ impl SmallDisk {
         assert!(status.unwrap().success());
     }
 
-    /// Fills all but this many bytes.
+    /// Fills the file system except for `bytes_left` bytes, and returns the filler file.
     fn fill(&self, bytes_left: u64) -> PathBuf {
         let path = self.0.join("filler");
         let mut file = File::create(&path).unwrap();
         let zeros = vec![0; 64 << 10];
-        // Until there is no more space.
+        // Write until the disk is full.
         while file.write_all(&zeros).is_ok() {}
         let size = file.metadata().unwrap().len();
         file.set_len(size.saturating_sub(bytes_left)).unwrap();
@@ -302,13 +302,13 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // Lazily: the node may still have files open in it.
+        // Unmount lazily, because the node may still have files open.
         let _ = Command::new("umount").arg("-l").arg(&self.0).status();
     }
 }
 
 #[test]
-fn a_node_on_a_full_disk_says_so_and_has_everything_when_there_is_space_again() {
+fn node_on_full_disk_recovers_when_space_is_freed() {
     let flags = ["-raft-snap-wal-size", "1000000000"];
     let mut disk = None;
     let node = FaultyCluster::start_with(BINARY, 1, &flags, |cluster| {
@@ -317,16 +317,16 @@ fn a_node_on_a_full_disk_says_so_and_has_everything_when_there_is_space_again() 
     let (Some(disk), mut node) = (disk, node) else {
         return;
     };
-    node.write_well(0);
+    node.write_ok(0);
     let filler = disk.fill(0);
-    // What the log and the WAL have reserved takes some more.
-    let refused = (0..100).find_map(|_| match node.write(0, 100) {
-        Outcome::Answered(answer) if answer.error().is_none() => None,
+    // Space preallocated for the log and the WAL admits a few more writes.
+    let rejected = (0..100).find_map(|_| match node.write(0, 100) {
+        Outcome::Completed(response) if response.error().is_none() => None,
         other => Some(other),
     });
-    let refused = format!("{:?}", refused.expect("the disk is full"));
-    println!("{refused}");
-    if refused.contains("no space for ") {
+    let rejected = format!("{:?}", rejected.expect("the disk fills up"));
+    println!("{rejected}");
+    if rejected.contains("no space for ") {
         fs::remove_file(filler).unwrap();
     } else {
         wait_out_of_service(&mut node, 0, "No space left on device");
@@ -335,13 +335,13 @@ fn a_node_on_a_full_disk_says_so_and_has_everything_when_there_is_space_again() 
         node.cluster.start_node(0);
         node.cluster.wait_ready(0);
     }
-    node.write_well(0);
+    node.write_ok(0);
     node.check(0);
 }
 
 #[test]
-fn a_node_whose_log_has_no_space_left_loses_nothing_acknowledged() {
-    // One segment of the log has 64 MiB.
+fn full_log_disk_loses_no_acknowledged_write() {
+    // A log segment is 64 MiB.
     let mut disk = None;
     let node = FaultyCluster::start_with(BINARY, 1, &SMALL, |cluster| {
         disk = SmallDisk::mount(cluster.data_dir(0), 200);
@@ -350,16 +350,16 @@ fn a_node_whose_log_has_no_space_left_loses_nothing_acknowledged() {
         return;
     };
     let failed = (0..400).find_map(|_| match node.write_sized(0, 8, 500_000) {
-        Outcome::Answered(answer) if answer.error().is_none() => None,
+        Outcome::Completed(response) if response.error().is_none() => None,
         other => Some(other),
     });
-    println!("{:?}", failed.expect("the disk is full"));
+    println!("{:?}", failed.expect("the disk fills up"));
     if !node.cluster.has_ended(0) {
         node.cluster.kill(0);
     } else {
         let _ = node.cluster.wait_end(0);
     }
-    // Still full: it says so and ends, or it comes up and says so.
+    // The disk is still full, so the node either exits with an error or keeps running.
     node.cluster.start_node(0);
     std::thread::sleep(Duration::from_secs(1));
     if !node.cluster.has_ended(0) {
@@ -370,12 +370,12 @@ fn a_node_whose_log_has_no_space_left_loses_nothing_acknowledged() {
     disk.grow(800);
     node.cluster.start_node(0);
     node.cluster.wait_ready(0);
-    node.write_well(0);
+    node.write_ok(0);
     node.check(0);
 }
 
 #[test]
-fn a_follower_on_a_full_disk_waits_and_catches_up_with_space() {
+fn follower_on_full_disk_catches_up_after_resize() {
     let mut disk = None;
     let nodes = FaultyCluster::start_with(BINARY, 3, &SMALL, |cluster| {
         disk = SmallDisk::mount(cluster.data_dir(2), 160);
@@ -396,13 +396,13 @@ fn a_follower_on_a_full_disk_waits_and_catches_up_with_space() {
         let written = nodes.write_sized(0, 8, 250_000);
         assert!(!matches!(written, Outcome::Unknown(_)), "{written:?}");
         let status = client.get(nodes.cluster.address(2), "/status");
-        waits = status.is_ok_and(|status| status.body.contains("takes no more writes until"));
+        waits = status.is_ok_and(|status| status.body.contains("cannot accept writes until"));
         if waits {
             break;
         }
     }
-    assert!(waits, "the disk of the follower is full");
-    nodes.write_well(0);
+    assert!(waits, "the follower never reported a full disk");
+    nodes.write_ok(0);
     disk.grow(800);
     nodes.cluster.wait_all_ready();
     nodes.check(2);

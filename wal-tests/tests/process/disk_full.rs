@@ -1,8 +1,8 @@
-//! The disk of a node fills up while it works: it takes no more writes and says why, the client is
-//! never told that something is committed that is not, and with more space the node goes on.
+//! Disks that fill up under a running node. The node rejects writes with a clear error, never
+//! acknowledges an uncommitted write, and resumes when space is available.
 //!
-//! Small file systems are mounted over the directories of a node, which takes root; without it the
-//! tests say so and prove nothing.
+//! These tests mount small file systems over a node's directories, which requires root, and are
+//! skipped otherwise.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -12,17 +12,17 @@ use std::time::Duration;
 use wal_tests::client::{Client, Outcome};
 use wal_tests::cluster::{Formation, ProcessCluster};
 
-/// A file system of its own over a directory, gone with this value.
+/// A tmpfs mounted on a directory, and unmounted on drop.
 pub(super) struct Disk(PathBuf);
 
 impl Disk {
-    /// `None` if this process may not mount.
+    /// Returns `None` if this process is not permitted to mount.
     pub(super) fn mount(dir: &Path, bytes: u64) -> Option<Self> {
         std::fs::create_dir_all(dir).unwrap();
         let size = format!("size={bytes},mode=700");
         let mounted = run("mount", &["-t", "tmpfs", "-o", &size, "wallaby-test"], dir);
         if !mounted {
-            println!("skipped: mounting a small file system takes root");
+            println!("skipped: mounting a small file system requires root");
         }
         mounted.then(|| Self(dir.to_owned()))
     }
@@ -35,32 +35,32 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // Lazily: the process still has files open.
+        // Unmount lazily, because the node still has files open.
         run("umount", &["-l"], &self.0);
     }
 }
 
-/// Whether a command succeeded.
+/// Runs a command and returns whether it succeeded.
 fn run(program: &str, arguments: &[&str], dir: &Path) -> bool {
     let output = Command::new(program).args(arguments).arg(dir).output();
     output.is_ok_and(|output| output.status.success())
 }
 
-/// Inserts rows through a node, one by one, until an insert is not acknowledged; returns how many
-/// were and what the last one was answered.
+/// Inserts single rows until an insert fails. Returns the number of acknowledged rows and the
+/// outcome of the failed insert.
 fn fill(cluster: &ProcessCluster, node: usize) -> (u64, String) {
     let address = cluster.address(node);
     for rows in 0..ROWS_MAX {
         let insert = "INSERT INTO t(v) VALUES(randomblob(100000))";
         match cluster.client().execute_sql(address, insert) {
-            Outcome::Answered(answer) if answer.error().is_none() => {}
+            Outcome::Completed(response) if response.error().is_none() => {}
             other => return (rows, format!("{other:?}")),
         }
     }
     panic!("the disk took {ROWS_MAX} rows and is not full");
 }
 
-/// The number of rows, as a strong read has it.
+/// Counts the rows with a strong read.
 fn rows(cluster: &ProcessCluster, node: usize) -> u64 {
     let sql = "SELECT count(*) FROM t";
     let rows = cluster
@@ -76,24 +76,25 @@ fn create(cluster: &ProcessCluster, node: usize) {
     let _ = created.expect_success();
 }
 
-/// Waits until a node says on `/status` what it waits for.
-fn wait_short(cluster: &mut ProcessCluster, node: usize, text: &str) {
-    cluster.wait("the node to say what is short", |cluster| {
+/// Waits until `low_disk_space` in a node's `/status` contains `text`.
+fn wait_low_disk_space(cluster: &mut ProcessCluster, node: usize, text: &str) {
+    cluster.wait("the node to report low disk space", |cluster| {
         let status = cluster.client().json(cluster.address(node), "/status")?;
-        let shortage = status["wallaby"]["shortage"].to_string();
+        let shortage = status["wallaby"]["low_disk_space"].to_string();
         shortage.contains(text).then_some(()).ok_or(shortage)
     });
 }
 
 const CREATE: &str = "CREATE TABLE t(id INTEGER PRIMARY KEY, v)";
 const ROWS_MAX: u64 = 2000;
-/// A busy machine may not run a node for a while.
+/// The long election timeout tolerates scheduling delays on a busy machine.
 const FLAGS: [&str; 4] = ["-log-segment", "1048576", "-raft-election-timeout", "2s"];
 const SMALL: u64 = 24 << 20;
 const LARGE: u64 = 512 << 20;
-const WAITS: &str = "takes no more writes until";
+const WAITS: &str = "cannot accept writes until";
 
-/// One node, with a small disk for this directory of its (empty: all of it).
+/// Fills and then enlarges a small disk under `directory` of a single node. An empty name means the
+/// whole data directory.
 fn fill_and_enlarge(directory: &str) {
     let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &[]);
     let Some(disk) = Disk::mount(&cluster.data_dir(0).join(directory), SMALL) else {
@@ -102,10 +103,10 @@ fn fill_and_enlarge(directory: &str) {
     cluster.start_node(0);
     cluster.wait_ready(0);
     create(&cluster, 0);
-    let (acknowledged, answer) = fill(&cluster, 0);
-    assert!(acknowledged > 10, "{acknowledged} rows, then {answer}");
-    assert!(answer.contains(REFUSED), "{answer}");
-    assert_eq!(rows(&cluster, 0), acknowledged, "it still answers reads");
+    let (acknowledged, response) = fill(&cluster, 0);
+    assert!(acknowledged > 10, "{acknowledged} rows, then {response}");
+    assert!(response.contains(REJECTED), "{response}");
+    assert_eq!(rows(&cluster, 0), acknowledged, "reads must still work");
     cluster.kill(0);
     cluster.start_node(0);
     cluster.wait_ready(0);
@@ -123,18 +124,18 @@ fn fill_and_enlarge(directory: &str) {
 }
 
 #[test]
-fn a_node_whose_log_has_no_space_refuses_writes_until_it_has() {
+fn full_log_disk_rejects_writes_until_resized() {
     fill_and_enlarge("log");
 }
 
 #[test]
-fn a_node_without_any_space_refuses_writes_until_it_has() {
+fn full_data_disk_rejects_writes_until_resized() {
     fill_and_enlarge("");
 }
 
 #[test]
-fn a_queued_write_waits_a_while_for_space_and_is_not_overtaken() {
-    // Both of a pair are in one batch.
+fn queued_write_waits_for_space_and_keeps_order() {
+    // Each pair of writes forms one batch.
     let flags = ["-write-queue-batch-size=2", "-write-queue-timeout=1m"];
     let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &flags);
     let Some(disk) = Disk::mount(cluster.data_dir(0), SMALL) else {
@@ -142,19 +143,19 @@ fn a_queued_write_waits_a_while_for_space_and_is_not_overtaken() {
     };
     cluster.start_all(&Formation::Join);
     create(&cluster, 0);
-    let (client, address) = (Client::new(PATIENCE), cluster.address(0).to_owned());
+    let (client, address) = (Client::new(TIMEOUT), cluster.address(0).to_owned());
     let queue = |wait: &str, bytes: u64| {
         let path = format!("/db/execute?queue{wait}");
         let sql = format!("[\"INSERT INTO t(v) VALUES(zeroblob({bytes}))\"]");
-        let answer = client.post(&address, &path, "application/json", sql.as_bytes());
-        answer.unwrap()
+        let response = client.post(&address, &path, "application/json", sql.as_bytes());
+        response.unwrap()
     };
     let large = SMALL / 3;
     assert_eq!([large, 1].map(|bytes| queue("", bytes).status), [200; 2]);
-    // Once for both, once by itself; and then the queue knows.
+    // The batch is rejected, then the large write alone; the third rejection is a retry.
     cluster.wait("a second attempt", |cluster| {
         let log = cluster.log_text(0);
-        let is_known = log.matches(REFUSED).count() >= 3;
+        let is_known = log.matches(REJECTED).count() >= 3;
         is_known.then_some(()).ok_or(log)
     });
     disk.resize(LARGE);
@@ -162,11 +163,11 @@ fn a_queued_write_waits_a_while_for_space_and_is_not_overtaken() {
     let written = client.query(&address, "strong", "SELECT length(v) FROM t ORDER BY id");
     assert_eq!(written.unwrap(), [[large], [1], [2]]);
 
-    // What never fits does not block the queue, and is not taken for done.
+    // A write that never fits does not block the queue and is not reported as successful.
     disk.resize(2 * SMALL);
-    let refused = queue("&wait&timeout=1m", large);
-    assert_eq!(refused.status, 503, "{}", refused.body);
-    assert!(refused.body.contains(REFUSED), "{}", refused.body);
+    let rejected = queue("&wait&timeout=1m", large);
+    assert_eq!(rejected.status, 503, "{}", rejected.body);
+    assert!(rejected.body.contains(REJECTED), "{}", rejected.body);
     assert_eq!(queue("&wait", 3).status, 200);
     assert_eq!(rows(&cluster, 0), 4);
 }
@@ -221,7 +222,7 @@ fn write_dropped_for_lack_of_space_is_never_reported_as_successful() {
 }
 
 #[test]
-fn a_node_without_space_waits_with_its_start() {
+fn startup_waits_for_disk_space() {
     let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &[]);
     let Some(disk) = Disk::mount(cluster.data_dir(0), LARGE) else {
         return;
@@ -232,14 +233,14 @@ fn a_node_without_space_waits_with_its_start() {
     cluster.kill(0);
     let filler = disk.0.join("filler");
     let mut file = std::fs::File::create(&filler).unwrap();
-    // Until there is nothing left.
+    // Write until the disk is full.
     while file.write_all(&[0; 4096]).is_ok() {}
     drop(file);
     cluster.start_node(0);
-    cluster.wait("the node to say what it waits for", |cluster| {
+    cluster.wait("the node to report low disk space", |cluster| {
         let ready = cluster.client().get(cluster.address(0), "/readyz");
         let ready = ready.map_err(|error| error.to_string())?;
-        let waits = ready.status == 503 && ready.body.contains("does not start until");
+        let waits = ready.status == 503 && ready.body.contains("cannot start until");
         waits.then_some(()).ok_or(ready.body)
     });
     std::fs::remove_file(filler).unwrap();
@@ -249,7 +250,7 @@ fn a_node_without_space_waits_with_its_start() {
 }
 
 #[test]
-fn a_follower_whose_log_has_no_space_waits_and_the_others_go_on() {
+fn follower_with_full_log_disk_does_not_block_cluster() {
     let mut cluster = ProcessCluster::prepare(3, &Formation::Join, &[]);
     let Some(disk) = Disk::mount(&cluster.data_dir(2).join("log"), SMALL) else {
         return;
@@ -259,7 +260,7 @@ fn a_follower_whose_log_has_no_space_waits_and_the_others_go_on() {
         cluster.wait_ready(node);
     }
     let leader = cluster.wait_leader();
-    assert_ne!(leader, 2, "a node that joined just now leads");
+    assert_ne!(leader, 2, "the last node to join is the leader");
     create(&cluster, leader);
     let address = cluster.address(leader).to_owned();
     for _ in 0..2 * SMALL / 100_000 {
@@ -269,23 +270,23 @@ fn a_follower_whose_log_has_no_space_waits_and_the_others_go_on() {
             .execute_sql(&address, insert)
             .expect_success();
     }
-    wait_short(&mut cluster, 2, WAITS);
+    wait_low_disk_space(&mut cluster, 2, WAITS);
     disk.resize(LARGE);
     let _ = cluster.assert_identical();
     assert_eq!(rows(&cluster, 2), 2 * SMALL / 100_000);
     cluster.assert_healthy_logs();
 }
 
-/// A transaction of 30 MB, of which nothing can be compressed.
+/// An incompressible transaction of 30 MB.
 const LARGE_INSERT: &str = "INSERT INTO t(v) WITH RECURSIVE c(x) AS (SELECT 1 UNION ALL SELECT \
                             x + 1 FROM c WHERE x < 30) SELECT randomblob(1000000) FROM c";
-/// Holds it in the log and in the WAL, and not in the main file as well.
+/// Fits `LARGE_INSERT` in the log and the WAL, but not also in the database file.
 const TOO_SMALL: u64 = 64 << 20;
-/// For one of these on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
-const REFUSED: &str = "no space for this transaction";
+/// Long enough for `LARGE_INSERT` on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(60);
+const REJECTED: &str = "no space for this transaction";
 
-/// A cluster of three whose last nodes have small disks.
+/// Starts a three-node cluster whose last `count` nodes have small disks.
 fn with_small_disks(count: usize) -> Option<(ProcessCluster, Vec<Disk>)> {
     let mut cluster = ProcessCluster::prepare(3, &Formation::Join, &FLAGS);
     let mount = |node| Disk::mount(cluster.data_dir(node), TOO_SMALL);
@@ -298,15 +299,15 @@ fn with_small_disks(count: usize) -> Option<(ProcessCluster, Vec<Disk>)> {
 }
 
 #[test]
-fn a_transaction_that_a_majority_has_no_space_for_is_refused_and_small_ones_are_not() {
+fn transaction_is_rejected_if_majority_lacks_space() {
     let Some((mut cluster, disks)) = with_small_disks(2) else {
         return;
     };
     let address = cluster.address(0).to_owned();
-    let client = Client::new(PATIENCE);
-    let refused = format!("{:?}", client.execute_sql(&address, LARGE_INSERT));
-    for part in [REFUSED, "node2 and node3"] {
-        assert!(refused.contains(part), "{refused}");
+    let client = Client::new(TIMEOUT);
+    let rejected = format!("{:?}", client.execute_sql(&address, LARGE_INSERT));
+    for part in [REJECTED, "node2 and node3"] {
+        assert!(rejected.contains(part), "{rejected}");
     }
     let insert = "INSERT INTO t(v) VALUES(1)";
     let _ = client.execute_sql(&address, insert).expect_success();
@@ -319,32 +320,32 @@ fn a_transaction_that_a_majority_has_no_space_for_is_refused_and_small_ones_are_
 }
 
 #[test]
-fn a_follower_that_has_no_space_for_a_transaction_gets_it_when_it_has() {
+fn follower_receives_large_transaction_after_resize() {
     let Some((mut cluster, disks)) = with_small_disks(1) else {
         return;
     };
     let address = cluster.address(0).to_owned();
-    let client = Client::new(PATIENCE);
+    let client = Client::new(TIMEOUT);
     let _ = client.execute_sql(&address, LARGE_INSERT).expect_success();
     let insert = "INSERT INTO t(v) VALUES(1)";
     let _ = client.execute_sql(&address, insert).expect_success();
-    wait_short(&mut cluster, 2, WAITS);
+    wait_low_disk_space(&mut cluster, 2, WAITS);
     let old = client.query(cluster.address(2), "none", "SELECT count(*) FROM t");
-    assert_eq!(old.unwrap()[0][0], 0, "it still answers reads");
+    assert_eq!(old.unwrap()[0][0], 0, "reads must still work");
     disks[0].resize(LARGE);
     let _ = cluster.assert_identical();
     cluster.assert_healthy_logs();
 }
 
-/// Inserts rows through a node that still runs, until this condition holds. Each must be
-/// acknowledged.
+/// Inserts rows through a node until `is_enough` holds, and returns their number. Every insert must
+/// be acknowledged.
 fn fill_until(
     cluster: &mut ProcessCluster,
     through: usize,
     mut is_enough: impl FnMut(&mut ProcessCluster) -> bool,
 ) -> u64 {
     let mut rows = 0;
-    // Asking costs more than writing.
+    // Check only every fifth row, because a check is slower than a write.
     while rows % 5 != 0 || !is_enough(cluster) {
         rows += 1;
         assert!(rows < ROWS_MAX, "the disk took {rows} rows");
@@ -352,14 +353,14 @@ fn fill_until(
         let address = cluster.address(through);
         let outcome = cluster.client().execute_sql(address, insert);
         let _ = outcome.expect_success();
-        // The nodes tell each other of their room now and then: not faster than that.
+        // Nodes exchange their free space periodically, so do not fill the disk faster than that.
         std::thread::sleep(Duration::from_millis(20));
     }
     rows
 }
 
 #[test]
-fn a_leader_whose_disk_fills_up_hands_over_first_and_no_write_fails() {
+fn leader_low_on_disk_transfers_leadership() {
     let mut cluster = ProcessCluster::prepare(3, &Formation::Join, &FLAGS);
     let Some(disk) = Disk::mount(&cluster.data_dir(0).join("log"), 4 * SMALL) else {
         return;
@@ -370,30 +371,30 @@ fn a_leader_whose_disk_fills_up_hands_over_first_and_no_write_fails() {
     }
     assert_eq!(cluster.wait_leader(), 0, "the first node leads");
     create(&cluster, 1);
-    // Through a follower, which knows where to send each write.
+    // Write through a follower, which forwards each write to the current leader.
     let mut written = fill_until(&mut cluster, 1, |cluster| {
         cluster.leader().is_some_and(|leader| leader != 0)
     });
-    assert!(written > 10, "{written} rows and the leader is gone");
-    assert!(!cluster.has_ended(0), "it hands over before its log fails");
+    assert!(written > 10, "{written} rows before the transfer");
+    assert!(!cluster.has_ended(0), "the old leader exited");
     let status = cluster.client().json(cluster.address(0), "/status");
-    let shortage = status.unwrap()["wallaby"]["shortage"].clone();
+    let shortage = status.unwrap()["wallaby"]["low_disk_space"].clone();
     assert!(
-        shortage.as_str().unwrap().contains("are left in"),
+        shortage.as_str().unwrap().contains("MiB free in"),
         "{shortage}"
     );
     let log = cluster.log_text(0);
     assert!(log.contains("the disk is almost full"), "{log}");
-    assert!(log.contains("handing the leadership over"), "{log}");
-    cluster.wait("the others to know of it", |cluster| {
+    assert!(log.contains("transferring leadership"), "{log}");
+    cluster.wait("peers to report low disk space", |cluster| {
         let nodes = cluster.client().json(cluster.address(1), "/nodes?ver=2")?;
-        let first = &nodes["nodes"][0]["wallaby"]["lacks_room"];
+        let first = &nodes["nodes"][0]["wallaby"]["low_disk_space"];
         (first == true).then_some(()).ok_or(nodes.to_string())
     });
-    // As a follower it goes on until there is nothing left, and then it alone waits.
+    // The old leader follows until its disk is full, and then only that node waits.
     written += fill_until(&mut cluster, 1, |cluster| {
         let status = cluster.client().json(cluster.address(0), "/status");
-        let shortage = &status.unwrap()["wallaby"]["shortage"];
+        let shortage = &status.unwrap()["wallaby"]["low_disk_space"];
         shortage.to_string().contains(WAITS)
     });
     written += fill_until(&mut cluster, 2, {

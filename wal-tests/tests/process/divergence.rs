@@ -1,9 +1,8 @@
-//! Statements whose result depends on when and where they run. Where SQL is replicated and run by
-//! every node, replicas drift apart on these; here they are run once, through a node drawn at
-//! random, and every node must hold the same bytes and read the same rows.
+//! Non-deterministic SQL, which makes replicas diverge under statement-based replication.
 //!
-//! `WAL_SEED=n` replays the order and the nodes; what SQLite draws itself is different every time,
-//! which is the point.
+//! Each statement is sent through a random node and executed once. Every node must then hold the
+//! same bytes and return the same rows. `WAL_SEED=n` replays the order and the choice of nodes;
+//! SQLite's own random values deliberately differ on every run.
 
 use serde_json::{Value, json};
 use wal_tests::cluster::{Formation, ProcessCluster};
@@ -11,7 +10,7 @@ use wal_tests::seed::{Random, seed};
 
 const ROUNDS: usize = 3;
 
-/// `stored` collects what the triggers and defaults draw.
+/// The table `stored` collects the non-deterministic values.
 const SCHEMA: [&str; 9] = [
     "CREATE TABLE stored (id INTEGER PRIMARY KEY, kind TEXT NOT NULL, value)",
     "CREATE TABLE source (id INTEGER PRIMARY KEY, v)",
@@ -30,7 +29,7 @@ const SCHEMA: [&str; 9] = [
     "CREATE VIEW dice AS SELECT random() AS drawn, unixepoch('subsec') AS at",
 ];
 
-/// Expressions to store a row with.
+/// The `kind` and `value` expressions of rows to insert into `stored`.
 const EXPRESSIONS: [&str; 11] = [
     "'random', random()",
     "'upper', RANDOM ( )",
@@ -87,7 +86,7 @@ const STATEMENTS: [(&str, usize); 12] = [
     ("SELECT random()", 0),
 ];
 
-/// All of them in an order drawn at random.
+/// Returns all statements in random order.
 fn statements(random: &mut Random) -> Vec<(Value, usize)> {
     let insert = "INSERT INTO stored(kind, value)";
     let bound = format!("{insert} VALUES ('bound', randomblob(?))");
@@ -101,7 +100,7 @@ fn statements(random: &mut Random) -> Vec<(Value, usize)> {
     all
 }
 
-/// The tables whose content is compared.
+/// Queries for the tables whose contents are compared.
 const TABLES: [&str; 6] = [
     "SELECT * FROM stored ORDER BY id",
     "SELECT * FROM source ORDER BY id",
@@ -122,13 +121,13 @@ fn count(cluster: &ProcessCluster, node: usize, sql: &str) -> usize {
 }
 
 #[test]
-fn what_sqlite_draws_by_itself_is_the_same_on_every_node() {
+fn nondeterministic_results_are_identical_on_every_node() {
     let mut random = Random::new(seed());
     let mut cluster = ProcessCluster::start(3, &Formation::Join, &[]);
     for sql in SCHEMA {
         let node = random.below(3);
-        let answer = cluster.client().execute_sql(cluster.address(node), sql);
-        let _ = answer.expect_success();
+        let response = cluster.client().execute_sql(cluster.address(node), sql);
+        let _ = response.expect_success();
     }
     let mut stored = 0;
     for _ in 0..ROUNDS {
@@ -137,13 +136,13 @@ fn what_sqlite_draws_by_itself_is_the_same_on_every_node() {
             let flags = random.pick(&["", "?noparse", "?norwrandom&norwtime", "?transaction"]);
             let node = cluster.address(random.below(3));
             let path = format!("{endpoint}{flags}");
-            let answer = cluster.client().write(node, &path, &json!([statement]));
-            let _ = answer.expect_success();
+            let response = cluster.client().write(node, &path, &json!([statement]));
+            let _ = response.expect_success();
             stored += adds;
         }
         let _ = cluster.assert_identical();
     }
-    // Equal bytes could still be read differently, from a cache that missed a page.
+    // Identical files could still be read differently if a page cache were stale.
     for sql in TABLES {
         let first = rows(&cluster, 0, sql);
         assert!(first.len() >= ROUNDS, "{sql}: {} rows", first.len());
@@ -155,9 +154,9 @@ fn what_sqlite_draws_by_itself_is_the_same_on_every_node() {
     assert_eq!(
         count(&cluster, 0, all),
         stored,
-        "no statement of a text is lost"
+        "every statement must be executed"
     );
-    // Had anything been drawn once and kept as a constant, there would be fewer values than rows.
+    // An expression rewritten to a constant would yield fewer distinct values than rows.
     for (what, sql) in [
         (
             "random()",
@@ -187,18 +186,18 @@ fn what_sqlite_draws_by_itself_is_the_same_on_every_node() {
         assert_eq!(
             count(&cluster, 1, sql),
             ROUNDS,
-            "{what} is drawn anew for every row"
+            "{what} must be evaluated for every row"
         );
     }
     cluster.assert_healthy_logs();
 }
 
 #[test]
-fn views_and_defaults_are_kept_as_they_were_written() {
+fn views_and_defaults_are_stored_verbatim() {
     let mut cluster = ProcessCluster::start(3, &Formation::Join, &[]);
     for (node, sql) in [(2, SCHEMA[3]), (1, SCHEMA[8])] {
-        let answer = cluster.client().execute_sql(cluster.address(node), sql);
-        let _ = answer.expect_success();
+        let response = cluster.client().execute_sql(cluster.address(node), sql);
+        let _ = response.expect_success();
     }
     let _ = cluster.assert_identical();
     let mut drawn = Vec::new();
@@ -215,6 +214,6 @@ fn views_and_defaults_are_kept_as_they_were_written() {
     }
     drawn.sort_unstable();
     drawn.dedup();
-    assert_eq!(drawn.len(), 6, "each reading of the view draws anew");
+    assert_eq!(drawn.len(), 6, "each read must evaluate the view");
     cluster.assert_healthy_logs();
 }

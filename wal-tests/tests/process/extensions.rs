@@ -1,4 +1,4 @@
-//! `-extensions-path`: a node loads the extensions that the operator chose, and clients load none.
+//! `-extensions-path`: a node loads the operator's extensions, and clients cannot load any.
 
 use std::path::Path;
 use std::process::Command;
@@ -8,7 +8,7 @@ use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process;
 use wal_tests::scratch;
 
-/// Builds the extension against the headers that come with the SQLite of the node.
+/// Compiles the test extension against the headers of the bundled SQLite.
 fn compile(to: &Path) {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("extension/twice.c");
     let compiled = Command::new("cc")
@@ -18,7 +18,7 @@ fn compile(to: &Path) {
         .arg(env!("SQLITE_INCLUDE"))
         .arg(source)
         .status()
-        .expect("SQLite itself needed a C compiler");
+        .expect("a C compiler is installed");
     assert!(compiled.success());
 }
 
@@ -27,14 +27,14 @@ fn pack(command: &str, arguments: &[&str], dir: &Path) {
         .args(arguments)
         .current_dir(dir)
         .status();
-    assert!(packed.expect("tar is on every system").success());
+    assert!(packed.expect("tar is installed").success());
 }
 
-/// The function works in writes, in reads of every node, and in a view.
+/// Asserts that the extension's function works in writes, in reads on every node and in a view.
 fn assert_loaded(path: &Path, nodes: usize) {
     let flags = [
         "-extensions-path",
-        path.to_str().expect("temporary paths are text"),
+        path.to_str().expect("temporary paths are UTF-8"),
     ];
     let mut cluster = ProcessCluster::start(nodes, &Formation::Join, &flags);
     let leader = cluster.wait_leader();
@@ -56,19 +56,19 @@ fn assert_loaded(path: &Path, nodes: usize) {
         let names = cluster.client().json(cluster.address(node), names);
         assert_eq!(names, Ok(json!(["twice.so"])));
     }
-    let refused = cluster
+    let rejected = cluster
         .client()
         .query(
             cluster.address(leader),
             "weak",
             "SELECT load_extension('x')",
         )
-        .expect_err("SQL loads nothing");
-    assert!(refused.contains("not authorized"), "{refused}");
+        .expect_err("SQL must not load extensions");
+    assert!(rejected.contains("not authorized"), "{rejected}");
 }
 
 #[test]
-fn a_file_is_loaded_by_every_connection_of_every_node() {
+fn extension_is_loaded_on_every_connection() {
     let dir = scratch::on_disk();
     let file = dir.path().join("twice.so");
     compile(&file);
@@ -76,7 +76,7 @@ fn a_file_is_loaded_by_every_connection_of_every_node() {
 }
 
 #[test]
-fn directories_and_archives_are_taken_apart() {
+fn extensions_load_from_directories_and_archives() {
     let dir = scratch::on_disk();
     let inner = dir.path().join("inner");
     std::fs::create_dir(&inner).unwrap();
@@ -87,7 +87,7 @@ fn directories_and_archives_are_taken_apart() {
 }
 
 #[test]
-fn a_file_that_is_no_extension_stops_the_start() {
+fn invalid_extension_fails_startup() {
     let dir = scratch::on_disk();
     let file = dir.path().join("nothing.so");
     std::fs::write(&file, "not an object file").unwrap();
@@ -95,11 +95,11 @@ fn a_file_that_is_no_extension_stops_the_start() {
     for path in [file, dir.path().join("absent.zip")] {
         let (path, data) = (path.to_str().unwrap(), data.to_str().unwrap());
         let output = process::run(&["serve", "-extensions-path", path, data]);
-        let said = String::from_utf8(output.stderr).unwrap();
-        assert!(!output.status.success(), "{said}");
+        let message = String::from_utf8(output.stderr).unwrap();
+        assert!(!output.status.success(), "{message}");
         assert!(
-            said.contains("-extensions-path") && said.contains(path),
-            "{said}"
+            message.contains("-extensions-path") && message.contains(path),
+            "{message}"
         );
     }
 }

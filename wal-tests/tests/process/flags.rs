@@ -1,5 +1,5 @@
-//! rqlited's flags on the real program: each is accepted in every form, refused with a sentence, or
-//! said to have no effect, as `flags/rqlited.txt` has it.
+//! Compatibility with rqlited's flags. As listed in `flags/rqlited.txt`, each flag is accepted in
+//! every form, rejected with an explanation, or logged as having no effect.
 
 use std::fs;
 use std::path::Path;
@@ -30,7 +30,7 @@ fn flags() -> Vec<Flag> {
         .map(|line| {
             let words: Vec<&str> = line.split_whitespace().collect();
             let [name, default, class, sample] = words[..] else {
-                panic!("{line:?} has not four words")
+                panic!("{line:?} does not have four fields")
             };
             Flag {
                 name: name.to_owned(),
@@ -40,7 +40,7 @@ fn flags() -> Vec<Flag> {
             }
         })
         .collect();
-    assert!(flags.len() > 50, "rqlited has more flags than that");
+    assert!(flags.len() > 50, "too few flags were parsed");
     flags
 }
 
@@ -50,7 +50,7 @@ fn of_class<'a>(flags: &'a [Flag], class: &str) -> Vec<&'a Flag> {
     those
 }
 
-/// Runs the program with these flags and a data directory that must not come to be.
+/// Runs the binary with these flags, and asserts that it does not create the data directory.
 fn run(arguments: &[&str]) -> Output {
     let dir = scratch::on_disk();
     let data = dir.path().join("data");
@@ -62,7 +62,7 @@ fn run(arguments: &[&str]) -> Output {
 }
 
 #[track_caller]
-fn refused(arguments: &[&str], expected: &str) {
+fn assert_rejected(arguments: &[&str], expected: &str) {
     let output = run(arguments);
     let error = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(2), "{arguments:?}: {error}");
@@ -70,7 +70,7 @@ fn refused(arguments: &[&str], expected: &str) {
 }
 
 #[test]
-fn every_flag_is_taken_in_every_form() {
+fn every_flag_is_accepted_in_every_form() {
     let version = process::run(&["version"]).stdout;
     for flag in flags().iter().filter(|flag| flag.class != "refused") {
         let Flag { name, sample, .. } = flag;
@@ -93,7 +93,7 @@ fn every_flag_is_taken_in_every_form() {
 }
 
 #[test]
-fn the_help_names_every_flag_with_its_default() {
+fn help_lists_every_flag_with_its_default() {
     let help = String::from_utf8(process::run(&["-help"]).stdout).unwrap();
     let serve = String::from_utf8(process::run(&["serve", "-help"]).stdout).unwrap();
     assert!(help.contains("serve"));
@@ -114,24 +114,24 @@ fn the_help_names_every_flag_with_its_default() {
 }
 
 #[test]
-fn what_is_not_built_is_refused_unless_it_is_left_alone() {
+fn unimplemented_flags_are_rejected() {
     for flag in of_class(&flags(), "refused") {
         let (name, sample) = (&flag.name, &flag.sample);
         let sentence = format!("wallaby: -{name}: ");
-        refused(&[&format!("-{name}={sample}")], &sentence);
-        refused(
+        assert_rejected(&[&format!("-{name}={sample}")], &sentence);
+        assert_rejected(
             &[&format!("-{name}={sample}")],
-            " is not built yet; start without it\n",
+            " is not implemented; remove the flag\n",
         );
     }
-    refused(
+    assert_rejected(
         &["-cdc-config", "stdout"],
-        "wallaby: -cdc-config: change data capture is not built yet; start without it\n",
+        "wallaby: -cdc-config: change data capture is not implemented; remove the flag\n",
     );
 }
 
 #[test]
-fn flags_without_effect_are_said_to_have_none_and_defaults_are_taken_in_silence() {
+fn no_effect_flags_are_logged_and_defaults_accepted() {
     let flags = flags();
     let samples = of_class(&flags, "no-effect").into_iter();
     let mut arguments: Vec<String> = samples
@@ -153,11 +153,11 @@ fn flags_without_effect_are_said_to_have_none_and_defaults_are_taken_in_silence(
 }
 
 #[test]
-fn flags_that_contradict_each_other_are_refused_in_rqlites_words() {
+fn conflicting_flags_are_rejected_with_rqlite_messages() {
     for (arguments, expected) in CONTRADICTIONS {
-        refused(arguments, expected);
+        assert_rejected(arguments, expected);
     }
-    refused(&["-archive-keep=0"], "must be positive");
+    assert_rejected(&["-archive-keep=0"], "must be positive");
     let bare = process::run(&["-node-id", "1"]);
     let error = String::from_utf8(bare.stderr).unwrap();
     assert_eq!(bare.status.code(), Some(2));
@@ -165,7 +165,7 @@ fn flags_that_contradict_each_other_are_refused_in_rqlites_words() {
 }
 
 #[test]
-fn a_node_that_finds_no_cluster_gives_up_and_says_why() {
+fn node_exits_when_no_cluster_is_found() {
     let nowhere = "localhost:1";
     for (flags, expected) in [
         (
@@ -176,7 +176,7 @@ fn a_node_that_finds_no_cluster_gives_up_and_says_why() {
                 "2",
                 "-join-interval=200ms",
             ][..],
-            "no node of a cluster answered at localhost:1 within 400ms",
+            "no cluster member replied at localhost:1 within 400ms",
         ),
         (
             &[
@@ -185,7 +185,7 @@ fn a_node_that_finds_no_cluster_gives_up_and_says_why() {
                 "-bootstrap-expect=3",
                 "-bootstrap-expect-timeout=300ms",
             ],
-            "too few nodes answered at localhost:1 within 300ms",
+            "too few nodes replied at localhost:1 within 300ms",
         ),
     ] {
         let mut cluster = ProcessCluster::prepare(1, &Formation::Join, flags);
@@ -198,7 +198,7 @@ fn a_node_that_finds_no_cluster_gives_up_and_says_why() {
 }
 
 #[test]
-fn the_raft_library_is_as_loud_as_it_is_told() {
+fn raft_log_level_controls_openraft_logging() {
     for (flags, expected) in [(&[][..], false), (&["-raft-log-level=debug"], true)] {
         let cluster = ProcessCluster::start(1, &Formation::Join, flags);
         let log = cluster.log_text(0);
@@ -207,7 +207,7 @@ fn the_raft_library_is_as_loud_as_it_is_told() {
     }
 }
 
-/// What is given, and what is answered.
+/// Invalid arguments and their expected error messages.
 const CONTRADICTIONS: &[(&[&str], &str)] = &[
     (
         &["-http-addr", "localhost:4002"],
@@ -260,7 +260,7 @@ const CONTRADICTIONS: &[(&[&str], &str)] = &[
     ),
     (
         &["-disco-mode", "zeroconf"],
-        "-disco-mode: `zeroconf` is none of consul-kv, dns, dns-srv, etcd-kv",
+        "-disco-mode: invalid value `zeroconf`; expected one of consul-kv, dns, dns-srv, etcd-kv",
     ),
     (
         &["-raft-non-voter", "-cdc-config", "stdout"],
@@ -300,9 +300,12 @@ const CONTRADICTIONS: &[(&[&str], &str)] = &[
         ],
         "-otlp-insecure cannot be used with other OTLP TLS options",
     ),
-    (&["-raft-log-level=loud"], "-raft-log-level: `loud` is none"),
+    (
+        &["-raft-log-level=loud"],
+        "-raft-log-level: invalid value `loud`",
+    ),
     (&["-auto-vacuum-int=1ns"], "-auto-vacuum-int: must be at"),
-    (&["-join-attempts=0"], "-join-attempts: must be within"),
+    (&["-join-attempts=0"], "-join-attempts: must be between"),
     (
         &["-cdc-confg", "x"],
         "unknown flag -cdc-confg for `wallaby serve`; did you mean -cdc-config?",

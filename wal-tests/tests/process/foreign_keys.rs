@@ -151,7 +151,7 @@ fn pragma_in_the_shell_applies_to_that_session_only() {
             ".level strong\n.mode list\n{pragma};\nBEGIN; {ORPHAN}; {ON}; COMMIT;
              PRAGMA defer_foreign_keys=ON; {ORPHAN}; VACUUM;\n.import {csv} c\nPRAGMA foreign_keys;"
         ));
-        assert_eq!(output, "0\n1 rows are in c\n");
+        assert_eq!(output, "0\nImported 1 rows into c\n");
         assert!(is_enforced(cluster));
     }
     assert!(shell(&format!("{OFF} nonsense;")).contains("syntax error"));

@@ -1,4 +1,4 @@
-//! Clusters of processes form although these die while they do.
+//! A cluster forms even if its nodes are killed during bootstrap or join.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::seed::{Random, seed};
 
-/// Starts all nodes, kills one after the other at a random moment and starts it again.
+/// Starts all nodes, then kills and restarts random nodes at random times.
 fn kill_while_forming(cluster: &mut ProcessCluster, random: &mut Random) {
     for node in 0..cluster.size() {
         cluster.start_node(node);
@@ -20,7 +20,7 @@ fn kill_while_forming(cluster: &mut ProcessCluster, random: &mut Random) {
     cluster.wait_all_ready();
 }
 
-/// Checks that all nodes are voters of one cluster, and that it works.
+/// Asserts that all nodes are voters of one cluster that accepts writes.
 fn assert_one_cluster(cluster: &mut ProcessCluster) {
     // A node is ready a moment before it is a voter.
     cluster.wait("all nodes to be voters", |cluster| {
@@ -52,7 +52,7 @@ fn assert_one_cluster(cluster: &mut ProcessCluster) {
 }
 
 #[test]
-fn nodes_that_are_killed_while_they_find_together_form_exactly_one_cluster() {
+fn nodes_killed_during_formation_form_one_cluster() {
     let mut random = Random::new(seed());
     for formation in [Formation::Expect, Formation::Join] {
         let mut cluster = ProcessCluster::prepare(3, &formation, &[]);
@@ -62,29 +62,29 @@ fn nodes_that_are_killed_while_they_find_together_form_exactly_one_cluster() {
 }
 
 #[test]
-fn a_node_joins_by_the_http_address_of_another_even_if_it_is_stopped_at_first() {
+fn node_joins_by_http_address_after_interrupted_start() {
     let mut cluster = ProcessCluster::prepare(2, &Formation::Join, &[]);
     let target = format!("http://{}", cluster.address(0));
-    // It looks for the other node in vain and is stopped. Its directory has an identity now, which
-    // must not be taken for a cluster of its own.
+    // The node is killed before it finds the other node. The identity in its data directory must
+    // not be mistaken for a cluster of its own.
     cluster.start_node(1);
     cluster.wait_log(1, "looking for a cluster");
     cluster.kill(1);
     let arguments = cluster.arguments(1);
-    let place = arguments.iter().position(|flag| flag == "-join").unwrap();
-    arguments[place + 1] = target;
+    let position = arguments.iter().position(|flag| flag == "-join").unwrap();
+    arguments[position + 1] = target;
     cluster.start_node(1);
-    cluster.wait_log(1, "a node to join does not answer");
+    cluster.wait_log(1, "cannot query the join target");
     cluster.start_node(0);
     cluster.wait_all_ready();
     assert_one_cluster(&mut cluster);
-    // Now that it belongs to a cluster, nobody has to be there when it starts.
+    // Once the node is a member, it starts without its join target.
     cluster.kill(0);
     cluster.kill(1);
     cluster.start_node(1);
-    cluster.wait("HTTP of the node", |cluster| {
-        let answer = cluster.client().get(cluster.address(1), "/readyz?noleader");
-        answer.map(drop).map_err(|error| error.to_string())
+    cluster.wait("the node to serve HTTP", |cluster| {
+        let response = cluster.client().get(cluster.address(1), "/readyz?noleader");
+        response.map(drop).map_err(|error| error.to_string())
     });
     cluster.start_node(0);
     cluster.wait_all_ready();

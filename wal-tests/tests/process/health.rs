@@ -88,7 +88,8 @@ pub(super) fn wait_problems(cluster: &mut ProcessCluster, expected: &[Expected<'
     wait_problems_led_by(cluster, None, expected)
 }
 
-/// The same with a given leader, which a busy machine may have to elect more than once.
+/// Like `wait_problems`, but also moves leadership to `leader`, repeatedly if a busy machine causes
+/// elections.
 #[track_caller]
 fn wait_problems_led_by(
     cluster: &mut ProcessCluster,
@@ -113,7 +114,7 @@ fn archive_url(dir: &Path) -> String {
 }
 
 #[test]
-fn a_hung_member_and_a_lost_quorum_are_reported() {
+fn hung_member_and_lost_quorum_are_reported() {
     let mut cluster = ProcessCluster::start(3, &Formation::Join, &[]);
     wait_problems(&mut cluster, &[]);
     cluster.pause(2);
@@ -137,7 +138,7 @@ fn a_hung_member_and_a_lost_quorum_are_reported() {
 }
 
 #[test]
-fn a_node_without_a_cluster_is_not_healthy() {
+fn node_without_cluster_is_unhealthy() {
     let mut cluster = ProcessCluster::prepare(3, &Formation::Expect, &[]);
     cluster.start_node(0);
     wait_problems(&mut cluster, &[["critical", "service", "node1"]]);
@@ -169,7 +170,7 @@ fn blocked_checkpoints_are_reported_by_every_node_and_logged_once() {
 }
 
 #[test]
-fn a_missing_or_different_archive_flag_is_reported() {
+fn missing_or_different_archive_flag_is_reported() {
     let dir = scratch::on_disk();
     let url = archive_url(dir.path());
     let mut cluster = ProcessCluster::prepare(4, &Formation::Join, &[]);
@@ -195,7 +196,7 @@ fn a_missing_or_different_archive_flag_is_reported() {
 }
 
 #[test]
-fn a_backup_flag_is_remembered_until_it_is_turned_off() {
+fn backup_flag_is_remembered_until_turned_off() {
     let dir = scratch::on_disk();
     let file = dir.path().join("backup.json");
     let config = json!({ "version": 1, "type": "file", "interval": "1h",
@@ -263,7 +264,7 @@ fn start_with_s3(flags: &[&str]) -> ProcessCluster {
 }
 
 #[test]
-fn a_pending_restore_is_reported() {
+fn pending_restore_is_reported() {
     let hanging = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!(
         "s3://bucket/db?endpoint=http://{}",
@@ -294,8 +295,8 @@ fn members_add_prints_the_backup_flags_without_secrets() {
 }
 
 #[test]
-fn the_manual_describes_every_check() {
-    let manual = String::from_utf8(run(&["help", "watch"]).stdout).unwrap();
+fn manual_describes_every_check() {
+    let manual = String::from_utf8(run(&["help", "monitoring"]).stdout).unwrap();
     for check in Check::ALL {
         assert!(
             manual.contains(&format!("| `{}` |", check.name())),

@@ -1,5 +1,5 @@
-//! The HTTP interface of real processes, byte for byte where rqlite's clients depend on it: paths,
-//! methods, headers, limits, and the forms of errors that SQLite itself reports.
+//! The HTTP API, checked byte for byte where rqlite's clients depend on it: paths, methods,
+//! headers, limits and the format of SQLite errors.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -11,22 +11,22 @@ use wal_tests::cluster::{Formation, ProcessCluster};
 const JSON: &str = "application/json; charset=utf-8";
 const PLAIN: &str = "text/plain; charset=utf-8";
 
-/// An answer as it came over the connection.
-struct Raw {
+/// An HTTP response as received.
+struct RawResponse {
     status: u16,
     headers: Vec<(String, String)>,
     body: String,
 }
 
-impl Raw {
+impl RawResponse {
     fn header(&self, name: &str) -> Option<&str> {
         let found = self.headers.iter().find(|(key, _)| key == name);
         found.map(|(_, value)| value.as_str())
     }
 }
 
-/// Sends one request with these header lines and this body, and reads the answer to its end.
-fn send(address: &str, line: &str, headers: &[&str], body: &[u8]) -> Raw {
+/// Sends one request with these header lines and body, and reads the whole response.
+fn send(address: &str, line: &str, headers: &[&str], body: &[u8]) -> RawResponse {
     let mut stream = TcpStream::connect(address).unwrap();
     stream
         .set_read_timeout(Some(Duration::from_secs(60)))
@@ -38,16 +38,16 @@ fn send(address: &str, line: &str, headers: &[&str], body: &[u8]) -> Raw {
     }
     head.push_str("\r\n");
     stream.write_all(head.as_bytes()).unwrap();
-    // A server that has refused the head may close before it has read the body.
+    // A server that rejects the headers may close the connection before reading the body.
     let _ = stream.write_all(body);
-    let mut answer = Vec::new();
-    let _ = stream.read_to_end(&mut answer);
-    let answer = String::from_utf8(answer).unwrap();
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+    let mut response = Vec::new();
+    let _ = stream.read_to_end(&mut response);
+    let response = String::from_utf8(response).unwrap();
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
     let mut lines = head.lines();
     let status = lines.next().unwrap().split(' ').nth(1).unwrap();
     let headers = lines.map(|line| line.split_once(": ").unwrap());
-    Raw {
+    RawResponse {
         status: status.parse().unwrap(),
         headers: headers
             .map(|(name, value)| (name.to_ascii_lowercase(), value.to_owned()))
@@ -56,18 +56,18 @@ fn send(address: &str, line: &str, headers: &[&str], body: &[u8]) -> Raw {
     }
 }
 
-fn call(address: &str, line: &str) -> Raw {
+fn request(address: &str, line: &str) -> RawResponse {
     send(address, line, &[], b"")
 }
 
-fn post(address: &str, path: &str, body: &str) -> Raw {
+fn post(address: &str, path: &str, body: &str) -> RawResponse {
     let length = format!("Content-Length: {}", body.len());
     let headers = ["Content-Type: application/json", &length];
     send(address, &format!("POST {path}"), &headers, body.as_bytes())
 }
 
 #[test]
-fn paths_and_methods_are_answered_as_rqlite_does() {
+fn paths_and_methods_match_rqlite() {
     let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     let address = cluster.address(0);
     for (line, status, content_type) in [
@@ -80,31 +80,35 @@ fn paths_and_methods_are_answered_as_rqlite_does() {
         ("OPTIONS /db/execute", 200, None),
         ("OPTIONS /nowhere", 200, None),
     ] {
-        let answer = call(address, line);
-        assert_eq!(answer.status, status, "{line}");
-        assert_eq!(answer.body, "", "{line}");
-        assert_eq!(answer.header("content-type"), content_type, "{line}");
-        let version = answer.header("x-rqlite-version");
+        let response = request(address, line);
+        assert_eq!(response.status, status, "{line}");
+        assert_eq!(response.body, "", "{line}");
+        assert_eq!(response.header("content-type"), content_type, "{line}");
+        let version = response.header("x-rqlite-version");
         assert!(version.is_some_and(|version| !version.is_empty()), "{line}");
         assert_eq!(
-            answer.header("access-control-allow-methods"),
+            response.header("access-control-allow-methods"),
             Some("OPTIONS, GET, POST"),
             "{line}"
         );
         assert_eq!(
-            answer.header("access-control-allow-headers"),
+            response.header("access-control-allow-headers"),
             Some("Content-Type"),
             "{line}"
         );
-        assert_eq!(answer.header("access-control-allow-origin"), None, "{line}");
-        assert_eq!(answer.header("x-rqlite-served-by"), None, "{line}");
+        assert_eq!(
+            response.header("access-control-allow-origin"),
+            None,
+            "{line}"
+        );
+        assert_eq!(response.header("x-rqlite-served-by"), None, "{line}");
     }
-    // Prefixes are enough, and parameters are judged before the path.
+    // Paths match by prefix, and parameters are validated before the path.
     assert_eq!(
-        call(address, "GET /db/queryandmore?q=SELECT%201").status,
+        request(address, "GET /db/queryandmore?q=SELECT%201").status,
         200
     );
-    let wrong = call(address, "GET /nowhere?timeout=soon");
+    let wrong = request(address, "GET /nowhere?timeout=soon");
     assert_eq!(wrong.status, 400, "{}", wrong.body);
     assert_eq!(wrong.header("content-type"), Some(PLAIN));
     assert_eq!(wrong.header("x-content-type-options"), Some("nosniff"));
@@ -113,7 +117,7 @@ fn paths_and_methods_are_answered_as_rqlite_does() {
 }
 
 #[test]
-fn the_node_that_ran_the_statements_is_named() {
+fn served_by_header_names_the_executing_node() {
     let mut cluster = ProcessCluster::start(3, &Formation::Join, &[]);
     let leader = cluster.wait_leader();
     let address = cluster.address(leader).to_owned();
@@ -127,7 +131,7 @@ fn the_node_that_ran_the_statements_is_named() {
     for node in 0..3 {
         let asked = cluster.address(node);
         let (insert, select) = (r#"["INSERT INTO t VALUES(1)"]"#, r#"["SELECT 1"]"#);
-        // The leader names itself by its HTTP address, a follower names the leader by its Raft one.
+        // The leader reports its HTTP address; a follower reports the leader's Raft address.
         let through = if node == leader { &address } else { &raft };
         for (path, body, served_by) in [
             ("/db/execute", insert, through.as_str()),
@@ -136,11 +140,11 @@ fn the_node_that_ran_the_statements_is_named() {
             ("/db/query?level=strong", select, through),
             ("/db/query?level=none", select, asked),
         ] {
-            let answer = post(asked, path, body);
-            assert_eq!(answer.status, 200, "{path} {}", answer.body);
-            assert_eq!(answer.header("content-type"), Some(JSON));
+            let response = post(asked, path, body);
+            assert_eq!(response.status, 200, "{path} {}", response.body);
+            assert_eq!(response.header("content-type"), Some(JSON));
             assert_eq!(
-                answer.header("x-rqlite-served-by"),
+                response.header("x-rqlite-served-by"),
                 Some(served_by),
                 "{path} on node {node}, leader {leader}"
             );
@@ -149,12 +153,12 @@ fn the_node_that_ran_the_statements_is_named() {
     cluster.assert_healthy_logs();
 }
 
-/// What one failed statement is answered.
+/// Returns the response body for one failed statement.
 fn failed(error: &str) -> String {
     format!(r#"{{"results":[{{"error":"{error}"}}]}}"#)
 }
 
-/// One node with two tables and one row.
+/// Starts one node with two tables and one row.
 fn node_with_tables() -> ProcessCluster {
     let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     let statements = r#"["CREATE TABLE foo (id INTEGER NOT NULL PRIMARY KEY, name TEXT)",
@@ -167,7 +171,7 @@ fn node_with_tables() -> ProcessCluster {
 }
 
 #[test]
-fn errors_of_sqlite_have_the_form_that_rqlite_gives_them() {
+fn sqlite_errors_use_rqlite_format() {
     let cluster = node_with_tables();
     let (execute, query) = ("/db/execute", "/db/query");
     for (path, sql, error) in [
@@ -202,15 +206,15 @@ fn errors_of_sqlite_have_the_form_that_rqlite_gives_them() {
             "attempt to change database via query operation",
         ),
     ] {
-        let answer = post(cluster.address(0), path, &json!([sql]).to_string());
+        let response = post(cluster.address(0), path, &json!([sql]).to_string());
         let expected = (200, failed(error));
-        assert_eq!((answer.status, answer.body), expected, "{path} {sql}");
+        assert_eq!((response.status, response.body), expected, "{path} {sql}");
     }
     cluster.assert_healthy_logs();
 }
 
 #[test]
-fn what_follows_a_failed_statement_depends_on_the_transaction() {
+fn failed_statement_aborts_only_transactional_requests() {
     let cluster = node_with_tables();
     let violated = r#"{"error":"UNIQUE constraint failed: foo.id"}"#;
     let written = |id: u32| format!(r#"{{"last_insert_id":{id},"rows_affected":1}}"#);
@@ -241,9 +245,9 @@ fn what_follows_a_failed_statement_depends_on_the_transaction() {
             r#"{"results":[],"error":"disallowed pragma"}"#.to_owned(),
         ),
     ] {
-        let answer = post(cluster.address(0), path, body);
+        let response = post(cluster.address(0), path, body);
         assert_eq!(
-            (answer.status, answer.body),
+            (response.status, response.body),
             (200, expected),
             "{path} {body}"
         );
@@ -252,14 +256,14 @@ fn what_follows_a_failed_statement_depends_on_the_transaction() {
 }
 
 #[test]
-fn a_body_over_the_limit_is_refused_however_its_length_is_told() {
+fn oversized_body_is_rejected_with_any_framing() {
     let cluster = ProcessCluster::start(1, &Formation::Join, &["-http-max-body", "4096"]);
     let address = cluster.address(0);
     let fits = format!("[\"SELECT '{}'\"]", "x".repeat(4000));
     assert_eq!(post(address, "/db/query", &fits).status, 200);
     let large = format!("[\"SELECT '{}'\"]", "x".repeat(5000));
     assert_eq!(post(address, "/db/query", &large).status, 413);
-    // Announced only, and never sent: the announcement is enough to refuse it.
+    // The declared length alone causes the rejection; the body is never sent.
     let announced = ["Content-Length: 1000000000000"];
     assert_eq!(
         send(address, "POST /db/execute", &announced, b"").status,
@@ -267,17 +271,17 @@ fn a_body_over_the_limit_is_refused_however_its_length_is_told() {
     );
     let chunk = format!("{:x}\r\n{large}\r\n0\r\n\r\n", large.len());
     let chunked = ["Transfer-Encoding: chunked"];
-    let answer = send(address, "POST /db/execute", &chunked, chunk.as_bytes());
-    assert_eq!(answer.status, 413);
+    let response = send(address, "POST /db/execute", &chunked, chunk.as_bytes());
+    assert_eq!(response.status, 413);
     assert_eq!(post(address, "/db/query", &fits).status, 200);
     cluster.assert_healthy_logs();
 }
 
 #[test]
-fn a_connection_goes_on_after_a_body_that_nobody_needs() {
+fn connection_is_reusable_after_unused_body() {
     let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     let address = cluster.address(0);
-    let calls = [
+    let requests = [
         ("POST /snapshot", "", "200"),
         ("POST /reap", "", "200"),
         ("POST /nowhere", "", "404"),
@@ -288,24 +292,24 @@ fn a_connection_goes_on_after_a_body_that_nobody_needs() {
         ("GET /readyz", "Connection: close\r\n", "200"),
     ];
     let mut stream = TcpStream::connect(address).unwrap();
-    for (line, header, _) in calls {
+    for (line, header, _) in requests {
         let head =
             format!("{line} HTTP/1.1\r\nHost: {address}\r\n{header}Content-Length: 4\r\n\r\n");
         stream.write_all(head.as_bytes()).unwrap();
-        // Long enough for an answer that does not wait for the body.
+        // Give the server time to respond before the body arrives.
         std::thread::sleep(Duration::from_millis(50));
         stream.write_all(b"null").unwrap();
     }
-    let mut answers = String::new();
-    stream.read_to_string(&mut answers).unwrap();
-    let answered = answers.split("HTTP/1.1 ").skip(1);
-    let statuses: Vec<&str> = answered.map(|answer| &answer[..3]).collect();
-    assert_eq!(statuses, calls.map(|(_, _, status)| status));
+    let mut responses = String::new();
+    stream.read_to_string(&mut responses).unwrap();
+    let parts = responses.split("HTTP/1.1 ").skip(1);
+    let statuses: Vec<&str> = parts.map(|response| &response[..3]).collect();
+    assert_eq!(statuses, requests.map(|(_, _, status)| status));
     cluster.assert_healthy_logs();
 }
 
 #[test]
-fn every_node_describes_itself_and_the_others() {
+fn status_endpoints_describe_every_member() {
     let mut cluster = ProcessCluster::start(3, &Formation::Join, &[]);
     let leader = cluster.wait_leader();
     for node in 0..3 {
@@ -318,9 +322,13 @@ fn every_node_describes_itself_and_the_others() {
             ),
             ("/readyz?noleader", "[+]node ok"),
         ] {
-            let answer = call(&address, &format!("GET {path}"));
-            assert_eq!((answer.status, answer.body.as_str()), (200, body), "{path}");
-            assert_eq!(answer.header("content-type"), Some(PLAIN));
+            let response = request(&address, &format!("GET {path}"));
+            assert_eq!(
+                (response.status, response.body.as_str()),
+                (200, body),
+                "{path}"
+            );
+            assert_eq!(response.header("content-type"), Some(PLAIN));
         }
         let status = |key: &str| {
             let path = format!("/status?key={key}");
@@ -339,7 +347,7 @@ fn every_node_describes_itself_and_the_others() {
         assert_eq!(status("store.nodes").as_array().unwrap().len(), 3);
         assert_eq!(status("http.bind_addr"), address.as_str());
         assert_eq!(status("no.such.key"), json!({}));
-        let nodes = call(&address, "GET /nodes?nonvoters&ver=2");
+        let nodes = request(&address, "GET /nodes?nonvoters&ver=2");
         assert_eq!(
             (nodes.status, nodes.header("content-type")),
             (200, Some(JSON))
@@ -364,7 +372,7 @@ fn every_node_describes_itself_and_the_others() {
 }
 
 #[test]
-fn nodes_without_a_quorum_say_so() {
+fn lost_quorum_is_reported() {
     let mut cluster = ProcessCluster::start(3, &Formation::Join, &[]);
     let leader = cluster.wait_leader();
     let (other, left) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -385,30 +393,30 @@ fn nodes_without_a_quorum_say_so() {
         "{gone}"
     );
     cluster.pause(leader);
-    // At first the node still takes the silent one for the leader, then it knows of none.
-    cluster.wait("the node to be not ready", |_| {
-        let answer = call(&address, "GET /readyz?timeout=500ms");
+    // The node first reports the paused leader as unreachable, then that there is no leader.
+    cluster.wait("the node to become unready", |_| {
+        let response = request(&address, "GET /readyz?timeout=500ms");
         let known = [
             "[+]node ok\n[+]leader not contactable: ",
             "[+]node ok\n[+]leader does not exist",
         ];
         match (
-            answer.status,
-            known.iter().any(|text| answer.body.starts_with(text)),
+            response.status,
+            known.iter().any(|text| response.body.starts_with(text)),
         ) {
             (503, true) => Ok(()),
-            _ => Err(format!("{} {}", answer.status, answer.body)),
+            _ => Err(format!("{} {}", response.status, response.body)),
         }
     });
-    assert_eq!(call(&address, "GET /readyz?noleader").status, 200);
+    assert_eq!(request(&address, "GET /readyz?noleader").status, 200);
     let local = post(&address, "/db/query?level=none", r#"["SELECT 1"]"#);
     assert_eq!(local.status, 200, "{}", local.body);
-    cluster.wait("writes to be refused", |_| {
+    cluster.wait("writes to be rejected", |_| {
         let insert = r#"["CREATE TABLE t(v)"]"#;
-        let answer = post(&address, "/db/execute?timeout=500ms", insert);
-        match (answer.status, answer.body.as_str()) {
+        let response = post(&address, "/db/execute?timeout=500ms", insert);
+        match (response.status, response.body.as_str()) {
             (503, "leader not found\n") => Ok(()),
-            _ => Err(format!("{} {}", answer.status, answer.body)),
+            _ => Err(format!("{} {}", response.status, response.body)),
         }
     });
     cluster.resume(leader);

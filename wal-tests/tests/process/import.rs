@@ -1,4 +1,5 @@
-//! Files that others made: whatever SQLite opens is taken, and what will not work is said.
+//! Importing database files created by other programs. Any file that SQLite can open is accepted,
+//! and the response has a remark for each feature that will not work.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -18,14 +19,14 @@ fn load(cluster: &ProcessCluster, path: &str, body: &[u8]) -> Response {
     client.post(cluster.address(0), path, kind, body).unwrap()
 }
 
-/// Loads a file, and returns the remarks.
+/// Loads a file and returns the remarks in the response.
 #[track_caller]
 fn remarks(cluster: &ProcessCluster, file: &Path) -> Vec<String> {
-    let answer = load(cluster, "/db/load", &std::fs::read(file).unwrap());
-    assert_eq!(answer.status, 200, "{}", answer.body);
-    let answer: Value = serde_json::from_str(&answer.body).unwrap();
-    assert!(!answer.to_string().contains("\"error\""), "{answer}");
-    let rows = answer["results"][0]["values"].as_array().cloned();
+    let response = load(cluster, "/db/load", &std::fs::read(file).unwrap());
+    assert_eq!(response.status, 200, "{}", response.body);
+    let response: Value = serde_json::from_str(&response.body).unwrap();
+    assert!(!response.to_string().contains("\"error\""), "{response}");
+    let rows = response["results"][0]["values"].as_array().cloned();
     let text = |row: Value| row[0].as_str().unwrap().to_owned();
     rows.unwrap_or_default().into_iter().map(text).collect()
 }
@@ -35,7 +36,7 @@ fn rows(cluster: &ProcessCluster, sql: &str) -> Value {
     json!(client.query(cluster.address(0), "strong", sql).unwrap())
 }
 
-fn make(dir: &Path, name: &str, statements: &str) -> PathBuf {
+fn create_file(dir: &Path, name: &str, statements: &str) -> PathBuf {
     let path = dir.join(name);
     let database = Connection::open(&path).unwrap();
     database
@@ -49,14 +50,14 @@ fn make(dir: &Path, name: &str, statements: &str) -> PathBuf {
 }
 
 #[test]
-fn files_of_any_origin_are_taken_with_remarks() {
+fn foreign_files_load_with_remarks() {
     let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     let dir = scratch::on_disk();
-    let wide = "PRAGMA encoding = 'UTF-16be'; PRAGMA page_size = 1024; PRAGMA user_version = 7; \
+    let utf16 = "PRAGMA encoding = 'UTF-16be'; PRAGMA page_size = 1024; PRAGMA user_version = 7; \
                 CREATE TABLE t(id INTEGER PRIMARY KEY, v TEXT); CREATE INDEX tv ON t(v); \
                 INSERT INTO t VALUES(1, 'gr\u{fc}n'), (2, 'a;' || char(10) || 'b'); \
                 CREATE VIRTUAL TABLE words USING fts5(w); INSERT INTO words VALUES('some words');";
-    assert!(remarks(&cluster, &make(dir.path(), "wide", wide)).is_empty());
+    assert!(remarks(&cluster, &create_file(dir.path(), "wide", utf16)).is_empty());
     let expected = json!([["gr\u{fc}n"], ["a;\nb"]]);
     assert_eq!(rows(&cluster, "SELECT v FROM t ORDER BY id"), expected);
     assert_eq!(
@@ -70,7 +71,7 @@ fn files_of_any_origin_are_taken_with_remarks() {
                    INSERT INTO u VALUES('a'); CREATE TABLE v(z); INSERT INTO v VALUES(3); \
                    PRAGMA writable_schema = ON; UPDATE sqlite_schema \
                    SET sql = 'CREATE TABLE u(y TEXT COLLATE mine)' WHERE name = 'u'";
-    let found = remarks(&cluster, &make(dir.path(), "foreign", foreign));
+    let found = remarks(&cluster, &create_file(dir.path(), "foreign", foreign));
     assert_eq!(found.len(), 2, "{found:?}");
     assert!(
         found[0].contains("table t") && found[0].contains("f()"),
@@ -88,14 +89,14 @@ fn files_of_any_origin_are_taken_with_remarks() {
 
     let broken = "CREATE TABLE t(x CHECK (x > 0)); PRAGMA ignore_check_constraints = ON; \
                   INSERT INTO t VALUES(-1);";
-    let found = remarks(&cluster, &make(dir.path(), "broken", broken));
+    let found = remarks(&cluster, &create_file(dir.path(), "broken", broken));
     assert_eq!(found, ["CHECK constraint failed in t"]);
     let _ = cluster.wait_converged();
     cluster.assert_healthy_logs();
 }
 
-/// Files of ten kinds, as Debian's own SQLite makes them: the statements that make one, a change, and a
-/// question about all of it.
+/// Kinds of database file to create with the system's `sqlite3`, as (name, setup statements,
+/// modification, verification query).
 const KINDS: [(&str, &str, &str, &str); 10] = [
     (
         "fts3",
@@ -169,23 +170,23 @@ const KINDS: [(&str, &str, &str, &str); 10] = [
     ),
 ];
 
-/// What the machine's own SQLite, which is not ours, says to statements on a file.
+/// Runs SQL on a file with the system's `sqlite3`, an independent build, and returns the output.
 #[track_caller]
-fn plain(file: &Path, sql: &str) -> String {
+fn system_sqlite(file: &Path, sql: &str) -> String {
     let output = Command::new("sqlite3").arg(file).arg(sql).output().unwrap();
-    assert!(output.status.success(), "{sql}: {}", said(&output));
+    assert!(output.status.success(), "{sql}: {}", output_text(&output));
     String::from_utf8(output.stdout).unwrap()
 }
 
 #[test]
-fn files_of_another_sqlite_are_loaded_changed_and_given_back() {
+fn system_sqlite_files_round_trip() {
     let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     let dir = scratch::on_disk();
-    for (kind, made, change, question) in KINDS {
+    for (kind, setup, change, query) in KINDS {
         let file = dir.path().join(kind);
-        plain(&file, made);
+        system_sqlite(&file, setup);
         assert_eq!(remarks(&cluster, &file), [""; 0], "{kind}");
-        plain(&file, change);
+        system_sqlite(&file, change);
         for statement in change.split("; ") {
             let done = cluster.client().execute_sql(cluster.address(0), statement);
             let _ = done.expect_success();
@@ -193,20 +194,28 @@ fn files_of_another_sqlite_are_loaded_changed_and_given_back() {
         let returned = dir.path().join("returned");
         let backup = cluster.client().download(cluster.address(0), "/db/backup");
         std::fs::write(&returned, backup.unwrap().bytes).unwrap();
-        assert_eq!(plain(&returned, question), plain(&file, question), "{kind}");
-        assert_eq!(plain(&returned, "PRAGMA integrity_check"), "ok\n", "{kind}");
+        assert_eq!(
+            system_sqlite(&returned, query),
+            system_sqlite(&file, query),
+            "{kind}"
+        );
+        assert_eq!(
+            system_sqlite(&returned, "PRAGMA integrity_check"),
+            "ok\n",
+            "{kind}"
+        );
     }
 }
 
 #[test]
-fn a_dump_with_virtual_tables_fills_an_empty_database() {
+fn dump_with_virtual_tables_loads_into_empty_database() {
     let cluster =
         ProcessCluster::start(1, &Formation::Join, &["-max-transaction-bytes", "4194304"]);
     let dir = scratch::on_disk();
-    let made = "CREATE VIRTUAL TABLE words USING fts5(w); INSERT INTO words VALUES('some words'); \
+    let setup = "CREATE VIRTUAL TABLE words USING fts5(w); INSERT INTO words VALUES('some words'); \
                 CREATE VIRTUAL TABLE boxes USING rtree(id, x0, x1); \
                 INSERT INTO boxes VALUES(1, 2, 3); CREATE TABLE t(a); INSERT INTO t VALUES(5);";
-    let file = make(dir.path(), "made", made);
+    let file = create_file(dir.path(), "made", setup);
     let dump = Command::new("sqlite3")
         .arg(&file)
         .arg(".dump")
@@ -214,9 +223,9 @@ fn a_dump_with_virtual_tables_fills_an_empty_database() {
         .unwrap();
     let text = String::from_utf8_lossy(&dump.stdout).into_owned();
     assert!(text.contains("writable_schema"), "{text}");
-    let answer = load(&cluster, "/db/load", &dump.stdout);
+    let response = load(&cluster, "/db/load", &dump.stdout);
     assert_eq!(
-        (answer.status, answer.body.as_str()),
+        (response.status, response.body.as_str()),
         (200, "{\"results\":[]}")
     );
     assert_eq!(
@@ -227,29 +236,33 @@ fn a_dump_with_virtual_tables_fills_an_empty_database() {
         rows(&cluster, "SELECT id FROM boxes WHERE x0 > 1"),
         json!([[1]])
     );
-    // Now there is something that it would have to be mixed with.
-    let answer = load(&cluster, "/db/load", &dump.stdout);
-    assert_eq!(answer.status, 400);
+    // The database is no longer empty, and such a dump cannot be merged into existing data.
+    let response = load(&cluster, "/db/load", &dump.stdout);
+    assert_eq!(response.status, 400);
     assert!(
-        answer.body.contains("/db/load?tables=a,b"),
+        response.body.contains("/db/load?tables=a,b"),
         "{}",
-        answer.body
+        response.body
     );
     let text = b"INSERT INTO t VALUES('PRAGMA writable_schema=ON;')";
-    let answer = load(&cluster, "/db/load", text);
-    assert!(!answer.body.contains("error"), "{}", answer.body);
+    let response = load(&cluster, "/db/load", text);
+    assert!(!response.body.contains("error"), "{}", response.body);
     let endless = "PRAGMA writable_schema=ON; CREATE TABLE t(a); INSERT INTO t \
                    WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) \
                    SELECT randomblob(1000) FROM n;";
-    let answer = load(&cluster, "/db/load?tables=t", endless.as_bytes());
-    assert!(answer.body.contains("is full"), "{}", answer.body);
+    let response = load(&cluster, "/db/load?tables=t", endless.as_bytes());
+    assert!(response.body.contains("is full"), "{}", response.body);
     let attack = "PRAGMA writable_schema=ON; ATTACH '/tmp/other.db' AS other;";
-    let answer = load(&cluster, "/db/load?tables=t", attack.as_bytes());
-    assert!(answer.body.contains("not authorized"), "{}", answer.body);
+    let response = load(&cluster, "/db/load?tables=t", attack.as_bytes());
+    assert!(
+        response.body.contains("not authorized"),
+        "{}",
+        response.body
+    );
 }
 
 #[test]
-fn single_tables_come_back_from_a_backup() {
+fn single_tables_restore_from_backup() {
     let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     let (client, address) = (cluster.client(), cluster.address(0));
     let schema = json!([
@@ -266,8 +279,8 @@ fn single_tables_come_back_from_a_backup() {
     ]);
     let _ = client.execute(address, &schema).expect_success();
     let backup = client.download(address, "/db/backup").unwrap().bytes;
-    let slip = json!(["DELETE FROM lost", "UPDATE kept SET a = 2"]);
-    let _ = client.execute(address, &slip).expect_success();
+    let mistake = json!(["DELETE FROM lost", "UPDATE kept SET a = 2"]);
+    let _ = client.execute(address, &mistake).expect_success();
     let unknown = load(&cluster, "/db/load?tables=lots", &backup);
     assert_eq!(unknown.status, 400);
     assert!(
@@ -275,17 +288,17 @@ fn single_tables_come_back_from_a_backup() {
         "{}",
         unknown.body
     );
-    let answer = load(&cluster, "/db/load?tables=lost", &backup);
-    assert_eq!(answer.status, 200, "{}", answer.body);
-    assert!(!answer.body.contains("error"), "{}", answer.body);
+    let response = load(&cluster, "/db/load?tables=lost", &backup);
+    assert_eq!(response.status, 200, "{}", response.body);
+    assert!(!response.body.contains("error"), "{}", response.body);
     assert_eq!(
         rows(&cluster, "SELECT v FROM lost"),
         json!([["one"], ["two"]])
     );
     assert_eq!(rows(&cluster, "SELECT a FROM kept"), json!([[2]]));
-    // What other tables may refer to.
-    let answer = load(&cluster, "/db/load?tables=loose,counted", &backup);
-    assert!(!answer.body.contains("error"), "{}", answer.body);
+    // Rowids and AUTOINCREMENT counters are preserved, because other tables may refer to them.
+    let response = load(&cluster, "/db/load?tables=loose,counted", &backup);
+    assert!(!response.body.contains("error"), "{}", response.body);
     let rowids = rows(&cluster, "SELECT rowid FROM loose");
     assert_eq!(rowids, json!([[10], [20]]));
     let next = client.execute_sql(address, "INSERT INTO counted DEFAULT VALUES");
@@ -294,16 +307,16 @@ fn single_tables_come_back_from_a_backup() {
     assert_eq!(nothing.status, 400, "{}", nothing.body);
 }
 
-fn said(output: &Output) -> String {
+fn output_text(output: &Output) -> String {
     let text = [&output.stdout[..], &output.stderr].concat();
     String::from_utf8(text).unwrap()
 }
 
 #[test]
-fn a_file_is_imported_by_a_command_that_replaces_nothing_unasked() {
+fn import_command_requires_replace_to_overwrite() {
     let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     let dir = scratch::on_disk();
-    let file = make(
+    let file = create_file(
         dir.path(),
         "my.db",
         "CREATE TABLE t(a); INSERT INTO t VALUES(5);",
@@ -311,30 +324,38 @@ fn a_file_is_imported_by_a_command_that_replaces_nothing_unasked() {
     let file = file.to_str().unwrap();
     let url = format!("http://{}", cluster.address(0));
     let first = run(&["import", "-to", &url, file]);
-    assert!(first.status.success(), "{}", said(&first));
-    assert!(said(&first).contains("/console/"), "{}", said(&first));
+    assert!(first.status.success(), "{}", output_text(&first));
+    assert!(
+        output_text(&first).contains("/console/"),
+        "{}",
+        output_text(&first)
+    );
     assert_eq!(rows(&cluster, "SELECT a FROM t"), json!([[5]]));
     let second = run(&["import", "-to", &url, file]);
     assert!(
-        !second.status.success() && said(&second).contains("-replace"),
+        !second.status.success() && output_text(&second).contains("-replace"),
         "{}",
-        said(&second)
+        output_text(&second)
     );
-    let asked = run(&["import", "-to", &url, "-replace", file]);
-    assert!(asked.status.success(), "{}", said(&asked));
-    let nobody = run(&["import", "-to", "http://localhost:1", file]);
-    assert!(said(&nobody).contains("start a node"), "{}", said(&nobody));
+    let replaced = run(&["import", "-to", &url, "-replace", file]);
+    assert!(replaced.status.success(), "{}", output_text(&replaced));
+    let output = run(&["import", "-to", "http://localhost:1", file]);
+    assert!(
+        output_text(&output).contains("start a node"),
+        "{}",
+        output_text(&output)
+    );
     let mistaken = Command::new(binary()).arg(file).output().unwrap();
     assert_eq!(mistaken.status.code(), Some(2));
     assert!(
-        said(&mistaken).contains("wallaby import"),
+        output_text(&mistaken).contains("wallaby import"),
         "{}",
-        said(&mistaken)
+        output_text(&mistaken)
     );
 }
 
 #[test]
-fn a_file_is_imported_by_one_who_may_and_the_password_is_not_shown() {
+fn import_command_authenticates_and_hides_password() {
     let dir = scratch::on_disk();
     let users = dir.path().join("users.json");
     let fiona = r#"[{"username": "fiona", "password": "secret", "perms": ["all"]}]"#;
@@ -342,29 +363,36 @@ fn a_file_is_imported_by_one_who_may_and_the_password_is_not_shown() {
     let flags = ["-auth", users.to_str().unwrap()];
     let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &flags);
     cluster.start_node(0);
-    let file = make(dir.path(), "my.db", "CREATE TABLE t(a);");
+    let file = create_file(dir.path(), "my.db", "CREATE TABLE t(a);");
     let file = file.to_str().unwrap();
     let address = cluster.address(0).to_owned();
     let import = |to: String| run(&["import", "-to", &to, file]);
     cluster.wait("the node to serve", |_| {
-        let nobody = said(&import(format!("http://{address}")));
-        let is_told = nobody.contains("http://USER:PASSWORD@");
-        is_told.then_some(()).ok_or(nobody)
+        let output = output_text(&import(format!("http://{address}")));
+        let has_hint = output.contains("http://USER:PASSWORD@");
+        has_hint.then_some(()).ok_or(output)
     });
-    cluster.wait("the file to be taken", |_| {
+    cluster.wait("the import to succeed", |_| {
         let done = import(format!("http://fiona:secret@{address}"));
-        assert!(!said(&done).contains("secret"), "{}", said(&done));
-        done.status.success().then_some(()).ok_or(said(&done))
+        assert!(
+            !output_text(&done).contains("secret"),
+            "{}",
+            output_text(&done)
+        );
+        done.status
+            .success()
+            .then_some(())
+            .ok_or(output_text(&done))
     });
 }
 
 #[test]
-fn a_value_longer_than_most_is_loaded_read_changed_and_dumped() {
+fn large_value_survives_load_update_and_dump() {
     let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     let dir = scratch::on_disk();
-    let made =
+    let setup =
         "CREATE TABLE t(id INTEGER PRIMARY KEY, v); INSERT INTO t VALUES(1, zeroblob(70000000))";
-    assert!(remarks(&cluster, &make(dir.path(), "long", made)).is_empty());
+    assert!(remarks(&cluster, &create_file(dir.path(), "long", setup)).is_empty());
     assert_eq!(
         rows(&cluster, "SELECT length(v) FROM t"),
         json!([[70_000_000]])

@@ -1,16 +1,16 @@
-//! Nodes are killed with SIGKILL under a write load, the leader included.
+//! Kills nodes, including the leader, with SIGKILL under a write load.
 //!
-//! `WAL_KILLS=30 cargo test --test process kill -- --nocapture` kills more often than the
-//! default of 6, and shows the summary at the end.
+//! `WAL_KILLS=30 cargo test --test process kill -- --nocapture` sets the number of kills (default
+//! 6) and prints a summary.
 
 use std::time::Duration;
 
 use wal_tests::checker::{self, Violation};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::seed::{Random, seed};
-use wal_tests::workload::{self, Fate, Workload};
+use wal_tests::workload::{self, CommitStatus, Workload};
 
-/// Waits until so many more rows are acknowledged.
+/// Waits until `more` additional rows are acknowledged.
 fn wait_acknowledged(cluster: &mut ProcessCluster, workload: &Workload, more: usize) {
     let goal = workload.acknowledged() + more;
     cluster.wait("rows to be acknowledged", |_| {
@@ -21,7 +21,7 @@ fn wait_acknowledged(cluster: &mut ProcessCluster, workload: &Workload, more: us
     });
 }
 
-/// Key and payload of every row, as a linearizable read through this node returns them.
+/// Returns the key and payload of every row, from a linearizable read through `node`.
 fn rows(cluster: &ProcessCluster, node: usize) -> Vec<(String, String)> {
     let sql = "SELECT key, payload FROM item";
     let rows = cluster
@@ -34,17 +34,17 @@ fn rows(cluster: &ProcessCluster, node: usize) -> Vec<(String, String)> {
         .collect()
 }
 
-/// Kills one node or all of them, perhaps while another one stands still, and starts them again;
-/// returns how many processes it killed.
+/// Kills and restarts one node or all nodes, sometimes while another node is paused. Returns the
+/// number of processes killed.
 fn kill_some(cluster: &mut ProcessCluster, workload: &Workload, random: &mut Random) -> usize {
     wait_acknowledged(cluster, workload, ROWS_BETWEEN_KILLS);
-    // Sometimes a node stands still meanwhile, a leader perhaps, and finds a changed world.
+    // The paused node, possibly the leader, resumes with a stale view of the cluster.
     let paused = (random.below(3) == 0).then(|| random.below(3));
     if let Some(node) = paused {
         cluster.pause(node);
     }
     let victims = match random.below(6) {
-        // The whole cluster at once: only what is on the disks survives.
+        // Killing every node leaves only the state on disk.
         0 => vec![0, 1, 2],
         1 | 2 => vec![random.below(3)],
         _ => vec![cluster.wait_leader()],
@@ -64,7 +64,7 @@ fn kill_some(cluster: &mut ProcessCluster, workload: &Workload, random: &mut Ran
     if let Some(node) = paused {
         cluster.resume(node);
     }
-    // Sometimes the next kill meets a node that is still catching up.
+    // Otherwise the next kill may hit a node that is still catching up.
     if random.below(3) > 0 {
         cluster.wait_all_ready();
     }
@@ -72,11 +72,11 @@ fn kill_some(cluster: &mut ProcessCluster, workload: &Workload, random: &mut Ran
 }
 
 #[test]
-fn nothing_acknowledged_is_lost_when_nodes_are_killed() {
+fn acknowledged_writes_survive_sigkill() {
     let kills: usize = std::env::var("WAL_KILLS").map_or(6, |kills| kills.parse().unwrap());
     let mut random = Random::new(seed());
-    // Small checkpoints: a restart then begins at a checkpoint record, not at the genesis.
-    // And a short log: a node that was away for long receives the whole database.
+    // Frequent checkpoints make a restart begin at a checkpoint record instead of the genesis
+    // entry. A short log forces a snapshot transfer to a node that was down for long.
     let flags = [
         "-raft-snap-wal-size",
         "131072",
@@ -101,33 +101,33 @@ fn nothing_acknowledged_is_lost_when_nodes_are_killed() {
     wait_acknowledged(&mut cluster, &workload, ROWS_BETWEEN_KILLS);
     let history = workload.stop();
     cluster.wait_all_ready();
-    let image = cluster.assert_identical();
-    let acknowledged = history.count(Fate::Acknowledged);
+    let snapshot = cluster.assert_identical();
+    let acknowledged = history.count(CommitStatus::Acknowledged);
     let found = rows(&cluster, random.below(3));
     let violations = checker::check(&history, &found);
     let broken = |kind: fn(&Violation) -> bool| violations.iter().filter(|it| kind(it)).count();
     let logs: String = (0..3).map(|node| cluster.log_text(node)).collect();
-    let images = logs.matches("receiving the database").count();
+    let snapshots = logs.matches("receiving snapshot from").count();
     println!(
-        "{kills} kills of {processes} processes, {images} whole databases sent: {acknowledged} rows \
-         acknowledged, {} refused, {} unknown; {} found, {} lost, {} invented, {} violations in \
-         all; images identical, {} bytes",
-        history.count(Fate::Refused),
-        history.count(Fate::Unknown),
+        "{kills} kills of {processes} processes, {snapshots} snapshots sent: {acknowledged} rows \
+         acknowledged, {} rejected, {} unknown; {} found, {} lost, {} invented, {} violations in \
+         total; databases identical, {} bytes",
+        history.count(CommitStatus::Rejected),
+        history.count(CommitStatus::Unknown),
         found.len(),
         broken(|it| matches!(it, Violation::Lost(_))),
-        broken(|it| matches!(it, Violation::Invented(_))),
+        broken(|it| matches!(it, Violation::Phantom(_))),
         violations.len(),
-        image.bytes.len()
+        snapshot.bytes.len()
     );
     assert_eq!(violations, []);
     let on_disk = cluster
-        .open(&image)
+        .open(&snapshot)
         .query_row("SELECT count(*) FROM item", [], |row| row.get(0));
     assert_eq!(
         on_disk,
         Ok(i64::try_from(found.len()).unwrap()),
-        "rows in the image"
+        "rows in the snapshot"
     );
     assert!(
         acknowledged >= kills * ROWS_BETWEEN_KILLS,
@@ -136,12 +136,13 @@ fn nothing_acknowledged_is_lost_when_nodes_are_killed() {
     cluster.assert_healthy_logs();
 }
 
-/// Enough for every writer to have been through several groups.
+/// Enough rows for every writer to take part in several batches.
 const ROWS_BETWEEN_KILLS: usize = 40;
 
-/// However short the log is to be kept: it is all that a start has of what came after the record.
+/// Entries after the checkpoint record must survive even with `-log-tail=0`, because startup has no
+/// other source for them.
 #[test]
-fn a_log_keeps_what_its_record_does_not_cover() {
+fn log_retains_entries_after_checkpoint_record() {
     const ROUNDS: i64 = 3;
     const ROWS: i64 = 6;
     let flags = [
@@ -153,18 +154,18 @@ fn a_log_keeps_what_its_record_does_not_cover() {
     let mut cluster = ProcessCluster::start(1, &Formation::Join, &flags);
     let address = cluster.address(0).to_owned();
     let execute = |cluster: &ProcessCluster, sql: &str| {
-        let answer = cluster.client().execute_sql(&address, sql);
-        let _ = answer.expect_success();
+        let response = cluster.client().execute_sql(&address, sql);
+        let _ = response.expect_success();
     };
     execute(&cluster, "CREATE TABLE t(v)");
     for round in 1..=ROUNDS {
         let snapshot = cluster.client().post(&address, "/snapshot", "", b"");
         assert_eq!(snapshot.unwrap().status, 200, "round {round}");
         for _ in 0..ROWS {
-            // A segment of the log and more.
+            // Each row is larger than one log segment.
             execute(&cluster, "INSERT INTO t VALUES(randomblob(1500000))");
         }
-        // Whoever wants to purge the log has purged it.
+        // Give any pending log purge time to run.
         std::thread::sleep(Duration::from_millis(500));
         cluster.kill(0);
         cluster.start_node(0);

@@ -1,14 +1,14 @@
-//! A leader that is paused while it works, and comes back when another one leads.
+//! Pauses a leader under load, and resumes it after another node has been elected.
 
 use std::time::Duration;
 
 use wal_tests::checker;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::seed::{Random, seed};
-use wal_tests::workload::{self, Fate, Workload};
+use wal_tests::workload::{self, CommitStatus, Workload};
 
 #[test]
-fn what_a_deposed_leader_had_in_flight_is_never_acknowledged_and_nowhere() {
+fn deposed_leader_never_acknowledges_lost_writes() {
     let mut random = Random::new(seed());
     let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
     let _ = cluster
@@ -18,8 +18,8 @@ fn what_a_deposed_leader_had_in_flight_is_never_acknowledged_and_nowhere() {
     let mut history = workload::History::default();
     for round in 0..2 {
         let old = cluster.wait_leader();
-        // All writers write to the leader, so that groups are in flight at any moment. They are
-        // patient: whatever they are told, they are told by the node after it came back.
+        // All writers use the leader, so batches are always in flight. Their timeout is long enough
+        // that every response comes from the old leader after it resumes.
         let only = [cluster.address(old).to_owned()];
         let workload = Workload::start(
             &format!("{round}"),
@@ -48,11 +48,11 @@ fn what_a_deposed_leader_had_in_flight_is_never_acknowledged_and_nowhere() {
             key: format!("round {round}"),
             payload: format!("by {new}"),
             request: format!("round {round}"),
-            fate: Fate::Acknowledged,
+            commit_status: CommitStatus::Acknowledged,
         });
     }
-    let image = cluster.assert_identical();
-    let database = cluster.open(&image);
+    let snapshot = cluster.assert_identical();
+    let database = cluster.open(&snapshot);
     checker::assert_kept(&history, &database);
     cluster.assert_healthy_logs();
 }

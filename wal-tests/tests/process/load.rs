@@ -1,4 +1,4 @@
-//! Loads into real processes: files of every kind, damaged ones, SQL, gzip, and what is refused.
+//! `/db/load` and `/boot` with valid and corrupt database files, SQL text and gzip.
 
 use std::io::Write;
 use std::path::Path;
@@ -27,15 +27,15 @@ fn load(cluster: &ProcessCluster, node: usize, body: &[u8]) -> Response {
 
 #[track_caller]
 fn assert_loaded(cluster: &ProcessCluster, body: &[u8]) {
-    let answer = load(cluster, 0, body);
-    assert_eq!((answer.status, answer.body.as_str()), (200, EMPTY));
+    let response = load(cluster, 0, body);
+    assert_eq!((response.status, response.body.as_str()), (200, EMPTY));
 }
 
-/// A file made by plain SQLite with these statements.
+/// Returns the bytes of a database file that plain SQLite creates from `statements`.
 fn file(dir: &Path, statements: &str) -> Vec<u8> {
     let path = dir.join("made.db");
     for suffix in ["", "-wal", "-shm", "-journal"] {
-        // Left from the file before, or not there.
+        // The file exists only if an earlier call left it behind.
         let _ = std::fs::remove_file(dir.join(format!("made.db{suffix}")));
     }
     let database = Connection::open(&path).unwrap();
@@ -56,28 +56,28 @@ const ROWS: &str = "CREATE TABLE t(id INTEGER PRIMARY KEY, v TEXT); CREATE INDEX
      DELETE FROM t WHERE id % 5 = 0;";
 
 #[test]
-fn every_page_size_journal_mode_and_auto_vacuum_is_taken() {
+fn load_accepts_every_page_size_and_mode() {
     let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     let dir = scratch::on_disk();
     let mut number = 0;
     for page_bytes in [512, 1024, 2048, 4096, 8192, 16384, 32768, 65536] {
         for (journal, vacuum) in [("DELETE", 0), ("WAL", 1), ("WAL", 2), ("DELETE", 1)] {
             number += 1;
-            let made = format!(
+            let source = format!(
                 "PRAGMA page_size = {page_bytes}; PRAGMA auto_vacuum = {vacuum}; \
                  PRAGMA journal_mode = {journal}; {ROWS} PRAGMA user_version = {number};"
             );
-            assert_loaded(&cluster, &file(dir.path(), &made));
-            // And the writer goes on with it, whatever it had in its cache.
+            assert_loaded(&cluster, &file(dir.path(), &source));
+            // The write connection must work on the loaded database despite its old page cache.
             let sql = "INSERT INTO t(v) VALUES('written after')";
             let _ = cluster
                 .client()
                 .execute_sql(cluster.address(0), sql)
                 .expect_success();
-            let image = cluster.assert_identical();
-            assert_eq!(image.page_bytes, 4096);
-            assert_eq!(image.bytes[18..20], [2, 2]);
-            let database = cluster.open(&image);
+            let snapshot = cluster.assert_identical();
+            assert_eq!(snapshot.page_bytes, 4096);
+            assert_eq!(snapshot.bytes[18..20], [2, 2]);
+            let database = cluster.open(&snapshot);
             let found: (i64, i64, i64) = database
                 .query_row(
                     "SELECT count(*), (SELECT user_version FROM pragma_user_version), \
@@ -98,8 +98,8 @@ fn every_page_size_journal_mode_and_auto_vacuum_is_taken() {
     cluster.assert_healthy_logs();
 }
 
-/// Names, values and objects that a dump can trip over.
-const NASTY: &str = r#"
+/// Names, values and schema objects that are hard to dump correctly.
+const EDGE_CASES: &str = r#"
     CREATE TABLE "a ""b"" 'c', d;" ("x ""y""" TEXT, 'z' BLOB, "select" REAL);
     INSERT INTO "a ""b"" 'c', d;" VALUES
         ('it''s', x'00ff10', 9e999), (char(0) || 'nul' || char(0), x'', -9e999),
@@ -132,7 +132,7 @@ const NASTY: &str = r#"
     ANALYZE;
 "#;
 
-/// Everything that can be asked of a database with the nasty content.
+/// Returns the schema and all rows of a database created from [`EDGE_CASES`].
 fn content(database: &Connection) -> Vec<String> {
     let queries = [
         "SELECT type || name || tbl_name || coalesce(sql, '') FROM sqlite_schema \
@@ -162,42 +162,42 @@ fn content(database: &Connection) -> Vec<String> {
 }
 
 #[test]
-fn a_dump_of_nasty_content_loads_as_what_it_was() {
+fn dump_of_edge_cases_round_trips() {
     let dir = scratch::on_disk();
-    let made = file(dir.path(), NASTY);
+    let source = file(dir.path(), EDGE_CASES);
     let original = Connection::open(dir.path().join("made.db")).unwrap();
     let first = ProcessCluster::start(1, &Formation::Join, &[]);
-    assert_loaded(&first, &made);
+    assert_loaded(&first, &source);
     let download = client().download(first.address(0), "/db/backup?fmt=sql");
     let dump = download.unwrap().bytes;
     assert!(!dump.windows(2).any(|two| two == b";;"));
     for flags in [&[][..], &["-fk"]] {
         let mut second = ProcessCluster::start(1, &Formation::Join, flags);
-        let answer = load(&second, 0, &dump);
-        assert_eq!(answer.status, 200);
+        let response = load(&second, 0, &dump);
+        assert_eq!(response.status, 200);
         assert!(
-            answer.body.starts_with("{\"results\":[{"),
+            response.body.starts_with("{\"results\":[{"),
             "{}",
-            answer.body
+            response.body
         );
-        assert!(!answer.body.contains("error"), "{}", answer.body);
-        let image = second.assert_identical();
-        assert_eq!(content(&second.open(&image)), content(&original));
-        // Foreign keys are as they were before.
+        assert!(!response.body.contains("error"), "{}", response.body);
+        let snapshot = second.assert_identical();
+        assert_eq!(content(&second.open(&snapshot)), content(&original));
+        // The dump does not change whether foreign keys are enforced.
         let orphan = "INSERT INTO child VALUES(99)";
         let outcome = second.client().execute_sql(second.address(0), orphan);
-        let refused = format!("{outcome:?}").contains("FOREIGN KEY constraint failed");
-        assert_eq!(refused, !flags.is_empty(), "{outcome:?}");
+        let rejected = format!("{outcome:?}").contains("FOREIGN KEY constraint failed");
+        assert_eq!(rejected, !flags.is_empty(), "{outcome:?}");
     }
 }
 
 #[test]
-fn sql_is_answered_as_one_statement_and_rolled_back_where_it_fails() {
+fn sql_load_returns_one_result_or_rolls_back() {
     let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     let body = |body: &str| {
-        let answer = load(&cluster, 0, body.as_bytes());
-        assert_eq!(answer.status, 200);
-        answer.body
+        let response = load(&cluster, 0, body.as_bytes());
+        assert_eq!(response.status, 200);
+        response.body
     };
     assert_eq!(body(""), EMPTY);
     let sql = "CREATE TABLE t(a UNIQUE); INSERT INTO t VALUES(1); INSERT INTO t VALUES(2);";
@@ -208,9 +208,9 @@ fn sql_is_answered_as_one_statement_and_rolled_back_where_it_fails() {
     assert_eq!(body(failing), missing);
     let failing = "BEGIN; INSERT INTO t VALUES(4); INSERT INTO nope2 VALUES(1); COMMIT;";
     assert_eq!(body(failing), missing);
-    let image = cluster.assert_identical();
+    let snapshot = cluster.assert_identical();
     let kept: String = cluster
-        .open(&image)
+        .open(&snapshot)
         .query_row("SELECT group_concat(a) FROM t", (), |row| row.get(0))
         .unwrap();
     assert_eq!(kept, "1,2");
@@ -220,29 +220,29 @@ fn sql_is_answered_as_one_statement_and_rolled_back_where_it_fails() {
 }
 
 #[test]
-fn a_loaded_file_begins_new_counters_and_a_compressed_one_is_the_same() {
+fn gzipped_file_loads_and_resets_counters() {
     let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     let dir = scratch::on_disk();
     let (address, client) = (cluster.address(0), client());
     let statements = json!(["CREATE TABLE t(a)", "INSERT INTO t VALUES(1), (2)"]);
     let _ = client.execute(address, &statements).expect_success();
-    let made = file(dir.path(), "CREATE TABLE u(a); INSERT INTO u VALUES(1);");
-    assert_loaded(&cluster, &gzip(&made));
+    let source = file(dir.path(), "CREATE TABLE u(a); INSERT INTO u VALUES(1);");
+    assert_loaded(&cluster, &gzip(&source));
     let nothing = client.execute(address, &json!(["DELETE FROM u WHERE a = 9"]));
-    // Counters of zero are left out.
+    // Counters that are zero are omitted.
     assert_eq!(nothing.expect_success().results, [json!({})]);
     let rows = client.query(address, "strong", "SELECT a FROM u").unwrap();
     assert_eq!(rows, [[json!(1)]]);
 }
 
-/// What must not have changed.
+/// Returns the database hash and data index, which a rejected load must not change.
 fn state(cluster: &mut ProcessCluster) -> (String, u64) {
-    let image = cluster.assert_identical();
-    (image.hash.clone(), image.data_index)
+    let snapshot = cluster.assert_identical();
+    (snapshot.hash.clone(), snapshot.data_index)
 }
 
 #[test]
-fn what_is_no_sound_database_changes_nothing_anywhere() {
+fn invalid_database_is_rejected_without_changes() {
     let mut random = Random::new(seed());
     let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
     let dir = scratch::on_disk();
@@ -254,8 +254,8 @@ fn what_is_no_sound_database_changes_nothing_anywhere() {
         ),
     );
     let before = state(&mut cluster);
-    let sound = file(dir.path(), &format!("{ROWS} PRAGMA user_version = 77;"));
-    let mut refused: Vec<(String, Vec<u8>)> = Vec::new();
+    let valid = file(dir.path(), &format!("{ROWS} PRAGMA user_version = 77;"));
+    let mut rejected: Vec<(String, Vec<u8>)> = Vec::new();
     for length in [
         16,
         99,
@@ -264,105 +264,108 @@ fn what_is_no_sound_database_changes_nothing_anywhere() {
         4095,
         4096,
         8192,
-        sound.len() - 4096,
-        sound.len() - 1,
+        valid.len() - 4096,
+        valid.len() - 1,
     ] {
-        refused.push((format!("cut to {length}"), sound[..length].to_vec()));
+        rejected.push((format!("truncated to {length}"), valid[..length].to_vec()));
     }
-    let mut longer = sound.clone();
+    let mut longer = valid.clone();
     longer.extend_from_slice(b"rest");
-    refused.push(("too long".to_owned(), longer));
-    refused.push(("zeros".to_owned(), vec![0; 4096]));
-    refused.push(("not UTF-8".to_owned(), b"SELECT '\xff\xfe'".to_vec()));
-    let mut broken = gzip(&sound);
+    rejected.push(("too long".to_owned(), longer));
+    rejected.push(("zeros".to_owned(), vec![0; 4096]));
+    rejected.push(("not UTF-8".to_owned(), b"SELECT '\xff\xfe'".to_vec()));
+    let mut broken = gzip(&valid);
     let length = broken.len();
     broken.truncate(length - 20);
-    refused.push(("cut gzip".to_owned(), broken));
-    for (what, body) in &refused {
+    rejected.push(("truncated gzip".to_owned(), broken));
+    for (what, body) in &rejected {
         let node = random.below(3);
-        let answer = load(&cluster, node, body);
-        assert_eq!(answer.status, 400, "{what}: {}", answer.body);
-        assert!(answer.body.len() > 20, "{what}: {}", answer.body);
+        let response = load(&cluster, node, body);
+        assert_eq!(response.status, 400, "{what}: {}", response.body);
+        assert!(response.body.len() > 20, "{what}: {}", response.body);
     }
     assert_eq!(state(&mut cluster), before);
     cluster.assert_healthy_logs();
 }
 
 #[test]
-fn a_flipped_bit_is_found_or_does_no_harm() {
+fn flipped_bit_is_detected_or_harmless() {
     let mut random = Random::new(seed());
     let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
     let dir = scratch::on_disk();
-    let sound = file(dir.path(), ROWS);
-    assert_loaded(&cluster, &sound);
+    let valid = file(dir.path(), ROWS);
+    assert_loaded(&cluster, &valid);
     let mut before = state(&mut cluster);
-    let (mut taken, mut damaged) = (0, 0);
+    let (mut accepted, mut corrupted) = (0, 0);
     for _ in 0..40 {
-        let mut body = sound.clone();
-        // Half of them in the headers of pages, where damage shows.
+        let mut body = valid.clone();
+        // Half of the flips hit page headers, where SQLite can detect the corruption.
         let at = if random.chance(50) {
             random.below(body.len() / 4096) * 4096 + random.below(100)
         } else {
             random.below(body.len())
         };
         body[at] ^= 1 << random.below(8);
-        let answer = load(&cluster, random.below(3), &body);
-        if answer.status == 200 && !answer.body.contains("\"error\"") {
-            // A bit of a value, of free space: a sound database all the same. Or there is a remark.
-            taken += 1;
-            if answer.body == EMPTY {
+        let response = load(&cluster, random.below(3), &body);
+        if response.status == 200 && !response.body.contains("\"error\"") {
+            // The flip hit a value or free space and left a valid database, or produced a remark.
+            accepted += 1;
+            if response.body == EMPTY {
                 cluster.assert_identical();
             } else {
                 let _ = cluster.wait_converged();
             }
-            assert_loaded(&cluster, &sound);
+            assert_loaded(&cluster, &valid);
             before = state(&mut cluster);
         } else {
-            damaged += 1;
+            corrupted += 1;
             assert_eq!(state(&mut cluster), before, "offset {at}");
-            let what = format!("offset {at}: {} {}", answer.status, answer.body);
+            let what = format!("offset {at}: {} {}", response.status, response.body);
             assert!(
-                answer.status == 400 || answer.body.contains("error"),
+                response.status == 400 || response.body.contains("error"),
                 "{what}"
             );
         }
     }
-    assert!(damaged > 0, "{taken} files were taken");
+    assert!(
+        corrupted > 0,
+        "{accepted} files were accepted and none rejected"
+    );
     cluster.assert_identical();
     cluster.assert_healthy_logs();
 }
 
 #[test]
-fn a_bomb_and_a_large_file_stop_at_the_limit() {
+fn gzip_bomb_and_large_file_hit_size_limit() {
     let flags = ["-max-transaction-bytes", "4194304"];
     let mut cluster = ProcessCluster::start(1, &Formation::Join, &flags);
     let dir = scratch::on_disk();
     assert_loaded(&cluster, &file(dir.path(), "CREATE TABLE mine(a)"));
     let before = state(&mut cluster);
-    // Several members are one file, and each of these is above the limit by itself.
+    // A gzip file may have several members. Each of these exceeds the limit on its own.
     let bomb = gzip(&vec![b' '; 8 << 20]).repeat(32);
     assert!(bomb.len() < 4 << 20);
     for body in [bomb, vec![b' '; 5 << 20]] {
-        let answer = load(&cluster, 0, &body);
-        assert_eq!(answer.status, 413, "{}", answer.body);
+        let response = load(&cluster, 0, &body);
+        assert_eq!(response.status, 413, "{}", response.body);
         assert!(
-            answer.body.contains("-max-transaction-bytes"),
+            response.body.contains("-max-transaction-bytes"),
             "{}",
-            answer.body
+            response.body
         );
     }
-    // Below the limit as a file, and above it as a transaction, whose frames have headers.
-    let made = file(
+    // The file is below the limit, but frame headers push the transaction above it.
+    let source = file(
         dir.path(),
         "CREATE TABLE t(a); INSERT INTO t VALUES(zeroblob(4176000));",
     );
-    assert!(made.len() <= 4 << 20, "{}", made.len());
-    let answer = load(&cluster, 0, &made);
-    assert_eq!(answer.status, 500, "{}", answer.body);
+    assert!(source.len() <= 4 << 20, "{}", source.len());
+    let response = load(&cluster, 0, &source);
+    assert_eq!(response.status, 500, "{}", response.body);
     assert!(
-        answer.body.contains("-max-transaction-bytes"),
+        response.body.contains("-max-transaction-bytes"),
         "{}",
-        answer.body
+        response.body
     );
     assert_eq!(state(&mut cluster), before);
     let sql = "INSERT INTO mine VALUES(1)";
@@ -374,14 +377,14 @@ fn a_bomb_and_a_large_file_stop_at_the_limit() {
 }
 
 #[test]
-fn boot_fills_a_node_that_is_alone_and_no_other() {
+fn boot_works_only_on_single_node() {
     let dir = scratch::on_disk();
-    let made = file(dir.path(), ROWS);
+    let source = file(dir.path(), ROWS);
     let boot = |cluster: &ProcessCluster, node: usize, body: &[u8]| {
-        let answer = client()
+        let response = client()
             .post(cluster.address(node), "/boot", "", body)
             .unwrap();
-        (answer.status, answer.body)
+        (response.status, response.body)
     };
     let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     let invalid = (400, "invalid SQLite data\n".to_owned());
@@ -391,25 +394,25 @@ fn boot_fills_a_node_that_is_alone_and_no_other() {
         (503, "EOF\n".to_owned())
     );
     assert_eq!(boot(&cluster, 0, b""), (503, "EOF\n".to_owned()));
-    assert_eq!(boot(&cluster, 0, &made[..5000]).0, 400);
-    assert_eq!(boot(&cluster, 0, &made), (200, String::new()));
-    let image = cluster.assert_identical();
+    assert_eq!(boot(&cluster, 0, &source[..5000]).0, 400);
+    assert_eq!(boot(&cluster, 0, &source), (200, String::new()));
+    let snapshot = cluster.assert_identical();
     let count = |row: &rusqlite::Row<'_>| row.get::<_, i64>(0);
     let rows = cluster
-        .open(&image)
+        .open(&snapshot)
         .query_row("SELECT count(*) FROM t", (), count);
     assert_eq!(rows, Ok(400));
 
     let mut three = ProcessCluster::start(3, &Formation::Expect, &[]);
     let leader = three.wait_leader();
     let several = (503, "not single-node\n".to_owned());
-    assert_eq!(boot(&three, leader, &made), several);
+    assert_eq!(boot(&three, leader, &source), several);
     let follower = (503, "not leader\n".to_owned());
-    assert_eq!(boot(&three, (leader + 1) % 3, &made), follower);
+    assert_eq!(boot(&three, (leader + 1) % 3, &source), follower);
 }
 
 #[test]
-fn a_snapshot_is_taken_once_and_a_reap_counts_the_wal() {
+fn snapshot_purges_log_and_reap_reports_counts() {
     let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
     let client = client();
     let statements = json!(["CREATE TABLE t(a)", "INSERT INTO t VALUES(1)"]);
@@ -418,8 +421,8 @@ fn a_snapshot_is_taken_once_and_a_reap_counts_the_wal() {
         .expect_success();
     cluster.wait_converged();
     let post = |cluster: &ProcessCluster, node: usize, path: &str| {
-        let answer = client.post(cluster.address(node), path, "", b"").unwrap();
-        (answer.status, answer.body)
+        let response = client.post(cluster.address(node), path, "", b"").unwrap();
+        (response.status, response.body)
     };
     for node in 0..3 {
         assert_eq!(post(&cluster, node, "/snapshot").0, 200, "node {node}");
@@ -433,11 +436,11 @@ fn a_snapshot_is_taken_once_and_a_reap_counts_the_wal() {
             &status["wallaby"]["purged_index"],
             &status["wallaby"]["data_index"],
         );
-        assert_eq!(purged, data, "nothing of the log is kept");
+        assert_eq!(purged, data, "the whole log must be purged");
     }
     let nothing = "{\"snapshots_reaped\":0,\"wals_checkpointed\":0}\n";
     assert_eq!(post(&cluster, 0, "/reap"), (200, nothing.to_owned()));
-    // A node that was away gets the whole database, for the log of the others is gone.
+    // A node that was down receives a snapshot, because the leader has purged its log.
     let leader = cluster.wait_leader();
     let away = (leader + 1) % 3;
     cluster.kill(away);

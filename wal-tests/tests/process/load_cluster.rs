@@ -1,7 +1,8 @@
-//! Loads into clusters: through a follower, under the eyes of readers, and while nodes die.
+//! Loads into a cluster: through a follower, with concurrent readers, and while the leader is
+//! killed.
 //!
-//! `WAL_ATTEMPTS=30 cargo test --test process load_cluster` tries more moments than the few of
-//! the default.
+//! `WAL_ATTEMPTS=30 cargo test --test process load_cluster` sets the number of kill points (default
+//! 4).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use wal_tests::marked;
 use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
 
-/// Small parts, so that there are many moments between them.
+/// Small chunks provide many points at which to interrupt a load.
 const FLAGS: [&str; 8] = [
     "-entry-bytes",
     "131072",
@@ -23,30 +24,30 @@ const FLAGS: [&str; 8] = [
     "1048576",
     "-raft-snap-wal-size",
     "1048576",
-    // A busy machine may not run a node for a while.
+    // A busy machine may not schedule a node for a while.
     "-raft-election-timeout",
     "1s",
 ];
 
-/// What a reader sees: the marks and the numbers of rows of both tables.
-const LOOK: &str = "SELECT count(*), min(mark), max(mark), (SELECT count(*) FROM b), \
+/// Selects the row count and the range of marks of both tables.
+const MARKS_QUERY: &str = "SELECT count(*), min(mark), max(mark), (SELECT count(*) FROM b), \
      (SELECT min(mark) FROM b), (SELECT max(mark) FROM b) FROM a";
 
-/// The mark that a node sees, which must be the same in all rows.
+/// Returns the mark that a node reads, and asserts that all rows have the same one.
 fn mark(client: &Client, address: &str, level: &str, rows: u64) -> Result<u64, String> {
-    let seen = client.query(address, level, LOOK)?;
+    let seen = client.query(address, level, MARKS_QUERY)?;
     let row: Vec<u64> = seen[0].iter().map(|cell| cell.as_u64().unwrap()).collect();
     let mark = row[1];
     assert_eq!(
         row,
         [rows, mark, mark, rows, mark, mark],
-        "a mix of two databases"
+        "the read saw a mix of two databases"
     );
     Ok(mark)
 }
 
 #[test]
-fn a_load_through_a_follower_is_seen_whole_or_not_at_all_on_every_node() {
+fn load_through_follower_is_atomic_on_every_node() {
     const ROWS: u64 = 500;
     let dir = scratch::on_disk();
     let mut cluster = ProcessCluster::start(3, &Formation::Expect, &FLAGS);
@@ -55,9 +56,9 @@ fn a_load_through_a_follower_is_seen_whole_or_not_at_all_on_every_node() {
     let files = [1, 2, 3].map(|mark| marked::file(dir.path(), mark, ROWS));
     let load = |node: usize, body: &[u8]| {
         let address = cluster.address(node);
-        let answer = client.post(address, "/db/load", "", body).unwrap();
+        let response = client.post(address, "/db/load", "", body).unwrap();
         assert_eq!(
-            (answer.status, answer.body.as_str()),
+            (response.status, response.body.as_str()),
             (200, "{\"results\":[]}")
         );
     };
@@ -71,13 +72,14 @@ fn a_load_through_a_follower_is_seen_whole_or_not_at_all_on_every_node() {
                 let (mut seen, mut last) = (BTreeSet::new(), 0);
                 let mut is_last = false;
                 while !is_last {
-                    // Before the read: the last one begins when every node has the last load.
+                    // Check before reading, so the final read starts after all nodes have
+                    // converged.
                     is_last = stop.load(Ordering::Relaxed);
                     // A follower may still be waiting for its first database.
                     let Ok(mark) = mark(&client, &address, "none", ROWS) else {
                         continue;
                     };
-                    assert!(mark >= last, "back from {last} to {mark}");
+                    assert!(mark >= last, "the mark went back from {last} to {mark}");
                     last = mark;
                     seen.insert(mark);
                 }
@@ -91,13 +93,16 @@ fn a_load_through_a_follower_is_seen_whole_or_not_at_all_on_every_node() {
         let expected = round as u64 + 1;
         for node in 0..3 {
             let found = mark(&client, cluster.address(node), "linearizable", ROWS);
-            assert_eq!(found, Ok(expected), "acknowledged, asked on node {node}");
+            assert_eq!(found, Ok(expected), "stale read on node {node}");
         }
     }
     cluster.wait_converged();
     stop.store(true, Ordering::Relaxed);
     for reader in readers {
-        assert!(reader.join().unwrap().contains(&3), "the last one was seen");
+        assert!(
+            reader.join().unwrap().contains(&3),
+            "the last load was not seen"
+        );
     }
     cluster.assert_identical();
     cluster.assert_healthy_logs();
@@ -113,7 +118,7 @@ fn last_index(cluster: &ProcessCluster, node: usize) -> u64 {
 }
 
 #[test]
-fn a_load_survives_the_death_of_the_leader_whole_or_not_at_all() {
+fn load_is_atomic_when_leader_is_killed() {
     const ROWS: u64 = 600;
     let attempts = std::env::var("WAL_ATTEMPTS").map_or(4, |attempts| attempts.parse().unwrap());
     let mut random = Random::new(seed());
@@ -122,17 +127,17 @@ fn a_load_survives_the_death_of_the_leader_whole_or_not_at_all() {
     let client = Client::new(Duration::from_secs(60));
     let first = marked::file(dir.path(), 0, ROWS);
     let leader = cluster.wait_leader();
-    let answer = client
+    let response = client
         .post(cluster.address(leader), "/db/load", "", &first)
         .unwrap();
-    assert_eq!(answer.status, 200, "{}", answer.body);
+    assert_eq!(response.status, 200, "{}", response.body);
     let (mut now, mut replaced) = (0, 0);
     for attempt in 1..=attempts {
         let leader = cluster.wait_leader();
         let body = marked::file(dir.path(), attempt, ROWS);
-        let parts = body.len() as u64 / (128 << 10);
+        let chunks = body.len() as u64 / (128 << 10);
         let begin = last_index(&cluster, leader);
-        // Through a follower in one of two cases, which then has to say what it knows.
+        // Half of the loads go through a follower, which must then report the outcome.
         let through = if random.chance(50) {
             leader
         } else {
@@ -142,15 +147,15 @@ fn a_load_survives_the_death_of_the_leader_whole_or_not_at_all() {
             let (client, address) = (client.clone(), cluster.address(through).to_owned());
             std::thread::spawn(move || client.post(&address, "/db/load?timeout=20s", "", &body))
         };
-        // From the time of the check to the time after the last part.
-        let upto = begin + random.number_below(parts + parts / 2);
+        // The kill point ranges from the validation of the file to after the last chunk.
+        let upto = begin + random.number_below(chunks + chunks / 2);
         let deadline = Instant::now() + Duration::from_secs(60);
         while last_index(&cluster, leader) < upto && !loading.is_finished() {
-            assert!(Instant::now() < deadline, "entry {upto} does not appear");
+            assert!(Instant::now() < deadline, "no entry {upto}");
             std::thread::sleep(Duration::from_millis(1));
         }
         cluster.kill(leader);
-        let answer = loading.join().unwrap();
+        let response = loading.join().unwrap();
         cluster.start_node(leader);
         cluster.wait_all_ready();
         cluster.wait_leader();
@@ -158,17 +163,17 @@ fn a_load_survives_the_death_of_the_leader_whole_or_not_at_all() {
         let found = mark(&client, cluster.address(through), level, ROWS).unwrap();
         assert!(
             found == attempt || found == now,
-            "{found} after {now} and {attempt}"
+            "found mark {found}, expected {now} or {attempt}"
         );
-        match answer {
-            Ok(answer) if answer.status == 200 => {
-                assert_eq!(found, attempt, "it was acknowledged: {}", answer.body);
+        match response {
+            Ok(response) if response.status == 200 => {
+                assert_eq!(found, attempt, "acknowledged but lost: {}", response.body);
             }
-            Ok(answer) if answer.status == 503 => {
-                assert_eq!(found, now, "it was refused: {}", answer.body);
+            Ok(response) if response.status == 503 => {
+                assert_eq!(found, now, "a rejected load took effect: {}", response.body);
             }
-            // Unknown, or the connection broke: either will do.
-            Ok(answer) => assert_eq!(answer.status, 409, "{}", answer.body),
+            // The outcome is unknown or the connection broke, so either database is acceptable.
+            Ok(response) => assert_eq!(response.status, 409, "{}", response.body),
             Err(_) => {}
         }
         replaced += u64::from(found == attempt);

@@ -1,4 +1,4 @@
-//! A node whose log cannot be written, or that nobody reads, starts, serves and stops all the same.
+//! Log output. A node must start, serve and stop even if its log is unwritable or never read.
 
 use std::fs::{File, OpenOptions, remove_file};
 use std::io::{ErrorKind, Write};
@@ -9,8 +9,8 @@ use rustix::fs::{CWD, Mode, mkfifoat};
 use serde_json::{Value, json};
 use wal_tests::cluster::{Formation, ProcessCluster};
 
-/// Starts a node that logs to what `make` puts in the place of its log, and uses it. What `make`
-/// returns is dropped once the node runs.
+/// Starts a node whose log file is whatever `make` creates at that path, and runs requests against
+/// it. The result of `make` is dropped once the node has started.
 #[track_caller]
 fn assert_serves_without_log<T>(make: impl FnOnce(&Path) -> T) {
     let flags = ["-log-level", "debug"];
@@ -18,7 +18,7 @@ fn assert_serves_without_log<T>(make: impl FnOnce(&Path) -> T) {
     let log = cluster.log_file(0).to_owned();
     let made = make(&log);
     cluster.start_node(0);
-    // Nobody may try to read it: that would never end.
+    // Unlink the file so that the harness cannot read it, which would block forever.
     remove_file(log).unwrap();
     drop(made);
     cluster.wait_ready(0);
@@ -34,7 +34,7 @@ fn assert_serves_without_log<T>(make: impl FnOnce(&Path) -> T) {
     assert!(cluster.stop(0).success());
 }
 
-/// Makes a pipe, and opens both of its ends.
+/// Creates a FIFO and opens it for both reading and writing.
 fn pipe(path: &Path) -> File {
     mkfifoat(CWD, path, Mode::RUSR | Mode::WUSR).unwrap();
     let mut both = OpenOptions::new();
@@ -43,12 +43,12 @@ fn pipe(path: &Path) -> File {
 }
 
 #[test]
-fn a_node_outlives_the_reader_of_its_log() {
+fn node_survives_closed_log_pipe() {
     assert_serves_without_log(pipe);
 }
 
 #[test]
-fn a_node_does_not_wait_for_the_reader_of_its_log() {
+fn node_does_not_block_on_full_log_pipe() {
     let mut stuck = None;
     assert_serves_without_log(|path| {
         let mut pipe = pipe(path);
@@ -64,12 +64,12 @@ fn a_node_does_not_wait_for_the_reader_of_its_log() {
 }
 
 #[test]
-fn a_node_outlives_a_full_disk_under_its_log() {
+fn node_survives_full_log_disk() {
     assert_serves_without_log(|path| symlink("/dev/full", path).unwrap());
 }
 
 #[test]
-fn slow_calls_are_logged_as_json_and_without_their_parameters() {
+fn slow_request_log_is_json_without_parameters() {
     let flags = ["-log-format", "json", "-log-slow", "20ms"];
     let mut cluster = ProcessCluster::start(1, &Formation::Join, &flags);
     let slow = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 300000)\n\
@@ -77,13 +77,13 @@ fn slow_calls_are_logged_as_json_and_without_their_parameters() {
     for (sql, parameter) in [("SELECT ?", "quick"), (slow, "secret")] {
         let body = json!([[sql, parameter]]).to_string();
         let client = cluster.client();
-        let answer = client.post(
+        let response = client.post(
             cluster.address(0),
             "/db/query",
             "application/json",
             body.as_bytes(),
         );
-        assert!(answer.unwrap().body.contains(parameter));
+        assert!(response.unwrap().body.contains(parameter));
     }
     cluster.wait_log(0, "WITH n(i)");
     assert!(cluster.stop(0).success());
@@ -91,14 +91,14 @@ fn slow_calls_are_logged_as_json_and_without_their_parameters() {
     assert!(!log.contains("secret") && !log.contains("quick"), "{log}");
     let lines = log.lines().map(serde_json::from_str::<Value>);
     let lines: Vec<Value> = lines.collect::<Result<_, _>>().expect("each line is JSON");
-    // On a busy machine the first one is slow too.
-    let call = lines.iter().rfind(|line| line["message"] == "a slow call");
-    let call = call.unwrap_or_else(|| panic!("{log}"));
+    // Take the last match: on a busy machine the first request may be slow too.
+    let record = lines.iter().rfind(|line| line["message"] == "slow request");
+    let record = record.unwrap_or_else(|| panic!("{log}"));
     assert_eq!(
-        (&call["rows"], &call["outcome"]),
-        (&json!(2), &json!("answered"))
+        (&record["rows"], &record["outcome"]),
+        (&json!(2), &json!("ok"))
     );
-    assert!(call["milliseconds"].as_u64() >= Some(20), "{call}");
-    let sql = call["sql"].as_str().unwrap();
+    assert!(record["milliseconds"].as_u64() >= Some(20), "{record}");
+    let sql = record["sql"].as_str().unwrap();
     assert!(sql.starts_with("WITH n(i)") && !sql.contains('\n'), "{sql}");
 }

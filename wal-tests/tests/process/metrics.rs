@@ -1,4 +1,4 @@
-//! What Prometheus is told, and what it makes of it with the rules that we publish.
+//! The `/metrics` endpoint, and the published alerting rules evaluated by a real Prometheus.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -9,12 +9,12 @@ use rusqlite::Connection;
 use serde_json::{Value, json};
 use wal_tests::client::Client;
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::installed::{NO_PROXIES, Setup};
 use wal_tests::ports;
+use wal_tests::third_party::{NO_PROXIES, Setup};
 
 use super::disk_full::Disk;
 
-/// The value of the first line that begins so.
+/// Returns the value of the first line that starts with `name`.
 fn value(metrics: &str, name: &str) -> f64 {
     let line = metrics.lines().find(|line| line.starts_with(name));
     let line = line.unwrap_or_else(|| panic!("no {name} in\n{metrics}"));
@@ -22,7 +22,7 @@ fn value(metrics: &str, name: &str) -> f64 {
 }
 
 #[test]
-fn metrics_agree_with_the_counters_and_the_members() {
+fn metrics_match_counters_and_membership() {
     let mut cluster = ProcessCluster::start(3, &Formation::Join, &[]);
     let leader = cluster.wait_leader();
     let address = cluster.address(leader).to_owned();
@@ -36,7 +36,7 @@ fn metrics_agree_with_the_counters_and_the_members() {
             .expect_success();
     }
     let _ = cluster.wait_converged();
-    cluster.wait("the leader to hear that all are equal", |_| {
+    cluster.wait("the leader to report all members as equal", |_| {
         let metrics = client.get(&address, "/metrics").unwrap().body;
         let equal = "wallaby_member_equal{member=\"node";
         let equal = metrics
@@ -52,9 +52,9 @@ fn metrics_agree_with_the_counters_and_the_members() {
         json!(joins.as_f64())
     );
     assert!(value(&metrics, "wallaby_group_requests_sum ") >= 6.0);
-    let answered =
+    let request_count =
         "wallaby_http_request_duration_seconds_count{route=\"/db/execute\",status=\"200\"}";
-    assert!(value(&metrics, answered) >= 6.0);
+    assert!(value(&metrics, request_count) >= 6.0);
     for (name, expected) in [("is_leader", 1.0), ("has_leader", 1.0)] {
         assert_eq!(value(&metrics, &format!("wallaby_raft_{name} ")), expected);
     }
@@ -62,7 +62,8 @@ fn metrics_agree_with_the_counters_and_the_members() {
     assert!(value(&metrics, "wallaby_process_resident_memory_bytes ") > 1e6);
 }
 
-/// A Prometheus that scrapes a cluster and judges the published rules, with shorter times.
+/// A Prometheus server that scrapes a cluster and evaluates the published rules, with shortened
+/// durations.
 struct Prometheus {
     process: Child,
     address: String,
@@ -107,11 +108,11 @@ impl Prometheus {
         Self { process, address }
     }
 
-    /// The names of the alerts that fire, each followed by its check and member if it has them.
+    /// Returns the firing alerts, each as its name followed by any `check` and `member` labels.
     fn firing(&self) -> Result<BTreeSet<String>, String> {
         let client = Client::new(Duration::from_secs(5));
-        let answer = client.json(&self.address, "/api/v1/alerts")?;
-        let alerts = answer["data"]["alerts"].as_array().cloned();
+        let response = client.json(&self.address, "/api/v1/alerts")?;
+        let alerts = response["data"]["alerts"].as_array().cloned();
         let fires = |alert: &Value| alert["state"] == "firing";
         let name = |alert: &Value| {
             let labels = ["alertname", "check", "member"].map(|it| alert["labels"][it].as_str());
@@ -125,14 +126,14 @@ impl Prometheus {
             .collect())
     }
 
-    /// Whether it has scraped all nodes.
-    fn sees(&self, nodes: usize) -> Result<(), String> {
+    /// Succeeds once Prometheus reports `nodes` targets as up.
+    fn has_scraped(&self, nodes: usize) -> Result<(), String> {
         let client = Client::new(Duration::from_secs(5));
-        let answer = client.json(&self.address, "/api/v1/query?query=sum(up)")?;
-        let up = &answer["data"]["result"][0]["value"][1];
+        let response = client.json(&self.address, "/api/v1/query?query=sum(up)")?;
+        let up = &response["data"]["result"][0]["value"][1];
         (up.as_str() == Some(&nodes.to_string()))
             .then_some(())
-            .ok_or(answer.to_string())
+            .ok_or(response.to_string())
     }
 }
 
@@ -143,11 +144,11 @@ impl Drop for Prometheus {
     }
 }
 
-/// In place of minutes.
+/// Replaces the `for` duration of every rule, which is up to ten minutes in production.
 const FOR: &str = "8s";
 
 #[test]
-fn the_right_alert_fires_and_none_while_a_healthy_cluster_is_restarted() {
+fn alerts_fire_on_faults_but_not_on_restarts() {
     let setup = Setup::new("prometheus");
     if !setup.has(&[&["prometheus", "--version"]]) {
         return;
@@ -166,13 +167,17 @@ fn the_right_alert_fires_and_none_while_a_healthy_cluster_is_restarted() {
         .execute_sql(cluster.address(0), "CREATE TABLE t(v)")
         .expect_success();
     let prometheus = Prometheus::start(&setup.path(""), &cluster.addresses());
-    cluster.wait("Prometheus to see the nodes", |_| prometheus.sees(3));
+    cluster.wait("Prometheus to scrape the nodes", |_| {
+        prometheus.has_scraped(3)
+    });
     for node in 0..3 {
         assert!(cluster.stop(node).success());
         cluster.start_node(node);
         cluster.wait_ready(node);
     }
-    cluster.wait("Prometheus to see them again", |_| prometheus.sees(3));
+    cluster.wait("Prometheus to scrape the restarted nodes", |_| {
+        prometheus.has_scraped(3)
+    });
     assert_eq!(
         prometheus.firing(),
         Ok(BTreeSet::new()),
@@ -199,11 +204,11 @@ fn the_right_alert_fires_and_none_while_a_healthy_cluster_is_restarted() {
     }
     fires(&mut cluster, "WallabyHealthWarning checkpoint node1");
     drop(reader);
-    cluster.wait("the small disk to be short", |cluster| {
+    cluster.wait("low disk space on the small disk", |cluster| {
         drop(cluster.client().execute_sql(cluster.address(0), insert));
         let status = cluster
             .client()
-            .json(cluster.address(2), "/status?key=wallaby.shortage")?;
+            .json(cluster.address(2), "/status?key=wallaby.low_disk_space")?;
         status.is_string().then_some(()).ok_or(status.to_string())
     });
     fires(&mut cluster, "WallabyHealthCritical disk_space node3");

@@ -1,5 +1,5 @@
-//! What an OpenTelemetry collector is sent: by one that is made of published parts, see
-//! `wal-tests/clients/otlp`.
+//! OTLP export of traces and metrics, tested against the collector in `wal-tests/clients/otlp`,
+//! which is built from the official OpenTelemetry packages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, OpenOptions};
@@ -8,25 +8,25 @@ use std::process::{Child, Command};
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
-use wal_tests::certificates::{Authority, Files};
+use wal_tests::certificates::{CertificateAuthority, Files};
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::installed::{Setup, sources};
 use wal_tests::ports;
+use wal_tests::third_party::{Setup, sources};
 
-/// A collector that can be started again at the same place.
+/// A collector process that can be restarted on the same port.
 struct Collector {
     python: PathBuf,
-    told: PathBuf,
+    received: PathBuf,
     port: String,
     process: Option<Child>,
 }
 
 impl Collector {
-    /// `None`: the test is skipped.
+    /// Returns `None` if the test must be skipped.
     fn prepare(setup: &Setup) -> Option<Self> {
         Some(Self {
             python: setup.python(&sources("otlp").join("requirements.txt"))?,
-            told: setup.path("told"),
+            received: setup.path("received"),
             port: ports::reserve(1)[0].to_string(),
             process: None,
         })
@@ -36,17 +36,21 @@ impl Collector {
         format!("localhost:{}", self.port)
     }
 
-    /// Starts one that takes `services`, over TLS if there are files for it.
+    /// Starts the collector with the given `services`, over TLS if `files` is set.
     fn start(&mut self, services: &str, files: Option<&Files>) {
-        let mut told = OpenOptions::new();
-        let told = told.create(true).append(true).open(&self.told).unwrap();
+        let mut received = OpenOptions::new();
+        let received = received
+            .create(true)
+            .append(true)
+            .open(&self.received)
+            .unwrap();
         let mut command = Command::new(&self.python);
         command.arg(sources("otlp").join("collector.py"));
         command.args([&self.port, services]);
         if let Some(files) = files {
             command.args([&files.certificate, &files.key, &files.authority]);
         }
-        self.process = Some(command.stdout(told).spawn().unwrap());
+        self.process = Some(command.stdout(received).spawn().unwrap());
     }
 
     fn stop(&mut self) {
@@ -56,13 +60,13 @@ impl Collector {
         }
     }
 
-    /// All that it was told, of spans or of metrics.
-    fn told(&self, what: &str) -> Vec<Value> {
-        let told = File::open(&self.told).and_then(std::io::read_to_string);
-        let told = told.unwrap_or_default();
-        // The last line may be on its way.
-        let whole = told.rsplit_once('\n').map_or("", |(whole, _)| whole);
-        // There are many of the others.
+    /// Returns all received records of one kind: `span` or `metric`.
+    fn received(&self, what: &str) -> Vec<Value> {
+        let received = File::open(&self.received).and_then(std::io::read_to_string);
+        let received = received.unwrap_or_default();
+        // The last line may be incomplete.
+        let whole = received.rsplit_once('\n').map_or("", |(whole, _)| whole);
+        // Filter before parsing, because there are many records of the other kind.
         let begin = format!("{{\"what\": \"{what}\"");
         let lines = whole.lines().filter(|line| line.starts_with(&begin));
         lines
@@ -71,7 +75,7 @@ impl Collector {
     }
 
     fn spans(&self, trace: &Value) -> Vec<Value> {
-        let mut spans = self.told("span");
+        let mut spans = self.received("span");
         spans.retain(|span| span["traceId"] == *trace);
         spans
     }
@@ -83,22 +87,24 @@ impl Drop for Collector {
     }
 }
 
-/// Has a node run a statement for a client that traces it, or does not.
+/// Executes a statement with a `traceparent` header, sampled or not.
 fn write(address: &str, sql: &str, trace: &str, is_sampled: bool) {
     let flags = u8::from(is_sampled);
     let request = ureq::post(format!("http://{address}/db/execute"))
         .header("Content-Type", "application/json")
         .header("traceparent", format!("00-{trace}-{PARENT}-0{flags}"));
-    let mut answer = request.send(json!([sql]).to_string()).unwrap();
-    let answer = answer.body_mut().read_to_string().unwrap();
-    assert!(!answer.contains("error"), "{answer}");
+    let mut response = request.send(json!([sql]).to_string()).unwrap();
+    let response = response.body_mut().read_to_string().unwrap();
+    assert!(!response.contains("error"), "{response}");
 }
 
-fn node_of(told: &Value) -> &str {
-    told["resource"]["service.instance.id"].as_str().unwrap()
+fn node_of(received: &Value) -> &str {
+    received["resource"]["service.instance.id"]
+        .as_str()
+        .unwrap()
 }
 
-/// What each span is, and on which node.
+/// Returns the name and node of each span.
 fn stages(spans: &[Value]) -> BTreeSet<(&str, &str)> {
     let stages = spans
         .iter()
@@ -106,7 +112,7 @@ fn stages(spans: &[Value]) -> BTreeSet<(&str, &str)> {
     stages.collect()
 }
 
-/// Follows a write from the call of its client to the pages of each node.
+/// Asserts that a write is traced from the HTTP request to its application on every node.
 #[track_caller]
 fn assert_traced(cluster: &mut ProcessCluster, collector: &Collector, node: usize, trace: &str) {
     let name = |node: usize| format!("node{}", node + 1);
@@ -116,19 +122,19 @@ fn assert_traced(cluster: &mut ProcessCluster, collector: &Collector, node: usiz
         trace,
         true,
     );
-    let call = cluster.wait("the span of the call", |_| {
+    let request_span = cluster.wait("the request span", |_| {
         let spans = collector.spans(&json!(trace));
         spans.into_iter().next().ok_or("none".to_owned())
     });
-    assert_eq!(call["parentSpanId"], PARENT);
-    assert_eq!(call["name"], "POST /db/execute");
-    assert_eq!(call["kind"], "SPAN_KIND_SERVER");
-    assert_eq!(call["attributes"]["http.response.status_code"], 200);
-    assert_eq!(node_of(&call), name(node));
-    let [link] = &call["links"].as_array().unwrap()[..] else {
-        panic!("one group is linked: {call}");
+    assert_eq!(request_span["parentSpanId"], PARENT);
+    assert_eq!(request_span["name"], "POST /db/execute");
+    assert_eq!(request_span["kind"], "SPAN_KIND_SERVER");
+    assert_eq!(request_span["attributes"]["http.response.status_code"], 200);
+    assert_eq!(node_of(&request_span), name(node));
+    let [link] = &request_span["links"].as_array().unwrap()[..] else {
+        panic!("expected a link to exactly one batch: {request_span}");
     };
-    let (group, expected) = cluster.wait("the spans of the group", |_| {
+    let (batch, expected) = cluster.wait("the spans of the batch", |_| {
         let spans = collector.spans(&link[0]);
         let of_leader = spans.iter().find(|span| span["name"] == "group");
         let leader = of_leader.map(node_of).ok_or(format!("{spans:?}"))?;
@@ -144,11 +150,11 @@ fn assert_traced(cluster: &mut ProcessCluster, collector: &Collector, node: usiz
             .then(|| (spans.clone(), count))
             .ok_or(format!("{spans:?}"))
     });
-    // A collector that answers late is sent the same again.
-    let ids: BTreeSet<_> = group.iter().map(|span| span["spanId"].as_str()).collect();
-    assert_eq!(ids.len(), expected, "{group:?}");
+    // Deduplicate: a node resends spans if the collector responds late.
+    let ids: BTreeSet<_> = batch.iter().map(|span| span["spanId"].as_str()).collect();
+    assert_eq!(ids.len(), expected, "{batch:?}");
     let time = |span: &Value, which: &str| span[which].as_str().unwrap().parse::<u64>().unwrap();
-    for span in &group {
+    for span in &batch {
         let (id, parent) = match span["name"].as_str() {
             Some("group") => (&link[1], &json!("")),
             _ => (&span["spanId"], &link[1]),
@@ -159,7 +165,7 @@ fn assert_traced(cluster: &mut ProcessCluster, collector: &Collector, node: usiz
 }
 
 #[test]
-fn a_write_is_traced_from_its_call_to_the_pages_of_every_node() {
+fn write_is_traced_across_all_nodes() {
     let setup = Setup::new("opentelemetry");
     let Some(mut collector) = Collector::prepare(&setup) else {
         return;
@@ -172,7 +178,7 @@ fn a_write_is_traced_from_its_call_to_the_pages_of_every_node() {
         "-otlp-insecure",
         "-otlp-interval",
         "3s",
-        // The leader stays, however busy the machine is.
+        // Keeps the leader stable on a busy machine.
         "-raft-election-timeout",
         "5s",
     ];
@@ -184,30 +190,30 @@ fn a_write_is_traced_from_its_call_to_the_pages_of_every_node() {
         UNSAMPLED,
         false,
     );
-    // The leader itself, and one that hands it on.
+    // Write through the leader, then through a follower that forwards the request.
     for (node, trace) in [(leader, TRACES[0]), ((leader + 1) % 3, TRACES[1])] {
         assert_traced(&mut cluster, &collector, node, trace);
     }
     assert_eq!(collector.spans(&json!(UNSAMPLED)), Vec::<Value>::new());
-    // Others are traced without their clients' wish, and few of them.
+    // Nodes also sample a few of the requests that have no `traceparent` header.
     let client = cluster.client().clone();
     for _ in 0..20 {
         let _ = client
             .execute_sql(cluster.address(leader), "INSERT INTO t VALUES(2)")
             .expect_success();
     }
-    cluster.wait("a trace of its own", |_| {
-        let spans = collector.told("span");
+    cluster.wait("a trace sampled by the node", |_| {
+        let spans = collector.received("span");
         let mut own = spans
             .iter()
             .filter(|span| span["kind"] == "SPAN_KIND_SERVER" && span["parentSpanId"] == "");
         own.next().map(drop).ok_or(format!("{} spans", spans.len()))
     });
-    metrics_are_those_of_prometheus(&mut cluster, &collector);
+    assert_metrics_match_prometheus(&mut cluster, &collector);
 }
 
 #[track_caller]
-fn metrics_are_those_of_prometheus(cluster: &mut ProcessCluster, collector: &Collector) {
+fn assert_metrics_match_prometheus(cluster: &mut ProcessCluster, collector: &Collector) {
     for node in 0..3 {
         let shown = cluster
             .client()
@@ -230,11 +236,11 @@ fn metrics_are_those_of_prometheus(cluster: &mut ProcessCluster, collector: &Col
         assert!(expected.len() > 50, "{shown}");
         let name = format!("node{}", node + 1);
         cluster.wait("all metrics", |_| {
-            let told = collector.told("metric");
-            let told = told.iter().filter(|metric| node_of(metric) == name);
+            let received = collector.received("metric");
+            let received = received.iter().filter(|metric| node_of(metric) == name);
             let kind =
                 |metric: &Value| kinds.values().copied().find(|kind| !metric[kind].is_null());
-            let told: BTreeSet<_> = told
+            let received: BTreeSet<_> = received
                 .map(|metric| {
                     (
                         metric["name"].as_str().unwrap().to_owned(),
@@ -242,7 +248,7 @@ fn metrics_are_those_of_prometheus(cluster: &mut ProcessCluster, collector: &Col
                     )
                 })
                 .collect();
-            let missing: Vec<_> = expected.symmetric_difference(&told).collect();
+            let missing: Vec<_> = expected.symmetric_difference(&received).collect();
             missing
                 .is_empty()
                 .then_some(())
@@ -252,12 +258,12 @@ fn metrics_are_those_of_prometheus(cluster: &mut ProcessCluster, collector: &Col
 }
 
 #[test]
-fn a_collector_may_be_away_or_picky_or_hang() {
+fn exporter_survives_collector_failures() {
     let setup = Setup::new("opentelemetry with TLS");
     let Some(mut collector) = Collector::prepare(&setup) else {
         return;
     };
-    let files = Files::new(&Authority::new("authority"));
+    let files = Files::new(&CertificateAuthority::new("authority"));
     let [certificate, key, authority] = [&files.certificate, &files.key, &files.authority];
     let [certificate, key, authority] =
         [certificate, key, authority].map(|it| it.to_str().unwrap());
@@ -273,41 +279,49 @@ fn a_collector_may_be_away_or_picky_or_hang() {
     let address = cluster.address(0).to_owned();
     let log_has = |cluster: &ProcessCluster, expected: [usize; 4]| {
         let log = cluster.log_text(0);
-        let said = [
-            "does not answer",
-            "answers again",
-            "does not take traces",
-            "takes traces again",
+        let messages = [
+            "is unreachable",
+            "is reachable again",
+            "rejects traces",
+            "accepts traces again",
         ];
-        let said = said.map(|what| {
+        let messages = messages.map(|what| {
             log.matches(&format!("the OpenTelemetry collector {what}"))
                 .count()
         });
-        (said == expected)
+        (messages == expected)
             .then_some(())
-            .ok_or(format!("{said:?} in {log}"))
+            .ok_or(format!("{messages:?} in {log}"))
     };
-    cluster.wait("it to be missed", |it| log_has(it, [1, 0, 0, 0]));
+    cluster.wait("the collector to be unreachable", |it| {
+        log_has(it, [1, 0, 0, 0])
+    });
     write(&address, "CREATE TABLE t(v)", TRACES[0], true);
     collector.start("metrics", Some(&files));
-    cluster.wait("it to refuse traces", |it| log_has(it, [1, 1, 1, 0]));
+    cluster.wait("the collector to reject traces", |it| {
+        log_has(it, [1, 1, 1, 0])
+    });
     let lost = cluster.client().get(&address, "/metrics").unwrap().body;
     assert!(!lost.contains("wallaby_spans_lost_total 0\n"), "{lost}");
     collector.stop();
-    cluster.wait("it to be missed again", |it| log_has(it, [2, 1, 1, 0]));
+    cluster.wait("the collector to be unreachable again", |it| {
+        log_has(it, [2, 1, 1, 0])
+    });
     write(&address, "INSERT INTO t VALUES(1)", TRACES[1], true);
     collector.start("traces,metrics", Some(&files));
-    cluster.wait("what it has missed", |_| {
+    cluster.wait("the spans buffered during the outage", |_| {
         let spans = collector.spans(&json!(TRACES[1]));
         (!spans.is_empty())
             .then_some(())
             .ok_or(format!("{spans:?}"))
     });
-    cluster.wait("it to work", |it| log_has(it, [2, 2, 1, 1]));
+    cluster.wait("the collector to accept traces", |it| {
+        log_has(it, [2, 2, 1, 1])
+    });
     assert_eq!(
         collector.spans(&json!(TRACES[0])),
         Vec::<Value>::new(),
-        "it was refused"
+        "rejected spans must not be resent"
     );
     let process = collector.process.as_ref().unwrap();
     kill_process(Pid::from_child(process), Signal::STOP).unwrap();
@@ -322,5 +336,5 @@ const TRACES: [&str; 2] = [
     "4bf92f3577b34da6a3ce929d0e0e4736",
 ];
 const UNSAMPLED: &str = "80e1afed08e019fc1110464cfa66635c";
-/// The span that the clients make their calls in.
+/// The client's span ID, which is the parent of each request span.
 const PARENT: &str = "b7ad6b7169203331";

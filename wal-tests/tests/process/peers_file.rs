@@ -1,15 +1,15 @@
-//! `raft/peers.json`: the nodes that are left, or that have all moved, go on as one cluster with
-//! everything that was acknowledged; and whatever is wrong with the file changes nothing.
+//! Recovery with `raft/peers.json`. Surviving or relocated nodes form a cluster that has every
+//! acknowledged write, and an invalid file changes nothing.
 
 use std::path::Path;
 use std::time::Duration;
 
 use serde_json::{Value, json};
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::damage::{flip, log_file};
+use wal_tests::corruption::{flip, log_file};
 use wal_tests::seed::{Random, seed};
 
-/// Three nodes with a table.
+/// Starts three nodes and creates a table.
 fn cluster() -> ProcessCluster {
     let cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
     let write = json!(["CREATE TABLE t(v)"]);
@@ -20,7 +20,7 @@ fn cluster() -> ProcessCluster {
     cluster
 }
 
-/// Adds rows through a node.
+/// Inserts the values in `rows` through `node`.
 fn write(cluster: &ProcessCluster, node: usize, rows: std::ops::Range<u32>) {
     for row in rows {
         let sql = format!("INSERT INTO t VALUES({row})");
@@ -29,7 +29,7 @@ fn write(cluster: &ProcessCluster, node: usize, rows: std::ops::Range<u32>) {
     }
 }
 
-/// Checks that a node has the rows from 0 up to this one, and no other.
+/// Asserts that the table has exactly the values `0..rows`.
 #[track_caller]
 fn assert_rows(cluster: &ProcessCluster, node: usize, rows: u32) {
     let sql = "SELECT count(*), min(v), max(v), count(DISTINCT v) FROM t";
@@ -38,7 +38,7 @@ fn assert_rows(cluster: &ProcessCluster, node: usize, rows: u32) {
     assert_eq!(Value::from(found.unwrap().swap_remove(0)), expected);
 }
 
-/// The file that names these nodes at the addresses they have now.
+/// Returns the text of a `peers.json` that lists `nodes` at their current addresses.
 fn peers(cluster: &ProcessCluster, nodes: &[usize]) -> String {
     let peer = |node: &usize| {
         json!({
@@ -50,7 +50,7 @@ fn peers(cluster: &ProcessCluster, nodes: &[usize]) -> String {
     Value::from(nodes.iter().map(peer).collect::<Vec<_>>()).to_string()
 }
 
-fn give(cluster: &ProcessCluster, node: usize, text: &str) {
+fn write_peers_file(cluster: &ProcessCluster, node: usize, text: &str) {
     let dir = cluster.data_dir(node).join("raft");
     std::fs::create_dir_all(&dir).unwrap();
     std::fs::write(dir.join("peers.json"), text).unwrap();
@@ -64,9 +64,9 @@ fn kill_all(cluster: &mut ProcessCluster) {
     }
 }
 
-/// Checks that the file was obeyed and put away.
+/// Asserts that the node has applied the file and renamed it to `peers.info`.
 #[track_caller]
-fn assert_obeyed(cluster: &ProcessCluster, node: usize, text: &str) {
+fn assert_file_applied(cluster: &ProcessCluster, node: usize, text: &str) {
     let dir = cluster.data_dir(node).join("raft");
     assert!(!dir.join("peers.json").exists());
     assert_eq!(
@@ -84,21 +84,21 @@ fn cluster_id(cluster: &ProcessCluster, node: usize) -> Value {
 }
 
 #[test]
-fn the_only_node_that_is_left_goes_on_with_everything_and_grows_again() {
+fn sole_survivor_recovers_and_cluster_regrows() {
     let mut cluster = cluster();
     write(&cluster, 0, 0..20);
     let before = cluster_id(&cluster, 0);
     kill_all(&mut cluster);
     let text = peers(&cluster, &[0]);
-    give(&cluster, 0, &text);
+    write_peers_file(&cluster, 0, &text);
     cluster.start_node(0);
     cluster.wait_ready(0);
     assert_rows(&cluster, 0, 20);
     write(&cluster, 0, 20..25);
-    assert_obeyed(&cluster, 0, &text);
+    assert_file_applied(&cluster, 0, &text);
     assert_ne!(cluster_id(&cluster, 0), before);
 
-    // A node that was given up and comes back belongs to another cluster now, and takes no part.
+    // An unlisted node still has the old cluster ID, so it cannot rejoin.
     cluster.start_node(1);
     let ended = cluster.wait_end(1);
     assert!(!ended.success());
@@ -109,7 +109,7 @@ fn the_only_node_that_is_left_goes_on_with_everything_and_grows_again() {
     );
     assert_rows(&cluster, 0, 25);
 
-    // With an empty directory it may join, and so may another.
+    // Nodes with an empty data directory can join.
     for node in 1..3 {
         std::fs::remove_dir_all(cluster.data_dir(node)).unwrap();
         cluster.start_node(node);
@@ -125,7 +125,7 @@ fn the_only_node_that_is_left_goes_on_with_everything_and_grows_again() {
     });
     let _ = cluster.assert_identical();
     assert_rows(&cluster, 0, 30);
-    // As often as anybody restarts: the file was for once.
+    // The file applies only once, so a restart does not repeat the recovery.
     cluster.kill(0);
     cluster.start_node(0);
     cluster.wait_ready(0);
@@ -134,10 +134,10 @@ fn the_only_node_that_is_left_goes_on_with_everything_and_grows_again() {
 }
 
 #[test]
-fn nodes_that_have_all_moved_agree_on_the_longest_log() {
+fn moved_nodes_recover_with_longest_log() {
     let mut cluster = cluster();
     write(&cluster, 0, 0..10);
-    // One has less than what was acknowledged; it will be there first.
+    // One node lacks acknowledged writes, and is started first.
     let leader = cluster.wait_leader();
     let [shorter, other] = [1, 2].map(|next| (leader + next) % 3);
     cluster.kill(shorter);
@@ -148,7 +148,7 @@ fn nodes_that_have_all_moved_agree_on_the_longest_log() {
     }
     let text = peers(&cluster, &[0, 1, 2]);
     for node in [shorter, leader, other] {
-        give(&cluster, node, &text);
+        write_peers_file(&cluster, node, &text);
         cluster.start_node(node);
     }
     cluster.wait_all_ready();
@@ -156,28 +156,28 @@ fn nodes_that_have_all_moved_agree_on_the_longest_log() {
     let _ = cluster.assert_identical();
     for node in 0..3 {
         assert_rows(&cluster, node, 35);
-        assert_obeyed(&cluster, node, &text);
+        assert_file_applied(&cluster, node, &text);
     }
-    // Everybody knows everybody's new addresses, those for clients too.
+    // The new HTTP addresses propagate too, although the file has only Raft addresses.
     cluster.wait("the new HTTP addresses", |cluster| {
         let nodes = cluster.client().json(cluster.address(0), "/nodes")?;
-        let told = |node| nodes.to_string().contains(cluster.address(node));
-        if (0..3).all(told) {
+        let is_listed = |node| nodes.to_string().contains(cluster.address(node));
+        if (0..3).all(is_listed) {
             Ok(())
         } else {
             Err(nodes.to_string())
         }
     });
-    // A majority is enough from here on.
+    // After the recovery, a majority is sufficient again.
     let leader = cluster.wait_leader();
     cluster.kill(leader);
     let next = cluster.wait_leader_other_than(leader);
     write(&cluster, next, 35..36);
     assert_rows(&cluster, next, 36);
-    // The same file once more, as by a tool that puts it there at every start.
+    // Supply the same file again, as a deployment tool might on every start.
     kill_all(&mut cluster);
     for node in 0..3 {
-        give(&cluster, node, &text);
+        write_peers_file(&cluster, node, &text);
         cluster.start_node(node);
     }
     cluster.wait_all_ready();
@@ -187,9 +187,9 @@ fn nodes_that_have_all_moved_agree_on_the_longest_log() {
 }
 
 #[test]
-fn a_node_with_the_file_waits_for_the_other_that_is_named() {
+fn recovery_waits_for_all_listed_voters() {
     let mut cluster = cluster();
-    // What the shorter one lacks was acknowledged by the longer one and one that is lost.
+    // The writes that `shorter` lacks were acknowledged by `longer` and by the lost node.
     write(&cluster, 0, 0..10);
     let _ = cluster.wait_converged();
     let leader = cluster.wait_leader();
@@ -199,27 +199,24 @@ fn a_node_with_the_file_waits_for_the_other_that_is_named() {
     let _ = cluster.wait_converged();
     kill_all(&mut cluster);
     let text = peers(&cluster, &[shorter, longer]);
-    give(&cluster, shorter, &text);
+    write_peers_file(&cluster, shorter, &text);
     cluster.start_node(shorter);
-    cluster.wait_log(
-        shorter,
-        "all its 2 voters must be started with the same file",
-    );
-    cluster.wait("HTTP of the node", |cluster| {
-        let answer = cluster
+    cluster.wait_log(shorter, "all 2 voters must be started with the same file");
+    cluster.wait("the node to serve HTTP", |cluster| {
+        let response = cluster
             .client()
             .get(cluster.address(shorter), "/readyz?noleader");
-        answer.map(drop).map_err(|error| error.to_string())
+        response.map(drop).map_err(|error| error.to_string())
     });
-    let refused = cluster
+    let rejected = cluster
         .client()
         .get(cluster.address(shorter), "/readyz?timeout=1s");
-    assert_eq!(refused.unwrap().status, 503);
-    // Killed and started again, it waits on; and it may be told twice.
+    assert_eq!(rejected.unwrap().status, 503);
+    // After a restart the node keeps waiting, and accepts the same file a second time.
     cluster.kill(shorter);
-    give(&cluster, shorter, &text);
+    write_peers_file(&cluster, shorter, &text);
     cluster.start_node(shorter);
-    give(&cluster, longer, &text);
+    write_peers_file(&cluster, longer, &text);
     cluster.start_node(longer);
     cluster.wait_all_ready();
     assert_rows(&cluster, shorter, 20);
@@ -229,7 +226,7 @@ fn a_node_with_the_file_waits_for_the_other_that_is_named() {
 }
 
 #[test]
-fn other_nodes_may_be_named_as_long_as_those_named_first_were_not_complete() {
+fn incomplete_recovery_accepts_new_peer_list() {
     let mut cluster = cluster();
     write(&cluster, 0, 0..10);
     let _ = cluster.wait_converged();
@@ -239,24 +236,24 @@ fn other_nodes_may_be_named_as_long_as_those_named_first_were_not_complete() {
     }
     let first = peers(&cluster, &[0, 1, 2]);
     for node in [0, 1] {
-        give(&cluster, node, &first);
+        write_peers_file(&cluster, node, &first);
         cluster.start_node(node);
-        cluster.wait_log(node, "all its 3 voters must be started");
+        cluster.wait_log(node, "all 3 voters must be started");
     }
-    cluster.wait("HTTP of the nodes", |cluster| {
+    cluster.wait("the nodes to serve HTTP", |cluster| {
         for node in [0, 1] {
-            let answer = cluster
+            let response = cluster
                 .client()
                 .get(cluster.address(node), "/readyz?noleader");
-            let _ = answer.map_err(|error| error.to_string())?;
+            let _ = response.map_err(|error| error.to_string())?;
         }
         Ok(())
     });
     kill_all(&mut cluster);
-    // The third cannot be started after all.
+    // The third node turns out to be unavailable, so the operator lists only two.
     let second = peers(&cluster, &[0, 1]);
     for node in [0, 1] {
-        give(&cluster, node, &second);
+        write_peers_file(&cluster, node, &second);
         cluster.start_node(node);
     }
     cluster.wait_all_ready();
@@ -267,7 +264,7 @@ fn other_nodes_may_be_named_as_long_as_those_named_first_were_not_complete() {
 }
 
 #[test]
-fn a_node_that_is_killed_while_it_obeys_starts_in_the_old_or_the_new_cluster() {
+fn recovery_survives_repeated_kills() {
     let mut random = Random::new(seed());
     let mut cluster = cluster();
     write(&cluster, 0, 0..50);
@@ -278,7 +275,7 @@ fn a_node_that_is_killed_while_it_obeys_starts_in_the_old_or_the_new_cluster() {
     }
     let text = peers(&cluster, &[0, 1, 2]);
     for node in 0..3 {
-        give(&cluster, node, &text);
+        write_peers_file(&cluster, node, &text);
     }
     for _ in 0..12 {
         for node in 0..3 {
@@ -295,12 +292,12 @@ fn a_node_that_is_killed_while_it_obeys_starts_in_the_old_or_the_new_cluster() {
     let _ = cluster.assert_identical();
     for node in 0..3 {
         assert_rows(&cluster, node, 55);
-        assert_obeyed(&cluster, node, &text);
+        assert_file_applied(&cluster, node, &text);
     }
     cluster.assert_healthy_logs();
 }
 
-/// What is in a data directory, besides what each start makes anew.
+/// Lists a data directory, without the files that every start recreates.
 fn files(dir: &Path) -> Vec<String> {
     let names = std::fs::read_dir(dir).unwrap();
     let names = names.map(|entry| entry.unwrap().file_name().to_string_lossy().into_owned());
@@ -311,23 +308,23 @@ fn files(dir: &Path) -> Vec<String> {
 }
 
 #[test]
-fn a_wrong_file_changes_nothing_and_the_node_says_what_is_wrong() {
+fn invalid_file_is_rejected_without_changes() {
     let mut cluster = cluster();
     write(&cluster, 0, 0..10);
     for node in 0..3 {
-        // In order, so that there is no WAL and nothing to be redone.
+        // A graceful shutdown leaves no WAL and nothing to replay.
         assert!(cluster.stop(node).success());
     }
     let right = peers(&cluster, &[0, 1]);
     let own = cluster.flag(0, "-raft-addr").to_owned();
     let entry = |id: &str, address: &str| json!({"id": id, "address": address}).to_string();
     let mine = entry("node1", &own);
-    let silent = json!([{"id": "node1", "address": own, "non_voter": true}]);
+    let no_voter = json!([{"id": "node1", "address": own, "non_voter": true}]);
     let cases = [
-        (right[1..].to_owned(), "is not a list like"),
+        (right[1..].to_owned(), "expected a JSON array"),
         (
             format!("[{mine},{}]", entry("node1", "a:1")),
-            "is in it twice",
+            "is listed twice",
         ),
         (
             format!("[{mine},{}]", entry("node2", &own)),
@@ -337,10 +334,10 @@ fn a_wrong_file_changes_nothing_and_the_node_says_what_is_wrong() {
             format!("[{mine},{}]", entry("node2", "http://a:1")),
             "include a protocol",
         ),
-        (silent.to_string(), "none of the nodes in it votes"),
+        (no_voter.to_string(), "no voter is listed"),
         (
             format!("[{}]", entry("node2", "a:1")),
-            "\"node1\", is not in it",
+            "\"node1\", is not listed",
         ),
         (
             format!("[{}]", entry("node1", "a:1")),
@@ -348,13 +345,13 @@ fn a_wrong_file_changes_nothing_and_the_node_says_what_is_wrong() {
         ),
         (
             format!("[{mine},{}]", entry("node9", "a:1")),
-            "have it join with -join",
+            "start that node with -join",
         ),
     ];
     let identity = std::fs::read(cluster.data_dir(0).join("identity")).unwrap();
     let names = files(cluster.data_dir(0));
     for (text, expected) in cases {
-        give(&cluster, 0, &text);
+        write_peers_file(&cluster, 0, &text);
         cluster.start_node(0);
         let ended = cluster.wait_end(0);
         let log = cluster.log_text(0);
@@ -379,7 +376,7 @@ fn a_wrong_file_changes_nothing_and_the_node_says_what_is_wrong() {
 }
 
 #[test]
-fn damage_that_is_found_while_the_file_is_obeyed_is_refused_and_nothing_is_lost() {
+fn corruption_aborts_recovery_without_changes() {
     let mut random = Random::new(seed());
     let mut cluster = cluster();
     write(&cluster, 0, 0..30);
@@ -397,32 +394,32 @@ fn damage_that_is_found_while_the_file_is_obeyed_is_refused_and_nothing_is_lost(
         (&record, 12, bytes(&record)),
         (&database, 4096, bytes(&database)),
     ];
-    give(&cluster, 0, &text);
+    write_peers_file(&cluster, 0, &text);
     let names = files(&dir);
     for (file, from, to) in cases {
         let good = std::fs::read(file).unwrap();
         flip(&mut random, file, from, to);
-        let damaged = std::fs::read(file).unwrap();
-        // As often as it is tried.
+        let corrupted = std::fs::read(file).unwrap();
+        // A second attempt must fail in the same way.
         for _ in 0..2 {
             cluster.start_node(0);
             assert!(!cluster.wait_end(0).success());
-            let said = cluster.log_text(0);
-            let last = said.lines().last().unwrap_or_default();
+            let output = cluster.log_text(0);
+            let last = output.lines().last().unwrap_or_default();
             let name = file.file_name().unwrap().to_str().unwrap();
             for words in [
                 name,
-                "damaged",
+                "corrupt",
                 "peers.json: ",
-                "join with -join and an empty data directory",
+                "start it with -join and an empty data directory",
                 "POST the backup to /db/load",
                 "Nothing was changed",
             ] {
                 assert!(last.contains(words), "{words:?} is not in {last}");
             }
             assert!(
-                std::fs::read(file).unwrap() == damaged,
-                "{name} was touched"
+                std::fs::read(file).unwrap() == corrupted,
+                "{name} was modified"
             );
             assert_eq!(files(&dir), names);
         }
@@ -431,17 +428,20 @@ fn damage_that_is_found_while_the_file_is_obeyed_is_refused_and_nothing_is_lost(
     cluster.start_node(0);
     cluster.wait_ready(0);
     assert_rows(&cluster, 0, 30);
-    assert_obeyed(&cluster, 0, &text);
+    assert_file_applied(&cluster, 0, &text);
     cluster.assert_healthy_logs();
 }
 
 #[test]
-fn a_directory_without_data_has_nothing_to_go_on_with() {
+fn recovery_fails_on_empty_data_directory() {
     let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &[]);
     let own = peers(&cluster, &[0]);
-    give(&cluster, 0, &own);
+    write_peers_file(&cluster, 0, &own);
     cluster.start_node(0);
     assert!(!cluster.wait_end(0).success());
     let log = cluster.log_text(0);
-    assert!(log.contains("this node has no data to go on with"), "{log}");
+    assert!(
+        log.contains("this node has no data to recover from"),
+        "{log}"
+    );
 }

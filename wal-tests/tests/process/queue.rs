@@ -1,4 +1,4 @@
-//! Queued writes, from outside: accepted, batched, sent, and what goes wrong on the way.
+//! Queued writes through the HTTP API: sequence numbers, batching, forwarding and failures.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,7 +17,7 @@ fn queue(address: &str, options: &str, body: &str) -> Response {
     client.post(address, &path, JSON, body.as_bytes()).unwrap()
 }
 
-/// The number in the answer of an accepted request, whose body is checked byte by byte.
+/// Returns the sequence number of an accepted request, and checks the exact response body.
 #[track_caller]
 fn number(response: &Response) -> u64 {
     let digits = response
@@ -49,18 +49,18 @@ fn insert(value: usize) -> String {
 }
 
 #[test]
-fn accepted_requests_are_numbered_and_what_is_no_request_is_refused_at_once() {
+fn only_valid_requests_get_sequence_numbers() {
     let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     let address = cluster.address(0);
     create(&cluster);
     let first = number(&queue(address, "", &insert(1)));
     assert_eq!(number(&queue(address, "", &insert(2))), first + 1);
     assert_eq!(number(&queue(address, "&wait", &insert(3))), first + 2);
-    assert_eq!(count(&cluster, 0), 3, "all before the one waited for");
+    assert_eq!(count(&cluster, 0), 3, "wait must cover earlier requests");
     assert_eq!(number(&queue(address, "", &insert(4))), first + 3);
     assert_eq!(number(&queue(address, "&wait", "[]")), first + 4);
-    assert_eq!(count(&cluster, 0), 4, "nothing to write waits as well");
-    for (options, body, refusal) in [
+    assert_eq!(count(&cluster, 0), 4, "an empty request must also wait");
+    for (options, body, message) in [
         ("", "[]", "no statements\n"),
         ("", "", "invalid JSON body\n"),
         ("&wait", "", "invalid JSON body\n"),
@@ -72,7 +72,7 @@ fn accepted_requests_are_numbered_and_what_is_no_request_is_refused_at_once() {
     ] {
         let response = queue(address, options, body);
         let seen = (response.status, response.body.as_str());
-        assert_eq!(seen, (400, refusal), "{options} {body:?}");
+        assert_eq!(seen, (400, message), "{options} {body:?}");
     }
     let plain = cluster.client().post(
         address,
@@ -82,7 +82,11 @@ fn accepted_requests_are_numbered_and_what_is_no_request_is_refused_at_once() {
     );
     assert_eq!(plain.unwrap().body, "invalid JSON body\n");
     let next = number(&queue(address, "&wait", &insert(5)));
-    assert_eq!(next, first + 5, "what is refused has no number");
+    assert_eq!(
+        next,
+        first + 5,
+        "a rejected request consumed a sequence number"
+    );
     let status = cluster
         .client()
         .json(address, "/status?key=http.queue._default");
@@ -103,7 +107,7 @@ fn accepted_requests_are_numbered_and_what_is_no_request_is_refused_at_once() {
 }
 
 #[test]
-fn a_request_that_fails_neither_blocks_nor_loses_others() {
+fn failed_request_does_not_affect_others() {
     for flags in [&[][..], &["-write-queue-tx"]] {
         let cluster = ProcessCluster::start(1, &Formation::Join, flags);
         let address = cluster.address(0);
@@ -132,7 +136,7 @@ fn a_request_that_fails_neither_blocks_nor_loses_others() {
         assert_eq!(
             found,
             (0..20).collect::<Vec<_>>(),
-            "{flags:?}: all, in order"
+            "{flags:?}: rows are missing or out of order"
         );
         let status = cluster
             .client()
@@ -147,9 +151,9 @@ fn a_request_that_fails_neither_blocks_nor_loses_others() {
         let log = cluster.log_text(0);
         assert!(
             log.contains("queued statements failed"),
-            "lost writes are told"
+            "failed writes must be logged"
         );
-        assert!(!log.contains("INSERT INTO"), "no SQL in the log");
+        assert!(!log.contains("INSERT INTO"), "the log must not contain SQL");
         let failed = queue(address, "&wait", "[\"INSERT INTO missing VALUES(1)\"]");
         assert!(
             failed
@@ -160,7 +164,7 @@ fn a_request_that_fails_neither_blocks_nor_loses_others() {
 }
 
 #[test]
-fn two_thousand_queued_inserts_arrive_through_a_follower_and_in_order() {
+fn queued_inserts_through_follower_keep_order() {
     let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
     create(&cluster);
     let follower = (cluster.wait_leader() + 1) % 3;
@@ -178,14 +182,14 @@ fn two_thousand_queued_inserts_arrive_through_a_follower_and_in_order() {
 }
 
 #[test]
-fn without_a_leader_writes_are_refused_or_kept_until_there_is_one() {
+fn leaderless_queue_rejects_or_holds_writes() {
     let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
     create(&cluster);
     let leader = cluster.wait_leader();
     let (follower, other) = ((leader + 1) % 3, (leader + 2) % 3);
     cluster.kill(leader);
     cluster.kill(other);
-    cluster.wait("the leader to be missed", |cluster| {
+    cluster.wait("the loss of the leader to be detected", |cluster| {
         let response = queue(cluster.address(follower), "", &insert(1));
         match (response.status, response.body.as_str()) {
             (503, "leader not found\n") => Ok(()),
@@ -204,7 +208,7 @@ fn without_a_leader_writes_are_refused_or_kept_until_there_is_one() {
     cluster.wait_all_ready();
     let flushed = queue(&address, "&wait&noleader", "[]");
     assert_eq!(flushed.status, 200, "{flushed:?}");
-    // What was accepted while the leader seemed to be there may have been on its way to it.
+    // Ignore value 1: a write accepted before the leader's loss was detected may or may not commit.
     let kept = "SELECT v, count(*) FROM t WHERE v > 1 GROUP BY v";
     let kept = cluster.client().query(&address, "strong", kept).unwrap();
     let expected: Vec<[Value; 2]> = (10..14).map(|v| [Value::from(v), 1.into()]).collect();
@@ -212,10 +216,10 @@ fn without_a_leader_writes_are_refused_or_kept_until_there_is_one() {
 }
 
 #[test]
-fn a_full_queue_refuses_after_the_time_given() {
+fn full_queue_rejects_after_timeout() {
     let flags = ["-write-queue-capacity=2"];
     let mut cluster = ProcessCluster::prepare(3, &Formation::Expect, &flags);
-    // Alone it never belongs to a cluster, so nothing leaves the queue.
+    // One node alone cannot bootstrap the cluster, so the queue never drains.
     cluster.start_node(0);
     let address = cluster.address(0).to_owned();
     cluster.wait("the node to listen", |_| {
@@ -225,8 +229,8 @@ fn a_full_queue_refuses_after_the_time_given() {
             .map(drop)
             .map_err(|error| error.to_string())
     });
-    let refused = queue(&address, "", &insert(0));
-    assert_eq!(refused.body, "leader not found\n");
+    let rejected = queue(&address, "", &insert(0));
+    assert_eq!(rejected.body, "leader not found\n");
     for value in 1..3 {
         let _ = number(&queue(&address, "&noleader", &insert(value)));
     }
@@ -236,7 +240,7 @@ fn a_full_queue_refuses_after_the_time_given() {
 }
 
 #[test]
-fn what_was_accepted_is_sent_before_the_node_stops() {
+fn queue_is_flushed_on_shutdown() {
     let flags = ["-write-queue-timeout=5s"];
     let mut cluster = ProcessCluster::start(1, &Formation::Join, &flags);
     create(&cluster);
@@ -250,10 +254,10 @@ fn what_was_accepted_is_sent_before_the_node_stops() {
 }
 
 #[test]
-fn queued_writes_travel_with_the_credentials_of_their_caller() {
+fn queued_writes_are_forwarded_with_credentials() {
     let dir = scratch::on_disk();
     let file = dir.path().join("users.json");
-    // Formation asks as anybody; writing is for those who are known.
+    // Joining and the harness use no credentials. Only named users may write.
     let users = serde_json::json!([
         {"username": "*", "perms": ["join", "ready", "status", "query", "backup"]},
         {"username": "ann", "password": "a", "perms": ["execute"]},
@@ -273,9 +277,13 @@ fn queued_writes_travel_with_the_credentials_of_their_caller() {
         let user = ["ann:a", "bob:b"][value % 2];
         let _ = number(&queue(&known(user), "", &insert(value)));
     }
-    for stranger in ["eve:e", "ann:wrong"] {
-        let refused = queue(&known(stranger), "", &insert(99));
-        assert_eq!((refused.status, refused.body.as_str()), (401, ""));
+    for (unauthorized, reason) in [
+        ("eve:e", "permission denied"),
+        ("ann:wrong", "authentication required"),
+    ] {
+        let rejected = queue(&known(unauthorized), "", &insert(99));
+        assert_eq!(rejected.status, 401);
+        assert!(rejected.body.contains(reason), "{}", rejected.body);
     }
     let _ = number(&queue(&known("bob:b"), "&wait", "[]"));
     let disorder = "SELECT count(*), sum(v <> rowid - 1) FROM t";
@@ -283,8 +291,8 @@ fn queued_writes_travel_with_the_credentials_of_their_caller() {
     assert_eq!(rows, [[Value::from(40), Value::from(0)]]);
 }
 
-/// Queues values one after the other until told to stop; returns those that were waited for, and
-/// all that were tried.
+/// Queues values until `stop` is set. Returns the values acknowledged with `wait`, and the total
+/// number of attempts.
 fn feed(address: &str, thread: usize, stop: &AtomicBool) -> (BTreeSet<i64>, usize) {
     let mut waited_for = BTreeSet::new();
     let mut tried = 0;
@@ -301,7 +309,7 @@ fn feed(address: &str, thread: usize, stop: &AtomicBool) -> (BTreeSet<i64>, usiz
 }
 
 #[test]
-fn a_killed_leader_costs_no_write_that_was_waited_for_and_doubles_none() {
+fn leader_kill_neither_loses_nor_duplicates_awaited_writes() {
     let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
     create(&cluster);
     let stop = AtomicBool::new(false);
@@ -329,7 +337,7 @@ fn a_killed_leader_costs_no_write_that_was_waited_for_and_doubles_none() {
             });
             let leader = cluster.wait_leader();
             if leader == follower {
-                // The queue goes on by itself; there is nobody else to kill for this test.
+                // The node that holds the queue is now the leader, and this test must not kill it.
                 break;
             }
             cluster.kill(leader);
@@ -356,7 +364,10 @@ fn a_killed_leader_costs_no_write_that_was_waited_for_and_doubles_none() {
     for (waited_for, tried) in fed {
         assert!(tried > 0);
         let missing: Vec<_> = waited_for.difference(&stored).collect();
-        assert!(missing.is_empty(), "waited for, and lost: {missing:?}");
+        assert!(
+            missing.is_empty(),
+            "acknowledged writes were lost: {missing:?}"
+        );
     }
     let _ = cluster.assert_identical();
     cluster.assert_healthy_logs();

@@ -1,4 +1,5 @@
-//! Reads on any node: linearizable ones are never stale, and a minimum index is waited for.
+//! Read consistency on any node: linearizable reads are never stale, and a read waits for the
+//! minimum index that the client requests.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
@@ -17,7 +18,7 @@ fn counted_cluster(nodes: usize) -> ProcessCluster {
     counted(ProcessCluster::start(nodes, &Formation::Expect, &[]))
 }
 
-/// Three voters and a node without a vote, the last one.
+/// Starts three voters and one non-voter, which is the last node.
 fn counted_cluster_with_replica() -> ProcessCluster {
     let mut cluster = ProcessCluster::prepare(4, &Formation::Join, &[]);
     let flag = "-raft-non-voter".to_owned();
@@ -31,19 +32,20 @@ fn counted(cluster: ProcessCluster) -> ProcessCluster {
     cluster
 }
 
-/// Reads through one node until it is enough, and checks that each answer has everything that
-/// was acknowledged before the question was asked.
+/// Reads through one node until stopped. Each result must include every write that was acknowledged
+/// before the read began.
 fn watch(counter: &Arc<Counter>, address: &str, endpoint: &'static str) -> Reader {
     let (counter, address) = (Arc::clone(counter), address.to_owned());
     std::thread::spawn(move || {
         let client = Client::new(Duration::from_secs(2));
         while !counter.stop.load(Ordering::Relaxed) {
             let floor = counter.acknowledged.load(Ordering::SeqCst);
-            let Outcome::Answered(answer) = client.write(&address, endpoint, &json!([READ])) else {
+            let Outcome::Completed(response) = client.write(&address, endpoint, &json!([READ]))
+            else {
                 std::thread::sleep(Duration::from_millis(20));
                 continue;
             };
-            let found = answer.rows(0)[0][0].as_i64().unwrap();
+            let found = response.rows(0)[0][0].as_i64().unwrap();
             if found < floor {
                 return Err(format!("{endpoint}: {found} after {floor}"));
             }
@@ -59,13 +61,13 @@ const QUERY: &str = "/db/query?level=linearizable";
 const REQUEST: &str = "/db/request?level=linearizable";
 
 #[test]
-fn a_thousand_linearizable_reads_on_followers_see_every_write_made_elsewhere() {
+fn linearizable_follower_reads_see_all_writes() {
     let mut random = Random::new(seed());
     let mut cluster = counted_cluster_with_replica();
     let leader = cluster.wait_leader();
     let counter = Arc::new(Counter::default());
     let followers = [(leader + 1) % 3, (leader + 2) % 3, 3];
-    // Each follower is written to by nobody who reads from it.
+    // Writes enter at only two nodes, so the other followers see them only through replication.
     let writers = [leader, followers[0]].map(|node| cluster.address(node).to_owned());
     let writer = counter.raise(writers.to_vec(), random.fork());
     let readers: Vec<Reader> = followers
@@ -86,23 +88,26 @@ fn a_thousand_linearizable_reads_on_followers_see_every_write_made_elsewhere() {
     for reader in readers {
         assert_eq!(reader.join().unwrap(), Ok(()));
     }
-    let asked = |node: usize, name: &str| {
+    let store_counter = |node: usize, name: &str| {
         let vars = cluster.client().json(cluster.address(node), "/debug/vars");
         vars.unwrap()["store"][name].as_u64().unwrap()
     };
     for follower in followers {
-        assert!(asked(follower, "read_index_questions") > 0, "it has asked");
+        assert!(
+            store_counter(follower, "read_index_questions") > 0,
+            "the follower never requested a read index"
+        );
         let statements = "/debug/vars?key=proxy";
         let vars = cluster.client().json(cluster.address(follower), statements);
-        let handed = vars.unwrap()["proxy"]["remote_queries"].clone();
-        assert_eq!(handed, 0, "and has handed on none of the reads");
+        let forwarded = vars.unwrap()["proxy"]["remote_queries"].clone();
+        assert_eq!(forwarded, 0, "the follower forwarded a read");
     }
-    assert!(asked(leader, "read_index_rounds") > 0);
+    assert!(store_counter(leader, "read_index_rounds") > 0);
     cluster.assert_healthy_logs();
 }
 
 #[test]
-fn linearizable_reads_are_not_stale_when_nodes_pause_at_any_moment() {
+fn linearizable_reads_are_never_stale_across_pauses() {
     let mut random = Random::new(seed());
     let mut cluster = counted_cluster(3);
     let counter = Arc::new(Counter::default());
@@ -112,7 +117,7 @@ fn linearizable_reads_are_not_stale_when_nodes_pause_at_any_moment() {
         .map(|(node, endpoint)| watch(&counter, cluster.address(node), endpoint))
         .collect();
     for _ in 0..pauses() {
-        // Shorter than an answer takes, longer than a lease, and anything in between.
+        // Pauses range from less than a request's latency to more than a lease.
         let node = random.below(3);
         cluster.pause(node);
         std::thread::sleep(Duration::from_millis(1 << random.below(11)));
@@ -120,7 +125,7 @@ fn linearizable_reads_are_not_stale_when_nodes_pause_at_any_moment() {
         std::thread::sleep(Duration::from_millis(random.below(100) as u64));
     }
     let goal = counter.checked.load(Ordering::Relaxed) + 100;
-    cluster.wait("the reads to go on", |_| {
+    cluster.wait("the reads to resume", |_| {
         let found = counter.checked.load(Ordering::Relaxed);
         (found >= goal)
             .then_some(())
@@ -140,31 +145,31 @@ fn pauses() -> usize {
     std::env::var("WAL_ROUNDS").map_or(30, |rounds| rounds.parse().unwrap())
 }
 
-/// Reads for a while before it gives the counter, as it was when it began.
+/// A slow query that returns the counter's value from when the query began.
 const SLOW_READ: &str = "WITH RECURSIVE c(i) AS \
     (VALUES((SELECT n FROM counter) * 0) UNION ALL SELECT i + 1 FROM c WHERE i < 300000) \
     SELECT n, (SELECT max(i) FROM c) FROM counter";
 
 #[test]
-fn a_leader_that_was_paused_in_the_middle_of_weak_reads_sends_at_most_one_from_before() {
+fn paused_leader_sends_at_most_one_stale_weak_read() {
     let mut cluster = counted_cluster(3);
-    // What a thread was about to send when the process was stopped, after its last look at the
-    // lease, goes out all the same: for that there are linearizable reads. Without that look
-    // almost every reader gets an old answer, in each round.
+    // A response still goes out if the process was paused between the final lease check and the
+    // send. Only linearizable reads prevent that, so one stale result is tolerated. Without the
+    // check, almost every reader would get a stale result in every round.
     let sent_late = Arc::new(AtomicUsize::new(0));
     for round in 1..=3 {
         let old = cluster.wait_leader();
-        // Raised by one with each leader that was lost; whatever a weak read that is answered later
-        // shows must be at least that.
+        // `floor` rises with each leader change. Any weak read that completes later must return at
+        // least that value.
         let (floor, stop) = (
             Arc::new(AtomicI64::new(0)),
             Arc::new(AtomicBool::new(false)),
         );
-        let answered = Arc::new(AtomicUsize::new(0));
+        let responses = Arc::new(AtomicUsize::new(0));
         let readers: Vec<Reader> = (0..4)
             .map(|_| {
                 let (floor, stop) = (Arc::clone(&floor), Arc::clone(&stop));
-                let (answered, sent_late) = (Arc::clone(&answered), Arc::clone(&sent_late));
+                let (responses, sent_late) = (Arc::clone(&responses), Arc::clone(&sent_late));
                 let address = cluster.address(old).to_owned();
                 std::thread::spawn(move || {
                     let client = Client::new(Duration::from_secs(30));
@@ -177,16 +182,16 @@ fn a_leader_that_was_paused_in_the_middle_of_weak_reads_sends_at_most_one_from_b
                         if is_old && sent_late.fetch_add(1, Ordering::SeqCst) > 0 {
                             return Err(format!("{found:?} when {floor} was acknowledged"));
                         }
-                        answered.fetch_add(1, Ordering::SeqCst);
+                        responses.fetch_add(1, Ordering::SeqCst);
                     }
                     Ok(())
                 })
             })
             .collect();
         let more = |cluster: &mut ProcessCluster| {
-            let goal = answered.load(Ordering::SeqCst) + 8;
+            let goal = responses.load(Ordering::SeqCst) + 8;
             cluster.wait("weak reads", |_| {
-                let found = answered.load(Ordering::SeqCst);
+                let found = responses.load(Ordering::SeqCst);
                 (found >= goal)
                     .then_some(())
                     .ok_or_else(|| format!("{found}"))
@@ -195,7 +200,7 @@ fn a_leader_that_was_paused_in_the_middle_of_weak_reads_sends_at_most_one_from_b
         more(&mut cluster);
         cluster.pause(old);
         let new = cluster.wait_leader_other_than(old);
-        // All answers that were sent before the pause have arrived long ago.
+        // Every response sent before the pause has arrived by now.
         let raise = json!([["UPDATE counter SET n = ?", round]]);
         let _ = cluster
             .client()
@@ -214,20 +219,20 @@ fn a_leader_that_was_paused_in_the_middle_of_weak_reads_sends_at_most_one_from_b
 }
 
 #[test]
-fn a_node_that_was_away_is_ready_only_with_all_that_was_written_meanwhile() {
+fn resumed_node_is_ready_only_after_catching_up() {
     let mut cluster = counted_cluster(3);
     let leader = cluster.wait_leader();
     let away = (leader + 1) % 3;
     for round in 1..=5 {
         cluster.pause(away);
-        // Too much to arrive before the first question.
+        // Too much data to replicate before the first readiness check.
         for sql in [
             "CREATE TABLE IF NOT EXISTS large(v)",
             "INSERT INTO large VALUES(randomblob(4194304))",
             "UPDATE counter SET n = n + 1",
         ] {
-            let answer = cluster.client().execute_sql(cluster.address(leader), sql);
-            let _ = answer.expect_success();
+            let response = cluster.client().execute_sql(cluster.address(leader), sql);
+            let _ = response.expect_success();
         }
         cluster.resume(away);
         cluster.wait_ready(away);
@@ -240,7 +245,7 @@ fn a_node_that_was_away_is_ready_only_with_all_that_was_written_meanwhile() {
 }
 
 #[test]
-fn the_minimum_index_comes_as_a_parameter_or_as_a_header_and_must_be_one() {
+fn minimum_index_is_validated_and_awaited() {
     let mut cluster = counted_cluster(2);
     let follower = 1 - cluster.wait_leader();
     let address = cluster.address(follower);
@@ -271,16 +276,16 @@ fn the_minimum_index_comes_as_a_parameter_or_as_a_header_and_must_be_one() {
         assert_eq!(read(flag, None).0, 200, "{flag} is only a flag");
     }
     for level in ["none", "weak", "linearizable", "strong", "auto"] {
-        // What is there is waited for as long as a busy machine needs.
-        let (patient, level) = (
+        // Reads of a reachable index use the default timeout, to allow for a busy machine.
+        let (default_timeout, level) = (
             format!("level={level}"),
             format!("level={level}&timeout=100ms"),
         );
         let by_parameter =
             |level: &str, index: &str| read(&format!("{level}&raft_index={index}"), None);
         let by_header = |level: &str, index: &str| read(level, Some(index));
-        assert_eq!(by_parameter(&patient, &reached).0, 200, "{level}");
-        assert_eq!(by_header(&patient, &reached).0, 200, "{level}");
+        assert_eq!(by_parameter(&default_timeout, &reached).0, 200, "{level}");
+        assert_eq!(by_header(&default_timeout, &reached).0, 200, "{level}");
         let late = [by_parameter(&level, &beyond), by_header(&level, &beyond)];
         for (status, body) in late {
             assert_eq!(status, 504, "{level}: {body}");
@@ -296,7 +301,7 @@ fn the_minimum_index_comes_as_a_parameter_or_as_a_header_and_must_be_one() {
         &format!("level=none&timeout=100ms&raft_index={reached}"),
         Some(&beyond),
     );
-    assert_eq!(both.0, 504, "the later of the two counts");
+    assert_eq!(both.0, 504, "the higher of the two indexes must apply");
     for (wrong, (status, body)) in [
         ("raft_index", read("raft_index=x", None)),
         ("raft_index", read("raft_index=-1", None)),
@@ -305,7 +310,7 @@ fn the_minimum_index_comes_as_a_parameter_or_as_a_header_and_must_be_one() {
     ] {
         assert_eq!(status, 400, "{body}");
         assert!(
-            body.starts_with(&format!("{wrong} is not a log index: ")),
+            body.starts_with(&format!("{wrong} is not a log index; ")),
             "{body}"
         );
     }

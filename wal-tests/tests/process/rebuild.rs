@@ -1,32 +1,34 @@
-//! Bits that flip in the log or the checkpoint record of real nodes: the node never goes on as if
-//! nothing had happened, and comes back from its peers without hand work. `WAL_SEED=n` replays
-//! which bits.
+//! Automatic rebuild after divergence or after corruption of the Raft log or checkpoint record. The
+//! node must detect the problem and recover from its peers without operator action.
+//!
+//! `WAL_SEED=n` reproduces the choice of flipped bits.
 
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use pages::{Record, Redo, StartLock};
+use pages::{CheckpointRecord, Redo, StartLock};
 use serde_json::Value;
 use wal::{PageHash, PageNumber};
 use wal_tests::client::Outcome;
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::damage::{flip, log_file};
+use wal_tests::corruption::{flip, log_file};
 use wal_tests::seed::{Random, seed};
 
-const SAYS_SO: &str = "comes back under a fresh Raft id";
+const REJOIN_MESSAGE: &str = "rejoining with a new Raft ID";
 
-/// Writes, again where an election on a busy machine comes in between: nobody counts the rows.
+/// Inserts at least `count` rows. A write interrupted by an election is retried, so it may commit
+/// twice.
 fn write(cluster: &ProcessCluster, node: usize, count: usize) {
     let deadline = Instant::now() + Duration::from_secs(60);
     for _ in 0..count {
         let sql = "INSERT INTO t(v) VALUES(randomblob(600))";
         while !matches!(
             cluster.client().execute_sql(cluster.address(node), sql),
-            Outcome::Answered(answer) if answer.error().is_none()
+            Outcome::Completed(response) if response.error().is_none()
         ) {
-            assert!(Instant::now() < deadline, "nothing can be written");
+            assert!(Instant::now() < deadline, "timed out writing rows");
         }
     }
 }
@@ -40,10 +42,10 @@ fn filled(nodes: usize) -> ProcessCluster {
     let mut cluster = ProcessCluster::start(nodes, &formation, &["-log-segment", "1048576"]);
     let leader = cluster.wait_leader();
     let create = "CREATE TABLE t(id INTEGER PRIMARY KEY, v)";
-    let answer = cluster
+    let response = cluster
         .client()
         .execute_sql(cluster.address(leader), create);
-    let _ = answer.expect_success();
+    let _ = response.expect_success();
     write(&cluster, leader, 30);
     cluster.wait_converged();
     cluster
@@ -76,10 +78,11 @@ fn is_ready(cluster: &ProcessCluster, node: usize) -> bool {
     ready.is_ok_and(|ready| ready.status == 200)
 }
 
-/// The node is up again, a voter among three, with everything, and its files of before are kept.
+/// Asserts that the node has rejoined as one of three voters with a new Raft ID and the full
+/// database, and has kept its old files.
 fn assert_rebuilt(cluster: &mut ProcessCluster, node: usize, old: &Value) {
-    cluster.wait_log(node, SAYS_SO);
-    cluster.wait_log(node, "this node is rebuilt, and in its old place");
+    cluster.wait_log(node, REJOIN_MESSAGE);
+    cluster.wait_log(node, "rebuild complete; this node has rejoined the cluster");
     cluster.wait_ready(node);
     assert_ne!(&raft_id(cluster, node), old);
     let other = (node + 1) % 3;
@@ -92,11 +95,11 @@ fn assert_rebuilt(cluster: &mut ProcessCluster, node: usize, old: &Value) {
 }
 
 #[test]
-fn a_damaged_interior_of_the_log_is_rebuilt_from_the_leader() {
+fn mid_log_corruption_triggers_rebuild() {
     let mut random = Random::new(seed());
     let mut cluster = filled(3);
     let leader = cluster.wait_leader();
-    // A follower first, then whoever leads.
+    // Corrupt a follower first, then the current leader.
     for is_leader in [false, true] {
         let node = if is_leader {
             cluster.wait_leader()
@@ -110,7 +113,7 @@ fn a_damaged_interior_of_the_log_is_rebuilt_from_the_leader() {
         cluster.start_node(node);
         assert_rebuilt(&mut cluster, node, &old);
     }
-    // And it goes on like any other, also through a restart and when it is needed for a quorum.
+    // A rebuilt node survives a restart and counts towards the quorum like any other.
     let _ = cluster.stop(leader);
     let left = (leader + 1) % 3;
     cluster.wait_leader_other_than(leader);
@@ -124,13 +127,13 @@ fn a_damaged_interior_of_the_log_is_rebuilt_from_the_leader() {
 }
 
 #[test]
-fn a_damaged_end_of_the_log_loses_nothing() {
+fn corrupt_log_tail_loses_nothing() {
     let mut random = Random::new(seed());
     let mut cluster = filled(3);
     let node = (cluster.wait_leader() + 1) % 3;
     for is_clean in [true, false] {
         if is_clean {
-            // The log says itself that all of it is durable.
+            // A graceful shutdown marks the whole log as durable.
             let _ = cluster.stop(node);
         } else {
             cluster.kill(node);
@@ -138,10 +141,10 @@ fn a_damaged_end_of_the_log_loses_nothing() {
         let (file, used) = log_file(&cluster, node);
         flip(&mut random, &file, used - 600, used - 8);
         cluster.start_node(node);
-        // What was cut off as torn and had been acknowledged is found out by asking the leader.
+        // The leader's reply reveals whether entries truncated as a torn write were acknowledged.
         let deadline = Instant::now() + Duration::from_secs(60);
         while !is_ready(&cluster, node) {
-            assert!(Instant::now() < deadline, "not ready");
+            assert!(Instant::now() < deadline, "timed out waiting for readiness");
             if cluster.has_ended(node) {
                 assert!(!cluster.wait_end(node).success());
                 cluster.wait_log(node, "but this node has acknowledged index");
@@ -151,46 +154,50 @@ fn a_damaged_end_of_the_log_loses_nothing() {
         }
         write(&cluster, node, 3);
         cluster.assert_identical();
-        // One that is rebuilt becomes a voter after it has caught up.
+        // A rebuilt node becomes a voter only after it has caught up.
         let deadline = Instant::now() + Duration::from_secs(30);
         while voters(&cluster, node).len() != 3 {
-            assert!(Instant::now() < deadline, "not three voters");
+            assert!(
+                Instant::now() < deadline,
+                "timed out waiting for three voters"
+            );
             std::thread::sleep(Duration::from_millis(50));
         }
     }
     cluster.assert_healthy_logs();
 }
 
-/// A node that orders its own rebuilding ends soon after, and until then hears of its peers.
+/// A node that writes its `rebuild` marker exits soon afterwards. Messages that it receives from
+/// peers in the meantime must not overwrite the marker.
 #[test]
-fn an_order_to_be_rebuilt_stays_until_the_next_start() {
+fn rebuild_marker_persists_until_restart() {
     let mut cluster = filled(3);
     let node = (cluster.wait_leader() + 1) % 3;
     let old = raft_id(&cluster, node);
     let lines = "wanted for a test\n";
-    let order = format!("{lines}{:08x}\n", crc32fast::hash(lines.as_bytes()));
+    let marker = format!("{lines}{:08x}\n", crc32fast::hash(lines.as_bytes()));
     let file = cluster.data_dir(node).join("rebuild");
-    // In one step, as the node itself does.
+    // Write the marker atomically, as the node does.
     let new = cluster.data_dir(node).join("rebuild.new");
-    std::fs::write(&new, &order).unwrap();
+    std::fs::write(&new, &marker).unwrap();
     std::fs::rename(&new, &file).unwrap();
     write(&cluster, node, 5);
     cluster.wait_converged();
-    assert_eq!(std::fs::read_to_string(&file).unwrap(), order);
+    assert_eq!(std::fs::read_to_string(&file).unwrap(), marker);
     cluster.kill(node);
     cluster.start_node(node);
     assert_rebuilt(&mut cluster, node, &old);
-    cluster.wait("the order to be removed", |_| {
+    cluster.wait("the marker to be removed", |_| {
         let is_there = file.exists();
         (!is_there)
             .then_some(())
-            .ok_or_else(|| "it is there".to_owned())
+            .ok_or_else(|| "the marker still exists".to_owned())
     });
     cluster.assert_healthy_logs();
 }
 
 #[test]
-fn a_damaged_checkpoint_record_is_rebuilt_from_the_leader() {
+fn corrupt_checkpoint_record_triggers_rebuild() {
     let mut random = Random::new(seed());
     let mut cluster = filled(3);
     let node = (cluster.wait_leader() + 1) % 3;
@@ -205,23 +212,23 @@ fn a_damaged_checkpoint_record_is_rebuilt_from_the_leader() {
 }
 
 #[test]
-fn a_lone_node_with_a_damaged_log_refuses_to_start_and_says_what_to_do() {
+fn single_node_with_corrupt_log_fails_to_start() {
     let mut random = Random::new(seed());
     let mut cluster = filled(1);
     cluster.kill(0);
     let (file, used) = log_file(&cluster, 0);
     let good = std::fs::read(&file).unwrap();
     flip(&mut random, &file, 4096, used / 2);
-    let damaged = std::fs::read(&file).unwrap();
+    let corrupted = std::fs::read(&file).unwrap();
     cluster.start_node(0);
     assert!(!cluster.wait_end(0).success());
     let name = file.file_name().unwrap().to_str().unwrap().to_owned();
-    for text in ["no other member", &name, "at offset", "/db/load"] {
+    for text in ["no other cluster member", &name, "at offset", "/db/load"] {
         cluster.wait_log(0, text);
     }
     assert!(
-        std::fs::read(&file).unwrap() == damaged,
-        "nothing was touched"
+        std::fs::read(&file).unwrap() == corrupted,
+        "the corrupt log was modified"
     );
     std::fs::write(&file, good).unwrap();
     cluster.start_node(0);
@@ -233,7 +240,7 @@ fn a_lone_node_with_a_damaged_log_refuses_to_start_and_says_what_to_do() {
 }
 
 #[test]
-fn a_majority_with_damaged_logs_elects_nobody() {
+fn majority_with_corrupt_logs_elects_no_leader() {
     let mut random = Random::new(seed());
     let mut cluster = filled(3);
     for node in 0..3 {
@@ -247,19 +254,18 @@ fn a_majority_with_damaged_logs_elects_nobody() {
         cluster.start_node(node);
     }
     for node in 0..2 {
-        cluster.wait_log(node, SAYS_SO);
-        cluster.wait_log(node, "no leader has taken this node in yet");
+        cluster.wait_log(node, REJOIN_MESSAGE);
+        cluster.wait_log(node, "cannot join yet: the cluster has no leader");
     }
     assert_eq!(cluster.leader(), None);
-    // Nothing is lost: with the files as they were the cluster is what it was. (Only a test knows
-    // which bits to turn back.)
+    // No data is lost: restoring the original files would restore the cluster.
     cluster.assert_healthy_logs();
 }
 
-/// Changes a byte of a page of the table, and everything that would tell: as if this node had
-/// computed something else than the others.
-fn forge(dir: &Path) {
-    let record = Record::load(dir).unwrap().unwrap();
+/// Changes one byte of a table page and updates every checksum to match, as if the node had
+/// computed a different result from its peers.
+fn force_divergence(dir: &Path) {
+    let record = CheckpointRecord::load(dir).unwrap().unwrap();
     let page = PageNumber::new(record.page_count.0 - 2).unwrap();
     let size = record.page_size;
     let open = |name: &str| {
@@ -278,7 +284,7 @@ fn forge(dir: &Path) {
     let table = open("pages.hash");
     let entry = u64::from(page.number()) * 16;
     table.write_all_at(&new.0.to_le_bytes(), entry).unwrap();
-    let forged = Record {
+    let forged = CheckpointRecord {
         hash: record.hash.without(old).with(new),
         ..record.clone()
     };
@@ -288,11 +294,11 @@ fn forge(dir: &Path) {
     drop(redo.finish(applied, data, &record.membership).unwrap());
 }
 
-/// Has a node forget its log, so that only its own files say what its database is.
-fn forget_log(cluster: &ProcessCluster, node: usize) {
+/// Purges a node's log, so that startup cannot check the database against it.
+fn purge_log(cluster: &ProcessCluster, node: usize) {
     let line = "POST /snapshot?trailing_logs=0";
-    let answer = wal_tests::raw::send(cluster.address(node), line, "", "");
-    assert_eq!(answer.status, 200, "{}", answer.body);
+    let response = wal_tests::raw::send(cluster.address(node), line, "", "");
+    assert_eq!(response.status, 200, "{}", response.body);
     let status = cluster
         .client()
         .json(cluster.address(node), "/status")
@@ -301,11 +307,11 @@ fn forget_log(cluster: &ProcessCluster, node: usize) {
     println!("the log of node {} after the purge: {raft}", node + 1);
 }
 
-/// Has a node lead.
-fn have_lead(cluster: &mut ProcessCluster, node: usize) {
-    cluster.wait("the node to lead", |cluster| {
+/// Transfers the leadership to `node`.
+fn make_leader(cluster: &mut ProcessCluster, node: usize) {
+    cluster.wait("the node to become leader", |cluster| {
         let body = format!("{{\"id\":\"node{}\"}}", node + 1);
-        let asked = cluster.client().post(
+        let transfer = cluster.client().post(
             cluster.address(node),
             "/leader?wait",
             "application/json",
@@ -313,77 +319,74 @@ fn have_lead(cluster: &mut ProcessCluster, node: usize) {
         );
         match cluster.leader() {
             Some(leader) if leader == node => Ok(()),
-            other => Err(format!("{other:?} leads: {asked:?}")),
+            other => Err(format!("{other:?} leads: {transfer:?}")),
         }
     });
 }
 
 #[test]
-fn a_node_whose_database_is_not_the_one_of_its_log_notices_at_its_start_and_is_rebuilt() {
+fn divergence_at_startup_triggers_rebuild() {
     let mut cluster = filled(3);
     let node = (cluster.wait_leader() + 1) % 3;
     let old = raft_id(&cluster, node);
     let _ = cluster.stop(node);
-    forge(cluster.data_dir(node));
+    force_divergence(cluster.data_dir(node));
     cluster.start_node(node);
-    cluster.wait_log(node, "it is not the database that the log leads to");
+    cluster.wait_log(node, "the database has diverged from the log");
     assert_rebuilt(&mut cluster, node, &old);
 }
 
 #[test]
-fn a_node_that_has_diverged_notices_at_the_next_write_and_is_rebuilt() {
+fn divergence_at_next_write_triggers_rebuild() {
     let mut cluster = filled(3);
     let leader = cluster.wait_leader();
     let node = (leader + 1) % 3;
     let old = raft_id(&cluster, node);
-    forget_log(&cluster, node);
+    purge_log(&cluster, node);
     let _ = cluster.stop(node);
-    forge(cluster.data_dir(node));
+    force_divergence(cluster.data_dir(node));
     cluster.start_node(node);
     cluster.wait_ready(node);
     let leader = cluster.wait_leader();
     write(&cluster, leader, 1);
     assert!(!cluster.wait_end(node).success());
-    cluster.wait_log(node, "is not the one that the others have");
-    cluster.wait_log(node, "pages that are not as on another node");
+    cluster.wait_log(node, "has diverged from the other nodes");
+    cluster.wait_log(node, "pages differ from a peer");
     cluster.start_node(node);
     assert_rebuilt(&mut cluster, node, &old);
     cluster.assert_healthy_logs();
 }
 
-/// Changes a node's database behind its back, with its log purged so that it cannot notice, and has
-/// it lead.
-fn have_diverged_one_lead(cluster: &mut ProcessCluster, odd: usize) {
-    forget_log(cluster, odd);
-    let _ = cluster.stop(odd);
-    forge(cluster.data_dir(odd));
-    cluster.start_node(odd);
-    cluster.wait_ready(odd);
-    have_lead(cluster, odd);
+/// Makes a node diverge and then makes it the leader. Its log is purged first, so that it cannot
+/// detect the divergence at startup.
+fn make_diverged_leader(cluster: &mut ProcessCluster, diverged: usize) {
+    purge_log(cluster, diverged);
+    let _ = cluster.stop(diverged);
+    force_divergence(cluster.data_dir(diverged));
+    cluster.start_node(diverged);
+    cluster.wait_ready(diverged);
+    make_leader(cluster, diverged);
 }
 
 #[test]
-fn a_leader_that_has_diverged_is_found_out_before_it_commits_anything_and_the_others_go_on() {
+fn diverged_leader_is_detected_before_commit() {
     let mut cluster = filled(3);
-    let odd = (cluster.wait_leader() + 1) % 3;
-    let others = [(odd + 1) % 3, (odd + 2) % 3];
-    let old = raft_id(&cluster, odd);
-    have_diverged_one_lead(&mut cluster, odd);
+    let diverged = (cluster.wait_leader() + 1) % 3;
+    let others = [(diverged + 1) % 3, (diverged + 2) % 3];
+    let old = raft_id(&cluster, diverged);
+    make_diverged_leader(&mut cluster, diverged);
     let processes = others.map(|node| cluster.process_id(node));
-    // The node that hands it on asks the next leader for it.
+    // The forwarding node retries the write on the next leader.
     let write_once = "INSERT INTO t(v) VALUES('on the right pages')";
     let outcome = cluster
         .client()
         .execute_sql(cluster.address(others[0]), write_once);
     let _ = outcome.expect_success();
-    assert!(!cluster.wait_end(odd).success());
-    cluster.wait_log(odd, "2 of 3 voters say so");
+    assert!(!cluster.wait_end(diverged).success());
+    cluster.wait_log(diverged, "2 of 3 voters report a different hash");
     write(&cluster, others[0], 3);
     for node in others {
-        cluster.wait_log(
-            node,
-            "the leader's transaction was executed on another database",
-        );
+        cluster.wait_log(node, "database hash mismatch with the leader");
         assert!(!cluster.has_ended(node));
     }
     let count = "SELECT count(*) FROM t WHERE v = 'on the right pages'";
@@ -391,42 +394,49 @@ fn a_leader_that_has_diverged_is_found_out_before_it_commits_anything_and_the_ot
         .client()
         .query(cluster.address(others[1]), "linearizable", count);
     assert_eq!(rows.unwrap()[0][0], 1);
-    cluster.start_node(odd);
-    assert_rebuilt(&mut cluster, odd, &old);
+    cluster.start_node(diverged);
+    assert_rebuilt(&mut cluster, diverged, &old);
     assert_eq!(others.map(|node| cluster.process_id(node)), processes);
     cluster.assert_healthy_logs();
 }
 
 #[test]
-fn of_two_nodes_that_disagree_neither_is_blamed_and_the_operator_chooses() {
+fn two_diverged_nodes_wait_for_operator() {
     let mut cluster = filled(2);
-    let odd = (cluster.wait_leader() + 1) % 2;
-    let good = 1 - odd;
+    let diverged = (cluster.wait_leader() + 1) % 2;
+    let good = 1 - diverged;
     let rows = |cluster: &ProcessCluster, node: usize| {
         let client = cluster.client();
         let rows = client.query(cluster.address(node), "none", "SELECT count(*) FROM t");
         rows.unwrap()[0][0].as_u64().unwrap()
     };
     let before = rows(&cluster, good);
-    have_diverged_one_lead(&mut cluster, odd);
-    let impatient = wal_tests::client::Client::new(Duration::from_secs(1));
+    make_diverged_leader(&mut cluster, diverged);
+    let short_timeout = wal_tests::client::Client::new(Duration::from_secs(1));
     let lost = "INSERT INTO t(v) VALUES(1)";
-    let outcome = impatient.execute_sql(cluster.address(odd), lost);
-    assert!(!matches!(outcome, Outcome::Answered(_)), "{outcome:?}");
+    let outcome = short_timeout.execute_sql(cluster.address(diverged), lost);
+    assert!(!matches!(outcome, Outcome::Completed(_)), "{outcome:?}");
+    cluster.wait_log(good, "database hash mismatch with the leader");
     cluster.wait_log(
-        good,
-        "the leader's transaction was executed on another database",
+        diverged,
+        "a peer rejected the entry because its database hash",
     );
-    cluster.wait_log(odd, "a peer does not append what this node proposes");
     for node in 0..2 {
-        assert!(cluster.log_text(node).contains("no majority for either"));
-        assert!(!cluster.has_ended(node), "nobody knows who is right");
+        assert!(
+            cluster
+                .log_text(node)
+                .contains("if neither side has a majority")
+        );
+        assert!(
+            !cluster.has_ended(node),
+            "no node may exit without a majority"
+        );
         assert_eq!(rows(&cluster, node), before);
     }
-    // Who leads next is refused by the other one in turn, for the same reason.
-    cluster.kill(odd);
+    // If the leadership changes, the other node rejects the new leader's entries too.
+    cluster.kill(diverged);
     cluster.kill(good);
-    // The operator keeps the good one, by the book.
+    // The operator keeps the good node, using the documented `peers.json` procedure.
     let own = cluster.flag(good, "-raft-addr").to_owned();
     let alone = format!("[{{\"id\":\"node{}\",\"address\":\"{own}\"}}]", good + 1);
     let dir = cluster.data_dir(good).join("raft");
@@ -435,11 +445,11 @@ fn of_two_nodes_that_disagree_neither_is_blamed_and_the_operator_chooses() {
     cluster.start_node(good);
     cluster.wait_ready(good);
     write(&cluster, good, 2);
-    std::fs::remove_dir_all(cluster.data_dir(odd)).unwrap();
-    cluster.start_node(odd);
-    cluster.wait_ready(odd);
-    write(&cluster, odd, 1);
+    std::fs::remove_dir_all(cluster.data_dir(diverged)).unwrap();
+    cluster.start_node(diverged);
+    cluster.wait_ready(diverged);
+    write(&cluster, diverged, 1);
     cluster.assert_identical();
-    assert_eq!(rows(&cluster, odd), before + 3);
+    assert_eq!(rows(&cluster, diverged), before + 3);
     cluster.assert_healthy_logs();
 }

@@ -1,5 +1,7 @@
-//! Bits that flip in the database files of real nodes: found, never served, and mended from the
-//! other nodes. `WAL_SEED=n` replays which bits.
+//! Page repair. Bit flips in a node's database files must be detected, never served, and repaired
+//! from peers.
+//!
+//! `WAL_SEED=n` reproduces the choice of flipped bits.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -13,11 +15,11 @@ use wal_tests::seed::{Random, seed};
 
 const PAGE_BYTES: usize = 4096;
 const ROWS: u64 = 1500;
-/// Every page of the table: more than a reader's cache holds, so that the file is read each time.
+/// Scans the whole table, which exceeds a read connection's cache, so the file is read every time.
 const ALL: &str = "SELECT count(*), sum(length(v)), sum(id) FROM t";
 const FLIPS: usize = 5;
 
-/// A table of some 1,500 pages, all of it in the main files, and nothing left in the logs.
+/// Creates a table of about 1,500 pages, checkpoints it on every node, and purges the logs.
 fn filled(cluster: &mut ProcessCluster) {
     let leader = cluster.wait_leader();
     let fill = format!(
@@ -25,23 +27,23 @@ fn filled(cluster: &mut ProcessCluster) {
          INSERT INTO t SELECT i, hex(randomblob(1500)) FROM n"
     );
     let create = "CREATE TABLE t(id INTEGER PRIMARY KEY, v TEXT)";
-    // The other table first: at the end of the file its page would be taken for one of `t`.
+    // Create `other` first. At the end of the file, its page would be mistaken for a page of `t`.
     for sql in [
         "CREATE TABLE other(a)",
         "INSERT INTO other VALUES(7)",
         create,
         &fill,
     ] {
-        let answer = cluster.client().execute_sql(cluster.address(leader), sql);
-        let _ = answer.expect_success();
+        let response = cluster.client().execute_sql(cluster.address(leader), sql);
+        let _ = response.expect_success();
     }
-    // A WAL that was moved still has its pages, until the next change begins it afresh.
+    // A checkpointed WAL keeps its frames until the next write resets it.
     snapshot_all(cluster);
     let update = "UPDATE other SET a = 7";
-    let answer = cluster
+    let response = cluster
         .client()
         .execute_sql(cluster.address(leader), update);
-    let _ = answer.expect_success();
+    let _ = response.expect_success();
     snapshot_all(cluster);
 }
 
@@ -53,10 +55,10 @@ fn snapshot_all(cluster: &mut ProcessCluster) {
 }
 
 fn snapshot(cluster: &ProcessCluster, node: usize) {
-    let answer = cluster
+    let response = cluster
         .client()
         .post(cluster.address(node), "/snapshot", "", b"");
-    assert!(answer.unwrap().status < 300, "node {node}");
+    assert!(response.unwrap().status < 300, "node {node}");
 }
 
 fn main_file(cluster: &ProcessCluster, node: usize) -> PathBuf {
@@ -67,7 +69,7 @@ fn pages(file: &Path) -> usize {
     usize::try_from(file.metadata().unwrap().len()).unwrap() / PAGE_BYTES
 }
 
-/// Flips one bit of a file, as a disk would: nobody is told.
+/// Flips one bit of a file, simulating silent disk corruption.
 fn flip(file: &Path, offset: u64, bit: usize) {
     let file: File = OpenOptions::new()
         .read(true)
@@ -81,7 +83,7 @@ fn flip(file: &Path, offset: u64, bit: usize) {
     println!("flipped bit {bit} at {offset}");
 }
 
-/// Flips a bit in each of some pages of the table, which are all pages but the first few.
+/// Flips one bit in each of `count` random pages of `t`, which has all pages but the first few.
 fn flip_pages(random: &mut Random, file: &Path, count: usize) {
     let pages = pages(file);
     let mut chosen = std::collections::BTreeSet::new();
@@ -100,16 +102,16 @@ fn repair(cluster: &ProcessCluster, node: usize) -> Value {
 }
 
 #[track_caller]
-fn wait(what: &str, mut is_so: impl FnMut() -> bool) {
+fn wait(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(30);
-    while !is_so() {
-        assert!(Instant::now() < deadline, "waited in vain: {what}");
+    while !condition() {
+        assert!(Instant::now() < deadline, "timed out waiting for {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
 #[test]
-fn a_page_that_a_statement_needs_is_mended_before_it_is_answered() {
+fn corrupt_page_is_repaired_before_statement_returns() {
     let mut random = Random::new(seed());
     let mut cluster = ProcessCluster::start(3, &Formation::Expect, &["-scrub-rate", "0"]);
     filled(&mut cluster);
@@ -126,22 +128,22 @@ fn a_page_that_a_statement_needs_is_mended_before_it_is_answered() {
         let state = repair(&cluster, node);
         assert_eq!(state["found"], FLIPS, "{state}");
         assert_eq!(state["repaired"], FLIPS, "{state}");
-        assert_eq!(state["damaged"], json!([]));
+        assert_eq!(state["corrupt_pages"], json!([]));
         assert!(
             std::fs::read(&file).unwrap() == good,
-            "the file is as before"
+            "the repaired file differs from the original"
         );
-        cluster.wait_log(node, "is not what was written there");
+        cluster.wait_log(node, "checksum mismatch on page");
     }
-    // A write reads pages too, on the connection that writes; again if another node leads by then.
+    // A write also reads pages, on the write connection. Retry if the leader changes.
     loop {
         let leader = cluster.wait_leader();
         let before = repair(&cluster, leader)["repaired"].as_u64().unwrap();
         flip_pages(&mut random, &main_file(&cluster, leader), FLIPS);
         let sql = "UPDATE t SET v = v || 'x'";
         let written = client.execute_sql(cluster.address(leader), sql);
-        let is_answered = matches!(written, Outcome::Answered(_));
-        if cluster.wait_leader() == leader && is_answered {
+        let is_completed = matches!(written, Outcome::Completed(_));
+        if cluster.wait_leader() == leader && is_completed {
             let _ = written.expect_success();
             let after = repair(&cluster, leader)["repaired"].as_u64().unwrap();
             assert_eq!(after, before + FLIPS as u64);
@@ -152,9 +154,9 @@ fn a_page_that_a_statement_needs_is_mended_before_it_is_answered() {
     cluster.assert_healthy_logs();
 }
 
-/// The log says what changed in a page, not what the page is.
+/// A delta holds only the changed bytes of a page, so applying it needs an intact base page.
 #[test]
-fn a_page_that_a_change_of_the_leader_needs_is_mended_before_that_is_applied() {
+fn corrupt_page_is_repaired_before_delta_is_applied() {
     let mut random = Random::new(seed());
     let mut cluster = ProcessCluster::start(3, &Formation::Expect, &["-scrub-rate", "0"]);
     filled(&mut cluster);
@@ -170,11 +172,11 @@ fn a_page_that_a_change_of_the_leader_needs_is_mended_before_that_is_applied() {
     let state = repair(&cluster, follower);
     assert!(state["repaired"].as_u64() > Some(5), "{state}");
     assert!(cluster.serving(follower), "{}", cluster.log_text(follower));
-    cluster.wait_log(follower, "is not what was written there");
+    cluster.wait_log(follower, "checksum mismatch on page");
 }
 
 #[test]
-fn a_frame_of_the_wal_is_mended_too() {
+fn corrupt_wal_frame_is_repaired() {
     let mut random = Random::new(seed());
     let mut cluster = ProcessCluster::start(3, &Formation::Expect, &["-scrub-rate", "0"]);
     filled(&mut cluster);
@@ -184,9 +186,9 @@ fn a_frame_of_the_wal_is_mended_too() {
     let address = cluster.address(follower).to_owned();
     let update = "UPDATE t SET v = 'new' || substr(v, 4) WHERE id % 4 = 0";
     for _ in 0..10 {
-        // It may be done twice, should an election come in between.
+        // The update is idempotent, so it can be retried after an election.
         let outcome = client.execute_sql(cluster.address(leader), update);
-        if !matches!(outcome, Outcome::Answered(_)) {
+        if !matches!(outcome, Outcome::Completed(_)) {
             continue;
         }
         let before = cluster.wait_converged()[0].hash.clone();
@@ -204,17 +206,17 @@ fn a_frame_of_the_wal_is_mended_too() {
         snapshot(&cluster, follower);
         assert_eq!(cluster.wait_converged()[0].hash, before);
         if repair(&cluster, follower)["repaired"].as_u64() > Some(0) {
-            // Otherwise an idle node has moved the WAL before it was damaged.
+            // Without a repair, the idle node checkpointed the WAL before the flips, so retry.
             cluster.assert_identical();
             cluster.assert_healthy_logs();
             return;
         }
     }
-    panic!("no flip met a frame that was in use");
+    panic!("no bit flip hit a frame that was in use");
 }
 
 #[test]
-fn the_scrub_finds_and_mends_what_nobody_reads() {
+fn scrub_repairs_unread_pages() {
     let mut random = Random::new(seed());
     let flags = ["-scrub-rate", "1000000000", "-scrub-interval", "100ms"];
     let mut cluster = ProcessCluster::start(3, &Formation::Expect, &flags);
@@ -226,12 +228,12 @@ fn the_scrub_finds_and_mends_what_nobody_reads() {
         wait("the scrub", || repair(&cluster, node)["repaired"] == FLIPS);
         assert!(
             std::fs::read(&file).unwrap() == good,
-            "the file is as before"
+            "the repaired file differs from the original"
         );
     }
     let state = repair(&cluster, 0);
     assert!(state["scrub"]["last_complete"].is_string(), "{state}");
-    // Under writes and checkpoints it cries no wolf.
+    // Concurrent writes and checkpoints must cause no false positives.
     let client = cluster.client().clone();
     for turn in 0..20 {
         let sql = format!("UPDATE t SET v = v || 'y' WHERE id % 20 = {turn}");
@@ -247,7 +249,7 @@ fn the_scrub_finds_and_mends_what_nobody_reads() {
 }
 
 #[test]
-fn what_flips_while_a_node_is_down_is_mended_when_it_is_back() {
+fn offline_corruption_is_repaired_after_restart() {
     let mut random = Random::new(seed());
     let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
     filled(&mut cluster);
@@ -260,14 +262,16 @@ fn what_flips_while_a_node_is_down_is_mended_when_it_is_back() {
             cluster.kill(node);
         }
         let good = std::fs::read(&file).unwrap();
-        // Page 1 too: without it SQLite does not open the database at all.
+        // Corrupt page 1 too, which SQLite needs to open the database.
         flip(&file, 100 + random.below(3900) as u64, random.below(8));
         flip_pages(&mut random, &file, FLIPS);
         cluster.start_node(node);
         cluster.wait_ready(node);
-        wait("the pages", || std::fs::read(&file).unwrap() == good);
-        wait("the list of damaged pages to be empty", || {
-            repair(&cluster, node)["damaged"] == json!([])
+        wait("the pages to be repaired", || {
+            std::fs::read(&file).unwrap() == good
+        });
+        wait("the list of corrupt pages to be empty", || {
+            repair(&cluster, node)["corrupt_pages"] == json!([])
         });
     }
     cluster.assert_identical();
@@ -275,7 +279,7 @@ fn what_flips_while_a_node_is_down_is_mended_when_it_is_back() {
 }
 
 #[test]
-fn the_table_of_page_hashes_is_made_anew_when_it_is_damaged() {
+fn corrupt_page_hash_table_is_rebuilt() {
     let mut random = Random::new(seed());
     let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     filled(&mut cluster);
@@ -298,14 +302,14 @@ fn the_table_of_page_hashes_is_made_anew_when_it_is_damaged() {
     cluster.assert_identical();
 }
 
-/// What is queued around a write that needs the page is done once, whatever becomes of that one.
+/// Asserts that writes queued around one that needs the corrupt page execute exactly once.
 fn expect_queued_once(address: &str) {
     let client = Client::new(Duration::from_secs(60));
     let queue = |sql: &str, options: &str| {
         let path = format!("/db/execute?queue{options}");
         let body = json!([sql]).to_string();
-        let answer = client.post(address, &path, "application/json", body.as_bytes());
-        assert_eq!(answer.unwrap().status, 200);
+        let response = client.post(address, &path, "application/json", body.as_bytes());
+        assert_eq!(response.unwrap().status, 200);
     };
     queue("INSERT INTO other VALUES(9)", "");
     queue("UPDATE t SET v = v || 'x'", "");
@@ -316,7 +320,7 @@ fn expect_queued_once(address: &str) {
 }
 
 #[test]
-fn a_lone_node_refuses_what_needs_the_page_until_a_backup_is_loaded() {
+fn single_node_rejects_corrupt_page_until_restore() {
     let mut random = Random::new(seed());
     let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     filled(&mut cluster);
@@ -324,25 +328,31 @@ fn a_lone_node_refuses_what_needs_the_page_until_a_backup_is_loaded() {
     let address = cluster.address(0).to_owned();
     let backup = client.download(&address, "/db/backup").unwrap();
     assert_eq!(backup.status, 200);
-    // Emptied of all copies: what is in the log has been purged by the snapshot, and a start begins
-    // the WAL afresh.
+    // Remove every other copy of the pages: the snapshot has purged the log, and a restart resets
+    // the WAL.
     let _ = cluster.stop(0);
     cluster.start_node(0);
     cluster.wait_ready(0);
     flip_pages(&mut random, &main_file(&cluster, 0), 1);
-    let expect_refusal = |path: &str, sql: &str| {
+    let expect_rejection = |path: &str, sql: &str| {
         let body = json!([sql]).to_string();
-        let answer = client.post(&address, path, "application/json", body.as_bytes());
-        let answer = answer.unwrap();
-        assert_eq!(answer.status, 503, "{}", answer.body);
-        assert!(answer.body.contains("is damaged"), "{}", answer.body);
-        assert!(answer.body.contains("/db/load"), "{}", answer.body);
+        let response = client.post(&address, path, "application/json", body.as_bytes());
+        let response = response.unwrap();
+        assert_eq!(response.status, 503, "{}", response.body);
+        assert!(response.body.contains("is corrupt"), "{}", response.body);
+        assert!(response.body.contains("/db/load"), "{}", response.body);
     };
-    expect_refusal("/db/query", ALL);
-    expect_refusal("/db/execute", "UPDATE t SET v = v || 'x'");
-    assert_eq!(repair(&cluster, 0)["damaged"].as_array().unwrap().len(), 1);
+    expect_rejection("/db/query", ALL);
+    expect_rejection("/db/execute", "UPDATE t SET v = v || 'x'");
+    assert_eq!(
+        repair(&cluster, 0)["corrupt_pages"]
+            .as_array()
+            .unwrap()
+            .len(),
+        1
+    );
     super::health::wait_problems(&mut cluster, &[["critical", "corruption", "node1"]]);
-    // Everything else goes on.
+    // Statements that do not need the page still succeed.
     let other = client
         .query(&address, "weak", "SELECT a FROM other")
         .unwrap();
@@ -360,8 +370,8 @@ fn a_lone_node_refuses_what_needs_the_page_until_a_backup_is_loaded() {
     assert_eq!(load.status, 200, "{}", load.body);
     assert_eq!(client.query(&address, "weak", ALL).unwrap()[0][0], ROWS);
     snapshot(&cluster, 0);
-    wait("the list of damage to be empty", || {
-        repair(&cluster, 0)["damaged"] == json!([])
+    wait("the list of corrupt pages to be empty", || {
+        repair(&cluster, 0)["corrupt_pages"] == json!([])
     });
     cluster.assert_identical();
 }

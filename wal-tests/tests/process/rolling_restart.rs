@@ -1,8 +1,8 @@
-//! All nodes are restarted one after the other while clients write and read: no request fails for a
-//! client that tries once more on another node.
+//! Rolling restarts and upgrades under load. No request may fail for a client that retries once on
+//! another node.
 //!
-//! `WAL_ROUNDS=10 cargo test --test process rolling_restart -- --nocapture` restarts them more
-//! often than the default of 1.
+//! `WAL_ROUNDS=10 cargo test --test process rolling_restart -- --nocapture` sets the number of
+//! rounds (default 1).
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process;
 use wal_tests::seed::{Random, seed};
 
-/// What the clients share.
+/// State shared by the client threads.
 #[derive(Default)]
 struct Clients {
     stop: AtomicBool,
@@ -24,11 +24,11 @@ struct Clients {
     retried: AtomicUsize,
 }
 
-/// A client in a thread of its own, with the number of its requests or the one that failed twice.
+/// A client thread. Returns its request count, or the errors of a request that failed twice.
 type Running = JoinHandle<Result<i64, String>>;
 
 impl Clients {
-    /// Sends requests, numbered from 1, to nodes at random until it is told to stop.
+    /// Starts a thread that sends requests, numbered from 1, to random nodes until `stop` is set.
     fn start(
         self: &Arc<Self>,
         addresses: &[String],
@@ -37,7 +37,7 @@ impl Clients {
     ) -> Running {
         let (clients, addresses) = (Arc::clone(self), addresses.to_vec());
         std::thread::spawn(move || {
-            let client = Client::new(PATIENCE);
+            let client = Client::new(REQUEST_TIMEOUT);
             let mut number = 0;
             while !clients.stop.load(Ordering::Relaxed) {
                 number += 1;
@@ -57,12 +57,12 @@ impl Clients {
     }
 }
 
-/// Written again it changes nothing, so that a client may do so when it does not know the outcome.
+/// Returns an idempotent write, which a client can retry when the outcome is unknown.
 fn write(writer: usize) -> impl Fn(&Client, &str, i64) -> Result<(), String> + Send {
     move |client, address, number| {
         let insert = json!([["INSERT OR REPLACE INTO t VALUES(?, ?)", writer, number]]);
         match client.execute(address, &insert) {
-            Outcome::Answered(answer) if answer.error().is_none() => Ok(()),
+            Outcome::Completed(response) if response.error().is_none() => Ok(()),
             other => Err(format!("{other:?}")),
         }
     }
@@ -80,24 +80,24 @@ fn read(level: &'static str) -> impl Fn(&Client, &str, i64) -> Result<(), String
 }
 
 #[test]
-fn no_request_fails_when_all_nodes_are_restarted_one_after_the_other() {
+fn rolling_restart_fails_no_request() {
     let rounds = std::env::var("WAL_ROUNDS").map_or(1, |rounds| rounds.parse().unwrap());
     serve_while_restarted(&vec![process::binary(); rounds + 1]);
 }
 
-/// From the version before to this one, back, and forth again.
+/// Upgrades from the previous version, downgrades, and upgrades again.
 #[test]
-fn no_request_fails_while_a_cluster_changes_its_version() {
+fn rolling_upgrade_fails_no_request() {
     let Some(old) = std::env::var_os("WAL_OLD_BINARY") else {
-        println!("skipped: WAL_OLD_BINARY names the program of the version before");
+        println!("skipped: set WAL_OLD_BINARY to the binary of the previous version");
         return;
     };
     let (old, new) = (Path::new(&old), process::binary());
     serve_while_restarted(&[old, new, old, new]);
 }
 
-/// Starts three nodes with the first of these programs, and restarts each of them with the next, and
-/// so on, while clients write and read.
+/// Starts three nodes with the first binary, then does a rolling restart with each later binary
+/// while clients write and read.
 fn serve_while_restarted(programs: &[&Path]) {
     let mut random = Random::new(seed());
     let mut cluster = ProcessCluster::prepare(3, &Formation::Expect, &[]);
@@ -140,8 +140,8 @@ fn serve_while_restarted(programs: &[&Path]) {
         .into_iter()
         .map(|writer| writer.join().unwrap().unwrap())
         .collect();
-    let image = cluster.assert_identical();
-    let database = cluster.open(&image);
+    let snapshot = cluster.assert_identical();
+    let database = cluster.open(&snapshot);
     for (writer, last) in (0_i64..).zip(numbers) {
         let sql = "SELECT count(*) FROM t WHERE writer = ?";
         let found: i64 = database.query_row(sql, [writer], |row| row.get(0)).unwrap();
@@ -150,18 +150,18 @@ fn serve_while_restarted(programs: &[&Path]) {
     cluster.assert_healthy_logs();
     for node in 0..3 {
         let log = cluster.log_text(node);
-        let is_loud = |line: &&str| line.contains(" WARN ") || line.contains(" ERROR ");
+        let is_warning = |line: &&str| line.contains(" WARN ") || line.contains(" ERROR ");
         assert_eq!(
-            log.lines().find(is_loud),
+            log.lines().find(is_warning),
             None,
-            "nobody is woken by a restart"
+            "a restart must not log warnings or errors"
         );
     }
     println!(
-        "{} requests served, {} of them by the second node",
+        "{} requests served, {} of them after a retry",
         clients.served.load(Ordering::Relaxed),
         clients.retried.load(Ordering::Relaxed)
     );
 }
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);

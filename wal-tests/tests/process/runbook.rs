@@ -1,5 +1,5 @@
-//! What an operator types every day, run by the real curl against real nodes: the files in
-//! `wal-tests/runbook`, whose README describes them. `WAL_KEEP=1` keeps the directories.
+//! Runs the everyday operator commands in `wal-tests/runbook` with curl against real nodes. The
+//! README there describes the file format. `WAL_KEEP=1` keeps the data directories.
 
 use std::io::Write;
 use std::path::Path;
@@ -8,16 +8,16 @@ use std::process::{Command, Stdio};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::scratch;
 
-/// One command and what it must print.
+/// A command and its expected output.
 #[derive(Debug, Default, Eq, PartialEq)]
 pub(crate) struct Step {
-    /// Its line in the file.
+    /// The command's line number in the file.
     line: usize,
     pub(crate) command: String,
     pub(crate) expected: String,
 }
 
-/// The steps of a file. A command goes on over further lines while a quote in it is open.
+/// Parses a runbook file. A command continues on the next line while a quote is open.
 pub(crate) fn parse(text: &str) -> Vec<Step> {
     let mut steps = Vec::new();
     let mut step: Option<Step> = None;
@@ -41,7 +41,10 @@ pub(crate) fn parse(text: &str) -> Vec<Step> {
                     });
                 } else {
                     let comment = content.is_empty() || content.starts_with('#');
-                    assert!(comment, "line {line} is none of the kinds: {content}");
+                    assert!(
+                        comment,
+                        "line {line} is not a command or a comment: {content}"
+                    );
                 }
             }
         }
@@ -50,7 +53,7 @@ pub(crate) fn parse(text: &str) -> Vec<Step> {
     steps
 }
 
-/// Whether a text for `sh` ends inside quotes.
+/// Returns whether a shell command ends inside a quoted string.
 fn quote_is_open(command: &str) -> bool {
     let mut open = None;
     let mut characters = command.chars();
@@ -67,8 +70,8 @@ fn quote_is_open(command: &str) -> bool {
     open.is_some()
 }
 
-/// Whether a text is the one described, with `<number>` and `<word>` in place of what varies.
-fn fits(pattern: &str, text: &str) -> bool {
+/// Returns whether `text` matches `pattern`, in which `<number>` and `<word>` are placeholders.
+fn matches_pattern(pattern: &str, text: &str) -> bool {
     let number = |c: char| c.is_ascii_digit() || "+-.e".contains(c);
     let word = |c: char| !c.is_whitespace() && !"\",<>".contains(c);
     let kinds: [(&str, &dyn Fn(char) -> bool); 2] = [("<number>", &number), ("<word>", &word)];
@@ -82,22 +85,22 @@ fn fits(pattern: &str, text: &str) -> bool {
     let Some(rest) = text.strip_prefix(&pattern[..at]) else {
         return false;
     };
-    // What follows a placeholder never begins with what it may contain.
+    // Greedy matching suffices: no placeholder is followed by a character that it could match.
     let end = rest.find(|c| !kind(c)).unwrap_or(rest.len());
-    end > 0 && fits(&pattern[at + name.len()..], &rest[end..])
+    end > 0 && matches_pattern(&pattern[at + name.len()..], &rest[end..])
 }
 
-/// Runs a file against a cluster of so many nodes.
+/// Runs a runbook file against a cluster of `nodes` nodes.
 #[track_caller]
 fn run(file: &str, nodes: usize) {
     if Command::new("curl").arg("--version").output().is_err() {
-        // Past the test harness, which keeps the output of tests that pass to itself.
-        let _ = writeln!(std::io::stderr(), "{file}: skipped: there is no curl here");
+        // Write directly to stderr, because the test harness hides the output of passing tests.
+        let _ = writeln!(std::io::stderr(), "{file}: skipped: curl is not installed");
         return;
     }
     let path = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/runbook")).join(file);
     let steps = parse(&std::fs::read_to_string(path).unwrap());
-    assert!(steps.len() > 10, "the steps of {file} were found");
+    assert!(steps.len() > 10, "too few steps in {file}");
     let mut cluster = ProcessCluster::start(nodes, &Formation::Join, &[]);
     let leader = cluster.wait_leader();
     let mut names = vec![("localhost:$".to_owned(), "127.0.0.1:$".to_owned())];
@@ -106,7 +109,7 @@ fn run(file: &str, nodes: usize) {
         let status = cluster.client().json(&address, "/status").unwrap();
         let raft = status["store"]["addr"].as_str().unwrap().to_owned();
         let name = format!("localhost:{}", 4001 + 2 * position);
-        // A loop over ports names them apart from the host.
+        // Map bare ports too, because a shell loop lists them separately from the host.
         let port = |text: &str| text.rsplit_once(':').unwrap().1.to_owned();
         names.push((port(&name), port(&address)));
         names.push((name, address));
@@ -116,7 +119,7 @@ fn run(file: &str, nodes: usize) {
     for step in steps {
         let printed = printed(&step.command, &names, dir.path());
         assert!(
-            fits(step.expected.trim_end(), printed.trim_end()),
+            matches_pattern(step.expected.trim_end(), printed.trim_end()),
             "{file}:{}: {}\n--- expected\n{}--- printed\n{printed}",
             step.line,
             step.command,
@@ -127,12 +130,12 @@ fn run(file: &str, nodes: usize) {
     cluster.assert_healthy_logs();
 }
 
-/// What a command prints, the addresses in it and in its output replaced.
+/// Runs a command and returns its stdout, mapping documented addresses to real ones and back.
 pub(crate) fn printed(command: &str, names: &[(String, String)], dir: &Path) -> String {
     let output = Command::new("sh")
         .args(["-c", &replaced(command, names)])
         .current_dir(dir)
-        // What this machine has set up for the way to other machines is not for loopback.
+        // This machine's proxy settings must not apply to loopback requests.
         .envs([("NO_PROXY", "*"), ("no_proxy", "*"), ("CURL_HOME", ".")])
         .stdin(Stdio::null())
         .output()
@@ -141,8 +144,8 @@ pub(crate) fn printed(command: &str, names: &[(String, String)], dir: &Path) -> 
     replaced(&String::from_utf8_lossy(&output.stdout), &back)
 }
 
-/// Replaces what stands in the first column by the second, but not inside a longer number. In one
-/// pass: a port put in could contain a name that is still to be replaced.
+/// Replaces the first string of each pair with the second, except inside a longer number. Uses a
+/// single pass, because a substituted port could contain another string to replace.
 fn replaced(text: &str, names: &[(String, String)]) -> String {
     let mut out = String::new();
     let mut rest = text;
@@ -164,17 +167,17 @@ fn replaced(text: &str, names: &[(String, String)]) -> String {
 }
 
 #[test]
-fn the_runbook_of_a_node_alone() {
+fn single_node_runbook() {
     run("single.txt", 1);
 }
 
 #[test]
-fn the_runbook_of_a_cluster() {
+fn cluster_runbook() {
     run("cluster.txt", 3);
 }
 
 #[test]
-fn steps_are_read_with_quotes_over_lines() {
+fn parser_handles_multiline_quotes() {
     let steps = parse("# One\n$ curl 'a\nb \"'\nx\ny\n\n$ true \\\"\n");
     let first = Step {
         line: 2,
@@ -190,18 +193,18 @@ fn steps_are_read_with_quotes_over_lines() {
 }
 
 #[test]
-fn names_are_replaced_in_one_pass_and_as_a_whole() {
+fn addresses_are_replaced_whole_in_one_pass() {
     let names = [("4001", "40031"), ("4003", "9")].map(|(a, b)| (a.to_owned(), b.to_owned()));
     let text = "4001 x:4003, 40010 0.4003 14001";
     assert_eq!(replaced(text, &names), "40031 x:9, 40010 0.4003 14001");
 }
 
 #[test]
-fn placeholders_stand_for_something_and_for_nothing_else() {
-    assert!(fits("a <number>,<word>", "a -1.5e-7,x.y/z"));
-    assert!(!fits("a <number>", "a "));
-    assert!(!fits("a <number>", "a one"));
-    assert!(!fits("a <number>!", "a 1"));
-    assert!(!fits("a", "a b"));
-    assert!(!fits("<word>", "a b"));
+fn placeholders_match_only_their_kind() {
+    assert!(matches_pattern("a <number>,<word>", "a -1.5e-7,x.y/z"));
+    assert!(!matches_pattern("a <number>", "a "));
+    assert!(!matches_pattern("a <number>", "a one"));
+    assert!(!matches_pattern("a <number>!", "a 1"));
+    assert!(!matches_pattern("a", "a b"));
+    assert!(!matches_pattern("<word>", "a b"));
 }

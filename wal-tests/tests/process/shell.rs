@@ -1,4 +1,4 @@
-//! `wallaby shell` with statements from a pipe, beside the `sqlite3` program with the same.
+//! `wallaby shell` with piped input, compared with the `sqlite3` shell.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -19,7 +19,7 @@ fn start(program: &Path, arguments: &[&str]) -> Child {
     pipes.spawn().unwrap()
 }
 
-/// What a program prints on stdout. Spaces and carriage returns at the ends of lines do not count.
+/// Returns the lines that a program prints to stdout, without trailing whitespace.
 #[track_caller]
 fn printed(program: &Path, arguments: &[&str], statements: &str) -> Vec<String> {
     let mut child = start(program, arguments);
@@ -55,7 +55,7 @@ DROP TABLE t; DROP TABLE log;
 SELECT 'no semicolon'";
 
 #[test]
-fn results_look_as_those_of_sqlite3_in_every_mode() {
+fn output_matches_sqlite3_in_every_mode() {
     let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     let host = ["shell", "-host", cluster.address(0)];
     let modes = [
@@ -70,24 +70,24 @@ fn results_look_as_those_of_sqlite3_in_every_mode() {
 }
 
 #[test]
-fn a_shell_goes_on_when_its_leader_is_killed_between_two_statements() {
+fn shell_survives_leader_kill() {
     let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
     let leader = cluster.wait_leader();
     let mut shell = start(binary(), &["shell", "-host", cluster.address(leader)]);
     let mut input = shell.stdin.take().unwrap();
     let mut lines = BufReader::new(shell.stdout.take().unwrap()).lines();
-    let mut say = |text: &str| {
+    let mut send = |text: &str| {
         writeln!(input, "{text}").unwrap();
         lines.next().unwrap().unwrap()
     };
     let first = "CREATE TABLE t(a); INSERT INTO t VALUES(1) RETURNING 'written ' || a;";
-    assert_eq!(say(first), "written 1");
+    assert_eq!(send(first), "written 1");
     cluster.kill(leader);
     assert_eq!(
-        say("INSERT INTO t VALUES(2) RETURNING 'written ' || a;"),
+        send("INSERT INTO t VALUES(2) RETURNING 'written ' || a;"),
         "written 2"
     );
-    assert_eq!(say("SELECT group_concat(a) FROM t;"), "1,2");
+    assert_eq!(send("SELECT group_concat(a) FROM t;"), "1,2");
     drop(input);
     assert!(shell.wait().unwrap().success());
 }
@@ -98,7 +98,7 @@ fn error(output: &Output) -> String {
 }
 
 #[test]
-fn what_fails_is_said_and_a_transaction_fails_as_a_whole() {
+fn errors_are_reported_and_transactions_roll_back() {
     let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     let shell = |words: &[&str]| run(&[&["shell", "-host", cluster.address(0)], words].concat());
     let mistaken = shell(&["CREATE TABLE t(a UNIQUE)", "SELECT 1 FRM t", "SELECT 2"]);
@@ -111,14 +111,14 @@ fn what_fails_is_said_and_a_transaction_fails_as_a_whole() {
     let ended = shell(&["-bail", "SELECT 1 FRM t", "SELECT 2"]);
     assert_eq!(ended.stdout, b"");
 
-    let undone = shell(&[
+    let rolled_back = shell(&[
         "BEGIN; INSERT INTO t VALUES(1);",
         "INSERT INTO t VALUES(1); COMMIT;",
     ]);
     assert!(
-        error(&undone).contains("UNIQUE constraint failed: t.a"),
+        error(&rolled_back).contains("UNIQUE constraint failed: t.a"),
         "{}",
-        error(&undone)
+        error(&rolled_back)
     );
     assert_eq!(shell(&["SELECT count(*) FROM t"]).stdout, b"0\n");
 
@@ -132,12 +132,12 @@ fn what_fails_is_said_and_a_transaction_fails_as_a_whole() {
         String::from_utf8_lossy(&imported.stdout),
         String::from_utf8_lossy(expected)
     );
-    // Into a table with a key; the file has titles, and says in which line they are no number.
+    // Importing into an existing table treats the CSV header as data, so line 1 is not an integer.
     let number = "CREATE TABLE numbered(a INTEGER PRIMARY KEY, b)";
-    let refused = shell(&[number, &import.replace("made", "numbered")]);
+    let rejected = shell(&[number, &import.replace("made", "numbered")]);
     assert!(
-        error(&refused).contains("line 1: datatype mismatch"),
+        error(&rejected).contains("line 1: datatype mismatch"),
         "{}",
-        error(&refused)
+        error(&rejected)
     );
 }

@@ -1,5 +1,5 @@
-//! What a real node answers to statements where rqlite's answer depends on more than one layer:
-//! qualified columns, `/db/sql`, time limits, transactions and dumps, through every endpoint.
+//! rqlite-compatible statement behaviour that spans several layers: qualified columns, `/db/sql`,
+//! timeouts, transactions and dumps, through every endpoint.
 
 use serde_json::json;
 use wal_tests::client::Response;
@@ -30,15 +30,15 @@ fn send(cluster: &ProcessCluster, node: usize, path: &str, kind: &str, body: &st
         .unwrap()
 }
 
-/// The body of an answer with status 200.
+/// Posts JSON, asserts status 200, and returns the response body.
 #[track_caller]
 fn post(cluster: &ProcessCluster, node: usize, path: &str, body: &str) -> String {
-    let answer = send(cluster, node, path, JSON, body);
-    assert_eq!(answer.status, 200, "{path} {body}: {}", answer.body);
-    answer.body
+    let response = send(cluster, node, path, JSON, body);
+    assert_eq!(response.status, 200, "{path} {body}: {}", response.body);
+    response.body
 }
 
-/// Checks that one statement is answered with these results, on each of the endpoints.
+/// Asserts that `sql` returns `result` on every node.
 #[track_caller]
 fn check(cluster: &ProcessCluster, path: &str, sql: &str, result: &str) {
     for node in 0..cluster.size() {
@@ -52,7 +52,7 @@ fn check(cluster: &ProcessCluster, path: &str, sql: &str, result: &str) {
 }
 
 #[test]
-fn columns_are_qualified_on_every_node_by_the_table_they_come_from() {
+fn qualify_columns_works_on_every_node() {
     let cluster = with_foo(3, &[]);
     let (sql, join) = (
         "SELECT name, count(*) AS c, 1+1 FROM foo WHERE id=1",
@@ -109,7 +109,7 @@ fn columns_are_qualified_on_every_node_by_the_table_they_come_from() {
 }
 
 #[test]
-fn the_sql_endpoint_says_that_nothing_is_rewritten_and_what_is_not_sql() {
+fn sql_endpoint_checks_syntax_without_rewriting() {
     let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     let statements = json!([
         "INSERT INTO foo(age) VALUES(random())",
@@ -139,8 +139,8 @@ fn the_sql_endpoint_says_that_nothing_is_rewritten_and_what_is_not_sql() {
         );
     }
     let get = |path: &str| {
-        let answer = cluster.client().get(cluster.address(0), path).unwrap();
-        (answer.status, answer.body)
+        let response = cluster.client().get(cluster.address(0), path).unwrap();
+        (response.status, response.body)
     };
     let one = "{\"results\":[{\"original\":\"SELECT 1\",\"rewritten\":\"SELECT 1\"}]}";
     assert_eq!(get("/db/sql?q=SELECT%201"), (200, one.to_owned()));
@@ -158,7 +158,7 @@ fn the_sql_endpoint_says_that_nothing_is_rewritten_and_what_is_not_sql() {
 }
 
 #[test]
-fn returning_is_recognised_by_sqlite_whatever_the_text_and_the_endpoint() {
+fn returning_works_on_every_write_endpoint() {
     let cluster = with_foo(1, &[]);
     let row = |id: u32| format!(r#"{{"columns":["id"],"types":["integer"],"values":[[{id}]]}}"#);
     let insert = "INSERT INTO foo(name) VALUES('x')";
@@ -199,12 +199,12 @@ fn returning_is_recognised_by_sqlite_whatever_the_text_and_the_endpoint() {
             &counters,
         );
     }
-    let refused = r#"{"error":"attempt to change database via query operation"}"#;
+    let rejected = r#"{"error":"attempt to change database via query operation"}"#;
     check(
         &cluster,
         "/db/query",
         &format!("{insert} RETURNING id"),
-        refused,
+        rejected,
     );
     check(
         &cluster,
@@ -216,7 +216,7 @@ fn returning_is_recognised_by_sqlite_whatever_the_text_and_the_endpoint() {
 }
 
 #[test]
-fn explain_is_answered_by_every_endpoint_and_runs_nothing() {
+fn explain_executes_nothing() {
     let cluster = with_foo(1, &[]);
     let insert = "INSERT INTO foo(name) VALUES('x')";
     let columns = r#""columns":["id","parent","notused","detail"]"#;
@@ -253,7 +253,7 @@ fn explain_is_answered_by_every_endpoint_and_runs_nothing() {
 }
 
 #[test]
-fn a_time_limit_ends_one_statement_and_one_that_is_over_at_once_the_request() {
+fn db_timeout_cancels_statement_or_request() {
     let cluster = with_foo(1, &[]);
     let endless = "WITH RECURSIVE c(x) AS (SELECT 1 UNION ALL SELECT x+1 FROM c)";
     let (read, write) = (
@@ -306,7 +306,7 @@ fn a_time_limit_ends_one_statement_and_one_that_is_over_at_once_the_request() {
 }
 
 #[test]
-fn values_that_json_or_rqlite_cannot_express_do_not_spoil_the_answer() {
+fn non_json_values_do_not_break_response() {
     let cluster = with_foo(1, &[]);
     for (path, sql, result) in [
         (
@@ -343,7 +343,7 @@ fn values_that_json_or_rqlite_cannot_express_do_not_spoil_the_answer() {
     cluster.assert_healthy_logs();
 }
 
-/// As the SQLite shell writes it: the referring table first.
+/// A dump in the SQLite shell's format, with the child table before its parent.
 const DUMP: &str = "PRAGMA foreign_keys=OFF;
 BEGIN TRANSACTION;
 CREATE TABLE child (id INTEGER PRIMARY KEY, parent INTEGER REFERENCES parent(id));
@@ -354,24 +354,24 @@ COMMIT;
 ";
 
 #[test]
-fn a_dump_loads_as_text_as_one_string_and_line_by_line_with_and_without_foreign_keys() {
+fn dump_executes_in_every_request_form() {
     for flags in [&["-fk"][..], &[]] {
         let cluster = ProcessCluster::start(1, &Formation::Join, flags);
         for form in ["text", "string", "lines"] {
-            let anew = r#"["DROP TABLE IF EXISTS child", "DROP TABLE IF EXISTS parent"]"#;
-            let dropped = post(&cluster, 0, "/db/execute", anew);
+            let reset = r#"["DROP TABLE IF EXISTS child", "DROP TABLE IF EXISTS parent"]"#;
+            let dropped = post(&cluster, 0, "/db/execute", reset);
             assert!(!dropped.contains("error"), "{dropped}");
             let lines: Vec<&str> = DUMP.lines().collect();
-            let answer = match form {
+            let response = match form {
                 "text" => send(&cluster, 0, "/db/execute", "text/plain", DUMP),
                 "string" => send(&cluster, 0, "/db/execute", JSON, &json!([DUMP]).to_string()),
                 _ => send(&cluster, 0, "/db/execute", JSON, &json!(lines).to_string()),
             };
-            assert_eq!(answer.status, 200);
+            assert_eq!(response.status, 200);
             assert!(
-                !answer.body.contains("error"),
+                !response.body.contains("error"),
                 "{flags:?} {form}: {}",
-                answer.body
+                response.body
             );
             check(
                 &cluster,
@@ -393,7 +393,7 @@ fn a_dump_loads_as_text_as_one_string_and_line_by_line_with_and_without_foreign_
 }
 
 #[test]
-fn a_transaction_lives_within_one_request_and_not_beyond_it() {
+fn transaction_cannot_span_requests() {
     let mut cluster = with_foo(3, &[]);
     let follower = (cluster.wait_leader() + 1) % 3;
     let insert = |id: u32| format!("INSERT INTO foo(id) VALUES({id})");
@@ -410,7 +410,7 @@ fn a_transaction_lives_within_one_request_and_not_beyond_it() {
         "{{\"results\":[{},{{\"error\":\"rolled back, ",
         counters(4)
     )));
-    // The next request is not part of it: its write stays, and there is nothing to commit.
+    // The next request is outside that transaction: its write persists, and COMMIT fails.
     assert_eq!(
         run("/db/execute", &[&insert(6)]),
         format!("{{\"results\":[{}]}}", counters(6))
@@ -434,20 +434,20 @@ fn a_transaction_lives_within_one_request_and_not_beyond_it() {
 }
 
 #[test]
-fn a_pragma_knows_what_was_created_since_it_was_asked_last() {
+fn pragma_sees_schema_changes() {
     let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
-    let asked = "PRAGMA index_list(users)";
+    let pragma = "PRAGMA index_list(users)";
     let client = cluster.client();
-    let ask = || {
+    let index_count = || {
         client
-            .query(cluster.address(0), "none", asked)
+            .query(cluster.address(0), "none", pragma)
             .unwrap()
             .len()
     };
-    assert_eq!(ask(), 0);
+    assert_eq!(index_count(), 0);
     let table = "CREATE TABLE users(id INTEGER PRIMARY KEY, name UNIQUE)";
     let _ = client
         .execute_sql(cluster.address(0), table)
         .expect_success();
-    assert_eq!(ask(), 1);
+    assert_eq!(index_count(), 1);
 }

@@ -1,15 +1,15 @@
-// Calls of this node. All paths are relative to the page, so it works behind a proxy as well.
+// Client for this node's HTTP API. Paths are relative to the page, so it also works behind a proxy.
 
 import { parse } from "./json.js";
 
 const BASE = "../";
-// A string of a browser holds 512 MiB, and what is made of it takes several times its size.
-const ANSWER_BYTES_MAX = 256 * 1024 * 1024;
-// A node that is suspended, or whose disk hangs, takes calls and does not answer.
-const PATIENCE_MS = 10_000;
+// Browsers limit a string to 512 MiB, and the parsed result takes several times its size.
+const RESPONSE_BYTES_MAX = 256 * 1024 * 1024;
+// A node that is suspended, or whose disk hangs, accepts requests but never responds.
+const TIMEOUT_MS = 10_000;
 
-// A call that was not served. The status is 0 if there was no answer at all.
-export class Refusal extends Error {
+// A failed request. The status is 0 if there was no usable response.
+export class RequestError extends Error {
   constructor(status, message) {
     super(status ? `${status}: ${message}` : message);
     this.status = status;
@@ -17,7 +17,7 @@ export class Refusal extends Error {
 }
 
 export async function get(path) {
-  return parse(await send("GET", path, { signal: AbortSignal.timeout(PATIENCE_MS) }));
+  return parse(await send("GET", path, { signal: AbortSignal.timeout(TIMEOUT_MS) }));
 }
 
 export function post(path, body, options = {}) {
@@ -25,7 +25,7 @@ export function post(path, body, options = {}) {
   return send("POST", path, { headers, body, signal: options.signal });
 }
 
-// Answers the text of the answer.
+// Returns the response body as text.
 export async function send(method, path, options) {
   let response;
   let body;
@@ -33,11 +33,10 @@ export async function send(method, path, options) {
     response = await fetch(address(path), { method, ...options });
     body = await text(response);
   } catch (error) {
-    if (error instanceof Refusal || error.name === "AbortError") throw error;
-    throw new Refusal(0, "This node does not answer. It may have been stopped, or cannot be " +
-      "reached from here.");
+    if (error instanceof RequestError || error.name === "AbortError") throw error;
+    throw new RequestError(0, "The node is not responding. It may be stopped or unreachable.");
   }
-  if (!response.ok) throw new Refusal(response.status, reason(response, body));
+  if (!response.ok) throw new RequestError(response.status, errorMessage(response, body));
   return body;
 }
 
@@ -50,47 +49,48 @@ async function text(response) {
     const { done, value } = await reader.read();
     if (done) return content + decoder.decode();
     bytes += value.length;
-    if (bytes > ANSWER_BYTES_MAX) {
+    if (bytes > RESPONSE_BYTES_MAX) {
       reader.cancel();
-      throw new Refusal(0, "The answer is longer than 256 MiB, which is too much for a page. " +
-        "Ask for less with LIMIT or fewer columns, or take a backup.");
+      throw new RequestError(0, "The response exceeds the console's limit of 256 MiB. " +
+        "Use LIMIT, select fewer columns, or download a backup.");
     }
     content += decoder.decode(value, { stream: true });
   }
 }
 
-function reason(response, body) {
+function errorMessage(response, body) {
   let message = body.trim();
   if (response.headers.get("Content-Type")?.includes("html")) message = "";
   try {
     message = JSON.parse(body).error || message;
   } catch {
-    // Not every refusal is JSON.
+    // Some error responses are plain text.
   }
   return message || {
-    401: "This needs a user who may do it. The file that the node was given with -auth says who " +
-      "may. Reload the page to log in as somebody else.",
-    404: "This node does not offer this.",
-    502: "The proxy in front of this node does not reach it.",
-    504: "The proxy in front of this node got no answer from it in time.",
-  }[response.status] || response.statusText || "The node gives no reason.";
+    401: "Not authorized. Permissions are set in the node's -auth file. Reload the page to log " +
+      "in as a different user.",
+    404: "This node does not support this request.",
+    502: "The proxy cannot reach the node.",
+    504: "The proxy timed out waiting for the node.",
+  }[response.status] || response.statusText || "Unknown error.";
 }
 
-// Without the user and password that the page may have been opened with: the browser knows them,
-// and refuses to call addresses that have them.
+// Removes any credentials of the page's URL. The browser has cached them, and `fetch` rejects URLs
+// that contain them.
 export function address(path) {
   return Object.assign(new URL(BASE + path, document.baseURI), { username: "", password: "" }).href;
 }
 
-// Runs statements at `db/query` or `db/request`; answers one result for each that was run.
+// Runs statements on `db/query` or `db/request`. Returns one result per executed statement.
 export async function run(endpoint, statements, parameters, signal) {
   const query = new URLSearchParams({ ...parameters, timings: "" });
-  const answer = parse(await post(`${endpoint}?${query}`, JSON.stringify(statements), { signal }));
-  if (answer.error) throw new Error(answer.error);
-  return answer.results;
+  const body = JSON.stringify(statements);
+  const response = parse(await post(`${endpoint}?${query}`, body, { signal }));
+  if (response.error) throw new Error(response.error);
+  return response.results;
 }
 
-// The results of queries on the database of this node itself.
+// Runs queries on this node's local database. Throws if any query fails.
 export async function read(...queries) {
   const results = await run("db/query", queries, { level: "none" });
   const failed = results.find((result) => result.error);

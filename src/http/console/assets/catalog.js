@@ -1,6 +1,6 @@
-// What SQLite is asked about the schema; all but the first for one table or view.
+// Schema queries. All except OBJECTS take the name of a table or view as their parameter.
 
-// Shadow tables hold what virtual ones are made of.
+// Omits shadow tables, which store the content of virtual tables.
 export const OBJECTS = `SELECT name, type FROM pragma_table_list
   WHERE schema = 'main' AND type <> 'shadow' AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\'
   ORDER BY type = 'view', name`;
@@ -20,6 +20,6 @@ export const FOREIGN_KEYS = `SELECT group_concat("from", ', ' ORDER BY seq), "ta
     group_concat("to", ', ' ORDER BY seq), on_delete, on_update
   FROM pragma_foreign_key_list(?) GROUP BY id`;
 
-// With its indexes and triggers; those that SQLite made itself have no text.
+// Includes the object's indexes and triggers. Automatic indexes have no SQL text.
 export const DEFINITION = `SELECT sql FROM sqlite_schema
   WHERE tbl_name = ? AND sql IS NOT NULL ORDER BY type NOT IN ('table', 'view'), type, name`;

@@ -1,27 +1,28 @@
-// Parts of the page. Texts are set as text, never as HTML: what the database holds is not ours.
+// DOM builders. Content is always set as text, never as HTML, because database values are
+// untrusted.
 
 import { isNumber } from "./json.js";
 
-// One value of megabytes would hold up the whole page.
+// Rendering a value of several megabytes would freeze the page.
 const CELL_CHARACTERS_MAX = 1000;
 
 export const find = (id) => document.getElementById(id);
 
 export function element(name, content, classes) {
-  const made = document.createElement(name);
-  if (classes) made.className = classes;
+  const created = document.createElement(name);
+  if (classes) created.className = classes;
   for (const part of [content].flat()) {
-    if (part !== undefined && part !== null) made.append(part);
+    if (part !== undefined && part !== null) created.append(part);
   }
-  return made;
+  return created;
 }
 
 export function fill(parent, ...children) {
   parent.replaceChildren(...children);
 }
 
-// Like `fill`, but what is the same stays, and with it the focus and what is selected.
-export function renew(parent, ...children) {
+// Like `fill`, but keeps unchanged nodes, which preserves the focus and the text selection.
+export function update(parent, ...children) {
   const old = [...parent.childNodes];
   if (old.length !== children.length) {
     fill(parent, ...children);
@@ -31,13 +32,13 @@ export function renew(parent, ...children) {
     const child = children[at];
     if (node.isEqualNode(child)) return;
     const isFrameEqual = node.cloneNode(false).isEqualNode(child.cloneNode(false));
-    if (node.firstElementChild && isFrameEqual) renew(node, ...child.childNodes);
+    if (node.firstElementChild && isFrameEqual) update(node, ...child.childNodes);
     else node.replaceWith(child);
   });
 }
 
 // An entry of a definition list.
-export function fact(name, value, more) {
+export function definition(name, value, more) {
   const shown = element("dd", [value, more ? element("small", more) : null]);
   return element("div", [element("dt", name), shown]);
 }
@@ -47,71 +48,71 @@ export function failure(error) {
 }
 
 export function button(text, act) {
-  const made = element("button", text);
-  made.addEventListener("click", act);
-  return made;
+  const created = element("button", text);
+  created.addEventListener("click", act);
+  return created;
 }
 
-// Says in a place what is done meanwhile, and then what came of it.
-export async function report(place, during, act) {
-  const say = (text, classes) => Object.assign(place, { textContent: text, className: classes });
-  say(during, "soft");
+// Shows `pending` in `target` while `act` runs, and then the message or error from `act`.
+export async function report(target, pending, act) {
+  const show = (text, classes) => Object.assign(target, { textContent: text, className: classes });
+  show(pending, "soft");
   try {
-    say(await act(), "good");
+    show(await act(), "good");
   } catch (error) {
-    say(error.message, "error");
+    show(error.message, "error");
   }
 }
 
-// A button for the listener of what it is in, which reads name and value.
+// A button for event delegation: a listener on an ancestor reads its name and value.
 export function action(name, text, label, value) {
-  const made = element("button", text);
-  made.setAttribute("aria-label", label);
-  return Object.assign(made, { name, value });
+  const created = element("button", text);
+  created.setAttribute("aria-label", label);
+  return Object.assign(created, { name, value });
 }
 
-// A table within its own scroll bars. A head is a text, or elements.
-export function table(heads, rows) {
-  const head = element("thead", element("tr", heads.map((part) => element("th", part))));
+// A scrollable table. Each header is a string or a list of elements.
+export function table(headers, rows) {
+  const head = element("thead", element("tr", headers.map((part) => element("th", part))));
   return element("div", element("table", [head, element("tbody", rows)]), "scroll");
 }
 
-// A row of such a table; where there is no room for columns, each cell names its head.
-export function row(heads, cells) {
+// A table row. Each cell carries its header, which narrow screens show as a label.
+export function row(headers, cells) {
   return element("tr", cells.map((content, at) => {
     const cell = element("td", content);
-    cell.dataset.head = heads[at];
+    cell.dataset.head = headers[at];
     return cell;
   }));
 }
 
-// A table of values as the database answers them. A click on a value shows all of it.
+// A table of query results. Clicking a cell expands its value.
 export function values({ columns, types }, rows) {
-  const heads = columns.map((name, at) => [name, types?.[at] ? element("small", types[at]) : null]);
-  const made = table(heads, rows.map((row) => element("tr", row.map(cell))));
-  made.querySelectorAll("th").forEach((head, at) => {
+  const header = (name, at) => [name, types?.[at] ? element("small", types[at]) : null];
+  const created = table(columns.map(header), rows.map((row) => element("tr", row.map(cell))));
+  created.querySelectorAll("th").forEach((head, at) => {
     const first = rows.find((row) => row[at] !== null);
     head.classList.toggle("number", Boolean(first) && isNumber(first[at]));
   });
-  made.addEventListener("click", ({ target }) => {
-    // Whoever selects text wants to copy it.
+  created.addEventListener("click", ({ target }) => {
+    // Ignore the click that ends a text selection.
     if (target.nodeName !== "TD" || !getSelection().isCollapsed) return;
     const value = rows[target.parentElement.sectionRowIndex][target.cellIndex];
-    target.textContent = target.classList.toggle("open") ? written(value) : cut(value);
+    target.textContent = target.classList.toggle("open") ? format(value) : truncate(value);
   });
-  return made;
+  return created;
 }
 
 function cell(value) {
   const classes = value === null ? "null" : isNumber(value) ? "number" : "";
-  return element("td", cut(value), classes);
+  return element("td", truncate(value), classes);
 }
 
-function written(value) {
+function format(value) {
   return value === null ? "NULL" : String(value);
 }
 
-function cut(value) {
-  const text = written(value);
+function truncate(value) {
+  const text = format(value);
   return text.length > CELL_CHARACTERS_MAX ? `${text.slice(0, CELL_CHARACTERS_MAX)} ...` : text;
 }

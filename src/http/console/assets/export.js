@@ -1,8 +1,8 @@
-// A result as text for other programs, in pieces: as one string it may be too long.
+// Exports a result as CSV or JSON. Returns chunks, because one string could exceed the size limit.
 
 import { literal } from "./json.js";
 
-// As RFC 4180 has it. An empty field is NULL, and "" an empty text.
+// RFC 4180. An empty field is NULL, and "" is the empty string.
 export function csv({ columns, values }) {
   const line = (cells) => cells.map(field).join(",") + "\r\n";
   return [line(columns), ...(values || []).map(line)];
@@ -22,7 +22,7 @@ export function json({ columns, values }) {
   return ["[", ...(values || []).map(row), "\n]\n"];
 }
 
-// Two columns of a join may have one name, and an object would lose one of them.
+// Makes column names unique. A join can repeat a name, and an object would lose one of the values.
 function distinct(columns) {
   const taken = new Set();
   return columns.map((column) => {

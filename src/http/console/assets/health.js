@@ -1,15 +1,15 @@
 // The failing health checks of the whole cluster, and the state of the archive.
 
-import { element, fact, find, renew } from "./elements.js";
+import { element, definition, find, update } from "./elements.js";
 import { count, duration } from "./units.js";
 
 export function show({ status, problems, archive }) {
   const summary = status === "ok"
     ? element("p", "All health checks pass.", "good")
     : element("p", `The cluster has ${count(problems.length, "problem")}.`, status);
-  renew(find("health"), summary, ...problems.map(problem));
+  update(find("health"), summary, ...problems.map(problem));
   find("archive").parentElement.hidden = !archive;
-  if (archive) renew(find("archive"), ...archiveFacts(archive));
+  if (archive) update(find("archive"), ...archiveDetails(archive));
 }
 
 function problem({ severity, check, node, cause, remedy }) {
@@ -20,12 +20,12 @@ function problem({ severity, check, node, cause, remedy }) {
   ], `problem ${severity}`);
 }
 
-function archiveFacts({ url, timeline, recovery_window: span, oldest_unarchived_seconds: age }) {
+function archiveDetails({ url, timeline, recovery_window: span, oldest_unarchived_seconds: age }) {
   // In UTC, as `wallaby restore --at` takes it.
   const time = (at) => at.slice(0, 19).replace("T", " ");
   return [
-    fact("URL", url, timeline === null ? "" : `timeline ${timeline}`),
-    fact("Recovery window", span ? `${time(span.from)} to ${time(span.to)} UTC` : "unknown"),
-    fact("Oldest unarchived commit", age === null ? "none" : `${duration(age * 1000)} old`),
+    definition("URL", url, timeline === null ? "" : `timeline ${timeline}`),
+    definition("Recovery window", span ? `${time(span.from)} to ${time(span.to)} UTC` : "unknown"),
+    definition("Oldest unarchived commit", age === null ? "none" : `${duration(age * 1000)} old`),
   ];
 }

@@ -1,4 +1,4 @@
-// The last quarter of an hour of this node, as three charts.
+// Charts of this node's metrics over the last 15 minutes.
 
 import { get } from "./api.js";
 import { chart } from "./chart.js";
@@ -13,14 +13,14 @@ export async function show() {
     history = await get("wallaby/history");
   } catch (error) {
     if (error.status !== 404) throw error;
-    // A node of an older version.
+    // Older versions lack the endpoint.
     find("history").hidden = true;
     return;
   }
   const { every_s: every, points } = history;
   find("history").hidden = !points.length;
   const latest = points.at(-1)?.at;
-  // A chart that is drawn again loses what somebody points at.
+  // Redrawing resets the hover position, so redraw only when there is a new point.
   if (!points.length || latest === drawnAt) return;
   drawnAt = latest;
   const times = points.map((point) => point.at);
@@ -30,10 +30,10 @@ export async function show() {
     find("charts"),
     chart("Writes per second", times, [line("", (point) => point.writes / every)],
       (value) => (value < 10 ? String(Number(value.toFixed(1))) : whole(value))),
-    chart("Time of a write", times, [
+    chart("Write latency", times, [
       line("median", (point) => point.write_ms_p50),
       line("p99", (point) => point.write_ms_p99),
     ], duration),
-    chart("Lag in entries", times, [line("", (point) => point.lag_entries)], whole),
+    chart("Replication lag (entries)", times, [line("", (point) => point.lag_entries)], whole),
   );
 }

@@ -1,6 +1,6 @@
-// JSON whose integers are kept exactly: what a double cannot hold becomes a BigInt.
+// JSON parsing with exact integers: an integer that a double cannot represent becomes a BigInt.
 
-// Few answers have such integers, and asking for the source of every value takes far longer.
+// Such integers are rare and a reviver is slow, so it is used only if this pattern matches.
 const LONG_INTEGER = /[[,:]-?(?:9\d{15}|\d{17,})[,\]}]/;
 
 export function parse(text) {
@@ -12,7 +12,7 @@ function exact(key, value, context) {
   return isExact || !/^-?\d+$/.test(context.source) ? value : BigInt(context.source);
 }
 
-// What a value of a result is in JSON.
+// Encodes a result value as JSON.
 export function literal(value) {
   return typeof value === "string" ? JSON.stringify(value) : String(value);
 }

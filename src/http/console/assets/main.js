@@ -1,4 +1,4 @@
-// The pages, which of them is shown, and what is said when the node does not serve them.
+// Entry point: routing, periodic refresh and the error banner.
 
 import { send } from "./api.js";
 import { find } from "./elements.js";
@@ -10,18 +10,18 @@ import * as transfer from "./transfer.js";
 
 const REFRESH_MS = 5000;
 
-// Whether the node is there and knows the name that it was called by. Everybody may ask that, and a
-// page that asks nothing else would look as if all were well.
-const knock = () => send("OPTIONS", "status");
+// Checks that the node is reachable and accepts this host name, which needs no permission. Without
+// it, a page that sends no other request would not reveal an outage.
+const ping = () => send("OPTIONS", "status");
 
-// What each page does when it is opened, and every few seconds from then on.
+// For each page, the function to call when it is opened and the function to call on each refresh.
 const PAGES = {
   status: [status.show, status.show],
-  query: [knock, knock],
-  schema: [schema.show, knock],
+  query: [ping, ping],
+  schema: [schema.show, ping],
   running: [running.show, running.show],
-  backup: [knock, knock],
-  restore: [knock, knock],
+  backup: [ping, ping],
+  restore: [ping, ping],
 };
 
 let current = "";
@@ -52,11 +52,11 @@ async function attempt(act, argument) {
   } catch (caught) {
     error = caught;
   }
-  // Somebody has opened another page meanwhile.
+  // The user has navigated to another page in the meantime.
   if (number !== attempts) return;
-  find("trouble").textContent = error?.message;
-  find("trouble").hidden = !error;
-  // The browser would ask for a password each time.
+  find("error-banner").textContent = error?.message;
+  find("error-banner").hidden = !error;
+  // After a 401, each refresh would make the browser prompt for a password.
   if (error?.status !== 401) timer = setTimeout(refresh, REFRESH_MS);
 }
 
@@ -69,4 +69,4 @@ for (const part of [query, running, status, transfer]) part.prepare();
 find("host").textContent = location.host;
 addEventListener("hashchange", open);
 open();
-find("unscripted").remove();
+find("no-script").remove();

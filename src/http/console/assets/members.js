@@ -1,23 +1,23 @@
-// The nodes of the cluster: who leads, how far each is, and whether their databases are equal.
+// The cluster membership table: each node's role, replication lag and database hash comparison.
 
 import { get, post, send } from "./api.js";
-import { action, element, find, renew, report, row, table } from "./elements.js";
-import { ask } from "./question.js";
-import { count, moment, size } from "./units.js";
+import { action, element, find, update, report, row, table } from "./elements.js";
+import { confirmAction } from "./confirm.js";
+import { count, timestamp, size } from "./units.js";
 
-const HEADS = ["Node", "Role", "State", "Lag", "Database", "HTTP", "Raft", "Version", ""];
+const HEADERS = ["Node", "Role", "State", "Lag", "Database", "HTTP", "Raft", "Version", ""];
 
 let members = [];
 let refresh;
-// When each was last seen to be equal: while writes go on, two nodes are rarely at one entry.
-const equalAt = new Map();
+// When each node's hash last matched the leader's. Under load, nodes are rarely at the same index.
+const matchedAt = new Map();
 
-// `changed` shows all that a new leader or the loss of a member changes.
+// `changed` refreshes the page after a leadership transfer or the removal of a member.
 export function prepare(changed) {
   refresh = changed;
   find("nodes").addEventListener("click", (event) => {
     const { name, value } = event.target;
-    if (name === "lead") handOver(value);
+    if (name === "lead") transferLeadership(value);
     if (name === "remove") remove(value);
   });
 }
@@ -25,10 +25,10 @@ export function prepare(changed) {
 export async function show() {
   ({ nodes: members } = await get("nodes?ver=2&nonvoters&timeout=3s"));
   const leader = members.find((member) => member.leader);
-  const rows = members.map((member) => row(HEADS, cells(member, leader)));
-  const made = table(HEADS, rows);
-  made.classList.add("records");
-  renew(find("nodes"), made);
+  const rows = members.map((member) => row(HEADERS, cells(member, leader)));
+  const view = table(HEADERS, rows);
+  view.classList.add("records");
+  update(find("nodes"), view);
 }
 
 function majorityOf(voters) {
@@ -39,79 +39,82 @@ function cells(member, leader) {
   const progress = member.wallaby;
   const role = { leader: element("strong", "leader"), replica: "read replica" }[progress.role]
     || progress.role;
-  return [member.id, role, state(member, progress), lag(progress), equality(member, leader),
+  return [member.id, role, state(member, progress), lag(progress), compareHash(member, leader),
     link(member), member.addr, member.version, actions(member, leader)];
 }
 
 function state(member, progress) {
   if (!member.reachable) {
-    const since = progress.silent_since ? ` since ${moment(progress.silent_since)}` : "";
-    const made = element("span", "silent" + since, "bad");
-    made.title = member.error || "";
-    return made;
+    const at = progress.unreachable_since;
+    const since = at ? ` since ${timestamp(at)}` : "";
+    const view = element("span", "unreachable" + since, "bad");
+    view.title = member.error || "";
+    return view;
   }
-  if (progress.catch_up) return `receives the database, ${progress.catch_up.percent} %`;
-  return element("span", progress.last_contact ? "answers" : "this node", "good");
+  if (progress.catch_up) return `receiving snapshot, ${progress.catch_up.percent}%`;
+  return element("span", progress.last_contact ? "reachable" : "this node", "good");
 }
 
 function lag(progress) {
-  if (progress.lag_entries === undefined) return "not known";
+  if (progress.lag_entries === undefined) return "unknown";
   if (!progress.lag_entries) return "none";
   const bytes = progress.lag_bytes ? `, ${size(progress.lag_bytes)}` : "";
   return count(progress.lag_entries, "entry", "entries") + bytes;
 }
 
-// Hashes can be compared only after the same entry.
-function equality({ id, reachable, wallaby }, leader) {
+// Hashes are comparable only at the same log index.
+function compareHash({ id, reachable, wallaby }, leader) {
   if (leader && wallaby.data_index === leader.wallaby.data_index) {
     if (wallaby.database_hash !== leader.wallaby.database_hash) {
-      equalAt.delete(id);
+      matchedAt.delete(id);
       return element("span", "differs", "bad");
     }
-    equalAt.set(id, Date.now());
-    return reachable ? element("span", "equal", "good") : "equal when last heard";
+    matchedAt.set(id, Date.now());
+    return reachable ? element("span", "matches", "good") : "matched at last contact";
   }
-  const at = equalAt.get(id);
-  return at ? `equal at ${moment(at)}` : "not compared yet";
+  const at = matchedAt.get(id);
+  return at ? `matched at ${timestamp(at)}` : "not compared yet";
 }
 
-// The address is what a member says of itself, and may be that of anything.
+// The member reports its own address, so link to it only if it is an HTTP URL.
 function link({ api_addr: url }) {
   if (!url || !URL.canParse(url) || !new URL(url).protocol.startsWith("http")) return url;
-  const made = element("a", new URL(url).host);
-  made.href = `${url}/console/`;
-  return made;
+  const view = element("a", new URL(url).host);
+  view.href = `${url}/console/`;
+  return view;
 }
 
 function actions(member, leader) {
-  const made = [];
+  const buttons = [];
   if (leader && member !== leader && member.voter && member.reachable) {
-    made.push(action("lead", "Make leader", `Make ${member.id} the leader`, member.id));
+    buttons.push(action("lead", "Make leader", `Make ${member.id} the leader`, member.id));
   }
-  if (members.length > 1) made.push(action("remove", "Remove", `Remove ${member.id}`, member.id));
-  return made;
+  if (members.length > 1) {
+    buttons.push(action("remove", "Remove", `Remove ${member.id}`, member.id));
+  }
+  return buttons;
 }
 
-async function handOver(id) {
-  const text = `${id} becomes the leader as soon as it has everything. Writes wait for that ` +
-    "moment, and none is lost.";
-  if (!await ask(`Make ${id} the leader?`, text, "Make leader")) return;
-  await report(find("nodes-message"), `Handing over to ${id} ...`, async () => {
+async function transferLeadership(id) {
+  const text = `${id} will become the leader once it has caught up. Writes pause during the ` +
+    "transfer, and none are lost.";
+  if (!await confirmAction(`Make ${id} the leader?`, text, "Make leader")) return;
+  await report(find("nodes-message"), `Transferring leadership to ${id} ...`, async () => {
     await post("leader?wait", JSON.stringify({ id }));
     await refresh();
-    return `${id} leads now.`;
+    return `${id} is now the leader.`;
   });
 }
 
 async function remove(id) {
   const voters = members.filter((member) => member.voter && member.id !== id).length;
-  const text = `${id} gets no more changes and serves nobody. To take it in again, start it with ` +
-    `-join. Writes then need ${majorityOf(voters)} of ${count(voters, "voter")}.`;
-  if (!await ask(`Remove ${id} from the cluster?`, text, "Remove")) return;
+  const text = `${id} will stop replicating and serving requests. To add it again, start it with ` +
+    `-join. The quorum will be ${majorityOf(voters)} of ${count(voters, "voter")}.`;
+  if (!await confirmAction(`Remove ${id} from the cluster?`, text, "Remove")) return;
   await report(find("nodes-message"), `Removing ${id} ...`, async () => {
     const headers = { "Content-Type": "application/json" };
     await send("DELETE", "remove", { headers, body: JSON.stringify({ id }) });
     await refresh();
-    return `${id} is removed.`;
+    return `${id} was removed.`;
   });
 }

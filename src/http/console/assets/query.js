@@ -1,16 +1,16 @@
-// The page "Query": an editor, the results, and what was run before.
+// The Query page: the SQL editor, the results and the query history.
 
 import { run } from "./api.js";
 import { element, failure, fill, find } from "./elements.js";
-import { shown } from "./result.js";
+import { renderResult } from "./result.js";
 import { firstWord, split } from "./statements.js";
 import { count, duration } from "./units.js";
 
 const HISTORY = "wallaby.history";
 const HISTORY_MAX = 50;
-// Whoever runs a dump of thousands wants to know what failed.
+// A script can have thousands of statements. Above this limit, only errors and rows are shown.
 const RESULTS_SHOWN_MAX = 100;
-const READING = ["EXPLAIN", "SELECT", "VALUES"];
+const READ_KEYWORDS = ["EXPLAIN", "SELECT", "VALUES"];
 
 let running = null;
 
@@ -23,12 +23,12 @@ export function prepare() {
       submit();
     }
   });
-  find("earlier").addEventListener("change", (event) => {
+  find("query-history").addEventListener("change", (event) => {
     if (event.target.value) find("sql").value = event.target.value;
     event.target.value = "";
     find("sql").focus();
   });
-  remembered();
+  showHistory();
 }
 
 async function submit() {
@@ -36,17 +36,17 @@ async function submit() {
   const statements = split(text);
   if (running || !statements.length) return;
   running = new AbortController();
-  const tick = watch();
-  remember(text.trim());
+  const tick = showElapsed();
+  saveToHistory(text.trim());
   try {
-    const begun = performance.now();
-    const results = await ask(statements, running.signal);
-    const parts = listed(results, statements);
-    fill(find("results"), summary(results, statements, performance.now() - begun), ...parts);
+    const started = performance.now();
+    const results = await execute(statements, running.signal);
+    const parts = renderResults(results, statements);
+    fill(find("results"), summary(results, statements, performance.now() - started), ...parts);
   } catch (error) {
-    const stopped = "Stopped. A statement that reads has ended; one that writes may be done or " +
-      "not, so look whether it is.";
-    fill(find("results"), failure(error.name === "AbortError" ? new Error(stopped) : error));
+    const cancelled = "Cancelled. The outcome of any write is unknown: check whether it " +
+      "committed before retrying.";
+    fill(find("results"), failure(error.name === "AbortError" ? new Error(cancelled) : error));
   } finally {
     clearInterval(tick);
     running = null;
@@ -55,24 +55,24 @@ async function submit() {
   }
 }
 
-// Shows that something runs, and for how long.
-function watch() {
+// Shows the elapsed time of the running request. Returns the interval's id.
+function showElapsed() {
   find("run").disabled = true;
   find("stop").hidden = false;
-  const begun = Date.now();
+  const started = Date.now();
   const show = () => {
-    const seconds = Math.floor((Date.now() - begun) / 1000);
-    fill(find("results"), element("p", `Running, ${count(seconds, "second")} so far.`, "soft"));
+    const seconds = Math.floor((Date.now() - started) / 1000);
+    fill(find("results"), element("p", `Running for ${count(seconds, "second")} ...`, "soft"));
   };
   show();
   return setInterval(show, 1000);
 }
 
-function ask(statements, signal) {
+function execute(statements, signal) {
   const parameters = { level: find("level").value, timeout: find("timeout").value };
   if (find("transaction").checked) parameters.transaction = "";
-  // Whoever may only read is not let in by the other.
-  const onlyReads = statements.every((text) => READING.includes(firstWord(text)));
+  // `db/request` would reject a user who has only the query permission.
+  const onlyReads = statements.every((text) => READ_KEYWORDS.includes(firstWord(text)));
   return run(onlyReads ? "db/query" : "db/request", statements, parameters, signal);
 }
 
@@ -80,45 +80,45 @@ function summary(results, statements, ms) {
   const failed = results.filter((result) => result.error).length;
   const parts = [`${count(statements.length, "statement")} in ${duration(ms)}`];
   if (failed) parts.push(`${failed} failed`);
-  if (failed && find("transaction").checked) parts.push("nothing of the transaction was kept");
-  if (results.length > RESULTS_SHOWN_MAX) parts.push("showing what failed or has rows");
+  if (failed && find("transaction").checked) parts.push("transaction rolled back");
+  if (results.length > RESULTS_SHOWN_MAX) parts.push("showing only errors and results with rows");
   return element("p", parts.join(", ") + ".", failed ? "bad" : "soft");
 }
 
-function listed(results, statements) {
+function renderResults(results, statements) {
   const isShort = results.length <= RESULTS_SHOWN_MAX;
   const numbered = results.map((result, at) => [result, statements[at], at + 1]);
   const kept = numbered.filter(([result]) => isShort || result.error || result.columns);
-  return kept.slice(0, RESULTS_SHOWN_MAX).map((one) => shown(...one));
+  return kept.slice(0, RESULTS_SHOWN_MAX).map((one) => renderResult(...one));
 }
 
-function read() {
+function loadHistory() {
   try {
     const kept = JSON.parse(localStorage.getItem(HISTORY) || "[]");
     return Array.isArray(kept) ? kept.filter((text) => typeof text === "string") : [];
   } catch {
-    // No storage, or somebody else's: no history then.
+    // Storage is unavailable or holds invalid data.
     return [];
   }
 }
 
-function remember(text) {
-  const kept = [text, ...read().filter((other) => other !== text)].slice(0, HISTORY_MAX);
+function saveToHistory(text) {
+  const kept = [text, ...loadHistory().filter((other) => other !== text)].slice(0, HISTORY_MAX);
   try {
     localStorage.setItem(HISTORY, JSON.stringify(kept));
   } catch {
-    // A private window keeps nothing.
+    // Storage may be unavailable, as in a private window.
   }
-  remembered();
+  showHistory();
 }
 
-function remembered() {
-  const options = read().map((text) => {
+function showHistory() {
+  const options = loadHistory().map((text) => {
     const option = element("option", text.replace(/\s+/g, " ").slice(0, 80));
     option.value = text;
     return option;
   });
-  const none = element("option", `${options.length} kept`);
+  const none = element("option", `${options.length} saved`);
   none.value = "";
-  fill(find("earlier"), none, ...options);
+  fill(find("query-history"), none, ...options);
 }

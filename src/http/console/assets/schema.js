@@ -1,4 +1,4 @@
-// The page "Schema": the tables and views, and what one of them consists of.
+// The Schema page: lists tables and views, and shows the details of the selected one.
 
 import { read, run } from "./api.js";
 import * as catalog from "./catalog.js";
@@ -6,14 +6,14 @@ import { button, element, failure, fill, find, row, table, values } from "./elem
 import { count } from "./units.js";
 
 const ROWS_SHOWN = 100;
-// Counting reads all of a table, and the first row of a view may need all of several.
-const TIME_MAX = "1s";
+// Counting scans the whole table, and even the first row of a view can require full scans.
+const QUERY_TIMEOUT = "1s";
 
 let opened = "";
 
-// The place is the name of the object to open, as the address has it.
-export async function show(place = "") {
-  const name = decodeURIComponent(place);
+// `fragment` is the URL-encoded name of the object to open.
+export async function show(fragment = "") {
+  const name = decodeURIComponent(fragment);
   opened = name;
   const [{ values: objects = [] }] = await read([catalog.OBJECTS]);
   fill(find("objects"), ...objects.map(entry));
@@ -39,37 +39,37 @@ async function open(name) {
     .map((sql) => [sql, name]);
   const first = [`SELECT * FROM ${quoted(name)} LIMIT ${ROWS_SHOWN}`];
   const results = await run("db/query", [...about, first],
-    { level: "none", db_timeout: TIME_MAX });
-  // Somebody has chosen another one meanwhile.
+    { level: "none", db_timeout: QUERY_TIMEOUT });
+  // The user has selected another object in the meantime.
   if (opened !== name) return;
   const [columns, indexes, keys, definition, rows] = results;
-  const size = element("p", "Counting the rows ...", "soft");
+  const size = element("p", "Counting rows ...", "soft");
   fill(
     find("object"),
     element("h2", name),
     size,
-    ...listed("", ["Column", "Type", "Null", "Default", "Key", "Generated"], columns, column),
-    ...listed("Indexes", ["Index", "Columns", "Unique", "Only where"], indexes, index),
-    ...listed("Foreign keys", ["Columns", "Refer to", "On delete", "On update"], keys, key),
+    ...section("", ["Column", "Type", "Null", "Default", "Key", "Generated"], columns, column),
+    ...section("Indexes", ["Index", "Columns", "Unique", "Where"], indexes, index),
+    ...section("Foreign keys", ["Columns", "References", "On delete", "On update"], keys, key),
     element("h3", "Definition"),
     element("pre", (definition.values || []).map(([sql]) => `${sql};\n`)),
-    element("h3", `The first ${ROWS_SHOWN} rows`),
+    element("h3", `First ${ROWS_SHOWN} rows`),
     rows.error ? failure(new Error(rows.error)) : values(rows, rows.values || []),
   );
-  await measure(name, size, TIME_MAX);
+  await countRows(name, size, QUERY_TIMEOUT);
 }
 
-// A table of what a query answered about an object; nothing if that is nothing.
-function listed(title, heads, result, cells) {
+// Renders the result of a schema query as a table. Returns no elements if the result is empty.
+function section(title, headers, result, cells) {
   if (result.error) return [failure(new Error(result.error))];
   if (!result.values) return [];
-  const made = table(heads, result.values.map((value) => row(heads, cells(value))));
-  return title ? [element("h3", title), made] : [made];
+  const view = table(headers, result.values.map((value) => row(headers, cells(value))));
+  return title ? [element("h3", title), view] : [view];
 }
 
-function column([name, type, isRequired, value, place, hidden]) {
-  const generated = { 1: "hidden", 2: "when read", 3: "when written" }[hidden] || "";
-  const primary = place ? `primary${place > 1 ? `, ${place}` : ""}` : "";
+function column([name, type, isRequired, value, keyPosition, hidden]) {
+  const generated = { 1: "hidden", 2: "virtual", 3: "stored" }[hidden] || "";
+  const primary = keyPosition ? `primary${keyPosition > 1 ? `, ${keyPosition}` : ""}` : "";
   return [name, type || "any", isRequired ? "not null" : "", value ?? "", primary, generated];
 }
 
@@ -82,21 +82,21 @@ function key([columns, parent, parentColumns, onDelete, onUpdate]) {
   return [columns, `${parent} (${parentColumns || "primary key"})`, onDelete, onUpdate];
 }
 
-// Writes the number of rows into the place; with a limit it may only say that they are many.
-async function measure(name, place, limit) {
+// Shows the row count in `target`. If the count exceeds `timeout`, offers to count without one.
+async function countRows(name, target, timeout) {
   const parameters = { level: "none", timeout: "1h" };
-  if (limit) parameters.db_timeout = limit;
+  if (timeout) parameters.db_timeout = timeout;
   const [result] = await run("db/query", [`SELECT count(*) FROM ${quoted(name)}`], parameters);
   if (!result.error) {
-    fill(place, count(result.values[0][0], "row"));
-  } else if (limit) {
-    const all = button("Count them all", async () => {
-      fill(place, "Counting, which may take minutes ...");
-      await measure(name, place).catch((error) => fill(place, error.message));
+    fill(target, count(result.values[0][0], "row"));
+  } else if (timeout) {
+    const all = button("Count all rows", async () => {
+      fill(target, "Counting rows; this may take minutes ...");
+      await countRows(name, target).catch((error) => fill(target, error.message));
     });
-    fill(place, "More rows than could be counted in a second. ", all);
+    fill(target, "Too many rows to count in one second. ", all);
   } else {
-    fill(place, result.error);
+    fill(target, result.error);
   }
 }
 

@@ -1,6 +1,7 @@
-// Where one SQL statement ends and the next begins, by the rules of SQLite's own shell.
+// Splits SQL text into statements, by the same rules as the sqlite3 shell.
 
-// A doubled quote inside of quotes reads as two quoted texts side by side, which changes nothing.
+// An escaped (doubled) quote is read as two adjacent quoted tokens, which does not affect
+// splitting.
 const TOKEN = new RegExp([
   /--[^\n]*|\/\*[^]*?(?:\*\/|$)|\s+/, // skipped
   /'[^']*'?|"[^"]*"?|`[^`]*`?|\[[^\]]*\]?/, // quoted
@@ -9,7 +10,7 @@ const TOKEN = new RegExp([
 const SKIPPED = /^(?:--|\/\*|\s)/;
 const TRIGGER = /^(?:EXPLAIN )?CREATE (?:TEMP |TEMPORARY )?TRIGGER\b/;
 
-// The statements of a text, without the semicolons between them.
+// Returns the statements without their terminating semicolons.
 export function split(text) {
   const statements = [];
   let begin = 0;
@@ -27,13 +28,13 @@ export function split(text) {
   return statements;
 }
 
-// The body of a trigger has semicolons of its own. The END of a CASE never follows one.
+// A trigger body contains semicolons and ends with "; END". The END of a CASE never follows one.
 function isComplete(tokens) {
   const isTrigger = TRIGGER.test(tokens.slice(0, 4).join(" "));
   return !isTrigger || tokens.slice(-2).join(" ") === "; END";
 }
 
-// In capital letters, behind comments; it tells what a statement does.
+// The first keyword after any leading comments, in upper case.
 export function firstWord(statement) {
   const [word] = statement.replace(/^(?:--[^\n]*\n|\/\*[^]*?\*\/|\s)+/, "").match(/^\w*/);
   return word.toUpperCase();

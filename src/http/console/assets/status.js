@@ -1,7 +1,7 @@
-// The page "Status": the cluster, the last quarter of an hour, and what this node says of itself.
+// The Status page: cluster health, members, recent metrics and this node's status.
 
 import { get, send } from "./api.js";
-import { element, fact, find, renew } from "./elements.js";
+import { element, definition, find, update } from "./elements.js";
 import * as health from "./health.js";
 import * as history from "./history.js";
 import * as members from "./members.js";
@@ -15,30 +15,30 @@ export function prepare() {
 }
 
 export async function show() {
-  // One after the other: whoever is not let in is asked for a password once.
+  // Send one request first, so that an unauthenticated user is prompted for a password only once.
   await members.show();
-  await Promise.all([own(), history.show()]);
+  await Promise.all([showNode(), history.show()]);
 }
 
-async function own() {
+async function showNode() {
   const status = await get("status");
   const { store, wallaby } = status;
   const { raft, sqlite3 } = store;
   health.show(status.health);
   const ready = element("span", store.ready ? "yes" : "no", store.ready ? "good" : "bad");
   const up = status.node.uptime.replace(/\.\d+s$/, "s");
-  renew(
-    find("own"),
-    fact("Ready", ready),
-    fact("Role", wallaby.role, `term ${raft.term}`),
-    fact("Leader", store.leader.node_id || "none"),
-    fact("Up for", up),
-    fact("Database", size(sqlite3.db_size), count(wallaby.page_count, "page")),
-    fact("WAL", size(sqlite3.wal_size), `checkpoint at entry ${wallaby.checkpoint.index}`),
-    fact("Log", size(wallaby.log_bytes), `up to entry ${raft.last_log_index}`),
-    fact("Applied", `entry ${raft.applied_index}`, `committed up to ${raft.commit_index}`),
-    fact("Version", status.build.version, `SQLite ${sqlite3.version || ""}`),
+  update(
+    find("node-status"),
+    definition("Ready", ready),
+    definition("Role", wallaby.role, `term ${raft.term}`),
+    definition("Leader", store.leader.node_id || "none"),
+    definition("Uptime", up),
+    definition("Database", size(sqlite3.db_size), count(wallaby.page_count, "page")),
+    definition("WAL", size(sqlite3.wal_size), `checkpoint at entry ${wallaby.checkpoint.index}`),
+    definition("Log", size(wallaby.log_bytes), `up to entry ${raft.last_log_index}`),
+    definition("Applied", `entry ${raft.applied_index}`, `committed up to ${raft.commit_index}`),
+    definition("Version", status.build.version, `SQLite ${sqlite3.version || ""}`),
   );
   find("self").hidden = false;
-  for (const place of document.querySelectorAll(".node")) place.textContent = store.node_id;
+  for (const label of document.querySelectorAll(".node")) label.textContent = store.node_id;
 }

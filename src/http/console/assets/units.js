@@ -1,4 +1,4 @@
-// Numbers, sizes and times as people read them.
+// Formats counts, sizes, durations and timestamps for display.
 
 export function count(number, noun, plural = `${noun}s`) {
   return `${Number(number).toLocaleString("en")} ${Number(number) === 1 ? noun : plural}`;
@@ -24,8 +24,8 @@ export function duration(ms) {
   return `${Math.floor(minutes / 60)} h ${minutes % 60} min`;
 }
 
-// The time of day, with the date if that is not today.
-export function moment(at) {
+// The local time, preceded by the date unless it is today.
+export function timestamp(at) {
   const date = new Date(at);
   const isToday = date.toDateString() === new Date().toDateString();
   return isToday ? date.toLocaleTimeString("en-GB") : date.toLocaleString("en-GB");

@@ -1,39 +1,38 @@
-//! Where the collector is, and how it is spoken to: rqlited's flags `-otlp-...`.
+//! The collector's address and TLS settings, from rqlited's flags `-otlp-...`.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use rustls::{ClientConfig, RootCertStore};
 
 use crate::server::tls::{H2, TlsError};
-use node::{AnyCertificate, pem, system_authorities};
+use node::{NoServerVerification, pem, system_root_store};
 
-/// A collector.
+/// The settings of the OpenTelemetry exporter.
 #[derive(Clone, Debug)]
 pub struct OtlpOptions {
-    /// Its address, `host:port`.
+    /// The collector's address, as `host:port`.
     pub endpoint: String,
-    /// How often it is sent the metrics.
+    /// The interval between exports of metrics.
     pub interval: Duration,
-    /// How its connections are secured; `None`: not at all.
+    /// The TLS settings, or `None` for plaintext.
     pub tls: Option<OtlpTls>,
 }
 
-/// What secures the connections to a collector. Files that have changed are read
-/// again for the next connection.
+/// TLS settings for the collector. The files are read again for each connection.
 #[derive(Clone, Debug)]
 pub struct OtlpTls {
-    /// The authorities of its certificate, PEM; `None`: those that the operating system trusts.
+    /// The CA certificates (PEM), or `None` for the operating system's trust store.
     pub authorities: Option<PathBuf>,
-    /// The certificate that it is shown, and its private key, PEM.
+    /// The client certificate and its private key (PEM), for mutual TLS.
     pub identity: Option<(PathBuf, PathBuf)>,
-    /// Whether its certificate is verified.
+    /// Whether the collector's certificate is verified.
     pub verifies: bool,
 }
 
 impl OtlpOptions {
-    /// Reads the files to see whether they can be used.
+    /// Validates the TLS files.
     ///
     /// # Errors
     ///
@@ -46,18 +45,9 @@ impl OtlpOptions {
 }
 
 impl OtlpTls {
-    /// The files that are read.
-    pub(super) fn files(&self) -> impl Iterator<Item = &Path> {
-        let identity = self
-            .identity
-            .iter()
-            .flat_map(|(certificate, key)| [certificate, key]);
-        identity.chain(&self.authorities).map(PathBuf::as_path)
-    }
-
-    /// The settings of a connection. Blocks.
+    /// Reads the files and builds a client configuration. Blocks.
     pub(super) fn config(&self) -> Result<ClientConfig, TlsError> {
-        let settings = |error: rustls::Error| TlsError::Settings("otlp", error.to_string());
+        let settings = |error: rustls::Error| TlsError::Settings("otlp", error);
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
@@ -65,7 +55,7 @@ impl OtlpTls {
         let builder = if self.verifies {
             builder.with_root_certificates(self.roots()?)
         } else {
-            let verifier = Arc::new(AnyCertificate(provider));
+            let verifier = Arc::new(NoServerVerification(provider));
             builder
                 .dangerous()
                 .with_custom_certificate_verifier(verifier)
@@ -87,8 +77,8 @@ impl OtlpTls {
 
     fn roots(&self) -> Result<RootCertStore, TlsError> {
         match &self.authorities {
-            None => Ok(system_authorities()),
-            Some(file) => pem::authorities(file).map_err(TlsError::of_file("otlp-ca-cert", file)),
+            None => Ok(system_root_store()),
+            Some(file) => pem::root_store(file).map_err(TlsError::of_file("otlp-ca-cert", file)),
         }
     }
 }

@@ -1,18 +1,18 @@
-//! Changing over to the cluster that was founded anew, at one moment.
+//! Atomically switches a data directory to the recovered cluster.
 //!
-//! The log of the new cluster is written beside the old one, `log.new`. Then the file `refounding`
-//! appears by a rename, and with it everything is decided: before it a start removes `log.new` and
-//! goes on as ever, after it a start carries out the steps that are left, each of which may have
-//! been done already or in part. The last step renames the file to `refounded`.
+//! The new cluster's log is first written to `log.new`. The commit point is the rename that creates
+//! the recovery record, `refounding`. After a crash before that point, startup removes `log.new`
+//! and continues with the old cluster. After a crash beyond it, startup repeats the remaining
+//! steps, all of which are idempotent. The last step renames the record to `refounded`.
 //!
 //! | Offset | Size | Field | Meaning |
 //! |---|---|---|---|
 //! | 0 | 8 | magic | `8E 57 4C 42 52 46 0A 1A` |
 //! | 8 | 4 | version | 1 |
 //! | 12 | 4 | membership length | bytes, at most 1 MiB |
-//! | 16 | 16 | from | the cluster before |
-//! | 32 | 16 | to | the cluster after |
-//! | 48 | n | membership | the new one; its log id is that of the last entry of the log |
+//! | 16 | 16 | from | the previous cluster id |
+//! | 32 | 16 | to | the new cluster id |
+//! | 48 | n | membership | the new membership, with the log id of the last log entry |
 //! | 48+n | 4 | CRC-32 | of everything before it |
 //!
 //! Integers are little-endian.
@@ -31,23 +31,40 @@ use crate::api::options::NodeOptions;
 use crate::store::identity::{Identity, write_durably};
 use crate::store::recovery::Recovered;
 use crate::store::replay::READ_BYTES;
-use pages::{Record, StartLock};
-use raft::codec::{decode_membership, encode_membership};
+use pages::{CheckpointRecord, StartLock};
+use raft::codec::{CodecError, decode_membership, encode_membership};
 use raft::log::{Log, LogIdentity, LogOptions, RealFiles};
 use raft::{Entry, Membership, Payload, StoredMembership, log_id_of, position_of};
 use wal::{ClusterId, Delta, Position};
 
-/// A change from one cluster to the next.
+/// The recovery record: a switch from one cluster id to another.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Switch {
     pub(super) from: ClusterId,
     pub(super) to: ClusterId,
-    /// The last entry of the log at that time.
+    /// The last log entry at the time of the switch.
     pub(super) last: Option<Position>,
     pub(super) membership: Membership,
 }
 
-/// Where a step works.
+/// Why a recovery record is corrupt.
+#[derive(Debug, Eq, PartialEq, thiserror::Error)]
+enum RecordError {
+    #[error("file is too large")]
+    TooLarge,
+    #[error("not a cluster recovery record")]
+    BadMagic,
+    #[error("unsupported version {0}, expected {VERSION}")]
+    UnsupportedVersion(u32),
+    #[error("checksum mismatch")]
+    ChecksumMismatch,
+    #[error("invalid membership length")]
+    InvalidLength,
+    #[error(transparent)]
+    Membership(#[from] CodecError),
+}
+
+/// The locked data directory that the steps modify.
 struct DataDir<'a> {
     dir: &'a Path,
     lock: &'a StartLock,
@@ -55,20 +72,20 @@ struct DataDir<'a> {
 
 type Step = fn(&Switch, &DataDir<'_>) -> Result<(), Error>;
 
-/// What follows the decision. Each step may find itself done, or done in part.
-const STEPS: [Step; 4] = [change_record, change_identity, change_logs, note];
+/// The steps after the commit point. Each must tolerate an earlier complete or partial run.
+const STEPS: [Step; 4] = [change_record, change_identity, change_logs, mark_complete];
 
-/// Carries out what was decided before a crash, or removes what was not.
+/// Completes a switch that was committed before a crash, or cleans up an uncommitted one.
 pub(super) fn finish_interrupted(
     options: &NodeOptions,
     identity: Identity,
 ) -> Result<Identity, Error> {
     let dir = &options.data_dir;
-    match Switch::read(dir, DECIDED)? {
+    match Switch::read(dir, COMMITTED)? {
         Some(switch) => {
-            tracing::info!(to = %switch.to, "finishing to found the cluster anew");
-            let lock = StartLock::acquire(dir, options.open_wait)?;
-            switch.follow(dir, &lock, identity)
+            tracing::info!(to = %switch.to, "resuming interrupted cluster recovery");
+            let lock = StartLock::acquire(dir, options.open_timeout)?;
+            switch.run_steps(dir, &lock, identity)
         }
         None => {
             remove_dir(&dir.join(LOG_NEW))?;
@@ -83,7 +100,8 @@ pub(crate) fn recovered_from(dir: &Path, cluster: ClusterId) -> Result<Option<Cl
     Ok(done.map(|done| done.from))
 }
 
-/// The cluster from which this one was founded anew, as long as nothing has happened in it.
+/// Returns the id of the cluster from which this one was recovered, provided that the recovered
+/// cluster has not written any entry yet.
 pub(super) fn cluster_before(
     dir: &Path,
     membership: Option<&Membership>,
@@ -99,7 +117,7 @@ pub(super) fn cluster_before(
 }
 
 impl Switch {
-    /// Writes the log of the new cluster beside the old one.
+    /// Writes the log of the new cluster to `log.new`.
     pub(super) async fn prepare(
         &self,
         options: &NodeOptions,
@@ -130,9 +148,9 @@ impl Switch {
         copied
     }
 
-    /// Everything behind the checkpoint, and what Raft must not forget.
+    /// Copies the entries after the checkpoint, the vote and the commit index to the new log.
     async fn copy(&self, old: &Log, applied: Option<Position>, mut new: Log) -> Result<(), Error> {
-        let writing = "write the log of the cluster founded anew";
+        let writing = "write the log of the recovered cluster";
         if let Some(applied) = applied {
             new.purge(log_id_of(applied))
                 .await
@@ -151,7 +169,7 @@ impl Switch {
                 break;
             };
             next = last.index + 1;
-            let entries = entries.into_iter().map(|entry| self.renewed(entry));
+            let entries = entries.into_iter().map(|entry| self.rewrite_entry(entry));
             let entries = entries.collect::<Result<Vec<_>, _>>()?;
             let appended = new.append(entries, IOFlushed::noop()).await;
             appended.map_err(Error::io(writing))?;
@@ -162,16 +180,16 @@ impl Switch {
             blocking(move || new.persist_committed_blocking(committed)).await?;
         }
         match new.failure() {
-            Some(why) => Err(Error::io(writing)(io::Error::other(why))),
+            Some(reason) => Err(Error::io(writing)(io::Error::other(reason))),
             None => Ok(()),
         }
     }
 
-    /// The entry as it stands in the new cluster.
-    fn renewed(&self, entry: Entry) -> Result<Entry, Error> {
+    /// Rewrites an entry for the new cluster.
+    fn rewrite_entry(&self, entry: Entry) -> Result<Entry, Error> {
         let payload = match entry.payload {
             EntryPayload::Membership(_) => EntryPayload::Membership(self.membership.clone()),
-            EntryPayload::Normal(payload) if !payload.is_mark() => {
+            EntryPayload::Normal(payload) if !payload.is_noop() => {
                 let delta = Delta::decode(payload.0).map_err(|error| {
                     let what = format!("entry {}: {error}", position_of(&entry.log_id));
                     Error::io("read the log")(io::Error::other(what))
@@ -183,21 +201,26 @@ impl Switch {
         Ok(Entry { payload, ..entry })
     }
 
-    /// Decides, and follows the decision.
-    pub(super) fn carry_out(
+    /// Commits the switch by writing the recovery record, then runs the remaining steps.
+    pub(super) fn commit(
         &self,
         dir: &Path,
         lock: &StartLock,
         identity: Identity,
     ) -> Result<Identity, Error> {
-        write_durably(dir, DECIDED, &self.encode())?;
-        self.follow(dir, lock, identity)
+        write_durably(dir, COMMITTED, &self.encode())?;
+        self.run_steps(dir, lock, identity)
     }
 
-    fn follow(&self, dir: &Path, lock: &StartLock, identity: Identity) -> Result<Identity, Error> {
-        let place = DataDir { dir, lock };
+    fn run_steps(
+        &self,
+        dir: &Path,
+        lock: &StartLock,
+        identity: Identity,
+    ) -> Result<Identity, Error> {
+        let data_dir = DataDir { dir, lock };
         for step in STEPS {
-            step(self, &place)?;
+            step(self, &data_dir)?;
         }
         Ok(Identity {
             cluster: Some(self.to),
@@ -226,38 +249,38 @@ impl Switch {
         let length = match fs::metadata(&path) {
             Ok(metadata) => metadata.len(),
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(Error::io(format!("look at {}", path.display()))(error)),
+            Err(error) => return Err(Error::io(format!("stat {}", path.display()))(error)),
         };
-        let corrupt = |what: String| Error::Corrupt {
-            what,
+        let corrupt = |error: RecordError| Error::Corrupt {
+            what: error.to_string(),
             file: path.clone(),
             advice: REBUILD,
         };
         if length > BYTES_MAX {
-            return Err(corrupt("too large".to_owned()));
+            return Err(corrupt(RecordError::TooLarge));
         }
         let bytes = fs::read(&path).map_err(Error::io(format!("read {}", path.display())))?;
         Self::decode(&bytes).map(Some).map_err(corrupt)
     }
 
-    fn decode(bytes: &[u8]) -> Result<Self, String> {
+    fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
         if bytes.len() < HEAD_BYTES + 4 || bytes[..8] != MAGIC {
-            return Err("not a change of clusters".to_owned());
+            return Err(RecordError::BadMagic);
         }
         let version = u32::from_le_bytes(bytes[8..12].try_into().expect("4 bytes"));
         if version != VERSION {
-            return Err(format!("version {version}, this program knows {VERSION}"));
+            return Err(RecordError::UnsupportedVersion(version));
         }
         let (body, crc) = bytes.split_at(bytes.len() - 4);
         if crc32fast::hash(body).to_le_bytes() != crc {
-            return Err("wrong checksum".to_owned());
+            return Err(RecordError::ChecksumMismatch);
         }
         let length = u32::from_le_bytes(bytes[12..16].try_into().expect("4 bytes"));
         let membership = &body[HEAD_BYTES..];
         if membership.len() as u64 != u64::from(length) {
-            return Err("wrong length of the membership".to_owned());
+            return Err(RecordError::InvalidLength);
         }
-        let stored = decode_membership(membership).map_err(|error| error.to_string())?;
+        let stored = decode_membership(membership)?;
         let cluster = |at: usize| {
             let id: [u8; 16] = bytes[at..at + 16].try_into().expect("16 bytes");
             ClusterId(u128::from_le_bytes(id))
@@ -271,10 +294,10 @@ impl Switch {
     }
 }
 
-/// The checkpoint record keeps everything but the members.
-fn change_record(switch: &Switch, place: &DataDir<'_>) -> Result<(), Error> {
+/// Replaces the membership in the checkpoint record.
+fn change_record(switch: &Switch, data_dir: &DataDir<'_>) -> Result<(), Error> {
     let mut unreadable = None;
-    Record::change_membership(place.lock, |old| match decode_membership(old) {
+    CheckpointRecord::change_membership(data_dir.lock, |old| match decode_membership(old) {
         Ok(old) => {
             let new = StoredMembership::new(*old.log_id(), switch.membership.clone());
             encode_membership(&new)
@@ -288,41 +311,41 @@ fn change_record(switch: &Switch, place: &DataDir<'_>) -> Result<(), Error> {
         None => Ok(()),
         Some(error) => Err(Error::Corrupt {
             what: error.to_string(),
-            file: place.dir.join(Record::FILE_NAME),
+            file: data_dir.dir.join(CheckpointRecord::FILE_NAME),
             advice: REBUILD,
         }),
     }
 }
 
-fn change_identity(switch: &Switch, place: &DataDir<'_>) -> Result<(), Error> {
-    let mut identity = Identity::load_or_create(place.dir, None, "")?;
+fn change_identity(switch: &Switch, data_dir: &DataDir<'_>) -> Result<(), Error> {
+    let mut identity = Identity::load_or_create(data_dir.dir, None, "")?;
     identity.cluster = Some(switch.to);
-    identity.save(place.dir)
+    identity.save(data_dir.dir)
 }
 
-/// `log` steps aside for `log.new`, and is removed.
-fn change_logs(_switch: &Switch, place: &DataDir<'_>) -> Result<(), Error> {
-    let [log, new, old] = ["log", LOG_NEW, LOG_OLD].map(|name| place.dir.join(name));
+/// Replaces `log` with `log.new` and removes the old log.
+fn change_logs(_switch: &Switch, data_dir: &DataDir<'_>) -> Result<(), Error> {
+    let [log, new, old] = ["log", LOG_NEW, LOG_OLD].map(|name| data_dir.dir.join(name));
     let change = || {
         if new.exists() {
             if log.exists() {
                 fs::rename(&log, &old)?;
             }
             fs::rename(&new, &log)?;
-            File::open(place.dir)?.sync_all()?;
+            File::open(data_dir.dir)?.sync_all()?;
         }
         Ok(())
     };
-    change().map_err(Error::io("put the new log into the old one's place"))?;
+    change().map_err(Error::io("replace the log with the recovered log"))?;
     remove_dir(&old)
 }
 
-fn note(_switch: &Switch, place: &DataDir<'_>) -> Result<(), Error> {
+fn mark_complete(_switch: &Switch, data_dir: &DataDir<'_>) -> Result<(), Error> {
     let rename = || {
-        fs::rename(place.dir.join(DECIDED), place.dir.join(DONE))?;
-        File::open(place.dir)?.sync_all()
+        fs::rename(data_dir.dir.join(COMMITTED), data_dir.dir.join(DONE))?;
+        File::open(data_dir.dir)?.sync_all()
     };
-    rename().map_err(Error::io("note that the cluster is founded anew"))
+    rename().map_err(Error::io("mark the cluster recovery as complete"))
 }
 
 fn remove_dir(dir: &Path) -> Result<(), Error> {
@@ -336,7 +359,7 @@ fn remove_dir(dir: &Path) -> Result<(), Error> {
 
 const LOG_NEW: &str = "log.new";
 const LOG_OLD: &str = "log.old";
-const DECIDED: &str = "refounding";
+const COMMITTED: &str = "refounding";
 const DONE: &str = "refounded";
 const MAGIC: [u8; 8] = [0x8e, b'W', b'L', b'B', b'R', b'F', b'\n', 0x1a];
 const VERSION: u32 = 1;
@@ -374,20 +397,20 @@ mod tests {
     }
 
     #[test]
-    fn a_switch_reads_as_it_was_written_and_no_damaged_one_does() {
+    fn record_round_trips_and_detects_corruption() {
         let bytes = example().encode();
         assert_eq!(Switch::decode(&bytes), Ok(example()));
         for length in 0..bytes.len() {
             assert!(Switch::decode(&bytes[..length]).is_err());
         }
         for bit in 0..bytes.len() * 8 {
-            let mut damaged = bytes.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(Switch::decode(&damaged).is_err(), "bit {bit}");
+            let mut corrupted = bytes.clone();
+            corrupted[bit / 8] ^= 1 << (bit % 8);
+            assert!(Switch::decode(&corrupted).is_err(), "bit {bit}");
         }
     }
 
-    /// A directory that is removed at the end.
+    /// A directory that is removed on drop.
     struct Scratch(PathBuf);
 
     impl Scratch {
@@ -406,7 +429,7 @@ mod tests {
         fs::read_to_string(dir.join("log").join("file")).unwrap()
     }
 
-    /// A directory in which the decision has been made and the first `done` steps were done.
+    /// Creates a directory with a committed switch whose first `done` steps have run.
     fn interrupted(done: usize) -> (Scratch, NodeOptions, Identity) {
         let name = format!("wallaby-switch-{}", random_u64().unwrap());
         let dir = Scratch(std::env::temp_dir().join(name));
@@ -419,20 +442,20 @@ mod tests {
             fs::create_dir(dir.path().join(name)).unwrap();
             fs::write(dir.path().join(name).join("file"), text).unwrap();
         }
-        write_durably(dir.path(), DECIDED, &example().encode()).unwrap();
+        write_durably(dir.path(), COMMITTED, &example().encode()).unwrap();
         let lock = StartLock::acquire(dir.path(), Duration::ZERO).unwrap();
-        let place = DataDir {
+        let data_dir = DataDir {
             dir: dir.path(),
             lock: &lock,
         };
         for step in &STEPS[..done] {
-            step(&example(), &place).unwrap();
+            step(&example(), &data_dir).unwrap();
         }
         (dir, options, identity)
     }
 
     #[test]
-    fn a_crash_after_any_step_is_finished_by_the_next_start() {
+    fn startup_resumes_after_any_step() {
         for done in 0..=STEPS.len() {
             let (dir, options, identity) = interrupted(done);
             finish_interrupted(&options, identity).unwrap();
@@ -445,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_between_the_renames_of_the_logs_is_finished_too() {
+    fn startup_resumes_between_log_renames() {
         let (dir, options, identity) = interrupted(2);
         fs::rename(dir.path().join("log"), dir.path().join(LOG_OLD)).unwrap();
         finish_interrupted(&options, identity).unwrap();
@@ -459,9 +482,9 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_before_the_decision_changes_nothing() {
+    fn crash_before_commit_changes_nothing() {
         let (dir, options, identity) = interrupted(0);
-        fs::remove_file(dir.path().join(DECIDED)).unwrap();
+        fs::remove_file(dir.path().join(COMMITTED)).unwrap();
         let after = finish_interrupted(&options, identity.clone()).unwrap();
         assert_eq!(after, identity);
         assert_eq!(content(dir.path()), "old");

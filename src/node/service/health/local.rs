@@ -8,7 +8,7 @@ use crate::api::blocking::blocking;
 use crate::api::checks::{Check, Problem};
 use crate::api::health_report::{ArchiveSummary, HealthReport};
 use crate::api::{ArchiveStatus, MemberRole};
-use crate::service::running::Inner;
+use crate::service::node::Inner;
 
 /// Evaluates the checks that need file access or several samples. It also makes sure that changes
 /// are logged when no client or peer asks.
@@ -58,7 +58,7 @@ impl Inner {
             .filter(|_| self.role() == MemberRole::Leader);
         let archive = archive.map(|archive| summary(&archive.lock()));
         let unarchived_ms = archive.as_ref().and_then(|archive| archive.unarchived_ms);
-        let corrupt = cluster.repairs.status(&cluster.options).damaged;
+        let corrupt = cluster.repairs.status(&cluster.options).corrupt_pages;
         let snapshot = cluster.transfers.catch_up().map(|it| snapshot(it.percent));
         // Peers take `auto_restore` to mean that this node can perform the restore.
         let restores = self.awaits_restore.load(Ordering::Acquire);
@@ -71,7 +71,11 @@ impl Inner {
             (Check::Corruption, corruption(&corrupt)),
             (
                 Check::DiskSpace,
-                cluster.room.shortage().as_deref().map(disk_space),
+                cluster
+                    .disk_space
+                    .low_space_warning()
+                    .as_deref()
+                    .map(disk_space),
             ),
             (Check::ReplicationLag, snapshot),
         ];
@@ -171,9 +175,9 @@ fn corruption(pages: &[String]) -> Option<Problem> {
     ))
 }
 
-pub(super) fn disk_space(shortage: &str) -> Problem {
+pub(super) fn disk_space(low_space_warning: &str) -> Problem {
     Problem::critical(
-        format!("The disk is almost full: {shortage}."),
+        format!("The disk is almost full: {low_space_warning}."),
         "Free disk space or enlarge the disk. The node resumes without a restart.",
     )
 }

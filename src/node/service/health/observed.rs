@@ -25,11 +25,11 @@ pub(super) fn unreachable(member: &MemberStatus, progress: Option<&Progress>) ->
     let MemberStatus {
         name, raft_addr, ..
     } = member;
-    let silence = progress.and_then(|it| it.last_contact?.elapsed().ok());
-    let contact = silence.map(|it| format!(" (last contact {} s ago)", it.as_secs()));
+    let since_contact = progress.and_then(|it| it.last_contact?.elapsed().ok());
+    let contact = since_contact.map(|it| format!(" (last contact {} s ago)", it.as_secs()));
     Problem::warning(
         format!(
-            "{name} does not answer at {raft_addr}{}.",
+            "{name} is unreachable at {raft_addr}{}.",
             contact.unwrap_or_default()
         ),
         format!(
@@ -89,9 +89,9 @@ mod tests {
             lag_bytes,
             data_index,
             database_hash: hash.to_owned(),
-            lacks_room: false,
+            is_low_on_disk: false,
             last_contact: None,
-            silent_since: None,
+            unreachable_since: None,
         };
         for (member, expected) in [
             (progress(5, "a", 0), None),

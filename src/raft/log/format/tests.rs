@@ -12,8 +12,8 @@ fn identity() -> LogIdentity {
     }
 }
 
-fn place() -> RecordPlace {
-    RecordPlace {
+fn segment_id() -> SegmentId {
+    SegmentId {
         identity: identity(),
         number: 3,
     }
@@ -40,7 +40,7 @@ fn vote() -> Vote {
 }
 
 fn header() -> SegmentHeader {
-    let frontier = Frontier {
+    let metadata = LogMetadata {
         last: Some(log_id(9)),
         vote: Some(vote()),
         purged: Some(log_id(4)),
@@ -52,7 +52,7 @@ fn header() -> SegmentHeader {
         first_index: 10,
         previous_end: 0x1000,
         previous_chain: 0x0a0b_0c0d,
-        frontier,
+        metadata,
     }
 }
 
@@ -74,26 +74,26 @@ fn records() -> Vec<Record> {
 }
 
 fn batch(offset: u64) -> Vec<u8> {
-    let mut writer = BatchWriter::new(Vec::new(), place(), 77);
+    let mut writer = BatchWriter::new(Vec::new(), segment_id(), 77);
     for record in records() {
         writer.push(&record);
     }
     writer.finish(offset).0
 }
 
-/// The steps of a batch, if all of it is sound.
-fn steps(bytes: &[u8], place: RecordPlace, mut chain: u32) -> Option<Vec<Step>> {
-    let head = BatchHead::decode(bytes, 0, place)?;
-    let mut offset = BATCH_HEAD_BYTES;
-    let mut steps = Vec::new();
-    for _ in 0..head.records {
-        let end = BATCH_HEAD_BYTES + head.bytes;
-        let record = RawRecord::decode(bytes.get(offset..end)?, place, chain)?;
-        steps.push(record.step().ok()?);
+/// Decodes all records of a batch, or returns `None` if any part is invalid.
+fn summaries(bytes: &[u8], segment_id: SegmentId, mut chain: u32) -> Option<Vec<RecordSummary>> {
+    let header = BatchHeader::decode(bytes, 0, segment_id)?;
+    let mut offset = BATCH_HEADER_BYTES;
+    let mut summaries = Vec::new();
+    for _ in 0..header.records {
+        let end = BATCH_HEADER_BYTES + header.bytes;
+        let record = RawRecord::decode(bytes.get(offset..end)?, segment_id, chain)?;
+        summaries.push(record.summary().ok()?);
         chain = record.chain;
         offset += record.bytes;
     }
-    Some(steps)
+    Some(summaries)
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -101,7 +101,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn a_segment_header_has_these_bytes() {
+fn segment_header_golden_bytes() {
     let (bytes, crc) = header().encode();
     assert_eq!(bytes.len(), HEADER_BYTES);
     assert_eq!(
@@ -129,12 +129,12 @@ fn a_segment_header_has_these_bytes() {
 }
 
 #[test]
-fn a_damaged_segment_header_is_refused_and_a_newer_version_is_told_from_damage() {
+fn corrupt_or_newer_segment_header_is_rejected() {
     let (golden, _) = header().encode();
     for length in 0..golden.len() {
         assert!(
             SegmentHeader::decode(&golden[..length]).is_err(),
-            "cut to {length}"
+            "truncated to {length}"
         );
     }
     for bit in 0..golden.len() * 8 {
@@ -146,12 +146,12 @@ fn a_damaged_segment_header_is_refused_and_a_newer_version_is_told_from_damage()
     newer[8] = 2;
     assert_eq!(
         SegmentHeader::decode(&newer),
-        Err(HeaderFault::Unsupported { version: 2 })
+        Err(SegmentHeaderError::Unsupported { version: 2 })
     );
 }
 
 #[test]
-fn a_batch_has_these_bytes() {
+fn batch_golden_bytes() {
     let bytes = batch(0x200);
     assert_eq!(
         hex(&bytes[..12]),
@@ -177,94 +177,94 @@ fn a_batch_has_these_bytes() {
 }
 
 #[test]
-fn a_batch_is_read_back_step_by_step() {
+fn batch_round_trips() {
     let expected = vec![
-        Step::Entry(log_id(10)),
-        Step::Vote(vote()),
-        Step::TruncateAfter(Some(log_id(8))),
-        Step::TruncateAfter(None),
-        Step::Purge(log_id(7)),
-        Step::Committed(log_id(8)),
+        RecordSummary::Entry(log_id(10)),
+        RecordSummary::Vote(vote()),
+        RecordSummary::TruncateAfter(Some(log_id(8))),
+        RecordSummary::TruncateAfter(None),
+        RecordSummary::Purge(log_id(7)),
+        RecordSummary::Committed(log_id(8)),
     ];
-    assert_eq!(steps(&batch(0), place(), 77), Some(expected));
-    let head = BatchHead::decode(&batch(0), 0, place()).unwrap();
-    assert_eq!((head.durable, head.records), ((3, 0), 6));
+    assert_eq!(summaries(&batch(0), segment_id(), 77), Some(expected));
+    let header = BatchHeader::decode(&batch(0), 0, segment_id()).unwrap();
+    assert_eq!((header.durable, header.records), ((3, 0), 6));
 }
 
 #[test]
-fn every_cut_and_every_flipped_bit_of_a_batch_is_noticed() {
+fn truncation_and_bit_flips_are_detected() {
     let golden = batch(0);
     for length in 0..golden.len() {
         assert_eq!(
-            steps(&golden[..length], place(), 77),
+            summaries(&golden[..length], segment_id(), 77),
             None,
-            "cut to {length}"
+            "truncated to {length}"
         );
     }
     for bit in 0..golden.len() * 8 {
         let mut bytes = golden.clone();
         bytes[bit / 8] ^= 1 << (bit % 8);
-        assert_eq!(steps(&bytes, place(), 77), None, "bit {bit}");
+        assert_eq!(summaries(&bytes, segment_id(), 77), None, "bit {bit}");
     }
 }
 
 #[test]
-fn a_batch_counts_only_where_it_was_written() {
+fn batch_is_valid_only_at_original_location() {
     let golden = batch(0);
-    let other_segment = RecordPlace {
+    let other_segment = SegmentId {
         number: 4,
-        ..place()
+        ..segment_id()
     };
     let other_node = LogIdentity {
         node: 1,
         ..identity()
     };
-    let other_node = RecordPlace {
+    let other_node = SegmentId {
         identity: other_node,
-        ..place()
+        ..segment_id()
     };
-    assert_eq!(steps(&golden, other_segment, 77), None);
-    assert_eq!(steps(&golden, other_node, 77), None);
+    assert_eq!(summaries(&golden, other_segment, 77), None);
+    assert_eq!(summaries(&golden, other_node, 77), None);
     assert_eq!(
-        steps(&golden, place(), 78),
+        summaries(&golden, segment_id(), 78),
         None,
         "chained to another record"
     );
     assert_eq!(
-        BatchHead::decode(&batch(8), 0, place()),
+        BatchHeader::decode(&batch(8), 0, segment_id()),
         None,
         "moved by 8 bytes"
     );
 }
 
 #[test]
-fn a_record_takes_the_bytes_it_says_it_takes() {
+fn record_size_matches_encoding() {
     for record in records() {
-        let mut writer = BatchWriter::new(Vec::new(), place(), 0);
+        let mut writer = BatchWriter::new(Vec::new(), segment_id(), 0);
         writer.push(&record);
-        let bytes = writer.finish(0).0.len() - BATCH_HEAD_BYTES;
+        let bytes = writer.finish(0).0.len() - BATCH_HEADER_BYTES;
         assert_eq!(bytes, record.bytes(), "{record:?}");
     }
 }
 
 #[test]
-fn the_frontier_never_reaches_behind_what_is_purged() {
-    let mut frontier = Frontier::default();
-    assert!(frontier.admits(0) && frontier.admits(7) && !frontier.admits(u64::MAX));
-    frontier.append(log_id(5));
-    assert!(frontier.admits(6) && !frontier.admits(5) && !frontier.admits(7));
-    frontier.truncate_after(Some(log_id(8)));
-    assert_eq!(frontier.last, Some(log_id(5)), "a truncation adds nothing");
-    frontier.purge(log_id(9));
+fn last_log_id_never_precedes_purge_point() {
+    let mut metadata = LogMetadata::default();
+    assert!(metadata.can_append(0) && metadata.can_append(7) && !metadata.can_append(u64::MAX));
+    metadata.append(log_id(5));
+    assert!(metadata.can_append(6) && !metadata.can_append(5) && !metadata.can_append(7));
+    metadata.truncate_after(Some(log_id(8)));
+    assert_eq!(metadata.last, Some(log_id(5)), "a truncation adds nothing");
+    metadata.purge(log_id(9));
     assert_eq!(
-        (frontier.last, frontier.purged),
+        (metadata.last, metadata.purged),
         (Some(log_id(9)), Some(log_id(9)))
     );
-    frontier.purge(log_id(3));
-    frontier.truncate_after(Some(log_id(4)));
+    metadata.purge(log_id(3));
+    metadata.truncate_after(Some(log_id(4)));
     assert_eq!(
-        (frontier.last, frontier.purged),
+        (metadata.last, metadata.purged),
         (Some(log_id(9)), Some(log_id(9)))
     );
-    assert_eq!(frontier.next_index(), 10);
+    assert_eq!(metadata.next_index(), 10);
 }

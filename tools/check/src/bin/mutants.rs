@@ -1,14 +1,14 @@
-//! Which test convicts which bug.
+//! Mutation test runner: verifies that each injected bug is detected by a test.
 //!
 //! ```text
-//! cargo test-mutants                 every bug
-//! cargo test-mutants --fast       for CI: those that `cargo test` convicts
+//! cargo test-mutants           all bugs
+//! cargo test-mutants --fast    for CI: only the bugs that `cargo test` detects
 //! cargo test-mutants FenceIgnored VoteNotSynced
 //! ```
 //!
-//! Any debug build can have a bug planted. First the tests have to pass without one (with `--fast`
-//! they have, a moment ago); then each runs with its bug planted, and has to fail. A bug that is not
-//! convicted makes the command fail.
+//! The tests are first run without a bug and must pass. `--fast` skips this step, because CI has
+//! just run them. Each test is then run with its bug enabled and must fail. The command fails if
+//! any bug goes undetected.
 
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,45 +16,46 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use std::{env, thread};
 
+use check::BoxError;
 use check::programs;
 use check::scratch::Scratch;
-use check::test::{Ended, Test};
+use check::test::{Test, TestResult};
 use mutants::Bug;
 
 fn main() -> ExitCode {
     let (flags, names): (Vec<String>, Vec<String>) =
         env::args().skip(1).partition(|word| word.starts_with('-'));
     if let Some(unknown) = flags.iter().find(|flag| *flag != "--fast") {
-        eprintln!("planted: there is no {unknown}; usage: planted [--fast] [BUG ...]");
+        eprintln!("mutants: unknown option {unknown}; usage: mutants [--fast] [BUG ...]");
         return ExitCode::from(2);
     }
     match try_all(!flags.is_empty(), &names) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
-        Err(why) => {
-            eprintln!("planted: {why}");
+        Err(error) => {
+            eprintln!("mutants: {error}");
             ExitCode::from(2)
         }
     }
 }
 
-/// Whether every bug was convicted.
-fn try_all(only_fast: bool, names: &[String]) -> Result<bool, String> {
+/// Returns whether every selected bug was detected.
+fn try_all(only_fast: bool, names: &[String]) -> Result<bool, BoxError> {
     let bugs = chosen(only_fast, names)?;
-    let court = Court::open()?;
+    let court = Runner::open()?;
     let mut tests: Vec<_> = bugs.iter().map(|bug| bug.detected_by()).collect();
     tests.retain(|_| !only_fast);
     tests.sort_unstable();
     tests.dedup();
-    for ended in at_once(&tests, |test| court.run(*test, None)) {
-        for Ended { name, failure, .. } in ended? {
-            if let Some(why) = failure {
-                return Err(format!("{name} fails without any bug:\n{why}"));
+    for ended in parallel_map(&tests, |test| court.run(*test, None)) {
+        for TestResult { name, failure, .. } in ended? {
+            if let Some(error) = failure {
+                return Err(format!("{name} fails without an injected bug:\n{error}").into());
             }
         }
     }
-    println!("| bug | tier | convicted by | seconds |\n|---|---|---|---|");
-    let convicted = at_once(&bugs, |bug| {
+    println!("| bug | tier | detected by | seconds |\n|---|---|---|---|");
+    let detected = parallel_map(&bugs, |bug| {
         let ended = court.run(bug.detected_by(), Some(*bug))?;
         let failed = ended.iter().find(|ended| ended.failure.is_some());
         let (by, seconds) = failed.map_or(("nothing", 0.0), |ended| {
@@ -63,18 +64,18 @@ fn try_all(only_fast: bool, names: &[String]) -> Result<bool, String> {
         println!("| {} | {} | {by} | {seconds:.1} |", bug.name(), tier(*bug));
         if failed.is_none() {
             for seed in ended.iter().filter_map(|ended| ended.seeds.first()) {
-                eprintln!("WAL_MUTANT={} went unnoticed with {seed}", bug.name());
+                eprintln!("WAL_MUTANT={} was not detected with {seed}", bug.name());
             }
         }
         Ok(failed.is_some())
     });
-    let convicted: Vec<bool> = convicted.into_iter().collect::<Result<_, String>>()?;
-    let count = convicted.iter().filter(|convicted| **convicted).count();
-    println!("{count} of {} convicted", bugs.len());
+    let detected: Vec<bool> = detected.into_iter().collect::<Result<_, BoxError>>()?;
+    let count = detected.iter().filter(|detected| **detected).count();
+    println!("{count} of {} detected", bugs.len());
     Ok(count == bugs.len())
 }
 
-/// The command that convicts it.
+/// The command that runs the test which detects this bug.
 fn tier(bug: Bug) -> &'static str {
     match bug.detected_by() {
         ("process", _) => "cargo test-all",
@@ -82,10 +83,10 @@ fn tier(bug: Bug) -> &'static str {
     }
 }
 
-fn chosen(only_fast: bool, names: &[String]) -> Result<Vec<Bug>, String> {
+fn chosen(only_fast: bool, names: &[String]) -> Result<Vec<Bug>, BoxError> {
     let is_known = |name: &&String| Bug::ALL.iter().any(|bug| bug.name() == **name);
     if let Some(unknown) = names.iter().find(|name| !is_known(name)) {
-        return Err(format!("there is no bug {unknown}"));
+        return Err(format!("unknown bug {unknown}").into());
     }
     let is_wanted = |bug: &Bug| {
         (names.is_empty() || names.contains(&bug.name()))
@@ -94,83 +95,87 @@ fn chosen(only_fast: bool, names: &[String]) -> Result<Vec<Bug>, String> {
     Ok(Bug::ALL.into_iter().filter(is_wanted).collect())
 }
 
-/// All tests, and where they run.
-struct Court {
+/// The built tests and the scratch directory in which they run.
+struct Runner {
     tests: Vec<Test>,
     server: String,
     root: Scratch,
     runs: AtomicUsize,
 }
 
-impl Court {
-    fn open() -> Result<Self, String> {
+impl Runner {
+    fn open() -> Result<Self, BoxError> {
         let (server, programs) = programs::build_all(true)?;
         let mut tests = Vec::new();
         for program in programs {
-            tests.extend(Test::all_of(&program)?);
+            tests.extend(Test::list(&program)?);
         }
         Ok(Self {
             tests,
             server: server.display().to_string(),
             root: Scratch::open()
-                .map_err(|error| format!("no place for temporary files: {error}"))?,
+                .map_err(|error| format!("cannot create the scratch directory: {error}"))?,
             runs: AtomicUsize::new(0),
         })
     }
 
-    /// Runs the tests that this stands for, until one fails.
-    fn run(&self, (program, name): (&str, &str), bug: Option<Bug>) -> Result<Vec<Ended>, String> {
-        let planted = bug.map(Bug::name).unwrap_or_default();
+    /// Runs the tests of `program` whose names contain `name`, stopping at the first failure.
+    fn run(
+        &self,
+        (program, name): (&str, &str),
+        bug: Option<Bug>,
+    ) -> Result<Vec<TestResult>, BoxError> {
+        let mutant = bug.map(Bug::name).unwrap_or_default();
         let settings = [
             ("WAL_BINARY", self.server.as_str()),
-            ("WAL_MUTANT", &planted),
+            ("WAL_MUTANT", &mutant),
         ];
         let is_meant = |test: &&Test| test.program.name == program && test.name.contains(name);
         let run = |test: &Test| {
             let run = self.runs.fetch_add(1, Ordering::Relaxed);
-            let scratch = self.root.below(&run.to_string());
-            let scratch = scratch.expect("there is room for a directory");
-            let ended = test.run(&scratch, &settings, PATIENCE);
+            let scratch = self.root.subdirectory(&run.to_string());
+            let scratch = scratch.expect("cannot create the test's scratch directory");
+            let ended = test.run(&scratch, &settings, TIMEOUT);
             if bug.is_some() {
-                // It was to fail. What it kept is of no use.
+                // The failure is expected, so the test's files are not needed for debugging.
                 drop(scratch.remove());
             }
             ended
         };
-        let mut ended: Vec<Ended> = Vec::new();
+        let mut ended: Vec<TestResult> = Vec::new();
         for test in self.tests.iter().filter(is_meant) {
             if ended.iter().all(|it| it.failure.is_none()) {
                 ended.push(run(test));
             }
         }
         if ended.is_empty() {
-            return Err(format!("there is no test {name:?} in {program}"));
+            return Err(format!("no test in {program} matches {name:?}").into());
         }
         Ok(ended)
     }
 }
 
-/// Some bugs show as a hang. Without one none of these tests takes as long.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// Some bugs cause a hang. Without a bug, all of these tests finish well within this timeout.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Does something with each, two at a time. The results are in the order of the items.
-fn at_once<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> R + Sync) -> Vec<R> {
+/// Maps the items on two threads and returns the results in input order.
+fn parallel_map<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> R + Sync) -> Vec<R> {
     let next = AtomicUsize::new(0);
     let results: Mutex<Vec<(usize, R)>> = Mutex::default();
     thread::scope(|scope| {
         for _ in 0..2 {
             scope.spawn(|| {
                 loop {
-                    let place = next.fetch_add(1, Ordering::Relaxed);
-                    let Some(item) = items.get(place) else { return };
+                    let index = next.fetch_add(1, Ordering::Relaxed);
+                    let Some(item) = items.get(index) else { return };
                     let result = work(item);
                     let mut results = results.lock().unwrap_or_else(PoisonError::into_inner);
-                    results.push((place, result));
+                    results.push((index, result));
                 }
             });
         }
     });
     let mut results = results.into_inner().unwrap_or_else(PoisonError::into_inner);
-    results.sort_by_key(|(place, _)| *place);
+    results.sort_by_key(|(index, _)| *index);
     results.into_iter().map(|(_, result)| result).collect()
 }

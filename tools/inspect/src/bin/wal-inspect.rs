@@ -1,4 +1,4 @@
-//! Shows what is in SQLite's WAL files and databases, and in a node's data directory.
+//! Command-line tool that inspects SQLite databases, WAL files and Wallaby data directories.
 //!
 //! ```text
 //! cargo run --bin wal-inspect -- --help

@@ -1,4 +1,4 @@
-//! One page of a b-tree and its cells ("B-tree Pages").
+//! Decoder for a b-tree page and its cells (SQLite file format, "B-tree Pages").
 //!
 //! Page header, at offset 0, or 100 on page 1:
 //!
@@ -6,14 +6,15 @@
 //! |---|---|---|---|
 //! | 0 | 1 | kind | 2 index interior, 5 table interior, 10 index leaf, 13 table leaf |
 //! | 1 | 2 | first freeblock | 0 = none |
-//! | 3 | 2 | cells | how many |
-//! | 5 | 2 | content | where the cells' area begins; 0 stands for 65536 |
-//! | 7 | 1 | fragments | free bytes in pieces of less than 4 |
+//! | 3 | 2 | cells | number of cells |
+//! | 5 | 2 | content | start of the cell content area; 0 means 65536 |
+//! | 7 | 1 | fragments | total free bytes in fragments of fewer than 4 bytes |
 //! | 8 | 4 | right child | interior pages only |
 //!
-//! Then the cell pointers, 2 bytes each, in the order of the keys. A cell, in this order: left child
-//! (4 bytes, interior), payload size (varint, all but table interior), rowid (varint, tables),
-//! the local part of the payload, first overflow page (4 bytes, if not all is local).
+//! The header is followed by the 2-byte cell pointers in key order. A cell consists of the left
+//! child (4 bytes, interior pages), the payload size (varint, except on table interior pages), the
+//! rowid (varint, table pages), the local payload, and the first overflow page (4 bytes, only if
+//! the payload overflows).
 
 use std::fmt;
 use std::ops::Range;
@@ -21,23 +22,23 @@ use std::ops::Range;
 use wal::PageNumber;
 
 use super::header::HEADER_BYTES;
-use super::{u16_at, u32_at, varint};
+use super::{PageError, PageErrorKind, u16_at, u32_at, varint};
 
-/// What a page of a b-tree is for.
+/// The type of a b-tree page.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum BtreeKind {
-    /// Keys of an index, and children between them.
+    /// Index keys and child pointers.
     IndexInterior,
-    /// Keys of an index.
+    /// Index keys.
     IndexLeaf,
-    /// Rowids, and children between them.
+    /// Rowids and child pointers.
     TableInterior,
-    /// Rows.
+    /// Table rows.
     TableLeaf,
 }
 
 impl BtreeKind {
-    /// The kind that the first byte of a page names.
+    /// Decodes the type byte of a page header.
     #[must_use]
     pub const fn of(byte: u8) -> Option<Self> {
         match byte {
@@ -49,13 +50,13 @@ impl BtreeKind {
         }
     }
 
-    /// Whether it has children.
+    /// Whether the page has children.
     #[must_use]
     pub const fn is_interior(self) -> bool {
         matches!(self, Self::IndexInterior | Self::TableInterior)
     }
 
-    /// Whether it belongs to a table, whose keys are rowids.
+    /// Whether the page belongs to a table b-tree, whose keys are rowids.
     #[must_use]
     pub const fn is_table(self) -> bool {
         matches!(self, Self::TableInterior | Self::TableLeaf)
@@ -73,83 +74,68 @@ impl fmt::Display for BtreeKind {
     }
 }
 
-/// What is wrong with a page, and where.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct PageFault {
-    /// What.
-    pub what: &'static str,
-    /// In bytes from the beginning of the page.
-    pub offset: usize,
-}
-
-impl fmt::Display for PageFault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} at offset {}", self.what, self.offset)
-    }
-}
-
-/// A page of a b-tree with its header read.
+/// A b-tree page with a decoded header.
 #[derive(Clone, Copy, Debug)]
 pub struct BtreePage<'a> {
-    /// What it is for.
+    /// The page type.
     pub kind: BtreeKind,
-    /// How many cells it says it has.
+    /// The number of cells according to the header.
     pub cells: u16,
-    /// Where the area of the cells begins.
+    /// The byte offset of the cell content area.
     pub content: u32,
-    /// Free bytes in pieces too small to be chained.
+    /// The total size of the free fragments that are too small to be freeblocks, in bytes.
     pub fragments: u8,
-    /// The child behind the last cell.
+    /// The right-most child of an interior page.
     pub right_child: Option<PageNumber>,
     first_freeblock: u16,
-    /// Where the cell pointers begin.
+    /// The byte offset of the cell pointer array.
     pointers: usize,
     bytes: &'a [u8],
     usable: usize,
 }
 
-/// A cell.
+/// A decoded b-tree cell.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Cell {
-    /// Its place among the cells of the page, from 0.
+    /// The zero-based position in the cell pointer array.
     pub index: u16,
-    /// Where it begins in the page, in bytes.
+    /// The byte offset of the cell in the page.
     pub offset: usize,
-    /// How many bytes of the page it takes.
+    /// The number of bytes that the cell occupies in the page.
     pub bytes: usize,
     /// The child with the smaller keys.
     pub left_child: Option<u32>,
-    /// The key of a table.
+    /// The key, on table pages.
     pub rowid: Option<i64>,
-    /// The size of the payload, overflow included.
+    /// The payload size in bytes, including overflow.
     pub payload_bytes: Option<u64>,
-    /// Where in the page its local part is.
+    /// The byte range of the local payload in the page.
     pub local: Range<usize>,
-    /// Where the rest of it begins.
+    /// The first overflow page.
     pub overflow: Option<PageNumber>,
 }
 
 impl<'a> BtreePage<'a> {
-    /// Reads the header of a page. `bytes` is the whole page, of which SQLite uses `usable`.
+    /// Decodes the page header. `bytes` is the whole page and `usable` is its usable size.
     ///
     /// # Errors
     ///
-    /// Why it is no page of a b-tree.
-    pub fn parse(page: PageNumber, bytes: &'a [u8], usable: usize) -> Result<Self, PageFault> {
+    /// Fails if the header is truncated or the type byte is invalid.
+    pub fn parse(page: PageNumber, bytes: &'a [u8], usable: usize) -> Result<Self, PageError> {
         let start = if page == PageNumber::FIRST {
             HEADER_BYTES
         } else {
             0
         };
         let usable = usable.min(bytes.len());
-        let fault = |what, offset| PageFault {
-            what,
+        let fault = |kind, offset| PageError {
+            kind,
             offset: start + offset,
         };
-        let short = || fault("the page is too short", 0);
+        let short = || fault(PageErrorKind::TruncatedHeader, 0);
         let head = bytes.get(start..usable).ok_or_else(short)?;
         let byte = *head.first().ok_or_else(short)?;
-        let kind = BtreeKind::of(byte).ok_or_else(|| fault("no kind of b-tree page", 0))?;
+        let kind = BtreeKind::of(byte).ok_or_else(|| fault(PageErrorKind::InvalidPageType, 0))?;
         let half = |offset| u16_at(head, offset).ok_or_else(short);
         let right_child = if kind.is_interior() {
             PageNumber::new(u32_at(head, 8).ok_or_else(short)?)
@@ -173,22 +159,22 @@ impl<'a> BtreePage<'a> {
         })
     }
 
-    /// Its cells in the order of their keys, as many as it says it has.
-    pub fn cells(&self) -> impl Iterator<Item = Result<Cell, PageFault>> + '_ {
+    /// Decodes the cells in key order, yielding an error for each malformed cell.
+    pub fn cells(&self) -> impl Iterator<Item = Result<Cell, PageError>> + '_ {
         (0..self.cells).map(|index| self.cell(index))
     }
 
-    fn cell(&self, index: u16) -> Result<Cell, PageFault> {
+    fn cell(&self, index: u16) -> Result<Cell, PageError> {
         let pointer = self.pointers + 2 * usize::from(index);
-        let fault = |what, offset| PageFault { what, offset };
+        let fault = |kind, offset| PageError { kind, offset };
         let used = self.bytes.get(..self.usable).unwrap_or(self.bytes);
         let offset = u16_at(used, pointer)
             .map(usize::from)
-            .ok_or_else(|| fault("a cell pointer outside of the page", pointer))?;
+            .ok_or_else(|| fault(PageErrorKind::PointerOutOfBounds, pointer))?;
         if offset < self.pointers + 2 * usize::from(self.cells) {
-            return Err(fault("a cell pointer into the header", pointer));
+            return Err(fault(PageErrorKind::PointerIntoHeader, pointer));
         }
-        let outside = || fault("a cell that does not end within the page", offset);
+        let outside = || fault(PageErrorKind::CellOutOfBounds, offset);
         let mut at = offset;
         let mut left_child = None;
         if self.kind.is_interior() {
@@ -232,8 +218,8 @@ impl<'a> BtreePage<'a> {
         })
     }
 
-    /// How many bytes of a payload are in the page: all, or as many as make the last overflow page
-    /// full, if that is not too many; or as few as there may be.
+    /// Returns the size of the local payload: the whole payload if it fits; otherwise the size that
+    /// fills the last overflow page exactly, if that fits; otherwise the minimum local size.
     fn local_bytes(&self, payload_bytes: u64) -> usize {
         let usable = self.usable;
         let most = match self.kind {
@@ -247,15 +233,15 @@ impl<'a> BtreePage<'a> {
             .ok()
             .filter(|bytes| *bytes > most)
         else {
-            // What fits into `most` fits into memory.
+            // A size that does not fit in `usize` falls back to the minimum.
             return usize::try_from(payload_bytes).unwrap_or(least).min(most);
         };
         let full = least + (bytes - least) % usable.saturating_sub(4).max(1);
         if full <= most { full } else { least }
     }
 
-    /// The free blocks between the cells: offset and bytes. Ends at the first that cannot be.
-    pub fn freeblocks(&self) -> impl Iterator<Item = Result<(usize, usize), PageFault>> + '_ {
+    /// Yields the offset and size in bytes of each freeblock. Stops after the first invalid one.
+    pub fn freeblocks(&self) -> impl Iterator<Item = Result<(usize, usize), PageError>> + '_ {
         let mut next = usize::from(self.first_freeblock);
         let mut least = 0;
         std::iter::from_fn(move || {
@@ -264,19 +250,19 @@ impl<'a> BtreePage<'a> {
             }
             let at = next;
             next = 0;
-            let fault = |what| Some(Err(PageFault { what, offset: at }));
-            // They are chained in ascending order, so a circle cannot be.
+            let fault = |kind| Some(Err(PageError { kind, offset: at }));
+            // Freeblocks are linked in ascending order, which also rules out cycles.
             if at < least {
-                return fault("a freeblock that does not come after the one before");
+                return fault(PageErrorKind::FreeblockOutOfOrder);
             }
             let (Some(following), Some(bytes)) =
                 (u16_at(self.bytes, at), u16_at(self.bytes, at + 2))
             else {
-                return fault("a freeblock outside of the page");
+                return fault(PageErrorKind::FreeblockOutOfBounds);
             };
             let bytes = usize::from(bytes);
             if bytes < 4 || at + bytes > self.usable {
-                return fault("a freeblock of an impossible size");
+                return fault(PageErrorKind::InvalidFreeblockSize);
             }
             least = at + bytes;
             next = usize::from(following);
@@ -284,17 +270,17 @@ impl<'a> BtreePage<'a> {
         })
     }
 
-    /// How many bytes hold nothing: the gap, the freeblocks and the fragments.
+    /// Returns the number of free bytes: unallocated space, freeblocks and fragments.
     ///
     /// # Errors
     ///
-    /// What is wrong with the freeblocks, or the beginning of the cells' area.
-    pub fn free_bytes(&self) -> Result<usize, PageFault> {
+    /// Fails if a freeblock or the offset of the cell content area is invalid.
+    pub fn free_bytes(&self) -> Result<usize, PageError> {
         let begin = self.pointers + 2 * usize::from(self.cells);
         let content = self.content as usize;
         if content < begin || content > self.usable {
-            return Err(PageFault {
-                what: "the cells' area begins outside of the page",
+            return Err(PageError {
+                kind: PageErrorKind::ContentOutOfBounds,
                 offset: self.pointers,
             });
         }

@@ -1,11 +1,11 @@
-//! The first 100 bytes of a database ("The Database Header").
+//! Decoder for the first 100 bytes of a database (SQLite file format, "The Database Header").
 
 use sql::MAGIC;
 use wal::{PageCount, PageNumber, PageSize};
 
-use super::{u16_at, u32_at};
+use super::{HeaderError, u16_at, u32_at};
 
-/// How texts are stored.
+/// The text encoding of a database.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub enum Encoding {
     /// UTF-16, big-endian.
@@ -17,55 +17,56 @@ pub enum Encoding {
     Utf8,
 }
 
-/// What a database says about itself.
+/// The decoded database header.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct DatabaseHeader {
     /// The size of a page.
     pub page_size: PageSize,
-    /// 1 = rollback journal, 2 = WAL: what a writer must know.
+    /// The file format write version: 1 for rollback journal, 2 for WAL.
     pub write_version: u8,
-    /// The same for a reader.
+    /// The file format read version: 1 for rollback journal, 2 for WAL.
     pub read_version: u8,
     /// Bytes at the end of each page that SQLite does not use.
     pub reserved: u8,
-    /// Counts transactions; in WAL mode it does not.
+    /// The file change counter, which is not incremented for every transaction in WAL mode.
     pub change_counter: u32,
-    /// How many pages the database has.
+    /// The database size in pages.
     pub page_count: PageCount,
     /// The first trunk page of the freelist.
     pub freelist: Option<PageNumber>,
-    /// How many pages the freelist has, trunks included.
+    /// The number of freelist pages, including trunk pages.
     pub free_pages: u32,
-    /// Changes with the schema.
+    /// Incremented on each schema change.
     pub schema_cookie: u32,
-    /// 4 today.
+    /// The schema format number, 4 in current SQLite versions.
     pub schema_format: u32,
-    /// The largest root page; not zero: there are pointer-map pages (auto-vacuum).
+    /// The largest root page. Non-zero if the database has pointer-map pages (auto-vacuum).
     pub largest_root: u32,
-    /// How texts are stored; `None`: a number that is not known, or no schema yet.
+    /// The text encoding; `None` if the value is unknown or the database has no schema yet.
     pub encoding: Option<Encoding>,
     /// `PRAGMA user_version`.
     pub user_version: u32,
     /// `PRAGMA application_id`.
     pub application_id: u32,
-    /// The change counter for which `page_count` is right.
+    /// The value of the change counter for which `page_count` is valid.
     pub valid_for: u32,
-    /// The version of the SQLite that wrote last.
+    /// The version number of the SQLite library that last wrote the file.
     pub sqlite_version: u32,
 }
 
 impl DatabaseHeader {
-    /// Reads the beginning of page 1.
+    /// Decodes the header at the start of page 1.
     ///
     /// # Errors
     ///
-    /// What makes it no header that the rest could be read with.
-    pub fn parse(page: &[u8]) -> Result<Self, &'static str> {
+    /// Fails if the header is truncated, or if its header string, page size or reserved size is
+    /// invalid.
+    pub fn parse(page: &[u8]) -> Result<Self, HeaderError> {
         let Some(head) = page.first_chunk::<HEADER_BYTES>() else {
-            return Err("fewer than the 100 bytes of a database header");
+            return Err(HeaderError::TooShort);
         };
         if !head.starts_with(MAGIC) {
-            return Err("it does not begin like a SQLite database");
+            return Err(HeaderError::InvalidMagic);
         }
         let word = |offset| u32_at(head, offset).unwrap_or_default();
         let stored = u16_at(head, 16).unwrap_or_default();
@@ -74,10 +75,10 @@ impl DatabaseHeader {
         } else {
             u32::from(stored)
         };
-        let page_size = PageSize::new(page_bytes).ok_or("an impossible page size at offset 16")?;
+        let page_size = PageSize::new(page_bytes).ok_or(HeaderError::InvalidPageSize)?;
         let reserved = head[20];
         if page_size.len() - usize::from(reserved) < USABLE_MIN {
-            return Err("too many reserved bytes at offset 20");
+            return Err(HeaderError::TooManyReservedBytes);
         }
         Ok(Self {
             page_size,
@@ -104,13 +105,13 @@ impl DatabaseHeader {
         })
     }
 
-    /// How many bytes of each page SQLite uses.
+    /// The usable size of each page in bytes.
     #[must_use]
     pub fn usable(&self) -> usize {
         super::usable(self.page_size, self.reserved)
     }
 
-    /// Whether a page holds pointers back to parents: those come at regular distances, if at all.
+    /// Whether `page` is a pointer-map page. Auto-vacuum databases have them at fixed intervals.
     #[must_use]
     pub fn is_pointer_map(&self, page: PageNumber) -> bool {
         if self.largest_root == 0 || page.number() < 2 {
@@ -119,12 +120,12 @@ impl DatabaseHeader {
         let stride = u32::try_from(self.usable() / 5).unwrap_or(u32::MAX) + 1;
         let first = (page.number() - 2) / stride * stride + 2;
         let lock = self.page_size.lock_byte_page().number();
-        // The one that would be the lock-byte page is one further.
+        // A pointer-map page that would coincide with the lock-byte page moves to the next page.
         page.number() == if first == lock { first + 1 } else { first }
     }
 }
 
 /// The size of the header in bytes.
 pub(super) const HEADER_BYTES: usize = 100;
-/// SQLite refuses a page with fewer usable bytes.
+/// SQLite rejects a database with fewer usable bytes per page.
 const USABLE_MIN: usize = 480;

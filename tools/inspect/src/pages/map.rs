@@ -1,5 +1,7 @@
-//! What each page of a database is used for: found by walking everything that is reachable from page
-//! 1, which also shows what is used twice, not at all, or cannot be read.
+//! The page map, which records the use of each page.
+//!
+//! The map is built by walking everything reachable from page 1. The walk also detects pages that
+//! are referenced twice, unreferenced or unreadable.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,24 +9,24 @@ use std::fmt;
 use wal::PageNumber;
 
 use super::{
-    BtreeKind, BtreePage, Cell, Column, DatabaseHeader, Encoding, Pages, columns, u32_at,
-    whole_payload,
+    BtreeKind, BtreePage, Cell, Column, DatabaseError, DatabaseHeader, Encoding, Pages,
+    PayloadError, columns, u32_at, whole_payload,
 };
 
-/// What a page is used for.
+/// The use of a page.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Role {
-    /// Part of a b-tree: its number in [`Map::trees`], and what the page says it is.
+    /// A b-tree page, with the index of its tree in [`Map::trees`] and its page type.
     Btree(usize, BtreeKind),
-    /// A free page whose content means nothing.
+    /// A freelist leaf page, whose contents are meaningless.
     FreeLeaf,
-    /// A free page that lists others.
+    /// A freelist trunk page, which lists other free pages.
     FreeTrunk,
-    /// SQLite's locks are on its bytes; it is never written.
+    /// The lock-byte page, which is never written.
     LockByte,
-    /// The rest of a payload that begins on this page.
+    /// An overflow page, with the index of its tree and the page that contains the cell.
     Overflow(usize, PageNumber),
-    /// Pointers back to parents, for auto-vacuum.
+    /// A pointer-map page of an auto-vacuum database.
     PointerMap,
 }
 
@@ -33,37 +35,37 @@ pub enum Role {
 pub struct Tree {
     /// The name of the table or index.
     pub name: String,
-    /// The name of the table that it belongs to.
+    /// The name of the associated table.
     pub table: String,
-    /// Its root page.
+    /// The root page.
     pub root: PageNumber,
 }
 
-/// Something that a sound database does not have.
+/// A structural inconsistency in a database.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Problem {
-    /// On which page it was seen.
+    /// The page on which the inconsistency was detected.
     pub page: u32,
-    /// What.
-    pub what: String,
+    /// A description for the report.
+    pub message: String,
 }
 
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "page {}: {}", self.page, self.what)
+        write!(f, "page {}: {}", self.page, self.message)
     }
 }
 
-/// What all pages are used for.
+/// The use of every page in a database.
 #[derive(Clone, Debug)]
 pub struct Map {
-    /// What the database says about itself.
+    /// The database header.
     pub header: DatabaseHeader,
-    /// The schema's tree first, then those that it names.
+    /// The b-tree of `sqlite_schema`, followed by the b-trees that it lists.
     pub trees: Vec<Tree>,
-    /// Pages that are used.
+    /// The role of each page in use.
     pub roles: BTreeMap<PageNumber, Role>,
-    /// What is wrong. Empty for a database that SQLite wrote.
+    /// The inconsistencies found. Empty for a valid database.
     pub problems: Vec<Problem>,
 }
 
@@ -79,7 +81,7 @@ impl Map {
         }
     }
 
-    /// What a page is used for, in words.
+    /// Describes the use of a page.
     #[must_use]
     pub fn role_text(&self, page: PageNumber) -> String {
         match self.roles.get(&page) {
@@ -93,27 +95,26 @@ impl Map {
         }
     }
 
-    /// How texts are stored.
+    /// The text encoding, defaulting to UTF-8.
     #[must_use]
     pub fn encoding(&self) -> Encoding {
         self.header.encoding.unwrap_or_default()
     }
 }
 
-/// Walks the whole database. Each page is read at most once, whatever the pages say.
+/// Walks the whole database and builds its page map. Terminates even if the pages form cycles.
 ///
 /// # Errors
 ///
-/// Page 1 cannot be read, or is no beginning of a database.
-pub fn map(pages: &dyn Pages) -> Result<Map, String> {
+/// Fails if page 1 is unreadable, has an invalid header, or specifies a different page size.
+pub fn map(pages: &dyn Pages) -> Result<Map, DatabaseError> {
     let first = pages.page(PageNumber::FIRST)?;
     let header = DatabaseHeader::parse(&first)?;
     if header.page_size != pages.page_size() {
-        return Err(format!(
-            "page 1 says that a page has {} bytes, not {}",
-            header.page_size,
-            pages.page_size()
-        ));
+        return Err(DatabaseError::PageSizeMismatch {
+            found: header.page_size,
+            expected: pages.page_size(),
+        });
     }
     let mut walk = Walk {
         pages,
@@ -137,20 +138,21 @@ struct Walk<'a> {
 }
 
 impl Walk<'_> {
-    fn problem(&mut self, page: PageNumber, what: impl Into<String>) {
-        let (page, what) = (page.number(), what.into());
-        self.map.problems.push(Problem { page, what });
+    fn problem(&mut self, page: PageNumber, message: impl fmt::Display) {
+        let (page, message) = (page.number(), message.to_string());
+        self.map.problems.push(Problem { page, message });
     }
 
-    /// Takes a page for a purpose; not if it cannot be, or is taken already.
-    fn claim(&mut self, from: PageNumber, page: PageNumber, role: Role) -> bool {
+    /// Assigns a role to a page that `from` references. Records a problem and returns `false` if
+    /// the page does not exist or already has a role.
+    fn assign_role(&mut self, from: PageNumber, page: PageNumber, role: Role) -> bool {
         if !self.pages.page_count().contains(page) {
-            self.problem(from, format!("names page {page}, which does not exist"));
+            self.problem(from, format!("references nonexistent page {page}"));
             return false;
         }
         if let Some(other) = self.map.roles.get(&page) {
-            let what = format!("names page {page}, which is used already ({other:?})");
-            self.problem(from, what);
+            let message = format!("references page {page}, which is already in use ({other:?})");
+            self.problem(from, message);
             return false;
         }
         self.map.roles.insert(page, role);
@@ -177,7 +179,7 @@ impl Walk<'_> {
         let (mut from, mut next) = (PageNumber::FIRST, self.map.header.freelist);
         let mut found = 0_u32;
         while let Some(trunk) = next {
-            if !self.claim(from, trunk, Role::FreeTrunk) {
+            if !self.assign_role(from, trunk, Role::FreeTrunk) {
                 break;
             }
             found += 1;
@@ -192,29 +194,27 @@ impl Walk<'_> {
             next = u32_at(&image, 0).and_then(PageNumber::new);
             let leaves = u32_at(&image, 4).unwrap_or_default() as usize;
             if leaves > self.map.header.usable() / 4 - 2 {
-                self.problem(
-                    trunk,
-                    format!("lists {leaves} free pages, which do not fit"),
-                );
+                self.problem(trunk, format!("freelist leaf count {leaves} is too large"));
                 continue;
             }
             for slot in 0..leaves {
                 let leaf = u32_at(&image, 8 + 4 * slot).and_then(PageNumber::new);
                 match leaf {
-                    Some(leaf) if self.claim(trunk, leaf, Role::FreeLeaf) => found += 1,
+                    Some(leaf) if self.assign_role(trunk, leaf, Role::FreeLeaf) => found += 1,
                     Some(_) => {}
-                    None => self.problem(trunk, "lists page 0 as free"),
+                    None => self.problem(trunk, "freelist contains page 0"),
                 }
             }
         }
-        let said = self.map.header.free_pages;
-        if said != found {
-            let what = format!("says that {said} pages are free, and {found} are listed");
-            self.problem(PageNumber::FIRST, what);
+        let expected = self.map.header.free_pages;
+        if expected != found {
+            let message =
+                format!("freelist has {found} pages, but the header specifies {expected}");
+            self.problem(PageNumber::FIRST, message);
         }
     }
 
-    /// The schema, and all trees that it names.
+    /// Walks `sqlite_schema` and every b-tree that it lists.
     fn schema(&mut self) {
         self.map.trees.push(Tree {
             name: "sqlite_schema".to_owned(),
@@ -235,7 +235,7 @@ impl Walk<'_> {
                         ..,
                     ],
                 ) => {
-                    // A view or a trigger has no root: 0.
+                    // Views and triggers have root page 0.
                     let root = u32::try_from(*root).ok().and_then(PageNumber::new);
                     if let Some(root) = root {
                         let (name, table) = (name.clone(), table.clone());
@@ -245,21 +245,21 @@ impl Walk<'_> {
                 }
                 // The root of a view or a virtual table may be NULL.
                 Ok([_, Column::Text(_), _, Column::Null, ..]) => {}
-                Ok(_) => self.problem(PageNumber::FIRST, "a row of the schema that is none"),
-                Err(what) => self.problem(PageNumber::FIRST, *what),
+                Ok(_) => self.problem(PageNumber::FIRST, "malformed sqlite_schema row"),
+                Err(message) => self.problem(PageNumber::FIRST, *message),
             }
         }
     }
 
-    /// Walks a tree; `row` gets the payloads of its leaves.
+    /// Walks a b-tree and passes each cell payload to `row`.
     fn tree(&mut self, tree: usize, mut row: impl FnMut(Vec<u8>)) {
         let root = self.map.trees[tree].root;
         let mut open = vec![(root, root)];
         while let Some((from, page)) = open.pop() {
             let is_new = !self.map.roles.contains_key(&page);
             if !is_new || !self.pages.page_count().contains(page) {
-                // Says what is wrong with that.
-                self.claim(from, page, Role::FreeLeaf);
+                // The claim fails and records the reason.
+                self.assign_role(from, page, Role::FreeLeaf);
                 continue;
             }
             let image = match self.pages.page(page) {
@@ -273,15 +273,15 @@ impl Walk<'_> {
             let parsed = match BtreePage::parse(page, &image, usable) {
                 Ok(parsed) => parsed,
                 Err(fault) => {
-                    self.problem(page, fault.to_string());
+                    self.problem(page, fault);
                     continue;
                 }
             };
-            if !self.claim(from, page, Role::Btree(tree, parsed.kind)) {
+            if !self.assign_role(from, page, Role::Btree(tree, parsed.kind)) {
                 continue;
             }
             if let Err(fault) = parsed.free_bytes() {
-                self.problem(page, fault.to_string());
+                self.problem(page, fault);
             }
             let mut children = Vec::new();
             for cell in parsed.cells() {
@@ -290,7 +290,7 @@ impl Walk<'_> {
                         children.extend(cell.left_child);
                         self.payload(tree, page, &parsed, &cell, &mut row);
                     }
-                    Err(fault) => self.problem(page, fault.to_string()),
+                    Err(fault) => self.problem(page, fault),
                 }
             }
             if parsed.kind.is_interior() {
@@ -299,7 +299,7 @@ impl Walk<'_> {
             for child in children.into_iter().rev() {
                 match PageNumber::new(child) {
                     Some(child) => open.push((page, child)),
-                    None => self.problem(page, "names page 0 as a child"),
+                    None => self.problem(page, "child pointer is 0"),
                 }
             }
         }
@@ -318,23 +318,20 @@ impl Walk<'_> {
         }
         let (pages, usable) = (self.pages, self.map.header.usable());
         let visit = |next| {
-            if self.claim(page, next, Role::Overflow(tree, page)) {
+            if self.assign_role(page, next, Role::Overflow(tree, page)) {
                 Ok(())
             } else {
-                Err(format!(
-                    "the overflow of cell {} cannot be followed",
-                    cell.index
-                ))
+                Err(PayloadError::InvalidOverflowPage(next))
             }
         };
         match whole_payload(pages, usable, parsed, cell, visit) {
             Ok(payload) => {
-                if let Err(what) = columns(&payload, self.map.encoding()) {
-                    self.problem(page, format!("cell {}: {what}", cell.index));
+                if let Err(message) = columns(&payload, self.map.encoding()) {
+                    self.problem(page, format!("cell {}: {message}", cell.index));
                 }
                 row(payload);
             }
-            Err(what) => self.problem(page, format!("cell {}: {what}", cell.index)),
+            Err(message) => self.problem(page, format!("cell {}: {message}", cell.index)),
         }
     }
 
@@ -344,7 +341,7 @@ impl Walk<'_> {
             .filter(|page| !self.map.roles.contains_key(page))
             .collect();
         for page in unused {
-            self.problem(page, "is not used by anything");
+            self.problem(page, "never used");
         }
     }
 }

@@ -1,36 +1,40 @@
-//! The inside of a SQLite database, read from its pages: header, b-trees, cells, records, freelist.
+//! Decoder for the contents of a SQLite database: header, b-trees, cells, records and freelist.
 //!
-//! Pure functions over bytes ("Database File Format", sections 1 and 2). Nothing read here panics,
-//! makes more be allocated than there are bytes, or goes round in circles: damage gives an error
-//! that says where, and the rest is still read.
+//! These are pure functions over bytes that follow sections 1 and 2 of SQLite's "Database File
+//! Format". No input causes a panic, an infinite loop or an allocation larger than the input.
+//! Corruption yields an error with its location, and decoding continues with the remaining data.
 
 mod btree;
+mod error;
 mod header;
 mod map;
 mod payload;
 
 use wal::{PageCount, PageNumber, PageSize};
 
-pub use btree::{BtreeKind, BtreePage, Cell, PageFault};
+pub use btree::{BtreeKind, BtreePage, Cell};
+pub use error::{
+    DatabaseError, HeaderError, PageError, PageErrorKind, PayloadError, ReadError, RecordError,
+};
 pub use header::{DatabaseHeader, Encoding};
 pub use map::{Map, Problem, Role, Tree, map};
 pub use payload::{Column, columns, whole_payload};
 
-/// A database, page by page.
+/// A source of database pages.
 pub trait Pages {
     /// The size of each page.
     fn page_size(&self) -> PageSize;
-    /// How many pages there are to be read.
+    /// The number of pages.
     fn page_count(&self) -> PageCount;
-    /// The image of a page, exactly one page long.
+    /// Reads the image of a page, which is exactly one page long.
     ///
     /// # Errors
     ///
-    /// A text that says why it cannot be had.
-    fn page(&self, page: PageNumber) -> Result<Vec<u8>, String>;
+    /// Fails if the page is beyond the end of its file or the file cannot be read.
+    fn page(&self, page: PageNumber) -> Result<Vec<u8>, ReadError>;
 }
 
-/// How many bytes of each page SQLite uses; the rest is reserved for extensions.
+/// Returns the usable size of a page in bytes, excluding the space reserved for extensions.
 #[must_use]
 pub fn usable(page_size: PageSize, reserved: u8) -> usize {
     page_size.len() - usize::from(reserved)
@@ -46,7 +50,7 @@ fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
     Some(u32::from_be_bytes(*field))
 }
 
-/// A variable-length integer of SQLite at the beginning of `bytes`, and how many bytes it takes.
+/// Decodes the SQLite varint at the start of `bytes`. Returns its value and its length.
 fn varint(bytes: &[u8]) -> Option<(u64, usize)> {
     let mut value = 0_u64;
     for (index, byte) in bytes.iter().take(8).enumerate() {
@@ -65,7 +69,7 @@ mod tests {
     use super::varint;
 
     #[test]
-    fn varints_are_read_as_the_file_format_says() {
+    fn decodes_varints() {
         assert_eq!(varint(&[0x7f, 1]), Some((127, 1)));
         assert_eq!(varint(&[0x81, 0x00]), Some((128, 2)));
         assert_eq!(varint(&[0xff; 9]), Some((u64::MAX, 9)));

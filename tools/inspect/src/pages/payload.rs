@@ -1,35 +1,35 @@
-//! What a cell carries: the payload with its overflow pages, and the record in it ("Record Format").
+//! Decoder for cell payloads, overflow chains and records (SQLite file format, "Record Format").
 
 use std::fmt;
 
 use wal::PageNumber;
 
-use super::{BtreePage, Cell, Encoding, Pages, u32_at, varint};
+use super::{BtreePage, Cell, Encoding, Pages, PayloadError, RecordError, u32_at, varint};
 
-/// A value of a record.
+/// A column value in a record.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Column {
-    /// Bytes.
+    /// A blob.
     Blob(Vec<u8>),
-    /// It lies, wholly or in part, in what is not here.
-    Elsewhere {
-        /// Whether it is a text.
+    /// A value that extends past the available part of the payload.
+    Unavailable {
+        /// Whether the value is text.
         is_text: bool,
-        /// Its bytes.
+        /// The size of the value in bytes.
         bytes: u64,
     },
     /// An integer.
     Integer(i64),
-    /// NULL; also the place of an INTEGER PRIMARY KEY, which is the rowid.
+    /// NULL. Also stored for an INTEGER PRIMARY KEY column, whose value is the rowid.
     Null,
     /// A floating-point number.
     Real(f64),
-    /// A text. What is no text in its encoding is replaced.
+    /// Text, with invalid sequences replaced by U+FFFD.
     Text(String),
 }
 
 impl fmt::Display for Column {
-    /// As in SQL, long texts and blobs cut.
+    /// Formats the value as an SQL literal, abbreviating long text and blobs.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Blob(bytes) => {
@@ -42,7 +42,7 @@ impl fmt::Display for Column {
                     more => write!(f, "...' ({more} bytes)"),
                 }
             }
-            Self::Elsewhere { is_text, bytes } => {
+            Self::Unavailable { is_text, bytes } => {
                 let what = if *is_text { "text" } else { "blob" };
                 write!(f, "({what} of {bytes} bytes)")
             }
@@ -70,13 +70,13 @@ impl fmt::Display for Column {
     }
 }
 
-/// The values of a record, of which `payload` may be only the beginning.
+/// Decodes the values of a record. `payload` may be a prefix of the record.
 ///
 /// # Errors
 ///
-/// What is wrong with the record.
-pub fn columns(payload: &[u8], encoding: Encoding) -> Result<Vec<Column>, &'static str> {
-    const BAD: &str = "the header of a record that does not end where it says";
+/// Fails if the record header is malformed or contains a reserved serial type.
+pub fn columns(payload: &[u8], encoding: Encoding) -> Result<Vec<Column>, RecordError> {
+    const BAD: RecordError = RecordError::MalformedHeader;
     let (header_bytes, mut at) = varint(payload).ok_or(BAD)?;
     let header_bytes = usize::try_from(header_bytes).map_err(|_| BAD)?;
     let header = payload.get(..header_bytes).ok_or(BAD)?;
@@ -85,7 +85,7 @@ pub fn columns(payload: &[u8], encoding: Encoding) -> Result<Vec<Column>, &'stat
     while at < header_bytes {
         let (serial, bytes) = header.get(at..).and_then(varint).ok_or(BAD)?;
         at += bytes;
-        let length = length_of(serial).ok_or("a value of an unknown type")?;
+        let length = length_of(serial).ok_or(RecordError::UnknownSerialType)?;
         let end = body.checked_add(length).ok_or(BAD)?;
         let stored = usize::try_from(body)
             .ok()
@@ -97,7 +97,7 @@ pub fn columns(payload: &[u8], encoding: Encoding) -> Result<Vec<Column>, &'stat
     Ok(found)
 }
 
-/// How many bytes a value of this serial type takes.
+/// The size in bytes of a value with this serial type.
 const fn length_of(serial: u64) -> Option<u64> {
     Some(match serial {
         0 | 8 | 9 => 0,
@@ -112,7 +112,7 @@ const fn length_of(serial: u64) -> Option<u64> {
 
 fn column(serial: u64, length: u64, stored: Option<&[u8]>, encoding: Encoding) -> Column {
     let Some(stored) = stored else {
-        return Column::Elsewhere {
+        return Column::Unavailable {
             is_text: serial % 2 == 1 && serial > 12,
             bytes: length,
         };
@@ -151,42 +151,41 @@ fn text(stored: &[u8], encoding: Encoding) -> String {
     }
 }
 
-/// The payload of a cell with all of its overflow pages, which are told to `visit` as they are read.
+/// Reads the complete payload of a cell, calling `visit` before each overflow page is read.
 ///
 /// # Errors
 ///
-/// Why it cannot be read to its end.
+/// Fails if the overflow chain is unreadable or does not match the payload size, or if `visit`
+/// fails.
 pub fn whole_payload(
     pages: &dyn Pages,
     usable: usize,
     page: &BtreePage<'_>,
     cell: &Cell,
-    mut visit: impl FnMut(PageNumber) -> Result<(), String>,
-) -> Result<Vec<u8>, String> {
+    mut visit: impl FnMut(PageNumber) -> Result<(), PayloadError>,
+) -> Result<Vec<u8>, PayloadError> {
     let mut payload = page.local(cell).to_vec();
     let total = cell.payload_bytes.unwrap_or(0);
     let capacity = u64::from(pages.page_count().0) * usable as u64;
     if total > capacity.saturating_add(payload.len() as u64) {
-        return Err(format!(
-            "a payload of {total} bytes is more than the database holds"
-        ));
+        return Err(PayloadError::TooLarge(total));
     }
     let mut next = cell.overflow;
     while (payload.len() as u64) < total {
-        let at = next.ok_or("the chain of overflow pages ends too early")?;
+        let at = next.ok_or(PayloadError::ChainTooShort)?;
         visit(at)?;
         let image = pages.page(at)?;
         let following = u32_at(&image, 0).unwrap_or_default();
-        let part = image.get(4..usable).unwrap_or_default();
+        let chunk = image.get(4..usable).unwrap_or_default();
         let left = usize::try_from(total - payload.len() as u64).unwrap_or(usize::MAX);
-        if part.is_empty() {
-            return Err("an overflow page without room".to_owned());
+        if chunk.is_empty() {
+            return Err(PayloadError::EmptyOverflowPage);
         }
-        payload.extend_from_slice(&part[..part.len().min(left)]);
+        payload.extend_from_slice(&chunk[..chunk.len().min(left)]);
         next = PageNumber::new(following);
     }
     if next.is_some() && cell.overflow.is_some() {
-        return Err("the chain of overflow pages does not end with the payload".to_owned());
+        return Err(PayloadError::ChainTooLong);
     }
     Ok(payload)
 }

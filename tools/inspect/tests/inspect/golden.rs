@@ -1,18 +1,19 @@
-//! Each command on each sample, as text and as JSON, against outputs that were looked at.
-//! `UPDATE=1 cargo test --test inspect golden` writes them anew; the difference is reviewed.
+//! Golden-file tests of each command, in text and JSON format.
+//!
+//! `UPDATE=1 cargo test --test inspect golden` regenerates the files; review the diff afterwards.
 
 use std::fmt::Write as _;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use crate::samples::{SEGMENT, workbench};
+use crate::samples::{SEGMENT, fixture_dir};
 use crate::{inspect, process, text};
 
-/// The name of a case and its arguments, run where the samples are.
+/// The name and arguments of each case. Paths are relative to the samples directory.
 fn cases() -> Vec<(&'static str, Vec<String>)> {
     let segment = format!("node/log/{SEGMENT}");
-    let damaged = format!("log-damaged/{SEGMENT}");
+    let corrupt = format!("log-corrupt/{SEGMENT}");
     let torn = format!("log-torn/{SEGMENT}");
     let all: [(&str, &str); 39] = [
         ("summary-database", "summary plain.db"),
@@ -29,7 +30,7 @@ fn cases() -> Vec<(&'static str, Vec<String>)> {
         ("list-database", "list plain.db"),
         ("list-node", "list node"),
         ("list-segment", "list SEGMENT"),
-        ("list-segment-damaged", "list DAMAGED"),
+        ("list-segment-corrupt", "list CORRUPT"),
         ("list-segment-torn", "list TORN"),
         ("list-page-hashes", "list node/pages.hash"),
         ("list-spool", "list installing"),
@@ -50,15 +51,15 @@ fn cases() -> Vec<(&'static str, Vec<String>)> {
         ("verify-node", "verify node"),
         ("verify-node-flipped", "verify flipped"),
         ("verify-node-without-log", "verify bare"),
-        ("extract-from-damage", "extract bare --index 6 -o x.db"),
-        ("verify-log-damaged", "verify log-damaged"),
-        ("extract-out-of-reach", "extract node --index 99 -o x.db"),
+        ("extract-from-corrupt", "extract bare --index 6 -o x.db"),
+        ("verify-log-corrupt", "verify log-corrupt"),
+        ("extract-unreachable", "extract node --index 99 -o x.db"),
         ("extract", "extract node --index 4 -o out.db"),
     ];
     let expand = |line: &str| {
         let word = |word: &str| match word {
             "SEGMENT" => segment.clone(),
-            "DAMAGED" => damaged.clone(),
+            "CORRUPT" => corrupt.clone(),
             "TORN" => torn.clone(),
             other => other.to_owned(),
         };
@@ -69,7 +70,7 @@ fn cases() -> Vec<(&'static str, Vec<String>)> {
         .collect()
 }
 
-/// The whole of what the tool said, run where the samples are.
+/// Runs the tool in `dir` and returns the command line, output and exit code.
 fn transcript(dir: &Path, arguments: &[String], json: bool) -> String {
     let mut words: Vec<&str> = arguments.iter().map(String::as_str).collect();
     words.extend(json.then_some("--json"));
@@ -89,14 +90,14 @@ fn transcript(dir: &Path, arguments: &[String], json: bool) -> String {
 }
 
 #[test]
-fn outputs_are_those_that_were_looked_at() {
-    let dir = workbench();
+fn output_matches_golden_files() {
+    let dir = fixture_dir();
     let golden = Path::new("tests/inspect/golden");
     let update = std::env::var_os("UPDATE").is_some();
     let mut wrong = Vec::new();
     for (name, arguments) in cases() {
         for (json, ending) in [(false, "txt"), (true, "json")] {
-            // Extracting made a file, and would refuse to make it again.
+            // `extract` does not overwrite an existing file.
             drop(fs::remove_file(dir.path().join("out.db")));
             let shown = transcript(dir.path(), &arguments, json);
             let file = golden.join(format!("{name}.{ending}"));
@@ -107,18 +108,18 @@ fn outputs_are_those_that_were_looked_at() {
             }
         }
     }
-    assert!(wrong.is_empty(), "not as expected:\n{}", wrong.join("\n"));
+    assert!(wrong.is_empty(), "output differs:\n{}", wrong.join("\n"));
     let expected = 2 * cases().len();
     assert_eq!(
         fs::read_dir(golden).unwrap().count(),
         expected,
-        "no golden file is left over"
+        "unused golden files must be removed"
     );
 }
 
 #[test]
-fn every_line_of_json_is_an_object_with_a_kind() {
-    let dir = workbench();
+fn json_lines_are_objects_with_kind() {
+    let dir = fixture_dir();
     for (name, arguments) in cases() {
         let shown = transcript(dir.path(), &arguments, true);
         let lines: Vec<&str> = shown.lines().collect();
@@ -134,10 +135,10 @@ fn every_line_of_json_is_an_object_with_a_kind() {
 }
 
 #[test]
-fn colours_come_only_when_they_are_asked_for_or_on_a_terminal() {
+fn colours_require_flag_or_terminal() {
     let wal = "tests/inspect/samples/plain.db-wal";
     let plain = process(&["list", wal]);
-    assert!(!plain.stdout.contains(&0x1b), "a pipe is no terminal");
+    assert!(!plain.stdout.contains(&0x1b), "piped output has no colours");
     let coloured = process(&["list", wal, "--color", "always"]);
     assert!(coloured.stdout.contains(&0x1b));
     let arguments = ["wal-inspect", "list", wal];
@@ -150,8 +151,8 @@ fn colours_come_only_when_they_are_asked_for_or_on_a_terminal() {
 }
 
 #[test]
-fn exit_codes_say_what_was_found() {
-    let dir = workbench();
+fn exit_codes_reflect_findings() {
+    let dir = fixture_dir();
     let at = |name: &str| text(&dir.path().join(name)).to_owned();
     let code = |arguments: &[&str]| process(arguments).status.code();
     assert_eq!(code(&["verify", &at("node"), &at("plain.db")]), Some(0));
@@ -165,30 +166,30 @@ fn exit_codes_say_what_was_found() {
     assert_eq!(code(&["--help"]), Some(0));
 }
 
-/// A node that was stopped between receiving an image and installing it.
+/// The sample node was stopped after receiving a snapshot but before installing it.
 #[test]
-fn what_is_being_installed_counts_as_the_latest_state() {
-    let dir = workbench();
+fn pending_snapshot_counts_as_latest_state() {
+    let dir = fixture_dir();
     let (node, out) = (dir.path().join("receiving"), dir.path().join("then.db"));
     let extract = |index: &str| {
         drop(fs::remove_file(&out));
         inspect(&["extract", text(&node), "--index", index, "-o", text(&out)])
     };
-    let (code, said, errors) = extract("40");
-    assert_eq!(code, 0, "{said}{errors}");
+    let (code, stdout, errors) = extract("40");
+    assert_eq!(code, 0, "{stdout}{errors}");
     let expected: Vec<u8> = [1, 2, 3].into_iter().flat_map(|page| [page; 512]).collect();
     assert_eq!(fs::read(&out).unwrap(), expected);
-    // The log still leads to what was there before.
-    let (code, said, errors) = extract("6");
-    assert_eq!(code, 0, "{said}{errors}");
+    // The state before the snapshot is still reachable through the log.
+    let (code, stdout, errors) = extract("6");
+    assert_eq!(code, 0, "{stdout}{errors}");
     assert!(fs::read(&out).unwrap() == fs::read(node.join("db.sqlite")).unwrap());
     assert_eq!(extract("39").0, 2);
 }
 
-/// Of a plain SQLite database: what it was after each transaction that is still in its WAL.
+/// Extracts a plain SQLite database as of each transaction in its WAL.
 #[test]
-fn a_database_is_taken_out_up_to_a_frame() {
-    let dir = workbench();
+fn extracts_database_up_to_frame() {
+    let dir = fixture_dir();
     let out = dir.path().join("then.db");
     for (frame, names) in [
         ("0", "apple,pear,fig"),
@@ -213,10 +214,10 @@ fn a_database_is_taken_out_up_to_a_frame() {
     }
 }
 
-/// Nobody's files are touched: not their content, not their times, and nothing is left beside them.
+/// File contents and modification times stay the same, and no files are created.
 #[test]
-fn looking_changes_nothing() {
-    let dir = workbench();
+fn inspection_does_not_modify_files() {
+    let dir = fixture_dir();
     let state = || {
         let mut found = Vec::new();
         let mut folders = vec![dir.path().to_owned()];

@@ -1,14 +1,14 @@
-//! `wal-inspect`, and the decoder of database pages under it.
+//! Integration tests for `wal-inspect` and its database page decoder.
 //!
-//! Random tests print their seed; `WAL_SEED=n cargo test-all inspect` replays one. The
+//! Randomised tests print their seed; `WAL_SEED=n cargo test-all inspect` replays one. The
 //! samples and the expected outputs are described in `samples/README.md`.
 
 #![allow(
     clippy::unwrap_used,
-    reason = "a test that cannot go on should end there"
+    reason = "a panic is the intended way for a test to fail"
 )]
 
-mod damage;
+mod corruption;
 mod golden;
 mod node;
 mod pages;
@@ -17,7 +17,7 @@ mod samples;
 use std::path::Path;
 use std::process::{Command, Output};
 
-/// Runs the tool in this process: exit code, output, errors.
+/// Runs the tool in this process. Returns the exit code, stdout and stderr.
 fn inspect(arguments: &[&str]) -> (u8, String, String) {
     let (mut out, mut errors) = (Vec::new(), Vec::new());
     let all = std::iter::once("wal-inspect").chain(arguments.iter().copied());
@@ -26,7 +26,7 @@ fn inspect(arguments: &[&str]) -> (u8, String, String) {
     (code, text(out), text(errors))
 }
 
-/// Runs the tool as users do.
+/// Runs the tool as a child process.
 fn process(arguments: &[&str]) -> Output {
     let output = Command::new(env!("CARGO_BIN_EXE_wal-inspect"))
         .args(arguments)
@@ -34,12 +34,12 @@ fn process(arguments: &[&str]) -> Output {
     output.expect("the binary was just built")
 }
 
-/// A path as an argument.
+/// Converts a path to a command-line argument.
 fn text(path: &Path) -> &str {
-    path.to_str().expect("paths of tests are text")
+    path.to_str().expect("test paths are UTF-8")
 }
 
-/// The objects of a JSON output that are of a kind.
+/// Returns the objects of the given kind from JSON output.
 fn objects(output: &str, kind: &str) -> Vec<serde_json::Value> {
     let parse = |line| serde_json::from_str::<serde_json::Value>(line).expect("a line of JSON");
     let all = output.lines().map(parse);

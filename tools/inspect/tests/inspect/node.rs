@@ -1,12 +1,12 @@
-//! Real nodes: looked at while they are written to, compared after damage, and their past taken
-//! out.
+//! Tests against real nodes: inspection under write load, comparison after corruption, and
+//! extraction of earlier states.
 
 use std::fs;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use serde_json::json;
-use wal_tests::client::{Client, Image, Outcome};
+use wal_tests::client::{Client, Outcome, Snapshot};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::scratch;
 
@@ -16,19 +16,19 @@ use crate::{inspect, objects, process, text};
 fn write(client: &Client, address: &str, sql: &str) {
     let outcome = client.execute_sql(address, sql);
     let error = match &outcome {
-        Outcome::Answered(answer) => answer.error(),
+        Outcome::Completed(answer) => answer.error(),
         _ => None,
     };
     assert_eq!(error, None, "{sql}");
     assert!(
-        matches!(outcome, Outcome::Answered(_)),
+        matches!(outcome, Outcome::Completed(_)),
         "{sql}: {outcome:?}"
     );
 }
 
 #[test]
-fn every_state_of_a_running_node_can_be_taken_out_of_its_log() {
-    // Checkpoints, segments and parts of transactions between any two of the states.
+fn extracts_every_state_of_running_node() {
+    // Small limits force checkpoints, new segments and chunked transactions between the states.
     let flags = [
         "-entry-bytes=131072",
         "-log-segment=1048576",
@@ -50,19 +50,19 @@ fn every_state_of_a_running_node_can_be_taken_out_of_its_log() {
         .iter()
         .filter(|entry| entry["effect"] == "staged")
         .count();
-    assert!(staged > 0, "some transactions had several parts");
+    assert!(staged > 0, "expected some chunked transactions");
     cluster.stop(0);
     let copied = scratch::on_disk();
     copy(&dir, copied.path());
-    assert_out_of_reach(copied.path(), &images);
-    // Without a tail, what a checkpoint covers goes.
+    assert_unreachable(copied.path(), &images);
+    // Without a retained log tail, entries covered by a checkpoint are purged.
     cluster
         .arguments(0)
         .splice(0..0, ["-log-tail", "0"].map(str::to_owned));
     cluster.start_node(0);
     cluster.wait_ready(0);
     let (address, client) = (cluster.address(0).to_owned(), cluster.client().clone());
-    cluster.wait("the first segment to go", |_| {
+    cluster.wait("the first segment to be purged", |_| {
         write(
             &client,
             &address,
@@ -70,25 +70,25 @@ fn every_state_of_a_running_node_can_be_taken_out_of_its_log() {
         );
         match dir.join("log").join(SEGMENT).exists() {
             false => Ok(()),
-            true => Err("it is there".to_owned()),
+            true => Err("the segment still exists".to_owned()),
         }
     });
-    assert_extracted(&dir, &client.image(&address).unwrap());
+    assert_extracted(&dir, &client.snapshot(&address).unwrap());
     let oldest = images[0].data_index.to_string();
     let out = copied.path().join("oldest.db");
     let (code, _, errors) = inspect(&["extract", text(&dir), "--index", &oldest, "-o", text(&out)]);
     assert_eq!(code, 2);
     assert!(
-        errors.contains("is not reachable: the log here has the entries"),
+        errors.contains("is not reachable: the log contains entries"),
         "{errors}"
     );
     assert_eq!(inspect(&["verify", text(&dir)]).0, 0);
 }
 
-/// The images of a database after each of some statements.
-fn states(cluster: &ProcessCluster) -> Vec<Image> {
+/// Executes a series of statements and returns a snapshot of the database after each.
+fn states(cluster: &ProcessCluster) -> Vec<Snapshot> {
     let (address, client) = (cluster.address(0), cluster.client());
-    let mut images: Vec<Image> = Vec::new();
+    let mut images: Vec<Snapshot> = Vec::new();
     for sql in [
         "CREATE TABLE t(id INTEGER PRIMARY KEY, v)",
         "CREATE INDEX by_v ON t(v)",
@@ -103,7 +103,7 @@ fn states(cluster: &ProcessCluster) -> Vec<Image> {
         "INSERT INTO other VALUES ('elsewhere')",
     ] {
         write(client, address, sql);
-        images.push(client.image(address).unwrap());
+        images.push(client.snapshot(address).unwrap());
     }
     assert!(
         images
@@ -113,7 +113,7 @@ fn states(cluster: &ProcessCluster) -> Vec<Image> {
     images
 }
 
-fn assert_extracted(dir: &Path, image: &Image) {
+fn assert_extracted(dir: &Path, image: &Snapshot) {
     let out = scratch::on_disk();
     let file = out.path().join("then.db");
     let index = image.data_index.to_string();
@@ -127,25 +127,25 @@ fn assert_extracted(dir: &Path, image: &Image) {
         "--json",
     ];
     let run = process(&arguments);
-    let said = String::from_utf8(run.stdout).unwrap();
-    assert_eq!(run.status.code(), Some(0), "{said}{:?}", run.stderr);
-    let facts = objects(&said, "extracted");
+    let stdout = String::from_utf8(run.stdout).unwrap();
+    assert_eq!(run.status.code(), Some(0), "{stdout}{:?}", run.stderr);
+    let facts = objects(&stdout, "extracted");
     assert_eq!(facts[0]["database_hash"], json!(image.hash));
     assert!(
         fs::read(&file).unwrap() == image.bytes,
         "the bytes at index {index}"
     );
-    // What is there is not overwritten.
+    // An existing output file is not overwritten.
     assert_eq!(process(&arguments).status.code(), Some(2));
 }
 
-/// Every page that two images do not have in common, and what is in it.
-fn assert_interval_shown(dir: &Path, before: &Image, after: &Image) {
+/// Asserts that `diff` reports every page that differs between two snapshots, with its cells.
+fn assert_interval_shown(dir: &Path, before: &Snapshot, after: &Snapshot) {
     let (from, to) = (before.data_index.to_string(), after.data_index.to_string());
     let (code, out, _) = inspect(&["diff", text(dir), "--from", &from, "--to", &to, "--json"]);
     assert_eq!(code, 1);
     let differing = objects(&out, "page_difference");
-    let pages = |image: &Image| -> Vec<Vec<u8>> {
+    let pages = |image: &Snapshot| -> Vec<Vec<u8>> {
         image
             .bytes
             .chunks(image.page_bytes)
@@ -162,14 +162,14 @@ fn assert_interval_shown(dir: &Path, before: &Image, after: &Image) {
             index + 1
         );
     }
-    assert!(out.contains("the last row"), "down to the cells");
+    assert!(out.contains("the last row"), "cell contents must be shown");
 }
 
-/// With the entry of the VACUUM damaged, what it wrote is known only as far as the database file
-/// still has it: the page of `other` it has not, since the last write.
-fn assert_out_of_reach(dir: &Path, images: &[Image]) {
+/// Corrupts the log entry of the VACUUM. Its pages then survive only in the database file, where
+/// the last write has already overwritten the page of table `other`.
+fn assert_unreachable(dir: &Path, images: &[Snapshot]) {
     let [.., vacuum, last_row, elsewhere] = images else {
-        panic!("there are more than three");
+        panic!("expected at least three snapshots");
     };
     let (_, out, _) = inspect(&["list", text(dir), "--json"]);
     let entries = objects(&out, "entry");
@@ -197,7 +197,7 @@ fn assert_out_of_reach(dir: &Path, images: &[Image]) {
         errors.contains("is not reachable") && errors.contains(&by),
         "{errors}"
     );
-    assert!(!file.exists(), "nothing is left behind");
+    assert!(!file.exists(), "the output file must be removed");
     let (code, _, errors) = extract(vacuum.data_index);
     assert_eq!(code, 2, "{errors}");
     let (code, out, errors) = extract(elsewhere.data_index);
@@ -207,7 +207,7 @@ fn assert_out_of_reach(dir: &Path, images: &[Image]) {
 }
 
 #[test]
-fn a_cluster_under_writes_is_found_sound_and_a_flipped_byte_is_named() {
+fn verifies_busy_cluster_and_locates_corruption() {
     let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
     let leader = cluster.wait_leader();
     let address = cluster.address(leader).to_owned();
@@ -216,8 +216,8 @@ fn a_cluster_under_writes_is_found_sound_and_a_flipped_byte_is_named() {
         &address,
         "CREATE TABLE t(id INTEGER PRIMARY KEY, v TEXT)",
     );
-    look_while_writing(&cluster, &address);
-    // One page of its own, so that it is known which entry wrote it last.
+    inspect_while_writing(&cluster, &address);
+    // The marker row gets its own page, so the last entry that wrote the page is known.
     let mark = "INSERT INTO marked VALUES ('the mark')";
     write(cluster.client(), &address, "CREATE TABLE marked(v TEXT)");
     write(cluster.client(), &address, mark);
@@ -233,8 +233,8 @@ fn a_cluster_under_writes_is_found_sound_and_a_flipped_byte_is_named() {
     );
     let (code, out, errors) = inspect(&["diff", text(&left), text(&right), "--json"]);
     assert_eq!(code, 0, "{out}{errors}");
-    let damaged = right.join("db.sqlite");
-    let bytes = fs::read(&damaged).unwrap();
+    let corrupt = right.join("db.sqlite");
+    let bytes = fs::read(&corrupt).unwrap();
     let at = bytes
         .windows(8)
         .rposition(|window| window == b"the mark")
@@ -244,7 +244,7 @@ fn a_cluster_under_writes_is_found_sound_and_a_flipped_byte_is_named() {
         page,
         "the mark is in the last page"
     );
-    flip(&damaged, at);
+    flip(&corrupt, at);
     let (code, out, _) = inspect(&["diff", text(&left), text(&right), "--json"]);
     assert_eq!(code, 1);
     let rows = objects(&out, "page_difference");
@@ -252,21 +252,20 @@ fn a_cluster_under_writes_is_found_sound_and_a_flipped_byte_is_named() {
     assert_eq!(rows[0]["page"], json!(page));
     assert_eq!(rows[0]["tree"], "marked");
     assert_eq!(rows[0]["last_entry"], json!(entry));
-    assert_eq!(rows[0]["left"], json!(format!("as entry {entry} wrote it")));
-    assert_eq!(rows[0]["right"], "not as written: damaged");
+    assert_eq!(rows[0]["left"], json!(format!("written by entry {entry}")));
+    assert_eq!(rows[0]["right"], "corrupt");
     let cells = objects(&out, "cell_change");
     assert_eq!(cells[0]["values"], json!(["the mark"]));
     let (code, out, _) = inspect(&["verify", text(&right)]);
     assert_eq!(code, 1);
-    let wanted = format!(
-        "page {page} of the database is not as it was written; it was written last by entry {entry}"
-    );
+    let wanted =
+        format!("checksum mismatch on page {page} of the database; last written by entry {entry}");
     assert!(out.contains(&wanted), "{out}");
     assert_eq!(inspect(&["verify", text(&left)]).0, 0);
 }
 
-/// Commands on the directories of all nodes while one of them is written to.
-fn look_while_writing(cluster: &ProcessCluster, address: &str) {
+/// Inspects the data directories of all nodes while a client writes to the cluster.
+fn inspect_while_writing(cluster: &ProcessCluster, address: &str) {
     let (stop, writes) = (AtomicBool::new(false), AtomicUsize::new(0));
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
@@ -278,7 +277,7 @@ fn look_while_writing(cluster: &ProcessCluster, address: &str) {
             }
         });
         for round in 0..ROUNDS {
-            // However slow the machine is, there are writes between one round and the next.
+            // Ensure that writes happen between rounds, even on a slow machine.
             let before = writes.load(Ordering::Relaxed);
             while writes.load(Ordering::Relaxed) < before + 2 && !writer.is_finished() {
                 std::thread::sleep(std::time::Duration::from_millis(1));
@@ -304,5 +303,5 @@ fn look_while_writing(cluster: &ProcessCluster, address: &str) {
     });
 }
 
-/// How often all nodes are looked at under load.
+/// The number of times each node is inspected under load.
 const ROUNDS: usize = 3;

@@ -1,16 +1,15 @@
-//! The decoder of database pages against SQLite: what `dbstat` says about each page, and the rows
-//! that SQLite reads.
+//! Compares the page decoder with SQLite's `dbstat` table and query results.
 
 use std::collections::BTreeMap;
 
-use inspect::pages::{BtreePage, Column, Map, Pages, Role, columns, map, whole_payload};
+use inspect::pages::{BtreePage, Column, Map, Pages, ReadError, Role, columns, map, whole_payload};
 use rusqlite::Connection;
 use rusqlite::types::Value;
 use wal::{PageCount, PageNumber, PageSize};
 use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
 
-/// A database in memory, as bytes.
+/// The contents of a database file in memory.
 struct Bytes(Vec<u8>, PageSize);
 
 impl Pages for Bytes {
@@ -22,12 +21,10 @@ impl Pages for Bytes {
         PageCount(u32::try_from(self.0.len() / self.1.len()).unwrap())
     }
 
-    fn page(&self, page: PageNumber) -> Result<Vec<u8>, String> {
+    fn page(&self, page: PageNumber) -> Result<Vec<u8>, ReadError> {
         let begin = usize::try_from(page.offset(self.1)).unwrap();
         let bytes = self.0.get(begin..begin + self.1.len());
-        bytes
-            .map(<[u8]>::to_vec)
-            .ok_or_else(|| "no such page".to_owned())
+        bytes.map(<[u8]>::to_vec).ok_or(ReadError::BeyondEnd(page))
     }
 }
 
@@ -41,7 +38,7 @@ const SETTINGS: [(u32, &str, &str); 6] = [
 ];
 
 #[test]
-fn every_page_and_every_row_are_those_that_sqlite_sees() {
+fn decoded_pages_and_rows_match_sqlite() {
     let seed = seed();
     let mut random = Random::new(seed);
     for (page_bytes, auto_vacuum, encoding) in SETTINGS {
@@ -178,7 +175,7 @@ fn compare_rows(database: &Connection, pages: &Bytes, map: &Map) {
                 Column::Null => Value::Null,
                 Column::Real(value) => Value::Real(value),
                 Column::Text(text) => Value::Text(text),
-                Column::Elsewhere { .. } => panic!("a whole payload has everything"),
+                Column::Unavailable { .. } => panic!("column missing from a complete payload"),
             });
             ours.insert(cell.rowid.unwrap(), values.collect());
         }

@@ -1,4 +1,4 @@
-//! The samples: files in `samples/`, and what is made from them on the fly.
+//! Test fixtures: the files in `samples/` and the variants derived from them at run time.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,10 +11,10 @@ use wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize, Position};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::scratch;
 
-/// Where the samples are, from the directory in which cargo runs tests.
+/// The samples directory, relative to the package root.
 pub(crate) const SAMPLES: &str = "tests/inspect/samples";
 
-/// Copies a sample directory or file with all that is in it.
+/// Copies a file or directory recursively.
 pub(crate) fn copy(from: &Path, to: &Path) {
     if !from.is_dir() {
         fs::copy(from, to).unwrap();
@@ -27,17 +27,17 @@ pub(crate) fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// A copy of everything in `samples/`, and the samples that are made from it, in a new directory.
-pub(crate) fn workbench() -> scratch::Dir {
+/// Creates a temporary directory with a copy of `samples/` and the derived variants.
+pub(crate) fn fixture_dir() -> scratch::Dir {
     let dir = scratch::in_memory();
     copy(Path::new(SAMPLES), dir.path());
     let at = |name: &str| dir.path().join(name);
-    // One byte of a row in page 2 of the database, and of a page in the WAL.
+    // Flip one bit of a row on page 2 of the database.
     copy(&at("node"), &at("flipped"));
     let database = fs::read(at("flipped/db.sqlite")).unwrap();
     let row = database.windows(4).rposition(|window| window == b"pear");
     flip(&at("flipped/db.sqlite"), row.unwrap());
-    // The same without a log that could mend it.
+    // The same corruption, without a log from which to repair it.
     copy(&at("flipped"), &at("bare"));
     fs::remove_dir_all(at("bare/log")).unwrap();
     copy(&at("plain.db-wal"), &at("flipped-wal"));
@@ -47,9 +47,9 @@ pub(crate) fn workbench() -> scratch::Dir {
     let wal = fs::read(at("plain.db-wal")).unwrap();
     fs::write(at("cut-wal"), &wal[..32 + 3 * 536 + 77]).unwrap();
     let segment = fs::read(at("node/log").join(SEGMENT)).unwrap();
-    fs::create_dir(at("log-damaged")).unwrap();
-    fs::write(at("log-damaged").join(SEGMENT), &segment).unwrap();
-    flip(&at("log-damaged").join(SEGMENT), 2000);
+    fs::create_dir(at("log-corrupt")).unwrap();
+    fs::write(at("log-corrupt").join(SEGMENT), &segment).unwrap();
+    flip(&at("log-corrupt").join(SEGMENT), 2000);
     fs::create_dir(at("log-torn")).unwrap();
     fs::write(
         at("log-torn").join(SEGMENT),
@@ -63,7 +63,7 @@ pub(crate) fn workbench() -> scratch::Dir {
     dir
 }
 
-/// The one segment of the sample node.
+/// The only log segment of the sample node.
 pub(crate) const SEGMENT: &str = "0000000000000001-0000000000000000.log";
 
 pub(crate) fn flip(path: &Path, offset: usize) {
@@ -72,7 +72,7 @@ pub(crate) fn flip(path: &Path, offset: usize) {
     fs::write(path, bytes).unwrap();
 }
 
-/// A complete spool of all three pages of a database, laid out by hand as its format says.
+/// Builds a complete spool of a three-page database by hand, following the documented format.
 fn spool() -> Vec<u8> {
     let mut bytes = b"\x8eWLBSP\n\x1a".to_vec();
     bytes.extend(2_u32.to_le_bytes());
@@ -109,8 +109,8 @@ fn spool() -> Vec<u8> {
     bytes
 }
 
-/// Makes the files in `samples/` anew. They differ each time, in salts, ids and times, and so do all
-/// golden outputs.
+/// Regenerates the files in `samples/`. Salts, IDs and timestamps differ on each run, so the golden
+/// files must be regenerated too.
 #[test]
 #[ignore = "run by hand when a format changes: cargo test --test inspect make_samples -- --ignored"]
 fn make_samples_by_hand() {
@@ -135,14 +135,14 @@ fn make_plain(path: &Path) {
          UPDATE fruit SET name = 'quince' WHERE id = 1;
          DELETE FROM fruit WHERE id = 2;",
     );
-    // While it is open: closing it would checkpoint.
+    // Copy while the connection is open, because closing it would run a checkpoint.
     for suffix in ["", "-wal", "-shm"] {
         let name = |path: &Path| format!("{}{suffix}", path.display());
         fs::copy(name(&made), name(path)).unwrap();
     }
 }
 
-/// A node on its own that has taken a few writes and was closed in order.
+/// Creates the data directory of a single node after a few writes and a clean shutdown.
 fn make_node(path: &Path) {
     let mut cluster = ProcessCluster::start(1, &Formation::Expect, &[]);
     let address = cluster.address(0).to_owned();
@@ -154,7 +154,7 @@ fn make_node(path: &Path) {
     ] {
         let outcome = cluster.client().execute(&address, &json!([sql]));
         assert!(
-            matches!(outcome, wal_tests::client::Outcome::Answered(_)),
+            matches!(outcome, wal_tests::client::Outcome::Completed(_)),
             "{outcome:?}"
         );
     }
@@ -162,7 +162,7 @@ fn make_node(path: &Path) {
     drop(fs::remove_dir_all(path));
     copy(cluster.data_dir(0), path);
     fs::remove_file(path.join("log/lock")).unwrap();
-    // The zeros ahead are not worth a megabyte.
+    // Trim the preallocated zeros to keep the fixture small.
     let segment = path.join("log").join(SEGMENT);
     let bytes = fs::read(&segment).unwrap();
     let end = bytes.iter().rposition(|byte| *byte != 0).unwrap() + 1;

@@ -1,36 +1,37 @@
-//! Three nodes on this machine, and the bytes that transactions cost in the log and on the network.
+//! `bench bytes`: measures the log and network bytes per transaction on a local three-node cluster.
 
 use std::time::Duration;
 
 use clap::Args;
 use serde_json::json;
 use tokio::runtime::Runtime;
+use tools::BoxError;
 use tools::bench::connection::Endpoint;
 use tools::bench::{Load, Transaction, Workload, run};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::seed::Random;
 
-use super::{failures, seconds};
+use super::{check_failures, seconds};
 
 #[derive(Args)]
 pub(crate) struct Bytes {
-    /// How long each row is measured.
+    /// Duration of each measurement, in seconds.
     #[arg(long, default_value_t = 3.0)]
     seconds: f64,
-    /// Rows of the table that is updated.
+    /// Number of rows in the table that is updated.
     #[arg(long, default_value_t = 1_000_000)]
     rows: u64,
-    /// With how many connections; the more there are, the larger are the groups.
+    /// Connection counts to measure; more connections produce larger batches.
     #[arg(long, value_delimiter = ',', default_values_t = [1, 64])]
     connections: Vec<usize>,
-    /// Print JSON, an object per line.
+    /// Print one JSON object per line.
     #[arg(long)]
     json: bool,
 }
 
-/// What a node has counted since it started.
-struct Counted {
-    groups: f64,
+/// A node's cumulative counters since startup.
+struct Counters {
+    batches: f64,
     pages: f64,
     stored: f64,
     entries: f64,
@@ -39,14 +40,15 @@ struct Counted {
 }
 
 impl Bytes {
-    pub(crate) fn run(&self, runtime: &Runtime) -> Result<(), String> {
+    pub(crate) fn run(&self, runtime: &Runtime) -> Result<(), BoxError> {
         let time = seconds(self.seconds)?;
         let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
         let leader = cluster.wait_leader();
         if !self.json {
             println!("bytes per transaction");
             println!(
-                "| {:<24} | connections | group | SQL | pages | encoded | entry | log | sent to each |",
+                "| {:<24} | connections | batch | SQL | pages | encoded | entry | log | \
+                 per follower |",
                 ""
             );
             println!("|---|---:|---:|---:|---:|---:|---:|---:|---:|");
@@ -54,27 +56,27 @@ impl Bytes {
         let mut seed = 0;
         for (transaction, _, name) in Transaction::ALL {
             for connections in &self.connections {
-                // No UUID twice; each connection has a seed of its own.
+                // Each connection needs a distinct seed, so that UUIDs never repeat.
                 seed += 10_000;
                 let load = Load {
                     seed,
                     ..self.load(&cluster, leader, transaction, *connections, time)?
                 };
-                // Tables are made and filled now, and the first pages are there.
-                let begun = Load {
+                // A short warm-up run creates and populates the tables.
+                let started = Load {
                     time: Duration::from_millis(300),
                     seed: seed + 5000,
                     ..load.clone()
                 };
-                failures(&runtime.block_on(run(&begun))?)?;
-                // On a busy machine another one may lead by now, and only a leader sends.
+                check_failures(&runtime.block_on(run(&started))?)?;
+                // On a busy machine leadership may have moved, and only the leader sends entries.
                 let leader = cluster.wait_leader();
-                let before = Counted::now(&cluster, leader)?;
+                let before = Counters::now(&cluster, leader)?;
                 let measured = runtime.block_on(run(&load))?;
-                failures(&measured)?;
-                let after = Counted::now(&cluster, leader)?;
-                let answered = measured.latencies.len() as f64;
-                self.print(name, *connections, &after.since(&before), answered, {
+                check_failures(&measured)?;
+                let after = Counters::now(&cluster, leader)?;
+                let requests = measured.latencies.len() as f64;
+                self.print(name, *connections, &after.since(&before), requests, {
                     sql_bytes(transaction, self.rows)
                 });
             }
@@ -90,7 +92,7 @@ impl Bytes {
         transaction: Transaction,
         connections: usize,
         time: Duration,
-    ) -> Result<Load, String> {
+    ) -> Result<Load, BoxError> {
         Ok(Load {
             endpoints: vec![Endpoint::parse(cluster.address(leader), false, None, None)?],
             workload: Workload::Sql(transaction),
@@ -104,43 +106,43 @@ impl Bytes {
         })
     }
 
-    fn print(&self, name: &str, connections: usize, counted: &Counted, answered: f64, sql: f64) {
-        let each = |sum: f64| sum / answered;
-        let group = answered / counted.groups;
+    fn print(&self, name: &str, connections: usize, counters: &Counters, requests: f64, sql: f64) {
+        let each = |sum: f64| sum / requests;
+        let batch = requests / counters.batches;
         if self.json {
             let row = json!({
                 "row": name,
                 "connections": connections,
-                "group": group,
+                "batch": batch,
                 "sql": sql,
-                "pages": each(counted.pages),
-                "encoded": each(counted.stored),
-                "entry": each(counted.entries),
-                "log": each(counted.log),
-                "sent": each(counted.sent) / 2.0,
+                "pages": each(counters.pages),
+                "encoded": each(counters.stored),
+                "entry": each(counters.entries),
+                "log": each(counters.log),
+                "sent": each(counters.sent) / 2.0,
             });
             println!("{row}");
             return;
         }
         println!(
-            "| {name:<24} | {connections:>11} | {group:>5.1} | {sql:>3.0} | {:>5.0} | {:>7.0} | \
+            "| {name:<24} | {connections:>11} | {batch:>5.1} | {sql:>3.0} | {:>5.0} | {:>7.0} | \
              {:>5.0} | {:>3.0} | {:>12.0} |",
-            each(counted.pages),
-            each(counted.stored),
-            each(counted.entries),
-            each(counted.log),
-            each(counted.sent) / 2.0,
+            each(counters.pages),
+            each(counters.stored),
+            each(counters.entries),
+            each(counters.log),
+            each(counters.sent) / 2.0,
         );
     }
 }
 
-impl Counted {
-    fn now(cluster: &ProcessCluster, node: usize) -> Result<Self, String> {
+impl Counters {
+    fn now(cluster: &ProcessCluster, node: usize) -> Result<Self, BoxError> {
         let status = cluster.client().json(cluster.address(node), "/status")?;
         let replication = &status["wallaby"]["replication"];
-        let of = |value: &serde_json::Value| value.as_f64().ok_or("the status lacks a counter");
+        let of = |value: &serde_json::Value| value.as_f64().ok_or("counter missing from /status");
         Ok(Self {
-            groups: of(&replication["deltas"])?,
+            batches: of(&replication["deltas"])?,
             pages: of(&replication["page_bytes"])?,
             stored: of(&replication["stored_bytes"])?,
             entries: of(&replication["delta_bytes"])?,
@@ -151,7 +153,7 @@ impl Counted {
 
     fn since(&self, before: &Self) -> Self {
         Self {
-            groups: self.groups - before.groups,
+            batches: self.batches - before.batches,
             pages: self.pages - before.pages,
             stored: self.stored - before.stored,
             entries: self.entries - before.entries,
@@ -161,7 +163,7 @@ impl Counted {
     }
 }
 
-/// The bytes of the statements of a transaction, on average.
+/// The average size of a transaction's SQL text in bytes.
 fn sql_bytes(transaction: Transaction, rows: u64) -> f64 {
     let mut random = Random::new(1);
     let each = |_| {

@@ -1,61 +1,62 @@
-//! Three nodes on this machine, and everything that is promised of them.
+//! `bench cluster`: runs the standard benchmark suite on a local cluster.
 
 use std::time::Duration;
 
 use clap::Args;
 use tokio::runtime::Runtime;
+use tools::BoxError;
 use tools::bench::connection::Endpoint;
 use tools::bench::workload::Level;
-use tools::bench::{Load, Workload, floors, processes, run};
+use tools::bench::{Load, Workload, baselines, processes, run};
 use wal_tests::cluster::{Formation, ProcessCluster};
 
-use super::table::{ECHO, KEPT_BATCH, KEPT_ECHO, KEPT_PLAIN, PLAIN, Table};
-use super::{failures, seconds, servers};
+use super::table::{ECHO, PLAIN, REPLICATED_BATCH, REPLICATED_ECHO, REPLICATED_PLAIN, Table};
+use super::{check_failures, seconds, servers};
 
 #[derive(Args)]
 pub(crate) struct Cluster {
-    /// How long each row is measured.
+    /// Duration of each measurement, in seconds.
     #[arg(long, default_value_t = 5.0)]
     seconds: f64,
-    /// Rows of the table that is read and updated.
+    /// Number of rows in the table that is read and updated.
     #[arg(long, default_value_t = 1_000_000)]
     rows: u64,
-    /// How many nodes there are.
+    /// Number of nodes.
     #[arg(long, default_value_t = 3)]
     nodes: usize,
-    /// Print JSON, an object per line.
+    /// Print one JSON object per line.
     #[arg(long)]
     json: bool,
-    /// Only rows whose names contain this.
+    /// Run only the benchmarks whose names contain this text.
     #[arg(long, default_value = "")]
     only: String,
 }
 
 impl Cluster {
-    pub(crate) fn run(&self, runtime: &Runtime) -> Result<(), String> {
+    pub(crate) fn run(&self, runtime: &Runtime) -> Result<(), BoxError> {
         let time = seconds(self.seconds)?;
         let mut cluster = ProcessCluster::start(self.nodes.max(1), &Formation::Expect, &[]);
         let leader = cluster.wait_leader();
         let idle = self.resident(&cluster);
         let dir = wal_tests::scratch::on_disk();
-        let mut table = Table::new(self.json, floors::measure(dir.path(), time)?);
+        let mut table = Table::new(self.json, baselines::measure(dir.path(), time)?);
         for connections in ECHO_CONNECTIONS {
             table.compare(
                 ECHO,
                 connections,
                 runtime.block_on(servers::echo(connections, time))?,
             );
-            let kept = runtime.block_on(servers::kept_echo(connections, time))?;
-            table.compare(KEPT_ECHO, connections, kept);
-            let kept = servers::kept_plain(Workload::Insert, connections, time);
-            table.compare(KEPT_PLAIN, connections, runtime.block_on(kept)?);
+            let replicated = runtime.block_on(servers::replicated_echo(connections, time))?;
+            table.compare(REPLICATED_ECHO, connections, replicated);
+            let replicated = servers::replicated_plain(Workload::Insert, connections, time);
+            table.compare(REPLICATED_PLAIN, connections, runtime.block_on(replicated)?);
         }
-        let kept = servers::kept_plain(Workload::Batch, 8, time);
-        table.compare(KEPT_BATCH, 8, runtime.block_on(kept)?);
+        let replicated = servers::replicated_plain(Workload::Batch, 8, time);
+        table.compare(REPLICATED_BATCH, 8, runtime.block_on(replicated)?);
         let reads = servers::plain_reads(64, time, self.rows);
         table.compare(PLAIN, 64, runtime.block_on(reads)?);
         table.head();
-        let mut sum = Ok(());
+        let mut first_error = None;
         for row in rows().iter().filter(|row| row.name.contains(&self.only)) {
             let rate = row.half_of.map(|name| table.rate(name) / 2.0);
             if rate.is_some_and(|rate| rate < 1.0) {
@@ -63,14 +64,16 @@ impl Cluster {
             }
             let load = self.load(&cluster, leader, row, time, rate)?;
             let measured = runtime.block_on(run(&load))?;
-            // The rest is worth seeing all the same.
-            sum = sum.and(failures(&measured).map_err(|why| format!("{}: {why}", row.name)));
+            // Continue after a failure, because the remaining results are still useful.
+            if let Err(error) = check_failures(&measured) {
+                first_error.get_or_insert_with(|| format!("{}: {error}", row.name));
+            }
             table.add(row.name, measured);
         }
         table.memory("resident memory, idle", &idle);
-        table.memory("resident memory after all that", &self.resident(&cluster));
+        table.memory("resident memory, after load", &self.resident(&cluster));
         cluster.assert_healthy_logs();
-        sum
+        first_error.map_or(Ok(()), |error| Err(error.into()))
     }
 
     fn load(
@@ -80,7 +83,7 @@ impl Cluster {
         row: &Row,
         time: Duration,
         rate: Option<f64>,
-    ) -> Result<Load, String> {
+    ) -> Result<Load, BoxError> {
         let follower = (leader + 1) % cluster.size();
         let node = if row.at_follower { follower } else { leader };
         let others = (0..cluster.size()).filter(|node| *node != leader);
@@ -108,13 +111,13 @@ impl Cluster {
     }
 }
 
-/// What is measured.
+/// One benchmark, which is one row of the result table.
 struct Row {
     name: &'static str,
     workload: Workload,
     connections: usize,
     at_follower: bool,
-    /// An open loop at half the rate of this row.
+    /// If set, runs an open loop at half the rate that the named benchmark achieved.
     half_of: Option<&'static str>,
 }
 
@@ -138,7 +141,7 @@ fn rows() -> Vec<Row> {
         at_follower(row("insert, 64, at a follower", Workload::Insert, 64)),
         Row {
             half_of: Some(INSERT),
-            ..row("insert, open loop at half of that", Workload::Insert, 64)
+            ..row("insert, open loop at half rate", Workload::Insert, 64)
         },
         row("transactions of 100 rows, 8", Workload::Batch, 8),
         row("rows of 64 KiB, 8", Workload::Large, 8),

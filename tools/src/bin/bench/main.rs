@@ -1,4 +1,4 @@
-//! Measures Wallaby, or anything else that speaks rqlite's HTTP API.
+//! Benchmarks Wallaby or any other server that implements rqlite's HTTP API.
 //!
 //! ```text
 //! cargo run --release --bin bench -- run --endpoints http://localhost:4001 --workload insert
@@ -8,8 +8,8 @@
 //! cargo run --release --bin bench -- bytes
 //! ```
 //!
-//! The figures are for a reader to judge by the machine and what else it does. The exit code tells of
-//! errors only: it is not 0 when a request was not answered with a success.
+//! Results depend on the machine and its load, so no thresholds are enforced. The exit code is
+//! non-zero only on errors, including failed requests.
 
 mod bytes;
 mod cluster;
@@ -21,38 +21,40 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
+use tools::BoxError;
 use tools::bench::connection::Endpoint;
 use tools::bench::measurement::median;
-use tools::bench::{Load, Measurement, Workload, floors, plot, run};
+use tools::bench::{Load, Measurement, Workload, baselines, plot, run};
 
-/// Load for rqlite's HTTP API, and what the machine itself can do.
+/// Load generator for rqlite's HTTP API, with baseline measurements.
 #[derive(Parser)]
 #[command(name = "bench")]
 struct Command {
     #[command(subcommand)]
-    what: What,
+    action: Action,
 }
 
 #[derive(Subcommand)]
-enum What {
-    /// Send one workload to endpoints and print what came of it.
+enum Action {
+    /// Send a workload to the endpoints and print the results.
     Run(Run),
-    /// Send one workload to two clusters in turns and print the ratios.
+    /// Send a workload to two clusters alternately and print the ratios.
     Compare(Compare),
-    /// Measure what the disk, plain SQLite and an HTTP echo can do here.
-    Floors {
-        /// Where the files are written.
+    /// Measure baselines: the disk, plain SQLite and HTTP echo servers.
+    #[command(name = "floors")]
+    Baselines {
+        /// Directory for temporary files.
         #[arg(long, default_value = ".")]
         dir: PathBuf,
-        /// How long each is measured.
+        /// Duration of each measurement, in seconds.
         #[arg(long, default_value_t = 3.0)]
         seconds: f64,
     },
-    /// Start three nodes on this machine and measure all of it.
+    /// Start a local cluster and run the standard benchmark suite.
     Cluster(cluster::Cluster),
-    /// Start three nodes on this machine and count the bytes that transactions cost.
+    /// Start a local cluster and measure the log and network bytes per transaction.
     Bytes(bytes::Bytes),
-    /// Be one of the servers that the others start.
+    /// Run a baseline server; used internally by the other commands.
     #[command(hide = true, subcommand)]
     Serve(servers::Kind),
 }
@@ -63,11 +65,11 @@ struct Run {
     #[arg(long, value_delimiter = ',', default_value = "http://localhost:4001")]
     endpoints: Vec<String>,
     #[command(flatten)]
-    shape: Shape,
+    load_options: LoadOptions,
     /// Print JSON.
     #[arg(long)]
     json: bool,
-    /// Draw latencies and throughput into this file.
+    /// Write latency and throughput charts to this file.
     #[arg(long)]
     svg: Option<PathBuf>,
 }
@@ -77,18 +79,18 @@ struct Compare {
     /// URLs of the first cluster, separated by commas.
     #[arg(long, value_delimiter = ',')]
     a: Vec<String>,
-    /// URLs of the second.
+    /// URLs of the second cluster, separated by commas.
     #[arg(long, value_delimiter = ',')]
     b: Vec<String>,
-    /// How often each is measured.
+    /// Number of measurements per cluster.
     #[arg(long, default_value_t = 5)]
     rounds: usize,
     #[command(flatten)]
-    shape: Shape,
+    load_options: LoadOptions,
 }
 
 #[derive(Args)]
-struct Shape {
+struct LoadOptions {
     /// insert, batch, update, update-indexed, read-none, read-weak, read-linearizable, read-strong,
     /// mixed or large.
     #[arg(long, default_value = "insert", value_parser = Workload::named)]
@@ -97,39 +99,39 @@ struct Shape {
     connections: usize,
     #[arg(long, default_value_t = 10.0)]
     seconds: f64,
-    /// Sent before anything is measured.
+    /// Warm-up time before measuring starts, in seconds.
     #[arg(long, default_value_t = 2.0)]
     warm_up: f64,
-    /// Requests per second, due at fixed times (an open loop); default: each connection sends as
-    /// soon as it has an answer.
+    /// Send this many requests per second at fixed times (open loop). By default each connection
+    /// sends its next request as soon as it receives a response.
     #[arg(long)]
     rate: Option<f64>,
     /// HTTP/2 instead of HTTP/1.1; over http:// with prior knowledge.
     #[arg(long)]
     h2: bool,
-    /// File with the authorities of https:// endpoints.
+    /// PEM file with the CA certificates for https:// endpoints.
     #[arg(long, value_name = "FILE")]
     ca_cert: Option<PathBuf>,
-    /// Rows of the table that is read and updated.
+    /// Number of rows in the table that is read and updated.
     #[arg(long, default_value_t = 1_000_000)]
     rows: u64,
-    /// Name and password, as name:password.
+    /// Credentials, as name:password.
     #[arg(long)]
     user: Option<String>,
-    /// Processes of this machine whose processor time is measured.
+    /// IDs of local processes whose CPU time is measured.
     #[arg(long, value_delimiter = ',')]
     processes: Vec<u32>,
     #[arg(long, default_value_t = 1)]
     seed: u64,
 }
 
-impl Shape {
-    fn load(&self, urls: &[String]) -> Result<Load, String> {
+impl LoadOptions {
+    fn load(&self, urls: &[String]) -> Result<Load, BoxError> {
         let user = self.user.as_deref();
-        let authorities = self.ca_cert.as_deref();
+        let ca_file = self.ca_cert.as_deref();
         let endpoints = urls
             .iter()
-            .map(|url| Endpoint::parse(url, self.h2, user, authorities));
+            .map(|url| Endpoint::parse(url, self.h2, user, ca_file));
         Ok(Load {
             endpoints: endpoints.collect::<Result<_, _>>()?,
             workload: self.workload,
@@ -146,73 +148,75 @@ impl Shape {
 
 fn main() -> ExitCode {
     let command = Command::parse();
-    let runtime = match &command.what {
-        // As many threads as Wallaby has.
-        What::Serve(_) => tokio::runtime::Builder::new_multi_thread()
+    let runtime = match &command.action {
+        // Use as many threads as Wallaby does.
+        Action::Serve(_) => tokio::runtime::Builder::new_multi_thread()
             .enable_all()
             .build(),
-        // One: what the client takes, the nodes on the same machine do not have.
+        // Use one thread, because the client competes for CPU with the local nodes.
         _ => tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build(),
     };
     let result = runtime
-        .map_err(|error| error.to_string())
-        .and_then(|runtime| match command.what {
-            What::Run(run) => runtime.block_on(measure(&run)),
-            What::Compare(compare) => runtime.block_on(both(&compare)),
-            What::Floors { dir, seconds: time } => {
-                seconds(time).and_then(|time| runtime.block_on(print_floors(&dir, time)))
+        .map_err(BoxError::from)
+        .and_then(|runtime| match command.action {
+            Action::Run(run) => runtime.block_on(measure(&run)),
+            Action::Compare(compare) => runtime.block_on(compare_clusters(&compare)),
+            Action::Baselines { dir, seconds: time } => {
+                seconds(time).and_then(|time| runtime.block_on(print_baselines(&dir, time)))
             }
-            What::Cluster(cluster) => cluster.run(&runtime),
-            What::Bytes(bytes) => bytes.run(&runtime),
-            What::Serve(kind) => runtime
-                .block_on(kind.serve())
-                .map_err(|error| error.to_string()),
+            Action::Cluster(cluster) => cluster.run(&runtime),
+            Action::Bytes(bytes) => bytes.run(&runtime),
+            Action::Serve(kind) => runtime.block_on(kind.serve()).map_err(BoxError::from),
         });
     match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(why) => {
-            eprintln!("bench: {why}");
+        Err(error) => {
+            eprintln!("bench: {error}");
             ExitCode::FAILURE
         }
     }
 }
 
-fn seconds(number: f64) -> Result<Duration, String> {
-    Duration::try_from_secs_f64(number).map_err(|error| format!("{number} seconds: {error}"))
+fn seconds(number: f64) -> Result<Duration, BoxError> {
+    Duration::try_from_secs_f64(number).map_err(|error| format!("{number} seconds: {error}").into())
 }
 
-async fn measure(options: &Run) -> Result<(), String> {
-    let measured = run(&options.shape.load(&options.endpoints)?).await?;
+async fn measure(options: &Run) -> Result<(), BoxError> {
+    let measured = run(&options.load_options.load(&options.endpoints)?).await?;
     if options.json {
         println!("{}", measured.json());
     } else {
-        println!("{:<18} {}", options.shape.workload.name(), measured.line());
+        println!(
+            "{:<18} {}",
+            options.load_options.workload.name(),
+            measured.line()
+        );
     }
     if let Some(path) = &options.svg {
-        let name = options.shape.workload.name();
-        let title = format!("{name}, {} connections", options.shape.connections);
+        let name = options.load_options.workload.name();
+        let title = format!("{name}, {} connections", options.load_options.connections);
         let svg = plot::svg(&title, &[(options.endpoints.join(","), &measured)]);
         std::fs::write(path, svg).map_err(|error| format!("{}: {error}", path.display()))?;
     }
-    failures(&measured)
+    check_failures(&measured)
 }
 
-/// An error if anything failed.
-fn failures(measured: &Measurement) -> Result<(), String> {
+/// Returns an error if any request failed or none succeeded.
+fn check_failures(measured: &Measurement) -> Result<(), BoxError> {
     match &measured.first_failure {
-        None if measured.latencies.is_empty() => Err("nothing was answered".to_owned()),
+        None if measured.latencies.is_empty() => Err("no responses were received".into()),
         None => Ok(()),
-        Some(why) => Err(format!("{} requests failed: {why}", measured.failed)),
+        Some(error) => Err(format!("{} requests failed: {error}", measured.failed).into()),
     }
 }
 
-/// A and B in turns, each first as often as the other.
-async fn both(options: &Compare) -> Result<(), String> {
+/// Measures clusters A and B alternately, swapping their order in each round.
+async fn compare_clusters(options: &Compare) -> Result<(), BoxError> {
     let loads = [
-        options.shape.load(&options.a)?,
-        options.shape.load(&options.b)?,
+        options.load_options.load(&options.a)?,
+        options.load_options.load(&options.b)?,
     ];
     let (mut rates, mut medians) = (Vec::new(), Vec::new());
     for round in 0..options.rounds.max(1) {
@@ -222,7 +226,7 @@ async fn both(options: &Compare) -> Result<(), String> {
             let which = (round + turn) % 2;
             let measured = run(&loads[which]).await?;
             println!("{} {}", ["A", "B"][which], measured.line());
-            failures(&measured)?;
+            check_failures(&measured)?;
             rate[which] = measured.rate();
             latency[which] = measured.latency(0.5) as f64;
         }
@@ -238,27 +242,30 @@ async fn both(options: &Compare) -> Result<(), String> {
     Ok(())
 }
 
-async fn print_floors(dir: &std::path::Path, time: Duration) -> Result<(), String> {
-    let floors = floors::measure(dir, time)?;
-    let (p50, p99) = floors.sync_us;
+async fn print_baselines(dir: &std::path::Path, time: Duration) -> Result<(), BoxError> {
+    let baselines = baselines::measure(dir, time)?;
+    let (p50, p99) = baselines.sync_us;
     println!("fdatasync of 4 KiB: p50 {p50} us, p99 {p99} us");
-    println!("SQLite FULL: {:.0} transactions/s", floors.sqlite_full);
-    println!("SQLite OFF:  {:.0} transactions/s", floors.sqlite_off);
+    println!("SQLite FULL: {:.0} transactions/s", baselines.sqlite_full);
+    println!("SQLite OFF:  {:.0} transactions/s", baselines.sqlite_off);
     println!(
         "SQLite, one thread: {:.0} reads by key/s",
-        floors.sqlite_reads
+        baselines.sqlite_reads
     );
     for connections in [1, 64, 512] {
         let echo = servers::echo(connections, time).await?;
         println!("HTTP echo at {connections:>3}: {}", echo.line());
-        let kept = servers::kept_echo(connections, time).await?;
-        println!("the same, on two of three disks: {}", kept.line());
-        let kept = servers::kept_plain(Workload::Insert, connections, time).await?;
-        println!("the same, run in plain SQLite: {}", kept.line());
+        let replicated = servers::replicated_echo(connections, time).await?;
+        println!("replicated echo:  {}", replicated.line());
+        let replicated = servers::replicated_plain(Workload::Insert, connections, time).await?;
+        println!("replicated plain SQLite inserts: {}", replicated.line());
     }
-    let kept = servers::kept_plain(Workload::Batch, 8, time).await?;
-    println!("transactions of 100 rows there, at 8: {}", kept.line());
-    // More than SQLite keeps in memory by default.
+    let replicated = servers::replicated_plain(Workload::Batch, 8, time).await?;
+    println!(
+        "replicated plain SQLite, 100 rows, at 8: {}",
+        replicated.line()
+    );
+    // The table is larger than SQLite's default page cache.
     let reads = servers::plain_reads(64, time, 200_000).await?;
     println!("reads by key from plain SQLite over HTTP: {}", reads.line());
     Ok(())

@@ -1,26 +1,27 @@
-//! The servers that a cluster is compared with, in processes of their own.
+//! Starts and measures the baseline servers, each in its own process.
 
 use std::io::{self, BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use clap::Subcommand;
+use tools::BoxError;
 use tools::bench::connection::Endpoint;
 use tools::bench::workload::Level;
-use tools::bench::{Load, Measurement, Workload, echo, kept_echo, plain_server, run};
+use tools::bench::{Load, Measurement, Workload, echo, plain_server, replicated_echo, run};
 
-/// What such a process does. It prints its address first.
+/// The role of a baseline server process. Each prints its address on startup.
 #[derive(Subcommand)]
 pub(crate) enum Kind {
-    /// Answer HTTP requests with their bodies.
+    /// Echo the body of each HTTP request.
     Echo,
-    /// Keep what it is sent on the disk.
-    Keep { node: u64 },
-    /// Answer HTTP requests once one of these has them on its disk, too.
-    KeptEcho { keepers: Vec<String> },
-    /// The same, after they were run in plain SQLite.
-    KeptPlain { keepers: Vec<String> },
-    /// Answer SQL from plain SQLite.
+    /// Persist the batches received from a leader.
+    Follower { node: u64 },
+    /// Echo each HTTP request once it is durable locally and on one follower.
+    ReplicatedEcho { followers: Vec<String> },
+    /// Execute each HTTP request in plain SQLite and respond once it is replicated.
+    ReplicatedPlain { followers: Vec<String> },
+    /// Execute SQL in plain SQLite, without replication.
     Plain,
 }
 
@@ -28,25 +29,25 @@ impl Kind {
     pub(crate) async fn serve(&self) -> io::Result<()> {
         match self {
             Self::Echo => echo::serve().await,
-            Self::Keep { node } => kept_echo::keep(*node).await,
-            Self::KeptEcho { keepers } => kept_echo::serve(keepers, false).await,
-            Self::KeptPlain { keepers } => kept_echo::serve(keepers, true).await,
+            Self::Follower { node } => replicated_echo::serve_follower(*node).await,
+            Self::ReplicatedEcho { followers } => replicated_echo::serve(followers, false).await,
+            Self::ReplicatedPlain { followers } => replicated_echo::serve(followers, true).await,
             Self::Plain => plain_server::serve().await,
         }
     }
 }
 
-/// Such a process; ends with the value.
+/// A baseline server process, which is killed on drop.
 struct Server {
     child: Child,
     addr: String,
-    /// Where it keeps its files.
+    /// The working directory of the server.
     _dir: wal_tests::scratch::Dir,
 }
 
 impl Server {
-    fn start(arguments: &[&str]) -> Result<Self, String> {
-        let me = std::env::current_exe().map_err(|error| error.to_string())?;
+    fn start(arguments: &[&str]) -> Result<Self, BoxError> {
+        let me = std::env::current_exe()?;
         let dir = wal_tests::scratch::on_disk();
         let mut command = Command::new(me);
         let command = command.arg("serve").args(arguments).stdin(Stdio::null());
@@ -55,13 +56,17 @@ impl Server {
             .stdout(Stdio::piped())
             .spawn();
         let mut server = Self {
-            child: child.map_err(|error| error.to_string())?,
+            child: child?,
             addr: String::new(),
             _dir: dir,
         };
-        let output = server.child.stdout.take().ok_or("the server is mute")?;
+        let output = server
+            .child
+            .stdout
+            .take()
+            .ok_or("the server has no stdout")?;
         let read = BufReader::new(output).read_line(&mut server.addr);
-        read.map_err(|error| error.to_string())?;
+        read?;
         server.addr.truncate(server.addr.trim_end().len());
         Ok(server)
     }
@@ -69,67 +74,70 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may have exited already.
         drop(self.child.kill());
         drop(self.child.wait());
     }
 }
 
-/// Single-row inserts that are only sent back.
-pub(crate) async fn echo(connections: usize, time: Duration) -> Result<Measurement, String> {
+/// Sends single-row inserts to the echo server.
+pub(crate) async fn echo(connections: usize, time: Duration) -> Result<Measurement, BoxError> {
     let server = Server::start(&["echo"])?;
     load(&[&server], Workload::Insert, connections, time, 0).await
 }
 
-/// The same if each is on two of three disks before it is answered.
-pub(crate) async fn kept_echo(connections: usize, time: Duration) -> Result<Measurement, String> {
-    kept("kept-echo", Workload::Insert, connections, time).await
+/// Sends single-row inserts to the replicated echo server.
+pub(crate) async fn replicated_echo(
+    connections: usize,
+    time: Duration,
+) -> Result<Measurement, BoxError> {
+    replicated("replicated-echo", Workload::Insert, connections, time).await
 }
 
-/// The same if they are run in plain SQLite before that.
-pub(crate) async fn kept_plain(
+/// Sends a workload to the replicated server that executes requests in plain SQLite.
+pub(crate) async fn replicated_plain(
     workload: Workload,
     connections: usize,
     time: Duration,
-) -> Result<Measurement, String> {
-    kept("kept-plain", workload, connections, time).await
+) -> Result<Measurement, BoxError> {
+    replicated("replicated-plain", workload, connections, time).await
 }
 
-async fn kept(
+async fn replicated(
     server: &str,
     workload: Workload,
     connections: usize,
     time: Duration,
-) -> Result<Measurement, String> {
-    let keepers = [
-        Server::start(&["keep", "2"])?,
-        Server::start(&["keep", "3"])?,
+) -> Result<Measurement, BoxError> {
+    let followers = [
+        Server::start(&["follower", "2"])?,
+        Server::start(&["follower", "3"])?,
     ];
-    let addresses = keepers.each_ref().map(|keeper| keeper.addr.as_str());
+    let addresses = followers.each_ref().map(|follower| follower.addr.as_str());
     let server = Server::start(&[&[server], &addresses[..]].concat())?;
-    let servers = [&server, &keepers[0], &keepers[1]];
+    let servers = [&server, &followers[0], &followers[1]];
     load(&servers, workload, connections, time, 0).await
 }
 
-/// Reads by key from plain SQLite, of a table with so many rows.
+/// Measures primary-key lookups in plain SQLite on a table with `rows` rows.
 pub(crate) async fn plain_reads(
     connections: usize,
     time: Duration,
     rows: u64,
-) -> Result<Measurement, String> {
+) -> Result<Measurement, BoxError> {
     let server = Server::start(&["plain"])?;
     let workload = Workload::Read(Level::None);
     load(&[&server], workload, connections, time, rows).await
 }
 
-/// Sent to the first; the processor time is that of all.
+/// Sends the load to the first server and measures the CPU time of all servers.
 async fn load(
     servers: &[&Server],
     workload: Workload,
     connections: usize,
     time: Duration,
     table_rows: u64,
-) -> Result<Measurement, String> {
+) -> Result<Measurement, BoxError> {
     let load = Load {
         endpoints: vec![Endpoint::parse(&servers[0].addr, false, None, None)?],
         workload,

@@ -1,65 +1,65 @@
-//! The table of a cluster's figures, a row as soon as it is there.
+//! The result table of `bench cluster`, printed row by row as results arrive.
 
 use serde_json::json;
 use tools::bench::Measurement;
-use tools::bench::floors::Floors;
+use tools::bench::baselines::Baselines;
 
-/// A server that sends requests back.
+/// The echo server.
 pub(crate) const ECHO: &str = "HTTP echo";
-/// The same once they are on two of three disks.
-pub(crate) const KEPT_ECHO: &str = "HTTP echo of what is kept on two of three disks";
-/// The same once they were run in plain SQLite, too.
-pub(crate) const KEPT_PLAIN: &str = "inserts into plain SQLite, kept on two of three disks";
-/// The same with transactions of 100 rows.
-pub(crate) const KEPT_BATCH: &str = "transactions of 100 such rows";
-/// One that reads from plain SQLite.
+/// The echo server that first persists each request on two of three disks.
+pub(crate) const REPLICATED_ECHO: &str = "replicated HTTP echo";
+/// The replicated server that also executes each request in plain SQLite.
+pub(crate) const REPLICATED_PLAIN: &str = "replicated plain SQLite inserts";
+/// The replicated plain SQLite server with transactions of 100 rows.
+pub(crate) const REPLICATED_BATCH: &str = "replicated plain SQLite transactions of 100 rows";
+/// The unreplicated server that reads from plain SQLite.
 pub(crate) const PLAIN: &str = "reads by key from plain SQLite over HTTP";
 
 pub(crate) struct Table {
     is_json: bool,
-    floors: Floors,
-    /// What other servers did with so many connections.
+    baselines: Baselines,
+    /// Baseline results by server and connection count.
     compared: Vec<(&'static str, usize, Measurement)>,
     rows: Vec<(&'static str, Measurement)>,
 }
 
 impl Table {
-    pub(crate) fn new(is_json: bool, floors: Floors) -> Self {
-        let (p50, p99) = floors.sync_us;
+    pub(crate) fn new(is_json: bool, baselines: Baselines) -> Self {
+        let (p50, p99) = baselines.sync_us;
         if is_json {
-            let floors = json!({
+            let baselines = json!({
                 "fdatasync_us": { "p50": p50, "p99": p99 },
-                "sqlite_full_per_second": floors.sqlite_full,
-                "sqlite_off_per_second": floors.sqlite_off,
-                "sqlite_reads_per_second": floors.sqlite_reads,
+                "sqlite_full_per_second": baselines.sqlite_full,
+                "sqlite_off_per_second": baselines.sqlite_off,
+                "sqlite_reads_per_second": baselines.sqlite_reads,
             });
-            println!("{floors}");
+            println!("{baselines}");
         } else {
             println!("fdatasync of 4 KiB: p50 {p50} us, p99 {p99} us");
             println!(
-                "plain SQLite, one row a transaction: FULL {:.0}/s, OFF {:.0}/s",
-                floors.sqlite_full, floors.sqlite_off
+                "plain SQLite, one row per transaction: FULL {:.0}/s, OFF {:.0}/s",
+                baselines.sqlite_full, baselines.sqlite_off
             );
             println!(
                 "plain SQLite, rows read by key: {:.0}/s",
-                floors.sqlite_reads
+                baselines.sqlite_reads
             );
         }
         Self {
             is_json,
-            floors,
+            baselines,
             compared: Vec::new(),
             rows: Vec::new(),
         }
     }
 
-    /// A server to compare with.
+    /// Records and prints the result of a baseline server.
     pub(crate) fn compare(&mut self, server: &'static str, connections: usize, by: Measurement) {
         if self.is_json {
-            let figures = by.json();
+            let values = by.json();
             println!(
                 "{}",
-                json!({ "server": server, "connections": connections, "measured": figures })
+                json!({ "server": server, "connections": connections, "measured": values })
             );
         } else {
             println!("{server}, {connections:>3} connections: {}", by.line());
@@ -71,7 +71,7 @@ impl Table {
         if !self.is_json {
             println!(
                 "\n| {:<36} | {:>9} | {:>8} | {:>8} | {:>21} | {:<22} |",
-                "", "per s", "p50 us", "p99 us", "cpu us: leader, others", "compared"
+                "", "per s", "p50 us", "p99 us", "cpu us: leader, others", "relative to baseline"
             );
             println!("|---|---:|---:|---:|---:|---|");
         }
@@ -79,10 +79,10 @@ impl Table {
 
     pub(crate) fn add(&mut self, name: &'static str, measured: Measurement) {
         if self.is_json {
-            let figures = measured.json();
-            println!("{}", json!({ "row": name, "measured": figures }));
+            let values = measured.json();
+            println!("{}", json!({ "row": name, "measured": values }));
         } else {
-            let each = measured.processor_per_request();
+            let each = measured.cpu_per_request();
             let each: Vec<String> = each.iter().map(|us| format!("{us:.0}")).collect();
             let rate = measured.rate() * measured.rows as f64;
             println!(
@@ -96,7 +96,7 @@ impl Table {
         self.rows.push((name, measured));
     }
 
-    /// With what bounds it.
+    /// Formats a result relative to the baselines that bound it.
     fn compared(&self, name: &str, measured: &Measurement) -> String {
         let of = |what: &str, whole: f64| format!("{:.2} x {what}", measured.rate() / whole);
         let by = |server: &str, connections: usize| {
@@ -105,25 +105,25 @@ impl Table {
             found.map_or(f64::NAN, |(_, _, measured)| measured.rate())
         };
         let echo = |connections| by(ECHO, connections);
-        let kept = |connections| {
-            let echo = measured.rate() / by(KEPT_ECHO, connections);
-            let run = measured.rate() / by(KEPT_PLAIN, connections);
-            format!("{echo:.2} kept, {run:.2} run and kept")
+        let replicated = |connections| {
+            let echo = measured.rate() / by(REPLICATED_ECHO, connections);
+            let run = measured.rate() / by(REPLICATED_PLAIN, connections);
+            format!("{echo:.2} replicated echo, {run:.2} replicated SQLite")
         };
         match name {
             "insert, 1 connection" => {
-                let sync = measured.latency(0.5) as f64 / self.floors.sync_us.0.max(1) as f64;
-                format!("p50 {sync:.1} x fdatasync, {}", kept(1))
+                let sync = measured.latency(0.5) as f64 / self.baselines.sync_us.0.max(1) as f64;
+                format!("p50 {sync:.1} x fdatasync, {}", replicated(1))
             }
             "insert, 64 connections" => format!(
                 "{}, {:.2} echo, {}",
-                of("FULL", self.floors.sqlite_full),
+                of("FULL", self.baselines.sqlite_full),
                 measured.rate() / echo(64),
-                kept(64)
+                replicated(64)
             ),
-            "insert, 512 connections" => format!("{}, {}", of("echo", echo(512)), kept(512)),
+            "insert, 512 connections" => format!("{}, {}", of("echo", echo(512)), replicated(512)),
             "insert, 64, at a follower" => of("leader's", self.rate("insert, 64 connections")),
-            "transactions of 100 rows, 8" => of("run and kept", by(KEPT_BATCH, 8)),
+            "transactions of 100 rows, 8" => of("replicated SQLite", by(REPLICATED_BATCH, 8)),
             "read none, 64" | "read none, 64, at a follower" => {
                 format!(
                     "{}, {:.2} plain",
@@ -138,7 +138,7 @@ impl Table {
         }
     }
 
-    /// Requests per second of an earlier row; 0 if it was left out.
+    /// The requests per second of an earlier row, or 0 if that row was skipped.
     pub(crate) fn rate(&self, name: &str) -> f64 {
         let found = self.rows.iter().find(|(row, _)| *row == name);
         found.map_or(0.0, |(_, measured)| measured.rate())

@@ -1,5 +1,4 @@
-//! How long a cluster of three real nodes does not write when it loses its leader, and whether it
-//! keeps its leader under load.
+//! Measures the failover time of a three-node cluster and the stability of its leader under load.
 //!
 //! ```text
 //! cargo run --release -p tools --bin failover -- --runs 50
@@ -7,16 +6,18 @@
 //! cargo run --release -p tools --bin failover -- steady --minutes 10
 //! ```
 //!
-//! The times are figures for a reader to judge by the load of the machine, which is printed with
-//! them. The exit code tells of errors only: a write that was acknowledged and is not there, one
-//! that was refused and is, nodes that differ, a cluster that does not recover.
+//! Timings depend on the load of the machine, which is printed with them, so no thresholds are
+//! enforced. The exit code is non-zero only on errors: an acknowledged write is missing, a rejected
+//! write is present, nodes diverge, or the cluster does not recover.
 
-mod losses;
+mod leader_failure;
 mod steady;
 
 use std::process::ExitCode;
 
-use losses::Loss;
+use tools::BoxError;
+
+use leader_failure::Failure;
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -24,40 +25,42 @@ fn main() -> ExitCode {
     let result = match words[..] {
         ["steady"] => steady::run(10),
         ["steady", "--minutes", minutes] => number(minutes).and_then(steady::run),
-        [] => losses::run(50, &Loss::ALL),
+        [] => leader_failure::run(50, &Failure::ALL),
         ["--runs", runs, ref named @ ..] => {
-            number(runs).and_then(|runs| losses::run(runs, &losses(named)?))
+            number(runs).and_then(|runs| leader_failure::run(runs, &parse_failures(named)?))
         }
-        _ => Err(USAGE.to_owned()),
+        _ => Err(USAGE.into()),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(why) => {
-            eprintln!("failover: {why}");
+        Err(error) => {
+            eprintln!("failover: {error}");
             ExitCode::FAILURE
         }
     }
 }
 
-fn number(text: &str) -> Result<usize, String> {
+fn number(text: &str) -> Result<usize, BoxError> {
     match text.parse() {
         Ok(number) if number > 0 => Ok(number),
-        _ => Err(format!("{text:?} is no number of runs or minutes\n{USAGE}")),
+        _ => Err(format!("{text:?} is not a positive integer\n{USAGE}").into()),
     }
 }
 
-fn losses(names: &[&str]) -> Result<Vec<Loss>, String> {
+fn parse_failures(names: &[&str]) -> Result<Vec<Failure>, BoxError> {
     if names.is_empty() {
-        return Ok(Loss::ALL.to_vec());
+        return Ok(Failure::ALL.to_vec());
     }
     let by_name = |name: &&str| {
-        let found = Loss::ALL.into_iter().find(|loss| loss.name() == *name);
-        found.ok_or_else(|| format!("there is no way {name:?} to lose a leader\n{USAGE}"))
+        let found = Failure::ALL
+            .into_iter()
+            .find(|failure| failure.name() == *name);
+        found.ok_or_else(|| format!("unknown failure kind {name:?}\n{USAGE}").into())
     };
     names.iter().map(by_name).collect()
 }
 
-/// What else the machine does: the averages over 1, 5 and 15 minutes.
+/// The system load averages over 1, 5 and 15 minutes.
 fn load() -> String {
     let text = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
     let averages: Vec<&str> = text.split_whitespace().take(3).collect();

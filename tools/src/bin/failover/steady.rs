@@ -1,18 +1,19 @@
-//! Whether the leader stays in office under full write load, large transactions among it.
+//! Measures leader stability under full write load, including large transactions.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use serde_json::json;
+use tools::BoxError;
 use wal_tests::checker;
 use wal_tests::client::{Client, Outcome};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::seed::{Random, seed};
-use wal_tests::workload::{self, Fate, Workload};
+use wal_tests::workload::{self, CommitStatus, Workload};
 
-/// Writes for so many minutes and reports every change of the term.
-pub(crate) fn run(minutes: usize) -> Result<(), String> {
+/// Writes for the given number of minutes and reports every term change.
+pub(crate) fn run(minutes: usize) -> Result<(), BoxError> {
     println!("before: {}", super::load());
     let mut random = Random::new(seed());
     let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
@@ -24,24 +25,24 @@ pub(crate) fn run(minutes: usize) -> Result<(), String> {
         let _ = created.expect_success();
     }
     let addresses = cluster.addresses();
-    let small = Workload::start("small", &addresses, SMALL_WRITERS, PATIENCE, &mut random);
+    let small = Workload::start("small", &addresses, SMALL_WRITERS, TIMEOUT, &mut random);
     let large = Arc::new(Large::default());
     let writer = {
         let (large, random) = (Arc::clone(&large), random.fork());
         std::thread::spawn(move || large.write(&addresses, random))
     };
-    let begun = Instant::now();
+    let started = Instant::now();
     let time = Duration::from_secs(60) * u32::try_from(minutes).unwrap_or(u32::MAX);
     let mut known = term(&cluster);
     let mut elections = 0;
-    while begun.elapsed() < time {
-        std::thread::sleep(LOOK_INTERVAL);
+    while started.elapsed() < time {
+        std::thread::sleep(POLL_INTERVAL);
         let now = term(&cluster);
         if now > known {
             elections += now - known;
             println!(
-                "after {:.0} s: term {now} follows {known}; {}",
-                begun.elapsed().as_secs_f64(),
+                "after {:.0} s: term changed from {known} to {now}; {}",
+                started.elapsed().as_secs_f64(),
                 super::load()
             );
             known = now;
@@ -49,26 +50,26 @@ pub(crate) fn run(minutes: usize) -> Result<(), String> {
     }
     large.stop.store(true, Ordering::Relaxed);
     let history = small.stop();
-    writer.join().map_err(|_| "a writer has panicked")?;
+    writer.join().map_err(|_| "a writer panicked")?;
     let image = cluster.assert_identical();
     checker::assert_kept(&history, &cluster.open(&image));
     cluster.assert_healthy_logs();
-    let seconds = begun.elapsed().as_secs_f64();
+    let seconds = started.elapsed().as_secs_f64();
     let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
     println!(
         "{minutes} minutes: {elections} elections; {:.0} small rows/s, {} large transactions of \
          64 KiB to 8 MiB ({:.1} MiB/s); {} small rows and {} large transactions not acknowledged",
-        history.count(Fate::Acknowledged) as f64 / seconds,
+        history.count(CommitStatus::Acknowledged) as f64 / seconds,
         count(&large.written),
         count(&large.bytes) as f64 / seconds / f64::from(1 << 20),
-        history.count(Fate::Refused) + history.count(Fate::Unknown),
+        history.count(CommitStatus::Rejected) + history.count(CommitStatus::Unknown),
         count(&large.failed),
     );
     println!("after: {}", super::load());
     Ok(())
 }
 
-/// The highest term that any node knows of.
+/// The highest term that any node reports.
 fn term(cluster: &ProcessCluster) -> u64 {
     let client = Client::new(Duration::from_secs(5));
     let known = (0..cluster.size()).filter_map(|node| {
@@ -88,9 +89,9 @@ struct Large {
 }
 
 impl Large {
-    /// Replaces a part of a table of bounded size, with sizes spread evenly over the octaves.
+    /// Overwrites rows of a fixed-size table, with log-uniformly distributed transaction sizes.
     fn write(&self, addresses: &[String], mut random: Random) {
-        let client = Client::new(PATIENCE);
+        let client = Client::new(TIMEOUT);
         while !self.stop.load(Ordering::Relaxed) {
             let bytes = (64 << 10 << random.below(7)) + random.number_below(64 << 10);
             let bytes = bytes.min(8 << 20);
@@ -103,13 +104,13 @@ impl Large {
             );
             let address = &addresses[random.below(addresses.len())];
             match client.execute(address, &json!([insert])) {
-                Outcome::Answered(answer) if answer.error().is_none() => {
+                Outcome::Completed(answer) if answer.error().is_none() => {
                     self.written.fetch_add(1, Ordering::Relaxed);
                     self.bytes.fetch_add(bytes, Ordering::Relaxed);
                 }
                 _ => {
                     self.failed.fetch_add(1, Ordering::Relaxed);
-                    std::thread::sleep(LOOK_INTERVAL);
+                    std::thread::sleep(POLL_INTERVAL);
                 }
             }
         }
@@ -120,5 +121,5 @@ const SMALL_WRITERS: usize = 8;
 const ROW_BYTES: u64 = 3900;
 /// 32 MiB.
 const ROWS: usize = 8192;
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
-const PATIENCE: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const TIMEOUT: Duration = Duration::from_secs(30);

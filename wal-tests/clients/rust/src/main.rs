@@ -1,8 +1,8 @@
 //! A round trip with rqlite-rs: `wallaby-client-tests ADDRESS LEADER [PART ...]`
 //!
-//! ADDRESS is the node to speak to, LEADER the one that leads (the same one if it is alone), both
-//! as host:port. PARTS are what to go through beyond statements: `queue`. Credentials, if the
-//! node asks for them, are in the environment: `RQLITE_USER`, `RQLITE_PASSWORD`.
+//! ADDRESS is the node to connect to and LEADER is the leader (the same for a single node), both as
+//! host:port. Each PART names an optional feature to test: `queue`. If the node requires
+//! credentials, set `RQLITE_USER` and `RQLITE_PASSWORD`.
 
 use std::time::{Duration, Instant};
 
@@ -34,7 +34,7 @@ fn connect(addresses: &[&str], parameters: Vec<RqliteQueryParam>) -> RqliteClien
         (Some(user), Some(password)) => builder.auth(&user, &password),
         _ => builder,
     };
-    builder.build().expect("a client can be made")
+    builder.build().expect("build the client")
 }
 
 fn env(name: &str) -> Option<String> {
@@ -43,7 +43,7 @@ fn env(name: &str) -> Option<String> {
 
 async fn credentials(address: &str) {
     let builder = RqliteClientBuilder::new().known_host(address);
-    let client = builder.build().expect("a client can be made");
+    let client = builder.build().expect("build the client");
     let refused = client.exec("DELETE FROM rs").await;
     assert!(
         matches!(refused, Err(RequestError::Unauthorized)),
@@ -55,7 +55,7 @@ fn failure<T>(result: Result<T, RequestError>) -> String {
     match result {
         Ok(_) => panic!("a statement that must fail has succeeded"),
         Err(RequestError::DatabaseError(text)) => text,
-        Err(other) => panic!("not an error of the database: {other}"),
+        Err(other) => panic!("not a database error: {other}"),
     }
 }
 
@@ -160,7 +160,7 @@ async fn together(client: &RqliteClient) -> Outcome {
     let [RqliteResult::Success(BatchResult::QueryResult(written)), RqliteResult::Success(BatchResult::SelectResults(_)), RqliteResult::Error(error)] =
         &batch[..]
     else {
-        panic!("of another kind: {batch:?}");
+        panic!("unexpected results: {batch:?}");
     };
     assert_eq!(written.last_insert_id(), Some(50));
     assert_eq!(error.error, "UNIQUE constraint failed: rs.id");
@@ -171,7 +171,7 @@ async fn together(client: &RqliteClient) -> Outcome {
     ];
     let results = client.transaction(failed).await?;
     let [RqliteResult::Success(_), RqliteResult::Error(error)] = &results[..] else {
-        panic!("of another kind: {results:?}");
+        panic!("unexpected results: {results:?}");
     };
     assert_eq!(error.error, "UNIQUE constraint failed: rs.id");
     let count = "SELECT count(*) AS n FROM rs WHERE id >= 60";
@@ -194,7 +194,7 @@ async fn cluster(client: &RqliteClient, address: &str, leader: &str) -> Outcome 
         .all(|node| node.voter && node.reachable && node.error.is_none()));
     let leading = client.leader().await?.expect("there is a leader");
     assert_eq!(leading.api_addr, format!("http://{leader}"));
-    // A host that does not answer is passed over.
+    // The client skips an unreachable host.
     let several = connect(&["127.0.0.1:1", address], Vec::new());
     assert_eq!(
         several.fetch("SELECT 1 AS one").await?[0].get::<i64>("one")?,
@@ -210,7 +210,7 @@ async fn queue(client: &RqliteClient) -> Outcome {
             "INSERT INTO rs(id) VALUES(71)",
         ])
         .await?;
-    // The client cannot ask to wait for the queue.
+    // The client has no option to wait for the queue, so poll.
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {
         let rows = client
@@ -219,7 +219,7 @@ async fn queue(client: &RqliteClient) -> Outcome {
         if rows[0].get::<i64>("n")? == 2 {
             return Ok(());
         }
-        assert!(Instant::now() < deadline, "the queued rows do not come");
+        assert!(Instant::now() < deadline, "timed out waiting for the queued rows");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }

@@ -1,25 +1,24 @@
-//! Crashes at every call that real nodes make to their files, with every way of losing what was not
-//! synced, and calls that fail.
+//! Crash recovery at every file system call of real nodes, with every way of losing unsynced data,
+//! and with injected I/O errors.
 //!
-//! Nodes in processes of their own play a few stories while a client writes, and record every call
-//! that changes a file (`wal_tests::recorder`): whoever makes it, SQLite included. From the
-//! recording follows what a disk may hold after a crash at each moment (`wal_tests::torn_disk`);
-//! the start-up of a node is run on that, and `oracle` says whether the result is right. Start-up
-//! is recorded too, for crashes during recovery.
+//! Node processes run a few scenarios while a client writes. They record every call that modifies a
+//! file, including SQLite's (`wal_tests::recorder`). From the trace, `wal_tests::torn_disk` derives
+//! what the disk may hold after a crash at each point. Node recovery runs on that disk image, and
+//! `oracle` checks the result. Recovery is recorded too, to test crashes during recovery.
 //!
-//! `WAL_CRASH_POINTS=200000` tries more of them than the 4,000 of the default,
-//! `WAL_ERROR_POINTS=2000` more failing calls than 20. What fails is kept as a directory, and
-//! `WAL_CRASH_IMAGE=DIRECTORY` tries it again.
+//! `WAL_CRASH_POINTS` sets the number of crash points (default 4,000), and `WAL_ERROR_POINTS` the
+//! number of injected I/O errors (default 20). A failing case is saved to a directory, and
+//! `WAL_CRASH_IMAGE=DIRECTORY` replays it.
 //!
-//! Not checked here: disks that lose what was synced, damage to it, and what only several nodes
-//! together can lose (`power_cuts`).
+//! Not covered here: loss or corruption of synced data, and data loss that involves several nodes
+//! (see `power_cuts`).
 
 #[path = "../../../src/interposed.rs"]
 mod interposed;
-mod kept;
 mod oracle;
-mod planted;
-mod story;
+mod saved;
+mod scenario;
+mod self_test;
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -28,32 +27,32 @@ use std::sync::Mutex;
 use std::time::Instant;
 
 use oracle::Expectation;
-use story::Tale;
+use scenario::NodeTrace;
 use tokio::runtime::Runtime;
-use wal_tests::recorder::{self, Fault, Mishap};
+use wal_tests::recorder::{self, FailureKind, Fault};
 use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
 use wal_tests::torn_disk::{DiskImage, Tear, TornDisk};
 use wal_tests::trace::{self, Event};
 
-/// Of so many crashes one is followed by others during the recovery from it.
+/// On average, one crash in this many is followed by further crashes during its recovery.
 const DEPTH_TWO_EVERY: usize = 8;
-/// So many are.
+/// Number of crash points to test in each such recovery.
 const DEPTH_TWO_POINTS: usize = 3;
 
-/// The size of a test, from the environment.
+/// Reads a test size from an environment variable.
 fn size(variable: &str, default: usize) -> usize {
     std::env::var(variable).map_or(default, |size| size.parse().unwrap())
 }
 
-/// A place where images are written and recovered.
-struct Bench {
+/// Writes disk images to a temporary directory, recovers them and checks the result.
+struct Checker {
     runtime: Runtime,
     dir: scratch::Dir,
     tried: usize,
 }
 
-/// What was tried, and with which result.
+/// Statistics about the tested crash points.
 #[derive(Debug, Default)]
 struct Counters {
     points: usize,
@@ -64,12 +63,13 @@ struct Counters {
     redone: usize,
 }
 
-impl Bench {
+impl Checker {
     fn new() -> Self {
         let runtime = tokio::runtime::Builder::new_current_thread().build();
         Self {
             runtime: runtime.unwrap(),
-            // In memory: what the disk makes of it was decided already.
+            // A memory-backed directory suffices, because the image already models the disk's
+            // behaviour.
             dir: scratch::in_memory(),
             tried: 0,
         }
@@ -82,63 +82,64 @@ impl Bench {
         dir
     }
 
-    /// Recovers and checks, and does both once more for some.
+    /// Recovers and checks `dir`. Every 16th image is recovered twice, to test idempotency.
     fn check(
         &self,
         dir: &Path,
-        tale: &Tale,
+        node_trace: &NodeTrace,
         expected: &Expectation,
     ) -> Result<oracle::Found, String> {
-        let options = tale.options(dir.to_owned());
-        let check = || oracle::check(&self.runtime, &options, &tale.hashes, expected);
+        let options = node_trace.options(dir.to_owned());
+        let check = || oracle::check(&self.runtime, &options, &node_trace.hashes, expected);
         let caught = catch_unwind(AssertUnwindSafe(|| {
             let found = check()?;
             if self.tried.is_multiple_of(16) {
-                let again = check().map_err(|error| format!("the second time: {error}"))?;
+                let again = check().map_err(|error| format!("second recovery: {error}"))?;
                 if again.last != found.last {
-                    return Err(format!("{found:?}, and the second time {again:?}"));
+                    return Err(format!("first recovery {found:?}, second {again:?}"));
                 }
             }
             Ok(found)
         }));
-        caught.unwrap_or_else(|_| Err("it panics".to_owned()))
+        caught.unwrap_or_else(|_| Err("recovery panicked".to_owned()))
     }
 
-    /// One crash point. Fails with what is to be said of it.
+    /// Tests one crash point. On failure, saves the image and returns the error message.
     fn point(
         &mut self,
-        tale: &Tale,
+        node_trace: &NodeTrace,
         image: &DiskImage,
         expected: &Expectation,
-        tally: &mut Counters,
+        counters: &mut Counters,
     ) -> Result<(), String> {
         let dir = self.write(image);
-        let found = self.check(&dir, tale, expected);
-        let result = found.map_err(|error| kept::keep(tale, image, expected, &error));
+        let found = self.check(&dir, node_trace, expected);
+        let result = found.map_err(|error| saved::save(node_trace, image, expected, &error));
         std::fs::remove_dir_all(&dir).unwrap();
         let found = result?;
-        tally.points += 1;
-        tally.checks_of_acknowledged += usize::from(expected.floor > 0);
-        tally.redone += usize::from(found.last > found.recovered);
+        counters.points += 1;
+        counters.checks_of_acknowledged += usize::from(expected.floor > 0);
+        counters.redone += usize::from(found.last > found.recovered);
         Ok(())
     }
 
-    /// Records a recovery, with or without a call that fails, and crashes it.
+    /// Records a recovery, sometimes with an injected I/O error, and tests crashes during that
+    /// recovery.
     fn second_crash(
         &mut self,
-        tale: &Tale,
+        node_trace: &NodeTrace,
         image: &DiskImage,
         expected: &Expectation,
         random: &mut Random,
-        tally: &mut Counters,
+        counters: &mut Counters,
     ) -> Result<(), String> {
         let fault = random.chance(30).then(|| Fault {
             call: 1 + random.number_below(40),
-            mishap: random.pick(&Mishap::ALL),
+            failure_kind: random.pick(&FailureKind::ALL),
         });
         let dir = self.write(image);
         let recording = recorder::watch(&dir, fault);
-        let options = tale.options(dir.clone());
+        let options = node_trace.options(dir.clone());
         let recover = || self.runtime.block_on(node::recover_offline(&options));
         let close = |offline: Option<node::Offline>| {
             offline.iter().for_each(|offline| offline.log.close());
@@ -146,14 +147,23 @@ impl Bench {
         let recovered = catch_unwind(AssertUnwindSafe(|| recover().map(close)));
         let events = trace::decode(&recording.finish()).unwrap();
         std::fs::remove_dir_all(&dir).unwrap();
-        let struck = events
+        let injected = events
             .iter()
             .any(|(event, _)| matches!(event, Event::Fault { .. }));
         match recovered {
             Ok(Ok(())) => {}
-            Ok(Err(_)) if struck => tally.failed_recoveries += 1,
-            Ok(Err(error)) => return Err(kept::keep(tale, image, expected, &error.to_string())),
-            Err(_) => return Err(kept::keep(tale, image, expected, "it panics")),
+            Ok(Err(_)) if injected => counters.failed_recoveries += 1,
+            Ok(Err(error)) => {
+                return Err(saved::save(node_trace, image, expected, &error.to_string()));
+            }
+            Err(_) => {
+                return Err(saved::save(
+                    node_trace,
+                    image,
+                    expected,
+                    "recovery panicked",
+                ));
+            }
         }
         for _ in 0..DEPTH_TWO_POINTS {
             let upto = random.below(events.len() + 1);
@@ -162,42 +172,43 @@ impl Bench {
                 .iter()
                 .for_each(|(event, _)| disk.apply(event));
             let torn = disk.crash(random.pick(&Tear::ALL), random);
-            self.point(tale, &torn, expected, tally)?;
-            tally.during_recovery += 1;
+            self.point(node_trace, &torn, expected, counters)?;
+            counters.during_recovery += 1;
         }
         Ok(())
     }
 
-    /// Every so-manyth event of a tale, with `rounds` crashes after each.
+    /// Tests this worker's share of the trace's events, with up to `rounds` crashes after each.
     fn walk(
         &mut self,
-        tale: &Tale,
+        node_trace: &NodeTrace,
         (worker, workers): (usize, usize),
         rounds: usize,
         seed: u64,
-        tally: &mut Counters,
+        counters: &mut Counters,
     ) -> Result<(), String> {
         let mut disk = TornDisk::default();
-        for (index, (event, length)) in tale.events.iter().enumerate() {
+        for (index, (event, length)) in node_trace.events.iter().enumerate() {
             disk.apply(event);
             if index % workers != worker || !event.changes_the_disk() {
                 continue;
             }
             let mut random = Random::new(seed ^ (index as u64) << 20);
-            let expected = tale.expected_at(*length);
+            let expected = node_trace.expected_at(*length);
             let tears = if disk.is_clean() { 1 } else { rounds };
             for round in 0..tears {
                 let tear = Tear::ALL[(index + round) % Tear::ALL.len()];
                 let image = disk.crash(tear, &mut random);
-                let story = |error: String| {
-                    let (name, event) = (&tale.name, event.brief());
-                    format!("{name}, {tear:?} torn off after event {index}, {event}: {error}")
+                let with_context = |error: String| {
+                    let (name, event) = (&node_trace.name, event.brief());
+                    format!("{name}, tear mode {tear:?} after event {index}, {event}: {error}")
                 };
-                self.point(tale, &image, &expected, tally).map_err(story)?;
-                *tally.by_tear.entry(format!("{tear:?}")).or_default() += 1;
+                self.point(node_trace, &image, &expected, counters)
+                    .map_err(with_context)?;
+                *counters.by_tear.entry(format!("{tear:?}")).or_default() += 1;
                 if random.below(DEPTH_TWO_EVERY) == 0 {
-                    self.second_crash(tale, &image, &expected, &mut random, tally)
-                        .map_err(story)?;
+                    self.second_crash(node_trace, &image, &expected, &mut random, counters)
+                        .map_err(with_context)?;
                 }
             }
         }
@@ -222,7 +233,7 @@ fn workers() -> usize {
     std::thread::available_parallelism().map_or(2, usize::from)
 }
 
-/// Runs the same on every processor, and adds up.
+/// Runs `work` on one thread per CPU and sums the counters.
 fn on_all(work: impl Fn(usize, usize, &mut Counters) -> Result<(), String> + Sync) -> Counters {
     let total = Mutex::new(Counters::default());
     let failures = Mutex::new(Vec::new());
@@ -230,11 +241,11 @@ fn on_all(work: impl Fn(usize, usize, &mut Counters) -> Result<(), String> + Syn
         for worker in 0..workers() {
             let (total, failures, work) = (&total, &failures, &work);
             scope.spawn(move || {
-                let mut tally = Counters::default();
-                if let Err(failure) = work(worker, workers(), &mut tally) {
+                let mut counters = Counters::default();
+                if let Err(failure) = work(worker, workers(), &mut counters) {
                     failures.lock().unwrap().push(failure);
                 }
-                total.lock().unwrap().add(tally);
+                total.lock().unwrap().add(counters);
             });
         }
     });
@@ -244,25 +255,25 @@ fn on_all(work: impl Fn(usize, usize, &mut Counters) -> Result<(), String> + Syn
 }
 
 #[test]
-fn a_crash_at_any_call_loses_nothing_acknowledged() {
+fn crash_at_any_call_keeps_acknowledged_writes() {
     if let Some(dir) = std::env::var_os("WAL_CRASH_IMAGE") {
-        let (tale, image, expected) = kept::load(Path::new(&dir));
-        let mut bench = Bench::new();
-        let result = bench.point(&tale, &image, &expected, &mut Counters::default());
+        let (node_trace, image, expected) = saved::load(Path::new(&dir));
+        let mut checker = Checker::new();
+        let result = checker.point(&node_trace, &image, &expected, &mut Counters::default());
         assert_eq!(result, Ok(()));
         return;
     }
     let seed = seed();
     let begin = Instant::now();
-    let tales = [story::alone(), story::together()].concat();
-    let told = begin.elapsed();
-    for tale in &tales {
-        println!("{}: {} events", tale.name, tale.events.len());
+    let node_traces = [scenario::single_node(), scenario::multi_node()].concat();
+    let recording_time = begin.elapsed();
+    for node_trace in &node_traces {
+        println!("{}: {} events", node_trace.name, node_trace.events.len());
     }
     let mut dirty = 0;
-    for tale in &tales {
+    for node_trace in &node_traces {
         let mut disk = TornDisk::default();
-        for (event, _) in &tale.events {
+        for (event, _) in &node_trace.events {
             disk.apply(event);
             dirty += usize::from(event.changes_the_disk() && !disk.is_clean());
         }
@@ -270,27 +281,32 @@ fn a_crash_at_any_call_loses_nothing_acknowledged() {
     let wanted = size("WAL_CRASH_POINTS", 4_000);
     let per_round = dirty + dirty * DEPTH_TWO_POINTS / DEPTH_TWO_EVERY;
     let rounds = wanted.div_ceil(per_round);
-    let tally = on_all(|worker, workers, tally| {
-        let mut bench = Bench::new();
-        let mut tales = tales.iter();
-        tales.try_for_each(|tale| bench.walk(tale, (worker, workers), rounds, seed, tally))
+    let counters = on_all(|worker, workers, counters| {
+        let mut checker = Checker::new();
+        let mut node_traces = node_traces.iter();
+        node_traces.try_for_each(|node_trace| {
+            checker.walk(node_trace, (worker, workers), rounds, seed, counters)
+        })
     });
     println!(
-        "{} crash points, 0 with a loss; {told:.1?} of stories, {:.1?} in all: {tally:?}",
-        tally.points,
+        "{} crash points, no data loss; {recording_time:.1?} recording, {:.1?} in total: {counters:?}",
+        counters.points,
         begin.elapsed()
     );
-    assert!(tally.points >= wanted * 9 / 10, "too few");
-    assert!(tally.during_recovery > 0 && tally.failed_recoveries > 0);
-    assert!(tally.checks_of_acknowledged > tally.points / 2);
+    assert!(
+        counters.points >= wanted * 9 / 10,
+        "too few crash points tested"
+    );
+    assert!(counters.during_recovery > 0 && counters.failed_recoveries > 0);
+    assert!(counters.checks_of_acknowledged > counters.points / 2);
 }
 
-/// A failing call may be refused or survived; what was acknowledged by then is there, whatever of
-/// the rest reached the disk, and no sync of a file is tried again after one has failed.
+/// A node may reject writes after an I/O error, or carry on. Either way, acknowledged writes must
+/// survive any loss of unsynced data, and a failed sync of a file must never be retried.
 #[test]
-fn a_call_that_fails_loses_nothing_acknowledged() {
+fn io_error_keeps_acknowledged_writes() {
     let seed = seed();
-    let whole = story::faulted(None);
+    let whole = scenario::with_fault(None);
     let changes = whole.events.iter().map(|(event, _)| event);
     let changes: Vec<&Event> = changes.filter(|it| it.changes_the_disk()).collect();
     let calls = changes.len();
@@ -298,40 +314,44 @@ fn a_call_that_fails_loses_nothing_acknowledged() {
     let syncs = syncs.filter(|(_, it)| matches!(it, Event::Sync { .. } | Event::SyncDir { .. }));
     let syncs: Vec<usize> = syncs.map(|(call, _)| call).collect();
     let wanted = size("WAL_ERROR_POINTS", 20);
-    let struck = Mutex::new(BTreeMap::<String, usize>::new());
-    let tally = on_all(|worker, workers, tally| {
-        let mut bench = Bench::new();
+    let injected = Mutex::new(BTreeMap::<String, usize>::new());
+    let counters = on_all(|worker, workers, counters| {
+        let mut checker = Checker::new();
         for point in (worker..wanted).step_by(workers) {
             let mut random = Random::new(seed ^ (point as u64) << 32);
-            // Evenly over the whole story, from a random place on.
+            // Spread the faults evenly over the scenario, starting at a random offset.
             let offset = random.below(calls.div_ceil(wanted));
-            let (call, mishap) = if point % 4 < 2 {
-                // A sync, unless this run differs from the one before.
-                (random.pick(&syncs), Mishap::Io)
+            let (call, failure_kind) = if point % 4 < 2 {
+                // This call is a sync, unless the run differs from the recorded one.
+                (random.pick(&syncs), FailureKind::Io)
             } else {
                 let call = 1 + (point * calls / wanted + offset) % calls;
-                (call, random.pick(&Mishap::ALL))
+                (call, random.pick(&FailureKind::ALL))
             };
-            let tale = story::faulted(Some(&format!("{call} {mishap:?}")));
-            let result = fail(&mut bench, &tale, &mut random, tally);
-            let end = result.map_err(|error| format!("{mishap:?} at call {call}: {error}"))?;
-            *struck.lock().unwrap().entry(end).or_default() += 1;
+            let node_trace = scenario::with_fault(Some(&format!("{call} {failure_kind:?}")));
+            let result = check_fault(&mut checker, &node_trace, &mut random, counters);
+            let end =
+                result.map_err(|error| format!("{failure_kind:?} at call {call}: {error}"))?;
+            *injected.lock().unwrap().entry(end).or_default() += 1;
         }
         Ok(())
     });
-    let struck = struck.into_inner().unwrap();
-    println!("{wanted} failing calls of {calls}, 0 with a loss: {struck:?}, {tally:?}");
-    assert!(tally.points > wanted, "too few of the calls were made");
+    let injected = injected.into_inner().unwrap();
+    println!("{wanted} I/O errors in {calls} calls, no data loss: {injected:?}, {counters:?}");
+    assert!(
+        counters.points > wanted,
+        "too few injected errors were reached"
+    );
 }
 
-/// Checks what a node with a failing call leaves; says how it ended.
-fn fail(
-    bench: &mut Bench,
-    tale: &Tale,
+/// Checks the disk state after an injected I/O error. Returns a label for the outcome.
+fn check_fault(
+    checker: &mut Checker,
+    node_trace: &NodeTrace,
     random: &mut Random,
-    tally: &mut Counters,
+    counters: &mut Counters,
 ) -> Result<String, String> {
-    let fault = tale.events.iter().find_map(|(event, _)| match event {
+    let fault = node_trace.events.iter().find_map(|(event, _)| match event {
         Event::Fault { call } => Some(call.clone()),
         _ => None,
     });
@@ -340,11 +360,13 @@ fn fail(
     };
     let mut disk = TornDisk::default();
     let mut lost = Vec::new();
-    for (event, _) in &tale.events {
+    for (event, _) in &node_trace.events {
         disk.apply(event);
         match event {
             Event::Sync { inode, failed } if lost.contains(inode) => {
-                return Err(format!("{fault}: synced again, {failed}"));
+                return Err(format!(
+                    "{fault}: failed sync was retried (failed again: {failed})"
+                ));
             }
             Event::Sync {
                 inode,
@@ -353,16 +375,16 @@ fn fail(
             _ => {}
         }
     }
-    let expected = tale.expected_at(u64::MAX);
+    let expected = node_trace.expected_at(u64::MAX);
     for tear in Tear::ALL {
         let image = disk.crash(tear, random);
-        bench
-            .point(tale, &image, &expected, tally)
-            .map_err(|error| format!("{fault}, {tear:?} torn off: {error}"))?;
+        checker
+            .point(node_trace, &image, &expected, counters)
+            .map_err(|error| format!("{fault}, tear mode {tear:?}: {error}"))?;
     }
     let what = fault.split(',').next().unwrap_or_default();
     let end = if expected.ceiling == u64::MAX {
-        "refused"
+        "rejected"
     } else {
         "survived"
     };

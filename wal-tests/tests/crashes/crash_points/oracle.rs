@@ -1,5 +1,5 @@
-//! Whether a data directory after a crash holds what it must: everything acknowledged, nothing by
-//! halves, and the same in main file, page hashes, checkpoint record and log.
+//! Checks a data directory after a crash. Every acknowledged write must be present, no transaction
+//! may be partial, and the main file, page hashes, checkpoint record and log must agree.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -7,34 +7,34 @@ use std::time::{Duration, Instant};
 
 use node::{NodeOptions, Offline, recover_offline};
 use openraft::EntryPayload;
-use pages::Record;
+use pages::CheckpointRecord;
 use raft::codec::decode_membership;
 use raft::{Membership, position_of};
 use rusqlite::{Connection, OpenFlags};
 use wal::{DatabaseHash, Delta, DeltaError, PageHash, PageNumber, PageSize, Position};
 
-/// What a node may and must have at some moment of a story.
+/// Bounds on the state that a node may recover at some point of a scenario.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Expectation {
-    /// The data entry of the last write that was acknowledged and that this node was needed for.
+    /// Log index of the last acknowledged write whose quorum required this node.
     pub(crate) floor: u64,
-    /// That of the last write which had begun.
+    /// Log index of the last write that had started.
     pub(crate) ceiling: u64,
-    /// Whether a node that is not this one is a voter; `None` while that changes.
-    pub(crate) other_votes: Option<bool>,
+    /// Whether another node is a voter. `None` during a membership change.
+    pub(crate) has_other_voter: Option<bool>,
 }
 
-/// The hash of the database after each data entry, as the running leader told it.
+/// The database hash after each data entry, as reported by the running leader.
 pub(crate) type Hashes = BTreeMap<u64, DatabaseHash>;
 
-/// Pages and position of a database that is being followed through the log.
+/// A model of the database, to which the oracle applies log entries.
 struct Database {
     page_size: PageSize,
     pages: Vec<Vec<u8>>,
     data: Option<Position>,
 }
 
-/// What was found.
+/// The log indexes found after recovery.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub(crate) struct Found {
     /// The last data entry in the main file.
@@ -43,7 +43,7 @@ pub(crate) struct Found {
     pub(crate) last: u64,
 }
 
-/// Recovers the directory and checks everything.
+/// Recovers the data directory and runs all checks.
 pub(crate) fn check(
     runtime: &tokio::runtime::Runtime,
     options: &NodeOptions,
@@ -53,28 +53,28 @@ pub(crate) fn check(
     let begin = Instant::now();
     let recovered = loop {
         let recovered = runtime.block_on(recover_offline(options));
-        // A process that another thread is starting holds our locks until it runs its program.
+        // A child process that another thread has forked inherits our locks until it calls exec.
         let is_locked = recovered.as_ref().is_err_and(is_locked);
-        if !is_locked || begin.elapsed() > LOCK_PATIENCE {
+        if !is_locked || begin.elapsed() > LOCK_TIMEOUT {
             break recovered;
         }
         std::thread::sleep(Duration::from_millis(10));
     };
-    let Some(offline) = recovered.map_err(|error| format!("recovery fails: {error}"))? else {
+    let Some(offline) = recovered.map_err(|error| format!("recovery failed: {error}"))? else {
         return match expected.floor {
             0 => Ok(Found::default()),
             floor => Err(format!(
-                "no cluster is known, but entry {floor} is acknowledged"
+                "no cluster state found, but entry {floor} was acknowledged"
             )),
         };
     };
-    let result = look(&options.data_dir, &offline, hashes, expected);
-    // It is locked until its writer has ended.
+    let result = check_recovered(&options.data_dir, &offline, hashes, expected);
+    // The log stays locked until its writer thread has exited.
     offline.log.close();
     result
 }
 
-/// Whether the log is locked by a process.
+/// Returns whether the error was caused by another process holding the log's lock.
 fn is_locked(error: &(impl std::error::Error + 'static)) -> bool {
     let mut cause: Option<&(dyn std::error::Error + 'static)> = Some(error);
     while let Some(error) = cause {
@@ -87,24 +87,25 @@ fn is_locked(error: &(impl std::error::Error + 'static)) -> bool {
     false
 }
 
-const LOCK_PATIENCE: Duration = Duration::from_secs(5);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
-fn look(
+fn check_recovered(
     dir: &Path,
     offline: &Offline,
     hashes: &Hashes,
     expected: &Expectation,
 ) -> Result<Found, String> {
-    let (mut database, mut membership) = match Record::load(dir) {
+    let (mut database, mut membership) = match CheckpointRecord::load(dir) {
         Ok(Some(record)) => {
             let membership = decode_membership(&record.membership);
-            let membership = membership.map_err(|error| format!("the membership: {error}"))?;
+            let membership =
+                membership.map_err(|error| format!("cannot decode the membership: {error}"))?;
             let database = main_file(dir, &record, offline)?;
             (Some(database), Some(membership.membership().clone()))
         }
         Ok(None) if offline.applied.is_none() => (None, None),
-        Ok(None) => return Err("no record, but a position".to_owned()),
-        Err(error) => return Err(format!("the record: {error}")),
+        Ok(None) => return Err("an applied position exists without a checkpoint record".to_owned()),
+        Err(error) => return Err(format!("cannot load the checkpoint record: {error}")),
     };
     if let Some(database) = &database {
         database.expect(hashes)?;
@@ -119,14 +120,14 @@ fn look(
         last: index(last),
     };
     if found.last < expected.floor || found.last > expected.ceiling {
-        return Err(format!("{found:?}, but {expected:?}"));
+        return Err(format!("found {found:?}, expected {expected:?}"));
     }
     check_membership(membership.as_ref(), expected)?;
     Ok(found)
 }
 
 fn check_membership(found: Option<&Membership>, expected: &Expectation) -> Result<(), String> {
-    let (Some(found), Some(votes)) = (found, expected.other_votes) else {
+    let (Some(found), Some(votes)) = (found, expected.has_other_voter) else {
         return Ok(());
     };
     let sets: &Vec<BTreeSet<u64>> = found.get_joint_config();
@@ -139,22 +140,28 @@ fn check_membership(found: Option<&Membership>, expected: &Expectation) -> Resul
     if is_right {
         return Ok(());
     }
-    Err(format!("the voters are {sets:?}, but {expected:?}"))
+    Err(format!("the voters are {sets:?}, expected {expected:?}"))
 }
 
-/// Reads the main file, and compares it with the record and with the side file.
-fn main_file(dir: &Path, record: &Record, offline: &Offline) -> Result<Database, String> {
+/// Reads the main file and checks it against the checkpoint record and the page hash file.
+fn main_file(dir: &Path, record: &CheckpointRecord, offline: &Offline) -> Result<Database, String> {
     if offline.applied != Some(record.applied) || offline.data != record.data {
-        return Err(format!("{record:?}, but it said {:?}", offline.applied));
+        return Err(format!(
+            "{record:?}, but recovery reported {:?}",
+            offline.applied
+        ));
     }
-    if !offline.damaged.is_empty() {
-        return Err(format!("damaged pages: {:?}", offline.damaged));
+    if !offline.corrupt_pages.is_empty() {
+        return Err(format!("corrupt pages: {:?}", offline.corrupt_pages));
     }
     let read = |name: &str| std::fs::read(dir.join(name)).map_err(|e| format!("{name}: {e}"));
     let bytes = read("db.sqlite")?;
     let page_bytes = record.page_size.len();
     if bytes.len() != page_bytes * record.page_count.0 as usize {
-        return Err(format!("{} bytes, but {record:?}", bytes.len()));
+        return Err(format!(
+            "main file size {} does not match {record:?}",
+            bytes.len()
+        ));
     }
     let pages: Vec<Vec<u8>> = bytes.chunks(page_bytes).map(<[u8]>::to_vec).collect();
     let database = Database {
@@ -164,7 +171,7 @@ fn main_file(dir: &Path, record: &Record, offline: &Offline) -> Result<Database,
     };
     if database.hash() != record.hash {
         return Err(format!(
-            "the pages have {}, but {record:?}",
+            "main file hash {} does not match {record:?}",
             database.hash()
         ));
     }
@@ -174,16 +181,19 @@ fn main_file(dir: &Path, record: &Record, offline: &Offline) -> Result<Database,
     let table: Vec<u128> = entries.take(database.pages.len()).collect();
     let found = database.page_hashes().map(|hash| hash.0);
     if !found.eq(table) {
-        return Err("the table of page hashes is not that of the pages".to_owned());
+        return Err("the page hash file does not match the pages".to_owned());
     }
     Ok(database)
 }
 
 impl Database {
     fn page_hashes(&self) -> impl Iterator<Item = PageHash> + '_ {
-        (1..)
-            .zip(&self.pages)
-            .map(|(number, image)| PageHash::of(PageNumber::new(number).expect("from 1 on"), image))
+        (1..).zip(&self.pages).map(|(number, image)| {
+            PageHash::of(
+                PageNumber::new(number).expect("page numbers start at 1"),
+                image,
+            )
+        })
     }
 
     fn hash(&self) -> DatabaseHash {
@@ -191,28 +201,35 @@ impl Database {
             .fold(DatabaseHash::default(), DatabaseHash::with)
     }
 
-    /// It must be the database that the leader had at this entry. One that nobody was told of is
-    /// later than all of them, which the ceiling forbids or allows.
+    /// Checks that the hash equals the leader's at this entry. An entry without a known hash is
+    /// accepted only if it follows all known entries. The ceiling then decides whether it is
+    /// allowed.
     fn expect(&self, hashes: &Hashes) -> Result<(), String> {
         let at = self.data.map_or(0, |data| data.index);
-        let is_told = hashes.range(at..).next().is_some();
+        let is_known = hashes.range(at..).next().is_some();
         match hashes.get(&at) {
             Some(hash) if *hash == self.hash() => Ok(()),
-            None if !is_told => Ok(()),
-            other => Err(format!("{} at entry {at}, but {other:?}", self.hash())),
+            None if !is_known => Ok(()),
+            other => Err(format!(
+                "hash {} at entry {at}, expected {other:?}",
+                self.hash()
+            )),
         }
     }
 
-    fn apply(&mut self, parts: &[Delta], at: Position) -> Result<(), String> {
-        let header = parts.last().expect("a transaction has parts").header();
-        let is_whole = parts.iter().all(Delta::is_whole);
-        let before = if is_whole {
+    fn apply(&mut self, chunks: &[Delta], at: Position) -> Result<(), String> {
+        let header = chunks
+            .last()
+            .expect("a transaction has at least one chunk")
+            .header();
+        let is_self_contained = chunks.iter().all(Delta::is_self_contained);
+        let before = if is_self_contained {
             Vec::new()
         } else {
             self.pages.clone()
         };
         self.pages.resize(header.page_count.0 as usize, Vec::new());
-        for part in parts {
+        for chunk in chunks {
             let old = |page: PageNumber, image: &mut [u8]| {
                 if let Some(page) = before.get(page.number() as usize - 1)
                     && page.len() == image.len()
@@ -221,7 +238,7 @@ impl Database {
                 }
                 Ok::<_, DeltaError>(())
             };
-            for page in part.pages(old) {
+            for page in chunk.pages(old) {
                 let (number, image) = page.map_err(|error| format!("entry {at}: {error}"))?;
                 let place = number.number() as usize - 1;
                 if let Some(page) = self.pages.get_mut(place) {
@@ -234,21 +251,22 @@ impl Database {
     }
 }
 
-/// SQLite's own opinion of the main file.
+/// Runs SQLite's integrity check on the main file.
 fn integrity(dir: &Path) -> Result<(), String> {
     let uri = format!("file:{}?immutable=1", dir.join("db.sqlite").display());
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI;
     let opened = Connection::open_with_flags(uri, flags);
-    let verdict = opened.and_then(|database| {
+    let result = opened.and_then(|database| {
         database.query_row("PRAGMA integrity_check", [], |row| row.get::<_, String>(0))
     });
-    match verdict.as_deref() {
+    match result.as_deref() {
         Ok("ok") => Ok(()),
         other => Err(format!("integrity_check: {other:?}")),
     }
 }
 
-/// Follows the database through what the log has after the main file, with a fence of its own.
+/// Applies the log entries that follow the main file, using an independent implementation of the
+/// fence.
 fn replay(
     offline: &Offline,
     database: &mut Option<Database>,
@@ -269,15 +287,15 @@ fn replay(
         for entry in entries {
             let at = position_of(&entry.log_id);
             if at.index != next {
-                return Err(format!("entry {at} in the place of {next}"));
+                return Err(format!("found entry {at}, expected index {next}"));
             }
             next += 1;
             match entry.payload {
                 EntryPayload::Membership(found) => *membership = Some(found),
-                EntryPayload::Normal(payload) if !payload.is_mark() => {
+                EntryPayload::Normal(payload) if !payload.is_noop() => {
                     let delta = Delta::decode(payload.0);
                     let delta = delta.map_err(|error| format!("entry {at}: {error}"))?;
-                    take(delta, at, &mut staged, database, hashes)?;
+                    stage_chunk(delta, at, &mut staged, database, hashes)?;
                 }
                 EntryPayload::Normal(_) | EntryPayload::Blank => {}
             }
@@ -286,7 +304,7 @@ fn replay(
     Ok(())
 }
 
-fn take(
+fn stage_chunk(
     delta: Delta,
     at: Position,
     staged: &mut Vec<Delta>,
@@ -295,16 +313,16 @@ fn take(
 ) -> Result<(), String> {
     let header = delta.header();
     let data = database.as_ref().and_then(|database| database.data);
-    let number = usize::try_from(header.part.number).unwrap_or(usize::MAX);
+    let number = usize::try_from(header.chunk.number).unwrap_or(usize::MAX);
     if number == 1 {
         staged.clear();
     }
     if header.base != data || number != staged.len() + 1 {
-        // Refused by every node.
+        // The fence rejects this delta on every node.
         staged.clear();
         return Ok(());
     }
-    let (is_last, hash_after) = (header.part.is_last(), header.hash_after);
+    let (is_last, hash_after) = (header.chunk.is_last(), header.hash_after);
     let database = database.get_or_insert_with(|| Database {
         page_size: header.page_size,
         pages: Vec::new(),
@@ -314,13 +332,19 @@ fn take(
         database.page_size = header.page_size;
     }
     if number == 1 && header.hash_before != database.hash() {
-        return Err(format!("entry {at} does not continue {}", database.hash()));
+        return Err(format!(
+            "entry {at}: hash_before does not match {}",
+            database.hash()
+        ));
     }
     staged.push(delta);
     if is_last {
         database.apply(&std::mem::take(staged), at)?;
         if hash_after != database.hash() {
-            return Err(format!("entry {at} gives {}", database.hash()));
+            return Err(format!(
+                "entry {at}: hash_after does not match {}",
+                database.hash()
+            ));
         }
         database.expect(hashes)?;
     }

@@ -1,11 +1,11 @@
-//! Deltas that say what changed in pages.
+//! Deltas that contain blocks of page patches.
 
 use std::borrow::Cow;
 
 use bytes::Bytes;
 use wal::{
-    ClusterId, DatabaseHash, Delta, DeltaError, DeltaHeader, DeltaWriter, Encoding, PageCount,
-    PageHash, PageNumber, Part, Stored, patch::PAGES_MAX,
+    Chunk, ClusterId, DatabaseHash, Delta, DeltaError, DeltaHeader, DeltaWriter, Encoding,
+    PageCount, PageHash, PageNumber, Stored, VarintError, Violation, patch::PAGES_MAX,
 };
 use wal_tests::seed::{Random, seed};
 
@@ -16,7 +16,7 @@ use super::delta::{
 use super::{page_sizes, size};
 
 #[test]
-fn golden_delta_of_patches_is_read_and_is_what_the_writer_makes() {
+fn patch_delta_matches_golden_bytes() {
     let (header, pages) = golden_patch();
     let golden = golden("patch.hex");
     assert_eq!(decode_all(&golden), Ok((header, pages.clone())));
@@ -29,19 +29,20 @@ fn golden_delta_of_patches_is_read_and_is_what_the_writer_makes() {
         stored,
         [(2, 1, 13, Stored::Zstd), (3, 3, 22, Stored::Patch)]
     );
-    assert!(!delta.is_whole());
-    let whole: Vec<_> = delta.whole_pages().map(Result::unwrap).collect();
+    assert!(!delta.is_self_contained());
+    let whole: Vec<_> = delta.full_pages().map(Result::unwrap).collect();
     assert_eq!(whole, [(pages[0].0, Cow::Borrowed(&pages[0].1[..]))]);
-    // The block has no Zstandard in it, and so no bytes that may change.
+    // The block is not compressed, so its bytes do not depend on the zstd version.
     let written = encode_patched(header, Encoding::Raw, &pages[1..], &[false; 3]);
     let last = golden.len() - 22;
     assert_eq!(&written[written.len() - 22..], &golden[last..]);
     assert_eq!(written[160..172], golden[172..184]);
 }
 
-/// Whole pages and blocks in any order and of any length, and some pages that do not fit a patch.
+/// Covers any mix of full pages and patch blocks, including pages that changed too much for a
+/// patch.
 #[test]
-fn deltas_with_patches_survive_the_round_trip() {
+fn deltas_with_patches_round_trip() {
     let mut random = Random::new(seed());
     for round in 0..100 {
         let (header, pages) = random_patches(&mut random);
@@ -56,9 +57,9 @@ fn deltas_with_patches_survive_the_round_trip() {
             assert_eq!(counted, pages.len());
             let is_patched = |stored| stored == Stored::Patch;
             let mut stored = delta.page_table().map(|entry| entry.stored);
-            assert_eq!(stored.any(is_patched), !delta.is_whole());
+            assert_eq!(stored.any(is_patched), !delta.is_self_contained());
             assert_eq!(decode_all(&bytes), Ok((header, pages.clone())), "{round}");
-            for page in delta.whole_pages() {
+            for page in delta.full_pages() {
                 let (number, image) = page.unwrap();
                 assert!(pages.contains(&(number, image.into_owned())));
             }
@@ -68,10 +69,10 @@ fn deltas_with_patches_survive_the_round_trip() {
     }
 }
 
-/// Nothing in a patch says what it was made from: what comes of another version is an error or
-/// another page, and the hash is what tells.
+/// A patch does not identify its base page. Applying it to the wrong base yields an error or a
+/// wrong page, which the hash detects.
 #[test]
-fn patches_on_a_wrong_version_are_an_error_or_have_another_hash() {
+fn wrong_base_page_fails_or_changes_hash() {
     let mut random = Random::new(seed());
     let (mut errors, mut others) = (0, 0);
     for _ in 0..200 {
@@ -96,17 +97,17 @@ fn patches_on_a_wrong_version_are_an_error_or_have_another_hash() {
                 assert_ne!(hash(&found), expected);
                 others += 1;
             }
-            // The byte that was wrong was written anew in all pages.
+            // The patch overwrote the wrong byte in every page.
             Ok(_) => {}
             Err(error) => panic!("{error}"),
         }
     }
-    println!("{errors} errors, {others} other pages");
+    println!("{errors} errors, {others} wrong pages");
     assert!(others > 100);
 }
 
 #[test]
-fn an_old_version_that_cannot_be_read_is_the_error_of_its_block_only() {
+fn unreadable_base_page_fails_only_its_block() {
     let (header, pages) = golden_patch();
     let mut is_whole = [false; 4];
     is_whole[3] = true;
@@ -119,81 +120,85 @@ fn an_old_version_that_cannot_be_read_is_the_error_of_its_block_only() {
             asked.push(page.number());
             assert!(image.len() == 512 && image.iter().all(|byte| *byte == 0));
             if page.number() == 3 {
-                return Err(DeltaError::Short);
+                return Err(DeltaError::Truncated);
             }
             old(page, image)
         })
         .map(owned)
         .collect();
     assert_eq!(asked, [2, 3]);
-    assert_eq!(read, [Err(DeltaError::Short), Ok(pages[3].clone())]);
+    assert_eq!(read, [Err(DeltaError::Truncated), Ok(pages[3].clone())]);
 }
 
-/// The same for blocks of patches: the page of the block at 172, its content from 197 on.
+/// Breaks each format rule for patch blocks. The block's table entry is at offset 172, and its page
+/// number distances start at offset 197.
 #[test]
-fn each_rule_of_a_block_is_enforced_by_name() {
+fn block_violations_are_reported() {
     let lock_byte_page = size(512).lock_byte_page().number();
     let (page_count, first, distances) = (84, 172, 197);
     let before_lock = (lock_byte_page - 1).to_le_bytes();
-    let rules: [(Changes<'_>, &str); 13] = [
-        (&[(distances, &[0])], "pages do not ascend"),
+    let rules: [(Changes<'_>, Violation); 13] = [
+        (&[(distances, &[0])], Violation::PageOrder),
         (
             &[(distances + 1, &[0x80, 0])],
-            "a number with more bytes than it needs",
+            Violation::Distance(VarintError::Overlong),
         ),
-        (&[(distances + 1, &[0xff; 5])], "a number is too large"),
+        (
+            &[(distances + 1, &[0xff; 5])],
+            Violation::Distance(VarintError::Overflow),
+        ),
         (&[(distances + 1, &[0xff, 0xff, 0xff, 0xff, 0x0f])], BEYOND),
         (&[(distances + 1, &[0xff, 0xff, 0x7f])], BEYOND),
         (&[(page_count, &[0x2f, 1, 0])], BEYOND),
-        (&[(first, &[2])], "a page twice"),
+        (&[(first, &[2])], Violation::DuplicatePage),
         (
             &[(page_count, &[0xff; 4]), (first, &before_lock)],
-            "lock-byte page",
+            Violation::LockBytePage,
         ),
         (&[(177, &[2])], LENGTHS),
-        (&[(176, &[0, 0])], "impossible page length"),
-        (&[(176, &[0, 6])], "impossible page length"),
+        (&[(176, &[0, 0])], Violation::PageLength),
+        (&[(176, &[0, 6])], Violation::PageLength),
         (&[(176, &[0xff, 5])], LENGTHS),
-        (&[(182, &[1])], "reserved bytes in the page table"),
+        (&[(182, &[1])], Violation::ReservedBytes),
     ];
-    for (changes, said) in rules {
-        let mut damaged = golden("patch.hex").to_vec();
+    for (changes, expected) in rules {
+        let mut corrupted = golden("patch.hex").to_vec();
         for (offset, bytes) in changes {
-            damaged[*offset..offset + bytes.len()].copy_from_slice(bytes);
+            corrupted[*offset..offset + bytes.len()].copy_from_slice(bytes);
         }
-        match Delta::decode(with_checksums_repaired(damaged)) {
-            Err(DeltaError::Corrupt { what, .. }) => assert_eq!(what, said, "{changes:?}"),
-            other => panic!("{changes:?}: {other:?} instead of {said:?}"),
+        match Delta::decode(with_checksums_repaired(corrupted)) {
+            Err(DeltaError::Corrupt { reason, .. }) => assert_eq!(reason, expected, "{changes:?}"),
+            other => panic!("{changes:?}: {other:?} instead of {expected:?}"),
         }
     }
-    // Distances to the end of the block, and before it.
-    for (cut, said) in [
-        (19, "a block without patches"),
-        (20, "cut short"),
-        (21, "cut short"),
+    // The block ends right after the distances, or within them.
+    for (cut, expected) in [
+        (19, Violation::EmptyPatchBlock),
+        (20, Violation::Distance(VarintError::Truncated)),
+        (21, Violation::Distance(VarintError::Truncated)),
     ] {
         let mut short = golden("patch.hex").to_vec();
         short.truncate(short.len() - cut);
         short[176] -= u8::try_from(cut).unwrap();
         let payload = u8::try_from(short.len() - 184).unwrap();
         short[136] = payload;
-        let refused = Err(DeltaError::Corrupt {
-            what: said,
+        let rejected = Err(DeltaError::Corrupt {
+            reason: expected,
             offset: 172,
         });
-        assert_eq!(Delta::decode(with_checksums_repaired(short)), refused);
+        assert_eq!(Delta::decode(with_checksums_repaired(short)), rejected);
     }
 }
 
-/// Whoever applies patches has all pages of the delta in memory.
+/// Applying patches requires all pages of the delta to be in memory.
 #[test]
-fn only_a_small_transaction_of_one_part_has_patches() {
-    let mut part = golden("patch.hex").to_vec();
-    part[124..128].copy_from_slice(&2_u32.to_le_bytes());
-    part[104..120].fill(0);
-    let refused = |what, offset| DeltaError::Corrupt { what, offset };
-    let expected = refused("patches in one of several parts", 172);
-    assert_eq!(Delta::decode(with_checksums_repaired(part)), Err(expected));
+fn patches_require_small_single_chunk_transaction() {
+    let mut chunk = golden("patch.hex").to_vec();
+    chunk[124..128].copy_from_slice(&2_u32.to_le_bytes());
+    chunk[104..120].fill(0);
+    let rejected = |reason, offset| DeltaError::Corrupt { reason, offset };
+    let expected = rejected(Violation::PatchesInChunk, 172);
+    assert_eq!(Delta::decode(with_checksums_repaired(chunk)), Err(expected));
 
     let page_size = size(65536);
     let (header, _) = golden_patch();
@@ -217,13 +222,14 @@ fn only_a_small_transaction_of_one_part_has_patches() {
         if is_taken {
             assert_eq!(decoded, Ok(pages.len()));
         } else {
-            let expected = refused("more pages than one part may have", 128);
+            let expected = rejected(Violation::TooManyPages, 128);
             assert_eq!(decoded, Err(expected));
         }
     }
 }
 
-/// Those that are not to be whole in blocks of up to 16.
+/// Encodes `pages`, storing those not marked in `is_whole` as patch blocks of up to `PAGES_MAX`
+/// pages.
 fn encode_patched(
     header: DeltaHeader,
     encoding: Encoding,
@@ -282,7 +288,7 @@ fn golden_patch() -> (DeltaHeader, Pages) {
     (header, pages)
 }
 
-/// 1 to 40 pages, most of which have not changed much.
+/// Generates 1 to 40 pages, most of them with few changes.
 fn random_patches(random: &mut Random) -> (DeltaHeader, Pages) {
     let (header, _) = random_delta(random);
     let page_size = page_sizes()[random.below(4)];
@@ -300,7 +306,7 @@ fn random_patches(random: &mut Random) -> (DeltaHeader, Pages) {
     let header = DeltaHeader {
         page_size,
         page_count: PageCount(number + random.below(3) as u32),
-        part: Part::WHOLE,
+        chunk: Chunk::WHOLE,
         hash_before: DatabaseHash(u128::from(random.bits())),
         hash_after: DatabaseHash(u128::from(random.bits())),
         ..header
@@ -308,8 +314,8 @@ fn random_patches(random: &mut Random) -> (DeltaHeader, Pages) {
     (header, pages)
 }
 
-const BEYOND: &str = "page beyond the page count";
-const LENGTHS: &str = "page lengths do not add up to the payload";
+const BEYOND: Violation = Violation::PageOutOfRange;
+const LENGTHS: Violation = Violation::PayloadLength;
 
-/// Bytes at offsets.
+/// Bytes to overwrite, as `(offset, bytes)` pairs.
 type Changes<'a> = &'a [(usize, &'a [u8])];

@@ -1,4 +1,4 @@
-//! Deltas: golden bytes, round trips, and every kind of damage.
+//! The delta format: golden files, round trips and corruption.
 
 use std::borrow::Cow;
 use std::fs;
@@ -6,15 +6,15 @@ use std::path::Path;
 
 use bytes::Bytes;
 use wal::{
-    ClusterId, CommitTime, DatabaseHash, Delta, DeltaError, DeltaHeader, DeltaWriter, Encoding,
-    PageCount, PageNumber, Part, Position,
+    Chunk, ClusterId, CommitTime, DatabaseHash, Delta, DeltaError, DeltaHeader, DeltaWriter,
+    Encoding, PageCount, PageNumber, Position, Violation,
 };
 use wal_tests::seed::{Random, seed};
 
 use super::{page_sizes, size};
 
 #[test]
-fn golden_delta_of_raw_pages_is_what_the_writer_makes() {
+fn raw_delta_matches_golden_bytes() {
     let (header, pages) = golden_raw();
     let golden = golden("raw.hex");
     assert_eq!(encode(header, Encoding::Raw, &pages), golden);
@@ -22,8 +22,9 @@ fn golden_delta_of_raw_pages_is_what_the_writer_makes() {
 }
 
 #[test]
-fn golden_delta_of_compressed_pages_is_still_read() {
-    // Only read: what zstd makes of a page may change with its version, what a frame means may not.
+fn compressed_golden_delta_is_readable() {
+    // Only decoding is compared with the golden file: zstd's output may change between versions,
+    // but the meaning of a frame may not.
     let (header, pages) = golden_zstd();
     let golden = golden("zstd.hex");
     assert_eq!(decode_all(&golden), Ok((header, pages.clone())));
@@ -35,7 +36,7 @@ fn golden_delta_of_compressed_pages_is_still_read() {
 }
 
 #[test]
-fn deltas_survive_the_round_trip() {
+fn deltas_round_trip() {
     let mut random = Random::new(seed());
     for _ in 0..100 {
         let (header, pages) = random_delta(&mut random);
@@ -57,39 +58,42 @@ fn deltas_survive_the_round_trip() {
 }
 
 #[test]
-fn a_note_comes_back_and_leaves_the_pages_alone() {
+fn metadata_round_trips() {
     let (header, pages) = golden_zstd();
     let mut writer = DeltaWriter::new(header, Encoding::Zstd);
     for (page, image) in &pages {
         writer.push(*page, image);
     }
     let plain = writer.bytes_len();
-    writer.annotate(b"a note");
+    writer.set_metadata(b"a note");
     assert_eq!(writer.bytes_len(), plain + 6);
     let bytes = writer.finish();
     let delta = Delta::decode(bytes.clone()).unwrap();
-    assert_eq!(delta.note(), b"a note");
-    assert_eq!(delta.in_cluster(ClusterId(5)).note(), b"a note");
+    assert_eq!(delta.metadata(), b"a note");
+    assert_eq!(delta.in_cluster(ClusterId(5)).metadata(), b"a note");
     assert_eq!(decode_all(&bytes), Ok((header, pages)));
     for length in 0..bytes.len() {
-        assert_eq!(Delta::decode(bytes.slice(..length)), Err(DeltaError::Short));
+        assert_eq!(
+            Delta::decode(bytes.slice(..length)),
+            Err(DeltaError::Truncated)
+        );
     }
-    let mut damaged = bytes.to_vec();
-    damaged[plain] ^= 1;
-    let refused = Err(DeltaError::Corrupt {
-        what: "payload checksum",
+    let mut corrupted = bytes.to_vec();
+    corrupted[plain] ^= 1;
+    let rejected = Err(DeltaError::Corrupt {
+        reason: Violation::PayloadChecksum,
         offset: 132,
     });
-    assert_eq!(Delta::decode(damaged.into()), refused);
+    assert_eq!(Delta::decode(corrupted.into()), rejected);
 }
 
 #[test]
-fn no_truncation_of_a_delta_is_accepted() {
+fn truncated_delta_is_rejected() {
     for golden in goldens() {
         for length in 0..golden.len() {
             assert_eq!(
                 Delta::decode(golden.slice(..length)),
-                Err(DeltaError::Short)
+                Err(DeltaError::Truncated)
             );
         }
         let longer = Bytes::from([&golden[..], &[0]].concat());
@@ -101,12 +105,12 @@ fn no_truncation_of_a_delta_is_accepted() {
 }
 
 #[test]
-fn no_flipped_bit_in_a_delta_is_accepted() {
+fn any_flipped_bit_is_rejected() {
     for golden in goldens() {
         for bit in 0..golden.len() * 8 {
-            let mut damaged = golden.to_vec();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            let result = Delta::decode(damaged.into());
+            let mut corrupted = golden.to_vec();
+            corrupted[bit / 8] ^= 1 << (bit % 8);
+            let result = Delta::decode(corrupted.into());
             match bit / 8 {
                 0..8 => assert_eq!(result, Err(DeltaError::NotADelta)),
                 8..12 => assert!(matches!(result, Err(DeltaError::Unsupported { .. }))),
@@ -117,19 +121,19 @@ fn no_flipped_bit_in_a_delta_is_accepted() {
 }
 
 #[test]
-fn another_version_of_the_delta_is_unsupported_and_not_corrupt() {
+fn unknown_version_is_unsupported_not_corrupt() {
     let mut later = golden("raw.hex").to_vec();
     later[8] += 1;
-    let refused = |version| Err(DeltaError::Unsupported { version });
-    assert_eq!(Delta::decode(later.into()), refused(3));
+    let rejected = |version| Err(DeltaError::Unsupported { version });
+    assert_eq!(Delta::decode(later.into()), rejected(3));
     let mut before = golden("raw.hex").to_vec();
     before[8] = 0;
-    assert_eq!(Delta::decode(before.into()), refused(0));
+    assert_eq!(Delta::decode(before.into()), rejected(0));
 }
 
-/// Where zeros are in the log of an earlier program, which knew no time.
+/// The field occupies bytes that are zero in logs written by earlier versions.
 #[test]
-fn the_time_of_the_commit_stands_in_the_header() {
+fn header_stores_commit_time() {
     let mut timed = golden("raw.hex").to_vec();
     timed[148..156].copy_from_slice(&1_797_793_903_000_000_u64.to_le_bytes());
     let (header, pages) = golden_raw();
@@ -138,9 +142,9 @@ fn the_time_of_the_commit_stands_in_the_header() {
     assert_eq!(decode_all(&with_checksums_repaired(timed)), Ok(expected));
 }
 
-/// It had no patches; a log of that time is still read.
+/// Version 1 had no patches. Logs in that format must remain readable.
 #[test]
-fn version_1_is_read_and_has_no_patches() {
+fn version_1_is_readable_without_patches() {
     for (name, expected) in [("raw.hex", golden_raw()), ("zstd.hex", golden_zstd())] {
         let earlier = golden_of("v1", name);
         assert_eq!(DeltaHeader::peek(&earlier), Some(expected.0));
@@ -148,22 +152,22 @@ fn version_1_is_read_and_has_no_patches() {
     }
     let mut patched = golden("patch.hex").to_vec();
     patched[8] = 1;
-    let refused = Err(DeltaError::Corrupt {
-        what: "unknown page encoding",
+    let rejected = Err(DeltaError::Corrupt {
+        reason: Violation::UnknownEncoding,
         offset: 172,
     });
-    assert_eq!(Delta::decode(with_checksums_repaired(patched)), refused);
+    assert_eq!(Delta::decode(with_checksums_repaired(patched)), rejected);
 }
 
 #[test]
-fn no_bit_of_a_delta_with_good_checksums_makes_the_reader_panic() {
+fn corruption_with_valid_checksums_does_not_panic() {
     for golden in goldens() {
         for bit in 12 * 8..golden.len() * 8 {
-            let mut damaged = golden.to_vec();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            let damaged = with_checksums_repaired(damaged);
-            if let Ok((header, pages)) = decode_all(&damaged) {
-                // What is accepted is complete: the writer takes it, and reads it back equal.
+            let mut corrupted = golden.to_vec();
+            corrupted[bit / 8] ^= 1 << (bit % 8);
+            let corrupted = with_checksums_repaired(corrupted);
+            if let Ok((header, pages)) = decode_all(&corrupted) {
+                // An accepted delta must be valid, so it must survive another round trip.
                 let again = encode(header, Encoding::Raw, &pages);
                 assert_eq!(decode_all(&again), Ok((header, pages)), "bit {bit}");
             }
@@ -171,71 +175,73 @@ fn no_bit_of_a_delta_with_good_checksums_makes_the_reader_panic() {
     }
 }
 
-/// Each rule between the fields, broken with good checksums: (offset, new bytes, what is said).
+/// Breaks each format rule while keeping the checksums valid: `(offset, new bytes, violation)`.
 #[test]
-fn each_rule_of_the_delta_is_enforced_by_name() {
-    let rules: [(usize, &[u8], &str); 22] = [
-        (12, &[2], "unknown flags"),
-        (12, &[0], "a base position without its flag"),
-        (16, &[0; 16], "cluster id zero"),
-        (80, &[0, 3], "page size"),
-        (84, &[2], "page beyond the page count"),
-        (88, &[1], "hash before on a later part"),
-        (120, &[0], "part number out of range"),
-        (120, &[3], "part number out of range"),
-        (124, &[3], "hash after on an earlier part"),
-        (160, &[0], "page number zero"),
-        (172, &[2, 0, 0, 0], "pages do not ascend"),
-        (172, &[1, 0, 0, 0], "pages do not ascend"),
-        (164, &[0, 0], "impossible page length"),
-        (164, &[0, 0, 1, 0], "impossible page length"),
-        (164, &[14], "page lengths do not add up to the payload"),
-        (136, &[25], "payload length"),
-        (168, &[3], "unknown page encoding"),
-        (169, &[1], "too many pages in one entry"),
-        (168, &[0, 1], "too many pages in one entry"),
-        (168, &[2, 64], "too many pages in one entry"),
-        (168, &[0], "impossible page length"),
-        (171, &[1], "reserved bytes in the page table"),
+fn delta_violations_are_reported() {
+    let rules: [(usize, &[u8], Violation); 22] = [
+        (12, &[2], Violation::UnknownFlags),
+        (12, &[0], Violation::BaseWithoutFlag),
+        (16, &[0; 16], Violation::ZeroClusterId),
+        (80, &[0, 3], Violation::PageSize),
+        (84, &[2], Violation::PageOutOfRange),
+        (88, &[1], Violation::MisplacedHashBefore),
+        (120, &[0], Violation::ChunkNumber),
+        (120, &[3], Violation::ChunkNumber),
+        (124, &[3], Violation::MisplacedHashAfter),
+        (160, &[0], Violation::ZeroPageNumber),
+        (172, &[2, 0, 0, 0], Violation::PageOrder),
+        (172, &[1, 0, 0, 0], Violation::PageOrder),
+        (164, &[0, 0], Violation::PageLength),
+        (164, &[0, 0, 1, 0], Violation::PageLength),
+        (164, &[14], Violation::PayloadLength),
+        (136, &[25], Violation::TrailingBytes),
+        (168, &[3], Violation::UnknownEncoding),
+        (169, &[1], Violation::TooManyPagesInEntry),
+        (168, &[0, 1], Violation::TooManyPagesInEntry),
+        (168, &[2, 64], Violation::TooManyPagesInEntry),
+        (168, &[0], Violation::PageLength),
+        (171, &[1], Violation::ReservedBytes),
     ];
-    for (offset, bytes, said) in rules {
-        let mut damaged = golden("zstd.hex").to_vec();
-        damaged[offset..offset + bytes.len()].copy_from_slice(bytes);
-        match Delta::decode(with_checksums_repaired(damaged)) {
-            Err(DeltaError::Corrupt { what, .. }) => assert_eq!(what, said, "offset {offset}"),
-            other => panic!("offset {offset}: {other:?} instead of {said:?}"),
+    for (offset, bytes, expected) in rules {
+        let mut corrupted = golden("zstd.hex").to_vec();
+        corrupted[offset..offset + bytes.len()].copy_from_slice(bytes);
+        match Delta::decode(with_checksums_repaired(corrupted)) {
+            Err(DeltaError::Corrupt { reason, .. }) => {
+                assert_eq!(reason, expected, "offset {offset}");
+            }
+            other => panic!("offset {offset}: {other:?} instead of {expected:?}"),
         }
     }
 }
 
 #[test]
-fn a_delta_without_pages_and_one_of_the_lock_byte_page_are_refused() {
+fn empty_delta_and_lock_byte_page_are_rejected() {
     let mut empty = golden("raw.hex").to_vec();
     empty.truncate(160);
     empty[128..140].fill(0);
     let empty = with_checksums_repaired(empty);
-    let refused = Err(DeltaError::Corrupt {
-        what: "no pages",
+    let rejected = Err(DeltaError::Corrupt {
+        reason: Violation::NoPages,
         offset: 128,
     });
-    assert_eq!(Delta::decode(empty), refused);
+    assert_eq!(Delta::decode(empty), rejected);
 
     let lock_byte_page = size(512).lock_byte_page().number().to_le_bytes();
     let mut locked = golden("raw.hex").to_vec();
     locked[84..88].copy_from_slice(&[0xff; 4]);
     locked[160..164].copy_from_slice(&lock_byte_page);
-    let refused = Err(DeltaError::Corrupt {
-        what: "lock-byte page",
+    let rejected = Err(DeltaError::Corrupt {
+        reason: Violation::LockBytePage,
         offset: 160,
     });
-    assert_eq!(Delta::decode(with_checksums_repaired(locked)), refused);
+    assert_eq!(Delta::decode(with_checksums_repaired(locked)), rejected);
 }
 
 #[test]
-fn a_count_of_pages_beyond_the_bytes_is_refused_before_anything_is_allocated() {
+fn oversized_page_count_is_rejected_before_allocation() {
     let mut huge = golden("raw.hex").to_vec();
     huge[128..132].copy_from_slice(&[0xff; 4]);
-    assert_eq!(Delta::decode(huge.into()), Err(DeltaError::Short));
+    assert_eq!(Delta::decode(huge.into()), Err(DeltaError::Truncated));
 }
 
 pub(super) type Pages = Vec<(PageNumber, Vec<u8>)>;
@@ -261,7 +267,7 @@ pub(super) fn owned(page: Page<Cow<'_, [u8]>>) -> Page<Vec<u8>> {
     page.map(|(number, image)| (number, image.into_owned()))
 }
 
-/// What all pages were before: their own number, everywhere. Page 304 did not exist.
+/// Supplies base pages, each filled with the low byte of its page number. Page 304 is new.
 pub(super) fn old(page: PageNumber, image: &mut [u8]) -> Result<(), DeltaError> {
     if page.number() != 304 {
         image.fill(page.number().to_le_bytes()[0]);
@@ -269,7 +275,7 @@ pub(super) fn old(page: PageNumber, image: &mut [u8]) -> Result<(), DeltaError> 
     Ok(())
 }
 
-/// The checksums as a program with a defect, or an attacker, would set them.
+/// Recomputes the checksums, as a buggy writer or an attacker would.
 pub(super) fn with_checksums_repaired(mut bytes: Vec<u8>) -> Bytes {
     let pages = u32::from_le_bytes(bytes[128..132].try_into().unwrap()) as usize;
     let payload = 160_usize
@@ -293,7 +299,7 @@ pub(super) fn golden_raw() -> (DeltaHeader, Pages) {
         page_count: PageCount(3),
         hash_before: DatabaseHash(0x4142_4344_4546_4748_494a_4b4c_4d4e_4f50),
         hash_after: DatabaseHash(0x5152_5354_5556_5758_595a_5b5c_5d5e_5f60),
-        part: Part { number: 1, of: 1 },
+        chunk: Chunk { number: 1, of: 1 },
         time: CommitTime::default(),
     };
     let image = (0..512_u16).map(|at| at.to_le_bytes()[0]).collect();
@@ -310,7 +316,7 @@ pub(super) fn golden_zstd() -> (DeltaHeader, Pages) {
         page_size: size(65536),
         page_count: PageCount(0x0001_0003),
         hash_before: DatabaseHash::default(),
-        part: Part { number: 2, of: 2 },
+        chunk: Chunk { number: 2, of: 2 },
         ..golden_raw().0
     };
     let pages = [(2, 0x55), (0x0001_0003, 0)];
@@ -321,7 +327,7 @@ pub(super) fn golden_zstd() -> (DeltaHeader, Pages) {
 pub(super) fn random_delta(random: &mut Random) -> (DeltaHeader, Pages) {
     let page_size = page_sizes()[random.below(8)];
     let of = 1 + random.below(3) as u32;
-    let part = Part {
+    let chunk = Chunk {
         number: 1 + random.below(of as usize) as u32,
         of,
     };
@@ -344,9 +350,9 @@ pub(super) fn random_delta(random: &mut Random) -> (DeltaHeader, Pages) {
         base: (random.below(2) == 0).then_some(position),
         page_size,
         page_count: PageCount(numbers[numbers.len() - 1] + random.below(3) as u32),
-        hash_before: hash(part.is_first(), random.bits()),
-        hash_after: hash(part.is_last(), random.bits()),
-        part,
+        hash_before: hash(chunk.is_first(), random.bits()),
+        hash_after: hash(chunk.is_last(), random.bits()),
+        chunk,
         time: CommitTime(random.bits()),
     };
     let pages = numbers.into_iter().map(|number| {
@@ -373,7 +379,7 @@ fn goldens() -> [Bytes; 3] {
     ["raw.hex", "zstd.hex", "patch.hex"].map(golden)
 }
 
-/// The bytes of a golden file: hexadecimal digits, and comments from `#` to the end of the line.
+/// Reads a golden file, which holds hex digits and `#` line comments.
 fn golden_of(version: &str, name: &str) -> Bytes {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("golden/delta")

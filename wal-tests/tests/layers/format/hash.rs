@@ -1,4 +1,4 @@
-//! The database hash tells apart what sums of checksums confuse.
+//! The database hash must distinguish states that a sum of checksums would confuse.
 
 use wal::{DatabaseHash, PageHash, PageNumber};
 
@@ -14,18 +14,18 @@ fn hash(images: &[[u8; 512]]) -> DatabaseHash {
 }
 
 #[test]
-fn the_database_hash_is_no_sum_of_checksums() {
-    let sound = [[1; 512], [2; 512], [3; 512]];
-    // Two pages in each other's place.
-    let swapped = [sound[1], sound[0], sound[2]];
-    assert_ne!(hash(&sound), hash(&swapped));
-    // The same bits flipped in two pages: CRCs are linear, and their XOR does not notice.
-    let mut damaged = sound;
-    for image in &mut damaged[..2] {
+fn database_hash_detects_checksum_collisions() {
+    let intact = [[1; 512], [2; 512], [3; 512]];
+    // Two pages are swapped.
+    let swapped = [intact[1], intact[0], intact[2]];
+    assert_ne!(hash(&intact), hash(&swapped));
+    // The same bits are flipped in two pages. CRCs are linear, so their XOR would not change.
+    let mut corrupted = intact;
+    for image in &mut corrupted[..2] {
         image[100] ^= 0x5a;
     }
-    assert_ne!(hash(&sound), hash(&damaged));
-    // The same page twice instead of not at all.
+    assert_ne!(hash(&intact), hash(&corrupted));
+    // Two identical pages must not cancel out.
     assert_ne!(
         hash(&[[7; 512], [7; 512], [3; 512]]),
         hash(&[[0; 512], [0; 512], [3; 512]])
@@ -33,7 +33,7 @@ fn the_database_hash_is_no_sum_of_checksums() {
 }
 
 #[test]
-fn a_page_taken_away_leaves_the_hash_of_the_others() {
+fn removing_page_restores_hash_of_remaining_pages() {
     let images = [[1; 512], [2; 512]];
     let second = PageHash::of(page(2), &images[1]);
     assert_eq!(hash(&images).without(second), hash(&images[..1]));

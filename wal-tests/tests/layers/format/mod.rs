@@ -1,4 +1,4 @@
-//! The formats of layer `wal`, against SQLite as the oracle and against golden bytes.
+//! Formats of the `wal` crate, checked against SQLite and against golden files.
 //!
 //! Random tests print their seed; `WAL_SEED=n cargo test-all format::` replays one.
 
@@ -28,7 +28,7 @@ use wal_tests::seed::{Random, seed};
 // WALs written by SQLite.
 
 #[test]
-fn transactions_of_a_real_wal_are_those_sqlite_committed() {
+fn parsed_transactions_match_sqlite_commits() {
     let mut random = Random::new(seed());
     for page_size in page_sizes() {
         let database = Database::create(page_size);
@@ -43,7 +43,7 @@ fn transactions_of_a_real_wal_are_those_sqlite_committed() {
         let offset_end = frame_offset(end.frame_committed + 1, page_size);
         assert_eq!(offset_end, image.len() as u64);
 
-        // The main file overlaid with the frames is the database that SQLite sees.
+        // Overlaying the frames on the main file must yield the database that SQLite sees.
         let overlaid = database.path.with_extension("overlaid");
         copy_by_child(&database.path, &overlaid);
         overlay(&overlaid, &image, &transactions, page_size);
@@ -52,7 +52,7 @@ fn transactions_of_a_real_wal_are_those_sqlite_committed() {
 }
 
 #[test]
-fn of_a_cut_or_damaged_wal_the_same_transactions_survive_as_in_sqlite() {
+fn truncated_or_corrupt_wal_recovers_like_sqlite() {
     let mut random = Random::new(seed());
     for page_size in [512, 4096].map(size) {
         let database = Database::create(page_size);
@@ -62,27 +62,30 @@ fn of_a_cut_or_damaged_wal_the_same_transactions_survive_as_in_sqlite() {
         let image = fs::read(database.wal()).unwrap();
         let mut survivors = Vec::new();
         for _ in 0..60 {
-            let mut damaged = image.clone();
-            let place = random.below(image.len());
+            let mut corrupted = image.clone();
+            let position = random.below(image.len());
             if random.below(2) == 0 {
-                damaged.truncate(place);
+                corrupted.truncate(position);
             } else {
-                damaged[place] ^= 1 << random.below(8);
+                corrupted[position] ^= 1 << random.below(8);
             }
-            let expected = database.rows_recovered_from(&damaged);
-            let found = Transactions::of(&damaged).map_or(0, Iterator::count);
-            assert_eq!(found, expected, "page size {page_size}, damage at {place}");
+            let expected = database.rows_recovered_from(&corrupted);
+            let found = Transactions::of(&corrupted).map_or(0, Iterator::count);
+            assert_eq!(
+                found, expected,
+                "page size {page_size}, corruption at {position}"
+            );
             survivors.push(found);
         }
         assert!(
             survivors.iter().any(|&count| count > 0 && count < 8),
-            "no damage in between"
+            "no corruption hit the middle of the WAL"
         );
     }
 }
 
 #[test]
-fn a_wal_with_big_endian_checksums_yields_the_same_transactions() {
+fn big_endian_checksums_yield_same_transactions() {
     let database = Database::create(size(1024));
     for row in 0..5 {
         database.insert(row, 3000);
@@ -91,7 +94,11 @@ fn a_wal_with_big_endian_checksums_yields_the_same_transactions() {
     let swapped = with_big_endian_checksums(&image);
     assert_eq!(WalHeader::parse(&image).unwrap().order, ByteOrder::Little);
     assert_eq!(WalHeader::parse(&swapped).unwrap().order, ByteOrder::Big);
-    assert_eq!(database.rows_recovered_from(&swapped), 5, "SQLite takes it");
+    assert_eq!(
+        database.rows_recovered_from(&swapped),
+        5,
+        "SQLite must accept the WAL"
+    );
     let ((found, end), (found_swapped, end_swapped)) = (walk(&image), walk(&swapped));
     assert_eq!(found, found_swapped);
     assert_eq!(end.frame_committed, end_swapped.frame_committed);
@@ -99,7 +106,7 @@ fn a_wal_with_big_endian_checksums_yields_the_same_transactions() {
 }
 
 #[test]
-fn headers_of_a_real_wal_encode_to_the_bytes_they_were_parsed_from() {
+fn wal_headers_round_trip() {
     for page_size in page_sizes() {
         let database = Database::create(page_size);
         database.insert(1, 3 * page_size.len());
@@ -110,7 +117,7 @@ fn headers_of_a_real_wal_encode_to_the_bytes_they_were_parsed_from() {
         for frame in image[32..].chunks_exact(frame_bytes(page_size) as usize) {
             let parsed = FrameHeader::parse(frame).unwrap();
             let (page, commit) = (parsed.page, parsed.commit);
-            let sealed = FrameHeader::seal(
+            let sealed = FrameHeader::new(
                 page,
                 commit,
                 &frame[24..],
@@ -125,7 +132,7 @@ fn headers_of_a_real_wal_encode_to_the_bytes_they_were_parsed_from() {
 }
 
 #[test]
-fn frames_of_an_earlier_generation_end_a_restarted_wal() {
+fn stale_salt_ends_restarted_wal() {
     let database = Database::create(PageSize::DEFAULT);
     for row in 0..5 {
         database.insert(row, 9000);
@@ -145,12 +152,12 @@ fn frames_of_an_earlier_generation_end_a_restarted_wal() {
 // The WAL-index of a live connection.
 
 #[test]
-fn a_live_wal_index_agrees_with_the_frames_it_describes() {
+fn live_wal_index_matches_frames() {
     let mut random = Random::new(seed());
     let page_size = size(512);
     let database = Database::create(page_size);
     let mut row = 0;
-    // More than the first two regions hold.
+    // Write more frames than the first two regions hold.
     while database.wal_bytes() < frame_offset(9000, page_size) {
         database.insert(row, random.below(20_000));
         row += 1;
@@ -209,7 +216,7 @@ fn a_live_wal_index_agrees_with_the_frames_it_describes() {
 }
 
 #[test]
-fn cleaning_up_equals_never_having_entered_the_frames() {
+fn clean_up_undoes_appended_frames() {
     let mut random = Random::new(seed());
     for _ in 0..20 {
         let kept = 1 + random.below(4000);
@@ -228,7 +235,7 @@ fn cleaning_up_equals_never_having_entered_the_frames() {
 }
 
 #[test]
-fn no_region_content_makes_the_index_functions_panic() {
+fn random_index_region_does_not_panic() {
     let mut random = Random::new(seed());
     let mut region = boxed_region();
     for _ in 0..30 {
@@ -250,9 +257,9 @@ fn no_region_content_makes_the_index_functions_panic() {
     }
 }
 
-// Parts of the tests.
+// Fixtures.
 
-/// A database in WAL mode with one connection that is never checkpointed by itself.
+/// A WAL-mode database with one connection and automatic checkpoints disabled.
 struct Database {
     _directory: scratch::Dir,
     path: PathBuf,
@@ -260,7 +267,8 @@ struct Database {
 }
 
 impl Database {
-    /// With an empty table in the main file and an empty WAL: then each insert is one transaction.
+    /// Creates an empty table in the main file and truncates the WAL, so that the WAL holds exactly
+    /// one transaction per later insert.
     fn create(page_size: PageSize) -> Self {
         let directory = scratch::on_disk();
         let path = directory.path().join("db");
@@ -305,7 +313,7 @@ impl Database {
         fs::metadata(self.wal()).unwrap().len()
     }
 
-    /// The regions of the WAL-index as they are now.
+    /// Returns a copy of the WAL-index regions.
     fn index(&self) -> Vec<Box<Region>> {
         let copy = self.path.with_extension("index");
         copy_by_child(&self.path.with_file_name("db-shm"), &copy);
@@ -316,7 +324,7 @@ impl Database {
             .collect()
     }
 
-    /// How many rows SQLite finds in a copy of the main file with this WAL beside it.
+    /// Returns the row count that SQLite recovers from a copy of the main file and `wal`.
     fn rows_recovered_from(&self, wal: &[u8]) -> usize {
         let copy = self.path.with_file_name("recovered");
         let _ = fs::remove_file(self.path.with_file_name("recovered-shm"));
@@ -326,8 +334,8 @@ impl Database {
     }
 }
 
-/// Another process copies: reading the file of an open connection in this one would drop the
-/// connection's POSIX locks.
+/// Copies a file in a child process. Closing the file in this process would release the POSIX locks
+/// of the open connection.
 fn copy_by_child(from: &Path, to: &Path) {
     assert!(
         Command::new("cp")
@@ -341,10 +349,10 @@ fn copy_by_child(from: &Path, to: &Path) {
 
 fn count_rows(path: &Path) -> usize {
     let connection = Connection::open(path).unwrap();
-    let sound: String = connection
+    let intact: String = connection
         .query_row("PRAGMA integrity_check", [], |row| row.get(0))
         .unwrap();
-    assert_eq!(sound, "ok");
+    assert_eq!(intact, "ok");
     let rows: i64 = connection
         .query_row("SELECT count(*) FROM t", [], |row| row.get(0))
         .unwrap();
@@ -394,11 +402,11 @@ fn boxed_region() -> Box<Region> {
 fn index_of(pages: &[PageNumber]) -> Vec<Box<Region>> {
     let mut regions: Vec<Box<Region>> = Vec::new();
     for (frame, page) in (1..).zip(pages) {
-        let place = region_of_frame(frame);
-        if place.is_first() {
+        let position = region_of_frame(frame);
+        if position.is_first() {
             regions.push(boxed_region());
         }
-        append(&mut regions[place.region as usize], place, *page).unwrap();
+        append(&mut regions[position.region as usize], position, *page).unwrap();
     }
     regions
 }

@@ -1,15 +1,15 @@
-//! Patches: what real transactions cost as such, and what is refused.
+//! Page patches: their size for real transactions, and rejection of malformed input.
 
 use std::collections::BTreeMap;
 use std::fs;
 
 use rusqlite::Connection;
-use wal::patch::{self, PAGES_MAX};
-use wal::{PageNumber, PageSize, Transactions};
+use wal::patch::{self, PAGES_MAX, PatchError};
+use wal::{PageNumber, PageSize, Transactions, VarintError};
 use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
 
-/// Stores and applies; the bytes that it took.
+/// Encodes and applies a patch, and returns its size in bytes.
 fn round_trip(pages: &[(Vec<u8>, Vec<u8>)]) -> usize {
     let versions: Vec<(&[u8], &[u8])> = pages.iter().map(|(a, b)| (&a[..], &b[..])).collect();
     let stored = patch::encode(&versions);
@@ -19,7 +19,7 @@ fn round_trip(pages: &[(Vec<u8>, Vec<u8>)]) -> usize {
     stored.len()
 }
 
-/// Runs transactions on a database of SQLite's, and finds each in its WAL.
+/// Runs transactions on plain SQLite and reads the changed pages from its WAL.
 struct Oracle {
     dir: scratch::Dir,
     connection: Connection,
@@ -43,12 +43,12 @@ impl Oracle {
         oracle
     }
 
-    /// The pages that the transactions since the last call changed, before and after.
+    /// Returns the old and new image of each page changed since the last call.
     fn changed(&mut self) -> Vec<(Vec<u8>, Vec<u8>)> {
         let image = fs::read(self.dir.path().join("db-wal")).unwrap();
         let size = PageSize::DEFAULT.len();
         let mut now = BTreeMap::new();
-        // Empty after an update to what was there already.
+        // The WAL is empty after an update that changed nothing.
         let all = (!image.is_empty()).then(|| Transactions::of(&image).unwrap());
         for frame in all.into_iter().flatten().flat_map(|one| one.frames) {
             let begin = usize::try_from(frame.offset).unwrap() + 24;
@@ -67,7 +67,7 @@ impl Oracle {
         versions
     }
 
-    /// Mean bytes of SQL and of patches, per transaction.
+    /// Returns the mean SQL size and the mean patch size per transaction, in bytes.
     fn measure(&mut self, mut sql: impl FnMut(&mut Random) -> String) -> (f64, f64) {
         const TRANSACTIONS: u32 = 400;
         let mut random = Random::new(1);
@@ -97,7 +97,7 @@ fn key(random: &mut Random) -> usize {
     1 + random.below(20_000)
 }
 
-/// What a workload costs, and how many times its SQL it may cost.
+/// Workload name, measured (SQL, patch) sizes, and the largest allowed ratio of patch to SQL.
 type Row = (&'static str, (f64, f64), f64);
 
 fn updates() -> [Row; 3] {
@@ -156,17 +156,17 @@ fn inserts() -> [Row; 3] {
     ]
 }
 
-/// What a transaction costs in the log is what decides about network and disk.
+/// The size of a log entry determines network and disk usage.
 #[test]
 #[ignore = "long: cargo test-all"]
-fn a_transaction_costs_about_as_much_as_its_sql() {
+fn patch_size_is_close_to_sql_size() {
     for (what, (sql, stored), limit) in updates().into_iter().chain(inserts()) {
         println!("{what}: {sql:.0} bytes of SQL, {stored:.0} stored");
         assert!(stored <= limit * sql, "{what}: {sql:.0} and {stored:.0}");
     }
 }
 
-/// Versions of a page that have something in common, or nothing.
+/// Returns two versions of a page, ranging from identical to very different.
 fn versions(random: &mut Random, size: usize) -> (Vec<u8>, Vec<u8>) {
     let alphabet = random.pick(&[2, 16, 256]);
     let byte = |random: &mut Random| u8::try_from(random.below(alphabet)).unwrap();
@@ -185,7 +185,7 @@ fn versions(random: &mut Random, size: usize) -> (Vec<u8>, Vec<u8>) {
 }
 
 #[test]
-fn any_pages_come_back_and_damage_never_panics() {
+fn patches_round_trip_and_corruption_does_not_panic() {
     let seed = seed();
     let mut random = Random::new(seed);
     for round in 0..300 {
@@ -205,23 +205,23 @@ fn any_pages_come_back_and_damage_never_panics() {
         assert!(patch::apply(&mut olds.clone(), &longer).is_err(), "{round}");
         let mut flipped = stored.clone();
         flipped[random.below(stored.len())] ^= 1 << random.below(8);
-        // What comes of it is another page; the hash of the database tells.
+        // A flipped bit may yield a wrong page without an error. The database hash detects that.
         let _ = patch::apply(&mut olds.clone(), &flipped);
     }
 }
 
 #[test]
-fn the_layout_is_this_one() {
+fn patch_layout_matches_golden_bytes() {
     let old = vec![0; 512];
     let mut new = old.clone();
     new[3] = 7;
     new[5] = 8;
     new[300..304].fill(9);
     let stored = patch::encode(&[(&old, &new)]);
-    // Plain, two runs: after 3 bytes 3, then after 294 bytes 4.
+    // Uncompressed, with two runs: skip 3 bytes and write 3, then skip 294 and write 4.
     let golden = [0, 2, 3, 6, 7, 0, 8, 0xa6, 2, 8, 9, 9, 9, 9];
     assert_eq!(stored, golden);
-    // Pointers that follow one that was inserted, and those that follow one that was deleted.
+    // Cell pointers shift after an inserted pointer, and shift back after a deleted one.
     let old: Vec<u8> = (0..=250).cycle().take(512).collect();
     let mut new = old.clone();
     new.copy_within(20..40, 22);
@@ -235,28 +235,31 @@ fn the_layout_is_this_one() {
     assert!(pages[0] == new);
     let old = vec![0; 512];
     for (bytes, why) in [
-        (&[][..], "nothing there"),
-        (&[2, 0], "unknown form"),
-        (&[0], "cut short"),
-        (&[0, 0x80, 0], "a number with more bytes than it needs"),
-        (&[0, 0x80, 0x80, 0x80], "a number is too large"),
-        (&[0, 1, 0, 0], "a run outside the page"),
-        (&[0, 1, 0, 1, 2], "a run outside the page"),
-        (&[0, 1, 0xff, 3, 4, 1, 1], "a run outside the page"),
-        (&[0, 1, 0, 4, 1], "a run is cut short"),
-        (&[0, 1, 0, 5], "cut short"),
-        (&[0, 1, 0, 5, 3], "moved from outside the page"),
-        (&[0, 1, 0xfe, 3, 5, 2], "moved from outside the page"),
-        (&[0, 0, 0], "bytes behind the last patch"),
-        (&[1, 0, 0], "cannot be decompressed"),
+        (&[][..], PatchError::Empty),
+        (&[2, 0], PatchError::UnknownForm),
+        (&[0], PatchError::Varint(VarintError::Truncated)),
+        (&[0, 0x80, 0], PatchError::Varint(VarintError::Overlong)),
+        (
+            &[0, 0x80, 0x80, 0x80],
+            PatchError::Varint(VarintError::Overflow),
+        ),
+        (&[0, 1, 0, 0], PatchError::RunOutOfBounds),
+        (&[0, 1, 0, 1, 2], PatchError::RunOutOfBounds),
+        (&[0, 1, 0xff, 3, 4, 1, 1], PatchError::RunOutOfBounds),
+        (&[0, 1, 0, 4, 1], PatchError::TruncatedRun),
+        (&[0, 1, 0, 5], PatchError::Varint(VarintError::Truncated)),
+        (&[0, 1, 0, 5, 3], PatchError::MoveOutOfBounds),
+        (&[0, 1, 0xfe, 3, 5, 2], PatchError::MoveOutOfBounds),
+        (&[0, 0, 0], PatchError::TrailingBytes),
+        (&[1, 0, 0], PatchError::Decompression),
     ] {
         let error = patch::apply(&mut [old.clone()], bytes).unwrap_err();
-        assert_eq!(error.to_string(), format!("patches: {why}"));
+        assert_eq!(error, why);
     }
-    // A frame that claims to be larger than any patch of a page.
+    // A zstd frame that expands to more than any page patch can be.
     // RFC 8878: a window of 2 MiB, and a block that is one byte repeated 128 Ki times.
     let block: u32 = (128 << 10) << 3 | 1 << 1 | 1;
     let bomb = [&[1, 0, 0x58][..], &block.to_le_bytes()[..3], &[0]].concat();
     let error = patch::apply(&mut [old], &bomb).unwrap_err();
-    assert_eq!(error.to_string(), "patches: cannot be decompressed");
+    assert_eq!(error, PatchError::Decompression);
 }

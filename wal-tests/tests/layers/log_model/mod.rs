@@ -1,6 +1,5 @@
-//! What the log should contain, and a session that drives a real log beside it.
+//! A reference model of the Raft log, and a session that runs the same operations on a real log.
 
-// Each test binary uses its own part of this; the numbers are small.
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
@@ -21,7 +20,7 @@ pub(crate) const IDENTITY: LogIdentity = LogIdentity {
     node: 7,
 };
 
-/// Segments so small that a short script fills many, and hardly any cache.
+/// Tiny segments and cache, so that a short script fills many segments and reads from disk.
 pub(crate) const SMALL: LogOptions = LogOptions {
     segment_bytes: 4096,
     batch_bytes_max: 2048,
@@ -42,9 +41,9 @@ pub(crate) fn vote(term: u64) -> Vote {
     }
 }
 
-/// An entry whose bytes follow from its place, so that a wrong one is noticed.
+/// Creates an entry whose payload is derived from its term and index, so that a mix-up is detected.
 pub(crate) fn entry(term: u64, index: u64, bytes: usize) -> Entry {
-    let byte = |place: usize| (place as u64 * 31 + index * 7 + term) as u8;
+    let byte = |position: usize| (position as u64 * 31 + index * 7 + term) as u8;
     let payload = Payload((0..bytes).map(byte).collect::<Vec<u8>>().into());
     Entry {
         log_id: log_id(term, index),
@@ -72,7 +71,7 @@ fn membership(term: u64, index: u64) -> Entry {
     }
 }
 
-/// One call on the log.
+/// One log operation.
 #[derive(Clone, Debug)]
 pub(crate) enum Op {
     Append(Entry),
@@ -82,7 +81,7 @@ pub(crate) enum Op {
     Committed(LogId),
 }
 
-/// The log as an observer sees it.
+/// The observable state of the log.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Model {
     pub(crate) entries: BTreeMap<u64, Entry>,
@@ -126,7 +125,7 @@ impl Model {
     }
 }
 
-/// A sequence of calls as Raft would make them, drawn from a seed.
+/// Generates a random sequence of operations that Raft could issue.
 pub(crate) fn script(random: &mut Random, length: usize, entry_bytes_max: usize) -> Vec<Op> {
     let mut model = Model::default();
     let mut term = 1;
@@ -164,7 +163,7 @@ pub(crate) fn script(random: &mut Random, length: usize, entry_bytes_max: usize)
                 Op::Committed(model.log_id(upto))
             }
             12 if random.below(4) == 0 => {
-                // A snapshot from the leader: the log restarts behind it.
+                // Install a snapshot from the leader: the log restarts after the snapshot.
                 term += 1;
                 let upto = log_id(term, next + 5);
                 ops.push(Op::Purge(upto));
@@ -179,7 +178,7 @@ pub(crate) fn script(random: &mut Random, length: usize, entry_bytes_max: usize)
     ops
 }
 
-/// `models[j]` = the log after the first `j` calls.
+/// Returns the model states. Element `j` is the state after the first `j` operations.
 pub(crate) fn models(ops: &[Op]) -> Vec<Model> {
     let mut models = vec![Model::default()];
     for op in ops {
@@ -192,13 +191,13 @@ pub(crate) fn models(ops: &[Op]) -> Vec<Model> {
 
 type Ack = OneshotReceiverOf<TypeConfig, Result<(), io::Error>>;
 
-/// A log, and how far its acknowledgements have come.
+/// An open log that tracks which operations have been acknowledged.
 pub(crate) struct Session {
     pub(crate) log: Log,
     runtime: Runtime,
-    /// Calls made.
+    /// Number of operations submitted.
     pub(crate) submitted: usize,
-    /// Calls that are acknowledged, and all before them.
+    /// Length of the acknowledged prefix of the submitted operations.
     pub(crate) acked: usize,
     waiting: Vec<(usize, Ack)>,
 }
@@ -224,7 +223,7 @@ impl Session {
         self.runtime.block_on(future)
     }
 
-    /// Makes a call; does not wait unless the call does.
+    /// Submits an operation. Blocks only if the underlying log method does.
     pub(crate) fn submit(&mut self, op: &Op) -> io::Result<()> {
         self.submitted += 1;
         let mut log = self.log.clone();
@@ -236,9 +235,13 @@ impl Session {
             }
             Op::Truncate(kept) => {
                 let end = |log: &Log| log.last().map_or(0, |last| last.index);
-                let (last, cut_off) = (end(&log), log.cut_off());
+                let (last, cut_off) = (end(&log), log.truncated_entries());
                 self.runtime.block_on(log.truncate_after(*kept))?;
-                assert_eq!(log.cut_off() - cut_off, last - end(&log), "entries cut off");
+                assert_eq!(
+                    log.truncated_entries() - cut_off,
+                    last - end(&log),
+                    "truncated entry count"
+                );
                 self.append(Vec::new())?;
             }
             Op::Purge(upto) => {
@@ -255,7 +258,7 @@ impl Session {
         Ok(())
     }
 
-    /// Appends entries; without entries, a barrier for what was submitted before.
+    /// Appends entries. An empty append acts as a barrier for earlier operations.
     pub(crate) fn append(&mut self, entries: Vec<Entry>) -> io::Result<()> {
         let (sender, receiver) = TypeConfig::oneshot();
         let mut log = self.log.clone();
@@ -265,7 +268,7 @@ impl Session {
         Ok(())
     }
 
-    /// Waits for every acknowledgement that is still due. The first refusal ends it.
+    /// Waits for all outstanding acknowledgements, stopping at the first error.
     pub(crate) fn wait(&mut self) -> io::Result<()> {
         for (submitted, ack) in std::mem::take(&mut self.waiting) {
             self.runtime.block_on(ack).map_err(io::Error::other)??;
@@ -274,13 +277,13 @@ impl Session {
         Ok(())
     }
 
-    /// Submits and waits.
+    /// Submits an operation and waits for its acknowledgement.
     pub(crate) fn perform(&mut self, op: &Op) -> io::Result<()> {
         self.submit(op)?;
         self.wait()
     }
 
-    /// What the log says it contains.
+    /// Reads the log's current state.
     pub(crate) fn observe(&self) -> Model {
         let mut log = self.log.clone();
         self.runtime.block_on(async {

@@ -1,6 +1,6 @@
-//! The pool of readers: queries only, several at a time, on what the writer has committed.
+//! The reader pool, which runs read-only queries concurrently on committed data.
 
-mod at_once;
+mod fast_path;
 mod slow;
 
 use std::sync::{Arc, mpsc};
@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use rusqlite::Connection;
 use sql::{
-    Answer, Extensions, Full, Interest, Limits, Parameter, Readers, ReadersOptions, Reply, Request,
-    Shape, Statement, Value,
+    CancelToken, Extensions, Limits, Parameter, QueueFull, Readers, ReadersOptions, Reply, Request,
+    RequestKind, Statement, StatementResult, Value,
 };
 
 const WRITE_IN_QUERY: &str = "attempt to change database via query operation";
 
-/// Counts without an end.
+/// A query that never finishes.
 const ENDLESS: &str =
     "WITH RECURSIVE c(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM c) SELECT count(*) FROM c";
 
@@ -56,18 +56,18 @@ impl Fixture {
         self.readers
             .submit(
                 request,
-                Interest::default(),
+                CancelToken::default(),
                 Box::new(move |reply| send.send(reply).unwrap()),
             )
             .unwrap();
         receive.recv().unwrap()
     }
 
-    fn one(&self, sql: &str) -> Answer {
+    fn one(&self, sql: &str) -> StatementResult {
         let reply = self.run(query(&[sql]));
         assert_eq!(reply.error, None);
         assert_eq!(reply.outcomes.len(), 1);
-        reply.outcomes[0].answer.clone()
+        reply.outcomes[0].result.clone()
     }
 
     fn classify(&self, request: &Request) -> bool {
@@ -75,9 +75,9 @@ impl Fixture {
         let done = Box::new(move |request: Request, is_read_only| {
             send.send((request, is_read_only)).unwrap();
         });
-        let interest = Interest::default();
+        let cancel_token = CancelToken::default();
         self.readers
-            .classify(request.clone(), interest, done)
+            .classify(request.clone(), cancel_token, done)
             .unwrap();
         let (returned, is_read_only) = receive.recv().unwrap();
         assert_eq!(returned, *request);
@@ -101,25 +101,25 @@ fn query(texts: &[&str]) -> Request {
             })
             .collect(),
         transaction: false,
-        shape: Shape::Query,
-        statement_time_max: None,
+        kind: RequestKind::Query,
+        statement_timeout: None,
         qualify_columns: false,
     }
 }
 
-fn single(answer: Answer) -> Value {
-    match answer {
-        Answer::Rows(rows) => rows.values[0][0].clone(),
+fn single(result: StatementResult) -> Value {
+    match result {
+        StatementResult::Rows(rows) => rows.values[0][0].clone(),
         other => panic!("{other:?}"),
     }
 }
 
-fn failed(message: &str) -> Answer {
-    Answer::Failed(message.to_owned())
+fn failed(message: &str) -> StatementResult {
+    StatementResult::Failed(message.to_owned())
 }
 
 #[test]
-fn a_query_sees_what_is_committed_and_follows_the_schema() {
+fn query_sees_commits_and_schema_changes() {
     let fixture = fixture(1, 10);
     assert_eq!(
         single(fixture.one("SELECT max(id) FROM t")),
@@ -133,8 +133,8 @@ fn a_query_sees_what_is_committed_and_follows_the_schema() {
         single(fixture.one("SELECT max(id) FROM t")),
         Value::Integer(2)
     );
-    let columns = |answer| match answer {
-        Answer::Rows(rows) => rows.columns,
+    let columns = |result| match result {
+        StatementResult::Rows(rows) => rows.columns,
         other => panic!("{other:?}"),
     };
     assert_eq!(columns(fixture.one("SELECT * FROM t")), ["id", "x"]);
@@ -146,7 +146,7 @@ fn a_query_sees_what_is_committed_and_follows_the_schema() {
 }
 
 #[test]
-fn every_kind_of_write_is_refused_as_one() {
+fn all_writes_are_rejected() {
     let fixture = fixture(1, 10);
     let writes = [
         "INSERT INTO t VALUES (5, 'x')",
@@ -170,13 +170,16 @@ fn every_kind_of_write_is_refused_as_one() {
     for sql in writes {
         assert_eq!(fixture.one(sql), failed(WRITE_IN_QUERY), "{sql}");
     }
-    let refused = [
+    let rejected = [
         "ATTACH ':memory:' AS a",
         "VACUUM INTO '/nowhere/x'",
         "CREATE TEMP TABLE s (x)",
     ];
-    for sql in refused {
-        assert!(matches!(fixture.one(sql), Answer::Failed(_)), "{sql}");
+    for sql in rejected {
+        assert!(
+            matches!(fixture.one(sql), StatementResult::Failed(_)),
+            "{sql}"
+        );
     }
     assert_eq!(
         fixture.one("SELECT load_extension('x')"),
@@ -191,7 +194,7 @@ fn every_kind_of_write_is_refused_as_one() {
 }
 
 #[test]
-fn whatever_only_reads_is_answered() {
+fn read_only_statements_return_rows() {
     let fixture = fixture(1, 10);
     let reads = [
         "SELECT 1, x FROM t",
@@ -209,7 +212,7 @@ fn whatever_only_reads_is_answered() {
     ];
     for sql in reads {
         assert!(
-            matches!(fixture.one(sql), Answer::Rows(_)),
+            matches!(fixture.one(sql), StatementResult::Rows(_)),
             "{sql}: {:?}",
             fixture.one(sql)
         );
@@ -217,13 +220,13 @@ fn whatever_only_reads_is_answered() {
 }
 
 #[test]
-fn without_a_transaction_queries_are_independent_and_with_one_they_stop() {
+fn only_transactional_request_stops_at_failure() {
     let fixture = fixture(1, 10);
     let texts = ["SELECT 1", "SELECT * FROM nope", "SELECT 2"];
     let reply = fixture.run(query(&texts));
     assert_eq!(reply.outcomes.len(), 3);
-    assert_eq!(reply.outcomes[1].answer, failed("no such table: nope"));
-    assert_eq!(single(reply.outcomes[2].answer.clone()), Value::Integer(2));
+    assert_eq!(reply.outcomes[1].result, failed("no such table: nope"));
+    assert_eq!(single(reply.outcomes[2].result.clone()), Value::Integer(2));
     let reply = fixture.run(Request {
         transaction: true,
         ..query(&texts)
@@ -241,19 +244,19 @@ fn without_a_transaction_queries_are_independent_and_with_one_they_stop() {
 }
 
 #[test]
-fn a_query_that_runs_too_long_is_ended() {
+fn query_times_out() {
     let fixture = fixture(1, 10);
     let time_max = Some(Duration::from_millis(20));
     let reply = fixture.run(Request {
-        statement_time_max: time_max,
+        statement_timeout: time_max,
         ..query(&[ENDLESS, "SELECT 1"])
     });
-    assert_eq!(reply.outcomes[0].answer, failed("query timeout"));
-    assert_eq!(single(reply.outcomes[1].answer.clone()), Value::Integer(1));
+    assert_eq!(reply.outcomes[0].result, failed("query timeout"));
+    assert_eq!(single(reply.outcomes[1].result.clone()), Value::Integer(1));
 }
 
 #[test]
-fn requests_are_told_apart_by_whether_they_only_read() {
+fn requests_are_classified_as_read_or_write() {
     let fixture = fixture(1, 10);
     let reads: [&[&str]; 7] = [
         &["SELECT 1"],
@@ -275,7 +278,8 @@ fn requests_are_told_apart_by_whether_they_only_read() {
         &["PRAGMA user_version=7"],
         &["BEGIN; DELETE FROM t; COMMIT"],
         &["VACUUM"],
-        // Whoever has these tables knows better.
+        // A statement that fails to compile counts as a write, because the leader may have the
+        // table.
         &["SELECT * FROM nope"],
         &["WITH c AS (SELECT 7) INSERT INTO nope SELECT * FROM c"],
         &["BEGIN; INSERT INTO nope VALUES (1); COMMIT"],
@@ -286,14 +290,14 @@ fn requests_are_told_apart_by_whether_they_only_read() {
 }
 
 #[test]
-fn a_full_queue_refuses_and_a_closing_pool_interrupts() {
+fn full_queue_rejects_and_close_interrupts() {
     let fixture = fixture(1, 2);
     let (send, receive) = mpsc::channel();
     let submit = |sql: &str| {
         let send = send.clone();
         let done = Box::new(move |reply: Reply| send.send(reply).unwrap());
-        let interest = Interest::default();
-        fixture.readers.submit(query(&[sql]), interest, done)
+        let cancel_token = CancelToken::default();
+        fixture.readers.submit(query(&[sql]), cancel_token, done)
     };
     submit("SELECT 1").unwrap();
     receive.recv().unwrap();
@@ -307,21 +311,21 @@ fn a_full_queue_refuses_and_a_closing_pool_interrupts() {
     );
     fixture.readers.close();
     drop(send);
-    // Those that were running when the pool was closed were interrupted, the others dropped.
+    // Closing the pool interrupts running queries and drops queued ones.
     for reply in receive {
-        assert_eq!(reply.outcomes[0].answer, failed("interrupted"));
+        assert_eq!(reply.outcomes[0].result, failed("interrupted"));
     }
-    let done = Box::new(|_| panic!("a closed pool takes nothing"));
+    let done = Box::new(|_| panic!("a closed pool must reject requests"));
     assert_eq!(
         fixture
             .readers
-            .submit(query(&["SELECT 1"]), Interest::default(), done),
-        Err(Full)
+            .submit(query(&["SELECT 1"]), CancelToken::default(), done),
+        Err(QueueFull)
     );
 }
 
 #[test]
-fn a_missing_database_is_an_error_until_it_exists() {
+fn missing_database_fails_until_created() {
     let directory = wal_tests::scratch::on_disk();
     let path = directory.path().join("db");
     let readers = Readers::open(ReadersOptions {
@@ -336,9 +340,9 @@ fn a_missing_database_is_an_error_until_it_exists() {
     let ask = || {
         let (send, receive) = mpsc::channel();
         let done = Box::new(move |reply| send.send(reply).unwrap());
-        let interest = Interest::default();
+        let cancel_token = CancelToken::default();
         readers
-            .submit(query(&["SELECT 1"]), interest, done)
+            .submit(query(&["SELECT 1"]), cancel_token, done)
             .unwrap();
         receive.recv().unwrap()
     };
@@ -349,17 +353,17 @@ fn a_missing_database_is_an_error_until_it_exists() {
             .unwrap()
             .contains("unable to open database file")
     );
-    assert!(!path.exists(), "a reader creates nothing");
+    assert!(!path.exists(), "a reader must not create the database");
     let connection = Connection::open(&path).unwrap();
     connection
         .execute_batch("PRAGMA journal_mode=WAL; CREATE TABLE t (x)")
         .unwrap();
-    assert_eq!(single(ask().outcomes[0].answer.clone()), Value::Integer(1));
+    assert_eq!(single(ask().outcomes[0].result.clone()), Value::Integer(1));
     readers.close();
 }
 
 #[test]
-fn many_threads_read_whole_transactions_while_one_writes() {
+fn concurrent_readers_see_whole_transactions() {
     let fixture = fixture(3, 1000);
     fixture
         .connection
@@ -379,20 +383,20 @@ fn many_threads_read_whole_transactions_while_one_writes() {
             transaction: true,
             ..query(&["SELECT n FROM a", "SELECT n FROM b"])
         };
-        let interest = Interest::default();
-        fixture.readers.submit(request, interest, done).unwrap();
+        let cancel_token = CancelToken::default();
+        fixture.readers.submit(request, cancel_token, done).unwrap();
     }
     drop(send);
     let mut count = 0;
     for reply in receive {
-        let [a, b] = [0, 1].map(|index| single(reply.outcomes[index].answer.clone()));
+        let [a, b] = [0, 1].map(|index| single(reply.outcomes[index].result.clone()));
         assert_eq!(a, b, "both statements of a transaction see one state");
         count += 1;
     }
     assert_eq!(count, 199);
 }
 
-/// Counts as far as it is told.
+/// Returns a query that counts up to `upto`.
 fn counting(upto: i64) -> Request {
     let mut request = query(&[
         "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ?) \

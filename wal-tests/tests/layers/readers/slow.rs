@@ -1,49 +1,49 @@
-//! Slow queries keep nobody out, and end when nobody waits for them.
+//! Slow queries must not starve other queries, and must stop when they are cancelled.
 
 use std::sync::mpsc;
 use std::time::Duration;
 
-use sql::{Full, Interest, Reply, Value};
+use sql::{CancelToken, QueueFull, Reply, Value};
 
 use super::{ENDLESS, Fixture, counting, failed, fixture, query, single};
 
-/// Waits until a thread has taken the query, which on a busy machine may be at any time.
-fn wait_begun(interest: &Interest) {
-    while !interest.has_begun() {
+/// Waits until a thread has started the query, which can take arbitrarily long on a busy machine.
+fn wait_started(cancel_token: &CancelToken) {
+    while !cancel_token.has_started() {
         std::thread::sleep(Duration::from_millis(1));
     }
 }
 
-/// Submits endless queries, one for each interest, whose replies nobody looks at.
-fn submit_endless(fixture: &Fixture, interests: &[Interest]) {
-    for interest in interests {
+/// Submits one endless request per token and ignores the replies.
+fn submit_endless(fixture: &Fixture, cancel_tokens: &[CancelToken]) {
+    for cancel_token in cancel_tokens {
         let done = Box::new(|_| ());
         fixture
             .readers
-            .submit(query(&[ENDLESS, ENDLESS]), interest.clone(), done)
+            .submit(query(&[ENDLESS, ENDLESS]), cancel_token.clone(), done)
             .unwrap();
     }
 }
 
 #[test]
-fn slow_queries_do_not_keep_others_out() {
+fn slow_queries_do_not_block_others() {
     let fixture = fixture(12, 100);
-    let interests: Vec<Interest> = (0..11).map(|_| Interest::default()).collect();
-    submit_endless(&fixture, &interests);
+    let cancel_tokens: Vec<CancelToken> = (0..11).map(|_| CancelToken::default()).collect();
+    submit_endless(&fixture, &cancel_tokens);
     for number in 0..20 {
         assert_eq!(
             single(fixture.one(&format!("SELECT {number}"))),
             Value::Integer(number)
         );
-        // Long enough for some of the slow ones to give way.
+        // Give some of the slow queries time to yield.
         std::thread::sleep(Duration::from_millis(100));
     }
 }
 
 #[test]
-fn endless_queries_leave_a_thread_to_short_ones_and_long_ones_wait_their_turn() {
+fn endless_queries_leave_a_thread_for_short_ones() {
     let fixture = fixture(4, 100);
-    let endless: Vec<Interest> = (0..12).map(|_| Interest::default()).collect();
+    let endless: Vec<CancelToken> = (0..12).map(|_| CancelToken::default()).collect();
     submit_endless(&fixture, &endless);
     for number in 0..5 {
         assert_eq!(
@@ -51,73 +51,75 @@ fn endless_queries_leave_a_thread_to_short_ones_and_long_ones_wait_their_turn() 
             Value::Integer(number)
         );
     }
-    // More than a moment is not to be had now.
+    // A long query now has to wait for a thread.
     let (send, receive) = mpsc::channel();
     let done = Box::new(move |reply: Reply| send.send(reply).unwrap());
     let long = counting(5_000_000);
     fixture
         .readers
-        .submit(long, Interest::default(), done)
+        .submit(long, CancelToken::default(), done)
         .unwrap();
     assert_eq!(single(fixture.one("SELECT 5")), Value::Integer(5));
-    for interest in &endless {
-        interest.lose();
+    for cancel_token in &endless {
+        cancel_token.cancel();
     }
     let reply = receive.recv().unwrap();
     assert_eq!(
-        single(reply.outcomes[0].answer.clone()),
+        single(reply.outcomes[0].result.clone()),
         Value::Integer(5_000_000)
     );
 }
 
 #[test]
-fn a_query_that_nobody_waits_for_is_ended_with_all_that_follows_it() {
+fn cancellation_stops_query_and_rest_of_request() {
     let fixture = fixture(1, 100);
     let (send, receive) = mpsc::channel();
-    let interest = Interest::default();
+    let cancel_token = CancelToken::default();
     let done = Box::new(move |reply: Reply| send.send(reply).unwrap());
     fixture
         .readers
-        .submit(query(&[ENDLESS, ENDLESS]), interest.clone(), done)
+        .submit(query(&[ENDLESS, ENDLESS]), cancel_token.clone(), done)
         .unwrap();
-    wait_begun(&interest);
+    wait_started(&cancel_token);
     assert!(
         receive.recv_timeout(Duration::from_millis(100)).is_err(),
-        "it is endless"
+        "the endless query returned"
     );
-    assert!(interest.lose());
+    assert!(cancel_token.cancel());
     let reply = receive.recv().unwrap();
     assert_eq!(reply.outcomes.len(), 1);
-    assert_eq!(reply.outcomes[0].answer, failed("interrupted"));
-    // The next one is not affected, also where the priority was lowered and the thread replaced.
+    assert_eq!(reply.outcomes[0].result, failed("interrupted"));
+    // The next query is unaffected, even if the thread was deprioritized and then replaced.
     assert_eq!(single(fixture.one("SELECT 1")), Value::Integer(1));
-    let interest = Interest::default();
-    submit_endless(&fixture, std::slice::from_ref(&interest));
-    wait_begun(&interest);
+    let cancel_token = CancelToken::default();
+    submit_endless(&fixture, std::slice::from_ref(&cancel_token));
+    wait_started(&cancel_token);
     std::thread::sleep(Duration::from_millis(1200));
-    assert!(interest.lose());
+    assert!(cancel_token.cancel());
     assert_eq!(single(fixture.one("SELECT 2")), Value::Integer(2));
 }
 
 #[test]
-fn what_was_given_up_while_it_waited_never_runs_and_makes_room() {
+fn cancelling_queued_query_frees_its_slot() {
     let fixture = fixture(1, 4);
-    let running = Interest::default();
+    let running = CancelToken::default();
     submit_endless(&fixture, std::slice::from_ref(&running));
-    wait_begun(&running);
-    let waiting: Vec<Interest> = (0..4).map(|_| Interest::default()).collect();
+    wait_started(&running);
+    let waiting: Vec<CancelToken> = (0..4).map(|_| CancelToken::default()).collect();
     submit_endless(&fixture, &waiting);
     let submit = || {
         let done = Box::new(|_| ());
-        let interest = Interest::default();
-        interest.lose();
-        fixture.readers.submit(query(&["SELECT 1"]), interest, done)
+        let cancel_token = CancelToken::default();
+        cancel_token.cancel();
+        fixture
+            .readers
+            .submit(query(&["SELECT 1"]), cancel_token, done)
     };
-    assert_eq!(submit(), Err(Full), "four are waiting");
-    waiting[2].lose();
-    assert_eq!(submit(), Ok(()), "one has made room");
-    for interest in waiting.iter().chain([&running]) {
-        interest.lose();
+    assert_eq!(submit(), Err(QueueFull), "the queue must be full");
+    waiting[2].cancel();
+    assert_eq!(submit(), Ok(()), "cancellation must free a queue slot");
+    for cancel_token in waiting.iter().chain([&running]) {
+        cancel_token.cancel();
     }
     assert_eq!(single(fixture.one("SELECT 1")), Value::Integer(1));
 }

@@ -1,4 +1,4 @@
-//! The rules of the repository that neither compiler nor linter knows. Each finding begins with the
+//! Repository rules that neither the compiler nor Clippy enforces. Each finding starts with the
 //! name of its rule.
 
 mod rules;
@@ -12,32 +12,32 @@ use std::sync::LazyLock;
 use source::Source;
 
 #[test]
-fn layers_only_use_what_is_below_them() {
+fn layers_use_only_lower_layers() {
     assert_none(each(rules::layers));
 }
 
 #[test]
-fn modules_in_circles_are_few() {
-    assert_none(rules::circles(sources()));
+fn dependency_cycles_are_small() {
+    assert_none(rules::cycles(sources()));
 }
 
 #[test]
-fn layer_wal_touches_no_file_no_socket_and_no_clock() {
+fn wal_crate_does_no_io() {
     assert_none(each(rules::wal_is_pure));
 }
 
 #[test]
-fn files_functions_and_lines_are_short_and_ascii() {
+fn sources_are_ascii_and_within_size_limits() {
     assert_none(each(rules::sizes));
 }
 
 #[test]
-fn nothing_unfinished_unsafe_or_talkative_is_in_the_sources() {
-    assert_none(each(rules::words));
+fn sources_have_no_forbidden_constructs() {
+    assert_none(each(rules::forbidden_constructs));
 }
 
 #[test]
-fn nobody_holds_a_watch_while_looking_at_another() {
+fn watch_borrows_are_not_held() {
     assert_none(each(rules::watches));
 }
 
@@ -48,7 +48,7 @@ fn every_source_file_is_a_module() {
         sources
             .iter()
             .any(|source| source.path == "src/wal/page.rs"),
-        "found the sources"
+        "source files not found"
     );
     assert_none(rules::reachable(sources));
 }
@@ -61,13 +61,13 @@ fn every_document_has_one_title() {
 }
 
 #[test]
-fn golden_bytes_are_those_their_readme_vouches_for() {
+fn golden_files_match_readme_checksums() {
     let files = files_with("");
     let golden: Vec<_> = files
         .iter()
         .filter(|file| file.starts_with("wal-tests/golden/") && !file.ends_with(".md"))
         .collect();
-    assert!(!golden.is_empty(), "found the golden files");
+    assert!(!golden.is_empty(), "golden files not found");
     assert_none(golden.into_iter().flat_map(|file| {
         let folder = file.rsplit_once('/').unwrap().0;
         let readme = fs::read_to_string(root().join(folder).join("README.md")).unwrap_or_default();
@@ -76,11 +76,25 @@ fn golden_bytes_are_those_their_readme_vouches_for() {
 }
 
 #[test]
-fn every_dependency_has_its_reason_above_it() {
+fn every_dependency_has_a_comment() {
     let manifests = files_with("Cargo.toml");
-    assert!(manifests.len() >= 4, "found the manifests");
-    let check = |path: &String| rules::dependencies_have_reasons(path, &text(path));
+    assert!(manifests.len() >= 4, "manifests not found");
+    let check = |path: &String| rules::dependencies_have_comments(path, &text(path));
     assert_none(manifests.iter().flat_map(check));
+}
+
+/// Fails when a dependency was added or updated without running `tools/packaging/licences/update`.
+#[test]
+fn licence_list_names_every_linked_crate() {
+    let arguments = "tree --locked --edges normal,no-proc-macro --prefix none --format {p}";
+    let tree = check::programs::cargo(&arguments.split(' ').collect::<Vec<_>>()).output();
+    let tree = String::from_utf8(tree.unwrap().stdout).unwrap();
+    assert!(tree.contains("openraft v"), "cargo tree failed");
+    let list = text("src/http/console/assets/licences.txt");
+    // Crates with a path belong to this repository.
+    let external = tree.lines().filter(|line| !line.contains(" (/"));
+    let crates = external.map(|line| line.trim_end_matches(" (*)").replace(" v", " "));
+    assert_none(crates.filter(|name| !list.lines().any(|line| line == name)));
 }
 
 fn assert_none(findings: impl IntoIterator<Item = String>) {
@@ -111,8 +125,8 @@ fn root() -> PathBuf {
         .to_owned()
 }
 
-/// The files of the repository whose names end like this, sorted, with paths from its root.
-/// Without what is built and what is hidden.
+/// Returns the sorted, root-relative paths of all files whose names end with `end`. Skips `target`
+/// and hidden directories.
 fn files_with(end: &str) -> Vec<String> {
     let mut files = Vec::new();
     let mut folders = vec![root()];

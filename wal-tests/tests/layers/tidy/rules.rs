@@ -1,4 +1,4 @@
-//! The rules, each a function from text to findings.
+//! The tidy rules. Each is a function from source text to a list of findings.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use super::source::Source;
 const NODE_LAYERS: [&str; 5] = ["api", "store", "peers", "cluster", "service"];
 
 /// The largest allowed number of modules in a dependency cycle.
-const CIRCLE_MAX: usize = 4;
+const CYCLE_MODULES_MAX: usize = 4;
 
 const FILES_WITH_UNSAFE: [&str; 3] = ["src/pages/ffi.rs", "src/pages/vfs.rs", "src/sql/raw.rs"];
 
@@ -40,45 +40,47 @@ pub(crate) fn layers(source: &Source) -> Vec<String> {
     findings.into_iter().collect()
 }
 
-/// Modules that use each other in a circle have to be understood together.
-pub(crate) fn circles(sources: &[Source]) -> Vec<String> {
+/// Reports dependency cycles of more than `CYCLE_MODULES_MAX` modules. The modules in a cycle can
+/// only be understood together.
+pub(crate) fn cycles(sources: &[Source]) -> Vec<String> {
     let modules: BTreeSet<Vec<String>> = sources.iter().filter_map(Source::module).collect();
     let mut uses: BTreeMap<Vec<String>, BTreeSet<Vec<String>>> = BTreeMap::new();
     for source in sources {
         let Some(module) = source.module() else {
             continue;
         };
-        // A lone name is a variable or a field.
+        // A single-segment path is a variable or a field.
         let paths = source.paths_without_tests().into_iter();
         for (_, path) in paths.filter(|(_, path)| path.len() > 1) {
             let path = source.resolve(&path);
-            // The nearest module that the path leads through.
+            // Find the innermost module that is a prefix of the path.
             let used = (1..=path.len())
                 .rev()
                 .find_map(|length| modules.get(&path[..length]));
-            let used = used.filter(|used| **used != module && !is_around(used, &module));
+            let used =
+                used.filter(|used| **used != module && !is_ancestor_or_descendant(used, &module));
             uses.entry(module.clone())
                 .or_default()
                 .extend(used.cloned());
         }
     }
-    let circles = circles_of(&uses).into_iter();
-    let too_large = circles.filter(|circle| circle.len() > CIRCLE_MAX);
+    let cycles = cycles_of(&uses).into_iter();
+    let too_large = cycles.filter(|cycle| cycle.len() > CYCLE_MODULES_MAX);
     too_large
-        .map(|circle| {
-            let names = circle.iter().map(|module| module.join("::"));
-            format!("circle: {}", names.collect::<Vec<_>>().join(", "))
+        .map(|cycle| {
+            let names = cycle.iter().map(|module| module.join("::"));
+            format!("dependency cycle: {}", names.collect::<Vec<_>>().join(", "))
         })
         .collect()
 }
 
-/// A module may use what is declared in those around it, and they what is in it.
-fn is_around(one: &[String], other: &[String]) -> bool {
+/// Dependencies between a module and its ancestors or descendants do not count towards cycles.
+fn is_ancestor_or_descendant(one: &[String], other: &[String]) -> bool {
     one.starts_with(other) || other.starts_with(one)
 }
 
-/// Sets of modules that reach each other.
-fn circles_of(uses: &BTreeMap<Vec<String>, BTreeSet<Vec<String>>>) -> Vec<BTreeSet<Vec<String>>> {
+/// Returns the strongly connected components that contain a cycle.
+fn cycles_of(uses: &BTreeMap<Vec<String>, BTreeSet<Vec<String>>>) -> Vec<BTreeSet<Vec<String>>> {
     let reached = |from: &Vec<String>| {
         let (mut reached, mut open) = (BTreeSet::new(), vec![from.clone()]);
         while let Some(module) = open.pop() {
@@ -96,12 +98,12 @@ fn circles_of(uses: &BTreeMap<Vec<String>, BTreeSet<Vec<String>>>) -> Vec<BTreeS
         .collect();
     let reaches =
         |from: &Vec<String>, to: &Vec<String>| reach.get(from).is_some_and(|all| all.contains(to));
-    let mut circles = BTreeSet::new();
+    let mut cycles = BTreeSet::new();
     for module in uses.keys().filter(|module| reaches(module, module)) {
         let others = reach[module].iter().filter(|other| reaches(other, module));
-        circles.insert(others.cloned().collect());
+        cycles.insert(others.cloned().collect());
     }
-    circles.into_iter().collect()
+    cycles.into_iter().collect()
 }
 
 pub(crate) fn wal_is_pure(source: &Source) -> Vec<String> {
@@ -114,7 +116,7 @@ pub(crate) fn wal_is_pure(source: &Source) -> Vec<String> {
     });
     let path = &source.path;
     paths
-        .map(|(line, found)| format!("wal is pure: {path}:{line}: {}", found.join("::")))
+        .map(|(line, found)| format!("I/O in wal crate: {path}:{line}: {}", found.join("::")))
         .collect()
 }
 
@@ -134,7 +136,7 @@ pub(crate) fn sizes(source: &Source) -> Vec<String> {
     }
     for (number, line) in (1..).zip(source.raw.lines()) {
         if !line.is_ascii() {
-            findings.push(format!("ascii: {path}:{number}"));
+            findings.push(format!("non-ASCII text: {path}:{number}"));
         }
         if path.starts_with("src/") && line.chars().count() > LINE_COLUMNS_MAX {
             findings.push(format!("line length: {path}:{number}"));
@@ -143,27 +145,34 @@ pub(crate) fn sizes(source: &Source) -> Vec<String> {
     findings
 }
 
-pub(crate) fn words(source: &Source) -> Vec<String> {
+pub(crate) fn forbidden_constructs(source: &Source) -> Vec<String> {
     let Some(layer) = source.layer() else {
         return Vec::new();
     };
     let path = &source.path;
     let mut findings = Vec::new();
     for (number, line) in (1..).zip(source.raw.lines()) {
-        // Spelled in halves so that a plain search of the repository finds none here.
+        // The markers are split so that searching the repository for them does not match this file.
         for word in [concat!("TO", "DO"), concat!("FIX", "ME")] {
             if line.contains(word) {
-                findings.push(format!("words: {path}:{number}: {word}"));
+                findings.push(format!("forbidden marker: {path}:{number}: {word}"));
             }
         }
     }
-    let speaks = layer == "cli" || layer == "main" || path.ends_with("/build.rs");
-    let silent = ["print", "println", "eprint", "eprintln"];
-    let never = ["dbg", "todo", "unimplemented"];
-    for name in silent.iter().filter(|_| !speaks).chain(&never) {
+    let may_print = layer == "cli" || layer == "main" || path.ends_with("/build.rs");
+    let print_macros = ["print", "println", "eprint", "eprintln"];
+    let banned_macros = ["dbg", "todo", "unimplemented"];
+    for name in print_macros
+        .iter()
+        .filter(|_| !may_print)
+        .chain(&banned_macros)
+    {
         for offset in source.words(name) {
             if source.code[offset + name.len()..].starts_with('!') {
-                findings.push(format!("words: {path}:{}: {name}!", source.line_at(offset)));
+                findings.push(format!(
+                    "forbidden macro: {path}:{}: {name}!",
+                    source.line_at(offset)
+                ));
             }
         }
     }
@@ -179,10 +188,11 @@ pub(crate) fn words(source: &Source) -> Vec<String> {
     findings
 }
 
-/// Who keeps a look at a watch holds up whoever writes to it, and everybody after him. Two who look
-/// at two watches in different orders then wait for each other for ever. So a look at a watch of
-/// the node's own lasts for one expression; only Raft's metrics, which are `borrow_watched`, may be
-/// looked at for longer.
+/// Reports `watch` borrows that are bound to a variable.
+///
+/// A borrow holds a read lock, which blocks the sender and then all later readers. Two tasks that
+/// borrow two channels in opposite order can therefore deadlock. A borrow of one of the node's own
+/// channels must last for one expression only. Raft's metrics (`borrow_watched`) are exempt.
 pub(crate) fn watches(source: &Source) -> Vec<String> {
     let lines = (1..).zip(source.code.lines());
     let kept = lines.filter(|(_, line)| {
@@ -194,11 +204,12 @@ pub(crate) fn watches(source: &Source) -> Vec<String> {
     let path = &source.path;
     let findings = kept.filter(|_| in_node);
     findings
-        .map(|(number, line)| format!("watches: {path}:{number}: {}", line.trim()))
+        .map(|(number, line)| format!("held watch borrow: {path}:{number}: {}", line.trim()))
         .collect()
 }
 
-/// Files under `src` that no `mod` reaches are compiled by nobody and tested by nobody.
+/// Reports files under `src` that no `mod` declaration reaches, and that are therefore never
+/// compiled.
 pub(crate) fn reachable(sources: &[Source]) -> Vec<String> {
     let by_path: BTreeMap<&str, &Source> = sources
         .iter()
@@ -236,7 +247,7 @@ pub(crate) fn reachable(sources: &[Source]) -> Vec<String> {
     let lost = by_path
         .keys()
         .filter(|path| path.starts_with("src/") && !reached.contains(**path));
-    lost.map(|path| format!("reachable: {path}: no module declares it"))
+    lost.map(|path| format!("undeclared file: {path}: no module declares it"))
         .collect()
 }
 
@@ -253,30 +264,32 @@ pub(crate) fn one_title(path: &str, text: &str) -> Vec<String> {
     if titles == 1 {
         Vec::new()
     } else {
-        vec![format!("one title: {path}: {titles} titles")]
+        vec![format!(
+            "document title: {path}: expected 1 title, found {titles}"
+        )]
     }
 }
 
-/// The README of a golden folder names each file beside the CRC-32 of its bytes.
+/// Checks that the README of a golden directory lists the file with its CRC-32.
 pub(crate) fn golden(readme: &str, file: &str, bytes: &[u8]) -> Vec<String> {
     let name = file.rsplit('/').next().unwrap_or(file);
     let checksum = format!("`{:08x}`", crc32fast::hash(bytes));
     let quoted = format!("`{name}`");
     let Some(line) = readme.lines().find(|line| line.contains(&quoted)) else {
         return vec![format!(
-            "golden: {file}: not in the README of its folder ({checksum})"
+            "golden: {file}: not listed in the README of its directory ({checksum})"
         )];
     };
     if line.contains(&checksum) {
         Vec::new()
     } else {
         vec![format!(
-            "golden: {file}: its bytes have {checksum}, README says {line:?}"
+            "golden: {file}: the checksum is {checksum}, but the README says {line:?}"
         )]
     }
 }
 
-pub(crate) fn dependencies_have_reasons(path: &str, manifest: &str) -> Vec<String> {
+pub(crate) fn dependencies_have_comments(path: &str, manifest: &str) -> Vec<String> {
     let mut findings = Vec::new();
     let mut in_dependencies = false;
     let mut previous = "";
@@ -289,7 +302,7 @@ pub(crate) fn dependencies_have_reasons(path: &str, manifest: &str) -> Vec<Strin
             let names_one = line.starts_with(|c: char| c.is_ascii_alphabetic());
             if names_one && !previous.starts_with('#') {
                 let name = line.split(['.', '=', ' ']).next().unwrap_or_default();
-                findings.push(format!("dependency without a reason: {path}: {name}"));
+                findings.push(format!("dependency without a comment: {path}: {name}"));
             }
         }
         previous = line;

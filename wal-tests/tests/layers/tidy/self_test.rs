@@ -1,4 +1,4 @@
-//! The checker checked: each rule finds what was planted, and leaves alone what only looks like it.
+//! Self-tests of the tidy rules: each rule must detect a violation and ignore similar valid code.
 
 use super::rules;
 use super::source::Source;
@@ -7,15 +7,15 @@ fn at(path: &str, raw: &str) -> Source {
     Source::new(path, raw)
 }
 
-/// The rule finds exactly one thing in the bad text, and nothing in the good one.
-fn tells(rule: fn(&Source) -> Vec<String>, path: &str, bad: &str, good: &str) {
+/// Asserts that `rule` reports exactly one finding for `bad` and none for `good`.
+fn assert_detects(rule: fn(&Source) -> Vec<String>, path: &str, bad: &str, good: &str) {
     let found = rule(&at(path, bad));
     assert_eq!(found.len(), 1, "{bad:?}: {found:?}");
     assert_eq!(rule(&at(path, good)), Vec::<String>::new(), "{good:?}");
 }
 
 #[test]
-fn an_import_against_the_layers_is_found_in_every_form() {
+fn detects_layer_violation_in_every_import_form() {
     let good = "use crate::api::Level; use super::gate::Gate;\n// use crate::peers::Lane;\n\
                 const S: &str = \"crate::cluster\";";
     let forms = [
@@ -27,7 +27,7 @@ fn an_import_against_the_layers_is_found_in_every_form() {
         "impl From<crate::peers::Error> for E {}",
     ];
     for bad in forms {
-        tells(rules::layers, "src/node/store/write.rs", bad, good);
+        assert_detects(rules::layers, "src/node/store/write.rs", bad, good);
     }
     assert_eq!(
         rules::layers(&at("src/node/attic/mod.rs", "")),
@@ -36,7 +36,7 @@ fn an_import_against_the_layers_is_found_in_every_form() {
 }
 
 #[test]
-fn a_circle_of_many_modules_is_found() {
+fn detects_large_dependency_cycle() {
     let ring = |count: usize| -> Vec<Source> {
         let module = |number: usize| {
             let next = (number + 1) % count;
@@ -47,16 +47,16 @@ fn a_circle_of_many_modules_is_found() {
         };
         (0..count).map(module).collect()
     };
-    assert_eq!(rules::circles(&ring(4)), [""; 0]);
+    assert_eq!(rules::cycles(&ring(4)), [""; 0]);
     assert_eq!(
-        rules::circles(&ring(5)),
-        ["circle: node::m0, node::m1, node::m2, node::m3, node::m4"]
+        rules::cycles(&ring(5)),
+        ["dependency cycle: node::m0, node::m1, node::m2, node::m3, node::m4"]
     );
 }
 
 #[test]
-fn a_watch_that_is_held_is_found() {
-    tells(
+fn detects_held_watch_borrow() {
+    assert_detects(
         rules::watches,
         "src/node/service/write.rs",
         "let seen = self.watch.borrow();",
@@ -65,31 +65,31 @@ fn a_watch_that_is_held_is_found() {
 }
 
 #[test]
-fn a_clock_or_a_file_in_wal_is_found() {
+fn detects_io_in_wal_crate() {
     let good = "use std::fmt; // std::time\nlet time = page.time;";
     for bad in [
         "use std::fs;",
         "use std::{fmt, time::Instant};",
         "std::net::lookup()",
     ] {
-        tells(rules::wal_is_pure, "src/wal/page.rs", bad, good);
+        assert_detects(rules::wal_is_pure, "src/wal/page.rs", bad, good);
     }
 }
 
 #[test]
-fn what_is_too_long_or_not_ascii_is_found() {
+fn detects_size_and_ascii_violations() {
     let function =
         |lines: usize| format!("fn f(a: [u8; 4]) {{\n{}}}\n", "    a();\n".repeat(lines));
     let with_comments = function(70).replacen("    a();", "    a(); // }\n\n    // more\n", 1);
-    tells(rules::sizes, "src/a.rs", &function(71), &with_comments);
-    tells(
+    assert_detects(rules::sizes, "src/a.rs", &function(71), &with_comments);
+    assert_detects(
         rules::sizes,
         "src/a.rs",
         &"\n".repeat(601),
         &"\n".repeat(600),
     );
-    tells(rules::sizes, "src/a.rs", &"x".repeat(101), &"x".repeat(100));
-    tells(
+    assert_detects(rules::sizes, "src/a.rs", &"x".repeat(101), &"x".repeat(100));
+    assert_detects(
         rules::sizes,
         "wal-tests/a.rs",
         "// caf\u{e9}",
@@ -98,7 +98,7 @@ fn what_is_too_long_or_not_ascii_is_found() {
 }
 
 #[test]
-fn forbidden_words_are_found_where_they_are_code() {
+fn detects_forbidden_constructs() {
     let good = "fn f() { g().unwrap_or(1); print(2); } // println! and .unwrap() and unsafe";
     let unfinished = concat!("// TO", "DO: later");
     for bad in [
@@ -109,31 +109,36 @@ fn forbidden_words_are_found_where_they_are_code() {
         "unsafe { g() }",
         unfinished,
     ] {
-        tells(rules::words, "src/node/mod.rs", bad, good);
+        assert_detects(rules::forbidden_constructs, "src/node/mod.rs", bad, good);
     }
-    tells(rules::words, "src/cli/mod.rs", "dbg!(1)", "println!(1)");
-    tells(
-        rules::words,
+    assert_detects(
+        rules::forbidden_constructs,
+        "src/cli/mod.rs",
+        "dbg!(1)",
+        "println!(1)",
+    );
+    assert_detects(
+        rules::forbidden_constructs,
         "src/pages/vfs.rs",
         "x.unwrap()",
         "unsafe { g() }",
     );
     let apart = "#[cfg(test)]\nmod tests;\n";
-    tells(
-        rules::words,
+    assert_detects(
+        rules::forbidden_constructs,
         "src/a.rs",
         &format!("{apart} fn h() {{ g().unwrap() }}"),
         apart,
     );
-    tells(
-        rules::words,
+    assert_detects(
+        rules::forbidden_constructs,
         "src/a/tests.rs",
         "dbg!(1)",
         "fn f() { g().unwrap() }",
     );
     let tested = "#[cfg(test)]\nmod tests {\n fn f() { if a { g().unwrap() } }\n}\n";
-    tells(
-        rules::words,
+    assert_detects(
+        rules::forbidden_constructs,
         "src/a.rs",
         &format!("{tested} fn h() {{ g().unwrap() }}"),
         tested,
@@ -141,7 +146,7 @@ fn forbidden_words_are_found_where_they_are_code() {
 }
 
 #[test]
-fn a_file_that_no_module_declares_is_found() {
+fn detects_undeclared_file() {
     let sources = [
         at("src/lib.rs", "pub use wal;\n// mod lost;"),
         at("src/main.rs", "mod cli;"),
@@ -153,11 +158,14 @@ fn a_file_that_no_module_declares_is_found() {
         at("wal-tests/src/other.rs", ""),
     ];
     let found = rules::reachable(&sources);
-    assert_eq!(found, ["reachable: src/wal/lost.rs: no module declares it"]);
+    assert_eq!(
+        found,
+        ["undeclared file: src/wal/lost.rs: no module declares it"]
+    );
 }
 
 #[test]
-fn a_document_without_exactly_one_title_is_found() {
+fn detects_missing_or_duplicate_title() {
     let good = "# Title\n\n```sh\n# comment\n```\n## Section\n";
     assert!(rules::one_title("a.md", good).is_empty());
     assert_eq!(rules::one_title("a.md", "no title").len(), 1);
@@ -165,7 +173,7 @@ fn a_document_without_exactly_one_title_is_found() {
 }
 
 #[test]
-fn golden_bytes_that_changed_or_were_never_described_are_found() {
+fn detects_changed_or_unlisted_golden_file() {
     let readme = "| `a.hex` | `352441c2` | three letters |";
     assert!(rules::golden(readme, "v1/a.hex", b"abc").is_empty());
     assert_eq!(rules::golden(readme, "v1/a.hex", b"abd").len(), 1);
@@ -173,16 +181,16 @@ fn golden_bytes_that_changed_or_were_never_described_are_found() {
 }
 
 #[test]
-fn a_dependency_without_a_reason_is_found() {
+fn detects_dependency_without_comment() {
     let good = "[dependencies]\n# Why.\nserde = \"1\"\n[lints]\nworkspace = true\n";
-    assert!(rules::dependencies_have_reasons("Cargo.toml", good).is_empty());
+    assert!(rules::dependencies_have_comments("Cargo.toml", good).is_empty());
     let bad = "[dev-dependencies]\n# Why.\nserde.workspace = true\nbytes = \"1\"\n";
-    let found = rules::dependencies_have_reasons("Cargo.toml", bad);
-    assert_eq!(found, ["dependency without a reason: Cargo.toml: bytes"]);
+    let found = rules::dependencies_have_comments("Cargo.toml", bad);
+    assert_eq!(found, ["dependency without a comment: Cargo.toml: bytes"]);
 }
 
 #[test]
-fn comments_and_literals_are_not_code_and_keep_their_lines() {
+fn blanking_comments_and_literals_preserves_lines() {
     let raw = "a /* x /* y */ z */ \"q\\\"// r\" r#\"s\"\n\"# 'u' '\\'' 'life b\"v\" // w\nend";
     let source = at("src/a.rs", raw);
     assert_eq!(source.code.len(), raw.len());

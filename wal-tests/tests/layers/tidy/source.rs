@@ -1,13 +1,14 @@
-//! Rust sources as text: what is code, which paths it names, where functions and tests lie.
+//! A lightweight text-based scanner for Rust sources. It finds code, paths, functions and test
+//! modules.
 
 use std::collections::BTreeSet;
 
 /// One Rust file.
 pub(crate) struct Source {
-    /// From the root of the repository, with `/`.
+    /// Path relative to the repository root, separated by `/`.
     pub(crate) path: String,
     pub(crate) raw: String,
-    /// The same length and lines, with comments and the insides of literals blanked.
+    /// `raw` with comments and literals replaced by spaces. Offsets and line numbers are unchanged.
     pub(crate) code: String,
     /// The offsets at which lines end.
     line_ends: Vec<usize>,
@@ -59,12 +60,12 @@ impl Source {
         [&around, rest].concat()
     }
 
-    /// Every path in the code, `use` trees expanded: the line and the segments.
+    /// Returns the line number and segments of every path in the code, with `use` trees expanded.
     pub(crate) fn paths(&self) -> Vec<(usize, Vec<String>)> {
         self.paths_in(&self.code)
     }
 
-    /// The same, without those of tests.
+    /// Like [`Self::paths`], but skips test modules.
     pub(crate) fn paths_without_tests(&self) -> Vec<(usize, Vec<String>)> {
         self.paths_in(&self.code_without_tests())
     }
@@ -86,16 +87,16 @@ impl Source {
         paths
     }
 
-    /// Whole-word occurrences of a name in the code: their offsets.
+    /// Returns the offsets of all whole-word occurrences of `word` in the code.
     pub(crate) fn words(&self, word: &str) -> Vec<usize> {
         let matches = self.code.match_indices(word).filter(|(at, _)| {
-            !self.code[..*at].ends_with(is_part)
-                && !self.code[at + word.len()..].starts_with(is_part)
+            !self.code[..*at].ends_with(is_identifier_char)
+                && !self.code[at + word.len()..].starts_with(is_identifier_char)
         });
         matches.map(|(offset, _)| offset).collect()
     }
 
-    /// Each function with a body: line of `fn`, name, lines of code between its braces.
+    /// Returns the line number, name and number of code lines of each function that has a body.
     pub(crate) fn functions(&self) -> Vec<(usize, String, usize)> {
         let mut functions = Vec::new();
         for offset in self.words("fn") {
@@ -117,8 +118,8 @@ impl Source {
         functions
     }
 
-    /// The code without modules that are only compiled for tests; offsets stay the same.
-    /// A file `tests.rs` is such a module as a whole.
+    /// Returns the code with `#[cfg(test)]` modules blanked and offsets unchanged. A file named
+    /// `tests.rs` is entirely test code and yields an empty string.
     pub(crate) fn code_without_tests(&self) -> String {
         if self.path.ends_with("/tests.rs") {
             return String::new();
@@ -141,7 +142,7 @@ impl Source {
         code
     }
 
-    /// The modules that this file declares in files of their own.
+    /// Returns the modules declared as `mod name;`.
     pub(crate) fn modules(&self) -> BTreeSet<String> {
         let tokens = tokens(&self.code);
         let declared = tokens
@@ -151,8 +152,8 @@ impl Source {
     }
 }
 
-/// What stands between the next `{` and its `}`, if no `;` comes first (outside of brackets, so
-/// that `[u8; 4]` in a signature does not count).
+/// Returns the text between the next `{` and its matching `}`, or `None` if a `;` comes first. A
+/// `;` inside brackets, as in `[u8; 4]`, does not count.
 fn body_after(code: &str) -> Option<&str> {
     let mut brackets = 0_i32;
     let mut open = None;
@@ -180,14 +181,13 @@ fn body_after(code: &str) -> Option<&str> {
     None
 }
 
-/// As many bytes and lines, and nothing in them.
+/// Replaces every byte except newlines with a space.
 fn spaces(text: &str) -> String {
     let lines = text.split('\n').map(|line| " ".repeat(line.len()));
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// Whether it can be in a name.
-fn is_part(character: char) -> bool {
+fn is_identifier_char(character: char) -> bool {
     character.is_alphanumeric() || character == '_'
 }
 
@@ -195,14 +195,14 @@ fn is_name(token: &str) -> bool {
     token.starts_with(|c: char| c.is_alphabetic() || c == '_')
 }
 
-/// Names, `::`, and single other characters, each with its offset.
+/// Splits code into identifiers, `::` and single characters, each with its offset.
 fn tokens(code: &str) -> Vec<(usize, &str)> {
     let mut tokens = Vec::new();
     let mut at = 0;
     while let Some(first) = code[at..].chars().next() {
         let rest = &code[at..];
-        let length = if is_part(first) {
-            rest.find(|c| !is_part(c)).unwrap_or(rest.len())
+        let length = if is_identifier_char(first) {
+            rest.find(|c| !is_identifier_char(c)).unwrap_or(rest.len())
         } else if rest.starts_with("::") {
             2
         } else {
@@ -216,7 +216,7 @@ fn tokens(code: &str) -> Vec<(usize, &str)> {
     tokens
 }
 
-/// Expands the path or `use` tree that begins at `at`; returns where it ends.
+/// Expands the path or `use` tree at token `at` into `found`. Returns the index of the next token.
 fn expand(
     tokens: &[(usize, &str)],
     mut at: usize,
@@ -250,12 +250,12 @@ fn expand(
     at
 }
 
-/// Comments and the insides of string and character literals become spaces.
+/// Replaces comments, string literals and character literals with spaces.
 fn blank(raw: &str) -> String {
     let mut code = String::with_capacity(raw.len());
     let mut at = 0;
     while at < raw.len() {
-        // Up to where something hidden may begin.
+        // Copy up to the next byte that may start a comment or a literal.
         let plain = raw[at..]
             .bytes()
             .position(|it| matches!(it, b'/' | b'"' | b'\'' | b'b' | b'c' | b'r'));
@@ -263,7 +263,7 @@ fn blank(raw: &str) -> String {
         code.push_str(&raw[at..at + plain]);
         at += plain;
         let rest = &raw[at..];
-        let in_name = code.ends_with(is_part);
+        let in_name = code.ends_with(is_identifier_char);
         let hidden = if rest.starts_with("//") {
             rest.find('\n').unwrap_or(rest.len())
         } else if rest.starts_with("/*") {
@@ -325,7 +325,7 @@ fn quoted(rest: &str, quote: char) -> usize {
     rest.len()
 }
 
-/// A character literal, or 0 for a lifetime.
+/// Returns the length of the character literal at the start of `rest`, or 0 for a lifetime.
 fn character(rest: &str) -> usize {
     let mut characters = rest.chars().skip(1);
     match (characters.next(), characters.next()) {
@@ -334,7 +334,7 @@ fn character(rest: &str) -> usize {
     }
 }
 
-/// `r"..."`, `br#"..."#` and the like, or 0.
+/// Returns the length of the raw string (`r"..."`, `br#"..."#`) at the start of `rest`, or 0.
 fn raw_string(rest: &str) -> usize {
     let inside = rest.trim_start_matches(['b', 'c']);
     let Some(inside) = inside.strip_prefix('r') else {

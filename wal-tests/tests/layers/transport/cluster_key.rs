@@ -1,4 +1,4 @@
-//! The cluster key: its text, its file, and what does not show it.
+//! The cluster key: text format, key file, and redaction in errors and debug output.
 
 use std::os::unix::fs::PermissionsExt;
 
@@ -6,7 +6,7 @@ use transport::{ClusterKey, Security, TransportError};
 use wal_tests::scratch;
 
 #[test]
-fn the_text_of_a_key_round_trips_and_every_change_of_a_character_is_refused() {
+fn key_text_round_trips_and_rejects_changes() {
     let key = ClusterKey::generate().unwrap();
     assert!(key != ClusterKey::generate().unwrap());
     let text = key.to_text();
@@ -27,7 +27,7 @@ fn the_text_of_a_key_round_trips_and_every_change_of_a_character_is_refused() {
             assert!(matches!(error, TransportError::Key { .. }), "{error}");
             assert!(
                 !error.to_string().contains(&text[20..30]),
-                "it shows the key"
+                "the error leaks the key"
             );
         }
     }
@@ -38,14 +38,16 @@ fn the_text_of_a_key_round_trips_and_every_change_of_a_character_is_refused() {
         ("wallaby-key-1-AAAA", "48 characters"),
         (&format!("{text}A"), "48 characters"),
     ] {
-        let error = ClusterKey::parse(wrong).expect_err("no key").to_string();
+        let error = ClusterKey::parse(wrong)
+            .expect_err("invalid key accepted")
+            .to_string();
         assert!(error.contains(says), "{error}");
     }
 }
 
 #[test]
-fn a_key_of_known_bytes_has_a_known_text() {
-    // 32 bytes 0x00, and the CRC-32 of `wallaby-key-1-` and them as another program computes it.
+fn key_text_matches_golden_value() {
+    // 32 zero bytes, then the CRC-32 of `wallaby-key-1-` and those bytes, computed independently.
     let golden = "wallaby-key-1-AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAADgGeiQ";
     assert_eq!(ClusterKey::parse(golden).unwrap().to_text(), golden);
 }
@@ -60,7 +62,7 @@ fn debug_hides_the_key() {
 }
 
 #[test]
-fn a_key_file_is_for_its_owner_only_and_is_never_overwritten() {
+fn key_file_is_private_and_never_overwritten() {
     let directory = scratch::on_disk();
     let path = directory.path().join("cluster.key");
     let key = ClusterKey::generate().unwrap();
@@ -73,7 +75,9 @@ fn a_key_file_is_for_its_owner_only_and_is_never_overwritten() {
     assert!(error.to_string().contains("cluster.key"), "{error}");
     assert!(ClusterKey::read(&path).unwrap() == key);
     std::fs::write(&path, "wallaby-key-1-oops").unwrap();
-    let error = ClusterKey::read(&path).expect_err("no key").to_string();
+    let error = ClusterKey::read(&path)
+        .expect_err("invalid key accepted")
+        .to_string();
     assert!(error.contains("cluster.key"), "{error}");
     assert!(error.contains("48 characters"), "{error}");
     std::fs::write(&path, vec![b'x'; 1 << 20]).unwrap();

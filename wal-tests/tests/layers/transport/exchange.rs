@@ -1,4 +1,4 @@
-//! Requests and streams: what arrives, what is held back, what is cancelled.
+//! Requests and streams: delivery, backpressure and cancellation.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -8,14 +8,14 @@ use bytes::Bytes;
 use transport::{FRAME_BYTES_MAX, PeerIdentity, Priority, Security, TransportError};
 
 use crate::transport::probe::{
-    ALICE, BOB, BREAK_OFF, CLUSTER, ECHO, ECHO_STREAM, HANG, PATIENCE, UNREAD_STREAM, echo, key,
+    ABORT_STREAM, ALICE, BOB, CLUSTER, ECHO, ECHO_STREAM, HANG, TIMEOUT, UNREAD_STREAM, echo, key,
     pair, until,
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_request_gets_its_reply_and_each_side_knows_the_other() {
+async fn request_gets_reply_and_peers_are_identified() {
     for security in [key(), Security::Loopback, Security::Insecure] {
-        let (alice, bob, witness, peer) = pair(&security);
+        let (alice, bob, observed, peer) = pair(&security);
         assert_eq!(peer.remote(), None);
         assert_eq!(echo(&peer, b"hello").await.unwrap(), "hello");
         assert_eq!(echo(&peer, b"").await.unwrap(), "");
@@ -30,13 +30,13 @@ async fn a_request_gets_its_reply_and_each_side_knows_the_other() {
             cluster: Some(CLUSTER),
             addr: alice.local_addr(),
         };
-        assert_eq!(witness.peers(), [seen, seen]);
+        assert_eq!(observed.peers(), [seen, seen]);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn handles_on_the_same_peer_share_a_connection_and_names_are_looked_up() {
-    let (alice, bob, witness, peer) = pair(&key());
+async fn handles_share_connection_and_resolve_host_names() {
+    let (alice, bob, observed, peer) = pair(&key());
     let again = alice.peer(&bob.local_addr().to_string(), Some(BOB));
     let requests: Vec<_> = (0..50)
         .map(|number| {
@@ -53,7 +53,7 @@ async fn handles_on_the_same_peer_share_a_connection_and_names_are_looked_up() {
     }
     connections.dedup();
     assert_eq!(connections.len(), 1, "one connection for all");
-    assert_eq!(witness.peers().len(), 50);
+    assert_eq!(observed.peers().len(), 50);
     let named = alice.peer(&format!("localhost:{}", bob.local_addr().port()), None);
     assert_eq!(echo(&named, b"by name").await.unwrap(), "by name");
     let nowhere = alice.peer("no-such-host.invalid:4002", None);
@@ -65,26 +65,26 @@ async fn handles_on_the_same_peer_share_a_connection_and_names_are_looked_up() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_body_of_the_greatest_length_passes_and_a_longer_one_is_refused_at_home() {
-    let (_alice, _bob, witness, peer) = pair(&Security::Loopback);
+async fn oversized_body_is_rejected_before_sending() {
+    let (_alice, _bob, observed, peer) = pair(&Security::Loopback);
     let greatest = Bytes::from(vec![7; FRAME_BYTES_MAX as usize]);
     let reply = peer
-        .request(ECHO, Priority::Bulk, greatest.clone(), PATIENCE)
+        .request(ECHO, Priority::Bulk, greatest.clone(), TIMEOUT)
         .await
         .unwrap();
     assert!(reply == greatest);
     let longer = Bytes::from(vec![7; FRAME_BYTES_MAX as usize + 1]);
     let error = peer
-        .request(ECHO, Priority::Bulk, longer, PATIENCE)
+        .request(ECHO, Priority::Bulk, longer, TIMEOUT)
         .await
         .unwrap_err();
     assert!(matches!(error, TransportError::TooLong { .. }), "{error}");
     assert!(error.nothing_was_delivered());
-    assert_eq!(witness.peers().len(), 1);
+    assert_eq!(observed.peers().len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_carries_many_frames_and_large_ones_both_ways_in_order() {
+async fn stream_delivers_frames_in_order_both_ways() {
     let (_alice, _bob, _witness, peer) = pair(&key());
     let (mut writer, mut reader) = peer
         .open_stream(ECHO_STREAM, Priority::Data, Bytes::from_static(b"open"))
@@ -122,10 +122,10 @@ async fn a_stream_carries_many_frames_and_large_ones_both_ways_in_order() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reply_stream_that_is_dropped_does_not_look_like_a_clean_end() {
+async fn dropped_reply_stream_is_an_error() {
     let (_alice, _bob, _witness, peer) = pair(&Security::Loopback);
     let (_writer, mut reader) = peer
-        .open_stream(BREAK_OFF, Priority::Data, Bytes::new())
+        .open_stream(ABORT_STREAM, Priority::Data, Bytes::new())
         .await
         .unwrap();
     let end = loop {
@@ -140,9 +140,9 @@ async fn a_reply_stream_that_is_dropped_does_not_look_like_a_clean_end() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn control_requests_pass_while_every_bulk_stream_is_blocked_on_an_unread_receiver() {
-    let (_alice, _bob, witness, peer) = pair(&key());
-    // As many streams as a connection may have, each with more than its window to send.
+async fn blocked_bulk_streams_do_not_block_control_requests() {
+    let (_alice, _bob, observed, peer) = pair(&key());
+    // Open the maximum number of streams, each sending more than its flow-control window.
     let (streams, frames) = (16, 20);
     let mut senders = Vec::new();
     let mut readers = Vec::new();
@@ -173,27 +173,30 @@ async fn control_requests_pass_while_every_bulk_stream_is_blocked_on_an_unread_r
         more.err(),
         Some(TransportError::Overloaded { .. })
     ));
-    // Each stream has a window of 4 MiB: seven frames are taken, the eighth does not fit.
+    // The window is 4 MiB per stream, so seven frames fit and the eighth blocks.
     until(|| sent.load(Ordering::SeqCst) >= streams * 7).await;
     for _ in 0..100 {
         let vote = Bytes::from_static(b"vote");
-        peer.request(ECHO, Priority::Control, vote, PATIENCE)
+        peer.request(ECHO, Priority::Control, vote, TIMEOUT)
             .await
             .unwrap();
         assert!(senders.iter().all(|sender| !sender.is_finished()));
     }
     echo(&peer, b"a data request as well").await.unwrap();
-    assert_eq!(witness.frames_read.load(Ordering::SeqCst), 0);
-    witness.gate.add_permits(streams);
+    assert_eq!(observed.frames_read.load(Ordering::SeqCst), 0);
+    observed.gate.add_permits(streams);
     for sender in senders {
         sender.await.unwrap();
     }
     for reader in &mut readers {
         assert_eq!(reader.next().await, Ok(None));
     }
-    assert_eq!(witness.frames_read.load(Ordering::SeqCst), streams * frames);
+    assert_eq!(
+        observed.frames_read.load(Ordering::SeqCst),
+        streams * frames
+    );
     drop(readers);
-    // The places are free again.
+    // The stream slots are free again.
     let again = peer
         .open_stream(ECHO_STREAM, Priority::Bulk, Bytes::new())
         .await;
@@ -201,11 +204,11 @@ async fn control_requests_pass_while_every_bulk_stream_is_blocked_on_an_unread_r
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_handler_is_cancelled_when_the_requester_gives_up() {
-    let (_alice, _bob, witness, peer) = pair(&Security::Loopback);
+async fn handler_is_cancelled_with_its_request() {
+    let (_alice, _bob, observed, peer) = pair(&Security::Loopback);
     let (body, brief) = (Bytes::from_static(b"x"), Duration::from_millis(300));
-    let hanging = || witness.hanging.load(Ordering::SeqCst);
-    let cancelled = || witness.cancelled.load(Ordering::SeqCst);
+    let hanging = || observed.hanging.load(Ordering::SeqCst);
+    let cancelled = || observed.cancelled.load(Ordering::SeqCst);
     echo(&peer, b"connect first").await.unwrap();
     let request = peer.request(HANG, Priority::Data, body.clone(), brief);
     let error = request.await.unwrap_err();
@@ -215,7 +218,7 @@ async fn the_handler_is_cancelled_when_the_requester_gives_up() {
 
     let other = peer.clone();
     let task = tokio::spawn(async move {
-        let _ = other.request(HANG, Priority::Data, body, PATIENCE).await;
+        let _ = other.request(HANG, Priority::Data, body, TIMEOUT).await;
     });
     until(|| hanging() == 2).await;
     assert_eq!(cancelled(), 1);
@@ -233,18 +236,18 @@ async fn the_handler_is_cancelled_when_the_requester_gives_up() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn requests_beyond_the_memory_set_aside_are_refused_and_small_ones_still_pass() {
-    let (_alice, _bob, witness, peer) = pair(&Security::Loopback);
+async fn memory_limit_rejects_only_large_requests() {
+    let (_alice, _bob, observed, peer) = pair(&Security::Loopback);
     let large = Bytes::from(vec![3; 60 << 20]);
     let mut held = Vec::new();
     for count in 1..=4 {
         let (peer, body) = (peer.clone(), large.clone());
         held.push(tokio::spawn(async move {
-            peer.request(HANG, Priority::Data, body, PATIENCE).await
+            peer.request(HANG, Priority::Data, body, TIMEOUT).await
         }));
-        until(|| witness.hanging.load(Ordering::SeqCst) == count).await;
+        until(|| observed.hanging.load(Ordering::SeqCst) == count).await;
     }
-    let fifth = peer.request(HANG, Priority::Data, large.clone(), PATIENCE);
+    let fifth = peer.request(HANG, Priority::Data, large.clone(), TIMEOUT);
     let error = fifth.await.unwrap_err();
     assert!(
         matches!(error, TransportError::Overloaded { .. }),
@@ -255,8 +258,8 @@ async fn requests_beyond_the_memory_set_aside_are_refused_and_small_ones_still_p
     for task in held {
         task.abort();
     }
-    until(|| witness.cancelled.load(Ordering::SeqCst) == 4).await;
-    peer.request(ECHO, Priority::Data, large, PATIENCE)
+    until(|| observed.cancelled.load(Ordering::SeqCst) == 4).await;
+    peer.request(ECHO, Priority::Data, large, TIMEOUT)
         .await
         .unwrap();
 }

@@ -1,4 +1,4 @@
-//! What travels: frames and the hello. Golden bytes, and every damage.
+//! Wire formats of frames and the hello handshake: golden bytes and corruption.
 
 use bytes::Bytes;
 use transport::{
@@ -34,7 +34,7 @@ const ANY_ROLE: &[Role] = &[
     Role::Body,
 ];
 
-/// All frames in the pieces given, or the error, and what the end of the stream says.
+/// Feeds `pieces` to a decoder and ends the stream. Returns all frames or the first error.
 fn decode(pieces: &[&[u8]], expected: &'static [Role]) -> Result<Vec<Frame>, TransportError> {
     let mut decoder = Decoder::new(expected);
     let mut frames = Vec::new();
@@ -44,7 +44,7 @@ fn decode(pieces: &[&[u8]], expected: &'static [Role]) -> Result<Vec<Frame>, Tra
             match decoder.feed(&mut input)? {
                 Progress::Frame(frame) => frames.push(frame),
                 Progress::Header(_) => {}
-                Progress::Starved => break,
+                Progress::NeedMore => break,
             }
         }
         assert!(input.is_empty());
@@ -54,7 +54,7 @@ fn decode(pieces: &[&[u8]], expected: &'static [Role]) -> Result<Vec<Frame>, Tra
 }
 
 #[test]
-fn the_golden_frame_has_these_bytes() {
+fn frame_matches_golden_bytes() {
     let bytes = frame_bytes(Role::Request, 9, Priority::Bulk, b"123456789", 0);
     let mut golden = vec![
         9, 0, 0, 0, // length
@@ -77,7 +77,7 @@ fn the_golden_frame_has_these_bytes() {
 }
 
 #[test]
-fn every_flipped_bit_and_every_truncation_of_a_frame_is_found() {
+fn flipped_or_truncated_frame_is_detected() {
     let first = frame_bytes(Role::Open, 4, Priority::Data, b"first", 0);
     let mut bytes = first.clone();
     bytes.extend(body_bytes(b"", 1));
@@ -87,26 +87,26 @@ fn every_flipped_bit_and_every_truncation_of_a_frame_is_found() {
         let mut flipped = bytes.clone();
         flipped[bit / 8] ^= 1 << (bit % 8);
         let error = decode(&[&flipped], ANY_ROLE).expect_err("one bit differs");
-        assert!(matches!(error, TransportError::Damaged { .. }), "{error}");
+        assert!(matches!(error, TransportError::Corrupt { .. }), "{error}");
     }
     let boundaries = [0, first.len(), first.len() + FRAME_HEADER_BYTES];
     for length in 0..bytes.len() {
         let result = decode(&[&bytes[..length]], ANY_ROLE);
         match boundaries.iter().position(|boundary| *boundary == length) {
             Some(frames) => assert_eq!(result.unwrap().len(), frames),
-            None => assert!(matches!(result, Err(TransportError::Damaged { .. }))),
+            None => assert!(matches!(result, Err(TransportError::Corrupt { .. }))),
         }
     }
 }
 
 #[test]
-fn a_frame_in_the_wrong_place_or_of_a_role_not_expected_is_refused() {
+fn out_of_order_or_unexpected_frame_is_rejected() {
     let (zero, one) = (body_bytes(b"zero", 0), body_bytes(b"one", 1));
     assert_eq!(decode(&[&zero, &one], ANY_ROLE).unwrap().len(), 2);
     assert!(decode(&[&one], ANY_ROLE).is_err());
     assert!(decode(&[&zero, &zero], ANY_ROLE).is_err());
     assert!(decode(&[&zero], &[Role::Request, Role::Open]).is_err());
-    // A kind or a priority where none belongs, with right checksums.
+    // The checksums are valid, but these roles allow no kind or priority.
     let kind = frame_bytes(Role::Body, 1, Priority::Control, b"", 0);
     let priority = frame_bytes(Role::Reply, 0, Priority::Data, b"", 0);
     assert!(decode(&[&kind], ANY_ROLE).is_err());
@@ -114,7 +114,7 @@ fn a_frame_in_the_wrong_place_or_of_a_role_not_expected_is_refused() {
 }
 
 #[test]
-fn a_frame_that_claims_more_than_its_cap_is_refused_at_its_header() {
+fn oversized_frame_is_rejected_at_header() {
     for role in ANY_ROLE {
         for (payload_bytes, allowed) in [
             (role.bytes_max(), true),
@@ -142,7 +142,7 @@ fn a_frame_that_claims_more_than_its_cap_is_refused_at_its_header() {
 }
 
 #[test]
-fn frames_come_out_the_same_however_the_stream_is_cut() {
+fn decoding_is_independent_of_read_boundaries() {
     let mut random = Random::new(seed());
     for _ in 0..20 {
         let payloads: Vec<Vec<u8>> = (0..8)
@@ -174,10 +174,10 @@ fn frames_come_out_the_same_however_the_stream_is_cut() {
     }
 }
 
-// The hello.
+// The hello handshake.
 
 #[test]
-fn the_golden_hello_and_its_reply_have_these_bytes() {
+fn hello_and_reply_match_golden_bytes() {
     let hello = Hello {
         cluster: Some(ClusterId(0x0102)),
         node: 3,
@@ -192,7 +192,7 @@ fn the_golden_hello_and_its_reply_have_these_bytes() {
     assert_eq!(hello.encode()[..], golden);
     assert_eq!(Hello::decode(&golden), Ok(hello));
     let reply = HelloReply {
-        verdict: HelloVerdict::NodeDiffers,
+        verdict: HelloVerdict::NodeMismatch,
         cluster: None,
         node: 5,
     };
@@ -206,7 +206,7 @@ fn the_golden_hello_and_its_reply_have_these_bytes() {
 }
 
 #[test]
-fn a_cut_or_changed_hello_is_refused_or_honestly_another_and_version_2_is_named() {
+fn malformed_hello_and_future_version_are_detected() {
     let hello = Hello {
         cluster: None,
         node: u64::MAX,
@@ -226,7 +226,8 @@ fn a_cut_or_changed_hello_is_refused_or_honestly_another_and_version_2_is_named(
         let cut = HelloReply::decode(&reply_bytes[..length]);
         assert_eq!(cut, Err(HelloVerdict::Malformed));
     }
-    // The frame's checksums find damage; a flipped bit may give another value, never the same.
+    // Frame checksums detect corruption. Here a flipped bit may decode, but never to the same
+    // value.
     for bit in 0..hello_bytes.len() * 8 {
         let mut flipped = hello_bytes;
         flipped[bit / 8] ^= 1 << (bit % 8);
@@ -257,7 +258,7 @@ fn a_cut_or_changed_hello_is_refused_or_honestly_another_and_version_2_is_named(
 }
 
 #[test]
-fn a_hello_is_judged_by_certificate_then_cluster_then_node() {
+fn hello_validates_certificate_cluster_and_node() {
     let (alice, bob) = (0xa11ce, 0xb0b);
     let (ours, others) = (Some(ClusterId(1)), Some(ClusterId(2)));
     let hello = Hello {
@@ -265,15 +266,18 @@ fn a_hello_is_judged_by_certificate_then_cluster_then_node() {
         node: alice,
         expected: Some(bob),
     };
-    let judge = |certified, node, cluster| hello.judge(certified, node, cluster);
-    assert_eq!(judge(None, bob, ours), HelloVerdict::Accepted);
-    assert_eq!(judge(Some(alice), bob, ours), HelloVerdict::Accepted);
-    assert_eq!(judge(Some(alice), bob, None), HelloVerdict::Accepted);
+    let validate = |certified, node, cluster| hello.validate(certified, node, cluster);
+    assert_eq!(validate(None, bob, ours), HelloVerdict::Accepted);
+    assert_eq!(validate(Some(alice), bob, ours), HelloVerdict::Accepted);
+    assert_eq!(validate(Some(alice), bob, None), HelloVerdict::Accepted);
     assert_eq!(
-        judge(Some(bob), bob, ours),
-        HelloVerdict::CertificateDiffers
+        validate(Some(bob), bob, ours),
+        HelloVerdict::CertificateMismatch
     );
-    assert_eq!(judge(Some(0), bob, None), HelloVerdict::CertificateDiffers);
-    assert_eq!(judge(None, bob, others), HelloVerdict::ClusterDiffers);
-    assert_eq!(judge(None, alice, ours), HelloVerdict::NodeDiffers);
+    assert_eq!(
+        validate(Some(0), bob, None),
+        HelloVerdict::CertificateMismatch
+    );
+    assert_eq!(validate(None, bob, others), HelloVerdict::ClusterMismatch);
+    assert_eq!(validate(None, alice, ours), HelloVerdict::NodeMismatch);
 }

@@ -1,6 +1,6 @@
-//! The transport layer from outside: who may talk to whom, what arrives, and what an error means.
+//! Black-box tests of the transport layer: authentication, delivery and error classification.
 //!
-//! One process, several endpoints on loopback, generous time-outs. No test measures time.
+//! All endpoints run in one process on loopback, with generous timeouts. No test measures time.
 
 mod cluster_key;
 mod exchange;

@@ -1,4 +1,4 @@
-//! Two nodes, and what the accepting one has seen.
+//! Fixtures for the transport tests: two endpoints, and a handler that records what it receives.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -17,14 +17,14 @@ pub(crate) const ALICE: u64 = 0xa11ce;
 pub(crate) const BOB: u64 = 0xb0b;
 pub(crate) const CLUSTER: ClusterId = ClusterId(0x0123_4567_89ab_cdef);
 pub(crate) const OTHER_CLUSTER: ClusterId = ClusterId(77);
-/// Far beyond what any exchange takes; reached only by a test that hangs.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+/// Far longer than any exchange. Only a hanging test reaches it.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) const ECHO: u8 = 1;
 pub(crate) const HANG: u8 = 2;
 pub(crate) const ECHO_STREAM: u8 = 3;
 pub(crate) const UNREAD_STREAM: u8 = 4;
-pub(crate) const BREAK_OFF: u8 = 5;
+pub(crate) const ABORT_STREAM: u8 = 5;
 
 pub(crate) fn options(node: u64, security: Security) -> EndpointOptions {
     EndpointOptions {
@@ -38,8 +38,8 @@ pub(crate) fn options(node: u64, security: Security) -> EndpointOptions {
     }
 }
 
-/// What the accepting side has seen, and a gate that some of its work waits at.
-pub(crate) struct Witness {
+/// State recorded by the accepting side. `UNREAD_STREAM` handlers wait for a permit from `gate`.
+pub(crate) struct Observed {
     pub(crate) peers: Mutex<Vec<PeerIdentity>>,
     pub(crate) hanging: AtomicUsize,
     pub(crate) cancelled: AtomicUsize,
@@ -47,7 +47,7 @@ pub(crate) struct Witness {
     pub(crate) frames_read: AtomicUsize,
 }
 
-impl Witness {
+impl Observed {
     pub(crate) fn new() -> Arc<Self> {
         Arc::new(Self {
             peers: Mutex::default(),
@@ -62,14 +62,14 @@ impl Witness {
         self.peers.lock().unwrap().clone()
     }
 
-    pub(crate) fn marks(&self) -> Vec<Option<ClusterId>> {
+    pub(crate) fn cluster_ids(&self) -> Vec<Option<ClusterId>> {
         self.peers().iter().map(|peer| peer.cluster).collect()
     }
 }
 
-pub(crate) struct Probe(pub(crate) Arc<Witness>);
+pub(crate) struct Probe(pub(crate) Arc<Observed>);
 
-struct CountCancellation(Arc<Witness>);
+struct CountCancellation(Arc<Observed>);
 
 impl Drop for CountCancellation {
     fn drop(&mut self) {
@@ -79,12 +79,12 @@ impl Drop for CountCancellation {
 
 impl Handler for Probe {
     fn request(&self, peer: PeerIdentity, kind: u8, body: Bytes) -> BoxFuture<'static, Bytes> {
-        let witness = self.0.clone();
+        let observed = self.0.clone();
         Box::pin(async move {
-            witness.peers.lock().unwrap().push(peer);
+            observed.peers.lock().unwrap().push(peer);
             if kind == HANG {
-                let _guard = CountCancellation(witness.clone());
-                witness.hanging.fetch_add(1, Ordering::SeqCst);
+                let _guard = CountCancellation(observed.clone());
+                observed.hanging.fetch_add(1, Ordering::SeqCst);
                 std::future::pending::<()>().await;
             }
             body
@@ -99,19 +99,19 @@ impl Handler for Probe {
         mut frames: FrameReader,
         mut replies: FrameWriter,
     ) -> BoxFuture<'static, ()> {
-        let witness = self.0.clone();
+        let observed = self.0.clone();
         Box::pin(async move {
-            witness.peers.lock().unwrap().push(peer);
-            if kind == BREAK_OFF {
+            observed.peers.lock().unwrap().push(peer);
+            if kind == ABORT_STREAM {
                 replies.send(b"one frame", &[]).await.unwrap();
                 return;
             }
             if kind == UNREAD_STREAM {
-                let _guard = CountCancellation(witness.clone());
-                witness.hanging.fetch_add(1, Ordering::SeqCst);
-                let _passed = witness.gate.acquire().await.unwrap();
+                let _guard = CountCancellation(observed.clone());
+                observed.hanging.fetch_add(1, Ordering::SeqCst);
+                let _passed = observed.gate.acquire().await.unwrap();
                 while let Ok(Some(_)) = frames.next().await {
-                    witness.frames_read.fetch_add(1, Ordering::SeqCst);
+                    observed.frames_read.fetch_add(1, Ordering::SeqCst);
                 }
             } else {
                 replies.send(b"first: ", &[first]).await.unwrap();
@@ -124,24 +124,24 @@ impl Handler for Probe {
     }
 }
 
-pub(crate) fn serving(options: &EndpointOptions) -> (Endpoint, Arc<Witness>) {
-    let witness = Witness::new();
+pub(crate) fn serving(options: &EndpointOptions) -> (Endpoint, Arc<Observed>) {
+    let observed = Observed::new();
     let endpoint = Endpoint::bind(options).unwrap();
-    endpoint.serve(Arc::new(Probe(witness.clone())));
-    (endpoint, witness)
+    endpoint.serve(Arc::new(Probe(observed.clone())));
+    (endpoint, observed)
 }
 
-/// Bob serves, Alice dials.
-pub(crate) fn pair(security: &Security) -> (Endpoint, Endpoint, Arc<Witness>, Peer) {
-    let (bob, witness) = serving(&options(BOB, security.clone()));
+/// Creates two endpoints: Bob accepts and Alice dials.
+pub(crate) fn pair(security: &Security) -> (Endpoint, Endpoint, Arc<Observed>, Peer) {
+    let (bob, observed) = serving(&options(BOB, security.clone()));
     let alice = Endpoint::bind(&options(ALICE, security.clone())).unwrap();
     let peer = alice.peer(&bob.local_addr().to_string(), Some(BOB));
-    (alice, bob, witness, peer)
+    (alice, bob, observed, peer)
 }
 
 pub(crate) async fn echo(peer: &Peer, body: &'static [u8]) -> Result<Bytes, TransportError> {
     let body = Bytes::from_static(body);
-    peer.request(ECHO, Priority::Data, body, PATIENCE).await
+    peer.request(ECHO, Priority::Data, body, TIMEOUT).await
 }
 
 pub(crate) async fn until(condition: impl Fn() -> bool) {
@@ -150,7 +150,7 @@ pub(crate) async fn until(condition: impl Fn() -> bool) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, wait).await.unwrap();
+    tokio::time::timeout(TIMEOUT, wait).await.unwrap();
 }
 
 pub(crate) fn key() -> Security {

@@ -1,8 +1,8 @@
-//! Checkpoints that are taken piece by piece. `WAL_SEED=n` replays the random ones.
+//! Incremental checkpoints, which backfill the WAL in chunks. `WAL_SEED=n` replays a random test.
 
-mod damage;
+mod chunks;
+mod corruption;
+mod external_open;
 mod kills;
-mod opened;
-mod pieces;
-mod size;
+mod wal_size;
 mod writes;

@@ -1,4 +1,4 @@
-//! Writes go on while a long WAL is moved.
+//! Writes continue while a long WAL is checkpointed.
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ pub(crate) fn create(cluster: &ProcessCluster) {
     write(cluster, "CREATE TABLE small(id INTEGER PRIMARY KEY)");
 }
 
-/// Makes the WAL long at once.
+/// Grows the WAL by about 32 MiB in one transaction.
 pub(crate) fn large_transaction(cluster: &ProcessCluster) {
     let sql = format!(
         "INSERT INTO large(v) WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n \
@@ -35,25 +35,25 @@ pub(crate) fn large_transaction(cluster: &ProcessCluster) {
 }
 
 #[test]
-fn writes_are_acknowledged_between_the_pieces_of_a_long_wal() {
+fn writes_are_acknowledged_between_checkpoint_chunks() {
     let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     create(&cluster);
     let completed = number(&cluster, "checkpoint.completed");
     large_transaction(&cluster);
     let (mut writes, mut between, mut last) = (0, 0, 0);
     while number(&cluster, "checkpoint.completed") == completed {
-        let pieces = number(&cluster, "checkpoint.pieces");
+        let chunks = number(&cluster, "checkpoint.chunks");
         write(&cluster, "INSERT INTO small VALUES(NULL)");
         writes += 1;
-        // Acknowledged after some pieces and before others.
-        between += usize::from(pieces > last);
-        last = pieces;
-        assert!(writes < 100_000, "the checkpoint does not end");
+        // Count the writes that are acknowledged between chunks.
+        between += usize::from(chunks > last);
+        last = chunks;
+        assert!(writes < 100_000, "the checkpoint does not finish");
     }
-    let pieces = number(&cluster, "checkpoint.pieces");
-    println!("{pieces} pieces; {writes} writes meanwhile, {between} after a new piece each");
-    assert!(pieces >= 30, "{pieces} pieces of 1 MiB");
-    assert!(between >= 1, "{between} writes between pieces");
+    let chunks = number(&cluster, "checkpoint.chunks");
+    println!("{chunks} chunks; {writes} concurrent writes, {between} between chunks");
+    assert!(chunks >= 30, "{chunks} chunks of 1 MiB");
+    assert!(between >= 1, "{between} writes between chunks");
     let count = "SELECT (SELECT count(*) FROM large), (SELECT count(*) FROM small)";
     let rows = cluster
         .client()

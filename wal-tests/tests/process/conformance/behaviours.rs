@@ -1,14 +1,14 @@
-//! All behaviours: where they are, and playing a section of them to a verdict.
+//! Loads the behaviours of a section, runs them and evaluates the results.
 
 use std::io::Write as _;
 use std::ops::RangeInclusive;
 use std::path::Path;
 use std::sync::{Condvar, Mutex};
 
-use crate::conformance::player;
+use crate::conformance::runner;
 use crate::conformance::script::{self, Behaviour};
 
-/// The sections and the numbers in each.
+/// The sections and their ranges of behaviour numbers.
 pub(crate) const SECTIONS: [(&str, RangeInclusive<u32>); 10] = [
     ("a", 1..=17),
     ("b", 18..=30),
@@ -22,12 +22,12 @@ pub(crate) const SECTIONS: [(&str, RangeInclusive<u32>); 10] = [
     ("j", 85..=88),
 ];
 
-/// The 25 that matter most.
+/// The 25 most important behaviours.
 pub(crate) const IMPORTANT: [u32; 25] = [
     1, 2, 6, 9, 10, 18, 23, 25, 33, 37, 40, 48, 50, 54, 59, 60, 61, 62, 64, 67, 72, 74, 76, 79, 85,
 ];
 
-/// What came of one behaviour.
+/// The result of one behaviour.
 #[derive(Debug, Eq, PartialEq)]
 pub(crate) enum Verdict {
     Failed(String),
@@ -35,7 +35,7 @@ pub(crate) enum Verdict {
     Pending(String),
 }
 
-/// The behaviours of a section, in the order of the file.
+/// Loads the behaviours of a section in file order.
 pub(crate) fn section(letter: &str) -> Vec<Behaviour> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("conformance");
     let files = std::fs::read_dir(&folder).unwrap();
@@ -48,8 +48,8 @@ pub(crate) fn section(letter: &str) -> Vec<Behaviour> {
     script::parse(&names[0], &text).unwrap_or_else(|error| panic!("{error}"))
 }
 
-/// Plays a section and panics with all that is wrong.
-pub(crate) fn play(letter: &str) {
+/// Runs a section, and panics with a list of all failures.
+pub(crate) fn run(letter: &str) {
     let only = std::env::var("WAL_BEHAVIOUR").ok();
     let only: Option<u32> = only.map(|number| number.parse().unwrap());
     let mut failures = Vec::new();
@@ -57,40 +57,40 @@ pub(crate) fn play(letter: &str) {
         if only.is_some_and(|only| only != behaviour.number) {
             continue;
         }
-        let place = format!("{}:{}", behaviour.file, behaviour.line);
+        let location = format!("{}:{}", behaviour.file, behaviour.line);
         let name = format!("behaviour {} ({})", behaviour.number, behaviour.title);
-        match judged(&behaviour) {
+        match evaluate(&behaviour) {
             Verdict::Passed => {}
             Verdict::Pending(why) => {
-                // Not through `println!`: it has to be seen although the test passes. All of it
-                // where somebody looks at this one behaviour.
+                // Bypass output capture, so that the line is visible although the test passes.
+                // Print the full reason only if a single behaviour was selected.
                 let lines = if only.is_some() { usize::MAX } else { 1 };
                 let why: Vec<&str> = why.lines().take(lines).collect();
-                let line = format!("pending: {place}: {name}: {}\n", why.join("\n"));
+                let line = format!("pending: {location}: {name}: {}\n", why.join("\n"));
                 let _ = std::io::stderr().write_all(line.as_bytes());
             }
-            Verdict::Failed(why) => failures.push(format!("{place}: {name}\n{why}")),
+            Verdict::Failed(why) => failures.push(format!("{location}: {name}\n{why}")),
         }
     }
     assert!(failures.is_empty(), "\n\n{}\n", failures.join("\n\n"));
 }
 
-fn judged(behaviour: &Behaviour) -> Verdict {
-    let _turn = Turn::take();
-    let outcome = player::play(behaviour);
+fn evaluate(behaviour: &Behaviour) -> Verdict {
+    let _permit = Permit::take();
+    let outcome = runner::run(behaviour);
     verdict(behaviour, outcome)
 }
 
-/// A pending mark excuses what fails after it, and nothing else.
-pub(crate) fn verdict(behaviour: &Behaviour, outcome: Result<(), player::Failure>) -> Verdict {
+/// Evaluates an outcome. A pending mark excuses only failures in the steps after it.
+pub(crate) fn verdict(behaviour: &Behaviour, outcome: Result<(), runner::Failure>) -> Verdict {
     match (&behaviour.pending, outcome) {
         (None, Ok(())) => Verdict::Passed,
         (None, Err(failure)) => Verdict::Failed(failure.text),
         (Some(pending), Ok(())) => Verdict::Failed(format!(
-            "{}:{}: marked as pending, and it holds: remove the mark\n  pending: {}",
+            "{}:{}: marked as pending but passes; remove the mark\n  pending: {}",
             behaviour.file, pending.line, pending.reason
         )),
-        // A failed set-up counts as the first step's.
+        // A failed set-up counts as a failure of the first step.
         (Some(pending), Err(failure)) if failure.step.unwrap_or(0) >= pending.from_step => {
             Verdict::Pending(format!("{}\n{}", pending.reason, failure.text))
         }
@@ -100,23 +100,23 @@ pub(crate) fn verdict(behaviour: &Behaviour, outcome: Result<(), player::Failure
     }
 }
 
-/// The right to run nodes.
-struct Turn;
+/// A semaphore permit that limits how many behaviours run nodes at once.
+struct Permit;
 
-static TURNS: (Mutex<usize>, Condvar) = (Mutex::new(2), Condvar::new());
+static PERMITS: (Mutex<usize>, Condvar) = (Mutex::new(2), Condvar::new());
 
-impl Turn {
+impl Permit {
     fn take() -> Self {
-        let free = TURNS.0.lock().unwrap();
-        let mut free = TURNS.1.wait_while(free, |free| *free == 0).unwrap();
+        let free = PERMITS.0.lock().unwrap();
+        let mut free = PERMITS.1.wait_while(free, |free| *free == 0).unwrap();
         *free -= 1;
         Self
     }
 }
 
-impl Drop for Turn {
+impl Drop for Permit {
     fn drop(&mut self) {
-        *TURNS.0.lock().unwrap() += 1;
-        TURNS.1.notify_one();
+        *PERMITS.0.lock().unwrap() += 1;
+        PERMITS.1.notify_one();
     }
 }

@@ -1,17 +1,17 @@
-//! The 88 behaviours of rqlite that its clients and scripts rely on, each played against real
-//! `wallaby` processes. They are data: `wal-tests/conformance/*.txt`, one file per section.
+//! rqlite conformance tests: 88 behaviours that rqlite's clients and scripts rely on, run against
+//! real `wallaby` processes. They are defined in `wal-tests/conformance/*.txt`, one file per
+//! section.
 //!
-//! `cargo test --test process e_refusals` plays one section;
-//! `WAL_BEHAVIOUR=47` in the environment only that behaviour, and shows in full why it is pending.
-//! At most two are played at a time.
+//! `cargo test --test process e_rejections` runs one section. `WAL_BEHAVIOUR=47` selects a single
+//! behaviour and, if it is pending, prints the full reason. At most two behaviours run at a time.
 //!
-//! # The files
+//! # Script format
 //!
-//! Lines, each with a meaning that its beginning tells. Empty lines and lines that begin with `#`
-//! mean nothing. A behaviour is its heading, its set-up, and steps that are played in order:
+//! The prefix of a line determines its meaning. Empty lines and lines that begin with `#` are
+//! ignored. A behaviour consists of a heading, a set-up, and steps that run in order:
 //!
 //! ```text
-//! == 9* A failed statement leaves the others in force
+//! == 9* A failed statement does not undo the others
 //! set-up: fixture F
 //!
 //! > POST /db/execute
@@ -22,92 +22,94 @@
 //!
 //! | Line | Meaning |
 //! |---|---|
-//! | `== N title` | a behaviour and its number; `N*`: one of the 25 most important |
+//! | `== N title` | starts behaviour N; `N*` marks one of the 25 most important |
 //! | `set-up: WHAT` | see below |
-//! | `flags: ...`, `flags 2: ...` | further flags of all nodes, of the second node |
-//! | `file NAME`, then <code>\| ...</code> | a file; its path is `<<NAME>>` |
-//! | `operator: user:password` | there is a users file; how the runner itself gets in |
-//! | `pending: WHY` | what follows does not hold yet; it is a failure if all of it does |
-//! | `differs: WHAT`, `because: WHY` | what rqlite answers, and why the answer here is another |
-//! | `tested by: FILE::TEST` | a step: that test exists in `wal-tests/tests/*/FILE.rs` |
-//! | `! ...` | a step: an action, see below |
-//! | `> METHOD /path?query [at NODE] [as USER:PASSWORD]` | a step: a request |
-//! | `> Name: value` | a header of it |
-//! | <code>\| text</code> | a line of its body; without `Content-Type` it is sent as JSON |
-//! | <code>\|file NAME</code> | the body is that file |
-//! | `< STATUS KIND` | the status expected, and the kind of answer, see below |
-//! | `< Name: value`, `<? Name: value` | a header expected; one that may be missing |
-//! | `= text` | a line of the body expected; lines are joined by a newline |
-//! | `@ OFFSET hex` | the body has these bytes there |
-//! | `? SQL => JSON` | the body is a sound SQLite file in which SQL gives these rows |
+//! | `flags: ...`, `flags 2: ...` | extra flags for all nodes, or for node 2 |
+//! | `file NAME`, then <code>\| ...</code> | creates a file; its path is `<<NAME>>` |
+//! | `operator: user:password` | the runner's own credentials, if there is a users file |
+//! | `pending: WHY` | the following steps are expected to fail; passing is an error |
+//! | `differs: WHAT`, `because: WHY` | rqlite's response, and why Wallaby deviates |
+//! | `tested by: FILE::TEST` | step: checks that the test is in `wal-tests/tests/*/FILE.rs` |
+//! | `! ...` | step: an action, see below |
+//! | `> METHOD /path?query [at NODE] [as USER:PASSWORD]` | step: a request |
+//! | `> Name: value` | a request header |
+//! | <code>\| text</code> | a line of the request body; the default content type is JSON |
+//! | <code>\|file NAME</code> | sends the file as the request body |
+//! | `< STATUS KIND` | the expected status and kind of response, see below |
+//! | `< Name: value`, `<? Name: value` | a required or an optional response header |
+//! | `= text` | a line of the expected body; lines are joined by a newline |
+//! | `@ OFFSET hex` | the body has these bytes at this offset |
+//! | `? SQL => JSON` | the body is a valid SQLite file in which the SQL returns these rows |
 //! | `. a.b.c = JSON` | the body is JSON and has this value at this path |
 //!
-//! All headers of an answer are compared, except `Date` and what only frames the body. Those that
-//! every answer carries need no line; the kind adds those that go with it:
+//! All response headers are compared, except `Date` and the framing headers. Headers common to all
+//! responses need no line, and the kind implies more:
 //!
 //! | Kind | Headers | Body |
 //! |---|---|---|
-//! | `answer` | JSON; `X-Rqlite-Served-By`: HTTP address of the node asked | as it is written |
-//! | `json` | JSON | as it is written |
-//! | `error` | plain text, `nosniff` | a newline follows what is written |
-//! | `text` | plain text | as it is written |
-//! | `octets`, `sql` | `application/octet-stream`, `application/sql` | as it is written |
+//! | `answer` | JSON; `X-Rqlite-Served-By`: HTTP address of the receiving node | as written |
+//! | `json` | JSON | as written |
+//! | `error` | plain text, `nosniff` | as written, plus a newline |
+//! | `text` | plain text | as written |
+//! | `octets`, `sql` | `application/octet-stream`, `application/sql` | as written |
+//! | `untyped` | none | as written, plus a newline |
 //! | `empty` | none | none |
 //!
 //! | Set-up | Meaning |
 //! |---|---|
-//! | `fresh`, `fixture F` | one node, fresh or with the table `foo` and its two rows |
-//! | `cluster`, `cluster, fixture F` | three nodes that formed a cluster together |
-//! | `joined`, `joined, fixture F` | the same, but nodes 2 and 3 joined node 1, which leads |
-//! | `stopped N` | N nodes that are not running and are not told to join |
-//! | `none` | nothing: all that is to be said is `tested by` |
+//! | `fresh`, `fixture F` | one node, empty or with the table `foo` and its two rows |
+//! | `cluster`, `cluster, fixture F` | three nodes that bootstrapped together |
+//! | `joined`, `joined, fixture F` | three nodes; nodes 2 and 3 joined node 1, the leader |
+//! | `stopped N` | N nodes that are not running and have no `-join` flag |
+//! | `none` | no nodes; for behaviours with only `tested by` steps |
 //!
-//! Nodes are named `1`, `2`, ... and by role: `L` leads, `S` and `T` follow. Requests without `at`
-//! go to `L`.
+//! Nodes are named by number (`1`, `2`, ...) and by role: `L` is the leader, `S` and `T` are
+//! followers. Requests without `at` go to `L`.
 //!
 //! | Action | Meaning |
 //! |---|---|
-//! | `! start N [with FLAGS]` | starts a node, with further flags from now on |
-//! | `! kill N`, `! stop N` | SIGKILL, SIGTERM; waits for the end |
-//! | `! restart all` | stops all nodes, then starts them; roles are given anew |
-//! | `! leader` | waits for a leader; roles are given anew, to running nodes first |
+//! | `! start N [with FLAGS]` | starts a node; the extra flags also apply to later starts |
+//! | `! kill N`, `! stop N` | sends SIGKILL or SIGTERM, and waits for the node to exit |
+//! | `! restart all` | stops all nodes, starts them and reassigns the roles |
+//! | `! leader` | waits for a leader and reassigns the roles, running nodes first |
 //! | `! ready N` | waits until the node is ready and has caught up |
-//! | `! ends N saying TEXT` | waits until the node ends by itself with an error and this log |
-//! | `! move N` | gives a node that is not running new addresses |
-//! | `! identical` | the page images of all running nodes are equal, and sound |
-//! | `! until` | the next request is sent again until it is answered as expected |
-//! | `! times N at once M` | the next request is sent N times by M clients |
-//! | `! keep NAME` | the body of the last answer is now the file NAME |
-//! | `! database NAME: SQL` | SQLite itself makes a database with this SQL: the file NAME |
-//! | `! exists N PATH`, `! absent N PATH` | a path in the data directory of a node |
-//! | <code>! write N PATH \| text</code> | writes such a file, of one line |
+//! | `! ends N saying TEXT` | waits until the node exits with an error, and checks its log |
+//! | `! move N` | assigns new addresses to a stopped node |
+//! | `! identical` | checks that the databases of all running nodes are identical and valid |
+//! | `! until` | repeats the next request until the response matches |
+//! | `! times N at once M` | sends the next request N times from M concurrent clients |
+//! | `! keep NAME` | saves the body of the last response as the file NAME |
+//! | `! database NAME: SQL` | creates the file NAME by running the SQL in plain SQLite |
+//! | `! exists N PATH`, `! absent N PATH` | checks a path in the data directory of a node |
+//! | <code>! write N PATH \| text</code> | writes a one-line file in the data directory |
 //!
-//! # What varies
+//! # Wildcards and variables
 //!
-//! In expected bodies and headers, `<<class>>` stands for text that varies, `<<class:name>>` keeps
-//! it under a name, `<<class>name>>` wants a number greater than the one kept. Everything else is
-//! compared byte for byte. Classes: `number` (positive), `integer`, `seconds`, `span` (`33.1ms`),
-//! `version`, `text` (up to 200 characters, no quotes, braces or line breaks).
+//! In expected bodies and headers, `<<class>>` is a wildcard, `<<class:name>>` also captures the
+//! match in a variable, and `<<class>name>>` requires a number greater than the variable. All other
+//! text is compared byte for byte. The classes are `number` (positive), `integer`, `seconds`,
+//! `span` (`33.1ms`), `version` and `text` (up to 400 characters, without quotes, braces or line
+//! breaks).
 //!
-//! In requests and expectations alike `<<name>>` is what was kept, `<<name+1>>` a number more by
-//! one, `<<L.http>>`, `<<L.raft>>`, `<<L.name>>` what is known of a node, `<<NAME>>` the path of a
-//! file. What varies needs at least as many plain characters around it as [`pattern`] says, so that
-//! no expectation fits everything.
+//! In both requests and expectations, `<<name>>` expands to a variable and `<<name+1>>` to its
+//! value plus one. `<<L.http>>`, `<<L.raft>>` and `<<L.name>>` are the addresses and ID of a node,
+//! and `<<NAME>>` is the path of a file. [`pattern`] requires a minimum of literal text per `text`
+//! wildcard, so that no expectation matches everything.
 
-mod answer;
 mod behaviours;
-mod call;
 mod expectation;
+mod fixture;
 mod pattern;
-mod planted;
-mod player;
+mod request;
+mod response;
+mod runner;
 mod script;
-mod stage;
+mod self_test;
 
-use behaviours::{play, section};
+use behaviours::{run, section};
 
 #[test]
-fn every_behaviour_is_there_exactly_once() {
+fn every_behaviour_is_defined_exactly_once() {
     let mut numbers = Vec::new();
     let mut important = Vec::new();
     for (letter, range) in behaviours::SECTIONS {
@@ -132,50 +134,50 @@ fn every_behaviour_is_there_exactly_once() {
 
 #[test]
 fn a_writing() {
-    play("a");
+    run("a");
 }
 
 #[test]
 fn b_parameters_and_bodies() {
-    play("b");
+    run("b");
 }
 
 #[test]
 fn c_reading_and_rendering() {
-    play("c");
+    run("c");
 }
 
 #[test]
 fn d_unified_endpoint_and_returning() {
-    play("d");
+    run("d");
 }
 
 #[test]
-fn e_refusals() {
-    play("e");
+fn e_rejections() {
+    run("e");
 }
 
 #[test]
 fn f_consistency_and_forwarding() {
-    play("f");
+    run("f");
 }
 
 #[test]
 fn g_queue() {
-    play("g");
+    run("g");
 }
 
 #[test]
 fn h_backup_load_boot() {
-    play("h");
+    run("h");
 }
 
 #[test]
 fn i_administration_and_cluster() {
-    play("i");
+    run("i");
 }
 
 #[test]
 fn j_security() {
-    play("j");
+    run("j");
 }

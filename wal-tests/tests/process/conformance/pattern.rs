@@ -1,24 +1,24 @@
-//! Expected text: literal, except where `<<...>>` says what varies or what is known.
+//! Text patterns: literal text with `<<...>>` wildcards and variables.
 
 use std::collections::BTreeMap;
 
-/// What is known under a name: addresses, paths, and what was kept of earlier answers.
-pub(crate) type Names = BTreeMap<String, String>;
+/// Variables by name: addresses, paths, and values captured from earlier responses.
+pub(crate) type Variables = BTreeMap<String, String>;
 
-/// Text with holes.
+/// Literal text with wildcards and variables.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct Pattern {
-    pieces: Vec<Piece>,
+    tokens: Vec<Token>,
 }
 
 #[derive(Clone, Debug, Eq, PartialEq)]
-enum Piece {
-    Known {
+enum Token {
+    Variable {
         name: String,
         plus: u64,
     },
     Literal(String),
-    Varies {
+    Wildcard {
         class: Class,
         above: Option<String>,
         keep: Option<String>,
@@ -35,125 +35,128 @@ enum Class {
     Version,
 }
 
-/// Plain characters that an expectation needs around each text that varies, numbers and the like
-/// apart, which are narrow by themselves.
+/// The literal characters that a pattern needs per `text` wildcard. The other classes are narrow
+/// enough on their own.
 const LITERAL_CHARS_MIN: usize = 8;
 
 const TEXT_CHARS_MAX: usize = 400;
 
 impl Pattern {
-    /// Reads expected text.
+    /// Parses a pattern.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
-        let mut pieces = Vec::new();
+        let mut tokens = Vec::new();
         let mut rest = text;
         while let Some((before, after)) = rest.split_once("<<") {
             if !before.is_empty() {
-                pieces.push(Piece::Literal(before.to_owned()));
+                tokens.push(Token::Literal(before.to_owned()));
             }
             let (inside, after) = after.split_once(">>").ok_or("`<<` without `>>`")?;
-            let piece = hole(inside)?;
-            let varies = |piece: &Piece| matches!(piece, Piece::Varies { .. });
-            if varies(&piece) && pieces.last().is_some_and(varies) {
-                return Err(format!("`<<{inside}>>` follows another directly"));
+            let token = parse_placeholder(inside)?;
+            let varies = |token: &Token| matches!(token, Token::Wildcard { .. });
+            if varies(&token) && tokens.last().is_some_and(varies) {
+                return Err(format!("`<<{inside}>>` directly follows a wildcard"));
             }
-            pieces.push(piece);
+            tokens.push(token);
             rest = after;
         }
         if !rest.is_empty() {
-            pieces.push(Piece::Literal(rest.to_owned()));
+            tokens.push(Token::Literal(rest.to_owned()));
         }
-        let pattern = Self { pieces };
+        let pattern = Self { tokens };
         pattern.check_narrow()?;
         Ok(pattern)
     }
 
     fn check_narrow(&self) -> Result<(), String> {
-        let texts = self.pieces.iter().filter(|piece| {
+        let texts = self.tokens.iter().filter(|token| {
             matches!(
-                piece,
-                Piece::Varies {
+                token,
+                Token::Wildcard {
                     class: Class::Text,
                     ..
                 }
             )
         });
-        let literal = self.pieces.iter().map(|piece| match piece {
-            Piece::Literal(text) => text.chars().count(),
+        let literal = self.tokens.iter().map(|token| match token {
+            Token::Literal(text) => text.chars().count(),
             _ => 0,
         });
         if literal.sum::<usize>() < texts.count() * LITERAL_CHARS_MIN {
-            return Err("an expectation that would fit nearly everything".to_owned());
+            return Err("the pattern is too broad".to_owned());
         }
         Ok(())
     }
 
-    /// Matches text against the pattern and returns what is to be kept.
-    pub(crate) fn matches(&self, text: &str, names: &Names) -> Result<Names, String> {
-        let mut kept = Names::new();
+    /// Matches `text` against the pattern and returns the captured variables.
+    pub(crate) fn matches(&self, text: &str, variables: &Variables) -> Result<Variables, String> {
+        let mut captured = Variables::new();
         let mut rest = text;
-        for piece in &self.pieces {
-            match piece {
-                Piece::Literal(literal) => {
+        for token in &self.tokens {
+            match token {
+                Token::Literal(literal) => {
                     rest = rest.strip_prefix(literal.as_str()).ok_or("differs")?;
                 }
-                Piece::Known { name, plus } => {
-                    let known = known(name, *plus, names)?;
+                Token::Variable { name, plus } => {
+                    let known = known(name, *plus, variables)?;
                     rest = rest.strip_prefix(known.as_str()).ok_or("differs")?;
                 }
-                Piece::Varies { class, above, keep } => {
+                Token::Wildcard { class, above, keep } => {
                     let (found, after) = class.take(rest)?;
                     if let Some(above) = above {
-                        let least: i128 = known(above, 0, names)?.parse().map_err(|_| "number")?;
+                        let least: i128 =
+                            known(above, 0, variables)?.parse().map_err(|_| "number")?;
                         let found: i128 = found.parse().map_err(|_| "number")?;
                         if found <= least {
                             return Err(format!("{found} is not above {least}"));
                         }
                     }
                     if let Some(name) = keep {
-                        kept.insert(name.clone(), found.to_owned());
+                        captured.insert(name.clone(), found.to_owned());
                     }
                     rest = after;
                 }
             }
         }
         if rest.is_empty() {
-            Ok(kept)
+            Ok(captured)
         } else {
-            Err("something follows".to_owned())
+            Err("unexpected trailing text".to_owned())
         }
     }
 
-    /// The text, where nothing varies: for requests.
-    pub(crate) fn text(&self, names: &Names) -> Result<String, String> {
+    /// Expands the variables of a request pattern. A wildcard is an error.
+    pub(crate) fn text(&self, variables: &Variables) -> Result<String, String> {
         let mut text = String::new();
-        for piece in &self.pieces {
-            match piece {
-                Piece::Literal(literal) => text.push_str(literal),
-                Piece::Known { name, plus } => text.push_str(&known(name, *plus, names)?),
-                Piece::Varies { class, .. } => {
-                    return Err(format!("a request cannot hold a {class:?}"));
+        for token in &self.tokens {
+            match token {
+                Token::Literal(literal) => text.push_str(literal),
+                Token::Variable { name, plus } => text.push_str(&known(name, *plus, variables)?),
+                Token::Wildcard { class, .. } => {
+                    return Err(format!("{class:?} wildcard in a request"));
                 }
             }
         }
         Ok(text)
     }
 
-    /// The pattern as a person would write it, with what is known filled in.
-    pub(crate) fn shown(&self, names: &Names) -> String {
-        let piece = |piece: &Piece| match piece {
-            Piece::Literal(literal) => literal.clone(),
-            Piece::Known { name, plus } => known(name, *plus, names).unwrap_or_else(|error| error),
-            Piece::Varies { class, above, .. } => match above {
+    /// Renders the pattern for a message, with its variables expanded.
+    pub(crate) fn shown(&self, variables: &Variables) -> String {
+        let token = |token: &Token| match token {
+            Token::Literal(literal) => literal.clone(),
+            Token::Variable { name, plus } => {
+                known(name, *plus, variables).unwrap_or_else(|error| error)
+            }
+            Token::Wildcard { class, above, .. } => match above {
                 Some(above) => format!("<<{class:?} above {above}>>"),
                 None => format!("<<{class:?}>>"),
             },
         };
-        self.pieces.iter().map(piece).collect()
+        self.tokens.iter().map(token).collect()
     }
 }
 
-/// What stands between `<<` and `>>`.
-fn hole(inside: &str) -> Result<Piece, String> {
+/// Parses the text between `<<` and `>>`.
+fn parse_placeholder(inside: &str) -> Result<Token, String> {
     let (head, keep) = match inside.split_once(':') {
         Some((head, keep)) => (head, Some(keep.to_owned())),
         None => (inside, None),
@@ -175,35 +178,35 @@ fn hole(inside: &str) -> Result<Piece, String> {
         if above.is_some() && !matches!(class, Class::Integer | Class::Number) {
             return Err(format!("`<<{inside}>>`: only numbers can be compared"));
         }
-        return Ok(Piece::Varies { class, above, keep });
+        return Ok(Token::Wildcard { class, above, keep });
     }
     if keep.is_some() || above.is_some() || word.is_empty() {
-        return Err(format!("`<<{inside}>>` is no class"));
+        return Err(format!("unknown class in `<<{inside}>>`"));
     }
     let (name, plus) = match word.split_once('+') {
         Some((name, plus)) => (name, plus.parse().map_err(|_| format!("`<<{inside}>>`"))?),
         None => (word, 0),
     };
-    Ok(Piece::Known {
+    Ok(Token::Variable {
         name: name.to_owned(),
         plus,
     })
 }
 
-fn known(name: &str, plus: u64, names: &Names) -> Result<String, String> {
-    let value = names.get(name);
-    let value = value.ok_or_else(|| format!("`{name}` is not known here"))?;
+fn known(name: &str, plus: u64, variables: &Variables) -> Result<String, String> {
+    let value = variables.get(name);
+    let value = value.ok_or_else(|| format!("undefined variable `{name}`"))?;
     if plus == 0 {
         return Ok(value.clone());
     }
     let number: u64 = value
         .parse()
-        .map_err(|_| format!("`{name}` is no number"))?;
+        .map_err(|_| format!("`{name}` is not a number"))?;
     Ok((number + plus).to_string())
 }
 
 impl Class {
-    /// The longest beginning of `text` that is of this class, and the rest.
+    /// Splits `text` into its longest prefix of this class and the rest.
     fn take(self, text: &str) -> Result<(&str, &str), String> {
         let of = |wanted: fn(char) -> bool| {
             let end = text.find(|c| !wanted(c)).unwrap_or(text.len());
@@ -229,23 +232,23 @@ impl Class {
         if good {
             Ok((found, rest))
         } else {
-            Err(format!("no {self:?} at `{}`", head(text)))
+            Err(format!("expected {self:?} at `{}`", head(text)))
         }
     }
 }
 
-/// The beginning of a text, for a message.
+/// Returns the first 40 characters of `text`, for a message.
 fn head(text: &str) -> &str {
     let end = text.char_indices().nth(40).map_or(text.len(), |(at, _)| at);
     &text[..end]
 }
 
 #[test]
-fn what_varies_is_matched_narrowly() {
-    let names = Names::from([("first".to_owned(), "7".to_owned())]);
+fn wildcards_match_narrowly() {
+    let variables = Variables::from([("first".to_owned(), "7".to_owned())]);
     let fits = |pattern: &str, text: &str| {
         let pattern = Pattern::parse(pattern).unwrap();
-        pattern.matches(text, &names).is_ok()
+        pattern.matches(text, &variables).is_ok()
     };
     for (pattern, good, bad) in [
         ("{\"a\":<<number>>}", "{\"a\":5}", "{\"a\":0}"),
@@ -276,7 +279,7 @@ fn what_varies_is_matched_narrowly() {
 }
 
 #[test]
-fn an_expectation_that_fits_everything_is_refused() {
+fn malformed_or_overly_broad_patterns_are_rejected() {
     for wrong in [
         "<<text>>",
         "{<<text>>}",
@@ -290,13 +293,13 @@ fn an_expectation_that_fits_everything_is_refused() {
         assert!(Pattern::parse(wrong).is_err(), "{wrong}");
     }
     let pattern = Pattern::parse("value <<unheard>>").unwrap();
-    assert!(pattern.matches("value 5", &Names::new()).is_err());
+    assert!(pattern.matches("value 5", &Variables::new()).is_err());
 }
 
 #[test]
-fn what_is_kept_can_be_used_later() {
+fn captured_values_can_be_reused() {
     let pattern = Pattern::parse("{\"n\":<<number:first>>}").unwrap();
-    let kept = pattern.matches("{\"n\":41}", &Names::new()).unwrap();
+    let captured = pattern.matches("{\"n\":41}", &Variables::new()).unwrap();
     let later = Pattern::parse("{\"n\":<<first+1>>}").unwrap();
-    assert_eq!(later.text(&kept).unwrap(), "{\"n\":42}");
+    assert_eq!(later.text(&captured).unwrap(), "{\"n\":42}");
 }

@@ -1,4 +1,4 @@
-//! The text files, read. What each line means is in `main.rs`.
+//! The script parser. The format is described in `mod.rs`.
 
 use crate::conformance::expectation::{Check, Expectation, Kind};
 use crate::conformance::pattern::Pattern;
@@ -12,17 +12,17 @@ pub(crate) struct Behaviour {
     pub(crate) important: bool,
     pub(crate) title: String,
     pub(crate) setup: Option<String>,
-    /// Flags with the node they are for; none: all.
+    /// Extra flags and the number of their node, or `None` for all nodes.
     pub(crate) flags: Vec<(Option<usize>, Pattern)>,
     pub(crate) files: Vec<(String, Pattern)>,
     pub(crate) operator: Option<String>,
     pub(crate) pending: Option<Pending>,
-    /// What rqlite does instead, and why we do not.
+    /// Deliberate deviations: rqlite's behaviour, and the reason to differ.
     pub(crate) differences: Vec<(String, String)>,
     pub(crate) steps: Vec<Step>,
 }
 
-/// A mark: from this step on something does not hold yet.
+/// Marks the steps from `from_step` on as expected to fail.
 #[derive(Clone, Debug)]
 pub(crate) struct Pending {
     pub(crate) line: usize,
@@ -30,24 +30,24 @@ pub(crate) struct Pending {
     pub(crate) from_step: usize,
 }
 
-/// A step and its line.
+/// A step and its line number.
 #[derive(Clone, Debug)]
 pub(crate) struct Step {
     pub(crate) line: usize,
-    pub(crate) what: What,
+    pub(crate) kind: StepKind,
 }
 
 #[derive(Clone, Debug)]
-pub(crate) enum What {
+pub(crate) enum StepKind {
     /// The words after `!`.
     Action(String),
-    /// Boxed: far larger than the others.
+    /// Boxed because it is far larger than the other variants.
     Request(Box<Request>),
     /// File and name of a test.
     TestedBy(String, String),
 }
 
-/// A request and the answer to it.
+/// A request and its expected response.
 #[derive(Clone, Debug)]
 pub(crate) struct Request {
     pub(crate) method: String,
@@ -66,7 +66,7 @@ pub(crate) enum Body {
     Text(Pattern),
 }
 
-/// Reads a file of behaviours.
+/// Parses a file of behaviours.
 pub(crate) fn parse(file: &str, text: &str) -> Result<Vec<Behaviour>, String> {
     let mut reader = Reader {
         file: file.to_owned(),
@@ -94,7 +94,7 @@ struct Reader {
     difference: Option<String>,
 }
 
-/// A request whose lines are still coming.
+/// A partly parsed request.
 struct RawRequest {
     line: usize,
     first: String,
@@ -128,24 +128,24 @@ impl Reader {
         }
         self.end_request()?;
         if let Some(action) = line.strip_prefix("! ") {
-            self.step(What::Action(action.to_owned()));
+            self.step(StepKind::Action(action.to_owned()));
             return Ok(());
         }
         if let Some(name) = line.strip_prefix("file ") {
             self.in_file = Some((name.to_owned(), Vec::new()));
             return Ok(());
         }
-        let (word, value) = line.split_once(": ").ok_or("a line of no kind")?;
+        let (word, value) = line.split_once(": ").ok_or("unrecognized line")?;
         self.word(word, value.trim())
     }
 
     fn heading(&self, heading: &str) -> Result<Behaviour, String> {
-        let (number, title) = heading.split_once(' ').ok_or("a heading has a title")?;
+        let (number, title) = heading.split_once(' ').ok_or("missing title")?;
         let plain = number.trim_end_matches('*');
         Ok(Behaviour {
             file: self.file.clone(),
             line: self.line,
-            number: plain.parse().map_err(|_| "a heading has a number")?,
+            number: plain.parse().map_err(|_| "invalid behaviour number")?,
             important: plain != number,
             title: title.to_owned(),
             ..Behaviour::default()
@@ -155,15 +155,15 @@ impl Reader {
     fn word(&mut self, word: &str, value: &str) -> Result<(), String> {
         let line = self.line;
         if value.is_empty() {
-            return Err("nothing follows".to_owned());
+            return Err("missing value".to_owned());
         }
         if word == "because" {
-            let answer = self
+            let response = self
                 .difference
                 .take()
                 .ok_or("`because` without `differs`")?;
             let differences = &mut self.behaviour().differences;
-            differences.push((answer, value.to_owned()));
+            differences.push((response, value.to_owned()));
             return Ok(());
         }
         if let Some(which) = word.strip_prefix("flags") {
@@ -171,7 +171,7 @@ impl Reader {
             let node = if which.is_empty() {
                 None
             } else {
-                Some(which.parse().map_err(|_| "the number of a node")?)
+                Some(which.parse().map_err(|_| "invalid node number")?)
             };
             let value = Pattern::parse(value)?;
             self.behaviour().flags.push((node, value));
@@ -184,7 +184,7 @@ impl Reader {
             "pending" => {
                 let behaviour = self.behaviour();
                 if behaviour.pending.is_some() {
-                    return Err("a second mark".to_owned());
+                    return Err("duplicate pending mark".to_owned());
                 }
                 behaviour.pending = Some(Pending {
                     line,
@@ -193,10 +193,10 @@ impl Reader {
                 });
             }
             "tested by" => {
-                let (file, name) = value.split_once("::").ok_or("FILE::TEST")?;
-                self.step(What::TestedBy(file.to_owned(), name.to_owned()));
+                let (file, name) = value.split_once("::").ok_or("expected FILE::TEST")?;
+                self.step(StepKind::TestedBy(file.to_owned(), name.to_owned()));
             }
-            _ => return Err("a line of no kind".to_owned()),
+            _ => return Err("unrecognized line".to_owned()),
         }
         Ok(())
     }
@@ -230,9 +230,9 @@ impl Reader {
             lines.push(content().to_owned());
             return Ok(());
         }
-        let request = self.request.as_mut().ok_or("no request before it")?;
+        let request = self.request.as_mut().ok_or("no preceding request")?;
         if request.status.is_none() != line.starts_with(['|', '<']) && !line.starts_with('<') {
-            return Err("request, status, then the rest".to_owned());
+            return Err("expected request, status, expectations in this order".to_owned());
         }
         if let Some(name) = line.strip_prefix("|file ") {
             request.body_file = Some(name.to_owned());
@@ -243,8 +243,8 @@ impl Reader {
             let (name, value) = header_line(header)?;
             request.expected_headers.push((name, value, true));
         } else if line.starts_with('<') && request.status.is_none() {
-            let (status, kind) = content().split_once(' ').ok_or("status and kind")?;
-            let status = status.parse().map_err(|_| "a status is a number")?;
+            let (status, kind) = content().split_once(' ').ok_or("expected STATUS KIND")?;
+            let status = status.parse().map_err(|_| "invalid status")?;
             request.status = Some((status, Kind::parse(kind)?));
         } else if line.starts_with('<') {
             let (name, value) = header_line(content())?;
@@ -267,8 +267,8 @@ impl Reader {
         };
         let line = raw.line;
         let request = raw.finish()?;
-        let what = What::Request(Box::new(request));
-        self.behaviour().steps.push(Step { line, what });
+        let kind = StepKind::Request(Box::new(request));
+        self.behaviour().steps.push(Step { line, kind });
         Ok(())
     }
 
@@ -286,7 +286,10 @@ impl Reader {
         }
         let marked = behaviour.pending.as_ref();
         if marked.is_some_and(|pending| pending.from_step >= behaviour.steps.len()) {
-            return Err(format!("nothing of {} is pending", behaviour.number));
+            return Err(format!(
+                "behaviour {} has no pending step",
+                behaviour.number
+            ));
         }
         self.behaviours.extend(self.current.take());
         Ok(())
@@ -296,9 +299,9 @@ impl Reader {
         self.current.as_mut().expect("checked in `read`")
     }
 
-    fn step(&mut self, what: What) {
+    fn step(&mut self, kind: StepKind) {
         let line = self.line;
-        self.behaviour().steps.push(Step { line, what });
+        self.behaviour().steps.push(Step { line, kind });
     }
 }
 
@@ -306,19 +309,19 @@ impl RawRequest {
     fn finish(self) -> Result<Request, String> {
         let mut words = self.first.split(' ');
         let method = words.next().unwrap_or_default().to_owned();
-        let target = words.next().ok_or("a request has a path")?;
+        let target = words.next().ok_or("missing request path")?;
         let (mut node, mut credentials) = ("L".to_owned(), None);
         while let Some(word) = words.next() {
-            let value = words.next().ok_or("nothing follows")?.to_owned();
+            let value = words.next().ok_or("missing value")?.to_owned();
             match word {
                 "at" => node = value,
                 "as" => credentials = Some(value),
-                _ => return Err(format!("`{word}` in a request")),
+                _ => return Err(format!("unexpected `{word}` in a request")),
             }
         }
         let (status, kind) = self
             .status
-            .ok_or_else(|| format!("the request in line {} expects no answer", self.line))?;
+            .ok_or_else(|| format!("the request in line {} has no expected response", self.line))?;
         let body = match (self.body_file, self.body) {
             (None, None) => Body::None,
             (None, Some(lines)) => Body::Text(Pattern::parse(&lines.join("\n"))?),
@@ -344,6 +347,6 @@ impl RawRequest {
 }
 
 fn header_line(line: &str) -> Result<(String, Pattern), String> {
-    let (name, value) = line.split_once(": ").ok_or("Name: value")?;
+    let (name, value) = line.split_once(": ").ok_or("expected Name: value")?;
     Ok((name.to_ascii_lowercase(), Pattern::parse(value)?))
 }

@@ -1,28 +1,29 @@
-//! A headless Chromium with one page, which does what it is told by its DevTools protocol.
+//! A headless Chromium with one page, driven over the DevTools protocol.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, ChildStdin, ChildStdout, Stdio};
 
 use serde_json::{Value, json};
-use wal_tests::installed::{Setup, command};
+use wal_tests::third_party::{Setup, command};
 
 pub(super) struct Browser {
     process: Child,
     calls: ChildStdin,
-    answers: BufReader<ChildStdout>,
+    responses: BufReader<ChildStdout>,
     call_id: u64,
-    /// Null until there is the page, which all later calls are for.
+    /// The session of the page, which all later calls address. Null until the page is attached.
     session: Value,
 }
 
 impl Browser {
     pub(super) fn open(setup: &Setup, url: &str) -> Self {
-        // It reads calls from descriptor 3 and writes answers to 4. Whatever it hangs at, it ends.
+        // Chromium reads calls from descriptor 3 and writes responses to descriptor 4. `timeout`
+        // kills it if it hangs.
         let plumbing = "exec timeout 120 \"$@\" 3<&0 4>&1 </dev/null >/dev/null 2>&1";
         let profile = format!("--user-data-dir={}", setup.path("profile").display());
         let mut process = command(&["sh", "-c", plumbing, "sh", "chromium", "--headless"])
             .args(["--remote-debugging-pipe", &profile])
-            // Containers have neither the rights for a sandbox nor much shared memory.
+            // Containers lack the privileges for a sandbox and have little shared memory.
             .args(["--no-sandbox", "--disable-dev-shm-usage", "--disable-gpu"])
             .args(["--no-proxy-server", "about:blank"])
             .stdin(Stdio::piped())
@@ -31,7 +32,7 @@ impl Browser {
             .unwrap();
         let mut browser = Self {
             calls: process.stdin.take().unwrap(),
-            answers: BufReader::new(process.stdout.take().unwrap()),
+            responses: BufReader::new(process.stdout.take().unwrap()),
             process,
             call_id: 0,
             session: Value::Null,
@@ -44,7 +45,7 @@ impl Browser {
         browser
     }
 
-    /// The value of an expression on the page; if that is a promise, what it promises.
+    /// Evaluates an expression on the page, and awaits the result if it is a promise.
     pub(super) fn evaluate(&mut self, expression: &str) -> Result<Value, String> {
         let parameters = json!({
             "awaitPromise": true,
@@ -64,20 +65,20 @@ impl Browser {
         if !self.session.is_null() {
             call["sessionId"] = self.session.clone();
         }
-        let ended = |error: std::io::Error| format!("the browser has ended: {error}");
+        let ended = |error: std::io::Error| format!("the browser has exited: {error}");
         let call = format!("{call}\0");
         self.calls.write_all(call.as_bytes()).map_err(ended)?;
         loop {
-            let mut answer = Vec::new();
-            self.answers.read_until(0, &mut answer).map_err(ended)?;
-            if answer.pop().is_none() {
-                return Err("the browser has ended".to_owned());
+            let mut response = Vec::new();
+            self.responses.read_until(0, &mut response).map_err(ended)?;
+            if response.pop().is_none() {
+                return Err("the browser has exited".to_owned());
             }
-            let answer: Value = serde_json::from_slice(&answer).unwrap();
-            // All others tell what happens on the page.
-            if answer["id"] == self.call_id {
-                let error = answer.get("error").map(Value::to_string);
-                return error.map_or_else(|| Ok(answer["result"].clone()), Err);
+            let response: Value = serde_json::from_slice(&response).unwrap();
+            // All other messages are page events.
+            if response["id"] == self.call_id {
+                let error = response.get("error").map(Value::to_string);
+                return error.map_or_else(|| Ok(response["result"].clone()), Err);
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Modes `dns` and `dns-srv`.
+//! The discovery modes `dns` and `dns-srv`.
 
 use std::net::Ipv4Addr;
 
@@ -6,7 +6,7 @@ use wal_tests::cluster::{Formation, ProcessCluster};
 
 use crate::discovery::nameserver;
 
-/// Checks that all nodes are members of one cluster that works.
+/// Asserts that all running nodes are members of one cluster that accepts writes.
 #[track_caller]
 pub(crate) fn assert_one_cluster(cluster: &mut ProcessCluster) {
     cluster.wait_all_ready();
@@ -42,25 +42,25 @@ fn assert_mode(cluster: &ProcessCluster, mode: &str) {
 }
 
 #[test]
-fn nodes_find_each_other_by_the_variable_in_place_of_the_lookup() {
+fn environment_variable_overrides_dns_lookup() {
     let flags = ["-disco-mode", "dns", "-bootstrap-expect", "3"];
-    let mut cluster = ProcessCluster::prepare(3, &Formation::Found, &flags);
+    let mut cluster = ProcessCluster::prepare(3, &Formation::Discovery, &flags);
     let hosts: Vec<&str> = (0..3)
         .map(|node| cluster.flag(node, "-raft-addr"))
         .collect();
     let hosts = hosts.join(",");
     cluster.set_variable("RQLITE_DISCO_DNS_HOSTS", &hosts);
-    cluster.start_all(&Formation::Found);
+    cluster.start_all(&Formation::Discovery);
     assert_one_cluster(&mut cluster);
     assert_mode(&cluster, "dns");
-    // Again with the same flags: they change nothing any more.
+    // The discovery flags have no effect on a restart.
     cluster.kill(1);
     cluster.start_node(1);
     assert_one_cluster(&mut cluster);
 }
 
 #[test]
-fn nodes_may_get_their_addresses_in_the_dns_one_after_the_other() {
+fn cluster_forms_as_dns_records_appear() {
     let (nameserver, zone) = nameserver::start();
     let config = format!(r#"{{"name":"nodes.test","nameserver":"{nameserver}"}}"#);
     let flags = [
@@ -71,26 +71,26 @@ fn nodes_may_get_their_addresses_in_the_dns_one_after_the_other() {
         "-bootstrap-expect",
         "3",
     ];
-    let mut cluster = ProcessCluster::prepare(3, &Formation::Found, &flags);
-    // One port, as on as many machines.
+    let mut cluster = ProcessCluster::prepare(3, &Formation::Discovery, &flags);
+    // All nodes use the same port, as they would on separate machines.
     let first = cluster.flag(0, "-raft-addr").to_owned();
     let port = first.rsplit_once(':').unwrap().1;
     for node in 0..3 {
         let arguments = cluster.arguments(node);
-        let place = arguments
+        let position = arguments
             .iter()
             .position(|flag| flag == "-raft-addr")
             .unwrap();
-        arguments[place + 1] = format!("127.0.0.{}:{port}", node + 1);
+        arguments[position + 1] = format!("127.0.0.{}:{port}", node + 1);
         cluster.start_node(node);
-        cluster.wait_log(node, "the DNS does not know the nodes yet");
+        cluster.wait_log(node, "DNS lookup of nodes failed");
     }
     for last in 1..=3 {
         let mut zone = zone.lock().unwrap();
         let known = zone.addresses.entry("nodes.test".to_owned()).or_default();
         known.push(Ipv4Addr::new(127, 0, 0, last));
         drop(zone);
-        // With two in the DNS the third one finds them, and is heard of by them.
+        // With two nodes in DNS, the third node finds them and makes itself known to them.
         if last < 3 {
             cluster.wait_log(0, &format!("\"127.0.0.{last}:{port}\"]"));
         }
@@ -100,7 +100,7 @@ fn nodes_may_get_their_addresses_in_the_dns_one_after_the_other() {
 }
 
 #[test]
-fn nodes_find_each_other_by_the_records_of_a_service() {
+fn cluster_forms_from_srv_records() {
     let (nameserver, zone) = nameserver::start();
     let config = serde_json::json!({
         "name": "cluster.test", "service": "rqlite-raft", "nameserver": nameserver.to_string(),
@@ -114,7 +114,7 @@ fn nodes_find_each_other_by_the_records_of_a_service() {
         "-bootstrap-expect",
         "3",
     ];
-    let mut cluster = ProcessCluster::prepare(3, &Formation::Found, &flags);
+    let mut cluster = ProcessCluster::prepare(3, &Formation::Discovery, &flags);
     for node in 0..3 {
         let addr = cluster.flag(node, "-raft-addr").to_owned();
         let port = addr.rsplit_once(':').unwrap().1.parse().unwrap();
@@ -126,7 +126,7 @@ fn nodes_find_each_other_by_the_records_of_a_service() {
         service.or_default().push((port, host.clone()));
         zone.addresses.insert(host, vec![Ipv4Addr::LOCALHOST]);
     }
-    cluster.start_all(&Formation::Found);
+    cluster.start_all(&Formation::Discovery);
     assert_one_cluster(&mut cluster);
     assert_mode(&cluster, "dns-srv");
 }

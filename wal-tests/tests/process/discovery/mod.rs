@@ -1,8 +1,8 @@
-//! Nodes that find each other: by names of a nameserver, or by a key in a store. Nameserver and
-//! stores are stand-ins for systems of others, as faithful as the nodes' questions go.
+//! Node discovery through DNS or a key-value store. The nameserver and the stores are fakes that
+//! implement only the requests that nodes send.
 
 mod dns;
-mod keys;
+mod key_value;
 mod nameserver;
 mod stores;
 mod web;

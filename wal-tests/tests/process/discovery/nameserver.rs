@@ -1,19 +1,19 @@
-//! A nameserver for a few names, over UDP.
+//! A minimal DNS server over UDP.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::sync::{Arc, Mutex};
 
-/// What it knows; a test may add to it at any time.
+/// The records of the server. A test may add records at any time.
 #[derive(Default)]
 pub(crate) struct Zone {
-    /// Addresses by name, without the dot at the end.
+    /// Addresses by name, without the trailing dot.
     pub(crate) addresses: BTreeMap<String, Vec<Ipv4Addr>>,
-    /// Ports and hosts by the name of a service.
+    /// Ports and hosts by service name.
     pub(crate) services: BTreeMap<String, Vec<(u16, String)>>,
 }
 
-/// Starts one that ends with the process.
+/// Starts a server that runs until the process exits.
 pub(crate) fn start() -> (SocketAddr, Arc<Mutex<Zone>>) {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     let addr = socket.local_addr().unwrap();
@@ -22,16 +22,16 @@ pub(crate) fn start() -> (SocketAddr, Arc<Mutex<Zone>>) {
     std::thread::spawn(move || {
         let mut query = [0; 4096];
         while let Ok((length, from)) = socket.recv_from(&mut query) {
-            let reply = answer(&query[..length], &known.lock().unwrap());
-            // Whoever asked may be gone.
+            let reply = respond(&query[..length], &known.lock().unwrap());
+            // The client may be gone.
             let _ = socket.send_to(&reply, from);
         }
     });
     (addr, zone)
 }
 
-/// RFC 1035, 4: header, question, answers.
-fn answer(query: &[u8], zone: &Zone) -> Vec<u8> {
+/// Builds a response with header, question and answer sections (RFC 1035, section 4).
+fn respond(query: &[u8], zone: &Zone) -> Vec<u8> {
     let mut name = Vec::new();
     let mut at = 12;
     while query[at] != 0 {
@@ -60,7 +60,7 @@ fn answer(query: &[u8], zone: &Zone) -> Vec<u8> {
     reply.extend([0; 4]);
     reply.extend(question);
     for data in data {
-        // The name as in the question, the kind, the class, 60 seconds.
+        // A pointer to the name in the question, the type, the class and a TTL of 60 seconds.
         reply.extend([0xc0, 12]);
         reply.extend(kind.to_be_bytes());
         reply.extend([0, 1, 0, 0, 0, 60]);
@@ -70,7 +70,7 @@ fn answer(query: &[u8], zone: &Zone) -> Vec<u8> {
     reply
 }
 
-/// Priority, weight, port, host.
+/// Encodes SRV record data: priority, weight, port and host.
 fn service((port, host): &(u16, String)) -> Vec<u8> {
     let mut data = vec![0, 1, 0, 1];
     data.extend(port.to_be_bytes());

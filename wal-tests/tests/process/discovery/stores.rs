@@ -1,4 +1,4 @@
-//! Stand-ins for the key-value interfaces of Consul and etcd.
+//! Fakes of the key-value APIs of Consul and etcd.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -7,12 +7,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use rustls::ServerConfig;
 use serde_json::{Value, json};
-use wal_tests::certificates::Authority;
+use wal_tests::certificates::CertificateAuthority;
 use wal_tests::ports;
 
 use crate::discovery::web::{self, Reply, Request};
 
-/// Which of them.
+/// The store to imitate.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Kind {
     Consul,
@@ -25,10 +25,10 @@ pub(crate) struct Store {
     port: u16,
     keys: Arc<Mutex<Keys>>,
     tls: Option<Arc<ServerConfig>>,
-    asks_for_name: bool,
+    requires_basic_auth: bool,
 }
 
-/// Values with the revisions that made and changed them.
+/// Values with their creation and modification revisions.
 #[derive(Default)]
 struct Keys {
     revision: u64,
@@ -38,52 +38,52 @@ struct Keys {
 impl Keys {
     fn put(&mut self, name: &str, value: Vec<u8>) {
         self.revision += 1;
-        let made = self
+        let created = self
             .by_name
             .get(name)
-            .map_or(self.revision, |(_, made, _)| *made);
+            .map_or(self.revision, |(_, created, _)| *created);
         self.by_name
-            .insert(name.to_owned(), (value, made, self.revision));
+            .insert(name.to_owned(), (value, created, self.revision));
     }
 }
 
-/// What the stores ask for.
+/// The token or password that the stores require.
 pub(crate) const SECRET: &str = "the right secret";
 pub(crate) const NAME: &str = "root";
 
 impl Store {
-    /// One that does not run yet.
+    /// Creates a store without starting it.
     pub(crate) fn new(kind: Kind) -> Self {
         Self {
             kind,
             port: ports::reserve(1)[0],
             keys: Arc::default(),
             tls: None,
-            asks_for_name: false,
+            requires_basic_auth: false,
         }
     }
 
-    /// One that is reached in TLS only, by clients with a certificate of the same authority.
-    pub(crate) fn in_tls(kind: Kind, authority: &Authority) -> Self {
+    /// Creates a store that requires TLS and a client certificate from `authority`.
+    pub(crate) fn with_tls(kind: Kind, authority: &CertificateAuthority) -> Self {
         Self {
             tls: Some(authority.server()),
             ..Self::new(kind)
         }
     }
 
-    /// A Consul behind a server that asks for a name and a password.
-    pub(crate) fn with_name() -> Self {
+    /// Creates a Consul store behind a proxy that requires basic authentication.
+    pub(crate) fn with_basic_auth() -> Self {
         Self {
-            asks_for_name: true,
+            requires_basic_auth: true,
             ..Self::new(Kind::Consul)
         }
     }
 
     pub(crate) fn start(&self) {
         let (kind, keys) = (self.kind, Arc::clone(&self.keys));
-        let asks_for_name = self.asks_for_name;
-        let answer = move |request: &Request| match kind {
-            Kind::Consul if asks_for_name => {
+        let requires_basic_auth = self.requires_basic_auth;
+        let respond = move |request: &Request| match kind {
+            Kind::Consul if requires_basic_auth => {
                 let login = STANDARD.encode(format!("{NAME}:{SECRET}"));
                 let given = request.headers.get("authorization");
                 if given != Some(&format!("Basic {login}")) {
@@ -94,10 +94,10 @@ impl Store {
             Kind::Consul => consul(&mut keys.lock().unwrap(), request),
             Kind::Etcd => etcd(&mut keys.lock().unwrap(), request),
         };
-        web::serve(self.port, self.tls.clone(), Arc::new(answer));
+        web::serve(self.port, self.tls.clone(), Arc::new(respond));
     }
 
-    /// `-disco-mode` and `-disco-config`, with the right secret or another one.
+    /// Returns `-disco-mode` and `-disco-config` with the correct or a wrong secret.
     pub(crate) fn flags(&self, secret_is_right: bool) -> [String; 4] {
         let secret = if secret_is_right {
             SECRET
@@ -110,7 +110,7 @@ impl Store {
         })
     }
 
-    /// The same with the right secret, and something else changed.
+    /// Returns the flags with the correct secret, after `change` has edited the configuration.
     pub(crate) fn flags_with(&self, change: impl FnOnce(&mut Value)) -> [String; 4] {
         let address = format!("127.0.0.1:{}", self.port);
         let (mode, mut config) = match self.kind {
@@ -120,7 +120,7 @@ impl Store {
             ),
             Kind::Etcd => (
                 "etcd-kv",
-                // The first endpoint is one that nobody listens at.
+                // The first endpoint is unreachable.
                 json!({
                     "endpoints": ["127.0.0.1:9", address],
                     "username": NAME,
@@ -132,7 +132,7 @@ impl Store {
         ["-disco-mode", mode, "-disco-config", &config.to_string()].map(str::to_owned)
     }
 
-    /// Where the nodes keep the leader.
+    /// Returns the name of the leader key.
     pub(crate) fn key(&self) -> &'static str {
         match self.kind {
             Kind::Consul => "rqlite/leader",
@@ -140,14 +140,14 @@ impl Store {
         }
     }
 
-    /// What the key says.
+    /// Returns the value of the leader key.
     pub(crate) fn leader(&self) -> Option<Value> {
         let keys = self.keys.lock().unwrap();
         let (value, _, _) = keys.by_name.get(self.key())?;
         Some(serde_json::from_slice(value).unwrap())
     }
 
-    /// Sets the key by hand.
+    /// Sets the leader key directly.
     pub(crate) fn set_leader(&self, value: &Value) {
         let value = value.to_string().into_bytes();
         self.keys.lock().unwrap().put(self.key(), value);
@@ -169,16 +169,16 @@ fn consul(keys: &mut Keys, request: &Request) -> Reply {
     match request.method.as_str() {
         "GET" => match found {
             None => (404, String::new()),
-            Some((value, made, changed)) => {
+            Some((value, created, changed)) => {
                 let pair = json!([{
                     "LockIndex": 0, "Key": name, "Flags": 0, "Value": STANDARD.encode(value),
-                    "CreateIndex": made, "ModifyIndex": changed,
+                    "CreateIndex": created, "ModifyIndex": changed,
                 }]);
                 (200, pair.to_string())
             }
         },
         "PUT" => {
-            // Zero: only if there is none. Another number: only if it was not changed since.
+            // `cas=0` requires a missing key; any other value must equal the modification index.
             let wanted = request
                 .query
                 .get("cas")
@@ -194,21 +194,21 @@ fn consul(keys: &mut Keys, request: &Request) -> Reply {
     }
 }
 
-/// An error as etcd shows it, with the code of gRPC.
-fn refuse(status: u16, error: &str, code: u32) -> Reply {
+/// Builds an etcd error response with a gRPC status code.
+fn etcd_error(status: u16, error: &str, code: u32) -> Reply {
     let body = json!({ "error": error, "code": code, "message": error });
     (status, body.to_string())
 }
 
-/// The JSON gateway of etcd's v3 API: keys and values are base64, numbers are texts, and what is
-/// false or zero is left out.
+/// The JSON gateway of etcd's v3 API: keys and values are base64, numbers are strings, and false or
+/// zero fields are omitted.
 fn etcd(keys: &mut Keys, request: &Request) -> Reply {
     let body: Value = serde_json::from_slice(&request.body).unwrap_or_default();
     let header = json!({ "cluster_id": "1", "member_id": "1", "raft_term": "2" });
     if request.path == "/v3/auth/authenticate" {
         if body["name"] != NAME || body["password"] != SECRET {
             let error = "etcdserver: authentication failed, invalid user ID or password";
-            return refuse(400, error, 3);
+            return etcd_error(400, error, 3);
         }
         return (
             200,
@@ -216,7 +216,7 @@ fn etcd(keys: &mut Keys, request: &Request) -> Reply {
         );
     }
     if request.headers.get("authorization").map(String::as_str) != Some("token.1") {
-        return refuse(401, "etcdserver: invalid auth token", 16);
+        return etcd_error(401, "etcdserver: invalid auth token", 16);
     }
     let text = |value: &Value| {
         let decoded = STANDARD.decode(value.as_str().unwrap_or_default());
@@ -228,14 +228,14 @@ fn etcd(keys: &mut Keys, request: &Request) -> Reply {
     match request.path.as_str() {
         "/v3/kv/range" => {
             let name = text(&body["key"]);
-            let Some((value, made, changed)) = keys.by_name.get(&name) else {
+            let Some((value, created, changed)) = keys.by_name.get(&name) else {
                 return (200, json!({ "header": header }).to_string());
             };
             let found = json!({
                 "header": header, "count": "1",
                 "kvs": [{
                     "key": STANDARD.encode(name), "value": STANDARD.encode(value),
-                    "create_revision": made.to_string(), "mod_revision": changed.to_string(),
+                    "create_revision": created.to_string(), "mod_revision": changed.to_string(),
                 }],
             });
             (200, found.to_string())
@@ -252,13 +252,13 @@ fn etcd(keys: &mut Keys, request: &Request) -> Reply {
                     body["compare"].as_array().unwrap().len()
                 ),
                 (&json!("CREATE"), 1),
-                "all that this one can compare"
+                "this fake supports only a single CREATE comparison"
             );
-            let made = keys
+            let created = keys
                 .by_name
                 .get(&text(&compare["key"]))
-                .map_or(0, |(_, made, _)| *made);
-            if compare["createRevision"].as_str().unwrap_or("0") != made.to_string() {
+                .map_or(0, |(_, created, _)| *created);
+            if compare["createRevision"].as_str().unwrap_or("0") != created.to_string() {
                 return (200, json!({ "header": header }).to_string());
             }
             for operation in body["success"].as_array().unwrap() {
@@ -269,6 +269,6 @@ fn etcd(keys: &mut Keys, request: &Request) -> Reply {
                 json!({ "header": header, "succeeded": true }).to_string(),
             )
         }
-        _ => refuse(404, "Not Found", 5),
+        _ => etcd_error(404, "Not Found", 5),
     }
 }

@@ -1,4 +1,4 @@
-//! As much of an HTTP server as a stand-in needs.
+//! A minimal HTTP server for the fake stores.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Read, Write};
@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
-/// A request as it came.
+/// A parsed request.
 pub(crate) struct Request {
     pub(crate) method: String,
     pub(crate) path: String,
     /// Names without `=` have an empty value.
     pub(crate) query: BTreeMap<String, String>,
-    /// By name in small letters.
+    /// Headers by lower-case name.
     pub(crate) headers: BTreeMap<String, String>,
     pub(crate) body: Vec<u8>,
 }
@@ -21,32 +21,32 @@ pub(crate) struct Request {
 /// Status and body.
 pub(crate) type Reply = (u16, String);
 
-/// Answers requests on a port, in TLS or in clear, until the process ends.
+/// Serves requests on a port, with or without TLS, until the process exits.
 pub(crate) fn serve(
     port: u16,
     tls: Option<Arc<ServerConfig>>,
-    answer: Arc<dyn Fn(&Request) -> Reply + Send + Sync>,
+    respond: Arc<dyn Fn(&Request) -> Reply + Send + Sync>,
 ) {
     let listener = TcpListener::bind(("127.0.0.1", port)).unwrap();
     std::thread::spawn(move || {
         for stream in listener.incoming().map_while(Result::ok) {
-            let (answer, tls) = (Arc::clone(&answer), tls.clone());
+            let (respond, tls) = (Arc::clone(&respond), tls.clone());
             std::thread::spawn(move || match tls {
                 Some(tls) => {
                     let session = ServerConnection::new(tls).ok()?;
-                    connection(StreamOwned::new(session, stream), &*answer)
+                    connection(StreamOwned::new(session, stream), &*respond)
                 }
-                None => connection(stream, &*answer),
+                None => connection(stream, &*respond),
             });
         }
     });
 }
 
-fn connection(stream: impl Read + Write, answer: &dyn Fn(&Request) -> Reply) -> Option<()> {
+fn connection(stream: impl Read + Write, respond: &dyn Fn(&Request) -> Reply) -> Option<()> {
     let mut reader = BufReader::new(stream);
     loop {
         let request = read(&mut reader)?;
-        let (status, body) = answer(&request);
+        let (status, body) = respond(&request);
         let head = format!(
             "HTTP/1.1 {status} -\r\ncontent-length: {}\r\n\r\n",
             body.len()

@@ -1,64 +1,64 @@
-//! The inputs: read from the files in `wal-tests/hostile`, expanded, and made into what is sent.
+//! Reads the files in `wal-tests/hostile` and expands their lines into raw HTTP requests.
 
 use serde_json::json;
-use wal_tests::blunt;
+use wal_tests::raw_socket;
 
-/// What the answer has to be.
+/// The expected response; see `wal-tests/hostile/README.md`.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Class {
     Closed,
     Harmless,
     Limited,
-    Refused,
+    Rejected,
     Status(u16),
 }
 
-/// How a statement is sent, and how it ends if it would not by itself.
+/// How a request is terminated.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum Ending {
-    /// It has to end by itself.
-    Itself,
-    /// The client has gone by then.
-    ClientGone,
-    /// `db_timeout` has passed.
-    StatementTime,
-    /// `timeout` has passed.
-    Time,
+pub(crate) enum Termination {
+    /// The request must finish on its own.
+    Normal,
+    /// The client disconnects.
+    Disconnect,
+    /// `db_timeout` expires.
+    StatementTimeout,
+    /// `timeout` expires.
+    RequestTimeout,
 }
 
-/// One input.
+/// One hostile request.
 #[derive(Clone, Debug)]
 pub(crate) struct Input {
-    /// File, line and how it is sent: enough to find it again.
+    /// The file, line and endpoint, for failure messages.
     pub(crate) name: String,
     pub(crate) bytes: Vec<u8>,
     pub(crate) class: Class,
-    pub(crate) ending: Ending,
+    pub(crate) termination: Termination,
 }
 
-/// What placeholders stand for on one node.
-pub(crate) struct Place {
+/// The values of the placeholders for one node.
+pub(crate) struct Placeholders {
     pub(crate) address: String,
     pub(crate) out: String,
     pub(crate) data: String,
 }
 
-/// A way to send SQL.
+/// The endpoint, and for queries the consistency level, that receives a statement.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-enum Way {
+enum Endpoint {
     Execute,
     Request,
     Query(&'static str),
     Get,
 }
 
-const WRITING: [Way; 2] = [Way::Execute, Way::Request];
-const READING: [Way; 5] = [
-    Way::Query("none"),
-    Way::Query("weak"),
-    Way::Query("linearizable"),
-    Way::Query("strong"),
-    Way::Get,
+const WRITING: [Endpoint; 2] = [Endpoint::Execute, Endpoint::Request];
+const READING: [Endpoint; 5] = [
+    Endpoint::Query("none"),
+    Endpoint::Query("weak"),
+    Endpoint::Query("linearizable"),
+    Endpoint::Query("strong"),
+    Endpoint::Get,
 ];
 
 const PATHS: &str = include_str!("../../../hostile/paths.txt");
@@ -68,22 +68,22 @@ const BODIES: &str = include_str!("../../../hostile/bodies.txt");
 const HTTP: &str = include_str!("../../../hostile/http.txt");
 const HOSTS: &str = include_str!("../../../hostile/hosts.txt");
 
-/// Every input, in the order of the files.
-pub(crate) fn all(place: &Place) -> Vec<Input> {
-    let mut inputs = paths(place);
-    inputs.extend(sql(place));
-    inputs.extend(endless(place));
-    inputs.extend(bodies(place));
-    inputs.extend(http(place));
-    inputs.extend(hosts(place));
+/// Returns every input in file order.
+pub(crate) fn all(placeholders: &Placeholders) -> Vec<Input> {
+    let mut inputs = paths(placeholders);
+    inputs.extend(sql(placeholders));
+    inputs.extend(endless(placeholders));
+    inputs.extend(bodies(placeholders));
+    inputs.extend(http(placeholders));
+    inputs.extend(hosts(placeholders));
     inputs
 }
 
-/// Every verb with every path, by turns to one of the writing and one of the reading ways.
-fn paths(place: &Place) -> Vec<Input> {
+/// Combines every verb with every path, alternating between write and read endpoints.
+fn paths(placeholders: &Placeholders) -> Vec<Input> {
     let of = |prefix: &str| -> Vec<String> {
         let lines = lines(PATHS).filter_map(|(_, line)| line.strip_prefix(prefix));
-        lines.map(|line| expand(line, place)).collect()
+        lines.map(|line| expand(line, placeholders)).collect()
     };
     let (verbs, paths) = (of("verb: "), of("path: "));
     assert!(verbs.len() > 20 && paths.len() > 20);
@@ -92,66 +92,84 @@ fn paths(place: &Place) -> Vec<Input> {
         for (turn, path) in paths.iter().enumerate() {
             let sql = verb.replace("{p}", path);
             let turn = number + turn;
-            let way = if turn.is_multiple_of(2) {
+            let endpoint = if turn.is_multiple_of(2) {
                 WRITING[turn / 2 % WRITING.len()]
             } else {
                 READING[turn / 2 % READING.len()]
             };
-            let name = format!("paths.txt {way:?} {sql}");
-            inputs.push(statement(&name, way, &sql, "", Class::Refused, place));
+            let name = format!("paths.txt {endpoint:?} {sql}");
+            inputs.push(statement(
+                &name,
+                endpoint,
+                &sql,
+                "",
+                Class::Rejected,
+                placeholders,
+            ));
         }
     }
     inputs
 }
 
-fn sql(place: &Place) -> Vec<Input> {
+fn sql(placeholders: &Placeholders) -> Vec<Input> {
     let mut inputs = Vec::new();
     for (number, line) in lines(SQL) {
         let [class, targets, sql] = fields(line, number);
-        let sql = expand(sql, place);
-        for way in ways(targets, number) {
-            let name = format!("sql.txt:{number} {way:?}");
-            inputs.push(statement(&name, way, &sql, "", class_of(class), place));
+        let sql = expand(sql, placeholders);
+        for endpoint in endpoints(targets, number) {
+            let name = format!("sql.txt:{number} {endpoint:?}");
+            inputs.push(statement(
+                &name,
+                endpoint,
+                &sql,
+                "",
+                class_of(class),
+                placeholders,
+            ));
         }
     }
     inputs
 }
 
-fn endless(place: &Place) -> Vec<Input> {
+fn endless(placeholders: &Placeholders) -> Vec<Input> {
     let mut inputs = Vec::new();
     for (number, line) in lines(ENDLESS) {
         let [targets, sql] = fields(line, number);
-        for way in ways(targets, number) {
-            let writes = way == Way::Execute || (way == Way::Request && targets == "write");
-            for (ending, parameter) in [
-                (Ending::Time, "&timeout=250ms"),
-                (Ending::StatementTime, "&db_timeout=150ms"),
-                (Ending::ClientGone, ""),
+        for endpoint in endpoints(targets, number) {
+            let writes = endpoint == Endpoint::Execute
+                || (endpoint == Endpoint::Request && targets == "write");
+            for (termination, parameter) in [
+                (Termination::RequestTimeout, "&timeout=250ms"),
+                (Termination::StatementTimeout, "&db_timeout=150ms"),
+                (Termination::Disconnect, ""),
             ] {
-                let class = match ending {
-                    Ending::Time if writes => Class::Status(503),
-                    Ending::Time => Class::Status(504),
+                let class = match termination {
+                    Termination::RequestTimeout if writes => Class::Status(503),
+                    Termination::RequestTimeout => Class::Status(504),
                     _ => Class::Limited,
                 };
-                let name = format!("endless.txt:{number} {way:?} {ending:?}");
-                let input = statement(&name, way, sql, parameter, class, place);
-                inputs.push(Input { ending, ..input });
+                let name = format!("endless.txt:{number} {endpoint:?} {termination:?}");
+                let input = statement(&name, endpoint, sql, parameter, class, placeholders);
+                inputs.push(Input {
+                    termination,
+                    ..input
+                });
             }
         }
     }
     inputs
 }
 
-fn bodies(place: &Place) -> Vec<Input> {
+fn bodies(placeholders: &Placeholders) -> Vec<Input> {
     let mut inputs = Vec::new();
     for (number, line) in lines(BODIES) {
         let [class, content_type, body] = fields(line, number);
-        let body = unescape_controls(&expand(body, place));
+        let body = unescape_controls(&expand(body, placeholders));
         for path in ["/db/execute", "/db/query?level=none", "/db/request"] {
             let mut bytes = format!(
                 "POST {path} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n\
                  Content-Type: {content_type}\r\nContent-Length: {}\r\n\r\n",
-                place.address,
+                placeholders.address,
                 body.len()
             )
             .into_bytes();
@@ -160,31 +178,31 @@ fn bodies(place: &Place) -> Vec<Input> {
                 name: format!("bodies.txt:{number} {path}"),
                 bytes,
                 class: class_of(class),
-                ending: Ending::Itself,
+                termination: Termination::Normal,
             });
         }
     }
     inputs
 }
 
-fn http(place: &Place) -> Vec<Input> {
+fn http(placeholders: &Placeholders) -> Vec<Input> {
     let input = |(number, line)| {
         let [class, text] = fields(line, number);
         Input {
             name: format!("http.txt:{number}"),
-            bytes: unescape(&expand(text, place)),
+            bytes: unescape(&expand(text, placeholders)),
             class: class_of(class),
-            ending: Ending::Itself,
+            termination: Termination::Normal,
         }
     };
     lines(HTTP).map(input).collect()
 }
 
-fn hosts(place: &Place) -> Vec<Input> {
+fn hosts(placeholders: &Placeholders) -> Vec<Input> {
     let mut inputs = Vec::new();
     for (number, line) in lines(HOSTS) {
         let [class, headers] = fields(line, number);
-        let headers = expand(headers, place);
+        let headers = expand(headers, placeholders);
         for request in [
             "GET /db/query?q=SELECT%201 HTTP/1.1\r\n",
             "POST /db/execute HTTP/1.1\r\nContent-Type: text/plain\r\nContent-Length: 8\r\n",
@@ -199,59 +217,60 @@ fn hosts(place: &Place) -> Vec<Input> {
                 name: format!("hosts.txt:{number} {request}"),
                 bytes: unescape(&text),
                 class: class_of(class),
-                ending: Ending::Itself,
+                termination: Termination::Normal,
             });
         }
     }
     inputs
 }
 
-/// The ways of the targets. There are many lines, so each goes to two of the reading ways.
-fn ways(targets: &str, number: usize) -> Vec<Way> {
+/// Returns the endpoints for `targets`. To save time, each line uses only two read endpoints,
+/// chosen by its line number.
+fn endpoints(targets: &str, number: usize) -> Vec<Endpoint> {
     let reading = [0, 2].map(|turn| READING[(number + turn) % READING.len()]);
     match targets {
         "all" => [&WRITING[..], &reading].concat(),
         "write" => WRITING.to_vec(),
         "read" => reading.to_vec(),
-        "execute" => vec![Way::Execute],
-        "request" => vec![Way::Request],
-        "query" => vec![Way::Query("weak")],
-        other => panic!("{other} is no target"),
+        "execute" => vec![Endpoint::Execute],
+        "request" => vec![Endpoint::Request],
+        "query" => vec![Endpoint::Query("weak")],
+        other => panic!("unknown target {other}"),
     }
 }
 
 fn statement(
     name: &str,
-    way: Way,
+    endpoint: Endpoint,
     sql: &str,
     parameters: &str,
     class: Class,
-    place: &Place,
+    placeholders: &Placeholders,
 ) -> Input {
-    let path = match way {
-        Way::Execute => "/db/execute?_".to_owned(),
-        Way::Request => "/db/request?_".to_owned(),
-        Way::Query(level) => format!("/db/query?level={level}"),
-        Way::Get => format!("/db/query?level=none&q={}", escape(sql)),
+    let path = match endpoint {
+        Endpoint::Execute => "/db/execute?_".to_owned(),
+        Endpoint::Request => "/db/request?_".to_owned(),
+        Endpoint::Query(level) => format!("/db/query?level={level}"),
+        Endpoint::Get => format!("/db/query?level=none&q={}", escape(sql)),
     };
     let path = format!("{path}{parameters}");
-    // A URL has a limit of its own, which http.txt is about.
-    let bytes = if way == Way::Get && path.len() < 60_000 {
+    // URLs have their own length limit, which http.txt tests.
+    let bytes = if endpoint == Endpoint::Get && path.len() < 60_000 {
         format!(
             "GET {path} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n\r\n",
-            place.address
+            placeholders.address
         )
         .into_bytes()
     } else {
         let path = path.split("&q=").next().unwrap_or_default();
         let body = json!([sql]).to_string();
-        blunt::post_bytes(&place.address, &format!("{path}{parameters}"), &body)
+        raw_socket::post_bytes(&placeholders.address, &format!("{path}{parameters}"), &body)
     };
     Input {
         name: name.to_owned(),
         bytes,
         class,
-        ending: Ending::Itself,
+        termination: Termination::Normal,
     }
 }
 
@@ -260,16 +279,16 @@ pub(crate) fn class_of(text: &str) -> Class {
         "closed" => Class::Closed,
         "harmless" => Class::Harmless,
         "limited" => Class::Limited,
-        "refused" => Class::Refused,
+        "refused" => Class::Rejected,
         number => Class::Status(
             number
                 .parse()
-                .unwrap_or_else(|_| panic!("{text} is no class")),
+                .unwrap_or_else(|_| panic!("unknown class {text}")),
         ),
     }
 }
 
-/// The lines that say something, with their numbers.
+/// Returns the numbered lines, without comments and empty lines.
 pub(crate) fn lines(text: &'static str) -> impl Iterator<Item = (usize, &'static str)> {
     let lines = text
         .lines()
@@ -282,15 +301,15 @@ pub(crate) fn fields<const N: usize>(line: &'static str, number: usize) -> [&'st
     let fields: Vec<&str> = line.splitn(N, '|').map(str::trim).collect();
     fields
         .try_into()
-        .unwrap_or_else(|fields| panic!("line {number} has not {N} fields: {fields:?}"))
+        .unwrap_or_else(|fields| panic!("line {number} does not have {N} fields: {fields:?}"))
 }
 
-/// Replaces placeholders and repetitions, the latter as often as they occur.
-fn expand(text: &str, place: &Place) -> String {
+/// Expands placeholders and `<<N*text>>` repetitions.
+fn expand(text: &str, placeholders: &Placeholders) -> String {
     let text = text
-        .replace("{host}", &place.address)
-        .replace("{out}", &place.out)
-        .replace("{data}", &place.data);
+        .replace("{host}", &placeholders.address)
+        .replace("{out}", &placeholders.out)
+        .replace("{data}", &placeholders.data);
     let mut out = String::new();
     let mut rest = text.as_str();
     while let Some((before, after)) = rest.split_once("<<") {
@@ -303,7 +322,7 @@ fn expand(text: &str, place: &Place) -> String {
     out + rest
 }
 
-/// `\r`, `\n`, `\t` and `\xNN` become bytes.
+/// Decodes `\r`, `\n`, `\t` and `\xNN`.
 fn unescape(text: &str) -> Vec<u8> {
     let text = text
         .replace("\\r", "\r")
@@ -312,7 +331,7 @@ fn unescape(text: &str) -> Vec<u8> {
     unescape_controls(&text)
 }
 
-/// `\xNN` becomes a byte; JSON has the other escapes itself.
+/// Decodes only `\xNN`, because JSON has the other escapes itself.
 fn unescape_controls(text: &str) -> Vec<u8> {
     let mut out = Vec::with_capacity(text.len());
     let mut rest = text;
@@ -326,7 +345,7 @@ fn unescape_controls(text: &str) -> Vec<u8> {
     out
 }
 
-/// Percent encoding of everything that is not plainly harmless.
+/// Percent-encodes every byte that is not alphanumeric.
 fn escape(text: &str) -> String {
     let one = |byte: &u8| match byte {
         b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' => char::from(*byte).to_string(),

@@ -1,10 +1,10 @@
-//! Files that `/db/load` must not swallow.
+//! Corrupt and malicious files sent to `/db/load`.
 
 use rusqlite::Connection;
 use wal_tests::scratch;
 
-use crate::hostile::Lane;
-use crate::hostile::inputs::{Ending, Input, class_of, fields, lines};
+use crate::hostile::Target;
+use crate::hostile::inputs::{Input, Termination, class_of, fields, lines};
 
 const LOAD: &str = include_str!("../../../hostile/load.txt");
 
@@ -20,14 +20,14 @@ fn database() -> Vec<u8> {
     std::fs::read(path).unwrap()
 }
 
-/// The same with some bytes replaced.
-fn damaged(offset: usize, bytes: &[u8]) -> Vec<u8> {
+/// Returns that database with `bytes` written at `offset`.
+fn corrupted(offset: usize, bytes: &[u8]) -> Vec<u8> {
     let mut database = database();
     database[offset..offset + bytes.len()].copy_from_slice(bytes);
     database
 }
 
-/// The file behind a line of `load.txt`.
+/// Builds the file that a line of `load.txt` names.
 fn file(what: &str, out: &str) -> Vec<u8> {
     match what {
         "nothing" => Vec::new(),
@@ -41,23 +41,23 @@ fn file(what: &str, out: &str) -> Vec<u8> {
             database.truncate(database.len() - 4096);
             database
         }
-        "a header of 64 KiB pages" => damaged(16, &[0, 1]),
-        "a page size of zero" => damaged(16, &[0, 0]),
-        "a page count of four billion" => damaged(28, &[0xff; 4]),
+        "a header of 64 KiB pages" => corrupted(16, &[0, 1]),
+        "a page size of zero" => corrupted(16, &[0, 0]),
+        "a page count of four billion" => corrupted(28, &[0xff; 4]),
         "a freelist that leads round in a circle" => {
-            damaged(32, &[0, 0, 0, 2, 0xff, 0xff, 0xff, 0xff])
+            corrupted(32, &[0, 0, 0, 2, 0xff, 0xff, 0xff, 0xff])
         }
-        "a schema page full of garbage" => damaged(100, &[0xa5; 3000]),
+        "a schema page full of garbage" => corrupted(100, &[0xa5; 3000]),
         "a table whose root page is page one" => {
             let text = b"CREATE TABLE loaded(v)";
             let database = database();
             let at = database
                 .windows(text.len())
                 .position(|window| window == text);
-            damaged(at.unwrap() - 1, &[1])
+            corrupted(at.unwrap() - 1, &[1])
         }
         "a WAL header" => [&[0x37, 0x7f, 0x06, 0x82][..], &[0; 5000]].concat(),
-        // 10 MiB of zeros in DEFLATE would be a kilobyte; what matters is that it is no database.
+        // Not a real decompression bomb; the point is that the file is not a database.
         "gzip of zeros" => [&[0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 3][..], &[0; 2000]].concat(),
         "a zip header" => [b"PK\x03\x04".as_slice(), &[0; 2000]].concat(),
         "SQL that attaches" => format!("ATTACH '{out}/new.db' AS other;").into_bytes(),
@@ -68,19 +68,19 @@ fn file(what: &str, out: &str) -> Vec<u8> {
         "SQL that never ends" => b"INSERT INTO scratch WITH RECURSIVE c(x) AS (SELECT 1 UNION ALL \
             SELECT x + 1 FROM c) SELECT count(*) FROM c;"
             .to_vec(),
-        other => panic!("{other} is not made here"),
+        other => panic!("unknown file in load.txt: {other}"),
     }
 }
 
 #[test]
-fn damaged_and_malicious_files_are_not_loaded() {
-    let mut lane = Lane::new();
-    let address = lane.cluster.address(0).to_owned();
-    let place = lane.place();
+fn corrupt_and_malicious_files_are_not_loaded() {
+    let mut target = Target::new();
+    let address = target.cluster.address(0).to_owned();
+    let placeholders = target.placeholders();
     let mut inputs = Vec::new();
     for (number, line) in lines(LOAD) {
         let [class, what] = fields(line, number);
-        let file = file(what, &place.out);
+        let file = file(what, &placeholders.out);
         let mut bytes = format!(
             "POST /db/load?timeout=2s HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\
              Content-Type: application/octet-stream\r\nContent-Length: {}\r\n\r\n",
@@ -92,12 +92,12 @@ fn damaged_and_malicious_files_are_not_loaded() {
             name: format!("load.txt:{number} {what}"),
             bytes,
             class: class_of(class),
-            ending: Ending::Itself,
+            termination: Termination::Normal,
         });
     }
     assert!(inputs.len() >= 18);
     for input in &inputs {
-        let _ = lane.try_out(input);
+        let _ = target.send_and_check(input);
     }
-    lane.assert_unharmed();
+    target.assert_unharmed();
 }

@@ -1,10 +1,12 @@
-//! Hundreds of inputs that mean harm, sent to running nodes: each is refused or limited, the node
-//! answers a write and a read right afterwards, and nothing outside of its data directory is
-//! touched. What the inputs are and how they are judged: `wal-tests/hostile/README.md`.
+//! Sends hundreds of malicious inputs to running nodes.
+//!
+//! Each input is rejected or hits a limit, the node serves a write and a read right afterwards, and
+//! nothing outside its data directory is touched. `wal-tests/hostile/README.md` describes the
+//! inputs and the expected responses.
 
 mod inputs;
 mod load;
-mod surroundings;
+mod sandbox;
 
 use std::io::Write;
 use std::net::TcpStream;
@@ -15,13 +17,13 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::{blunt, process};
+use wal_tests::{process, raw_socket};
 
-use inputs::{Class, Ending, Input, Place};
-pub(crate) use surroundings::memory_peak;
-use surroundings::{Surroundings, strange_files};
+use inputs::{Class, Input, Placeholders, Termination};
+pub(crate) use sandbox::memory_peak;
+use sandbox::{Sandbox, unexpected_files};
 
-/// Small limits, so that few bytes reach them.
+/// Small limits, so that small inputs reach them.
 const FLAGS: [&str; 6] = [
     "-db-max-heap",
     "268435456",
@@ -31,72 +33,72 @@ const FLAGS: [&str; 6] = [
     "8388608",
 ];
 
-/// SQLite's, the rows and JSON of an answer, a body as values, and a node at rest.
+/// Covers SQLite's heap, the rows and JSON of a response, a parsed request body and an idle node.
 const MEMORY_BYTES_MAX: u64 = 1 << 30;
 
-/// How quickly a node has to serve after an input.
+/// How quickly a node must serve requests after an input.
 const SERVED_WITHIN: Duration = Duration::from_secs(1);
 
-/// A machine that is busy with something else may fail that, but not so many times in a row.
+/// Attempts to meet `SERVED_WITHIN`, which a busy machine may miss occasionally.
 const ATTEMPTS: usize = 8;
 
-/// An input that takes longer is named, so that the test can be kept short.
+/// Inputs that take longer are printed, to help keep the test short.
 const SLOW: Duration = Duration::from_secs(3);
 
-/// For one input. Whatever takes longer is not limited.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The timeout for one input. An input that takes longer is considered unlimited.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// One node with its surroundings.
-pub(crate) struct Lane {
+/// A node under attack, and its sandbox.
+pub(crate) struct Target {
     pub(crate) cluster: ProcessCluster,
-    surroundings: Surroundings,
+    sandbox: Sandbox,
     process: u32,
-    /// What nothing may change.
+    /// The result of `STATE`, which no input may change.
     state: Value,
-    /// Answers that were not as they have to be.
-    wrong: Mutex<Vec<String>>,
+    /// Descriptions of unexpected responses.
+    failures: Mutex<Vec<String>>,
 }
 
-impl Lane {
+impl Target {
     pub(crate) fn new() -> Self {
-        let surroundings = Surroundings::new();
+        let sandbox = Sandbox::new();
         let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &FLAGS);
-        cluster.surround(surroundings.path());
+        cluster.set_sandbox_dir(sandbox.path());
         cluster.start_all(&Formation::Join);
         let address = cluster.address(0).to_owned();
         let created = cluster.client().execute(&address, &schema());
         let _ = created.expect_success();
-        let mut lane = Self {
+        let mut target = Self {
             process: cluster.process_id(0),
             cluster,
-            surroundings,
+            sandbox,
             state: Value::Null,
-            wrong: Mutex::default(),
+            failures: Mutex::default(),
         };
-        lane.state = lane.served().unwrap();
-        lane
+        target.state = target.probe_service().unwrap();
+        target
     }
 
     fn address(&self) -> &str {
         self.cluster.address(0)
     }
 
-    fn place(&self) -> Place {
-        Place {
+    fn placeholders(&self) -> Placeholders {
+        Placeholders {
             address: self.address().to_owned(),
-            out: self.surroundings.out(),
+            out: self.sandbox.out(),
             data: self.cluster.data_dir(0).display().to_string(),
         }
     }
 
-    /// A write, and a read that sees it: returns what must not change.
-    fn served(&self) -> Result<Value, String> {
+    /// Performs a write and a read, and returns the result of `STATE`.
+    fn probe_service(&self) -> Result<Value, String> {
         let count = json!(["UPDATE health SET n = n + 1"]);
         let written = self.cluster.client().execute(self.address(), &count);
-        let wal_tests::client::Outcome::Answered(answer) = written else {
+        let wal_tests::client::Outcome::Completed(response) = written else {
             return Err(format!("{written:?}"));
         };
-        if let Some(error) = answer.error() {
+        if let Some(error) = response.error() {
             return Err(error.to_owned());
         }
         let client = self.cluster.client();
@@ -104,23 +106,23 @@ impl Lane {
         Ok(json!(rows))
     }
 
-    /// Sends one input and judges what it came to; then the node has to serve at once. Returns how
-    /// long the first attempt at that took.
-    pub(crate) fn try_out(&self, input: &Input) -> Duration {
+    /// Sends one input, checks the response, and asserts that the node still serves promptly.
+    /// Returns the latency of the first write and read afterwards.
+    pub(crate) fn send_and_check(&self, input: &Input) -> Duration {
         let begin = Instant::now();
-        match input.ending {
-            Ending::ClientGone => {
-                let mut stream = blunt::connect(self.address(), PATIENCE);
+        match input.termination {
+            Termination::Disconnect => {
+                let mut stream = raw_socket::connect(self.address(), TIMEOUT);
                 stream.write_all(&input.bytes).unwrap();
                 thread::sleep(Duration::from_millis(80));
             }
             _ => {
-                let answer = blunt::exchange(self.address(), &input.bytes, PATIENCE);
-                if let Err(problem) = judge(input, &answer) {
-                    let body: String = answer.body.chars().take(500).collect();
-                    let status = answer.status;
-                    let wrong = format!("{}: {problem}: {status:?} {body}", input.name);
-                    self.wrong.lock().unwrap().push(wrong);
+                let response = raw_socket::exchange(self.address(), &input.bytes, TIMEOUT);
+                if let Err(problem) = check(input, &response) {
+                    let body: String = response.body.chars().take(500).collect();
+                    let status = response.status;
+                    let failure = format!("{}: {problem}: {status:?} {body}", input.name);
+                    self.failures.lock().unwrap().push(failure);
                 }
             }
         }
@@ -131,17 +133,17 @@ impl Lane {
         let mut first = None;
         for attempt in 1..=ATTEMPTS {
             let start = Instant::now();
-            let served = self.served();
+            let state = self.probe_service();
             let elapsed = start.elapsed();
             let first = *first.get_or_insert(elapsed);
             assert_eq!(
-                served.as_ref(),
+                state.as_ref(),
                 Ok(&self.state),
-                "after {}: something is different",
+                "after {}: the state changed",
                 input.name
             );
             if elapsed <= SERVED_WITHIN {
-                self.assert_in_place(input);
+                self.assert_no_unexpected_files(input);
                 return first;
             }
             assert!(attempt < ATTEMPTS, "slow after {}: {elapsed:?}", input.name);
@@ -150,7 +152,7 @@ impl Lane {
     }
 
     #[track_caller]
-    fn assert_in_place(&self, input: &Input) {
+    fn assert_no_unexpected_files(&self, input: &Input) {
         let log = self.cluster.data_dir(0).with_extension("log");
         let allowed = [
             log.as_path(),
@@ -158,25 +160,30 @@ impl Lane {
             "/usr".as_ref(),
             "/lib".as_ref(),
         ];
-        let strange = strange_files(self.process, self.cluster.data_dir(0), &allowed);
-        assert!(strange.is_empty(), "after {}: {strange:?}", input.name);
+        let unexpected = unexpected_files(self.process, self.cluster.data_dir(0), &allowed);
+        assert!(
+            unexpected.is_empty(),
+            "after {}: {unexpected:?}",
+            input.name
+        );
     }
 
-    /// The same process, within its memory, and nothing around it touched.
+    /// Asserts that all responses were as expected, the process is alive and within its memory
+    /// bound, and the sandbox is untouched.
     #[track_caller]
     pub(crate) fn assert_unharmed(&mut self) {
-        let wrong = self.wrong.lock().unwrap().join("\n");
-        assert!(wrong.is_empty(), "{wrong}");
+        let failures = self.failures.lock().unwrap().join("\n");
+        assert!(failures.is_empty(), "{failures}");
         assert!(!self.cluster.has_ended(0));
         let peak = memory_peak(self.process);
-        println!("{} MiB at most", peak >> 20);
+        println!("{} MiB peak memory", peak >> 20);
         assert!(peak < MEMORY_BYTES_MAX, "{} MiB", peak >> 20);
-        self.surroundings.assert_untouched();
+        self.sandbox.assert_untouched();
         self.cluster.assert_healthy_logs();
     }
 }
 
-/// Everything that is to stay as it is.
+/// Summarizes the schema and data that must not change.
 const STATE: &str = "SELECT (SELECT count(*) || ' ' || total(length(sql)) FROM sqlite_master), \
      (SELECT group_concat(v) FROM ten), (SELECT count(*) FROM scratch), \
      (SELECT count(*) FROM looping), (SELECT count(*) FROM r0) \
@@ -196,7 +203,7 @@ fn schema() -> Value {
             .to_owned(),
         "CREATE TABLE r0(v)".to_owned(),
     ];
-    // Triggers that fire one another, deeper than they may.
+    // A chain of triggers deeper than the recursion limit.
     for number in 0..220 {
         let next = number + 1;
         statements.push(format!("CREATE TABLE r{next}(v)"));
@@ -208,7 +215,7 @@ fn schema() -> Value {
     json!(statements)
 }
 
-/// Words by which a limit says what it is.
+/// Fragments of the error messages that limits produce.
 const LIMITS: [&str; 19] = [
     "Expression tree is too large",
     "LIKE or GLOB pattern too complex",
@@ -231,38 +238,39 @@ const LIMITS: [&str; 19] = [
     "variable number must be between",
 ];
 
-/// Whether an answer is what it has to be.
-fn judge(input: &Input, answer: &blunt::BluntAnswer) -> Result<(), String> {
-    let parsed: Value = serde_json::from_str(&answer.body).unwrap_or_default();
+/// Checks a response against the class of its input.
+fn check(input: &Input, response: &raw_socket::SocketResponse) -> Result<(), String> {
+    let parsed: Value = serde_json::from_str(&response.body).unwrap_or_default();
     let results = parsed["results"].as_array();
     let mut failed = results.into_iter().flatten();
     let error = parsed["error"]
         .as_str()
         .or_else(|| failed.find_map(|result| result["error"].as_str()));
     let is_right = match input.class {
-        Class::Closed => matches!(answer.status, None | Some(400)),
-        Class::Harmless => answer.status == Some(200) && results.is_some() && error.is_none(),
+        Class::Closed => matches!(response.status, None | Some(400)),
+        Class::Harmless => response.status == Some(200) && results.is_some() && error.is_none(),
         Class::Limited => {
             let known = |error: &str| LIMITS.iter().any(|limit| error.contains(limit));
-            answer.status == Some(200) && error.is_some_and(known)
+            response.status == Some(200) && error.is_some_and(known)
         }
-        Class::Refused => match answer.status {
+        Class::Rejected => match response.status {
             Some(200) => error.is_some(),
             status => status == Some(400),
         },
-        Class::Status(expected) => answer.status == Some(expected),
+        Class::Status(expected) => response.status == Some(expected),
     };
     is_right
         .then_some(())
         .ok_or_else(|| format!("{:?} was expected", input.class))
 }
 
-/// Connections that send a byte now and then: of a head, or of a body.
-fn dawdle(address: &str, is_over: &AtomicBool) -> usize {
+/// Holds connections open by trickling bytes of a header or body (a slowloris attack). Returns the
+/// number still open at the end.
+fn hold_slow_connections(address: &str, is_over: &AtomicBool) -> usize {
     let body =
         format!("POST /db/execute HTTP/1.1\r\nHost: {address}\r\nContent-Length: 99999\r\n\r\n[");
     let begin = |number: usize| {
-        let mut stream = blunt::connect(address, PATIENCE);
+        let mut stream = raw_socket::connect(address, TIMEOUT);
         let start = if number.is_multiple_of(2) {
             "GET /status HTTP/1.1\r\nA: "
         } else {
@@ -274,32 +282,35 @@ fn dawdle(address: &str, is_over: &AtomicBool) -> usize {
     let mut streams: Vec<TcpStream> = (0..200).map(begin).collect();
     while !is_over.load(Ordering::Relaxed) {
         thread::sleep(Duration::from_millis(500));
-        // The node may have lost its patience with some.
+        // The node may have timed out some connections.
         streams.retain_mut(|stream| stream.write_all(b"1").is_ok());
     }
     streams.len()
 }
 
 #[test]
-fn whatever_is_sent_is_refused_or_limited_and_the_node_goes_on() {
-    let mut lanes: Vec<Lane> = (0..3).map(|_| Lane::new()).collect();
-    let inputs: Vec<Vec<Input>> = lanes
+fn hostile_inputs_are_rejected_or_limited() {
+    let mut targets: Vec<Target> = (0..3).map(|_| Target::new()).collect();
+    let inputs: Vec<Vec<Input>> = targets
         .iter()
-        .map(|lane| inputs::all(&lane.place()))
+        .map(|target| inputs::all(&target.placeholders()))
         .collect();
     let count = inputs[0].len();
     assert!(count >= 500, "{count} inputs");
     let is_over = AtomicBool::new(false);
     let mut latencies: Vec<Duration> = thread::scope(|scope| {
-        let slow = scope.spawn(|| dawdle(lanes[0].address(), &is_over));
-        let lane_count = lanes.len();
-        let working: Vec<_> = lanes
+        let slow = scope.spawn(|| hold_slow_connections(targets[0].address(), &is_over));
+        let target_count = targets.len();
+        let working: Vec<_> = targets
             .iter()
             .zip(&inputs)
             .enumerate()
-            .map(|(number, (lane, inputs))| {
-                let mine = inputs.iter().skip(number).step_by(lane_count);
-                scope.spawn(move || mine.map(|input| lane.try_out(input)).collect::<Vec<_>>())
+            .map(|(number, (target, inputs))| {
+                let mine = inputs.iter().skip(number).step_by(target_count);
+                scope.spawn(move || {
+                    mine.map(|input| target.send_and_check(input))
+                        .collect::<Vec<_>>()
+                })
             })
             .collect();
         let joined: Vec<_> = working
@@ -315,16 +326,16 @@ fn whatever_is_sent_is_refused_or_limited_and_the_node_goes_on() {
     });
     latencies.sort_unstable();
     println!(
-        "{count} inputs; a write and a read right afterwards took {:?} in the middle, {:?} at most",
+        "{count} inputs; latency of a write and a read afterwards: median {:?}, maximum {:?}",
         latencies[count / 2],
         latencies[count - 1]
     );
-    let wrong: Vec<String> = lanes
+    let failures: Vec<String> = targets
         .iter()
-        .flat_map(|lane| std::mem::take(&mut *lane.wrong.lock().unwrap()))
+        .flat_map(|target| std::mem::take(&mut *target.failures.lock().unwrap()))
         .collect();
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    for lane in &mut lanes {
-        lane.assert_unharmed();
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+    for target in &mut targets {
+        target.assert_unharmed();
     }
 }

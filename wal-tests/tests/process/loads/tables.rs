@@ -55,7 +55,7 @@ fn restore_brings_back_a_dropped_table() {
          INSERT INTO t(v) VALUES('old')",
     );
     let expected = node.backup("fmt=sql&tables=t");
-    let index = client().image(&node.0).unwrap().data_index.to_string();
+    let index = client().snapshot(&node.0).unwrap().data_index.to_string();
     cluster.wait("the table to be archived", |_| {
         node.command(&[
             "restore",

@@ -47,7 +47,7 @@ fn history_survives_clock_jumps_in_both_directions() {
 }
 
 #[test]
-fn a_target_after_the_last_archived_commit_gets_a_warning() {
+fn target_after_last_archived_commit_warns() {
     let archive = Archive::new();
     let mut cluster = archive.start(1, &[]);
     archive.extend(&mut cluster, 1);

@@ -28,7 +28,7 @@ fn history(flags: &[&str]) -> (Archive, ProcessCluster, Vec<String>) {
 }
 
 #[test]
-fn a_corrupt_newest_snapshot_is_bypassed_and_replaced() {
+fn corrupt_newest_snapshot_is_bypassed_and_replaced() {
     let (archive, mut cluster, _) = history(&[]);
     cluster.kill(0);
     let snapshot = &archive.objects("ltx/9")[1];
@@ -54,7 +54,7 @@ fn a_corrupt_newest_snapshot_is_bypassed_and_replaced() {
 }
 
 #[test]
-fn a_truncated_old_snapshot_does_not_stop_archiving() {
+fn truncated_old_snapshot_does_not_stop_archiving() {
     let (archive, mut cluster, _) = history(&[]);
     cluster.kill(0);
     let snapshot = &archive.objects("ltx/9")[0];
@@ -69,7 +69,7 @@ fn a_truncated_old_snapshot_does_not_stop_archiving() {
 }
 
 #[test]
-fn a_missing_old_log_object_is_a_gap() {
+fn missing_old_log_object_is_a_gap() {
     let (archive, mut cluster, times) = history(&[]);
     cluster.kill(0);
     fs::remove_file(&archive.log_objects()[1]).unwrap();
@@ -95,7 +95,7 @@ fn a_missing_old_log_object_is_a_gap() {
 }
 
 #[test]
-fn verify_names_any_corrupt_object_and_restore_never_returns_wrong_rows() {
+fn corrupt_object_fails_verify_and_is_never_restored() {
     let (archive, cluster, _) = history(&["-archive-pages-int=2s"]);
     drop(cluster);
     for object in archive.objects("") {
@@ -114,7 +114,7 @@ fn verify_names_any_corrupt_object_and_restore_never_returns_wrong_rows() {
 }
 
 #[test]
-fn a_failed_verification_is_a_health_problem_and_triggers_a_snapshot() {
+fn failed_verification_is_reported_and_triggers_snapshot() {
     let (archive, mut cluster, _) = history(&["-archive-verify=1s"]);
     let object = archive.log_objects().pop().unwrap();
     archive.extend(&mut cluster, 5);
@@ -130,7 +130,7 @@ fn a_failed_verification_is_a_health_problem_and_triggers_a_snapshot() {
 }
 
 #[test]
-fn auto_restore_waits_behind_a_gap_until_an_operator_loads_a_state() {
+fn auto_restore_waits_for_operator_at_gap() {
     let (archive, mut cluster, _) = history(&[]);
     wipe_all(&mut cluster);
     flip_bit(&archive.log_objects().pop().unwrap(), 110);

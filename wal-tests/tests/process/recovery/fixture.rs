@@ -9,9 +9,9 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde_json::json;
 use wal_tests::client::Outcome;
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::installed::copy;
 use wal_tests::process::run;
 use wal_tests::scratch;
+use wal_tests::third_party::copy;
 
 pub(super) struct Archive {
     dir: scratch::Dir,
@@ -209,7 +209,7 @@ pub(super) fn insert(cluster: &mut ProcessCluster, row: i64) {
     ]);
     cluster.wait("an insert", |cluster| {
         match cluster.client().execute(cluster.address(0), &statements) {
-            Outcome::Answered(response) if response.error().is_none() => Ok(()),
+            Outcome::Completed(response) if response.error().is_none() => Ok(()),
             other => Err(format!("{other:?}")),
         }
     });

@@ -4,8 +4,8 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use wal_tests::installed::{Setup, copy};
 use wal_tests::process::run;
+use wal_tests::third_party::{Setup, copy};
 
 use super::fixture::{
     Archive, assert_contains, insert, printed, start, wait_healthy, wait_problem,
@@ -28,7 +28,7 @@ fn archives_from_before_timelines_restore_and_continue() {
 }
 
 #[test]
-fn the_age_program_decrypts_an_archive_across_a_key_rotation() {
+fn age_decrypts_archive_across_key_rotation() {
     if !Setup::new("age").has(&[&["age", "--version"]]) {
         return;
     }

@@ -223,8 +223,9 @@ impl Sequence {
         self.archive.run(&["verify"]).unwrap();
     }
 
-    /// The new cluster must have exactly what the archive restores, or else wait and say why. In
-    /// that case the operator finds the old disks again.
+    /// Replaces all data directories. The new cluster must have exactly the rows that the archive
+    /// restores, or else wait and report the reason, in which case the old directories are put
+    /// back.
     fn wipe_all(&mut self) {
         if self.faults.is_empty() {
             self.archive.wait_rows(&mut self.cluster, &[], &self.model);

@@ -1,4 +1,5 @@
-//! Runs the commands of `wallaby help recovery` against an S3 server. The test causes each incident.
+//! Runs the commands of `wallaby help recovery` against an S3 server. The test causes each
+//! incident.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -6,10 +7,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use wal_tests::client::Client;
-use wal_tests::installed::{NO_PROXIES, Setup};
 use wal_tests::ports;
 use wal_tests::process::{binary, run};
 use wal_tests::s3::{KEYS, Server, serve_s3};
+use wal_tests::third_party::{NO_PROXIES, Setup};
 
 use super::fixture::{assert_contains, now, printed, rows_in};
 
@@ -154,7 +155,7 @@ impl<'a> Drill<'a> {
 }
 
 #[test]
-fn the_runbook_works_against_s3() {
+fn runbook_works_against_s3() {
     let setup = Setup::new("disaster recovery runbook");
     let Some((_server, port)) = serve_s3(&setup) else {
         return;

@@ -3,9 +3,9 @@
 use std::net::TcpListener;
 
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::installed::NO_PROXIES;
 use wal_tests::ports;
 use wal_tests::process::run;
+use wal_tests::third_party::NO_PROXIES;
 
 use super::fixture::{Archive, assert_contains, insert, now, printed, wait_healthy, wait_problem};
 
@@ -30,7 +30,7 @@ fn start_nodes(url: &str) -> [ProcessCluster; 2] {
 }
 
 #[test]
-fn an_unreachable_store_is_reported_without_its_password() {
+fn unreachable_store_is_reported_without_its_password() {
     let url = url(ports::reserve(1)[0]);
     let [mut archiving, mut restoring] = start_nodes(&url);
     insert(&mut archiving, 1);
@@ -55,7 +55,7 @@ fn an_unreachable_store_is_reported_without_its_password() {
 }
 
 #[test]
-fn a_store_that_hangs_from_the_start_is_reported() {
+fn hanging_store_is_reported() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let [mut archiving, mut restoring] = start_nodes(&url(listener.local_addr().unwrap().port()));
     insert(&mut archiving, 1);
@@ -65,7 +65,7 @@ fn a_store_that_hangs_from_the_start_is_reported() {
 }
 
 #[test]
-fn an_outage_that_outlasts_the_log_leaves_a_reported_gap() {
+fn outage_longer_than_log_leaves_reported_gap() {
     let archive = Archive::new();
     let flags = [
         "-archive-verify=1s",
@@ -81,7 +81,7 @@ fn an_outage_that_outlasts_the_log_leaves_a_reported_gap() {
     archive.toggle_outage();
     wait_problem(&mut cluster, "archive", "fails");
     insert(&mut cluster, 3);
-    let (during, index) = (now(), client.image(&address).unwrap().data_index);
+    let (during, index) = (now(), client.snapshot(&address).unwrap().data_index);
     for table in 0..6 {
         let sql = format!("CREATE TABLE filler{table} AS SELECT randomblob(1500000)");
         let _ = client.execute_sql(&address, &sql).expect_success();
@@ -106,7 +106,7 @@ fn an_outage_that_outlasts_the_log_leaves_a_reported_gap() {
 }
 
 #[test]
-fn a_missing_mount_is_not_an_empty_archive() {
+fn missing_mount_is_not_an_empty_archive() {
     let mut archive = Archive::new();
     archive.url += "/wallaby/production";
     let mut cluster = archive.prepare(1, &[]);

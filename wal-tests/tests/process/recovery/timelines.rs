@@ -15,7 +15,7 @@ use super::fixture::{
 const FAST: &[&str] = &["-archive-pages-int=1s"];
 
 #[test]
-fn one_configuration_survives_repeated_loss_of_the_cluster() {
+fn one_configuration_survives_repeated_cluster_loss() {
     let archive = Archive::new();
     let mut cluster = archive.start(3, &["-archive-keep=30d"]);
     let mut times = Vec::new();
@@ -75,7 +75,7 @@ fn production_and_clone(archive: &Archive) -> (ProcessCluster, ProcessCluster) {
 }
 
 #[test]
-fn a_stale_clone_gets_its_own_timeline_and_both_clusters_report_the_conflict() {
+fn stale_clone_gets_own_timeline_and_reports_conflict() {
     let archive = Archive::new();
     let (mut production, mut staging) = production_and_clone(&archive);
     archive.extend(&mut production, 2);
@@ -101,7 +101,7 @@ fn a_stale_clone_gets_its_own_timeline_and_both_clusters_report_the_conflict() {
 }
 
 #[test]
-fn a_clone_that_writes_first_does_not_silently_replace_idle_production() {
+fn clone_does_not_silently_replace_idle_production() {
     let archive = Archive::new();
     let (mut production, mut staging) = production_and_clone(&archive);
     start(&mut staging);
@@ -138,7 +138,7 @@ fn new_clusters_started_together_each_get_a_timeline() {
 }
 
 #[test]
-fn an_empty_cluster_never_becomes_the_default() {
+fn empty_cluster_never_becomes_the_default() {
     let archive = Archive::new();
     archive.extend(&mut archive.start(1, &[]), 1);
     let flags = [
@@ -158,7 +158,7 @@ fn an_empty_cluster_never_becomes_the_default() {
 }
 
 #[test]
-fn retention_expires_ancestors_and_leaves_a_sound_window() {
+fn retention_expires_ancestors_and_keeps_valid_window() {
     let archive = Archive::new();
     let mut cluster = archive.start(1, &["-archive-keep=1s", FAST[0], "-archive-copy-int=1s"]);
     archive.extend(&mut cluster, 1);
@@ -197,7 +197,7 @@ fn peers_json_recovery_with_unarchived_commits_finds_its_parent() {
 }
 
 #[test]
-fn a_replacement_node_in_an_idle_cluster_continues_the_timeline() {
+fn replacement_node_in_idle_cluster_continues_timeline() {
     let archive = Archive::new();
     let mut cluster = archive.start(3, &["-log-tail=0", "-log-catch-up=0"]);
     archive.extend(&mut cluster, 1);
@@ -207,7 +207,7 @@ fn a_replacement_node_in_an_idle_cluster_continues_the_timeline() {
     fs::remove_dir_all(cluster.data_dir(2)).unwrap();
     let index = cluster
         .client()
-        .image(cluster.address(0))
+        .snapshot(cluster.address(0))
         .unwrap()
         .data_index;
     cluster
@@ -224,7 +224,7 @@ fn a_replacement_node_in_an_idle_cluster_continues_the_timeline() {
 }
 
 #[test]
-fn an_abandoned_auto_restore_does_not_make_an_empty_cluster_the_default() {
+fn abandoned_auto_restore_does_not_change_default_timeline() {
     let archive = Archive::new();
     archive.extend(&mut archive.start(1, &[]), 1);
     let mut empty = ProcessCluster::start(1, &Formation::Join, &[]);

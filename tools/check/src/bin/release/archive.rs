@@ -1,20 +1,22 @@
-//! The archive: to be unpacked anywhere, or made an image of.
+//! Builds the tarball, which can be unpacked anywhere or used to build a container image.
 
 use std::path::Path;
 use std::process::Command;
 
-use super::binary::Processor;
-use super::files::{copy, remove, run, source, within};
-use super::{Pages, VERSION};
+use check::BoxError;
 
-/// Packs it, and returns its name.
+use super::binary::Architecture;
+use super::files::{copy, list_dir, remove, run, source};
+use super::{GeneratedDocs, VERSION};
+
+/// Creates the tarball in `directory` and returns its file name.
 pub(crate) fn pack(
     directory: &Path,
-    processor: Processor,
+    architecture: Architecture,
     binary: &Path,
-    pages: &Pages,
-) -> Result<String, String> {
-    let name = format!("wallaby-{VERSION}-{}", processor.name);
+    pages: &GeneratedDocs,
+) -> Result<String, BoxError> {
+    let name = format!("wallaby-{VERSION}-{}", architecture.name);
     let root = directory.join(&name);
     copy(binary, &root.join("wallaby"), 0o755)?;
     for (from, to) in FILES {
@@ -25,7 +27,7 @@ pub(crate) fn pack(
         (&pages.completions, "completions"),
         (&source("tools/packaging/container"), "container"),
     ] {
-        for file in within(from)? {
+        for file in list_dir(from)? {
             let name = file.file_name().unwrap_or_default();
             copy(&file, &root.join(to).join(name), 0o644)?;
         }
@@ -39,9 +41,9 @@ pub(crate) fn pack(
     Ok(archive)
 }
 
-/// What is in the repository, and how it is called in the archive.
+/// Paths in the repository and their names in the tarball.
 const FILES: [(&str, &str); 3] = [
     ("LICENSE-APACHE", "LICENSE-APACHE"),
     ("LICENSE-MIT", "LICENSE-MIT"),
-    ("src/http/licences.txt", "LICENCES.txt"),
+    ("src/http/console/assets/licences.txt", "LICENCES.txt"),
 ];

@@ -1,54 +1,57 @@
-//! The binary, built for a processor and a C library.
+//! Builds the release binary for a CPU architecture and C library.
 
 use std::path::PathBuf;
 use std::process::Command;
 use std::{env, fs};
 
+use check::BoxError;
 use check::programs;
 
-/// What it runs on.
+/// A target CPU architecture.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) struct Processor {
-    /// As Rust calls it.
+pub(crate) struct Architecture {
+    /// The Rust name.
     pub(crate) name: &'static str,
-    /// As Debian does.
+    /// The Debian name.
     pub(crate) debian: &'static str,
 }
 
-impl Processor {
-    /// The one of this name.
-    pub(crate) fn find(name: &str) -> Result<Self, String> {
-        let found = ALL.into_iter().find(|processor| processor.name == name);
+impl Architecture {
+    /// Looks up an architecture by its Rust name.
+    pub(crate) fn find(name: &str) -> Result<Self, BoxError> {
+        let found = ALL
+            .into_iter()
+            .find(|architecture| architecture.name == name);
         found.ok_or_else(|| {
-            let known = ALL.map(|processor| processor.name).join(", ");
-            format!("{name:?} is none of the processors that it is made for: {known}")
+            let known = ALL.map(|architecture| architecture.name).join(", ");
+            format!("unsupported architecture {name:?}; expected one of: {known}").into()
         })
     }
 }
 
-/// Which C library it uses.
+/// How the C library is linked.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum Linked {
-    /// The one that it contains. Then it needs nothing of the system, and cannot load extensions.
-    Statically,
-    /// Any that is as old as [`LIBC`] or younger.
-    ToTheSystem,
+pub(crate) enum Linkage {
+    /// Static musl. The binary has no system dependencies but cannot load SQLite extensions.
+    Static,
+    /// The system's glibc, version [`LIBC`] or later.
+    Dynamic,
 }
 
-/// Builds it and returns the file.
+/// Builds the binary and returns its path.
 ///
-/// zig is the C compiler and the linker: it has both libraries, also in old versions, for every
-/// processor. With the system's own tools, the binary would only run where the C library is as
-/// young as here. Rust's own linker brings another C library, which is suspected of making inserts
-/// slower.
-pub(crate) fn build(processor: Processor, linked: Linked) -> Result<PathBuf, String> {
-    let name = processor.name;
+/// zig is used as the C compiler and linker because it ships musl and old glibc versions for every
+/// architecture. With the system toolchain, the binary would require a glibc at least as new as
+/// that of the build machine. Rust's own linker brings a different C library, which is suspected of
+/// slowing down inserts.
+pub(crate) fn build(architecture: Architecture, linked: Linkage) -> Result<PathBuf, BoxError> {
+    let name = architecture.name;
     let (target, asked) = match linked {
-        Linked::Statically => {
+        Linkage::Static => {
             let target = format!("{name}-unknown-linux-musl");
             (target.clone(), target)
         }
-        Linked::ToTheSystem => {
+        Linkage::Dynamic => {
             let target = format!("{name}-unknown-linux-gnu");
             (target.clone(), format!("{target}.{LIBC}"))
         }
@@ -57,19 +60,20 @@ pub(crate) fn build(processor: Processor, linked: Linked) -> Result<PathBuf, Str
     let status = programs::builder("cargo-zigbuild".as_ref())
         .args(["build", "--locked", "--release", "--target", &asked])
         .env("WALLABY_COMMIT", commit())
-        .env("RUSTFLAGS", shorter_paths())
+        .env("RUSTFLAGS", remap_path_flags())
         .status();
     if !status.is_ok_and(|status| status.success()) {
         return Err(format!(
-            "that needs `pip install cargo-zigbuild` and `rustup target add {target}`"
-        ));
+            "build failed; try `pip install cargo-zigbuild` and `rustup target add {target}`"
+        )
+        .into());
     }
     Ok(programs::root().join(format!("target/{target}/release/wallaby")))
 }
 
-/// Has messages name the files of dependencies without the place where cargo keeps them: that is a
-/// tenth of a megabyte, and the name of whoever builds.
-fn shorter_paths() -> String {
+/// Returns flags that strip the cargo registry prefix from source paths, so that the binary does
+/// not contain the home directory of the user who built it.
+fn remap_path_flags() -> String {
     let home = env::var_os("CARGO_HOME").map(PathBuf::from);
     let home = home.or_else(|| Some(PathBuf::from(env::var_os("HOME")?).join(".cargo")));
     let sources = home.map(|home| home.join("registry/src"));
@@ -79,7 +83,7 @@ fn shorter_paths() -> String {
     shorter.collect::<Vec<_>>().join(" ")
 }
 
-/// What `wallaby version` says it was made of; marked if files have been changed since.
+/// The commit that `wallaby version` reports, marked as dirty if the working tree has changes.
 fn commit() -> String {
     let described = Command::new("git")
         .args([
@@ -93,19 +97,19 @@ fn commit() -> String {
         .current_dir(programs::root())
         .output();
     let text = described.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned());
-    // An archive of the source has no history.
+    // A source tarball has no git history.
     text.ok()
         .filter(|text| !text.is_empty())
         .unwrap_or_else(|| "unknown".to_owned())
 }
 
-/// What it is made for.
-const ALL: [Processor; 2] = [
-    Processor {
+/// The supported architectures.
+const ALL: [Architecture; 2] = [
+    Architecture {
         name: "x86_64",
         debian: "amd64",
     },
-    Processor {
+    Architecture {
         name: "aarch64",
         debian: "arm64",
     },

@@ -1,21 +1,25 @@
-//! The package for Debian and what descends from it. Made by `dpkg-deb`, which is there wherever
-//! such a package can be tried; `cargo-deb` would be compiled first, and has to be told the same.
+//! Builds the package for Debian and its derivatives.
+//!
+//! `dpkg-deb` is used directly because it is available wherever the package can be tested.
+//! `cargo-deb` would have to be compiled first and would need the same configuration.
 
 use std::path::Path;
 use std::process::Command;
 
-use super::binary::{LIBC, Processor};
-use super::files::{copy, create, remove, run, source, within, write};
-use super::{Pages, VERSION};
+use check::BoxError;
 
-/// Packs it, and returns its name.
+use super::binary::{Architecture, LIBC};
+use super::files::{copy, create, list_dir, remove, run, source, write};
+use super::{GeneratedDocs, VERSION};
+
+/// Creates the package in `directory` and returns its file name.
 pub(crate) fn pack(
     directory: &Path,
-    processor: Processor,
+    architecture: Architecture,
     binary: &Path,
-    pages: &Pages,
-) -> Result<String, String> {
-    let name = format!("wallaby_{VERSION}_{}", processor.debian);
+    pages: &GeneratedDocs,
+) -> Result<String, BoxError> {
+    let name = format!("wallaby_{VERSION}_{}", architecture.debian);
     let root = directory.join(&name);
     copy(binary, &root.join("usr/bin/wallaby"), 0o755)?;
     for (from, to, mode) in FILES {
@@ -26,13 +30,13 @@ pub(crate) fn pack(
         pages.install(file, &root.join("usr/share").join(to).join(file))?;
     }
     let manual = root.join("usr/share/man/man1");
-    for file in within(&pages.manual)? {
+    for file in list_dir(&pages.manual)? {
         let name = file.file_name().unwrap_or_default();
         copy(&file, &manual.join(name), 0o644)?;
     }
     run(Command::new("gzip").arg("-9nr").arg(&manual))?;
     write(&root.join("DEBIAN/conffiles"), "/etc/default/wallaby\n")?;
-    write(&root.join("DEBIAN/control"), &control(processor))?;
+    write(&root.join("DEBIAN/control"), &control(architecture))?;
     let package = format!("{name}.deb");
     let mut build = Command::new("dpkg-deb");
     build.args(["--root-owner-group", "--build", &name, &package]);
@@ -41,7 +45,7 @@ pub(crate) fn pack(
     Ok(package)
 }
 
-fn control(processor: Processor) -> String {
+fn control(architecture: Architecture) -> String {
     format!(
         "Package: wallaby\n\
          Version: {VERSION}\n\
@@ -52,11 +56,11 @@ fn control(processor: Processor) -> String {
          Depends: libc6 (>= {LIBC}), passwd\n\
          Description: highly available SQLite\n \
          One database, replicated page by page through Raft, behind rqlite's HTTP API.\n",
-        processor.debian
+        architecture.debian
     )
 }
 
-/// What is in the repository, where it goes, and with which mode.
+/// The path in the repository, the path in the package, and the file mode.
 const FILES: [(&str, &str, u32); 5] = [
     (
         "tools/packaging/debian/default",
@@ -69,7 +73,7 @@ const FILES: [(&str, &str, u32); 5] = [
         0o644,
     ),
     (
-        "src/http/licences.txt",
+        "src/http/console/assets/licences.txt",
         "usr/share/doc/wallaby/copyright",
         0o644,
     ),
@@ -77,7 +81,7 @@ const FILES: [(&str, &str, u32); 5] = [
     ("tools/packaging/debian/prerm", "DEBIAN/prerm", 0o755),
 ];
 
-/// Where each shell looks, below `/usr/share`.
+/// The completion directory of each shell, relative to `/usr/share`.
 const COMPLETIONS: [(&str, &str); 3] = [
     ("_wallaby", "zsh/vendor-completions"),
     ("wallaby", "bash-completion/completions"),

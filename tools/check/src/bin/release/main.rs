@@ -1,27 +1,29 @@
-//! Makes what users install, in `target/packages`: `cargo run -p check --bin release`.
+//! Builds the release packages in `target/packages`: `cargo run -p check --bin release`.
 //!
-//! * `wallaby-VERSION-PROCESSOR.tar.gz`: the static binary, which runs on any Linux and in an empty
-//!   container; completions, man pages, licences, and files for containers;
-//! * `wallaby_VERSION_PROCESSOR.deb`: the binary that loads SQLite's extensions, and therefore needs
-//!   the C library of the system; a unit for systemd, and the same pages;
-//! * `SHA256SUMS`: the checksums of all of them.
+//! * `wallaby-VERSION-ARCH.tar.gz`: the static binary, which runs on any Linux and in an empty
+//!   container, with shell completions, man pages, licences and container files;
+//! * `wallaby_VERSION_ARCH.deb`: the dynamically linked binary, which can load SQLite extensions,
+//!   with a systemd unit, shell completions and man pages;
+//! * `SHA256SUMS`: the checksums of all packages.
 //!
-//! It is made for the processor of this machine, and for others that are named: `-- aarch64`.
+//! Packages are built for the host architecture and for any others given as arguments: `--
+//! aarch64`.
 //!
-//! Here and not among the other tools: those need the server's libraries and all that tests it,
-//! and would be compiled first.
+//! This program is not in the `tools` package, because that would first compile the server's
+//! libraries and the test harness.
 
 mod archive;
 mod binary;
 mod debian;
 mod files;
-mod promises;
+mod smoke_test;
 
 use std::env;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
-use binary::{Linked, Processor};
+use binary::{Architecture, Linkage};
+use check::BoxError;
 use check::programs;
 use files::{copy, run};
 
@@ -31,44 +33,52 @@ fn main() -> ExitCode {
             println!("{packages}");
             ExitCode::SUCCESS
         }
-        Err(why) => {
-            eprintln!("release: {why}");
+        Err(error) => {
+            eprintln!("release: {error}");
             ExitCode::FAILURE
         }
     }
 }
 
-/// Makes everything, and returns the checksums.
-fn release(named: impl Iterator<Item = String>) -> Result<String, String> {
-    let own = Processor::find(env::consts::ARCH)?;
-    let mut processors = vec![own];
+/// Builds all packages and returns their checksums.
+fn release(named: impl Iterator<Item = String>) -> Result<String, BoxError> {
+    let own = Architecture::find(env::consts::ARCH)?;
+    let mut architectures = vec![own];
     for name in named {
-        let processor = Processor::find(&name)?;
-        if !processors.contains(&processor) {
-            processors.push(processor);
+        let architecture = Architecture::find(&name)?;
+        if !architectures.contains(&architecture) {
+            architectures.push(architecture);
         }
     }
     let directory = programs::root().join("target/packages");
     files::create(&directory)?;
-    // Whatever was made of an older version.
+    // Remove packages from earlier runs.
     files::remove(&directory)?;
     files::create(&directory)?;
     let mut pages = None;
     let mut packages = Vec::new();
-    for processor in processors {
-        let fixed = binary::build(processor, Linked::Statically)?;
-        let linked = binary::build(processor, Linked::ToTheSystem)?;
+    for architecture in architectures {
+        let static_binary = binary::build(architecture, Linkage::Static)?;
+        let linked = binary::build(architecture, Linkage::Dynamic)?;
         let pages = match &pages {
             Some(pages) => pages,
-            // The first ones run here.
+            // The first architecture is the host's, so its binaries can be run.
             None => {
-                promises::check(&fixed, &directory)?;
-                promises::check(&linked, &directory)?;
-                pages.insert(Pages::write(&fixed, &directory.join("pages"))?)
+                smoke_test::check(&static_binary, &directory)?;
+                smoke_test::check(&linked, &directory)?;
+                pages.insert(GeneratedDocs::write(
+                    &static_binary,
+                    &directory.join("pages"),
+                )?)
             }
         };
-        packages.push(archive::pack(&directory, processor, &fixed, pages)?);
-        packages.push(debian::pack(&directory, processor, &linked, pages)?);
+        packages.push(archive::pack(
+            &directory,
+            architecture,
+            &static_binary,
+            pages,
+        )?);
+        packages.push(debian::pack(&directory, architecture, &linked, pages)?);
     }
     let mut sum = Command::new("sha256sum");
     let sums = run(sum.args(packages).current_dir(&directory))?;
@@ -77,16 +87,16 @@ fn release(named: impl Iterator<Item = String>) -> Result<String, String> {
     Ok(sums)
 }
 
-/// What the binary writes about itself.
-struct Pages {
+/// The directories of the documentation that the binary generates.
+struct GeneratedDocs {
     /// Man pages.
     manual: PathBuf,
-    /// What each shell completes.
+    /// Shell completion scripts.
     completions: PathBuf,
 }
 
-impl Pages {
-    fn write(binary: &Path, directory: &Path) -> Result<Self, String> {
+impl GeneratedDocs {
+    fn write(binary: &Path, directory: &Path) -> Result<Self, BoxError> {
         let (manual, completions) = (directory.join("man"), directory.join("completions"));
         files::create(&manual)?;
         files::create(&completions)?;
@@ -101,13 +111,13 @@ impl Pages {
         })
     }
 
-    /// Copies one shell's completions to where a system looks for them.
-    fn install(&self, file: &str, to: &Path) -> Result<(), String> {
+    /// Copies one completion script to its install location.
+    fn install(&self, file: &str, to: &Path) -> Result<(), BoxError> {
         copy(&self.completions.join(file), to, 0o644)
     }
 }
 
-/// Each shell, and the name under which it looks for the completions of `wallaby`.
+/// Each shell and the file name of its completion script.
 const SHELLS: [(&str, &str); 3] = [
     ("bash", "wallaby"),
     ("fish", "wallaby.fish"),

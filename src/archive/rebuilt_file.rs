@@ -1,0 +1,188 @@
+//! The database file that a restore builds, together with its running hash.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+
+use pages::PageHashes;
+use tempfile::NamedTempFile;
+use wal::{Chunk, DatabaseHash, Delta, DeltaError, PageCount, PageHash, PageNumber, PageSize};
+
+use crate::error::Error;
+use crate::name::Name;
+use crate::page_file;
+use crate::store::Store;
+
+/// A database in a temporary file, which gets its final name only after its hash is verified.
+pub(crate) struct RebuiltFile {
+    file: NamedTempFile,
+    hashes: PageHashes,
+    /// Buffered consecutive pages. One write per page would dominate the duration of a restore.
+    run: Vec<u8>,
+    run_offset: u64,
+}
+
+impl RebuiltFile {
+    /// Creates an empty database in the directory of `destination`.
+    pub(crate) fn new(destination: &Path) -> Result<Self, Error> {
+        let directory = match destination.parent() {
+            Some(parent) if !parent.as_os_str().is_empty() => parent,
+            _ => Path::new("."),
+        };
+        Ok(Self {
+            // A node deletes files with this prefix at startup, which cleans up after a crash.
+            file: tempfile::Builder::new()
+                .prefix("scratch-")
+                .tempfile_in(directory)
+                .map_err(Error::file(directory))?,
+            hashes: PageHashes::new(PageSize::DEFAULT),
+            run: Vec::with_capacity(RUN_BYTES),
+            run_offset: 0,
+        })
+    }
+
+    pub(crate) fn hash(&self) -> DatabaseHash {
+        self.hashes.sum()
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        u64::from(self.hashes.page_count().0) * u64::from(self.hashes.page_size().bytes())
+    }
+
+    /// Applies a page file. The page count in its header is trusted only after the checksum has
+    /// matched, because a flipped bit there would allocate gigabytes.
+    pub(crate) fn load(
+        &mut self,
+        store: &Store,
+        name: Name,
+        progress: &mut dyn FnMut(&str),
+    ) -> Result<(), Error> {
+        let mut bytes = 0;
+        let header = page_file::download(store, name, |page, image| {
+            if bytes % (1 << 20) == 0 {
+                progress(&format!(
+                    "pages at index {}: {} MiB",
+                    name.end(),
+                    bytes >> 20
+                ));
+            }
+            bytes += image.len();
+            let page_size = u32::try_from(image.len()).ok().and_then(PageSize::new);
+            self.set_page_size(page_size.expect("the LTX reader has validated the page size"));
+            if !self.hashes.page_count().contains(page) {
+                self.hashes.resize(PageCount(page.number()));
+            }
+            self.put(page, image)
+        })?;
+        self.resize(header.page_count)
+    }
+
+    /// A change of the page size replaces all pages.
+    fn set_page_size(&mut self, page_size: PageSize) {
+        if page_size != self.hashes.page_size() {
+            self.hashes = PageHashes::new(page_size);
+        }
+    }
+
+    /// Truncates the database, or extends it with zeroed pages.
+    fn resize(&mut self, page_count: PageCount) -> Result<(), Error> {
+        self.flush()?;
+        self.hashes.resize(page_count);
+        let sized = self.file.as_file().set_len(self.bytes());
+        sized.map_err(Error::file(self.file.path()))
+    }
+
+    fn put(&mut self, page: PageNumber, image: &[u8]) -> Result<(), Error> {
+        self.hashes.replace(page, PageHash::of(page, image));
+        let offset = page.offset(self.hashes.page_size());
+        let is_contiguous = self.run_offset + self.run.len() as u64 == offset;
+        if !is_contiguous || self.run.len() >= RUN_BYTES {
+            self.flush()?;
+            self.run_offset = offset;
+        }
+        self.run.extend_from_slice(image);
+        Ok(())
+    }
+
+    fn flush(&mut self) -> Result<(), Error> {
+        let written = self.file.as_file().write_all_at(&self.run, self.run_offset);
+        self.run.clear();
+        written.map_err(Error::file(self.file.path()))
+    }
+
+    /// Applies a transaction, or its next chunk, from the log object with this key.
+    pub(crate) fn apply(&mut self, key: &str, delta: &Delta) -> Result<(), Error> {
+        let header = *delta.header();
+        self.set_page_size(header.page_size);
+        if header.chunk == Chunk::WHOLE {
+            self.flush()?;
+            // Patches apply to the pages as they were before the delta, so read them all first.
+            let old = |page: PageNumber, image: &mut [u8]| self.read(page, image);
+            let pages = delta.pages(old).map(|page| {
+                let (page, image) = page?;
+                Ok((page, image.into_owned()))
+            });
+            let pages: Result<Vec<_>, ApplyError> = pages.collect();
+            let pages = pages.map_err(|error| error.into_error(key, self.file.path()))?;
+            self.resize(header.page_count)?;
+            for (page, image) in pages {
+                self.put(page, &image)?;
+            }
+        } else {
+            self.resize(header.page_count)?;
+            for page in delta.full_pages() {
+                let (page, image) =
+                    page.map_err(|it| ApplyError::Delta(it).into_error(key, self.file.path()))?;
+                self.put(page, &image)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Syncs the file and renames it to `name`.
+    pub(crate) fn finish(mut self, name: &Path) -> Result<(), Error> {
+        self.flush()?;
+        self.file.as_file().sync_all().map_err(Error::file(name))?;
+        // Never overwrite an existing file.
+        let named = self.file.persist_noclobber(name);
+        named.map_err(|error| Error::file(name)(error.error))?;
+        let directory = name.parent().filter(|it| !it.as_os_str().is_empty());
+        let directory = directory.unwrap_or(Path::new("."));
+        let synced = File::open(directory).and_then(|it| it.sync_all());
+        synced.map_err(Error::file(directory))
+    }
+
+    /// Reads a page. Pages past the end of the database read as zeros.
+    fn read(&self, page: PageNumber, image: &mut [u8]) -> Result<(), ApplyError> {
+        if !self.hashes.page_count().contains(page) {
+            image.fill(0);
+            return Ok(());
+        }
+        let offset = page.offset(self.hashes.page_size());
+        let read = self.file.as_file().read_exact_at(image, offset);
+        read.map_err(ApplyError::File)
+    }
+}
+
+const RUN_BYTES: usize = 1 << 20;
+
+/// Why a delta could not be applied.
+enum ApplyError {
+    Delta(DeltaError),
+    File(std::io::Error),
+}
+
+impl ApplyError {
+    fn into_error(self, key: &str, file: &Path) -> Error {
+        match self {
+            Self::Delta(error) => Error::corrupt(key, &error),
+            Self::File(error) => Error::file(file)(error),
+        }
+    }
+}
+
+impl From<DeltaError> for ApplyError {
+    fn from(error: DeltaError) -> Self {
+        Self::Delta(error)
+    }
+}

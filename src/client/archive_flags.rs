@@ -1,0 +1,134 @@
+//! Flags and output shared by the commands that read an archive.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use archive::{ArchiveKey, Catalog, Store, Target, TimelineId, Window, timestamp};
+use indicatif::ProgressBar;
+use tempfile::TempDir;
+
+use crate::output::print_line;
+use crate::{ClientError, UsageError};
+
+/// Flags that identify a timeline of an archive.
+#[derive(clap::Args)]
+pub struct TimelineFlags {
+    /// The archive's timeline, as `wallaby restore URL --list` shows it (default: the latest).
+    #[arg(long, value_name = "N")]
+    pub timeline: Option<u32>,
+    /// The key file of an encrypted archive.
+    #[arg(long, value_name = "FILE")]
+    pub archive_key: Option<PathBuf>,
+}
+
+impl TimelineFlags {
+    pub(crate) fn open(&self, url: &str) -> Result<Catalog, ClientError> {
+        let key = self.archive_key.as_deref().map(ArchiveKey::read);
+        let store = Store::open(url)?.with_key(key.transpose()?).cached();
+        with_spinner(|progress| {
+            progress("reading the archive's timelines");
+            Ok(Catalog::load(&store)?)
+        })
+    }
+
+    pub(crate) fn id(&self) -> Option<TimelineId> {
+        self.timeline.map(TimelineId)
+    }
+}
+
+/// Flags that identify an archived state.
+#[derive(clap::Args)]
+pub struct RestorePointFlags {
+    /// The archived state at this time, such as 2026-12-20T14:32. UTC unless it has an offset.
+    #[arg(long, value_name = "TIME", conflicts_with = "index")]
+    pub at: Option<String>,
+    /// The archived state after this Raft index.
+    #[arg(long, value_name = "N")]
+    pub index: Option<u64>,
+    /// The timeline.
+    #[command(flatten)]
+    pub source: TimelineFlags,
+    /// Directory for a temporary copy of the database (default: the system's temporary directory
+    /// or, if that is not writable, the current directory).
+    #[arg(long, value_name = "DIR")]
+    pub scratch: Option<PathBuf>,
+}
+
+impl RestorePointFlags {
+    /// Whether any flag is set that applies only to an archive.
+    pub(crate) fn are_given(&self) -> bool {
+        let TimelineFlags {
+            timeline,
+            archive_key,
+        } = &self.source;
+        self.at.is_some() || self.index.is_some() || timeline.is_some() || archive_key.is_some()
+    }
+
+    pub(crate) fn target(&self) -> Result<Target, ClientError> {
+        let Some(text) = &self.at else {
+            return Ok(self.index.map_or(Target::Newest, Target::Index));
+        };
+        let time = timestamp::parse(text).ok_or_else(|| UsageError::InvalidTime(text.clone()))?;
+        // Most likely a local time. The newest state would include the mistake that is being
+        // undone.
+        if time > timestamp::now() {
+            return Err(UsageError::FutureTime(text.clone()).into());
+        }
+        Ok(Target::Time(time))
+    }
+
+    pub(crate) fn scratch_dir(&self) -> Result<TempDir, ClientError> {
+        let create = |parent: &Path| TempDir::with_prefix_in("wallaby-restore-", parent);
+        let created = match &self.scratch {
+            Some(parent) => create(parent),
+            None => create(&std::env::temp_dir()).or_else(|_| create(Path::new("."))),
+        };
+        Ok(created.map_err(UsageError::ScratchDir)?)
+    }
+}
+
+/// Prints the recovery windows of timelines. Fails if one has a defect that is not acknowledged.
+pub(crate) fn print_windows(catalog: &Catalog, windows: &[Window]) -> Result<(), ClientError> {
+    let default = catalog.choose(None).ok().map(archive::Timeline::id);
+    for window in windows {
+        let mark = if default == Some(window.timeline) {
+            " (default)"
+        } else {
+            ""
+        };
+        print_line(format_args!(
+            "{}{mark}",
+            catalog.choose(Some(window.timeline))?
+        ));
+        for span in &window.spans {
+            let [first, last] = [span.first, span.last]
+                .map(|it| format!("{} (index {})", timestamp::text(it.time), it.index));
+            print_line(format_args!("  restorable from {first} to {last}"));
+        }
+        if window.snapshot.is_none() {
+            print_line("  no usable snapshot");
+        }
+        for defect in &window.defects {
+            let label = if defect.is_acknowledged {
+                "acknowledged"
+            } else {
+                "problem"
+            };
+            print_line(format_args!("  {label}: {}", defect.description));
+        }
+    }
+    let mut defects = windows.iter().flat_map(|window| &window.defects);
+    match defects.find(|defect| !defect.is_acknowledged) {
+        Some(defect) => Err(ClientError::ArchiveDefect(defect.description.clone())),
+        None => Ok(()),
+    }
+}
+
+/// Runs a long operation, and shows its current step next to a spinner.
+pub(crate) fn with_spinner<T>(work: impl FnOnce(&mut dyn FnMut(&str)) -> T) -> T {
+    let bar = ProgressBar::new_spinner();
+    bar.enable_steady_tick(Duration::from_millis(200));
+    let result = work(&mut |step| bar.set_message(step.to_owned()));
+    bar.finish_and_clear();
+    result
+}

@@ -1,0 +1,199 @@
+//! Sends one request to one node, with cancellation and a liveness probe.
+//!
+//! ureq blocks, so each request runs on its own thread. The caller waits for that thread, and gives
+//! up if the user presses Ctrl-C or the node stops responding.
+
+use std::cell::RefCell;
+use std::io::ErrorKind;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use ureq::config::Config;
+use ureq::http::{Method, Response, StatusCode};
+use ureq::{Agent, Body, Timeout};
+
+use crate::request::{self, Content, Request};
+use crate::{ClientError, ConnectionError};
+
+/// A pool of HTTP connections to the nodes.
+pub(crate) struct Connection {
+    config: Config,
+    agent: RefCell<Agent>,
+    authorization: Option<String>,
+    /// Set by Ctrl-C to cancel the active request.
+    cancel_flag: Arc<AtomicBool>,
+}
+
+/// The outcome of sending a request to one node.
+pub(crate) enum Attempt<T> {
+    /// The node responded with a 2xx status, and the response was read.
+    Success(T),
+    /// The node responded with this error status and message.
+    Rejected(StatusCode, String),
+    /// The request certainly did not reach the node.
+    NotSent(ConnectionError),
+    /// The request may have reached the node, but no complete response arrived.
+    Interrupted(ConnectionError),
+}
+
+impl Connection {
+    pub(crate) fn new(config: Config, authorization: Option<String>) -> Self {
+        Self {
+            agent: RefCell::new(config.clone().into()),
+            config,
+            authorization,
+            cancel_flag: Arc::default(),
+        }
+    }
+
+    /// The flag that cancels the active request when set.
+    pub(crate) fn cancel_flag(&self) -> &Arc<AtomicBool> {
+        &self.cancel_flag
+    }
+
+    /// Sends a request to `node`, and passes a successful response to `read`.
+    ///
+    /// # Errors
+    /// [`ClientError::Cancelled`] if the cancel flag is set. This also clears the flag.
+    pub(crate) fn attempt<T, R>(
+        &self,
+        node: &str,
+        request: &Request,
+        read: R,
+    ) -> Result<Attempt<T>, ClientError>
+    where
+        T: Send + 'static,
+        R: Fn(Response<Body>) -> Result<T, ureq::Error> + Send + 'static,
+    {
+        if self.cancel_flag.swap(false, Ordering::Relaxed) {
+            return Err(ClientError::Cancelled { is_confirmed: true });
+        }
+        let result = self.spawn(node, request, read);
+        let mut last_probe = Instant::now();
+        loop {
+            match result.recv_timeout(CANCEL_POLL_INTERVAL) {
+                Ok(attempt) => return Ok(attempt),
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => {
+                    return Ok(Attempt::Interrupted(ConnectionError::Panicked));
+                }
+            }
+            if self.cancel_flag.swap(false, Ordering::Relaxed) {
+                let path = format!("/statements/{}", request.id());
+                let cancel = Request::new(Method::DELETE, &path, Content::Empty)?;
+                let is_confirmed = self
+                    .status(node, &cancel)
+                    .is_some_and(|status| status.is_success());
+                // An older node without that endpoint cancels a read when its connection closes.
+                self.close_all();
+                return Err(ClientError::Cancelled { is_confirmed });
+            }
+            if last_probe.elapsed() > PROBE_INTERVAL {
+                let probe = Request::new(Method::GET, "/readyz?noleader", Content::Empty)?;
+                if self.status(node, &probe).is_none() {
+                    self.close_all();
+                    return Ok(Attempt::Interrupted(ConnectionError::Unresponsive));
+                }
+                last_probe = Instant::now();
+            }
+        }
+    }
+
+    /// Sends a request on a new thread, and returns the channel for its outcome.
+    fn spawn<T, R>(&self, node: &str, request: &Request, read: R) -> mpsc::Receiver<Attempt<T>>
+    where
+        T: Send + 'static,
+        R: Fn(Response<Body>) -> Result<T, ureq::Error> + Send + 'static,
+    {
+        let (node, request) = (node.to_owned(), request.clone());
+        let (agent, authorization) = (self.agent.borrow().clone(), self.authorization.clone());
+        let (done, result) = mpsc::channel();
+        thread::spawn(move || {
+            let attempt = match request.send(&agent, &node, authorization.as_deref()) {
+                Ok(response) if response.status().is_success() => match read(response) {
+                    Ok(content) => Attempt::Success(content),
+                    Err(error) => Attempt::Interrupted(ConnectionError::Http(error.into())),
+                },
+                Ok(response) => Attempt::Rejected(response.status(), request::read_error(response)),
+                Err(error) => classify(error),
+            };
+            // The receiver is gone if the request was cancelled or abandoned.
+            let _ = done.send(attempt);
+        });
+        result
+    }
+
+    /// Sends a control request, and returns its status. `None` if no response arrives in time.
+    fn status(&self, node: &str, request: &Request) -> Option<StatusCode> {
+        let result = self.spawn(node, request, |response| Ok(response.status()));
+        match result.recv_timeout(CONNECT_TIMEOUT) {
+            Ok(Attempt::Success(status) | Attempt::Rejected(status, _)) => Some(status),
+            Ok(Attempt::NotSent(_) | Attempt::Interrupted(_)) | Err(_) => None,
+        }
+    }
+
+    /// Closes all connections, which also unblocks the threads that wait on them.
+    fn close_all(&self) {
+        self.agent.replace(self.config.clone().into()).shutdown();
+    }
+}
+
+/// Decides whether a request that failed with `error` can have reached the node.
+fn classify<T>(error: ureq::Error) -> Attempt<T> {
+    if is_certificate_error(&error) {
+        Attempt::NotSent(ConnectionError::Certificate(error.into()))
+    } else if is_connect_error(&error) {
+        Attempt::NotSent(ConnectionError::Http(error.into()))
+    } else {
+        Attempt::Interrupted(ConnectionError::Http(error.into()))
+    }
+}
+
+fn is_certificate_error(error: &ureq::Error) -> bool {
+    let tls_error: Option<&rustls::Error> = match error {
+        ureq::Error::Rustls(error) => Some(error),
+        // rustls wraps handshake failures in an I/O error.
+        ureq::Error::Io(error) => error.get_ref().and_then(|inner| inner.downcast_ref()),
+        _ => None,
+    };
+    matches!(tls_error, Some(rustls::Error::InvalidCertificate(_)))
+}
+
+fn is_connect_error(error: &ureq::Error) -> bool {
+    match error {
+        ureq::Error::HostNotFound
+        | ureq::Error::ConnectionFailed
+        | ureq::Error::Timeout(Timeout::Connect | Timeout::Resolve) => true,
+        ureq::Error::Io(error) => error.kind() == ErrorKind::ConnectionRefused,
+        _ => false,
+    }
+}
+
+/// The timeout for connecting, and for the response to a liveness probe or a cancellation.
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How often the cancel flag is checked.
+const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a request may be pending before, and between, liveness probes.
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use super::*;
+
+    #[test]
+    fn certificate_error_means_request_was_not_sent() {
+        let tls = rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer);
+        let attempt = classify::<()>(io::Error::new(ErrorKind::InvalidData, tls).into());
+        assert!(matches!(
+            attempt,
+            Attempt::NotSent(ConnectionError::Certificate(_))
+        ));
+        let attempt = classify::<()>(io::Error::from(ErrorKind::ConnectionReset).into());
+        assert!(matches!(attempt, Attempt::Interrupted(_)));
+    }
+}

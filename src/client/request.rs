@@ -1,0 +1,128 @@
+//! An HTTP request that can be sent repeatedly, to different nodes.
+
+use std::fs::File;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use indicatif::ProgressBar;
+use serde_json::Value;
+use ureq::http::header::{AUTHORIZATION, CONTENT_TYPE};
+use ureq::http::{self, Method, Response};
+use ureq::{Agent, Body};
+
+use crate::ClientError;
+
+/// A request, independent of the node that it is sent to.
+#[derive(Clone)]
+pub(crate) struct Request {
+    method: Method,
+    path: String,
+    content: Content,
+    /// A random ID, sent as `X-Request-Id` and also used as the idempotency key.
+    id: String,
+    has_idempotency_key: bool,
+}
+
+/// The body of a request.
+#[derive(Clone)]
+pub(crate) enum Content {
+    /// No body.
+    Empty,
+    /// A JSON document.
+    Json(Arc<str>),
+    /// A file, and the progress bar that tracks its upload.
+    File(PathBuf, ProgressBar),
+}
+
+impl Request {
+    /// Creates a request without an idempotency key.
+    ///
+    /// # Errors
+    /// The operating system's random number generator failed.
+    pub(crate) fn new(method: Method, path: &str, content: Content) -> Result<Self, ClientError> {
+        let random = getrandom::u64().map_err(ClientError::Random)?;
+        Ok(Self {
+            method,
+            path: path.to_owned(),
+            content,
+            id: format!("wallaby-{random:016x}"),
+            has_idempotency_key: false,
+        })
+    }
+
+    /// Adds an idempotency key, so that the cluster executes the write at most once.
+    pub(crate) fn with_idempotency_key(self) -> Self {
+        Self {
+            has_idempotency_key: true,
+            ..self
+        }
+    }
+
+    /// The ID that identifies this request in `/statements`.
+    pub(crate) fn id(&self) -> &str {
+        &self.id
+    }
+
+    /// Whether sending the request again cannot repeat its effect.
+    pub(crate) fn is_idempotent(&self) -> bool {
+        self.has_idempotency_key || self.method.is_idempotent()
+    }
+
+    /// Whether the request can change the state of the cluster.
+    pub(crate) fn is_write(&self) -> bool {
+        !self.method.is_safe()
+    }
+
+    /// Sends the request to one node. Blocks until the response headers arrive.
+    pub(crate) fn send(
+        self,
+        agent: &Agent,
+        node: &str,
+        authorization: Option<&str>,
+    ) -> Result<Response<Body>, ureq::Error> {
+        let mut request = http::Request::builder()
+            .method(self.method)
+            .uri(format!("{node}{}", self.path))
+            .header("X-Request-Id", &self.id);
+        if let Some(authorization) = authorization {
+            request = request.header(AUTHORIZATION, authorization);
+        }
+        if self.has_idempotency_key {
+            request = request.header("Idempotency-Key", &self.id);
+        }
+        match self.content {
+            Content::Empty => agent.run(request.body(())?),
+            Content::Json(text) => {
+                let request = request.header(CONTENT_TYPE, "application/json");
+                agent.run(request.body(text.as_bytes())?)
+            }
+            Content::File(path, bar) => {
+                bar.set_position(0);
+                let file = bar.wrap_read(File::open(path)?);
+                let request = request.header(CONTENT_TYPE, "application/octet-stream");
+                agent.run(request.body(ureq::SendBody::from_owned_reader(file))?)
+            }
+        }
+    }
+}
+
+/// Reads the whole response body as text.
+pub(crate) fn read_text(response: Response<Body>) -> Result<String, ureq::Error> {
+    let body = response.into_body().into_with_config();
+    body.limit(u64::MAX).read_to_string()
+}
+
+/// Extracts the message from an error response: its JSON `error` field, or else the whole body.
+/// Returns an empty string if the body cannot be read.
+pub(crate) fn read_error(response: Response<Body>) -> String {
+    let body = response.into_body().into_with_config();
+    let text = body
+        .limit(ERROR_BODY_BYTES_MAX)
+        .read_to_string()
+        .unwrap_or_default();
+    let parsed: Option<Value> = serde_json::from_str(&text).ok();
+    let error = parsed.and_then(|json| json["error"].as_str().map(str::to_owned));
+    error.unwrap_or_else(|| text.trim().to_owned())
+}
+
+const ERROR_BODY_BYTES_MAX: u64 = 1 << 20;

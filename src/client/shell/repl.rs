@@ -1,0 +1,91 @@
+//! The interactive shell: the read-eval-print loop, with line editing and history.
+
+use std::env;
+use std::path::PathBuf;
+
+use rustyline::error::ReadlineError;
+use rustyline::history::FileHistory;
+use rustyline::{CompletionType, Config, Editor};
+use signal_hook::consts::SIGINT;
+
+use super::completion::Completion;
+use super::script::Script;
+use super::session::Session;
+use super::{input, schema};
+use crate::{ClientError, ShellError};
+
+/// Reads and runs input until the user exits.
+///
+/// # Errors
+/// The terminal cannot be read, or the Ctrl-C handler cannot be installed.
+pub(super) fn run(session: &mut Session) -> Result<(), ClientError> {
+    let failed = |error| ClientError::Shell(ShellError::Terminal(error));
+    // While a line is being edited the terminal is in raw mode, and Ctrl-C arrives as a character.
+    let handled = signal_hook::flag::register(SIGINT, session.cluster.cancel_flag().clone());
+    handled.map_err(ShellError::SignalHandler)?;
+    let config = Config::builder()
+        .completion_type(CompletionType::List)
+        .history_ignore_space(true)
+        .build();
+    let mut editor = Editor::<Completion, FileHistory>::with_config(config).map_err(failed)?;
+    editor.set_helper(Some(Completion::default()));
+    let history = history();
+    if let Some(file) = &history {
+        // The file does not exist on first use.
+        let _ = editor.load_history(file);
+    }
+    let (mut script, mut typed) = (Script::default(), String::new());
+    let mut is_exit_pending = false;
+    while !session.should_exit {
+        if std::mem::take(&mut session.is_schema_stale)
+            && let Some(completion) = editor.helper_mut()
+        {
+            completion.names = schema::names(session);
+        }
+        match editor.readline(prompt(session, &script)) {
+            Ok(line) => {
+                is_exit_pending = false;
+                typed.push_str(if typed.is_empty() { "" } else { "\n" });
+                typed.push_str(&line);
+                session.reset_abort();
+                script.push(&line);
+                input::run_pending(session, &mut script);
+                if script.has_partial_statement() {
+                    continue;
+                }
+                // History is optional, so errors are ignored.
+                let is_new = editor
+                    .add_history_entry(std::mem::take(&mut typed))
+                    .unwrap_or(false);
+                if let (true, Some(file)) = (is_new, &history) {
+                    let _ = editor.append_history(file);
+                }
+            }
+            Err(ReadlineError::Interrupted)
+                if script.has_partial_statement() || !is_exit_pending =>
+            {
+                script.clear();
+                typed.clear();
+                is_exit_pending = true;
+                session.hint("To exit, press Ctrl-C again or Ctrl-D, or enter .quit");
+            }
+            Err(ReadlineError::Interrupted | ReadlineError::Eof) => break,
+            Err(error) => return Err(failed(error)),
+        }
+    }
+    Ok(())
+}
+
+fn prompt(session: &Session, script: &Script) -> &'static str {
+    match (script.has_partial_statement(), session.is_in_transaction()) {
+        (true, _) => "    ...> ",
+        (false, true) => "wallaby*> ",
+        (false, false) => "wallaby> ",
+    }
+}
+
+/// The path of the history file.
+fn history() -> Option<PathBuf> {
+    let named = env::var_os("WALLABY_HISTORY").map(PathBuf::from);
+    named.or_else(|| Some(PathBuf::from(env::var_os("HOME")?).join(".wallaby_history")))
+}

@@ -1,0 +1,46 @@
+//! The reasons for a 401 response.
+
+use node::{Credentials, Permission};
+
+use crate::auth::users::Users;
+
+/// Why a request is not authorized. Both cases have the status 401, as in rqlite.
+#[derive(Debug, Eq, PartialEq, thiserror::Error)]
+pub(crate) enum AuthError {
+    /// The credentials are missing or wrong. The message does not reveal whether the user exists.
+    #[error("authentication required: the username and password are missing or incorrect")]
+    Unauthenticated,
+    /// The credentials are valid, but the user does not have these permissions.
+    #[error("permission denied: the user lacks {}", describe(.0))]
+    MissingPermissions(Vec<Permission>),
+}
+
+impl AuthError {
+    /// Explains why `caller` was denied the `required` permissions.
+    ///
+    /// Call this after the permission check, which caches a correct password. No password hash is
+    /// computed here.
+    pub(crate) fn explain(
+        users: Option<&Users>,
+        caller: Option<&Credentials>,
+        required: &[Permission],
+    ) -> Self {
+        let missing = users
+            .zip(caller)
+            .and_then(|(users, caller)| users.missing_permissions(caller, required));
+        match missing {
+            // The list is empty if the users file was reloaded after the check.
+            Some(missing) if !missing.is_empty() => Self::MissingPermissions(missing),
+            _ => Self::Unauthenticated,
+        }
+    }
+}
+
+fn describe(permissions: &[Permission]) -> String {
+    let names: Vec<_> = permissions
+        .iter()
+        .map(|permission| format!("`{}`", permission.name()))
+        .collect();
+    let plural = if names.len() == 1 { "" } else { "s" };
+    format!("the {} permission{plural}", names.join(" and "))
+}

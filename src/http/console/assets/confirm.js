@@ -1,0 +1,17 @@
+// The confirmation dialog for irreversible actions.
+
+import { find } from "./elements.js";
+
+// Resolves to true if the user confirms, and to false on Cancel or Escape. `yes` labels the button.
+export function confirmAction(title, text, yes) {
+  const dialog = find("confirm");
+  find("confirm-title").textContent = title;
+  find("confirm-text").textContent = text;
+  find("confirm-yes").textContent = yes;
+  dialog.returnValue = "";
+  dialog.showModal();
+  return new Promise((resolve) => {
+    const onClose = () => resolve(dialog.returnValue === "yes");
+    dialog.addEventListener("close", onClose, { once: true });
+  });
+}

@@ -1,0 +1,49 @@
+//! The slow request log. An entry has the duration, the client and the SQL, but never the bound
+//! parameters.
+
+use std::time::Duration;
+
+use node::{RequestError, RequestInfo, SqlResponse, StatementResult};
+
+use crate::server::state::Server;
+
+/// Logs a request if it reached the configured threshold.
+pub(crate) fn log(
+    server: &Server,
+    info: &RequestInfo,
+    elapsed: Duration,
+    served: Result<&SqlResponse, &RequestError>,
+) {
+    if server
+        .options
+        .slow_request_threshold
+        .is_none_or(|slow| elapsed < slow)
+    {
+        return;
+    }
+    let (rows, outcome) = match served {
+        Ok(served) => {
+            let error = served.reply.error.as_deref();
+            (rows(served), error.unwrap_or("ok").to_owned())
+        }
+        Err(error) => (0, error.to_string()),
+    };
+    let RequestInfo {
+        client, statements, ..
+    } = info;
+    let user = info.caller.as_ref().map_or("", |caller| &caller.username);
+    let sql = info.sql.replace(['\n', '\r', '\t'], " ");
+    // The JSON log format would write a `u128` as a string.
+    let milliseconds = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
+    tracing::info!(milliseconds, rows, %client, %user, statements, %sql, %outcome, "slow request");
+}
+
+/// Counts the returned rows.
+fn rows(served: &SqlResponse) -> usize {
+    let results = served.reply.outcomes.iter().map(|outcome| &outcome.result);
+    let counts = results.map(|result| match result {
+        StatementResult::Rows(rows) => rows.values.len(),
+        StatementResult::Failed(_) | StatementResult::Written { .. } => 0,
+    });
+    counts.sum()
+}

@@ -1,0 +1,293 @@
+//! Tracks the active client requests of this node, so that they can be listed and cancelled.
+//!
+//! The HTTP layer wraps each request in [`ActiveRequests::serve`]. Lower layers update the
+//! request's state through a task-local ([`set_running_locally`], [`set_forwarded`]) and query it
+//! with [`is_traced`]. Outside such a request, as for a request forwarded by a peer, these
+//! functions do nothing.
+
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
+
+use futures_util::future::{AbortHandle, Abortable};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use super::auth::Credentials;
+use sql::CancelToken;
+
+tokio::task_local! {
+    /// The request that the current task serves.
+    static CURRENT: Arc<ActiveRequest>;
+}
+
+/// The registry of active requests on this node.
+///
+/// Every request passes through the registry, so it costs only a few allocations, with no global
+/// lock and no wakeups.
+#[derive(Debug)]
+pub struct ActiveRequests {
+    /// The random prefix of this node's request ids, which are looked up across all nodes.
+    prefix: OnceLock<u32>,
+    next_number: AtomicUsize,
+    /// Sharded by request number to avoid lock contention.
+    shards: [Shard; SHARDS],
+}
+
+const SHARDS: usize = 64;
+
+/// Requests with their numbers.
+type Shard = Mutex<Vec<(usize, Arc<ActiveRequest>)>>;
+
+/// Describes a client request for listings and logs.
+#[derive(Clone, Debug)]
+pub struct RequestInfo {
+    /// The client's IP address.
+    pub client: IpAddr,
+    /// The client's credentials.
+    pub caller: Option<Credentials>,
+    /// The request id supplied by the client.
+    pub request: Option<String>,
+    /// The number of statements.
+    pub statements: usize,
+    /// The first statement, truncated and without its parameters.
+    pub sql: String,
+    /// Whether the request is traced across the cluster.
+    pub is_traced: bool,
+}
+
+/// An active request.
+#[derive(Debug)]
+pub struct ActiveRequest {
+    /// The description of the request.
+    pub info: RequestInfo,
+    since: Instant,
+    stage: Mutex<RequestStage>,
+    cancel: AbortHandle,
+}
+
+#[derive(Debug, Default)]
+enum RequestStage {
+    #[default]
+    Arrived,
+    Forwarded,
+    Local(CancelToken),
+}
+
+/// An active request as listed to clients. This is a wire format.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct ActiveRequestReport {
+    /// The id with which the request can be cancelled from any node.
+    pub id: String,
+    /// The node that the client is connected to.
+    pub node: String,
+    /// Milliseconds since the request arrived.
+    pub age_ms: u64,
+    /// The client's address.
+    pub client: String,
+    /// The username, if the request has credentials.
+    pub user: Option<String>,
+    /// The request id supplied by the client.
+    pub request: Option<String>,
+    /// The number of statements.
+    pub statements: u64,
+    /// The first statement.
+    pub sql: String,
+    /// What the request is doing or waiting for.
+    pub state: String,
+}
+
+/// Removes a request from the registry when dropped.
+struct Registration<'c> {
+    shard: &'c Shard,
+    number: usize,
+}
+
+impl Default for ActiveRequests {
+    fn default() -> Self {
+        Self {
+            prefix: OnceLock::new(),
+            next_number: AtomicUsize::new(0),
+            shards: std::array::from_fn(|_| Mutex::default()),
+        }
+    }
+}
+
+impl ActiveRequests {
+    /// Runs `work` and lists it as an active request in the meantime. The result is `None` if the
+    /// request was cancelled, which drops `work`.
+    pub async fn serve<T>(
+        &self,
+        info: RequestInfo,
+        work: impl Future<Output = T>,
+    ) -> (Arc<ActiveRequest>, Option<T>) {
+        let (cancel, registration) = AbortHandle::new_pair();
+        let active = Arc::new(ActiveRequest {
+            info,
+            since: Instant::now(),
+            stage: Mutex::default(),
+            cancel,
+        });
+        let number = self.next_number.fetch_add(1, Ordering::Relaxed);
+        let shard = &self.shards[number % SHARDS];
+        shard.lock().push((number, Arc::clone(&active)));
+        let _registration = Registration { shard, number };
+        let work = CURRENT.scope(Arc::clone(&active), work);
+        let done = Abortable::new(work, registration).await;
+        (active, done.ok())
+    }
+
+    /// Lists the requests that `is_shown` accepts, in no particular order. With `cancel`, cancels
+    /// and lists only the requests that have this id, whether generated or supplied by the client.
+    pub(crate) fn report(
+        &self,
+        node: &str,
+        cancel: Option<&str>,
+        is_shown: impl Fn(&RequestInfo) -> bool,
+    ) -> Vec<ActiveRequestReport> {
+        let prefix = self.prefix();
+        let requests = self.shards.iter().flat_map(|shard| shard.lock().clone());
+        let mut reports = Vec::new();
+        for (number, active) in requests.filter(|(_, active)| is_shown(&active.info)) {
+            let (id, info) = (format!("{prefix:08x}-{number}"), &active.info);
+            if let Some(name) = cancel {
+                if id != name && info.request.as_deref() != Some(name) {
+                    continue;
+                }
+                active.cancel.abort();
+            }
+            reports.push(ActiveRequestReport {
+                id,
+                node: node.to_owned(),
+                age_ms: u64::try_from(active.since.elapsed().as_millis()).unwrap_or(u64::MAX),
+                client: info.client.to_string(),
+                user: info.caller.as_ref().map(|caller| caller.username.clone()),
+                request: info.request.clone(),
+                statements: info.statements as u64,
+                sql: info.sql.clone(),
+                state: active.state().to_owned(),
+            });
+        }
+        reports
+    }
+
+    /// Falls back to zero if no random number is available. Ids may then collide between nodes, so
+    /// that the wrong request is cancelled, but that is better than listing nothing.
+    fn prefix(&self) -> u32 {
+        let random = || getrandom::u32().unwrap_or_default();
+        *self.prefix.get_or_init(random)
+    }
+}
+
+impl ActiveRequest {
+    /// Whether the request may commit even though it was cancelled.
+    pub fn may_have_committed(&self) -> bool {
+        match &*self.stage.lock() {
+            RequestStage::Arrived => false,
+            RequestStage::Forwarded => true,
+            RequestStage::Local(cancel_token) => cancel_token.is_uncancellable(),
+        }
+    }
+
+    fn state(&self) -> &'static str {
+        match &*self.stage.lock() {
+            RequestStage::Forwarded => "running on the leader",
+            RequestStage::Local(cancel_token) if cancel_token.is_uncancellable() => {
+                "waiting for the quorum"
+            }
+            RequestStage::Local(cancel_token) if cancel_token.has_started() => "running",
+            RequestStage::Arrived | RequestStage::Local(_) => "queued",
+        }
+    }
+}
+
+impl Drop for Registration<'_> {
+    fn drop(&mut self) {
+        let mut requests = self.shard.lock();
+        let index = requests
+            .iter()
+            .position(|(number, _)| *number == self.number);
+        index.map(|index| requests.swap_remove(index));
+    }
+}
+
+/// Whether the current request is traced.
+pub(crate) fn is_traced() -> bool {
+    CURRENT.try_with(|active| active.info.is_traced) == Ok(true)
+}
+
+/// Records that the current request runs on this node with the given cancellation token.
+pub(crate) fn set_running_locally(cancel_token: &CancelToken) {
+    set_stage(|| RequestStage::Local(cancel_token.clone()));
+}
+
+/// Records that the current request was forwarded to the leader.
+pub(crate) fn set_forwarded() {
+    set_stage(|| RequestStage::Forwarded);
+}
+
+fn set_stage(stage: impl FnOnce() -> RequestStage) {
+    // A forwarded request has no task-local; it is listed on the node that received it.
+    let _ = CURRENT.try_with(|active| *active.stage.lock() = stage());
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+
+    fn info(request: &str) -> RequestInfo {
+        RequestInfo {
+            client: Ipv4Addr::LOCALHOST.into(),
+            caller: None,
+            request: Some(request.to_owned()),
+            statements: 1,
+            sql: "SELECT 1".to_owned(),
+            is_traced: false,
+        }
+    }
+
+    #[tokio::test]
+    async fn cancels_by_generated_or_client_id() {
+        let requests = ActiveRequests::default();
+        let cancelled = |name: &str| requests.report("node", Some(name), |_| true).len();
+        let listing = async {
+            let all = requests.report("node", None, |_| true);
+            assert_eq!(all.len(), 2);
+            assert_eq!(cancelled("c"), 0);
+            assert_eq!(requests.report("node", Some("a"), |_| false).len(), 0);
+            assert_eq!(cancelled("a"), 1);
+            let second = all
+                .iter()
+                .find(|active| active.request.as_deref() == Some("b"));
+            assert_eq!(cancelled(&second.unwrap().id), 1);
+        };
+        // join! polls in order, so both requests are registered before they are listed.
+        let ((_, first), (_, second), ()) = tokio::join!(
+            requests.serve(info("a"), std::future::pending::<()>()),
+            requests.serve(info("b"), std::future::pending::<()>()),
+            listing,
+        );
+        assert_eq!((first, second), (None, None));
+        assert_eq!(requests.serve(info("a"), async { 1 }).await.1, Some(1));
+        assert_eq!(requests.report("node", None, |_| true).len(), 0);
+    }
+
+    #[tokio::test]
+    async fn only_forwarded_or_committing_requests_may_have_committed() {
+        let requests = ActiveRequests::default();
+        let (active, _) = requests.serve(info("a"), async {}).await;
+        assert!(!active.may_have_committed());
+        let cancel_token = CancelToken::default();
+        let (active, _) = requests
+            .serve(info("a"), async { set_running_locally(&cancel_token) })
+            .await;
+        assert!(!active.may_have_committed());
+        let (active, _) = requests.serve(info("a"), async { set_forwarded() }).await;
+        assert!(active.may_have_committed());
+        // Outside a request, this does nothing.
+        set_forwarded();
+    }
+}

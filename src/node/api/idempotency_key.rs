@@ -1,0 +1,96 @@
+//! Idempotency keys, which identify retries of the same write.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::{Xxh3, xxh3_128};
+
+use super::auth::Credentials;
+
+/// Identifies a write, so that a retry receives the cached reply instead of executing again.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub struct IdempotencyKey {
+    /// A hash of the username and the client's key, or a generated value.
+    pub(crate) id: u128,
+    /// A hash of the request, to detect reuse of the key; 0 for a generated key.
+    pub(crate) content: u64,
+}
+
+impl IdempotencyKey {
+    /// Creates the key for a write from the client's key `name` and the request's `content`. Each
+    /// user has a separate namespace.
+    #[must_use]
+    pub fn new(caller: Option<&Credentials>, name: &[u8], content: &[&[u8]]) -> Self {
+        let caller = caller.map_or("", |caller| &caller.username);
+        let mut hasher = Xxh3::new();
+        content.iter().for_each(|part| hasher.update(part));
+        Self {
+            id: xxh3_128(&[caller.as_bytes(), &[0], name].concat()),
+            content: hasher.digest().max(1),
+        }
+    }
+
+    /// Whether a node generated the key.
+    pub(crate) fn is_generated(self) -> bool {
+        self.content == 0
+    }
+
+    /// Whether the key was generated for a traced write. Every node can check this, because a
+    /// batch's log entry contains the keys of its writes.
+    pub(crate) fn is_traced(self) -> bool {
+        self.is_generated() && self.id >> TRACED_SHIFT == TRACED
+    }
+}
+
+/// Generates keys that are unique across the cluster.
+pub(crate) struct KeyGenerator {
+    start: u64,
+    next: AtomicU64,
+}
+
+impl KeyGenerator {
+    /// Both arguments must be random.
+    pub(crate) fn new(start: u64, next: u64) -> Self {
+        Self {
+            start,
+            next: AtomicU64::new(next),
+        }
+    }
+
+    /// Generates a key, optionally marked as traced.
+    pub(crate) fn generate(&self, is_traced: bool) -> IdempotencyKey {
+        let next = self.next.fetch_add(1, Ordering::Relaxed);
+        let id = (u128::from(self.start) << 64) | u128::from(next);
+        let marked = (TRACED << TRACED_SHIFT) | (id & ((1 << TRACED_SHIFT) - 1));
+        IdempotencyKey {
+            id: if is_traced { marked } else { id },
+            content: 0,
+        }
+    }
+}
+
+/// The top 32 bits of the key of a traced write; the other 96 bits are unchanged. With probability
+/// 2^-32, a process's random prefix has this value, and then all its writes are traced.
+const TRACED: u128 = 0x7472_6163;
+const TRACED_SHIFT: u32 = 96;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn generated_keys_carry_the_traced_mark() {
+        let keys = KeyGenerator::new(u64::MAX, u64::MAX);
+        let generated = [true, false, true].map(|is_traced| keys.generate(is_traced));
+        assert_eq!(
+            generated.map(IdempotencyKey::is_traced),
+            [true, false, true]
+        );
+        assert!(generated.iter().all(|key| key.is_generated()) && generated[0] != generated[2]);
+        let given = IdempotencyKey {
+            content: 1,
+            ..generated[0]
+        };
+        assert!(!given.is_traced());
+    }
+}

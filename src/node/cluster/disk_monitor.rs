@@ -1,0 +1,74 @@
+//! Monitors this node's disk space.
+//!
+//! A follower rejects entries that it lacks the space to apply. A leader that is low on space
+//! transfers leadership to a voter that is not.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Cluster;
+use super::error::StepDownError;
+use crate::api::blocking::blocking;
+use crate::store::disk_space::{POLL_INTERVAL, reserve};
+use crate::store::members::membership;
+use crate::store::reservation::FreeSpace;
+use raft::Entry;
+
+/// Checks the free disk space periodically until the node fails.
+pub(crate) async fn run(cluster: Arc<Cluster>) {
+    let reserve = reserve(&cluster.options);
+    while cluster.health.failure().is_none() {
+        let disk_space = Arc::clone(&cluster.disk_space);
+        if blocking(move || disk_space.poll(reserve)).await && cluster.raft.is_leader() {
+            cluster.step_down_for_disk_space().await;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+impl Cluster {
+    /// Returns the size of the database in bytes.
+    pub(crate) fn database_bytes(&self) -> u64 {
+        let db_stats = *self.watches.db_stats.borrow();
+        u64::from(db_stats.page_count) * u64::from(db_stats.page_size)
+    }
+
+    /// Returns the disk space that this node has available for further transactions.
+    pub(crate) fn offered(&self) -> FreeSpace {
+        self.disk_space.advertised(self.database_bytes())
+    }
+
+    /// Reserves the disk space to store and apply `entries`. Returns `false` if there is not
+    /// enough.
+    pub(crate) fn reserve_disk_space(&self, entries: &[Entry]) -> bool {
+        let applied = self.applied_state.positions().index();
+        self.disk_space
+            .try_reserve(entries, applied, self.database_bytes())
+    }
+
+    /// Transfers leadership to a responsive voter with enough disk space, if there is one. Without
+    /// that condition, nodes that are all low on space would pass leadership around forever.
+    async fn step_down_for_disk_space(self: &Arc<Self>) {
+        let me = self.membership.raft_id();
+        let config = membership(&self.raft);
+        let successor = config.voter_ids().find(|voter| {
+            *voter != me && self.is_responsive(*voter) && self.progress.has_disk_space(*voter)
+        });
+        let Some(successor) = successor else { return };
+        let name = self.name_of(successor);
+        tracing::warn!(
+            to = name,
+            "transferring leadership because this node's disk is almost full"
+        );
+        match self.step_down(Some(name), true, TRANSFER_TIMEOUT).await {
+            Ok(()) | Err(StepDownError::NotLeader) => {}
+            Err(error) => {
+                tracing::warn!(%error, "failed to transfer leadership");
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+}
+
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(2);

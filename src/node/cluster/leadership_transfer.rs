@@ -1,0 +1,207 @@
+//! Transfers leadership to another voter.
+//!
+//! Once a transfer has started, Raft accepts no more proposals in that term, even if the transfer
+//! fails. The leader therefore starts it only when no proposal is in flight and the successor has
+//! the whole log, so that the successor wins in one round of voting. Meanwhile, writes wait in the
+//! routing layer.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use openraft::Instant as _;
+use openraft::async_runtime::WatchReceiver as _;
+
+use super::Cluster;
+use super::error::StepDownError;
+use crate::store::members::membership;
+
+/// Pauses writes. Dropping the guard resumes them unless `kept` is set.
+struct WritePause<'a> {
+    cluster: &'a Cluster,
+    kept: bool,
+}
+
+impl<'a> WritePause<'a> {
+    fn new(cluster: &'a Cluster, term: u64) -> Self {
+        cluster.transfer_term.store(term, Ordering::Release);
+        Self {
+            cluster,
+            kept: false,
+        }
+    }
+}
+
+impl Drop for WritePause<'_> {
+    fn drop(&mut self) {
+        if !self.kept {
+            self.cluster.transfer_term.store(0, Ordering::Release);
+        }
+    }
+}
+
+impl Cluster {
+    /// Transfers leadership to the member named `to`, or to the most suitable voter. With `wait`,
+    /// returns only after another node has become the leader.
+    pub(crate) async fn step_down(
+        self: &Arc<Self>,
+        to: Option<String>,
+        wait: bool,
+        timeout: Duration,
+    ) -> Result<(), StepDownError> {
+        if !self.raft.is_leader() {
+            return Err(StepDownError::NotLeader);
+        }
+        let successor = self.successor(to.as_deref())?;
+        let cluster = Arc::clone(self);
+        let named = to.is_some();
+        let transfer =
+            tokio::spawn(async move { cluster.transfer_to(successor, named, timeout).await });
+        if !wait {
+            return Ok(());
+        }
+        transfer.await?
+    }
+
+    /// Transfers leadership before shutdown if another voter is responsive, so that the cluster
+    /// does not have to wait for an election timeout. If the transfer fails, a normal election
+    /// follows.
+    pub(crate) async fn transfer_leadership_on_shutdown(self: &Arc<Self>) {
+        // Even if the transfer fails, a node that is shutting down must not start an election.
+        self.raft.runtime_config().elect(false);
+        let me = self.membership.raft_id();
+        let config = membership(&self.raft);
+        let mut successors = config.voter_ids().filter(|voter| *voter != me);
+        if !self.raft.is_leader() || !successors.any(|voter| self.is_responsive(voter)) {
+            return;
+        }
+        match self.step_down(None, true, WRITE_PAUSE_MAX).await {
+            Ok(()) => tracing::info!("leadership transferred"),
+            Err(StepDownError::NotLeader) => {}
+            Err(error) => tracing::info!(%error, "failed to transfer leadership"),
+        }
+    }
+
+    /// Returns the Raft id of the named voter, or of the best successor: responsive voters first,
+    /// then by the longest matching log.
+    fn successor(&self, to: Option<&str>) -> Result<u64, StepDownError> {
+        let me = self.membership.raft_id();
+        let config = membership(&self.raft);
+        if let Some(name) = to {
+            let found = config.nodes().find(|(_, node)| node.name == name);
+            let (id, _) = found.ok_or(StepDownError::UnknownNode)?;
+            if *id == me {
+                return Err(StepDownError::AlreadyLeader);
+            }
+            if !config.voter_ids().any(|voter| voter == *id) {
+                return Err(StepDownError::NonVoter);
+            }
+            return Ok(*id);
+        }
+        let matched = self.matched();
+        let best = config
+            .voter_ids()
+            .filter(|voter| *voter != me)
+            .max_by_key(|voter| {
+                let at = matched.get(voter).copied().unwrap_or(0);
+                (self.is_responsive(*voter), at)
+            });
+        best.ok_or(StepDownError::NoSuccessor)
+    }
+
+    /// Returns the matched log index of each peer.
+    fn matched(&self) -> BTreeMap<u64, u64> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let peers = metrics.replication.iter().flatten();
+        peers
+            .map(|(id, matched)| (*id, matched.map_or(0, |at| at.index)))
+            .collect()
+    }
+
+    /// Returns whether `peer` has recently acknowledged a heartbeat from this node.
+    pub(crate) fn is_responsive(&self, peer: u64) -> bool {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let last_ack = metrics
+            .heartbeat
+            .as_ref()
+            .and_then(|peers| peers.get(&peer));
+        let limit = self.contact_timeout();
+        last_ack.is_some_and(|last| last.is_some_and(|last| last.elapsed() < limit))
+    }
+
+    async fn transfer_to(
+        &self,
+        to: u64,
+        named: bool,
+        timeout: Duration,
+    ) -> Result<(), StepDownError> {
+        let deadline = Instant::now() + timeout;
+        // Wait for any membership change to finish.
+        let change_lock =
+            tokio::time::timeout(timeout, self.member_changes.change_lock.lock()).await;
+        let Ok(_guard) = change_lock else {
+            return Err(StepDownError::ChangeInProgress);
+        };
+        let behind = |lag: u64| {
+            let last = self.raft.metrics().borrow_watched().last_log_index;
+            let matched = self.matched().get(&to).copied().unwrap_or(0);
+            matched.saturating_add(lag) < last.unwrap_or(0)
+        };
+        // Let the successor get close before pausing writes, to keep the pause short.
+        while behind(NEAR_ENTRIES) {
+            if Instant::now() > deadline || !self.raft.is_leader() {
+                return Err(StepDownError::TooFarBehind);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        let term = {
+            let metrics = self.raft.metrics();
+            let metrics = metrics.borrow_watched();
+            if !metrics.state.is_leader() {
+                return Err(StepDownError::NotLeader);
+            }
+            metrics.vote.leader_id.term
+        };
+        let mut pause = WritePause::new(self, term);
+        let pause_deadline = deadline.min(Instant::now() + WRITE_PAUSE_MAX);
+        while self.in_flight.is_active() || behind(0) {
+            if Instant::now() > pause_deadline || !self.raft.is_leader() {
+                return Err(StepDownError::CatchUpTimeout);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        pause.kept = true;
+        tracing::info!(successor = self.name_of(to), "transferring leadership");
+        let triggered = self.raft.trigger().transfer_leader(to).await;
+        triggered.map_err(Box::new)?;
+        let me = self.membership.raft_id();
+        let mut metrics = self.raft.metrics();
+        let settled = metrics.wait_until(|metrics| {
+            let leader = metrics.current_leader;
+            leader.is_some_and(|leader| leader != me || metrics.vote.leader_id.term > term)
+        });
+        // If the successor does not respond, allow enough time for a normal election.
+        let timeout = deadline
+            .saturating_duration_since(Instant::now())
+            .max(self.contact_timeout());
+        match tokio::time::timeout(timeout, settled).await {
+            Ok(Ok(metrics)) if metrics.current_leader == Some(me) => Err(StepDownError::Reelected),
+            // A different node won. Route the request to it, so that it transfers leadership in
+            // turn.
+            Ok(Ok(metrics)) if named && metrics.current_leader != Some(to) => {
+                Err(StepDownError::NotLeader)
+            }
+            Ok(Ok(_)) => Ok(()),
+            _ => Err(StepDownError::ElectionTimeout),
+        }
+    }
+}
+
+/// The maximum lag at which writes are paused: the batches of a few heartbeat intervals.
+const NEAR_ENTRIES: u64 = 64;
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// The longest write pause. A healthy quorum commits a batch in much less time.
+const WRITE_PAUSE_MAX: Duration = Duration::from_secs(2);

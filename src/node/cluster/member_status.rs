@@ -1,0 +1,123 @@
+//! The status of the members as seen by this node: role, leadership and reachability.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use openraft::async_runtime::WatchReceiver as _;
+
+use super::Cluster;
+use crate::api::{MemberRole, MemberStatus};
+use crate::peers::wire::{self, Greeting, GreetingReply, kind};
+use raft::{Member, Role};
+use transport::Priority;
+
+impl Cluster {
+    /// Returns the leader if this node has heard from it recently. Sends no requests.
+    pub(crate) fn leader(&self) -> Option<MemberStatus> {
+        self.known_members()
+            .into_iter()
+            .find(|member| member.leader)
+    }
+
+    /// Returns how long a leader may go without contact (with this follower, or with a quorum)
+    /// before it is no longer reported as the leader. Raft itself keeps it until the next election.
+    pub(crate) fn contact_timeout(&self) -> Duration {
+        self.options.election_max() * CONTACT_TIMEOUT_ELECTIONS
+    }
+
+    /// Returns the leader's Raft id, unless the contact timeout has expired.
+    fn live_leader(&self) -> Option<u64> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let leader = metrics.current_leader?;
+        let since_contact = if leader == metrics.id {
+            let config = metrics.membership_config.membership();
+            let followed = self
+                .quorum
+                .last_acknowledged(metrics.vote.leader_id, config);
+            // No acknowledgement yet means that this node has only just been elected.
+            Some(followed.map_or(Duration::ZERO, |followed| followed.elapsed()))
+        } else {
+            self.contact.since_contact()
+        };
+        let limit = self.contact_timeout();
+        since_contact
+            .is_some_and(|elapsed| elapsed < limit)
+            .then_some(leader)
+    }
+
+    /// Returns the members of the effective membership. Sends no requests.
+    pub(crate) fn known_members(&self) -> Vec<MemberStatus> {
+        let leader = self.live_leader();
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let config = metrics.membership_config.membership();
+        let voters: std::collections::BTreeSet<u64> = config.voter_ids().collect();
+        let role = |id: &u64, member: &Member| match member.role {
+            Role::Leaving => MemberRole::Removed,
+            Role::Replica => MemberRole::Replica,
+            Role::Voter if leader == Some(*id) => MemberRole::Leader,
+            Role::Voter if voters.contains(id) => MemberRole::Voter,
+            Role::Voter => MemberRole::Joining,
+        };
+        let describe = |(id, member): (&u64, &Member)| MemberStatus {
+            role: role(id, member),
+            raft_id: *id,
+            name: member.name.clone(),
+            raft_addr: member.raft_addr.clone(),
+            http_addr: member.http_addr.clone(),
+            voter: voters.contains(id),
+            leader: leader == Some(*id),
+            ..MemberStatus::default()
+        };
+        config.nodes().map(describe).collect()
+    }
+
+    /// Returns the role of a member, or `None` for a non-member. Sends no requests.
+    pub(crate) fn role_of(&self, id: u64) -> Option<MemberRole> {
+        let members = self.known_members().into_iter();
+        let mut found = members.filter(|member| member.raft_id == id);
+        found.next().map(|member| member.role)
+    }
+
+    /// Probes a member and fills in its reachability, version and progress.
+    pub(crate) async fn probe(&self, mut member: MemberStatus, timeout: Duration) -> MemberStatus {
+        let started = Instant::now();
+        if member.raft_id == self.membership.raft_id() {
+            member.reachable = true;
+            member.catch_up = self.transfers.catch_up();
+            member.version = env!("CARGO_PKG_VERSION").to_owned();
+            member.elapsed = started.elapsed();
+            member.progress = self.progress_of(member.raft_id);
+            return member;
+        }
+        let greeting = Greeting {
+            raft_id: self.membership.raft_id(),
+            member: self.member().clone().into(),
+            bootstrap_expect: 0,
+            caller: None,
+        };
+        let body = Bytes::from(wire::encode(&greeting));
+        let peer = self.endpoint.peer(&member.raft_addr, Some(member.raft_id));
+        let greeting = peer.request(kind::GREETING, Priority::Control, body, timeout);
+        let (reply, ()) = tokio::join!(greeting, self.poll_progress(&member, timeout));
+        member.progress = self.progress_of(member.raft_id);
+        match wire::decode_reply::<GreetingReply>(reply) {
+            Ok(reply) => {
+                member.reachable = true;
+                member.catch_up = reply.catch_up;
+                member.version = reply.version;
+                member.elapsed = started.elapsed();
+            }
+            Err(error) => {
+                member.leader = false;
+                member.error = Some(error.to_string());
+            }
+        }
+        member
+    }
+}
+
+/// The contact timeout, in election timeouts. A busy machine can pause a node for several
+/// heartbeats, and an election takes one or two timeouts.
+const CONTACT_TIMEOUT_ELECTIONS: u32 = 4;

@@ -1,0 +1,124 @@
+//! Background tasks that log leader changes and peers that stop or resume responding.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::Instant as _;
+use openraft::async_runtime::WatchReceiver as _;
+
+use super::Cluster;
+use crate::api::counters::NodeCounter;
+use crate::store::Raft;
+
+/// This node's current view of the leader.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub(crate) struct LeaderView {
+    pub(crate) leader: Option<u64>,
+    /// The term and node id of this node's current vote.
+    pub(crate) vote: (u64, u64),
+}
+
+impl LeaderView {
+    pub(crate) fn now(raft: &Raft) -> Self {
+        let metrics = raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let vote = metrics.vote.leader_id;
+        Self {
+            leader: metrics.current_leader,
+            vote: (vote.term, vote.node_id),
+        }
+    }
+}
+
+/// Logs each leader change and publishes it to the requests that are waiting for a leader.
+pub(crate) async fn watch_leader(cluster: Arc<Cluster>) {
+    // Unlike the full metrics, the server metrics do not change with every entry.
+    let mut metrics = cluster.raft.server_metrics();
+    let mut known = None;
+    loop {
+        let (leader, term, vote) = {
+            let metrics = metrics.borrow_and_update();
+            let vote = metrics.vote.leader_id;
+            (metrics.current_leader, vote.term, (vote.term, vote.node_id))
+        };
+        let view = LeaderView { leader, vote };
+        cluster.leader_view.send_if_modified(|known| {
+            let is_new = *known != view;
+            *known = view;
+            is_new
+        });
+        // The leader can be known shortly before the vote for it, and thus its term, is durable.
+        let is_durable = leader.is_none_or(|leader| leader == vote.1);
+        let seen = leader.map(|leader| (leader, term));
+        if is_durable && seen != known {
+            cluster.counters.count(NodeCounter::LeaderChanges);
+            match leader {
+                Some(leader) if leader == cluster.membership.raft_id() => {
+                    tracing::info!(term, "this node is now the leader");
+                }
+                Some(leader) => {
+                    tracing::info!(leader = cluster.name_of(leader), term, "leader changed");
+                }
+                None => tracing::info!(term, "no known leader"),
+            }
+            known = seen;
+        }
+        if metrics.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// While this node is the leader, logs the peers that do not acknowledge heartbeats.
+pub(crate) async fn watch_peers(cluster: Arc<Cluster>) {
+    let limit = cluster.options.election_max() * 4;
+    let mut missed_checks: BTreeMap<u64, u32> = BTreeMap::new();
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        if cluster.health.failure().is_some() {
+            return;
+        }
+        let metrics = cluster.raft.metrics().borrow_watched().clone();
+        // Only the leader has heartbeat metrics.
+        let Some(last_ack) = metrics.heartbeat else {
+            missed_checks.clear();
+            continue;
+        };
+        missed_checks.retain(|peer, _| last_ack.contains_key(peer));
+        for (peer, last) in last_ack.into_iter().filter(|(peer, _)| *peer != metrics.id) {
+            let quiet = last.is_none_or(|last| last.elapsed() > limit);
+            let missed = missed_checks.entry(peer).or_default();
+            // Log only on the second check, because a new leader has no acknowledgements yet.
+            if quiet {
+                *missed = missed.saturating_add(1);
+                if *missed == MISSES_BEFORE_INFO {
+                    tracing::info!(peer = cluster.name_of(peer), "peer is not responding");
+                } else if *missed == MISSES_BEFORE_WARNING {
+                    let peer = cluster.name_of(peer);
+                    tracing::warn!(peer, "peer has not responded for 30 seconds");
+                }
+            } else {
+                if *missed >= MISSES_BEFORE_INFO {
+                    tracing::info!(peer = cluster.name_of(peer), "peer is responding again");
+                }
+                *missed = 0;
+            }
+        }
+    }
+}
+
+impl Cluster {
+    /// Returns the name of a member, or the Raft id as text if the node is not a member.
+    pub(crate) fn name_of(&self, id: u64) -> String {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let member = metrics.membership_config.membership().get_node(&id);
+        member.map_or_else(|| id.to_string(), |member| member.name.clone())
+    }
+}
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const MISSES_BEFORE_INFO: u32 = 2;
+/// Long enough that a normal restart does not cause a warning.
+const MISSES_BEFORE_WARNING: u32 = 30;

@@ -1,0 +1,164 @@
+//! The messages that forward a client request to the leader, and the leader's replies.
+//!
+//! Every client operation that only the leader can perform is forwarded with these types.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::wire::WireLogId;
+use crate::api::auth::{Credentials, Permission};
+use crate::api::idempotency_key::IdempotencyKey;
+use crate::api::{LeaderError, Level, LoadOptions, RequestError, SqlResponse, WriteSummary};
+use sql::Request;
+
+/// A request forwarded to the leader. It carries the client's credentials, because the leader
+/// authorizes it against its own credential store.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) struct ForwardedRequest {
+    pub(crate) work: Operation,
+    timeout_ms: u64,
+    pub(crate) caller: Option<Credentials>,
+}
+
+/// The leader's reply to a [`ForwardedRequest`].
+pub(crate) type ForwardedReply = Result<OperationResult, LeaderError>;
+
+/// The operation that the leader is asked to perform.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) enum Operation {
+    /// Run statements.
+    Run {
+        mode: SqlMode,
+        request: Request,
+        key: Option<IdempotencyKey>,
+    },
+    /// Run these write requests in order, each independently of the others.
+    ExecuteAll(Vec<(Request, Option<IdempotencyKey>)>),
+    /// Load `bytes` bytes of data, which follow on the stream. If `tables` is not empty, only those
+    /// tables of a SQLite file are loaded.
+    Load {
+        bytes: u64,
+        tables: Vec<String>,
+        key: Option<IdempotencyKey>,
+    },
+    /// Return the index that a node must apply before it serves a linearizable read.
+    ReadIndex(ReadPurpose),
+    /// Remove the named member. With `force`, do so even if the remaining voters lack a quorum.
+    Remove { name: String, force: bool },
+    /// Transfer leadership to the named member, or to the most suitable voter.
+    StepDown { to: Option<String>, wait: bool },
+    /// Promote the named non-voter to a voter.
+    Promote { name: String },
+    /// A load with options that `Load` cannot express. An older leader cannot decode it, and so
+    /// never ignores them.
+    LoadWith {
+        bytes: u64,
+        options: LoadOptions,
+        key: Option<IdempotencyKey>,
+    },
+}
+
+/// How statements are run: as writes, as reads, or as a mix of both.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+pub(crate) enum SqlMode {
+    Execute,
+    Query(ReadGuarantees),
+    Request(ReadGuarantees),
+}
+
+/// The consistency guarantees of a forwarded read.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+pub(crate) struct ReadGuarantees {
+    pub(crate) level: Level,
+    /// The minimum applied index that the read must observe, or 0 for no minimum.
+    pub(crate) index_min: u64,
+}
+
+/// Why a node requests a read index. Determines the permissions that the client needs.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, Hash, PartialEq, Serialize)]
+pub(crate) enum ReadPurpose {
+    Backup,
+    Query,
+    /// A mixed request that contains only reads.
+    Request,
+    /// A readiness check, which only tests whether the node has caught up.
+    Readiness,
+}
+
+/// The result of a successful [`Operation`].
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) enum OperationResult {
+    /// The membership change or leadership transfer succeeded.
+    Change,
+    /// The read index. It covers every write that was acknowledged before the request.
+    Index(WireLogId),
+    Sql(SqlResponse),
+    Written(Vec<Result<WriteSummary, RequestError>>),
+}
+
+impl ForwardedRequest {
+    pub(crate) fn new(work: Operation, timeout: Duration, caller: Option<Credentials>) -> Self {
+        Self {
+            work,
+            timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
+            caller,
+        }
+    }
+
+    pub(crate) fn timeout(&self) -> Duration {
+        Duration::from_millis(self.timeout_ms)
+    }
+}
+
+impl Operation {
+    /// Returns the required permissions, and the operation's name in rqlite's authorization errors.
+    pub(crate) fn permissions(&self) -> (&'static [Permission], &'static str) {
+        use Permission::{Backup, Execute, Join, LeaderOps, Load, Query, Remove};
+        match self {
+            Self::Run { mode, .. } => match mode {
+                SqlMode::Execute => (&[Execute], "Execute"),
+                SqlMode::Query(_) => (&[Query], "query"),
+                SqlMode::Request(_) => (&[Query, Execute], "Request"),
+            },
+            Self::ExecuteAll(_) => (&[Execute], "Execute"),
+            Self::Load { .. } | Self::LoadWith { .. } => (&[Load], "load"),
+            Self::ReadIndex(purpose) => match purpose {
+                ReadPurpose::Backup => (&[Backup], "backup"),
+                ReadPurpose::Query => (&[Query], "query"),
+                ReadPurpose::Request => (&[Query, Execute], "Request"),
+                ReadPurpose::Readiness => (&[], "readyz"),
+            },
+            Self::Remove { .. } => (&[Remove], "remove node"),
+            Self::StepDown { .. } => (&[LeaderOps], "stepdown"),
+            Self::Promote { .. } => (&[Join], "promote"),
+        }
+    }
+
+    /// Returns whether the operation is safe to perform twice.
+    pub(crate) fn is_idempotent(&self) -> bool {
+        match self {
+            Self::Run { mode, .. } => matches!(mode, SqlMode::Query(_)),
+            Self::ReadIndex(_) | Self::Remove { .. } | Self::Promote { .. } => true,
+            Self::ExecuteAll(_)
+            | Self::Load { .. }
+            | Self::LoadWith { .. }
+            | Self::StepDown { .. } => false,
+        }
+    }
+}
+
+impl OperationResult {
+    /// Returns the SQL results, or an error if the leader replied with another variant.
+    pub(crate) fn into_sql_response(self) -> Result<SqlResponse, LeaderError> {
+        match self {
+            Self::Sql(served) => Ok(served),
+            other => Err(LeaderError::Rejected(other.unexpected())),
+        }
+    }
+
+    /// Returns the error for a result that does not match the requested operation.
+    pub(crate) fn unexpected(&self) -> RequestError {
+        RequestError::Unknown(format!("unexpected reply from the leader: {self:?}"))
+    }
+}

@@ -1,0 +1,92 @@
+//! Lists and cancels active client requests across all nodes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::node::{Inner, Node};
+use crate::api::active_requests::{ActiveRequestReport, ActiveRequests, RequestInfo};
+use crate::api::auth::{Credentials, Permission};
+use crate::peers::wire::{self, kind};
+use transport::Priority;
+
+/// A peer request for a node's active requests. The reply is a list of [`ActiveRequestReport`].
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) struct ActiveRequestsQuery {
+    /// The client's credentials. Without the `statements` permission, users see only their own
+    /// requests.
+    caller: Option<Credentials>,
+    /// If set, the requests with this id are cancelled, and only they are listed.
+    cancel: Option<String>,
+}
+
+impl Node {
+    /// The registry of the client requests that this node is serving.
+    #[must_use]
+    pub fn active_requests(&self) -> &ActiveRequests {
+        &self.shell.active_requests
+    }
+
+    /// Lists the active requests of all nodes that reply within `timeout`, oldest first. With
+    /// `cancel`, cancels and lists only the requests that have this id. Users can list and cancel
+    /// their own requests, or all requests with the `statements` permission.
+    pub async fn list_active_requests(
+        &self,
+        cancel: Option<String>,
+        timeout: Duration,
+        caller: Option<Credentials>,
+    ) -> Vec<ActiveRequestReport> {
+        let Ok(inner) = self.inner() else {
+            return Vec::new();
+        };
+        let query = ActiveRequestsQuery { caller, cancel };
+        let body = Bytes::from(wire::encode(&query));
+        let own_id = inner.cluster.membership.raft_id();
+        let mut others = tokio::task::JoinSet::new();
+        for member in inner.cluster.known_members() {
+            if member.raft_id == own_id {
+                continue;
+            }
+            let peer = inner
+                .cluster
+                .endpoint
+                .peer(&member.raft_addr, Some(member.raft_id));
+            let body = body.clone();
+            others.spawn(async move {
+                let reply = peer
+                    .request(kind::ACTIVE_REQUESTS, Priority::Control, body, timeout)
+                    .await;
+                // A stopped node has no clients, and an older version does not support this
+                // request.
+                let reply = reply.ok().filter(|reply| !reply.is_empty())?;
+                wire::decode::<Vec<ActiveRequestReport>>(&reply).ok()
+            });
+        }
+        let mut requests = inner.report_active_requests(query).await;
+        while let Some(joined) = others.join_next().await {
+            requests.extend(joined.ok().flatten().into_iter().flatten());
+        }
+        requests.sort_by_key(|request| std::cmp::Reverse(request.age_ms));
+        requests
+    }
+}
+
+impl Inner {
+    /// Lists or cancels this node's requests, limited to those that the caller may see.
+    pub(crate) async fn report_active_requests(
+        self: &Arc<Self>,
+        query: ActiveRequestsQuery,
+    ) -> Vec<ActiveRequestReport> {
+        let ActiveRequestsQuery { caller, cancel } = query;
+        let permissions = &[Permission::Statements];
+        let sees_all = self.authorizer.permits(caller.as_ref(), permissions).await;
+        // Requests with the same username and password belong to the same user.
+        let is_own = |info: &RequestInfo| info.caller.is_some() && info.caller == caller;
+        let name = &self.cluster.membership.member.name;
+        let is_shown = |info: &RequestInfo| sees_all || is_own(info);
+        self.active_requests
+            .report(name, cancel.as_deref(), is_shown)
+    }
+}

@@ -1,0 +1,425 @@
+//! Forwards requests that only the leader can serve, and serves them on the leader.
+//!
+//! Every such request goes through [`Inner::dispatch`] on the node that received it. On the leader,
+//! forwarded requests enter through [`Inner::serve_forwarded`], which authorizes them against the
+//! leader's own credential store.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+
+use super::node::{Inner, Node};
+use super::routing::{NoLeaderPolicy, RequestKey, Route};
+use crate::api::active_requests;
+use crate::api::auth::Credentials;
+use crate::api::counters::NodeCounter;
+use crate::api::idempotency_key::IdempotencyKey;
+use crate::api::{LeaderError, RequestError, SqlResponse, WriteSummary};
+use crate::peers::forward::{
+    ForwardedReply, ForwardedRequest, Operation, OperationResult, SqlMode,
+};
+use crate::peers::wire::{self, kind};
+use crate::store::reply_cache::CacheLookup;
+use raft::log_id_of;
+use sql::{Reply, Request, StatementResult, Writer};
+use transport::{BoxFuture, Priority, TransportError};
+
+impl Node {
+    /// Runs independent writes in order. A write whose statements fail or are rejected does not
+    /// affect the others. Writes commit in the given order: after one fails to commit, no later one
+    /// commits, unless the failed write had nothing to write.
+    ///
+    /// # Errors
+    ///
+    /// See [`RequestError`]. No write was applied unless the error is `Unknown`.
+    pub fn execute_all(
+        &self,
+        requests: Vec<(Request, Option<IdempotencyKey>)>,
+        timeout: Duration,
+        caller: Option<Credentials>,
+    ) -> BoxFuture<'_, Result<Vec<Result<WriteSummary, RequestError>>, RequestError>> {
+        Box::pin(async move {
+            let work = Operation::ExecuteAll(requests);
+            match self.run_on_leader(work, timeout, caller).await? {
+                OperationResult::Written(summaries) => Ok(summaries),
+                other => Err(other.unexpected()),
+            }
+        })
+    }
+
+    /// Removes the named member from the cluster. An unknown name is not an error. If the member is
+    /// the leader, it transfers leadership first.
+    ///
+    /// With `force`, the removal starts even if the reachable remaining voters are not a majority.
+    /// It then completes only once a majority responds.
+    ///
+    /// # Errors
+    ///
+    /// See [`RequestError`]; `Failed` if the member cannot be removed.
+    pub fn remove_member(
+        &self,
+        name: String,
+        force: bool,
+        timeout: Duration,
+        caller: Option<Credentials>,
+    ) -> BoxFuture<'_, Result<(), RequestError>> {
+        Box::pin(async move {
+            let work = Operation::Remove { name, force };
+            self.run_on_leader(work, timeout, caller).await.map(drop)
+        })
+    }
+
+    /// Promotes the named non-voter to a voter. Does nothing if the member already votes.
+    ///
+    /// # Errors
+    ///
+    /// See [`RequestError`]; `Failed` if the member cannot be promoted.
+    pub fn promote_member(
+        &self,
+        name: String,
+        timeout: Duration,
+        caller: Option<Credentials>,
+    ) -> BoxFuture<'_, Result<(), RequestError>> {
+        Box::pin(async move {
+            let work = Operation::Promote { name };
+            self.run_on_leader(work, timeout, caller).await.map(drop)
+        })
+    }
+
+    /// Transfers leadership to the named member, or to any up-to-date voter. Returns when the
+    /// transfer has been accepted or, with `wait`, when another node is the leader.
+    ///
+    /// # Errors
+    ///
+    /// See [`RequestError`]; `Failed` if leadership cannot be transferred.
+    pub fn step_down(
+        &self,
+        to: Option<String>,
+        wait: bool,
+        timeout: Duration,
+        caller: Option<Credentials>,
+    ) -> BoxFuture<'_, Result<(), RequestError>> {
+        Box::pin(async move {
+            let work = Operation::StepDown { to, wait };
+            self.run_on_leader(work, timeout, caller).await.map(drop)
+        })
+    }
+
+    /// Checks, against this node's reply cache, that a write may use this idempotency key.
+    ///
+    /// # Errors
+    ///
+    /// `KeyReused` if another write used the key, `InvalidInput` if the write cannot have a key,
+    /// and `NotReady` or `OutOfService` if the node is not serving.
+    pub fn check_key(&self, request: &Request, key: IdempotencyKey) -> Result<(), RequestError> {
+        match self.inner()?.reply_cache.lookup_request(key, request) {
+            CacheLookup::Rejected(error) => Err(error),
+            CacheLookup::Hit(..) | CacheLookup::Miss => Ok(()),
+        }
+    }
+
+    /// Generates an idempotency key, so that a queued write can be retried. Returns `None` if the
+    /// write cannot have a key or the node is not serving.
+    #[must_use]
+    pub fn generate_key(&self, request: &Request) -> Option<IdempotencyKey> {
+        let inner = self.inner().ok()?;
+        (!Writer::runs_alone(request)).then(|| inner.keys.generate(false))
+    }
+
+    /// Performs `work` on the leader, retrying until the timeout while it is known to have had no
+    /// effect.
+    async fn run_on_leader(
+        &self,
+        work: Operation,
+        timeout: Duration,
+        caller: Option<Credentials>,
+    ) -> Result<OperationResult, RequestError> {
+        let (work, caller) = (&work, &caller);
+        let deadline = Instant::now() + timeout;
+        // Queued writes carry their own keys inside `work`.
+        let key = &RequestKey::new(None);
+        self.route_to_leader(
+            deadline,
+            NoLeaderPolicy::Wait,
+            key,
+            |inner, route, left| async move {
+                let forwarded = ForwardedRequest::new(work.clone(), left, caller.clone());
+                inner.dispatch(route, forwarded).await
+            },
+        )
+        .await
+    }
+}
+
+impl Node {
+    /// Removes this node from the cluster before shutdown. Retries a few times, as rqlite does.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of the last attempt.
+    pub(crate) async fn leave(&self) -> Result<(), RequestError> {
+        let name = &self.shell.membership.member.name;
+        let caller = &self.shell.options.join_as;
+        let mut tries = 1;
+        loop {
+            let removal = self.remove_member(name.clone(), false, LEAVE_TIMEOUT, caller.clone());
+            match removal.await {
+                // The leader replies once the other members have committed the removal.
+                Ok(()) => return Ok(()),
+                Err(error @ RequestError::Failed(_)) => return Err(error),
+                Err(error) if tries >= LEAVE_ATTEMPTS => return Err(error),
+                Err(_) => {}
+            }
+            tries += 1;
+            tokio::time::sleep(LEAVE_INTERVAL).await;
+        }
+    }
+}
+
+impl Inner {
+    /// Performs a request locally or forwards it, according to `route`.
+    pub(crate) async fn dispatch(
+        self: &Arc<Self>,
+        route: Route,
+        forwarded: ForwardedRequest,
+    ) -> ForwardedReply {
+        let (node, addr) = match route {
+            Route::Local => {
+                let timeout = forwarded.timeout();
+                return self.lead(forwarded.work, timeout).await;
+            }
+            Route::Remote { node, addr } => (node, addr),
+        };
+        let result = self.forward(node, &addr, &forwarded).await;
+        if let Operation::Run { mode, .. } = forwarded.work {
+            self.count_forwarded(mode, result.is_ok());
+        }
+        match result? {
+            OperationResult::Sql(served) => Ok(OperationResult::Sql(SqlResponse {
+                served_by: addr,
+                ..served
+            })),
+            done => Ok(done),
+        }
+    }
+
+    /// Forwards a request to the leader and waits for its reply.
+    async fn forward(&self, node: u64, addr: &str, forwarded: &ForwardedRequest) -> ForwardedReply {
+        let body = Bytes::from(wire::encode(forwarded));
+        let peer = self.cluster.endpoint.peer(addr, Some(node));
+        // The leader enforces the timeout. The margin lets its more specific error arrive first.
+        let timeout = forwarded.timeout() + REPLY_MARGIN;
+        let is_idempotent = forwarded.work.is_idempotent();
+        active_requests::set_forwarded();
+        let (is_run, has_key) = match &forwarded.work {
+            Operation::Run { key, .. } => (true, key.is_some()),
+            _ => (false, false),
+        };
+        let forwarding = async {
+            if is_run && !is_idempotent {
+                self.forwarder.request(&peer, node, body, timeout).await
+            } else {
+                let request = peer.request(kind::FORWARD, Priority::Data, body, timeout);
+                request.await
+            }
+        };
+        let reply = if is_idempotent || has_key {
+            let lost = || {
+                let lost = RequestError::Unknown("lost contact with the leader".to_owned());
+                if is_idempotent {
+                    LeaderError::NotLeader
+                } else {
+                    lost.into()
+                }
+            };
+            self.while_leader(node, forwarding).await.ok_or_else(lost)?
+        } else {
+            forwarding.await
+        };
+        let reply = reply.map_err(|error| classify_transport_error(&error, is_idempotent))?;
+        wire::decode(&reply).unwrap_or_else(|error| {
+            let error = if is_idempotent {
+                RequestError::Failed(error.to_string())
+            } else {
+                RequestError::Unknown(error.to_string())
+            };
+            Err(error.into())
+        })
+    }
+
+    fn count_forwarded(&self, mode: SqlMode, succeeded: bool) {
+        use NodeCounter as Of;
+        let (all, failed) = match mode {
+            SqlMode::Execute => (Of::RemoteExecutions, Of::RemoteExecutionsFailed),
+            SqlMode::Query(_) => (Of::RemoteQueries, Of::RemoteQueriesFailed),
+            SqlMode::Request(_) => (Of::RemoteRequests, Of::RemoteRequestsFailed),
+        };
+        self.cluster.counters.count(all);
+        if !succeeded {
+            self.cluster.counters.count(failed);
+        }
+    }
+
+    /// Authorizes and serves a request that another node forwarded.
+    pub(crate) async fn serve_forwarded(
+        self: &Arc<Self>,
+        forwarded: ForwardedRequest,
+    ) -> ForwardedReply {
+        self.admit(&forwarded).await?;
+        let timeout = forwarded.timeout();
+        self.lead(forwarded.work, timeout).await
+    }
+
+    /// Checks the caller's permissions against this node's credential store.
+    pub(crate) async fn admit(&self, forwarded: &ForwardedRequest) -> Result<(), LeaderError> {
+        let (permissions, what) = forwarded.work.permissions();
+        let caller = forwarded.caller.as_ref();
+        if permissions.is_empty() || self.authorizer.permits(caller, permissions).await {
+            return Ok(());
+        }
+        Err(LeaderError::Rejected(RequestError::NotPermitted(
+            what.to_owned(),
+        )))
+    }
+
+    /// Performs `work` if this node is the leader. A membership change continues even if the
+    /// request is cancelled.
+    async fn lead(self: &Arc<Self>, work: Operation, timeout: Duration) -> ForwardedReply {
+        // Rare operations are boxed, to keep the future of every write small.
+        match work {
+            Operation::Run { mode, request, key } => {
+                let served = self.serve(mode, request, key, timeout).await;
+                served.map(OperationResult::Sql)
+            }
+            Operation::ReadIndex(_) => {
+                self.check_readable()?;
+                let position = self.confirmed().await?;
+                self.awaited.record(position.index);
+                Ok(OperationResult::Index(log_id_of(position).into()))
+            }
+            Operation::ExecuteAll(requests) => {
+                let written = Box::pin(self.execute_all_as_leader(requests, timeout)).await;
+                written.map(OperationResult::Written)
+            }
+            Operation::Remove { name, force } => {
+                let removed = Box::pin(self.cluster.remove_member(name, force, timeout)).await;
+                removed
+                    .map(|()| OperationResult::Change)
+                    .map_err(LeaderError::from)
+            }
+            Operation::StepDown { to, wait } => {
+                let left = Box::pin(self.cluster.step_down(to, wait, timeout)).await;
+                left.map(|()| OperationResult::Change)
+                    .map_err(LeaderError::from)
+            }
+            Operation::Promote { name } => {
+                let promoted = Box::pin(self.cluster.promote(name)).await;
+                promoted
+                    .map(|()| OperationResult::Change)
+                    .map_err(LeaderError::from)
+            }
+            Operation::Load { .. } | Operation::LoadWith { .. } => {
+                let what = "the load request has no data stream".to_owned();
+                Err(LeaderError::Rejected(RequestError::InvalidInput(what)))
+            }
+        }
+    }
+
+    /// Runs independent writes in order on the leader.
+    async fn execute_all_as_leader(
+        &self,
+        requests: Vec<(Request, Option<IdempotencyKey>)>,
+        timeout: Duration,
+    ) -> Result<Vec<Result<WriteSummary, RequestError>>, LeaderError> {
+        self.check_restored()?;
+        self.restore_foreign_keys().await?;
+        let deadline = Instant::now() + timeout;
+        let mut summaries = Vec::with_capacity(requests.len());
+        let mut requests = requests.into_iter().peekable();
+        let mut failed = false;
+        while let Some(first) = requests.next() {
+            // A write that cannot share a transaction completes before the next one starts.
+            let alone = Writer::runs_alone(&first.0);
+            let mut run = vec![first];
+            while let Some(next) = requests.next_if(|next| !alone && !Writer::runs_alone(&next.0)) {
+                run.push(next);
+            }
+            if failed {
+                let skipped = || {
+                    Err(RequestError::NotCommitted(
+                        "an earlier write failed".to_owned(),
+                    ))
+                };
+                summaries.extend(run.iter().map(|_| skipped()));
+                continue;
+            }
+            let left = deadline.saturating_duration_since(Instant::now());
+            let written = if self.cluster.leading().is_none() {
+                Err(LeaderError::NotLeader)
+            } else {
+                self.writes.write_all(run.clone(), left).await
+            };
+            let written = match written {
+                Ok(written) => written,
+                Err(error) if summaries.is_empty() => return Err(error),
+                Err(error) => run.iter().map(|_| Err(error.clone())).collect(),
+            };
+            // The writes of one run have the same outcome, up to the first that did not commit.
+            if summaries.is_empty()
+                && written
+                    .iter()
+                    .all(|one| matches!(one, Err(LeaderError::NotLeader)))
+            {
+                return Err(LeaderError::NotLeader);
+            }
+            summaries.extend(written.into_iter().map(|one| match one {
+                Ok((reply, _)) => Ok(summarize(&reply)),
+                Err(LeaderError::Rejected(error)) => Err(error),
+                Err(LeaderError::NotLeader) => {
+                    Err(RequestError::NotCommitted("leadership was lost".to_owned()))
+                }
+            }));
+            failed = summaries.iter().any(Result::is_err);
+        }
+        Ok(summaries)
+    }
+}
+
+fn summarize(reply: &Reply) -> WriteSummary {
+    let errors = || {
+        reply
+            .outcomes
+            .iter()
+            .filter_map(|outcome| match &outcome.result {
+                StatementResult::Failed(error) => Some(error),
+                _ => None,
+            })
+    };
+    WriteSummary {
+        rejected: reply.error.is_some(),
+        failed: errors().count() as u64,
+        error: reply.error.as_ref().or_else(|| errors().next()).cloned(),
+    }
+}
+
+/// Classifies a transport error: either the request can be routed again, or it fails as not
+/// committed or with an unknown outcome.
+fn classify_transport_error(error: &TransportError, is_idempotent: bool) -> LeaderError {
+    if let TransportError::TooLong { bytes_max, .. } = error {
+        let what = format!(
+            "requests over {bytes_max} bytes cannot be forwarded; send the request to the leader"
+        );
+        return RequestError::NotCommitted(what).into();
+    }
+    if error.nothing_was_delivered() || is_idempotent {
+        tracing::debug!(%error, "cannot reach the leader; retrying");
+        return LeaderError::NotLeader;
+    }
+    RequestError::Unknown(format!("the leader did not reply: {error}")).into()
+}
+
+const REPLY_MARGIN: Duration = Duration::from_millis(500);
+const LEAVE_ATTEMPTS: u32 = 5;
+const LEAVE_INTERVAL: Duration = Duration::from_millis(250);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,0 +1,60 @@
+//! Installs a received snapshot through Raft.
+
+use openraft::errors::{Fatal, RaftError};
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+
+use crate::cluster::validation::agree;
+use crate::peers::snapshot_error::SnapshotReceiveError;
+use crate::peers::wire::WireVote;
+use crate::store::Raft;
+use crate::store::apply::SnapshotData;
+use crate::store::received_snapshot::ReceivedSnapshot;
+use raft::{Snapshot, SnapshotMeta, TypeConfig, Vote, log_id_of};
+
+/// Installs a verified snapshot that was sent under `vote`, and returns this node's vote.
+pub(super) async fn install(
+    raft: &Raft,
+    vote: Vote,
+    received: ReceivedSnapshot,
+) -> Result<WireVote, SnapshotReceiveError> {
+    let manifest = &received.manifest;
+    // A deposed leader may have applied entries of its successor. openraft treats a snapshot from
+    // beyond the sender's own term as an invariant violation.
+    let (applied, leader) = (manifest.applied, vote.leader_id);
+    if (applied.term, applied.node) > (leader.term, leader.node_id) {
+        return Err(SnapshotReceiveError::LaterTerm);
+    }
+    let applied = log_id_of(applied);
+    // openraft terminates the process if a snapshot contradicts a locally committed entry, so check
+    // that first. Once Raft has accepted this vote, no other leader can advance the commit index
+    // between the check and the installation.
+    let heartbeat = AppendEntriesRequest {
+        vote,
+        prev_log_id: None,
+        entries: Vec::new(),
+        leader_commit: None,
+    };
+    let followed = raft.append_entries(heartbeat).await;
+    if let AppendEntriesResponse::HigherVote(higher) = followed.map_err(Box::new)? {
+        return Ok(higher.into());
+    }
+    let committed = raft.with_raft_state(|state| state.local_committed().copied());
+    let committed = committed.await.map_err(stopped)?;
+    if committed.is_some_and(|committed| !agree(&applied, &committed)) {
+        return Err(SnapshotReceiveError::ConflictsWithCommitted);
+    }
+    let meta = SnapshotMeta {
+        last_log_id: Some(applied),
+        last_membership: manifest.membership.clone(),
+    };
+    let snapshot = Snapshot {
+        meta,
+        snapshot: SnapshotData::Incoming(Box::new(received)),
+    };
+    let response = raft.install_full_snapshot(vote, snapshot).await;
+    Ok(response.map_err(stopped)?.vote.into())
+}
+
+fn stopped(fatal: Fatal<TypeConfig>) -> Box<RaftError<TypeConfig>> {
+    Box::new(RaftError::Fatal(fatal))
+}

@@ -1,0 +1,456 @@
+//! The [`Node`] handle, its shared state, and the entry points for SQL requests.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use tokio::sync::{Semaphore, watch};
+
+use super::backup_flags::BackupFlag;
+use super::disk_usage::DiskUsageCache;
+use super::forward_stream::WriteForwarder;
+use super::read_index::ReadIndexBatcher;
+use super::routing::{NoLeaderPolicy, RequestKey, Route};
+use super::sqlite_info::SqliteInfo;
+use crate::api::active_requests::{self, ActiveRequests};
+use crate::api::auth::{Authorizer, Credentials, Permission};
+use crate::api::counters::{Counters, NodeCounter};
+use crate::api::health::Health;
+use crate::api::idempotency_key::{IdempotencyKey, KeyGenerator};
+use crate::api::options::NodeOptions;
+use crate::api::{
+    Freshness, LeaderError, Level, ReadRequest, RequestError, SqlResponse, WriteRequest,
+};
+use crate::cluster::Cluster;
+use crate::cluster::membership::Membership;
+use crate::peers::append_feed::AwaitedIndex;
+use crate::peers::forward::{ForwardedRequest, Operation, ReadGuarantees, ReadPurpose, SqlMode};
+use crate::peers::snapshot_receiver::SnapshotReceiver;
+use crate::store::disk_space::DiskSpace;
+use crate::store::reply_cache::ReplyCache;
+use crate::store::snapshot::SnapshotRegistry;
+use crate::store::stages::Stages;
+use crate::store::write::{WriteQueue, served};
+use crate::store::writer_thread::WriterHandle;
+use sql::{CancelToken, Readers, Reply, Request, Writer};
+use transport::BoxFuture;
+use transport::Endpoint;
+
+/// A handle to a running node. Clones refer to the same node.
+#[derive(Clone)]
+pub struct Node {
+    pub(crate) shell: Arc<Shell>,
+}
+
+/// The state that exists from startup, even before the node belongs to a cluster.
+pub(crate) struct Shell {
+    pub(crate) options: NodeOptions,
+    pub(crate) authorizer: Arc<Authorizer>,
+    pub(crate) membership: Arc<Membership>,
+    pub(crate) health: Arc<Health>,
+    pub(crate) counters: Arc<Counters<NodeCounter>>,
+    pub(crate) endpoint: Endpoint,
+    pub(crate) disk_space: Arc<DiskSpace>,
+    pub(crate) active_requests: Arc<ActiveRequests>,
+    pub(crate) inner: OnceLock<Arc<Inner>>,
+    /// Runs Raft and QUIC, isolated from the load of HTTP clients.
+    pub(crate) runtime: parking_lot::Mutex<Option<tokio::runtime::Runtime>>,
+}
+
+/// The state of a node that belongs to a cluster.
+pub(crate) struct Inner {
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) authorizer: Arc<Authorizer>,
+    pub(crate) writer_thread: Arc<WriterHandle>,
+    pub(crate) stages: Arc<Stages>,
+    pub(crate) active_requests: Arc<ActiveRequests>,
+    pub(crate) writes: Arc<WriteQueue>,
+    /// Generates idempotency keys for forwarded writes.
+    pub(crate) keys: KeyGenerator,
+    /// The cached replies to writes that have an idempotency key.
+    pub(crate) reply_cache: Arc<ReplyCache>,
+    pub(crate) read_index_batcher: ReadIndexBatcher,
+    pub(crate) forwarder: WriteForwarder,
+    /// The read indexes that followers are waiting for while this node is the leader.
+    pub(crate) awaited: AwaitedIndex,
+    pub(crate) backup_flags: [BackupFlag; 2],
+    pub(crate) disk_usage: DiskUsageCache,
+    pub(crate) sqlite_info: OnceLock<SqliteInfo>,
+    /// The durations of freezes and checkpoints.
+    pub(crate) pinned_snapshots: Arc<SnapshotRegistry>,
+    /// Receives snapshots from the leader.
+    pub(crate) snapshots: Arc<SnapshotReceiver>,
+    /// Limits the number of concurrent backups.
+    pub(crate) backups: Arc<Semaphore>,
+    /// Allows one load at a time.
+    pub(crate) loads: Arc<Semaphore>,
+    /// Whether this node must still restore the database from a backup.
+    pub(crate) awaits_restore: AtomicBool,
+    pub(crate) leader_restore: LeaderRestore,
+}
+
+/// What this node knows about a pending restore on the leader.
+#[derive(Default)]
+pub(crate) struct LeaderRestore {
+    pub(super) was_reported: AtomicBool,
+    pub(super) is_ruled_out: AtomicBool,
+    /// The cluster was created without a restore, or the restore is complete or cancelled.
+    pub(super) is_over: AtomicBool,
+}
+
+impl Node {
+    /// Runs statements that may write.
+    ///
+    /// # Errors
+    ///
+    /// See [`RequestError`], which also says when the write may have committed.
+    pub fn execute(&self, write: WriteRequest) -> BoxFuture<'_, Result<SqlResponse, RequestError>> {
+        Box::pin(async move { self.routed(SqlMode::Execute, write).await })
+    }
+
+    /// Runs statements that only read.
+    ///
+    /// # Errors
+    ///
+    /// See [`RequestError`].
+    pub fn query(&self, read: ReadRequest) -> BoxFuture<'_, Result<SqlResponse, RequestError>> {
+        Box::pin(async move {
+            if read.level == Level::None {
+                return self.inner()?.read_local(read).await;
+            }
+            if read.level == Level::Linearizable {
+                return self.read_linearizable(read, ReadPurpose::Query).await;
+            }
+            self.routed(SqlMode::Query(read.terms()), read.into()).await
+        })
+    }
+
+    /// Runs any statements: as a write if at least one of them writes, otherwise as a query.
+    ///
+    /// # Errors
+    ///
+    /// See [`RequestError`].
+    pub fn request(&self, read: ReadRequest) -> BoxFuture<'_, Result<SqlResponse, RequestError>> {
+        Box::pin(async move {
+            let mode = SqlMode::Request(read.terms());
+            if matches!(read.level, Level::Strong | Level::Weak) {
+                return self.routed(mode, read.into()).await;
+            }
+            let inner = self.inner()?;
+            let deadline = Instant::now() + read.timeout;
+            // Statements that cannot be classified with a possibly stale schema go to the leader.
+            let is_read_only = inner.is_read_only(&read.request, deadline).await?;
+            let read = ReadRequest {
+                timeout: deadline.saturating_duration_since(Instant::now()),
+                ..read
+            };
+            match (is_read_only, read.level) {
+                (true, Level::Linearizable) => {
+                    self.read_linearizable(read, ReadPurpose::Request).await
+                }
+                (true, _) => inner.read_local(read).await,
+                (false, _) => self.routed(mode, read.into()).await,
+            }
+        })
+    }
+
+    /// Whether this node is the leader and ready to execute writes.
+    #[must_use]
+    pub fn is_leader(&self) -> bool {
+        self.inner()
+            .is_ok_and(|inner| inner.cluster.leading().is_some())
+    }
+
+    /// The node's counters.
+    #[must_use]
+    pub fn counters(&self) -> &Counters<NodeCounter> {
+        &self.shell.counters
+    }
+
+    /// Subscribes to the reason why the node failed. The process should exit once it is set.
+    #[must_use]
+    pub fn failure(&self) -> watch::Receiver<Option<String>> {
+        self.shell.health.watch()
+    }
+
+    /// The options that the node was opened with.
+    #[must_use]
+    pub fn options(&self) -> &NodeOptions {
+        &self.shell.options
+    }
+
+    /// Whether the caller has all of `permissions` on this node.
+    pub async fn permits(
+        &self,
+        caller: Option<&Credentials>,
+        permissions: &'static [Permission],
+    ) -> bool {
+        let authorizer = &self.shell.authorizer;
+        authorizer.permits(caller, permissions).await
+    }
+
+    /// Whether authentication is enabled.
+    #[must_use]
+    pub fn has_credential_store(&self) -> bool {
+        self.shell.authorizer.has_credential_store()
+    }
+
+    /// The advertised HTTP address.
+    #[must_use]
+    pub fn http_addr(&self) -> &str {
+        &self.shell.options.http_adv_addr
+    }
+
+    pub(crate) fn inner(&self) -> Result<&Arc<Inner>, RequestError> {
+        let health = &self.shell.health;
+        if let Some(reason) = health.failure().or_else(|| health.removal_reason()) {
+            return Err(RequestError::OutOfService(reason));
+        }
+        let missing = || {
+            let reason = "this node does not belong to a cluster yet".to_owned();
+            RequestError::NotReady(self.shell.disk_space.start_blocked().unwrap_or(reason))
+        };
+        let inner = self.shell.inner.get().ok_or_else(missing)?;
+        if inner.cluster.is_closing.load(Ordering::Acquire) {
+            let reason = "this node is shutting down".to_owned();
+            return Err(RequestError::OutOfService(reason));
+        }
+        Ok(inner)
+    }
+
+    /// Executes a request on the leader. A forwarded write gets an idempotency key, so that it can
+    /// be retried on the next leader if the reply is lost. A traced write always gets a key, which
+    /// identifies it on all nodes.
+    async fn routed(
+        &self,
+        mode: SqlMode,
+        write: WriteRequest,
+    ) -> Result<SqlResponse, RequestError> {
+        let deadline = Instant::now() + write.timeout;
+        let policy = match mode {
+            SqlMode::Query(_) => NoLeaderPolicy::WaitBriefly,
+            SqlMode::Execute | SqlMode::Request(_) if write.key.is_some() => NoLeaderPolicy::Wait,
+            SqlMode::Execute | SqlMode::Request(_) => NoLeaderPolicy::Reject,
+        };
+        let (write, key) = (&write, &RequestKey::new(write.key));
+        self.route_to_leader(deadline, policy, key, |inner, route, left| async move {
+            inner.check_readable()?;
+            let key = match (&route, mode) {
+                (Route::Local, _) if !active_requests::is_traced() => key.known(),
+                (_, SqlMode::Query(_)) => None,
+                _ if Writer::runs_alone(&write.request) => key.known(),
+                _ => Some(key.get_or_generate(&inner.keys)),
+            };
+            let request = write.request.clone();
+            let work = Operation::Run { mode, request, key };
+            let forwarded = ForwardedRequest::new(work, left, write.caller.clone());
+            inner.dispatch(route, forwarded).await?.into_sql_response()
+        })
+        .await
+    }
+}
+
+impl Inner {
+    /// Runs statements on the leader.
+    pub(crate) async fn serve(
+        &self,
+        mode: SqlMode,
+        request: Request,
+        key: Option<IdempotencyKey>,
+        timeout: Duration,
+    ) -> Result<SqlResponse, LeaderError> {
+        match mode {
+            SqlMode::Execute => {
+                let write = WriteRequest::new(request, timeout);
+                self.write_as_leader(WriteRequest { key, ..write }).await
+            }
+            SqlMode::Query(terms) => self.read_as_leader(terms.read(request, timeout)).await,
+            SqlMode::Request(terms) => {
+                let read = terms.read(request, timeout);
+                self.request_as_leader(ReadRequest { key, ..read }).await
+            }
+        }
+    }
+
+    /// Serves a write on the leader.
+    pub(crate) async fn write_as_leader(
+        &self,
+        write: WriteRequest,
+    ) -> Result<SqlResponse, LeaderError> {
+        if self.cluster.leading().is_none() {
+            return Err(LeaderError::NotLeader);
+        }
+        self.check_restored()?;
+        self.restore_foreign_keys().await?;
+        let (reply, raft_index) = self.writes.write(write).await?;
+        Ok(served(
+            reply,
+            raft_index,
+            &self.cluster.options.http_adv_addr,
+        ))
+    }
+
+    /// Serves a unified request on the leader, as a read or a write depending on its statements.
+    pub(crate) async fn request_as_leader(
+        &self,
+        read: ReadRequest,
+    ) -> Result<SqlResponse, LeaderError> {
+        if self.cluster.leading().is_none() {
+            return Err(LeaderError::NotLeader);
+        }
+        let deadline = Instant::now() + read.timeout;
+        let is_read_only = self.is_read_only(&read.request, deadline).await;
+        let read = ReadRequest {
+            timeout: deadline.saturating_duration_since(Instant::now()),
+            ..read
+        };
+        // rqlite runs a strong request on its write connection, where the pragma persists.
+        let persists = read.level == Level::Strong && Writer::sets_foreign_keys(&read.request);
+        if is_read_only? && !persists {
+            return self.read_as_leader(read).await;
+        }
+        self.write_as_leader(read.into()).await
+    }
+
+    /// Runs statements on the local database, subject only to the request's staleness bounds.
+    pub(crate) async fn read_local(&self, read: ReadRequest) -> Result<SqlResponse, RequestError> {
+        let deadline = Instant::now() + read.timeout;
+        self.check_locally_readable(deadline).await?;
+        self.applied(read.index_min, deadline).await?;
+        let reply = if read.freshness.is_some_and(|limit| self.is_stale(limit)) {
+            Reply {
+                outcomes: Vec::new(),
+                error: Some("stale read".to_owned()),
+            }
+        } else {
+            self.read(read.request, deadline).await?
+        };
+        Ok(served(reply, None, &self.cluster.options.http_adv_addr))
+    }
+
+    /// Whether the local database may exceed the staleness bound. The leader's never does.
+    fn is_stale(&self, limit: Freshness) -> bool {
+        if limit.max.is_zero() || self.cluster.raft.is_leader() {
+            return false;
+        }
+        let within = |age: Option<Duration>| age.is_some_and(|age| age <= limit.max);
+        let applied = self.cluster.applied_state.positions().index();
+        !within(self.cluster.contact.since_contact())
+            || (limit.strict && !within(self.cluster.contact.age(applied)))
+    }
+
+    /// Runs a request on a read connection. The query is cancelled at the deadline, or when this
+    /// future is dropped, as on a client disconnect. If the query hits a corrupt page, it is
+    /// retried after the page is repaired.
+    pub(crate) async fn read(
+        &self,
+        request: Request,
+        deadline: Instant,
+    ) -> Result<Reply, RequestError> {
+        let mut request = request;
+        for _ in 0..REPAIRS_MAX {
+            let cancel_token = CancelToken::default();
+            let _cancel_on_drop = cancel_token.drop_guard();
+            active_requests::set_running_locally(&cancel_token);
+            let readers = self.readers()?;
+            let read = match readers.try_fast_path(request, &cancel_token) {
+                Ok(read) => read,
+                Err(request) => {
+                    let (sender, reply) = tokio::sync::oneshot::channel();
+                    let done = Box::new(move |reply| drop(sender.send(reply)));
+                    readers
+                        .submit_verified(request, cancel_token, done)
+                        .map_err(|full| RequestError::Overloaded(full.to_string()))?;
+                    await_reader(deadline, reply).await?
+                }
+            };
+            match read {
+                Ok(reply) => return Ok(reply),
+                Err(unread) => {
+                    self.cluster
+                        .repairs
+                        .wait_repaired(unread.corruption, deadline)
+                        .await?;
+                    request = unread.request;
+                }
+            }
+        }
+        let reason = "the query repeatedly hit corrupt pages on this node".to_owned();
+        Err(RequestError::Corrupt(reason))
+    }
+
+    /// Whether a request is read-only. Cancelled under the same conditions as [`Self::read`].
+    pub(crate) async fn is_read_only(
+        &self,
+        request: &Request,
+        deadline: Instant,
+    ) -> Result<bool, RequestError> {
+        let cancel_token = CancelToken::default();
+        let _cancel_on_drop = cancel_token.drop_guard();
+        let (sender, receiver) = tokio::sync::oneshot::channel();
+        let done = Box::new(move |_request, read_only| {
+            // The request may have been cancelled.
+            let _ = sender.send(read_only);
+        });
+        self.readers()?
+            .classify(request.clone(), cancel_token, done)
+            .map_err(|full| RequestError::Overloaded(full.to_string()))?;
+        await_reader(deadline, receiver).await
+    }
+
+    fn readers(&self) -> Result<&Readers, RequestError> {
+        let missing = || RequestError::NotReady("the database does not exist yet".to_owned());
+        self.cluster.watches.readers.get().ok_or_else(missing)
+    }
+}
+
+impl ReadRequest {
+    /// The read options that are forwarded with the request.
+    fn terms(&self) -> ReadGuarantees {
+        ReadGuarantees {
+            level: self.level,
+            index_min: self.index_min,
+        }
+    }
+}
+
+impl ReadGuarantees {
+    /// Rebuilds a forwarded read. Its credentials have already been checked.
+    fn read(self, request: Request, timeout: Duration) -> ReadRequest {
+        ReadRequest {
+            index_min: self.index_min,
+            ..ReadRequest::new(request, self.level, timeout)
+        }
+    }
+}
+
+impl From<ReadRequest> for WriteRequest {
+    /// The consistency level is forwarded separately.
+    fn from(read: ReadRequest) -> Self {
+        Self {
+            request: read.request,
+            timeout: read.timeout,
+            caller: read.caller,
+            key: read.key,
+        }
+    }
+}
+
+/// Waits for a reader thread's result until the deadline.
+async fn await_reader<T>(
+    deadline: Instant,
+    receiver: tokio::sync::oneshot::Receiver<T>,
+) -> Result<T, RequestError> {
+    match tokio::time::timeout_at(deadline.into(), receiver).await {
+        Ok(Ok(result)) => Ok(result),
+        Ok(Err(_)) => Err(RequestError::OutOfService(
+            "the readers have stopped".to_owned(),
+        )),
+        Err(_) => Err(RequestError::TimedOut(
+            "the query was cancelled; increase the `timeout` parameter".to_owned(),
+        )),
+    }
+}
+
+/// The maximum number of page repairs that one query waits for.
+const REPAIRS_MAX: usize = 16;

@@ -1,0 +1,227 @@
+//! The in-flight proposal: a batch that has been executed and proposed, and is blocked in xSync
+//! until its outcome is known.
+//!
+//! ```text
+//!   register --> Waiting --release--> Released --settled--> gone   (SQLite has published it)
+//!                   |
+//!                   +-----discard---> Discarded --settled--> gone  (SQLite has rolled back)
+//! ```
+//!
+//! The proposal is released when its last chunk is applied. It is discarded by a data entry from
+//! another leader, any entry with a higher term, a snapshot installation, a rejected append, or
+//! shutdown.
+//!
+//! There is no timeout. While this node may still be the leader of that term the entry may still
+//! commit, so SQLite must neither publish the transaction nor roll it back.
+
+use std::sync::mpsc;
+
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use wal::Position;
+
+/// Why a proposal was discarded. Each variant carries the reason for logs and clients.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(crate) enum Discard {
+    /// Definitely not committed: the last chunk was never appended, or the fence rejected it.
+    NotCommitted(String),
+    /// Another leader may still commit the transaction.
+    Unknown(String),
+}
+
+/// The outcome of a proposal.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(crate) enum ProposalOutcome {
+    /// Committed by the quorum at this position.
+    Release(Position),
+    /// Abandoned; SQLite must roll back.
+    Discard(Discard),
+}
+
+/// A message to the writer thread while it is blocked in xSync.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(crate) enum Signal {
+    /// The outcome of the proposal is known.
+    Decided(ProposalOutcome),
+    /// Wakes the thread to serve snapshot requests or to send its next chunk.
+    ///
+    /// A snapshot request cannot wait for the outcome, because the quorum may depend on the
+    /// follower that needs the snapshot.
+    Wake,
+}
+
+/// The slot for this node's in-flight proposal. There is at most one at a time.
+#[derive(Default)]
+pub(crate) struct InFlight {
+    current: Mutex<Option<Proposal>>,
+}
+
+struct Proposal {
+    sequence: u64,
+    term: u64,
+    signals: mpsc::Sender<Signal>,
+    decided: bool,
+    settled: Vec<oneshot::Sender<()>>,
+}
+
+impl InFlight {
+    /// Registers a proposal and returns the channel on which its outcome arrives.
+    pub(crate) fn register(&self, sequence: u64, term: u64) -> mpsc::Receiver<Signal> {
+        let (signals, receiver) = mpsc::channel();
+        let proposal = Proposal {
+            sequence,
+            term,
+            signals,
+            decided: false,
+            settled: Vec::new(),
+        };
+        let previous = self.current.lock().replace(proposal);
+        assert!(
+            previous.is_none(),
+            "only one proposal is in flight at a time"
+        );
+        receiver
+    }
+
+    /// Sends [`Signal::Wake`] to the writer thread if a proposal is in flight.
+    pub(crate) fn wake(&self) {
+        if let Some(proposal) = self.current.lock().as_ref() {
+            // The gate keeps the receiver until the proposal is settled.
+            let _ = proposal.signals.send(Signal::Wake);
+        }
+    }
+
+    /// Whether a proposal is in flight.
+    pub(crate) fn is_active(&self) -> bool {
+        self.current.lock().is_some()
+    }
+
+    /// Whether the proposal with this sequence number is in flight and undecided.
+    pub(crate) fn is_waiting(&self, sequence: u64) -> bool {
+        self.current
+            .lock()
+            .as_ref()
+            .is_some_and(|proposal| proposal.sequence == sequence && !proposal.decided)
+    }
+
+    /// Releases the proposal. The receiver resolves when SQLite has published the pages. Returns
+    /// `None` if the proposal is already decided or gone.
+    pub(crate) fn release(
+        &self,
+        sequence: u64,
+        position: Position,
+    ) -> Option<oneshot::Receiver<()>> {
+        self.decide(ProposalOutcome::Release(position), |proposal| {
+            proposal.sequence == sequence && !proposal.decided
+        })
+    }
+
+    /// Discards the proposal with this sequence number, if it is undecided.
+    pub(crate) fn discard(&self, sequence: u64, reason: Discard) -> Option<oneshot::Receiver<()>> {
+        self.decide(ProposalOutcome::Discard(reason), |proposal| {
+            proposal.sequence == sequence && !proposal.decided
+        })
+    }
+
+    /// Discards the current proposal if it is undecided. If it is already decided, the receiver
+    /// still resolves when it has settled.
+    pub(crate) fn discard_any(&self, reason: &str) -> Option<oneshot::Receiver<()>> {
+        self.decide(
+            ProposalOutcome::Discard(Discard::Unknown(reason.to_owned())),
+            |_| true,
+        )
+    }
+
+    /// Discards the current proposal if its term is lower than `term`.
+    pub(crate) fn discard_before(&self, term: u64, reason: &str) -> Option<oneshot::Receiver<()>> {
+        self.decide(
+            ProposalOutcome::Discard(Discard::Unknown(reason.to_owned())),
+            |proposal| proposal.term < term,
+        )
+    }
+
+    /// Clears the slot. Called by the writer thread once SQLite is back in autocommit mode.
+    pub(crate) fn settle(&self) {
+        if let Some(proposal) = self.current.lock().take() {
+            for waiter in proposal.settled {
+                // The waiter may have been dropped.
+                let _ = waiter.send(());
+            }
+        }
+    }
+
+    fn decide(
+        &self,
+        outcome: ProposalOutcome,
+        applies: impl FnOnce(&Proposal) -> bool,
+    ) -> Option<oneshot::Receiver<()>> {
+        let mut current = self.current.lock();
+        let proposal = current.as_mut().filter(|proposal| applies(proposal))?;
+        let (settled, wait) = oneshot::channel();
+        proposal.settled.push(settled);
+        if !proposal.decided {
+            proposal.decided = true;
+            // The gate keeps the receiver until the proposal is settled.
+            let _ = proposal.signals.send(Signal::Decided(outcome));
+        }
+        Some(wait)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const POSITION: Position = Position {
+        term: 3,
+        node: 1,
+        index: 9,
+    };
+
+    #[test]
+    fn release_succeeds_once_and_waits_for_settle() {
+        let in_flight = InFlight::default();
+        let outcome = in_flight.register(5, 3);
+        assert!(
+            in_flight.release(4, POSITION).is_none(),
+            "the sequence number does not match"
+        );
+        let mut settled = in_flight.release(5, POSITION).unwrap();
+        assert_eq!(
+            outcome.try_recv(),
+            Ok(Signal::Decided(ProposalOutcome::Release(POSITION)))
+        );
+        assert!(in_flight.release(5, POSITION).is_none());
+        assert!(settled.try_recv().is_err());
+        in_flight.settle();
+        assert_eq!(settled.try_recv(), Ok(()));
+    }
+
+    #[test]
+    fn only_higher_term_discards_proposal() {
+        let in_flight = InFlight::default();
+        let outcome = in_flight.register(5, 3);
+        assert!(in_flight.discard_before(3, "same term").is_none());
+        assert!(outcome.try_recv().is_err());
+        assert!(in_flight.discard_before(4, "higher term").is_some());
+        let expected = ProposalOutcome::Discard(Discard::Unknown("higher term".to_owned()));
+        assert_eq!(outcome.try_recv(), Ok(Signal::Decided(expected)));
+    }
+
+    #[test]
+    fn decided_outcome_is_final() {
+        let in_flight = InFlight::default();
+        let outcome = in_flight.register(5, 3);
+        assert!(in_flight.release(5, POSITION).is_some());
+        assert!(
+            in_flight.discard_any("snapshot").is_some(),
+            "the caller still waits for the proposal to settle"
+        );
+        let signals: Vec<_> = outcome.try_iter().collect();
+        assert_eq!(
+            signals,
+            [Signal::Decided(ProposalOutcome::Release(POSITION))]
+        );
+    }
+}

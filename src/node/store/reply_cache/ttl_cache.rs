@@ -1,0 +1,357 @@
+//! A cache of replies with a common time to live (TTL), held in memory and persisted in journals.
+//!
+//! The cache has two generations. Once the young generation is older than the TTL, the next insert
+//! drops the old generation and starts a new one. A reply is therefore kept for one to two TTLs
+//! under continuous writes, and nothing expires while nothing commits. No clocks need to agree.
+
+use std::collections::HashMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use super::journal::{self, Journal};
+use super::{CachedReply, MetadataReader};
+use crate::api::error::Error;
+use crate::api::idempotency_key::IdempotencyKey;
+
+pub(super) struct TtlCache {
+    dir: PathBuf,
+    name: &'static str,
+    ttl: Duration,
+    state: Mutex<Generations>,
+}
+
+struct Generations {
+    young: Generation,
+    old: Generation,
+    since: Instant,
+}
+
+#[derive(Default)]
+struct Generation {
+    number: u64,
+    /// Created on the first insert.
+    journal: Option<Journal>,
+    entries: HashMap<u128, CacheEntry>,
+    bytes: usize,
+}
+
+struct CacheEntry {
+    content: u64,
+    index: u64,
+    reply: Box<[u8]>,
+}
+
+/// The result of a lookup.
+pub(super) enum Found {
+    Miss,
+    /// The key was used for a different request.
+    KeyReused,
+    Hit {
+        index: u64,
+        reply: Box<[u8]>,
+    },
+}
+
+impl TtlCache {
+    pub(super) fn open(dir: &Path, name: &'static str, ttl: Duration) -> Result<Self, Error> {
+        let mut generations = Vec::new();
+        for number in numbers(dir, name)? {
+            let path = path(dir, name, number);
+            let mut generation = Generation {
+                number,
+                ..Generation::default()
+            };
+            let recovered = journal::recover(&path, |index, metadata| {
+                for cached in MetadataReader(metadata) {
+                    generation.put(index, cached);
+                }
+            });
+            if !recovered.map_err(Error::io(format!("read {}", path.display())))? {
+                return Err(Error::Corrupt {
+                    what: "cached replies for idempotency keys are missing".to_owned(),
+                    file: path,
+                    advice: ADVICE,
+                });
+            }
+            generation.journal = Some(Journal::open(path)?);
+            generations.push(generation);
+        }
+        let young = generations.pop().unwrap_or_default();
+        let old = generations.pop().unwrap_or_default();
+        let cache = Self {
+            dir: dir.to_owned(),
+            name,
+            ttl,
+            state: Mutex::new(Generations {
+                young,
+                old,
+                since: Instant::now(),
+            }),
+        };
+        // Remove expired generations that a crash left behind.
+        generations.iter().try_for_each(Generation::remove)?;
+        Ok(cache)
+    }
+
+    pub(super) fn find(&self, key: IdempotencyKey) -> Found {
+        let state = self.state.lock();
+        let generations = [&state.young, &state.old];
+        let mut entry = generations
+            .iter()
+            .filter_map(|generation| generation.entries.get(&key.id));
+        match entry.next() {
+            None => Found::Miss,
+            Some(entry) if entry.content != key.content => Found::KeyReused,
+            Some(entry) => Found::Hit {
+                index: entry.index,
+                reply: entry.reply.clone(),
+            },
+        }
+    }
+
+    /// The content field of the newest entry with this ID.
+    pub(super) fn latest(&self, id: u128) -> Option<u64> {
+        let state = self.state.lock();
+        let generations = [&state.young, &state.old].into_iter();
+        let mut entry = generations.filter_map(|generation| generation.entries.get(&id));
+        entry.next().map(|entry| entry.content)
+    }
+
+    /// Whether new keys must be rejected. Committed replies are inserted regardless.
+    pub(super) fn is_full(&self) -> bool {
+        let state = self.state.lock();
+        state.young.bytes + state.old.bytes > BYTES_MAX
+    }
+
+    pub(super) fn insert(&self, index: u64, replies: &[CachedReply<'_>]) -> Result<(), Error> {
+        if replies.is_empty() {
+            return Ok(());
+        }
+        let mut state = self.state.lock();
+        if state.since.elapsed() > self.ttl {
+            let next = Generation {
+                number: state.young.number + 1,
+                ..Generation::default()
+            };
+            let young = std::mem::replace(&mut state.young, next);
+            let old = std::mem::replace(&mut state.old, young);
+            state.since = Instant::now();
+            old.remove()?;
+        }
+        let young = &mut state.young;
+        let mut metadata = Vec::new();
+        for cached in replies {
+            metadata.extend_from_slice(cached.bytes);
+            young.put(index, *cached);
+        }
+        if young.journal.is_none() {
+            let path = path(&self.dir, self.name, young.number);
+            young.journal = Some(Journal::open(path)?);
+        }
+        let journal = young.journal.as_mut();
+        journal.expect("opened above").push(index, &metadata)
+    }
+
+    pub(super) fn sync(&self) -> Result<(), Error> {
+        let mut state = self.state.lock();
+        let Generations { young, old, .. } = &mut *state;
+        let journals = [old, young]
+            .into_iter()
+            .filter_map(|it| it.journal.as_mut());
+        journals.into_iter().try_for_each(Journal::sync)
+    }
+
+    /// Returns the content of the journals in chunks.
+    pub(super) fn export_chunks(&self) -> Result<Vec<Bytes>, Error> {
+        let state = self.state.lock();
+        let generations = [&state.old, &state.young].into_iter();
+        let journals = generations.filter_map(|it| it.journal.as_ref());
+        let paths: Vec<_> = journals.map(|it| it.path().to_owned()).collect();
+        drop(state);
+        let mut chunks = Vec::new();
+        for path in paths {
+            match fs::read(&path) {
+                Ok(bytes) => chunks.extend(journal::chunks(bytes.into(), CHUNK_BYTES)),
+                // The generation has just expired.
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+                Err(error) => return Err(Error::io(format!("read {}", path.display()))(error)),
+            }
+        }
+        Ok(chunks)
+    }
+}
+
+impl Generation {
+    fn put(&mut self, index: u64, cached: CachedReply<'_>) {
+        let entry = CacheEntry {
+            content: cached.key.content,
+            index,
+            reply: cached.reply().into(),
+        };
+        let bytes = ENTRY_BYTES + entry.reply.len();
+        if self.entries.insert(cached.key.id, entry).is_none() {
+            self.bytes += bytes;
+        }
+    }
+
+    /// Deletes the generation's journal.
+    fn remove(&self) -> Result<(), Error> {
+        let Some(journal) = &self.journal else {
+            return Ok(());
+        };
+        let path = journal.path();
+        fs::remove_file(path).map_err(Error::io(format!("remove {}", path.display())))
+    }
+}
+
+fn path(dir: &Path, name: &str, number: u64) -> PathBuf {
+    dir.join(format!("{name}.{number}"))
+}
+
+/// The generation numbers of the existing journals, in ascending order.
+fn numbers(dir: &Path, name: &str) -> Result<Vec<u64>, Error> {
+    let listing = || format!("list {}", dir.display());
+    let begin = format!("{name}.");
+    let mut numbers = Vec::new();
+    for entry in fs::read_dir(dir).map_err(Error::io(listing()))? {
+        let file = entry.map_err(Error::io(listing()))?.file_name();
+        let number = file.to_str().and_then(|file| file.strip_prefix(&begin));
+        numbers.extend(number.and_then(|number| number.parse::<u64>().ok()));
+    }
+    numbers.sort_unstable();
+    Ok(numbers)
+}
+
+/// Memory limit of one cache.
+pub(super) const BYTES_MAX: usize = 256 << 20;
+/// Comparable to the size of a frame of snapshot pages.
+const CHUNK_BYTES: usize = 512 << 10;
+/// Estimated hash table overhead per entry, excluding the reply.
+const ENTRY_BYTES: usize = 100;
+const ADVICE: &str = "rebuild the node from its peers, or remove this file if no client will \
+     retry an earlier write";
+
+#[cfg(test)]
+mod tests {
+    use super::super::{CacheLookup, DIRECTORY, ReplyCache, batch_metadata};
+    use super::*;
+    use crate::api::RequestError;
+    use sql::{Outcome, Reply, Request, RequestKind, StatementResult};
+    use wal::CommitTime;
+
+    fn reply(last_insert_id: i64) -> Reply {
+        let result = StatementResult::Written {
+            last_insert_id,
+            rows_affected: 1,
+        };
+        Reply {
+            outcomes: vec![Outcome {
+                result,
+                elapsed: Duration::ZERO,
+            }],
+            error: None,
+        }
+    }
+
+    fn key(name: u32) -> IdempotencyKey {
+        IdempotencyKey::new(None, &name.to_le_bytes(), &[b"content"])
+    }
+
+    fn insert(reply_cache: &ReplyCache, name: u32) {
+        let metadata = batch_metadata(&[Some(key(name))], &[], &[reply(name.into())]);
+        assert!(metadata.len() <= 40, "{} bytes in the log", metadata.len());
+        reply_cache.insert(name.into(), &metadata, None).unwrap();
+    }
+
+    fn is_done(reply_cache: &ReplyCache, name: u32) -> bool {
+        match reply_cache.lookup(key(name)) {
+            CacheLookup::Miss => false,
+            CacheLookup::Hit(found, index) => {
+                assert_eq!((found, index), (reply(name.into()), name.into()));
+                true
+            }
+            CacheLookup::Rejected(rejection) => panic!("{rejection}"),
+        }
+    }
+
+    #[test]
+    fn oversized_reply_is_recorded_unless_rolled_back() {
+        let dir = tempfile::tempdir().unwrap();
+        let reply_cache = ReplyCache::open(dir.path(), false).unwrap();
+        let mut long = reply(1);
+        long.outcomes = vec![long.outcomes[0].clone(); 1000];
+        long.outcomes[999].result = StatementResult::Failed("no such table: t".to_owned());
+        let mut request = Request {
+            statements: Vec::new(),
+            transaction: true,
+            kind: RequestKind::Execute,
+            statement_timeout: None,
+            qualify_columns: false,
+        };
+        let metadata = |request: &Request| {
+            let (keys, replies) = ([Some(key(1))], [long.clone()]);
+            batch_metadata(&keys, std::slice::from_ref(request), &replies)
+        };
+        assert!(metadata(&request).is_empty(), "it was rolled back");
+        request.transaction = false;
+        reply_cache.insert(9, &metadata(&request), None).unwrap();
+        let lookup = reply_cache.lookup(key(1));
+        assert!(matches!(
+            lookup,
+            CacheLookup::Rejected(RequestError::ReplyNotCached(9))
+        ));
+    }
+
+    #[test]
+    fn last_commit_time_survives_restart_and_export() {
+        let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let reply_cache = ReplyCache::open(here.path(), false).unwrap();
+        let tomorrow = CommitTime(reply_cache.clock().now().0 + 86_400_000_000);
+        reply_cache.clock().observe(tomorrow);
+        reply_cache.sync().unwrap();
+        let copied = ReplyCache::open(there.path(), false).unwrap();
+        for chunk in reply_cache.export_chunks().unwrap() {
+            copied.import_chunk(&chunk).unwrap();
+        }
+        assert_eq!(copied.clock().last(), tomorrow);
+        drop(reply_cache);
+        let reply_cache = ReplyCache::open(here.path(), false).unwrap();
+        assert_eq!(reply_cache.clock().last(), tomorrow);
+    }
+
+    #[test]
+    fn replies_survive_restart_and_expire_after_two_generations() {
+        let dir = tempfile::tempdir().unwrap();
+        let reply_cache = ReplyCache::open(dir.path(), false).unwrap();
+        insert(&reply_cache, 2_000_000_000);
+        assert!(is_done(&reply_cache, 2_000_000_000) && !is_done(&reply_cache, 1));
+        let other =
+            IdempotencyKey::new(None, &2_000_000_000_u32.to_le_bytes(), &[b"something else"]);
+        let rejected = reply_cache.lookup(other);
+        assert!(matches!(
+            rejected,
+            CacheLookup::Rejected(RequestError::KeyReused)
+        ));
+        reply_cache.sync().unwrap();
+        let copy = tempfile::tempdir().unwrap();
+        let copied = ReplyCache::open(copy.path(), false).unwrap();
+        for chunk in reply_cache.export_chunks().unwrap() {
+            copied.import_chunk(&chunk).unwrap();
+        }
+        assert!(is_done(&copied, 2_000_000_000));
+        drop(reply_cache);
+        let reply_cache = ReplyCache::open(dir.path(), false).unwrap();
+        for age in 0..3 {
+            assert_eq!(is_done(&reply_cache, 2_000_000_000), age < 2);
+            reply_cache.named.state.lock().since -= Duration::from_secs(601);
+            insert(&reply_cache, age);
+        }
+        assert!(is_done(&reply_cache, 1) && is_done(&reply_cache, 2));
+        let files = fs::read_dir(dir.path().join(DIRECTORY)).unwrap();
+        assert_eq!(files.count(), 2);
+    }
+}

@@ -1,0 +1,129 @@
+//! Tests of resuming, verifying and finalizing a snapshot spool.
+
+use super::*;
+use raft::StoredMembership;
+use wal::{DatabaseHash, PageCount, Position};
+
+const SIZE: PageSize = PageSize::DEFAULT;
+
+fn page(number: u32) -> PageNumber {
+    PageNumber::new(number).unwrap()
+}
+
+fn image(byte: u8) -> Vec<u8> {
+    vec![byte; SIZE.len()]
+}
+
+fn manifest() -> Manifest {
+    let applied = Position {
+        term: 2,
+        node: 3,
+        index: 4,
+    };
+    Manifest {
+        applied,
+        data: Some(applied),
+        membership: StoredMembership::default(),
+        page_size: SIZE,
+        page_count: PageCount(8),
+        hash: DatabaseHash(77),
+    }
+}
+
+fn found(spool: &Spool) -> Vec<(u32, u8)> {
+    let pages = spool.pages().map(Result::unwrap);
+    pages
+        .map(|(page, image)| (page.number(), image[0]))
+        .collect()
+}
+
+#[test]
+fn resumes_and_keeps_latest_page_version() {
+    let dir = tempfile::tempdir().unwrap();
+    assert!(IncomingPages::resume(dir.path()).unwrap().is_none());
+    let mut incoming = IncomingPages::create(dir.path(), SIZE).unwrap();
+    for (number, byte) in [(9, 9), (5, 1), (2, 2), (5, 5)] {
+        incoming.put(page(number), &image(byte)).unwrap();
+    }
+    drop(incoming);
+    let mut incoming = IncomingPages::resume(dir.path()).unwrap().unwrap();
+    assert_eq!((incoming.len(), incoming.last()), (3, 9));
+    assert_eq!(
+        incoming.hash(page(5)),
+        Some(PageHash::of(page(5), &image(5)))
+    );
+    incoming.put(page(7), &image(7)).unwrap();
+    let spool = incoming.finalize(dir.path(), manifest()).unwrap();
+    assert_eq!(
+        found(&spool),
+        [(2, 2), (5, 5), (7, 7)],
+        "9 is beyond the page count"
+    );
+    let spool = Spool::pending(dir.path()).unwrap().unwrap();
+    assert_eq!(found(&spool), [(2, 2), (5, 5), (7, 7)]);
+    assert_eq!(*spool.manifest(), manifest());
+    assert!(IncomingPages::resume(dir.path()).unwrap().is_none());
+}
+
+#[test]
+fn reread_detects_bit_flips() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut incoming = IncomingPages::create(dir.path(), SIZE).unwrap();
+    for number in 1..=2 {
+        incoming.put(page(number), &image(7)).unwrap();
+    }
+    let path = dir.path().join(INCOMING);
+    let whole = fs::read(&path).unwrap();
+    for byte in (0..whole.len()).step_by(61) {
+        let mut corrupted = whole.clone();
+        corrupted[byte] ^= 16;
+        fs::write(&path, &corrupted).unwrap();
+        let header = incoming.check_header();
+        let pages = [1, 2].map(|number| incoming.reread(page(number)).is_ok());
+        let found = header.is_ok() && pages == [true, true];
+        assert!(!found, "byte {byte}");
+    }
+    fs::write(&path, &whole).unwrap();
+    incoming.check_header().unwrap();
+    assert!(incoming.reread(page(1)).unwrap().is_some());
+    assert_eq!(incoming.reread(page(9)).unwrap(), None);
+}
+
+#[test]
+fn corrupt_spool_resumes_valid_prefix_but_is_not_installed() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join(INCOMING);
+    let mut incoming = IncomingPages::create(dir.path(), SIZE).unwrap();
+    for number in 1..=3 {
+        incoming.put(page(number), &image(7)).unwrap();
+    }
+    let _ = incoming.finalize(dir.path(), manifest()).unwrap();
+    let whole = fs::read(dir.path().join(INSTALLING)).unwrap();
+    let record = RECORD_HEAD_BYTES + SIZE.len();
+    for length in (0..whole.len()).step_by(509).chain([whole.len() - 1]) {
+        fs::write(dir.path().join(INSTALLING), &whole[..length]).unwrap();
+        assert!(Spool::pending(dir.path()).is_err(), "cut to {length}");
+        fs::write(&path, &whole[..length]).unwrap();
+        let left = IncomingPages::resume(dir.path()).unwrap();
+        let expected = (length.saturating_sub(HEADER_BYTES) / record).min(3);
+        assert_eq!(
+            left.map_or(0, |left| left.len()),
+            expected,
+            "cut to {length}"
+        );
+    }
+    for byte in (0..whole.len()).step_by(97) {
+        let mut corrupted = whole.clone();
+        corrupted[byte] ^= 4;
+        fs::write(dir.path().join(INSTALLING), &corrupted).unwrap();
+        assert!(Spool::pending(dir.path()).is_err(), "byte {byte}");
+        fs::write(&path, &corrupted).unwrap();
+        let left = IncomingPages::resume(dir.path()).unwrap();
+        let expected = (byte.saturating_sub(HEADER_BYTES) / record).min(3);
+        let header = byte < HEADER_BYTES;
+        assert_eq!(
+            left.map_or(0, |left| left.len()),
+            if header { 0 } else { expected }
+        );
+    }
+}

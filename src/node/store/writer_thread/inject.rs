@@ -1,0 +1,173 @@
+//! Writes replicated pages into the database: deltas from the log, and received snapshots.
+
+use super::super::chunks::{StagedChunks, all_pages, first_hash};
+use super::super::received_snapshot::ReceivedSnapshot;
+use super::super::repair::wait_for_repair;
+use super::{DatabaseState, WriterThread};
+use crate::api::counters::NodeCounter;
+use crate::api::error::Error;
+use pages::{Change, Database, Installation, StartLock};
+use raft::codec::encode_membership;
+use wal::{DatabaseHash, Delta, Fence, PageNumber, Position};
+
+impl WriterThread {
+    /// Injects an accepted delta, retrying after page repairs, and advances the applied state.
+    pub(super) fn inject(
+        &mut self,
+        delta: &Delta,
+        earlier: Option<&StagedChunks>,
+        position: Position,
+    ) -> Result<(), Error> {
+        match &mut self.state {
+            DatabaseState::Open(open) => {
+                let before = first_hash(earlier, delta)?;
+                let mut injected = inject_delta(&mut open.database, delta, earlier);
+                while let Err(pages::Error::CorruptPage(corruption)) = injected
+                    && wait_for_repair(&self.context.repairs, corruption)
+                {
+                    injected = inject_delta(&mut open.database, delta, earlier);
+                }
+                // Only the in-memory page hashes may be wrong, so recompute them and retry.
+                if matches!(injected, Err(pages::Error::HashMismatch { .. }))
+                    && open.database.hash() != before
+                    && open.database.rehash(before)?
+                {
+                    injected = inject_delta(&mut open.database, delta, earlier);
+                }
+                injected.map_err(abort_on_io_error)?;
+            }
+            DatabaseState::Closed(_) => self.create(delta, position)?,
+        }
+        self.context.gate_state.applied_state.advance(|state| {
+            state.fence = Fence::at(Some(position), Some(position));
+        });
+        Ok(())
+    }
+
+    /// Creates the database from the genesis entry: the first data entry, which contains page 1
+    /// only.
+    fn create(&mut self, delta: &Delta, position: Position) -> Result<(), Error> {
+        let Some((PageNumber::FIRST, image)) = delta
+            .full_pages()
+            .next()
+            .transpose()
+            .map_err(pages::Error::from)?
+            .filter(|_| delta.len() == 1)
+        else {
+            let what = format!("the first data entry {position} is not a single page image");
+            return Err(Error::Raft(what));
+        };
+        let membership = encode_membership(&self.materialized_membership());
+        let lock = self.take_lock()?;
+        let hashes = pages::create(&lock, &image, position, Some(position), &membership)?;
+        if hashes.sum() != delta.header().hash_after {
+            let (expected, found) = (delta.header().hash_after, hashes.sum());
+            return Err(pages::Error::HashMismatch { expected, found }.into());
+        }
+        self.publish_checkpoint(position);
+        self.open(lock, &hashes, &[])
+    }
+
+    /// Installs a snapshot: first makes the spool durable, then writes its pages to the database.
+    pub(super) fn install(&mut self, received: ReceivedSnapshot) -> Result<(), Error> {
+        let dir = self.context.dir.clone();
+        // The main file must be durable, because pages that already match there are not spooled.
+        self.recorder.wait();
+        let now = match &self.state {
+            DatabaseState::Open(open) => Some(open.database.snapshot()?),
+            DatabaseState::Closed(_) => None,
+        };
+        let spool = received.persist(&dir, now.as_ref())?;
+        tracing::debug!("the received snapshot is ready to install");
+        drop(now);
+        let manifest = spool.manifest().clone();
+        let mut pages = spool.pages();
+        if let DatabaseState::Open(open) = &mut self.state {
+            let hash_before = open.database.hash();
+            if !spool.is_empty() || hash_before != manifest.hash {
+                let change = Change {
+                    page_count: manifest.page_count,
+                    hash_before,
+                    hash_after: manifest.hash,
+                    pages: &mut pages,
+                };
+                open.database.inject(change).map_err(abort_on_io_error)?;
+            }
+            open.installed = Some(spool.path().to_owned());
+        } else {
+            let lock = self.take_lock()?;
+            let mut installation = Installation::replace(lock, manifest.page_size)?;
+            installation.apply(Change {
+                page_count: manifest.page_count,
+                hash_before: DatabaseHash::default(),
+                hash_after: manifest.hash,
+                pages: &mut pages,
+            })?;
+            let (lock, hashes) = installation.finish()?;
+            self.open(lock, &hashes, &[])?;
+            if let DatabaseState::Open(open) = &mut self.state {
+                open.installed = Some(spool.path().to_owned());
+            }
+        }
+        if let Some(data) = manifest.data {
+            self.context
+                .gate_state
+                .hash_chain
+                .record(data, manifest.hash);
+        }
+        self.context.gate_state.applied_state.advance(|state| {
+            state.fence = Fence::at(Some(manifest.applied), manifest.data);
+            state.membership = manifest.membership.clone();
+        });
+        self.context.counters.count(NodeCounter::SnapshotsInstalled);
+        // The spool is kept until a checkpoint record covers the snapshot.
+        self.force_checkpoint();
+        Ok(())
+    }
+
+    fn take_lock(&mut self) -> Result<StartLock, Error> {
+        match std::mem::replace(&mut self.state, DatabaseState::Closed(None)) {
+            DatabaseState::Closed(Some(lock)) => Ok(lock),
+            _ => Err(Error::Raft(
+                "an earlier attempt to create the database failed".to_owned(),
+            )),
+        }
+    }
+}
+
+fn inject_delta(
+    database: &mut Database,
+    delta: &Delta,
+    earlier: Option<&StagedChunks>,
+) -> Result<(), pages::Error> {
+    let header = delta.header();
+    let hash_before = first_hash(earlier, delta)?;
+    // Check the hash first: patches applied to the wrong state would fail or produce garbage.
+    let (expected, found) = (hash_before, database.hash());
+    if expected != found {
+        return Err(pages::Error::HashMismatch { expected, found });
+    }
+    let published = (!delta.is_self_contained()).then(|| database.published());
+    let published = published.transpose()?;
+    let old = |page, image: &mut [u8]| match &published {
+        Some(published) => published.read(page, image),
+        None => Ok(()),
+    };
+    let mut pages = all_pages(earlier, delta, old)?;
+    database.inject(Change {
+        page_count: header.page_count,
+        hash_before,
+        hash_after: header.hash_after,
+        pages: &mut pages,
+    })
+}
+
+/// Aborts the process if an injection failed on a file or on shared memory. A committed transaction
+/// may now be partly written, and only recovery at the next start can complete it safely.
+fn abort_on_io_error(error: pages::Error) -> Error {
+    if matches!(error, pages::Error::Io { .. } | pages::Error::Vfs { .. }) {
+        tracing::error!(%error, "failed to write a committed transaction; aborting");
+        std::process::abort();
+    }
+    error.into()
+}

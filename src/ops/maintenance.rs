@@ -1,0 +1,130 @@
+//! Periodic maintenance: the leader runs `VACUUM` and `PRAGMA optimize` as ordinary writes.
+//!
+//! Each node starts its own timers at startup and skips a run while it is not the leader. After a
+//! leader change, the next run can therefore be early or late, but the average rate is unchanged.
+
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use tokio::time::{Instant, MissedTickBehavior, interval_at};
+
+use node::{
+    Node, NodeCounter, Request, RequestKind, SqlResponse, Statement, StatementResult, WriteRequest,
+};
+
+/// The interval of each maintenance task; `None` disables the task.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub struct MaintenanceOptions {
+    /// `VACUUM`, which reclaims free space and defragments the database.
+    pub vacuum: Option<Duration>,
+    /// `PRAGMA optimize`, which updates the query planner's statistics.
+    pub optimize: Option<Duration>,
+}
+
+/// A node's maintenance timers. Dropping this stops them, but does not cancel a running statement.
+#[derive(Debug)]
+pub struct Maintenance(#[expect(dead_code, reason = "held for its drop")] JoinSet<()>);
+
+#[derive(Debug, thiserror::Error)]
+enum MaintenanceError {
+    #[error(transparent)]
+    Request(#[from] node::RequestError),
+    /// The statement failed. Carries the error message from its result.
+    #[error("{0}")]
+    Sql(String),
+}
+
+#[derive(Clone, Copy)]
+struct Task {
+    name: &'static str,
+    sql: &'static str,
+    done: NodeCounter,
+    failed: NodeCounter,
+}
+
+impl Maintenance {
+    /// Starts the timers. Requires a Tokio runtime.
+    #[must_use]
+    pub fn start(node: &Node, options: MaintenanceOptions) -> Self {
+        let mut tasks = JoinSet::new();
+        for (task, interval) in [(VACUUM, options.vacuum), (OPTIMIZE, options.optimize)] {
+            if let Some(interval) = interval {
+                tasks.spawn(repeat(node.clone(), task, interval));
+            }
+        }
+        Self(tasks)
+    }
+}
+
+async fn repeat(node: Node, task: Task, interval: Duration) {
+    let mut ticker = interval_at(Instant::now() + interval, interval);
+    // A run that outlasts the interval must not cause a burst of catch-up runs.
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        ticker.tick().await;
+        if !node.is_leader() {
+            continue;
+        }
+        let started = Instant::now();
+        match run(&node, task.sql).await {
+            Ok(()) => {
+                node.counters().count(task.done);
+                let elapsed = started.elapsed();
+                tracing::info!(task = task.name, ?elapsed, "maintenance completed");
+            }
+            Err(error) => {
+                node.counters().count(task.failed);
+                tracing::warn!(task = task.name, %error, "maintenance failed");
+            }
+        }
+    }
+}
+
+async fn run(node: &Node, sql: &str) -> Result<(), MaintenanceError> {
+    let statement = Statement {
+        sql: sql.to_owned(),
+        parameters: Vec::new(),
+    };
+    let request = Request {
+        statements: vec![statement],
+        transaction: false,
+        qualify_columns: false,
+        kind: RequestKind::Execute,
+        statement_timeout: None,
+    };
+    let response = node.execute(WriteRequest::new(request, TIMEOUT)).await;
+    sql_error(&response?).map_or(Ok(()), |message| Err(MaintenanceError::Sql(message)))
+}
+
+/// The error message of a response, or of its first failed statement.
+fn sql_error(response: &SqlResponse) -> Option<String> {
+    let reply = &response.reply;
+    let failed = reply
+        .outcomes
+        .iter()
+        .find_map(|outcome| match &outcome.result {
+            StatementResult::Failed(message) => Some(message.clone()),
+            _ => None,
+        });
+    reply.error.clone().or(failed)
+}
+
+const VACUUM: Task = Task {
+    name: "VACUUM",
+    sql: "VACUUM",
+    done: NodeCounter::AutoVacuums,
+    failed: NodeCounter::AutoVacuumsFailed,
+};
+
+/// The mask selects: run `ANALYZE` where it helps (0x2), limit its run time (0x10), and consider
+/// all tables (0x10000). By default the pragma considers only tables that its own connection has
+/// queried, and the writer connection does not serve queries.
+const OPTIMIZE: Task = Task {
+    name: "PRAGMA optimize",
+    sql: "PRAGMA optimize(0x10012)",
+    done: NodeCounter::AutoOptimizes,
+    failed: NodeCounter::AutoOptimizesFailed,
+};
+
+/// Generous, because the duration of `VACUUM` grows with the size of the database.
+const TIMEOUT: Duration = Duration::from_secs(3600);

@@ -1,0 +1,33 @@
+//! The reasons for which the authorizer denies a statement.
+
+/// Why a statement was denied. The message replaces SQLite's generic authorization error.
+#[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
+pub(crate) enum Denial {
+    #[error("not authorized: a cluster has a single database; ATTACH and DETACH are not supported")]
+    Attach,
+    /// Uses SQLite's message for disabled extension loading.
+    #[error("not authorized")]
+    LoadExtension,
+    #[error("not authorized: PRAGMA {name}={value}: {reason}")]
+    Pragma {
+        name: &'static str,
+        value: String,
+        reason: &'static str,
+    },
+    /// COMMIT or ROLLBACK without a BEGIN in the same request.
+    #[error(
+        "explicit transactions cannot span requests: send BEGIN and COMMIT within one request, or \
+         use the `transaction` parameter"
+    )]
+    SpanningTransaction,
+    #[error(
+        "not authorized: temporary objects would be shared by all clients of this node, and are \
+         not replicated"
+    )]
+    TemporaryObject,
+    #[error("not authorized: VACUUM INTO would write a file on the server")]
+    VacuumInto,
+    /// A write in a query request. Uses rqlite's message.
+    #[error("attempt to change database via query operation")]
+    WriteInQuery,
+}

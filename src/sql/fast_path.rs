@@ -1,0 +1,151 @@
+//! The fast path, which runs very short queries on the calling thread to avoid a thread handoff.
+//!
+//! When a request completes quickly on the pool, its SQL is remembered, and the next request with
+//! the same SQL runs on the calling thread. Different parameters or data can make that request
+//! slow. It is then preempted after a short time slice and rerun on the pool, and its SQL is
+//! forgotten.
+
+use std::collections::HashSet;
+use std::hash::{BuildHasher, Hash, Hasher, RandomState};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use super::cancellation::CancelToken;
+use super::reader::Reader;
+use super::readers::CorruptRead;
+use super::values::{Reply, Request};
+use super::writer::SetupError;
+
+#[derive(Default)]
+pub(crate) struct FastPath {
+    state: Mutex<FastPathState>,
+    hashing: RandomState,
+}
+
+#[derive(Default)]
+struct FastPathState {
+    /// The hashes of the SQL of requests that are known to be fast.
+    known: HashSet<u64>,
+    idle: Vec<Reader>,
+    /// The number of open readers, idle or busy.
+    readers: usize,
+    is_closed: bool,
+}
+
+impl FastPath {
+    /// Records the execution time of a request.
+    pub(crate) fn record(&self, request: &Request, elapsed: Duration) {
+        if elapsed > FAST_QUERY_MAX || !is_small(request) {
+            return;
+        }
+        let key = self.key(request);
+        let mut state = self.state.lock();
+        if state.known.len() >= KNOWN_MAX {
+            state.known.clear();
+        }
+        state.known.insert(key);
+    }
+
+    /// Runs a request that is known to be fast. Returns the request as the error if it is unknown
+    /// or was preempted.
+    pub(crate) fn run(
+        &self,
+        request: Request,
+        cancel_token: &CancelToken,
+        open: impl FnOnce() -> Result<Reader, SetupError>,
+    ) -> Result<Result<Reply, CorruptRead>, Request> {
+        if !is_small(&request) {
+            return Err(request);
+        }
+        let key = self.key(&request);
+        let Some(mut reader) = self.take(key, open) else {
+            return Err(request);
+        };
+        let read = reader.read_within(&request, cancel_token, TIME_SLICE);
+        self.put_back(reader);
+        match read {
+            Some(Ok(reply)) => Ok(Ok(reply)),
+            Some(Err(corruption)) => Ok(Err(CorruptRead {
+                corruption,
+                request,
+            })),
+            None => {
+                self.state.lock().known.remove(&key);
+                Err(request)
+            }
+        }
+    }
+
+    /// Returns a reader if `key` is known and fewer than [`READERS_MAX`] readers are busy.
+    fn take(&self, key: u64, open: impl FnOnce() -> Result<Reader, SetupError>) -> Option<Reader> {
+        let mut state = self.state.lock();
+        if state.is_closed || !state.known.contains(&key) {
+            return None;
+        }
+        if let Some(reader) = state.idle.pop() {
+            return Some(reader);
+        }
+        if state.readers >= READERS_MAX {
+            return None;
+        }
+        state.readers += 1;
+        drop(state);
+        let opened = open();
+        if opened.is_err() {
+            // A pool thread will get the same error and report it.
+            self.state.lock().readers -= 1;
+        }
+        opened.ok()
+    }
+
+    fn put_back(&self, reader: Reader) {
+        let mut state = self.state.lock();
+        if reader.is_autocommit() && !state.is_closed {
+            state.idle.push(reader);
+        } else {
+            drop(state);
+            drop(reader);
+            self.state.lock().readers -= 1;
+        }
+    }
+
+    /// Disables the fast path, and waits until all its connections are closed.
+    pub(crate) fn close(&self) {
+        let mut state = self.state.lock();
+        state.is_closed = true;
+        let idle = std::mem::take(&mut state.idle);
+        state.readers -= idle.len();
+        drop(state);
+        drop(idle);
+        while self.state.lock().readers > 0 {
+            std::thread::sleep(CLOSE_POLL);
+        }
+    }
+
+    fn key(&self, request: &Request) -> u64 {
+        let mut hasher = self.hashing.build_hasher();
+        request.transaction.hash(&mut hasher);
+        for statement in &request.statements {
+            statement.sql.hash(&mut hasher);
+        }
+        hasher.finish()
+    }
+}
+
+/// Whether a request is small enough to hash and compile quickly, on a stack of any size. SQLite
+/// compiles nested expressions recursively.
+fn is_small(request: &Request) -> bool {
+    let texts = request.statements.iter();
+    texts.map(|statement| statement.sql.len()).sum::<usize>() <= TEXT_BYTES_MAX
+}
+
+/// The longest execution time that qualifies for the fast path: many times the cost of a handoff.
+const FAST_QUERY_MAX: Duration = Duration::from_micros(200);
+/// The longest time for which the calling thread is blocked, apart from one slow VDBE instruction.
+const TIME_SLICE: Duration = Duration::from_micros(1000);
+const TEXT_BYTES_MAX: usize = 1024;
+const KNOWN_MAX: usize = 1024;
+/// Concurrent callers rarely exceed this number.
+const READERS_MAX: usize = 4;
+const CLOSE_POLL: Duration = Duration::from_millis(1);

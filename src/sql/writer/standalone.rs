@@ -1,0 +1,123 @@
+//! Runs requests that contain a VACUUM and therefore cannot share a transaction.
+
+use std::slice;
+
+use rusqlite::{Connection, ffi};
+
+use super::{
+    Batch, BatchResult, SqlCommit, Writer, cancelled_reply, reject_request, scope_of, with_files,
+};
+use crate::cancellation::Transition;
+use crate::tokens;
+use crate::values::{Reply, Request, Statement};
+
+impl Writer {
+    /// Runs each text that contains a VACUUM in autocommit mode, and the texts between them as
+    /// batches. The request commits in steps, so it is uncancellable from the start. A cancellation
+    /// still skips the texts that have not started.
+    pub(super) fn run_standalone(
+        &mut self,
+        connection: &Connection,
+        batch: Batch<'_>,
+    ) -> BatchResult {
+        let [request] = batch.requests else {
+            unreachable!("the caller passes one request");
+        };
+        let cancel_token = batch.cancel_token(0);
+        let mut reply = Reply::default();
+        let rejected = reject_request(&self.executor, request);
+        let is_cancelled =
+            cancel_token.is_some_and(|it| it.make_uncancellable() == Transition::Cancelled);
+        if let Some(rejected) = rejected.or_else(|| is_cancelled.then(cancelled_reply)) {
+            return BatchResult {
+                replies: vec![rejected],
+                sql_commit: SqlCommit::Done,
+            };
+        }
+        let mut is_first = true;
+        let has_vacuum = |statement: &Statement| tokens::has_vacuum(&statement.sql);
+        let both_lack_it = |a: &Statement, b: &Statement| !has_vacuum(a) && !has_vacuum(b);
+        for statements in request.statements.chunk_by(both_lack_it) {
+            if batch.is_cancelled(0) {
+                break;
+            }
+            let before = self.executor.counters.current();
+            let (step_reply, is_rejected) = if has_vacuum(&statements[0]) {
+                self.executor.set_cancel_token(cancel_token);
+                let (step_reply, is_rejected) =
+                    self.run_vacuum(connection, request, &statements[0]);
+                self.executor.set_cancel_token(None);
+                is_first &= tokens::keyword(&statements[0].sql) == tokens::Keyword::Vacuum;
+                (step_reply, is_rejected)
+            } else {
+                let single = Request {
+                    statements: statements.to_vec(),
+                    ..request.clone()
+                };
+                let single = Batch {
+                    requests: slice::from_ref(&single),
+                    before_commit: &|_, _| {},
+                    ..batch
+                };
+                let mut end = self.run_batch(connection, single);
+                let step_reply = end.replies.pop().unwrap_or_default();
+                (step_reply, end.sql_commit != SqlCommit::Done)
+            };
+            if is_rejected {
+                self.executor.counters.restore(before);
+                let sql_commit = SqlCommit::Rejected { partial: !is_first };
+                return BatchResult {
+                    replies: vec![Reply::default()],
+                    sql_commit,
+                };
+            }
+            is_first = false;
+            reply.error = reply.error.or(step_reply.error);
+            reply.outcomes.extend(step_reply.outcomes);
+        }
+        BatchResult {
+            replies: vec![reply],
+            sql_commit: SqlCommit::Done,
+        }
+    }
+
+    /// Runs a text that contains a VACUUM. Returns the reply and whether a commit was rejected.
+    fn run_vacuum(
+        &mut self,
+        connection: &Connection,
+        request: &Request,
+        statement: &Statement,
+    ) -> (Reply, bool) {
+        let mut bytes_left = self.result_bytes_max;
+        let unready = |message| {
+            let reply = Reply {
+                outcomes: Vec::new(),
+                error: Some(message),
+            };
+            (reply, false)
+        };
+        if let Err(failure) = self.executor.reset_request(connection) {
+            return unready(failure.message);
+        }
+        // VACUUM copies the whole database, which may not fit in memory.
+        let ran = with_files(connection, || {
+            let scope = scope_of(request);
+            self.executor
+                .run(connection, statement, scope, &mut bytes_left)
+        });
+        let (outcome, failure) = match ran {
+            Ok(ran) => ran,
+            Err(error) => return unready(error.to_string()),
+        };
+        let mut reply = Reply {
+            outcomes: vec![outcome],
+            error: None,
+        };
+        self.executor.settings.persist_foreign_keys();
+        self.foreign_keys_requested = self.executor.settings.foreign_keys_pending;
+        let end_result = self.executor.end_request(connection, &mut reply.outcomes);
+        reply.error = end_result.err().map(|failure| failure.message);
+        let is_rejected = failure.is_some_and(|it| it.code == ffi::SQLITE_IOERR_FSYNC);
+        (reply, is_rejected)
+    }
+}

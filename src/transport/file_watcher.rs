@@ -1,0 +1,69 @@
+//! Detects changes to files that are reloaded at run time, such as certificates and user lists.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+/// A file's inode, size and ctime (seconds and nanoseconds), or `None` if `stat` fails.
+type Version = Option<(u64, u64, i64, i64)>;
+
+/// Polls a set of files for changes.
+#[derive(Debug)]
+pub struct FileWatcher {
+    files: Vec<(PathBuf, Version)>,
+}
+
+impl FileWatcher {
+    /// Records the files' current versions. Call before reading them so that no change is missed.
+    #[must_use]
+    pub fn new<'a>(paths: impl IntoIterator<Item = &'a Path>) -> Self {
+        let with_version = |path: &Path| (path.to_owned(), version(path));
+        Self {
+            files: paths.into_iter().map(with_version).collect(),
+        }
+    }
+
+    /// Whether any file has changed since the previous call, or since creation.
+    pub fn have_changed(&mut self) -> bool {
+        let mut changed = false;
+        for (path, known) in &mut self.files {
+            let now = version(path);
+            changed |= now != *known;
+            *known = now;
+        }
+        changed
+    }
+}
+
+/// Follows symbolic links, because Kubernetes updates secrets by swapping a linked directory.
+fn version(path: &Path) -> Version {
+    let metadata = fs::metadata(path).ok()?;
+    Some((
+        metadata.ino(),
+        metadata.size(),
+        metadata.ctime(),
+        metadata.ctime_nsec(),
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn change_is_reported_once() {
+        let name = format!("wallaby-watched-{}", std::process::id());
+        let path = std::env::temp_dir().join(name);
+        let _ = fs::remove_file(&path);
+        let mut file_watcher = FileWatcher::new([path.as_path()]);
+        assert!(!file_watcher.have_changed());
+        fs::write(&path, "one").unwrap();
+        assert!(file_watcher.have_changed());
+        assert!(!file_watcher.have_changed());
+        fs::write(&path, "three").unwrap();
+        assert!(file_watcher.have_changed());
+        fs::remove_file(&path).unwrap();
+        assert!(file_watcher.have_changed());
+        assert!(!file_watcher.have_changed());
+    }
+}

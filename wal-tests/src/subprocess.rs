@@ -1,0 +1,129 @@
+//! Runs a test body in a dedicated process, because `cargo test` runs many tests in one process.
+//!
+//! The test re-executes its own binary with a filter that selects only that test. In the child
+//! process, the same call runs the body. The body must be a closure defined in the test function:
+//! the test name is derived from the closure's type name.
+
+use std::any::type_name;
+use std::process::{Command, ExitCode, Output};
+use std::{env, panic, process};
+
+use check::scratch::Scratch;
+
+use crate::scratch;
+use crate::seed::seed;
+use crate::simulation::threads;
+
+/// Runs `body` in a child process, so that it shares no global state with other tests.
+///
+/// # Panics
+///
+/// If the child process fails.
+#[track_caller]
+pub fn isolated<T: FnOnce()>(body: T) {
+    isolated_with(&[], body);
+}
+
+/// Like [`isolated`], with additional environment variables.
+///
+/// # Panics
+///
+/// If the child process fails.
+#[track_caller]
+pub fn isolated_with<T: FnOnce()>(variables: &[(&str, &str)], body: T) {
+    match run_in_child::<T>(variables) {
+        Some(child) => child.assert_success(),
+        None => body(),
+    }
+}
+
+/// Runs a body that is expected to terminate its process, and returns the status and output.
+#[must_use]
+pub fn isolated_output<T: FnOnce()>(body: T) -> Output {
+    let Some(child) = run_in_child::<T>(&[]) else {
+        body();
+        process::exit(0)
+    };
+    child.output
+}
+
+/// Runs `body` under deterministic simulation: a virtual clock and a thread schedule derived from
+/// the seed. Elections, leases and timeouts take no real time, and machine load has no effect.
+///
+/// The test binary must invoke [`intercept_libc!`](crate::intercept_libc). The body must not block
+/// outside the simulation, for example on another process or on a blocking socket.
+///
+/// # Panics
+///
+/// If the child process fails.
+#[track_caller]
+pub fn simulated<T: FnOnce() + Send + 'static>(body: T) {
+    let seed = seed();
+    if let Some(child) = run_in_child::<T>(&[("WAL_SEED", &seed.to_string())]) {
+        return child.assert_success();
+    }
+    // Exit on panic, or the other threads would wait for the panicked thread forever.
+    panic::set_hook(Box::new(|panic| {
+        println!("{panic}\n{}", std::backtrace::Backtrace::force_capture());
+        process::exit(101);
+    }));
+    threads::run(seed, || {
+        // The log is shown if the test fails. Thread names identify the node.
+        tracing_subscriber::fmt()
+            .with_target(false)
+            .with_ansi(false)
+            .with_thread_names(true)
+            .with_timer(tracing_subscriber::fmt::time::uptime())
+            .init();
+        body();
+        ExitCode::SUCCESS
+    })
+}
+
+/// A finished child process.
+struct ChildRun {
+    output: Output,
+    /// The child's scratch directories, owned here because the child may exit without cleanup.
+    _dirs: [scratch::Dir; 2],
+}
+
+impl ChildRun {
+    #[track_caller]
+    fn assert_success(self) {
+        let status = self.output.status;
+        assert!(status.success(), "{status}");
+    }
+}
+
+/// Runs the test that defines the closure `T` in a child process and prints the child's output.
+/// Returns `None` if the current process is that child.
+fn run_in_child<T>(variables: &[(&str, &str)]) -> Option<ChildRun> {
+    let name = type_name::<T>().trim_end_matches("::{{closure}}");
+    let (_, test) = name
+        .split_once("::")
+        .expect("a type name starts with its crate");
+    if env::var(CHILD_VARIABLE).is_ok_and(|here| here == test) {
+        return None;
+    }
+    let this = env::current_exe().expect("failed to locate the current executable");
+    let dirs = [scratch::on_disk(), scratch::in_memory()];
+    let mut command = Command::new(this);
+    command.args(["--exact", test, "--nocapture", "--include-ignored"]);
+    command.env(CHILD_VARIABLE, test);
+    let [disk, memory] = dirs.each_ref().map(|dir| dir.path().to_owned());
+    Scratch { disk, memory }.give(&mut command);
+    command.envs(variables.iter().copied());
+    let output = command.output().expect("failed to re-execute the test");
+    for stream in [&output.stdout, &output.stderr] {
+        print!("{}", String::from_utf8_lossy(stream));
+    }
+    let has_run = String::from_utf8_lossy(&output.stdout).contains("running 1 test");
+    assert!(has_run, "no test named {test}");
+    Some(ChildRun {
+        output,
+        _dirs: dirs,
+    })
+}
+
+/// The environment variable that names the test whose body runs in this process.
+const CHILD_VARIABLE: &str = "WAL_APART";

@@ -1,0 +1,17 @@
+//! Group commit: a batch of requests shares one SQLite transaction, but each request behaves as if
+//! it ran alone.
+
+#![allow(
+    unsafe_code,
+    reason = "the oracle and the faulty VFS use SQLite's C API"
+)]
+
+mod aborts;
+mod cancellation;
+mod faults;
+mod fixture;
+mod isolation;
+mod random;
+mod statements;
+mod time;
+mod transactions;

@@ -1,0 +1,116 @@
+//! The read fast path: queries known to be fast run on the calling thread.
+
+use std::time::Duration;
+
+use rusqlite::Connection;
+use sql::{CancelToken, Value};
+
+use super::{counting, fixture, single};
+
+#[test]
+fn fast_path_is_used_until_query_is_slow() {
+    let fixture = fixture(1, 10);
+    let fast_path = |upto| {
+        let cancel_token = CancelToken::default();
+        let read = fixture.readers.try_fast_path(counting(upto), &cancel_token);
+        read.map(|read| read.unwrap().outcomes[0].result.clone())
+    };
+    assert_eq!(
+        fast_path(3),
+        Err(counting(3)),
+        "an unknown query must not use the fast path"
+    );
+    // Retry, because on a busy machine a run may be too slow to qualify.
+    let known = (0..1000).find_map(|_| {
+        assert_eq!(
+            single(fixture.run(counting(3)).outcomes[0].result.clone()),
+            Value::Integer(3)
+        );
+        fast_path(3).ok()
+    });
+    assert_eq!(known.map(single), Some(Value::Integer(3)));
+    assert_eq!(
+        fast_path(1 << 40),
+        Err(counting(1 << 40)),
+        "a slow run must leave the fast path"
+    );
+    assert_eq!(
+        fast_path(3),
+        Err(counting(3)),
+        "the query must no longer be considered fast"
+    );
+}
+
+/// The connection handle that SQLite passes to an auto-extension.
+type RawConnection = *mut rusqlite::ffi::sqlite3;
+
+/// Registers `stand_still(seconds)`, which blocks within one VM instruction, like a page read from
+/// a stalled disk.
+#[expect(unsafe_code, reason = "SQLite's C API")]
+unsafe extern "C" fn add_stall_function(
+    connection: RawConnection,
+    error: *mut *mut std::ffi::c_char,
+    _: *const rusqlite::ffi::sqlite3_api_routines,
+) -> std::ffi::c_int {
+    let add = |connection: Connection| {
+        let flags = rusqlite::functions::FunctionFlags::SQLITE_UTF8;
+        connection.create_scalar_function("stand_still", 1, flags, |context| {
+            std::thread::sleep(Duration::from_secs(context.get::<u32>(0)?.into()));
+            Ok(0)
+        })
+    };
+    // SAFETY: SQLite calls this with a connection that is being opened.
+    unsafe { rusqlite::auto_extension::init_auto_extension(connection, error, add) }
+}
+
+#[test]
+#[expect(unsafe_code, reason = "SQLite's C API")]
+fn fast_path_keeps_caller_thread_priority() {
+    // SAFETY: the extension only registers a function. It does not open or close a database.
+    unsafe { rusqlite::auto_extension::register_auto_extension(add_stall_function) }.unwrap();
+    let fixture = fixture(1, 10);
+    let stalling = |seconds| {
+        let mut request = counting(seconds);
+        request.statements[0].sql = "WITH RECURSIVE n(i) AS (SELECT stand_still(?) UNION ALL \
+            SELECT i + 1 FROM n WHERE i < 120) SELECT max(i) FROM n"
+            .to_owned();
+        request
+    };
+    let fast_path = |seconds| {
+        let readers = &fixture.readers;
+        readers.try_fast_path(stalling(seconds), &CancelToken::default())
+    };
+    assert!((0..1000).any(|_| {
+        fixture.run(stalling(0));
+        fast_path(0).is_ok()
+    }));
+    let priority = || rustix::process::getpriority_process(None).unwrap();
+    let before = priority();
+    assert!(
+        fast_path(2).is_err(),
+        "a stalled query must leave the fast path"
+    );
+    assert_eq!(
+        priority(),
+        before,
+        "the calling thread must keep its priority"
+    );
+}
+
+#[test]
+fn fast_path_is_disabled_after_close() {
+    let fixture = fixture(1, 10);
+    let uses_fast_path = || {
+        let cancel_token = CancelToken::default();
+        fixture
+            .readers
+            .try_fast_path(counting(1), &cancel_token)
+            .is_ok()
+    };
+    assert!((0..1000).any(|_| {
+        fixture.run(counting(1));
+        uses_fast_path()
+    }));
+    fixture.readers.close();
+    assert!(!uses_fast_path());
+}

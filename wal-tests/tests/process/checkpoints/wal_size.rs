@@ -1,0 +1,80 @@
+//! The WAL file is truncated after it has grown large.
+
+use rusqlite::Connection;
+use serde_json::json;
+use wal_tests::cluster::{Formation, ProcessCluster};
+
+use super::writes::{ROWS, create, large_transaction, write};
+
+const WAL_FILE_BYTES_MAX: u64 = 64 << 20;
+
+fn wal_file_bytes(cluster: &ProcessCluster) -> u64 {
+    let file = cluster.data_dir(0).join("db.sqlite-wal");
+    file.metadata().unwrap().len()
+}
+
+#[track_caller]
+fn wait_truncated(cluster: &mut ProcessCluster) {
+    cluster.wait("the WAL to be truncated", |cluster| {
+        match wal_file_bytes(cluster) {
+            bytes if bytes <= WAL_FILE_BYTES_MAX => Ok(()),
+            bytes => Err(format!("{bytes} bytes")),
+        }
+    });
+}
+
+#[test]
+fn wal_is_truncated_after_blocking_reader_finishes() {
+    let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
+    create(&cluster);
+    write(&cluster, "INSERT INTO small VALUES(NULL)");
+    let reader = Connection::open(cluster.data_dir(0).join("db.sqlite")).unwrap();
+    reader.execute_batch("BEGIN").unwrap();
+    let count = "SELECT count(*) FROM small";
+    let count = |reader: &Connection| reader.query_row(count, (), |row| row.get(0));
+    assert_eq!(count(&reader), Ok(1));
+    let mut rounds = 0;
+    while wal_file_bytes(&cluster) <= WAL_FILE_BYTES_MAX {
+        large_transaction(&cluster);
+        rounds += 1;
+    }
+    // This process is the reader.
+    let reading = format!("read by process {}", std::process::id());
+    cluster.wait("the blocking reader to be reported", |cluster| {
+        let path = "/status?key=wallaby.checkpoint.blocked";
+        let blocked = cluster.client().json(cluster.address(0), path);
+        let blocked = blocked.map_err(|error| error.to_string())?;
+        let is_named = blocked.as_str().is_some_and(|why| why.ends_with(&reading));
+        is_named.then_some(()).ok_or_else(|| blocked.to_string())
+    });
+    assert!(wal_file_bytes(&cluster) > WAL_FILE_BYTES_MAX);
+    assert_eq!(count(&reader), Ok(1), "the reader's snapshot changed");
+    reader.execute_batch("COMMIT").unwrap();
+    wait_truncated(&mut cluster);
+
+    // The node keeps working after the truncation, and survives SIGKILL.
+    write(&cluster, "INSERT INTO small VALUES(NULL)");
+    assert_eq!(count(&reader), Ok(2));
+    drop(reader);
+    cluster.kill(0);
+    cluster.start_node(0);
+    cluster.wait_ready(0);
+    let count = "SELECT (SELECT count(*) FROM large), (SELECT count(*) FROM small)";
+    let rows = cluster.client().query(cluster.address(0), "none", count);
+    assert_eq!(rows.unwrap()[0], [json!(rounds * ROWS), json!(2)]);
+    let _ = cluster.assert_identical();
+    cluster.assert_healthy_logs();
+}
+
+#[test]
+fn wal_is_truncated_after_large_transaction() {
+    let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
+    create(&cluster);
+    let values = "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n \
+         WHERE i < 20000) SELECT randomblob(3900) FROM n";
+    write(&cluster, &format!("INSERT INTO large(v) {values}"));
+    wait_truncated(&mut cluster);
+    write(&cluster, "INSERT INTO small VALUES(NULL)");
+    let _ = cluster.assert_identical();
+    cluster.assert_healthy_logs();
+}

@@ -1,0 +1,119 @@
+//! The operator commands `wallaby status`, `backup`, `restore`, `leader` and `members`.
+
+use std::process::Output;
+
+use serde_json::{Value, json};
+use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::process::run;
+use wal_tests::scratch;
+
+/// Runs a `wallaby` command with `-host` set to `node`.
+fn run_command(cluster: &ProcessCluster, node: usize, command: &str, arguments: &[&str]) -> Output {
+    let flags = [command, "-host", cluster.address(node)];
+    run(&[&flags, arguments].concat())
+}
+
+fn output_text(output: &Output) -> String {
+    let text = [&output.stdout[..], &output.stderr].concat();
+    String::from_utf8(text).unwrap()
+}
+
+/// Asserts that the command succeeded, and returns its output.
+#[track_caller]
+fn expect_success(output: &Output) -> String {
+    assert!(output.status.success(), "{}", output_text(output));
+    output_text(output)
+}
+
+#[track_caller]
+fn expect_failure(output: &Output, message: &str) {
+    let output_text = output_text(output);
+    assert_eq!(output.status.code(), Some(1), "{output_text}");
+    assert!(output_text.contains(message), "{output_text}");
+}
+
+fn rows(cluster: &ProcessCluster) -> Value {
+    let rows = cluster
+        .client()
+        .query(cluster.address(0), "strong", "SELECT a FROM t");
+    json!(rows.unwrap())
+}
+
+#[test]
+fn status_command_names_unreachable_node() {
+    let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
+    cluster.wait("a healthy status", |cluster| {
+        let status = run_command(cluster, 0, "status", &[]);
+        let is_healthy = status.status.success();
+        is_healthy.then_some(()).ok_or_else(|| output_text(&status))
+    });
+    cluster.kill(2);
+    cluster.wait("the dead node to be named", |cluster| {
+        let status = run_command(cluster, 0, "status", &[]);
+        let is_named = output_text(&status).contains("node3 is unreachable");
+        let is_failure = status.status.code() == Some(1);
+        (is_named && is_failure)
+            .then_some(())
+            .ok_or_else(|| output_text(&status))
+    });
+    // The first host in the list is the dead node.
+    let hosts = format!("{},{}", cluster.address(2), cluster.address(1));
+    let members = run(&["members", "-host", &hosts, "-json"]);
+    let members: Value = serde_json::from_str(&expect_success(&members)).unwrap();
+    assert_eq!(members.as_array().unwrap().len(), 3, "{members}");
+}
+
+#[test]
+fn backup_and_restore_require_confirmation_to_overwrite() {
+    let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
+    let dir = scratch::on_disk();
+    let file = dir.path().join("copy.db");
+    let file = file.to_str().unwrap();
+    let (client, address) = (cluster.client(), cluster.address(0));
+    let statements = json!(["CREATE TABLE t(a)", "INSERT INTO t VALUES(1), ('two')"]);
+    let _ = client.execute(address, &statements).expect_success();
+    let before = rows(&cluster);
+    let _ = expect_success(&run_command(&cluster, 0, "backup", &["-compress", file]));
+    expect_failure(&run_command(&cluster, 0, "backup", &[file]), "-replace");
+    let _ = client
+        .execute_sql(address, "DELETE FROM t")
+        .expect_success();
+    expect_failure(&run_command(&cluster, 0, "restore", &[file]), "-yes");
+    assert_eq!(rows(&cluster), json!([]));
+    let _ = expect_success(&run_command(&cluster, 0, "restore", &["-yes", file]));
+    assert_eq!(rows(&cluster), before);
+    let text = expect_success(&run_command(&cluster, 0, "backup", &["-sql", "-"]));
+    assert!(
+        text.contains("VALUES('two')") && text.ends_with("COMMIT;\n"),
+        "{text}"
+    );
+}
+
+#[test]
+fn commands_transfer_leadership_and_remove_member() {
+    let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
+    let old = cluster.wait_leader();
+    let next = (old + 1) % 3;
+    let name = format!("node{}", next + 1);
+    let moved = expect_success(&run_command(&cluster, old, "leader", &["move", &name]));
+    assert!(moved.starts_with(&name), "{moved}");
+    assert_eq!(cluster.wait_leader_other_than(old), next);
+
+    let leaving = format!("node{}", old + 1);
+    expect_failure(
+        &run_command(&cluster, next, "members", &["remove", &leaving]),
+        "-yes",
+    );
+    expect_failure(
+        &run_command(&cluster, next, "members", &["-yes", "remove", "nobody"]),
+        "is not a member",
+    );
+    let _ = expect_success(&run_command(
+        &cluster,
+        next,
+        "members",
+        &["-yes", "remove", &leaving],
+    ));
+    let left = expect_success(&run_command(&cluster, next, "members", &[]));
+    assert!(!left.contains(&leaving) && left.contains(&name), "{left}");
+}

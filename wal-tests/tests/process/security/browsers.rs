@@ -1,0 +1,142 @@
+//! Protection against cross-origin requests and DNS rebinding.
+
+use serde_json::json;
+use wal_tests::cluster::{Formation, ProcessCluster};
+
+use crate::security::raw::{RawResponse, connect, exchange, send};
+use crate::security::users::{UsersFile, as_user, harness_user, user};
+
+const TEXT: &str = "Content-Type: text/plain";
+
+fn execute(address: &str, headers: &[&str], sql: &str) -> RawResponse {
+    let stream = connect(address);
+    exchange(stream, address, "POST /db/execute", headers, sql.as_bytes()).unwrap()
+}
+
+#[test]
+fn cross_origin_browser_requests_are_rejected() {
+    let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
+    let address = cluster.address(0);
+    let origin = format!("Origin: http://{address}");
+    let sql = "CREATE TABLE IF NOT EXISTS t(v)";
+    // A client without `Origin` and a same-origin page are both allowed.
+    assert_eq!(execute(address, &[TEXT], sql).status, 200);
+    assert_eq!(execute(address, &[TEXT, &origin], sql).status, 200);
+    for marks in [
+        &["Origin: https://evil.example"][..],
+        &["Origin: null"],
+        &["Origin: http://localhost:3000", "Sec-Fetch-Site: same-site"],
+        &["Sec-Fetch-Site: cross-site", "Sec-Fetch-Mode: no-cors"],
+    ] {
+        let headers = [&[TEXT], marks].concat();
+        let response = execute(address, &headers, "DROP TABLE t");
+        assert_eq!(response.status, 403, "{marks:?}");
+        assert!(
+            response.text().contains("-http-allow-origin"),
+            "{}",
+            response.text()
+        );
+        assert_eq!(response.header("access-control-allow-origin"), None);
+        let read = send(address, "GET /db/query?q=SELECT+1", marks);
+        assert_eq!(read.status, 403, "{marks:?}");
+        let preflight = send(address, "OPTIONS /db/execute", marks);
+        assert_eq!(preflight.status, 403, "{marks:?}");
+    }
+    let count = send(address, "GET /db/query?q=SELECT+count(*)+AS+n+FROM+t", &[]);
+    let expected = r#"{"results":[{"columns":["n"],"types":["integer"],"values":[[0]]}]}"#;
+    assert_eq!(count.text(), expected);
+    cluster.assert_healthy_logs();
+}
+
+#[test]
+fn loopback_listener_rejects_unknown_host() {
+    let flags = ["-http-allow-host", "db.example,other.example:80"];
+    let cluster = ProcessCluster::start(1, &Formation::Join, &flags);
+    let address = cluster.address(0);
+    let port = address.rsplit_once(':').unwrap().1;
+    for (host, status) in [
+        (format!("127.0.0.1:{port}"), 200),
+        (format!("localhost:{port}"), 200),
+        ("localhost".to_owned(), 200),
+        ("[::1]:4001".to_owned(), 200),
+        ("10.1.2.3".to_owned(), 200),
+        ("db1:4001".to_owned(), 200),
+        ("wallaby.default.svc.cluster.local".to_owned(), 200),
+        ("db.example:4001".to_owned(), 200),
+        ("other.example".to_owned(), 200),
+        (format!("evil.example:{port}"), 421),
+        ("127.0.0.1.evil.example".to_owned(), 421),
+    ] {
+        let header = format!("Host: {host}");
+        let response = send(address, "GET /db/query?q=SELECT+1", &[&header]);
+        assert_eq!(response.status, status, "{host}: {}", response.text());
+        if status == 421 {
+            assert!(
+                response.text().contains("-http-allow-host"),
+                "{}",
+                response.text()
+            );
+        }
+    }
+    // With DNS rebinding, `Origin` matches `Host`, so only the host check can reject the request.
+    let rebound = [
+        "Host: evil.example:4001",
+        "Origin: http://evil.example:4001",
+    ];
+    assert_eq!(send(address, "POST /db/execute", &rebound).status, 421);
+    cluster.assert_healthy_logs();
+}
+
+#[test]
+fn public_listener_checks_host_for_browsers_only() {
+    let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &[]);
+    let address = cluster.address(0).to_owned();
+    let port = address.rsplit_once(':').unwrap().1.to_owned();
+    let arguments = cluster.arguments(0);
+    let flag = arguments.iter().position(|flag| flag == "-http-addr");
+    arguments[flag.unwrap() + 1] = format!("0.0.0.0:{port}");
+    let advertised = ["-http-adv-addr", &format!("db.example:{port}")].map(str::to_owned);
+    arguments.splice(0..0, advertised);
+    cluster.start_all(&Formation::Join);
+    let service = "Host: db2.example:4001";
+    let known = format!("Host: db.example:{port}");
+    let read = "GET /db/query?q=SELECT+1";
+    let mark = "Sec-Fetch-Site: same-origin";
+    assert_eq!(send(&address, read, &[service]).status, 200);
+    assert_eq!(
+        send(&address, read, &[service, "Sec-Fetch-Mode: cors"]).status,
+        200
+    );
+    assert_eq!(send(&address, read, &[service, mark]).status, 421);
+    assert_eq!(send(&address, read, &[&known, mark]).status, 200);
+    cluster.wait_log(0, "HTTP is neither encrypted nor authenticated");
+    cluster.assert_healthy_logs();
+}
+
+#[test]
+fn allowed_origin_is_served() {
+    let file = UsersFile::new(&json!([harness_user(), user("bob", &["query"])]));
+    let app = "https://app.example";
+    let (from_app, from_other) = (format!("Origin: {app}"), "Origin: https://other.example");
+    let read = "GET /db/query?q=SELECT+1";
+    let bob = as_user("bob");
+    for (allowed, credentials, other) in [(app, Some("true"), 403), ("*", None, 200)] {
+        let flags = ["-http-allow-origin", allowed, "-auth", file.text()];
+        let cluster = ProcessCluster::start(1, &Formation::Join, &flags);
+        let address = cluster.address(0);
+        let preflight = send(address, "OPTIONS /db/execute", &[&from_app]);
+        assert_eq!(preflight.status, 200);
+        for response in [&preflight, &send(address, read, &[&from_app, &bob])] {
+            assert_eq!(response.status, 200);
+            let origin = response.header("access-control-allow-origin");
+            assert_eq!(origin, Some(allowed));
+            // A wildcard origin must never be combined with the browser's stored credentials.
+            let with = response.header("access-control-allow-credentials");
+            assert_eq!(with, credentials, "{allowed}");
+        }
+        assert_eq!(send(address, read, &[from_other, &bob]).status, other);
+        let shown = send(address, "GET /status?key=http.allow_origin", &[]);
+        assert_eq!(shown.text(), json!(allowed).to_string());
+        cluster.assert_healthy_logs();
+    }
+}

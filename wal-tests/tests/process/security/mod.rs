@@ -1,0 +1,11 @@
+//! Authentication, authorization, TLS and request limits, tested with raw requests to real nodes.
+
+mod browsers;
+mod forwarding;
+mod join;
+mod limits;
+mod node_tls;
+mod permissions;
+pub(crate) mod raw;
+mod tls;
+pub(crate) mod users;

@@ -1,0 +1,232 @@
+//! The authorization matrix: every endpoint, method and kind of caller. Expected results come from
+//! the route table, which is itself checked against a separate list of rqlite's permissions.
+
+use std::collections::BTreeSet;
+
+use node::Permission;
+use serde_json::{Value, json};
+use wal_tests::cluster::{Formation, ProcessCluster};
+use wallaby_http::server::routes::{ROUTES, Route};
+
+use crate::security::raw::{RawResponse, basic, send};
+use crate::security::users::{UsersFile, as_user, user};
+
+const METHODS: [&str; 6] = ["GET", "POST", "PUT", "PATCH", "DELETE", "HEAD"];
+const CHALLENGE: Option<&str> = Some("Basic realm=\"rqlite\"");
+
+/// The permissions required for each path: rqlite's, plus those of Wallaby's own endpoints.
+const REQUIRED: [(&str, &[&str]); 24] = [
+    ("/", &[]),
+    ("/boot", &["load"]),
+    ("/console", &["ui"]),
+    ("/db/backup", &["backup"]),
+    ("/db/execute", &["execute"]),
+    ("/db/load", &["load"]),
+    ("/db/query", &["query"]),
+    ("/db/request", &["execute", "query"]),
+    ("/db/sql", &["query"]),
+    ("/debug/pprof", &["status"]),
+    ("/debug/vars", &["status"]),
+    ("/leader", &["leader-ops"]),
+    ("/licenses", &["status"]),
+    ("/metrics", &["status"]),
+    ("/nodes", &["status"]),
+    ("/promote", &["join"]),
+    ("/readyz", &["ready"]),
+    ("/reap", &["snapshot"]),
+    ("/remove", &["remove"]),
+    ("/snapshot", &["snapshot"]),
+    ("/statements", &[]),
+    ("/status", &["status"]),
+    ("/wallaby/history", &["status"]),
+    ("/wallaby/image", &["backup"]),
+];
+
+#[test]
+fn route_permissions_match_rqlite() {
+    let needed = |route: &Route| {
+        let names = route.permissions.iter().map(|permission| permission.name());
+        (route.path, names.collect::<BTreeSet<_>>())
+    };
+    let table: BTreeSet<_> = ROUTES.iter().map(needed).collect();
+    for (path, names) in REQUIRED {
+        let names = names.iter().copied().collect();
+        assert!(table.contains(&(path, names)), "{path}: {table:?}");
+    }
+    // Every new route needs an entry in `REQUIRED`.
+    let listed = |route: &&Route| !REQUIRED.iter().any(|(path, _)| *path == route.path);
+    let unlisted: Vec<_> = ROUTES
+        .iter()
+        .filter(listed)
+        .map(|route| route.path)
+        .collect();
+    assert!(unlisted.is_empty(), "{unlisted:?}");
+}
+
+/// Requests every route with every method, and checks the responses against `granted`.
+fn check(address: &str, caller: &str, headers: &[&str], granted: &[Permission]) {
+    // For a valid user, `caller` is the username.
+    let is_authenticated = headers.iter().any(|header| **header == as_user(caller));
+    for route in &ROUTES {
+        let is_granted = route
+            .permissions
+            .iter()
+            .all(|needed| granted.contains(needed));
+        for method in METHODS {
+            let line = format!("{method} {}", route.path);
+            let response = send(address, &line, headers);
+            let is_served = route.methods.is_empty() || route.methods.contains(&method);
+            let about = format!("{line} by {caller}: {}", response.status);
+            match (is_granted, is_served) {
+                (false, _) => {
+                    let body = denial(route, method, granted, is_authenticated);
+                    assert_rejected(&response, (401, &body), route, &about);
+                }
+                (true, false) => assert_rejected(&response, (405, ""), route, &about),
+                (true, true) => {
+                    assert!(!matches!(response.status, 401 | 403 | 405 | 421), "{about}");
+                }
+            }
+            assert_eq!(response.header("www-authenticate"), CHALLENGE, "{about}");
+        }
+    }
+}
+
+/// The expected body of a 401 response, which names the missing permissions to a valid user only.
+fn denial(route: &Route, method: &str, granted: &[Permission], is_authenticated: bool) -> String {
+    let needed = route.permissions.iter();
+    let missing = needed.filter(|needed| !granted.contains(needed));
+    let missing: Vec<_> = missing.map(|missing| missing.name()).collect();
+    let message = match missing[..] {
+        _ if !is_authenticated => {
+            "authentication required: the username and password are missing or incorrect".to_owned()
+        }
+        [one] => format!("permission denied: the user lacks the `{one}` permission"),
+        [one, two] => {
+            format!("permission denied: the user lacks the `{one}` and `{two}` permissions")
+        }
+        _ => panic!("{} lacks {missing:?}", route.path),
+    };
+    match method {
+        "HEAD" => String::new(),
+        _ if route.is_json => json!({ "error": message }).to_string(),
+        _ => format!("{message}\n"),
+    }
+}
+
+fn assert_rejected(
+    response: &RawResponse,
+    (status, body): (u16, &str),
+    route: &Route,
+    about: &str,
+) {
+    assert_eq!(response.status, status, "{about}");
+    assert_eq!(response.text(), body, "{about}");
+    let json = Some("application/json; charset=utf-8").filter(|_| route.is_json);
+    assert_eq!(response.header("content-type"), json, "{about}");
+}
+
+fn everything() -> Vec<Permission> {
+    Permission::ALL
+        .iter()
+        .map(|&(permission, _)| permission)
+        .collect()
+}
+
+/// Starts a single node with these users, and polls `/readyz` with `header` until it is ready.
+fn node(file: &UsersFile, header: &str) -> ProcessCluster {
+    let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &["-auth", file.text()]);
+    cluster.start_node(0);
+    cluster.wait("the node to be ready", |cluster| {
+        let address = cluster.address(0);
+        // Connections fail while the process is starting.
+        std::net::TcpStream::connect(address).map_err(|error| error.to_string())?;
+        match send(address, "GET /readyz?sync", &[header]) {
+            response if response.status == 200 => Ok(()),
+            response => Err(format!("{} {}", response.status, response.text())),
+        }
+    });
+    cluster
+}
+
+#[test]
+fn users_reach_only_permitted_routes() {
+    let mut users = vec![user("nobody", &[]), user("almighty", &["all"])];
+    let only = |name: &str| format!("only-{name}");
+    users.extend(
+        Permission::ALL
+            .iter()
+            .map(|(_, name)| user(&only(name), &[name])),
+    );
+    let file = UsersFile::new(&Value::from(users));
+    let cluster = node(&file, &as_user("almighty"));
+    let address = cluster.address(0);
+    check(address, "a caller without credentials", &[], &[]);
+    let wrong = basic("almighty", "wrong");
+    check(address, "a wrong password", &[&wrong], &[]);
+    let unknown = basic("unknown", "almighty-secret");
+    check(address, "an unknown user", &[&unknown], &[]);
+    check(address, "nobody", &[&as_user("nobody")], &[]);
+    for &(permission, name) in &Permission::ALL {
+        let name = only(name);
+        check(address, &name, &[&as_user(&name)], &[permission]);
+    }
+    check(address, "almighty", &[&as_user("almighty")], &everything());
+    for line in ["OPTIONS /db/execute", "OPTIONS /nowhere"] {
+        let response = send(address, line, &[]);
+        assert_eq!((response.status, response.body.len()), (200, 0), "{line}");
+        assert_eq!(response.header("www-authenticate"), CHALLENGE, "{line}");
+        let allowed = response.header("access-control-allow-headers");
+        assert_eq!(allowed, Some("Content-Type, Authorization"), "{line}");
+        let credentials = response.header("access-control-allow-credentials");
+        assert_eq!(credentials, Some("true"), "{line}");
+    }
+    assert_eq!(send(address, "GET /nowhere", &[]).status, 404);
+    let status = send(
+        address,
+        "GET /status?key=http.auth",
+        &[&as_user("almighty")],
+    );
+    assert_eq!(status.text(), "\"enabled\"");
+    cluster.assert_healthy_logs();
+}
+
+#[test]
+fn wildcard_permissions_need_no_credentials() {
+    let users = |wildcard: &[&str], marker: &str| {
+        json!([
+            {"username": "*", "perms": wildcard},
+            user(marker, &["ready", "status"]),
+            user("half", &["execute"]),
+        ])
+    };
+    let file = UsersFile::new(&users(&[], "first"));
+    let mut cluster = node(&file, &as_user("first"));
+    let address = cluster.address(0).to_owned();
+    // The new file is in effect once its marker user has both permissions. The previous file grants
+    // `*` only one permission, so it cannot pass this check.
+    let replace = |cluster: &mut ProcessCluster, wildcard: &str| {
+        file.replace(&users(&[wildcard], wildcard).to_string());
+        let header = as_user(wildcard);
+        cluster.wait("the users to change", |cluster| {
+            let status_of = |line| send(cluster.address(0), line, &[&header]).status;
+            match (status_of("GET /readyz?noleader"), status_of("GET /status")) {
+                (200, 200) => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
+        });
+    };
+    for &(permission, name) in &Permission::ALL {
+        replace(&mut cluster, name);
+        let caller = format!("* with {name}");
+        check(&address, &caller, &[], &[permission]);
+        check(&address, &caller, &[&basic("unknown", "x")], &[permission]);
+    }
+    // A user has the permissions of `*` in addition to their own.
+    replace(&mut cluster, "query");
+    let both = [Permission::Execute, Permission::Query];
+    check(&address, "half", &[&as_user("half")], &both);
+    replace(&mut cluster, "all");
+    check(&address, "* with all", &[], &everything());
+    cluster.assert_healthy_logs();
+}
