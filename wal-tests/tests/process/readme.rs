@@ -1,6 +1,7 @@
-//! What README tells a newcomer to type works as it stands there.
+//! Runs the commands in the README and the manual, and checks that the reference pages are
+//! complete.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Child, Command};
@@ -12,14 +13,15 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::scratch;
 use wal_tests::{ports, process};
+use wallaby_http::server::routes::ROUTES;
 
-/// The commands that run in the background, and everything they started.
-struct Group(Child);
+/// Background commands and their children, which are killed on drop.
+struct ProcessGroup(Child);
 
-impl Drop for Group {
+impl Drop for ProcessGroup {
     fn drop(&mut self) {
         if let Some(group) = i32::try_from(self.0.id()).ok().and_then(Pid::from_raw) {
-            // Nothing is left to kill if all of them have ended.
+            // Fails harmlessly if all processes have already exited.
             let _ = kill_process_group(group, Signal::KILL);
         }
         drop(self.0.wait());
@@ -29,7 +31,7 @@ impl Drop for Group {
 /// `cargo run` and `cargo install --path .` need the root package to have exactly one program.
 #[test]
 fn root_package_is_the_server() {
-    assert!(readme().contains("\ncargo run --release -- demo\n"));
+    assert!(readme().contains("\ncargo run -- demo\n"));
     let output = programs::cargo(&["metadata", "--no-deps", "--format-version=1"]).output();
     let metadata: serde_json::Value = serde_json::from_slice(&output.unwrap().stdout).unwrap();
     let packages = metadata["packages"].as_array().unwrap();
@@ -46,22 +48,22 @@ fn root_package_is_the_server() {
 }
 
 #[test]
-fn three_nodes_in_a_minute() {
+fn local_cluster_example_works() {
     let readme = readme();
-    let block = blocks(&readme, "Three nodes in a minute").remove(0);
-    let (nodes, questions): (Vec<&str>, Vec<&str>) = commands(&block)
+    let block = blocks(&readme, "Run a local cluster").remove(0);
+    let (nodes, requests): (Vec<&str>, Vec<&str>) = commands(&block)
         .into_iter()
         .filter(|command| !command.starts_with("cargo"))
         .partition(|command| command.ends_with('&'));
     assert_eq!(
-        (nodes.len(), questions.len()),
+        (nodes.len(), requests.len()),
         (3, 3),
-        "the block is another one now"
+        "expected three nodes and three requests in the README"
     );
     let ports = free_ports(&block);
     let directory = scratch::on_disk();
     std::os::unix::fs::symlink(process::binary(), directory.path().join("wallaby")).unwrap();
-    // The first node is there before the others look for it, as it would be when typed by hand.
+    // Start the first node before the others try to join it, as when typing the commands by hand.
     let (first, others) = nodes.split_first().unwrap();
     let script = format!("{first}\nsleep 1\n{}\nwait", others.join("\n"));
     let child = Command::new("sh")
@@ -70,79 +72,99 @@ fn three_nodes_in_a_minute() {
         .process_group(0)
         .spawn()
         .unwrap();
-    let _group = Group(child);
-    let answers: Vec<String> = questions
+    let _group = ProcessGroup(child);
+    let responses: Vec<String> = requests
         .iter()
-        .map(|question| answer(directory.path(), &with_ports(question, &ports)))
+        .map(|request| retry_until_ok(directory.path(), &with_ports(request, &ports)))
         .collect();
-    assert!(answers[0].contains("\"last_insert_id\":1"), "{answers:?}");
-    assert!(answers[1].contains("\"values\":[[1,"), "{answers:?}");
-    assert!(answers[2].contains("\"reachable\": true"), "{answers:?}");
+    assert!(
+        responses[0].contains("\"last_insert_id\":1"),
+        "{responses:?}"
+    );
+    assert!(responses[1].contains("\"values\":[[1,"), "{responses:?}");
+    assert!(
+        responses[2].contains("\"reachable\": true"),
+        "{responses:?}"
+    );
 }
 
 #[test]
-fn a_cluster_key_is_made_and_used() {
+fn keygen_example_creates_a_key() {
     let cluster = page("cluster");
-    let keygen = cluster.lines().find(|line| line.contains(" keygen "));
+    let mut lines = cluster.lines().map(|line| line.trim_start_matches("$ "));
+    let keygen = lines.find(|line| line.starts_with("wallaby keygen"));
     let keygen = &format!("./{}", keygen.unwrap());
     let directory = scratch::on_disk();
     std::os::unix::fs::symlink(process::binary(), directory.path().join("wallaby")).unwrap();
-    let made = Command::new("sh")
+    let status = Command::new("sh")
         .args(["-c", keygen])
         .current_dir(directory.path())
         .status();
-    assert!(made.unwrap().success());
+    assert!(status.unwrap().success());
     assert!(directory.path().join("cluster.key").exists());
 }
 
 #[test]
-fn every_flag_in_the_table_exists() {
+fn flags_page_lists_exactly_the_flags_of_serve() {
+    let help = String::from_utf8(process::run(&["serve", "-help"]).stdout).unwrap();
+    let defined: BTreeSet<&str> = help
+        .lines()
+        .filter_map(|line| line.trim_start().strip_prefix("--"))
+        .filter_map(|line| line.split([' ', '[']).next())
+        .collect();
     let flags = page("flags");
-    let help = Command::new(process::binary())
-        .args(["serve", "-help"])
-        .output()
-        .unwrap();
-    let help = String::from_utf8(help.stdout).unwrap();
-    let rows = flags.lines().filter(|line| line.starts_with("| `-"));
-    let mut checked = 0;
-    for flag in rows.flat_map(|row| row.split('|').nth(1).unwrap().split(',')) {
-        let name = flag.trim().trim_matches('`').trim_start_matches('-');
-        assert!(
-            help.contains(&format!("-{name}")),
-            "-{name} is not in the help text"
-        );
-        checked += 1;
-    }
-    assert!(checked > 10, "the table of flags is another one now");
+    let documented: BTreeSet<&str> = flags
+        .lines()
+        .filter(|line| line.starts_with("| `-"))
+        .flat_map(|row| row.split('|').nth(1).unwrap().split(','))
+        .map(|flag| flag.trim_matches([' ', '`', '-']))
+        .collect();
+    assert!(defined.contains("node-id"), "{help}");
+    let differing: Vec<_> = defined.symmetric_difference(&documented).collect();
+    assert!(differing.is_empty(), "{differing:?}");
 }
 
-/// Asks until the cluster answers without an error.
-fn answer(directory: &Path, question: &str) -> String {
-    let begun = Instant::now();
+#[test]
+fn endpoints_page_lists_every_route_with_its_permissions() {
+    let endpoints = page("endpoints");
+    for route in ROUTES {
+        let start = format!("| `{}` |", route.path);
+        let row = endpoints.lines().find(|line| line.starts_with(&start));
+        let row = row.unwrap_or_else(|| panic!("{} is not documented", route.path));
+        assert!(row.contains(&route.methods.join(", ")), "{row}");
+        for permission in route.permissions {
+            assert!(row.contains(&format!("`{}`", permission.name())), "{row}");
+        }
+    }
+}
+
+/// Repeats a request until the cluster responds without an error.
+fn retry_until_ok(directory: &Path, request: &str) -> String {
+    let started = Instant::now();
     loop {
         let output = Command::new("sh")
-            .args(["-c", question])
+            .args(["-c", request])
             .current_dir(directory)
             .output();
         let output = String::from_utf8(output.unwrap().stdout).unwrap();
         let failed = output.is_empty() || output.contains("error") || output.contains("false,");
         let failed = failed && !output.contains("\"reachable\": true");
-        // A node that is still on its way into the cluster knows no members, and perhaps no leader.
+        // A node that is still joining knows no members, and possibly no leader.
         let failed = failed || output == "{}" || output == "leader not found\n";
         if !failed {
             return output;
         }
         assert!(
-            begun.elapsed() < Duration::from_secs(60),
-            "{question}: {output}"
+            started.elapsed() < Duration::from_secs(60),
+            "{request}: {output}"
         );
         thread::sleep(Duration::from_millis(200));
     }
 }
 
-/// What the manual shows for a single node works, in the order in which it stands there.
+/// Runs every `sh` block of the manual against one node, taking the pages in alphabetical order.
 #[test]
-fn the_commands_of_the_manual_work() {
+fn manual_examples_work() {
     let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     let directory = scratch::on_disk();
     let mut count = 0;
@@ -150,6 +172,7 @@ fn the_commands_of_the_manual_work() {
     let mut pages: Vec<_> = fs::read_dir(pages)
         .unwrap()
         .map(|page| page.unwrap().path())
+        .filter(|path| path.extension().is_some_and(|it| it == "md"))
         .collect();
     pages.sort();
     for path in pages {
@@ -165,19 +188,19 @@ fn the_commands_of_the_manual_work() {
                 .output()
                 .unwrap();
             let output = String::from_utf8_lossy(&ran.stdout);
-            let is_well = ran.status.success() && !output.contains("error");
-            assert!(is_well, "{name}: {script}\n{output}");
+            let succeeded = ran.status.success() && !output.contains("error");
+            assert!(succeeded, "{name}: {script}\n{output}");
             count += 1;
         }
     }
-    assert!(count > 3, "they are marked in another way now");
+    assert!(count > 3, "found only {count} code blocks tagged `sh`");
 }
 
-/// As the program shows it.
+/// A manual page, as `wallaby help` prints it.
 fn page(name: &str) -> String {
-    let shown = process::run(&["help", name]);
-    assert!(shown.status.success());
-    String::from_utf8(shown.stdout).unwrap()
+    let output = process::run(&["help", name]);
+    assert!(output.status.success());
+    String::from_utf8(output.stdout).unwrap()
 }
 
 fn readme() -> String {
@@ -190,7 +213,7 @@ fn section<'a>(readme: &'a str, title: &str) -> &'a str {
     section.split("\n## ").next().unwrap()
 }
 
-/// The fenced blocks of a section, continued lines joined.
+/// The code blocks of a section, with continuation lines joined.
 fn blocks(readme: &str, title: &str) -> Vec<String> {
     let fenced = section(readme, title).split("```").skip(1).step_by(2);
     fenced.map(|block| block.replace("\\\n", " ")).collect()
@@ -204,17 +227,17 @@ fn commands(block: &str) -> Vec<&str> {
         .collect()
 }
 
-/// A free port for each that README names.
+/// Maps each port in a block to a free port.
 fn free_ports(block: &str) -> BTreeMap<String, u16> {
     let named = block
         .split("localhost:")
         .skip(1)
         .map(|rest| rest[..4].to_owned());
     let mut ports: BTreeMap<String, u16> = named.map(|port| (port, 0)).collect();
-    // The defaults are not written out.
+    // The first node uses the default ports without naming them.
     ports.insert("4001".to_owned(), 0);
     ports.insert("4002".to_owned(), 0);
-    // None that begins like one of README's.
+    // A replacement must not start with one of the original ports, or it would be replaced again.
     let named: Vec<String> = ports.keys().cloned().collect();
     for free in ports.values_mut() {
         *free = ports::reserve(1)[0];
