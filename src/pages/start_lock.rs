@@ -71,16 +71,20 @@ impl MainFile {
             .mode(0o600)
             .open(path)
             .map_err(fail)?;
+        open.insert(real_path.clone());
+        // The registry is shared by all databases of the process, so it must not be held during the
+        // sync. In a simulation, a node that is killed there would block all other nodes.
+        drop(open);
+        let main_file = Self {
+            file: Some(file),
+            real_path,
+        };
         if is_new {
             // Make the directory entry durable before anything depends on the file.
             let synced = File::open(&dir).and_then(|dir| dir.sync_all());
             synced.map_err(|source| Error::io("sync", &dir, source))?;
         }
-        open.insert(real_path.clone());
-        Ok(Self {
-            file: Some(file),
-            real_path,
-        })
+        Ok(main_file)
     }
 }
 
