@@ -1,6 +1,6 @@
 //! The embedded manual (`src/manual`) and its HTML rendering for the console.
 
-use pulldown_cmark::{CowStr, Event, Options, Parser, html};
+use pulldown_cmark::{Alignment, CowStr, Event, Options, Parser, Tag, html};
 
 /// A group of pages in the manual's index.
 #[derive(Clone, Copy, Debug)]
@@ -97,7 +97,7 @@ pub(crate) fn page(name: &str) -> Option<String> {
     let text = Page::find(name)?.text;
     let mut body = String::new();
     let events = Parser::new_ext(text, Options::ENABLE_TABLES).map(linked);
-    html::push_html(&mut body, events);
+    html::push_html(&mut body, events.map(unaligned));
     let frame = include_str!("assets/manual.html").replace("{pages}", &sidebar(name));
     Some(frame.replace("{text}", &body))
 }
@@ -120,6 +120,15 @@ fn sidebar(current: &str) -> String {
     lines.join("\n")
 }
 
+/// Removes the alignment of table columns. It is rendered as inline styles, which the console's
+/// Content Security Policy forbids.
+fn unaligned(mut event: Event<'_>) -> Event<'_> {
+    if let Event::Start(Tag::Table(columns)) = &mut event {
+        columns.fill(Alignment::None);
+    }
+    event
+}
+
 /// Turns the code span `wallaby help PAGE` into a link to that page.
 fn linked(event: Event<'_>) -> Event<'_> {
     let named = match &event {
@@ -132,5 +141,18 @@ fn linked(event: Event<'_>) -> Event<'_> {
             Event::InlineHtml(CowStr::from(link))
         }
         None => event,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn aligned_tables_have_no_inline_styles() {
+        let events = Parser::new_ext("| a |\n|---:|\n| 1 |", Options::ENABLE_TABLES);
+        let mut body = String::new();
+        html::push_html(&mut body, events.map(unaligned));
+        assert!(body.contains("<td>1</td>"), "{body}");
     }
 }
