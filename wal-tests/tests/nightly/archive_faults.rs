@@ -55,7 +55,7 @@ fn archive_restores_despite_store_faults() {
         let at = &format!("endpoint=https://127.0.0.1:{port}&region=here");
         std::thread::scope(|scope| {
             scope.spawn(|| {
-                upload_through_outage(&Store::open(&format!("s3://bucket/away?{at}")).unwrap())
+                upload_through_outage(&Store::open(&format!("s3://bucket/away?{at}")).unwrap());
             });
             for thread in 0..THREADS {
                 let (setup, objects, expected, is_enough) =
