@@ -66,7 +66,7 @@ pub fn seed() -> u64 {
     let program = program.split('-').next().unwrap_or_default();
     let thread = std::thread::current();
     let test = thread.name().unwrap_or_default();
-    let command = format!("cargo test --test {program} {test} -- --include-ignored");
+    let command = format!("cargo test --workspace --test {program} {test} -- --include-ignored");
     println!("seed {seed}; to replay: WAL_SEED={seed} {command}");
     seed
 }

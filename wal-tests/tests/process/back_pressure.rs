@@ -1,7 +1,7 @@
 //! Back-pressure: the leader's memory stays bounded while a follower is stalled. The resumed
 //! follower catches up from the log, or from a snapshot if the log has been purged.
 //!
-//! `WAL_MIB=2000 cargo test --release --test process back_pressure -- --nocapture` writes more than
+//! `WAL_MIB=2000 cargo test --release --workspace --test process back_pressure -- --nocapture` writes more than
 //! the default of 160 MiB and prints the leader's memory use.
 
 use wal_tests::client::Outcome;

@@ -1,7 +1,7 @@
 //! Rolling restarts and upgrades under load. No request may fail for a client that retries once on
 //! another node.
 //!
-//! `WAL_ROUNDS=10 cargo test --test process rolling_restart -- --nocapture` sets the number of
+//! `WAL_ROUNDS=10 cargo test --workspace --test process rolling_restart -- --nocapture` sets the number of
 //! rounds (default 1).
 
 use std::path::Path;

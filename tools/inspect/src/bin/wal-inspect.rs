@@ -1,7 +1,7 @@
 //! Command-line tool that inspects SQLite databases, WAL files and Wallaby data directories.
 //!
 //! ```text
-//! cargo run --bin wal-inspect -- --help
+//! cargo run -p inspect --bin wal-inspect -- --help
 //! ```
 
 use std::io::{self, IsTerminal as _};

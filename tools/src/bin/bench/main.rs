@@ -1,11 +1,11 @@
 //! Benchmarks Wallaby or any other server that implements rqlite's HTTP API.
 //!
 //! ```text
-//! cargo run --release --bin bench -- run --endpoints http://localhost:4001 --workload insert
-//! cargo run --release --bin bench -- compare --a http://localhost:4001 --b http://localhost:5001
-//! cargo run --release --bin bench -- floors
-//! cargo run --release --bin bench -- cluster
-//! cargo run --release --bin bench -- bytes
+//! cargo run --release -p tools --bin bench -- run --endpoints http://localhost:4001 --workload insert
+//! cargo run --release -p tools --bin bench -- compare --a http://localhost:4001 --b http://localhost:5001
+//! cargo run --release -p tools --bin bench -- floors
+//! cargo run --release -p tools --bin bench -- cluster
+//! cargo run --release -p tools --bin bench -- bytes
 //! ```
 //!
 //! Results depend on the machine and its load, so no thresholds are enforced. The exit code is

@@ -1,7 +1,7 @@
 //! Differential test of group commit: random batches must produce the same results and content as
 //! the same requests run sequentially on plain SQLite.
 //!
-//! Replay with `WAL_SEED=n cargo test --test layers batch::`.
+//! Replay with `WAL_SEED=n cargo test --workspace --test layers batch::`.
 use super::fixture::relaxed_options;
 use rusqlite::Connection;
 use rusqlite::types::ValueRef;
@@ -447,7 +447,9 @@ fn random_batches_match_sequential_sqlite() {
         return;
     }
     let first = u64::from(getrandom::u32().unwrap());
-    println!("seeds {first}..; replay one with WAL_SEED=n cargo test --test layers batch::");
+    println!(
+        "seeds {first}..; replay one with WAL_SEED=n cargo test --workspace --test layers batch::"
+    );
     let split_runs: u32 = (first..first + 60).map(run_seed).sum();
     assert!(
         split_runs > 0,
