@@ -5,7 +5,7 @@
 //! the test name is derived from the closure's type name.
 
 use std::any::type_name;
-use std::process::{Command, ExitCode, Output};
+use std::process::{ExitCode, Output};
 use std::{env, panic, process};
 
 use check::scratch::Scratch;
@@ -13,6 +13,7 @@ use check::scratch::Scratch;
 use crate::scratch;
 use crate::seed::seed;
 use crate::simulation::threads;
+use crate::third_party::command;
 
 /// Runs `body` in a child process, so that it shares no global state with other tests.
 ///
@@ -31,7 +32,26 @@ pub fn isolated<T: FnOnce()>(body: T) {
 /// If the child process fails.
 #[track_caller]
 pub fn isolated_with<T: FnOnce()>(variables: &[(&str, &str)], body: T) {
-    match run_in_child::<T>(variables) {
+    match run_in_child::<T>(&[], variables) {
+        Some(child) => child.assert_success(),
+        None => body(),
+    }
+}
+
+/// Like [`isolated`], in a network namespace that has only a loopback interface, so that `body`
+/// does not see other tests add and remove addresses. Without the privileges for a namespace, the
+/// child process uses the host's network; the other tests then cannot change it either.
+///
+/// # Panics
+///
+/// If the child process fails.
+#[track_caller]
+pub fn with_private_network<T: FnOnce()>(body: T) {
+    let script = "ip link set dev lo up && exec \"$@\"";
+    let wrapper = ["unshare", "--net", "sh", "-c", script, "sh"];
+    let probe = command(&wrapper).arg("true").output();
+    let is_possible = probe.is_ok_and(|probe| probe.status.success());
+    match run_in_child::<T>(if is_possible { &wrapper } else { &[] }, &[]) {
         Some(child) => child.assert_success(),
         None => body(),
     }
@@ -40,7 +60,7 @@ pub fn isolated_with<T: FnOnce()>(variables: &[(&str, &str)], body: T) {
 /// Runs a body that is expected to terminate its process, and returns the status and output.
 #[must_use]
 pub fn isolated_output<T: FnOnce()>(body: T) -> Output {
-    let Some(child) = run_in_child::<T>(&[]) else {
+    let Some(child) = run_in_child::<T>(&[], &[]) else {
         body();
         process::exit(0)
     };
@@ -59,7 +79,7 @@ pub fn isolated_output<T: FnOnce()>(body: T) -> Output {
 #[track_caller]
 pub fn simulated<T: FnOnce() + Send + 'static>(body: T) {
     let seed = seed();
-    if let Some(child) = run_in_child::<T>(&[("WAL_SEED", &seed.to_string())]) {
+    if let Some(child) = run_in_child::<T>(&[], &[("WAL_SEED", &seed.to_string())]) {
         return child.assert_success();
     }
     // Exit on panic, or the other threads would wait for the panicked thread forever.
@@ -96,8 +116,8 @@ impl ChildRun {
 }
 
 /// Runs the test that defines the closure `T` in a child process and prints the child's output.
-/// Returns `None` if the current process is that child.
-fn run_in_child<T>(variables: &[(&str, &str)]) -> Option<ChildRun> {
+/// Returns `None` if the current process is that child. `wrapper` is prefixed to its command line.
+fn run_in_child<T>(wrapper: &[&str], variables: &[(&str, &str)]) -> Option<ChildRun> {
     let name = type_name::<T>().trim_end_matches("::{{closure}}");
     let (_, test) = name
         .split_once("::")
@@ -107,7 +127,8 @@ fn run_in_child<T>(variables: &[(&str, &str)]) -> Option<ChildRun> {
     }
     let this = env::current_exe().expect("failed to locate the current executable");
     let dirs = [scratch::on_disk(), scratch::in_memory()];
-    let mut command = Command::new(this);
+    let this = this.to_str().expect("the executable's path is not UTF-8");
+    let mut command = command(&[wrapper, &[this]].concat());
     command.args(["--exact", test, "--nocapture", "--include-ignored"]);
     command.env(CHILD_VARIABLE, test);
     let [disk, memory] = dirs.each_ref().map(|dir| dir.path().to_owned());

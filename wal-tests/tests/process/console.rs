@@ -9,6 +9,7 @@ use browser::Browser;
 use serde_json::json;
 use ureq::http::Response;
 use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::subprocess::with_private_network;
 use wal_tests::third_party::Setup;
 
 fn request(cluster: &ProcessCluster, method: &str, path: &str) -> Response<ureq::Body> {
@@ -153,86 +154,115 @@ fn opened(setup: &Setup, cluster: &mut ProcessCluster, page: &str) -> Option<Bro
 
 #[test]
 fn status_page_shows_failing_health_checks() {
-    let setup = Setup::new("health in the console");
-    let url = format!("file://{}", setup.path("archive").display());
-    let mut cluster = ProcessCluster::start(1, &Formation::Join, &["-archive", &url]);
-    let Some(mut page) = opened(&setup, &mut cluster, "status") else {
-        return;
-    };
-    let mut shows = |cluster: &mut ProcessCluster, text: &str| {
-        cluster.wait(text, |_| {
-            let shown = page.evaluate("document.body.innerText")?.to_string();
-            shown.contains(text).then_some(()).ok_or(shown)
-        });
-    };
-    shows(&mut cluster, "All health checks pass.");
-    shows(&mut cluster, "Recovery window");
-    super::health::restart_with(&mut cluster, 0, "-archive", None);
-    shows(&mut cluster, "critical: archive_config on node1");
-    shows(&mut cluster, "Remedy: Restart the node");
+    with_private_network(|| {
+        let setup = Setup::new("health in the console");
+        let url = format!("file://{}", setup.path("archive").display());
+        let mut cluster = ProcessCluster::start(1, &Formation::Join, &["-archive", &url]);
+        let Some(mut page) = opened(&setup, &mut cluster, "status") else {
+            return;
+        };
+        let mut shows = |cluster: &mut ProcessCluster, text: &str| {
+            cluster.wait(text, |_| {
+                let shown = page.evaluate("document.body.innerText")?.to_string();
+                shown.contains(text).then_some(()).ok_or(shown)
+            });
+        };
+        shows(&mut cluster, "All health checks pass.");
+        shows(&mut cluster, "Recovery window");
+        super::health::restart_with(&mut cluster, 0, "-archive", None);
+        shows(&mut cluster, "critical: archive_config on node1");
+        shows(&mut cluster, "Remedy: Restart the node");
+    });
 }
 
 #[test]
 fn every_statement_shows_its_result() {
-    let setup = Setup::new("the console");
-    let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
-    let Some(mut page) = opened(&setup, &mut cluster, "query") else {
-        return;
-    };
-    let sql = json!("SELECT 'one',\n\n 9223372036854775807;\nSELECT 'semi;colon'");
-    let typed = format!("document.getElementById('sql').value = {sql}");
-    page.evaluate(&typed).unwrap();
-    page.evaluate("document.getElementById('run').click()")
-        .unwrap();
-    let cells = "[...document.querySelectorAll('#results td')].map((cell) => cell.textContent)";
-    let expected = json!(["one", "9223372036854775807", "semi;colon"]);
-    cluster.wait("both results", |_| {
-        let shown = page.evaluate(cells)?;
-        let is_all = shown == expected;
-        is_all.then_some(()).ok_or(shown.to_string())
+    with_private_network(|| {
+        let setup = Setup::new("the console");
+        let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
+        let Some(mut page) = opened(&setup, &mut cluster, "query") else {
+            return;
+        };
+        let sql = json!("SELECT 'one',\n\n 9223372036854775807;\nSELECT 'semi;colon'");
+        let typed = format!("document.getElementById('sql').value = {sql}");
+        page.evaluate(&typed).unwrap();
+        page.evaluate("document.getElementById('run').click()")
+            .unwrap();
+        let cells = "[...document.querySelectorAll('#results td')].map((cell) => cell.textContent)";
+        let expected = json!(["one", "9223372036854775807", "semi;colon"]);
+        cluster.wait("both results", |_| {
+            let shown = page.evaluate(cells)?;
+            let is_all = shown == expected;
+            is_all.then_some(()).ok_or(shown.to_string())
+        });
     });
 }
 
 #[test]
 fn statement_splitting_and_result_export_are_correct() {
-    let setup = Setup::new("the scripts of the console");
-    let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
-    let Some(mut page) = opened(&setup, &mut cluster, "query") else {
-        return;
-    };
-    let trigger = "CREATE TEMP TRIGGER t AFTER INSERT ON a BEGIN \
-                   UPDATE b SET c = CASE WHEN 1 THEN 2 END; DELETE FROM d; END";
-    let two = format!("{trigger}; SELECT 1");
-    for (text, statements) in [
-        ("a;;\n\nb; -- c;\n/* d; */", &["a", "b"][..]),
-        ("", &[]),
-        (
-            "a\n\n-- b;\n/* c; */ d; e",
-            &["a\n\n-- b;\n/* c; */ d", "e"],
-        ),
-        (
-            "';' \";\" `;` [;]; 'it''s;'; 'open;",
-            &["';' \";\" `;` [;]", "'it''s;'", "'open;"],
-        ),
-        (two.as_str(), &[trigger, "SELECT 1"]),
-        (
-            "BEGIN; CREATE TABLE trigger(a); END",
-            &["BEGIN", "CREATE TABLE trigger(a)", "END"],
-        ),
-    ] {
-        let text = json!(text);
-        let split = format!("import('./statements.js').then((it) => it.split({text}))");
-        assert_eq!(page.evaluate(&split), Ok(json!(statements)), "{text}");
-    }
-    let result = json!({ "columns": ["a", "a"], "values": [[null, ""], ["x,\"y\"", 1.5]] });
-    for (form, file) in [
-        ("csv", "a,a\r\n,\"\"\r\n\"x,\"\"y\"\"\",1.5\r\n"),
-        (
-            "json",
-            "[\n{\"a\":null,\"a_2\":\"\"},\n{\"a\":\"x,\\\"y\\\"\",\"a_2\":1.5}\n]\n",
-        ),
-    ] {
-        let write = format!("import('./export.js').then((it) => it.{form}({result}).join(''))");
-        assert_eq!(page.evaluate(&write), Ok(json!(file)), "{form}");
-    }
+    with_private_network(|| {
+        let setup = Setup::new("the scripts of the console");
+        let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
+        let Some(mut page) = opened(&setup, &mut cluster, "query") else {
+            return;
+        };
+        let trigger = "CREATE TEMP TRIGGER t AFTER INSERT ON a BEGIN \
+                       UPDATE b SET c = CASE WHEN 1 THEN 2 END; DELETE FROM d; END";
+        let two = format!("{trigger}; SELECT 1");
+        for (text, statements) in [
+            ("a;;\n\nb; -- c;\n/* d; */", &["a", "b"][..]),
+            ("", &[]),
+            (
+                "a\n\n-- b;\n/* c; */ d; e",
+                &["a\n\n-- b;\n/* c; */ d", "e"],
+            ),
+            (
+                "';' \";\" `;` [;]; 'it''s;'; 'open;",
+                &["';' \";\" `;` [;]", "'it''s;'", "'open;"],
+            ),
+            (two.as_str(), &[trigger, "SELECT 1"]),
+            (
+                "BEGIN; CREATE TABLE trigger(a); END",
+                &["BEGIN", "CREATE TABLE trigger(a)", "END"],
+            ),
+        ] {
+            let text = json!(text);
+            let split = format!("import('./statements.js').then((it) => it.split({text}))");
+            assert_eq!(page.evaluate(&split), Ok(json!(statements)), "{text}");
+        }
+        let result = json!({ "columns": ["a", "a"], "values": [[null, ""], ["x,\"y\"", 1.5]] });
+        for (form, file) in [
+            ("csv", "a,a\r\n,\"\"\r\n\"x,\"\"y\"\"\",1.5\r\n"),
+            (
+                "json",
+                "[\n{\"a\":null,\"a_2\":\"\"},\n{\"a\":\"x,\\\"y\\\"\",\"a_2\":1.5}\n]\n",
+            ),
+        ] {
+            let write = format!("import('./export.js').then((it) => it.{form}({result}).join(''))");
+            assert_eq!(page.evaluate(&write), Ok(json!(file)), "{form}");
+        }
+    });
+}
+
+#[test]
+fn transaction_left_open_is_an_error_and_changes_nothing() {
+    with_private_network(|| {
+        let setup = Setup::new("transactions in the console");
+        let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
+        let Some(mut page) = opened(&setup, &mut cluster, "query") else {
+            return;
+        };
+        for (sql, expected) in [
+            ("BEGIN", "left its transaction open"),
+            ("BEGIN; CREATE TABLE t(a)", "2 failed"),
+            ("SELECT * FROM t", "no such table"),
+        ] {
+            let submit = format!("sql.value = {}; run.click()", json!(sql));
+            page.evaluate(&submit).unwrap();
+            cluster.wait(expected, |_| {
+                let shown = page.evaluate("results.innerText")?.to_string();
+                shown.contains(expected).then_some(()).ok_or(shown)
+            });
+        }
+    });
 }

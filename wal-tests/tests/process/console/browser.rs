@@ -1,4 +1,7 @@
 //! A headless Chromium with one page, driven over the DevTools protocol.
+//!
+//! Chromium aborts its pending requests with `ERR_NETWORK_CHANGED` whenever the machine gains or
+//! loses an IP address, which other tests cause. Use it only inside `with_private_network`.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, ChildStdin, ChildStdout, Stdio};
@@ -37,11 +40,16 @@ impl Browser {
             call_id: 0,
             session: Value::Null,
         };
-        let page = browser.call("Target.createTarget", &json!({ "url": url }));
+        let page = browser.call("Target.createTarget", &json!({ "url": "about:blank" }));
         let page = page.unwrap()["targetId"].clone();
         let target = json!({ "flatten": true, "targetId": page });
         let attached = browser.call("Target.attachToTarget", &target).unwrap();
         browser.session = attached["sessionId"].clone();
+        for method in ["Log.enable", "Runtime.enable"] {
+            browser.call(method, &json!({})).unwrap();
+        }
+        let loaded = browser.call("Page.navigate", &json!({ "url": url }));
+        assert_eq!(loaded.unwrap().get("errorText"), None, "{url}");
         browser
     }
 
@@ -75,10 +83,14 @@ impl Browser {
                 return Err("the browser has exited".to_owned());
             }
             let response: Value = serde_json::from_slice(&response).unwrap();
-            // All other messages are page events.
             if response["id"] == self.call_id {
                 let error = response.get("error").map(Value::to_string);
                 return error.map_or_else(|| Ok(response["result"].clone()), Err);
+            }
+            // Failed loads and uncaught exceptions appear in the output of a failing test.
+            if let Some("Log.entryAdded" | "Runtime.exceptionThrown") = response["method"].as_str()
+            {
+                println!("browser: {}", response["params"]);
             }
         }
     }
