@@ -81,11 +81,17 @@ pub enum Bug {
     EmptyBatchUnconfirmed,
     /// The checksum of a transport frame is not verified.
     FrameChecksumIgnored,
+    /// After the server has rolled a transaction back, its later statements run in autocommit mode.
+    AbortedTransactionContinues,
+    /// A demoted transaction takes the write lock again although others have committed meanwhile.
+    StaleTransactionResumed,
+    /// A resent COMMIT is reported as rolled back without consulting the reply cache.
+    CommitRetryNotResolved,
 }
 
 impl Bug {
     /// Every bug, in declaration order.
-    pub const ALL: [Self; 30] = [
+    pub const ALL: [Self; 33] = [
         Self::AckBeforeSync,
         Self::AckBeforeWrite,
         Self::VoteNotSynced,
@@ -116,6 +122,9 @@ impl Bug {
         Self::UnknownReportedAsRejected,
         Self::EmptyBatchUnconfirmed,
         Self::FrameChecksumIgnored,
+        Self::AbortedTransactionContinues,
+        Self::StaleTransactionResumed,
+        Self::CommitRetryNotResolved,
     ];
 
     /// Returns the test that detects this bug: the test binary and a substring of the test name.
@@ -155,6 +164,11 @@ impl Bug {
             Self::UnknownReportedAsRejected => ("cluster", "discarded_by_higher_term"),
             Self::EmptyBatchUnconfirmed => ("cluster", "does_not_acknowledge_empty_batch"),
             Self::FrameChecksumIgnored => ("layers", "flipped_or_truncated_frame_is_detected"),
+            Self::AbortedTransactionContinues => {
+                ("cluster", "aborted_transaction_rejects_statements")
+            }
+            Self::StaleTransactionResumed => ("cluster", "demoted_transaction_cannot_overwrite"),
+            Self::CommitRetryNotResolved => ("cluster", "commit_retry_survives_failover"),
         }
     }
 

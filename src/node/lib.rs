@@ -16,7 +16,7 @@ mod peers;
 mod service;
 mod store;
 
-pub use api::active_requests::{ActiveRequestReport, ActiveRequests, RequestInfo};
+pub use api::active_requests::{ActiveRequest, ActiveRequestReport, ActiveRequests, RequestInfo};
 pub use api::blocking::blocking;
 pub use api::bounded_queue::BoundedQueue;
 pub use api::checks::{Check, Problem, Severity};
@@ -26,6 +26,9 @@ pub use api::health_report::{
 };
 pub use api::idempotency_key::IdempotencyKey;
 pub use api::reported::Watchdog;
+pub use api::session::{
+    Session, SessionRequest, StaleSession, TransactionLimits, TransactionStats,
+};
 pub use api::{
     ArchiveStatus, ArchiveVerification, CatchUp, CheckpointResult, CredentialStore, Credentials,
     Discovery, DiscoveryResult, DiskUsage, Error, Freshness, Level, LoadOptions, MemberRole,
@@ -41,6 +44,7 @@ pub use service::load::SingleNodeError;
 pub use service::maintenance::MaintenanceError;
 pub use service::node::Node;
 pub use service::offline::{Offline, recover_offline};
+pub use service::session::{Cursor, SessionResponse};
 pub use service::sqlite_info::SqliteInfo;
 pub use service::status::LeaderProbeError;
 pub use store::data_dir::take_data_dir;
@@ -60,8 +64,10 @@ pub mod files {
 }
 
 pub use sql::{
-    ExtensionError, Extensions, Outcome, Parameter, Reply, Request, RequestKind, Rows, STACK_BYTES,
-    Statement, StatementResult, SyntaxChecker, Value,
+    Column, Condition, Description, ErrorCode, Execution, ExtensionError, Extensions, Outcome,
+    Parameter, Reply, Request, RequestKind, Rows, STACK_BYTES, Statement, StatementResult, Step,
+    StepAction, StepError, StepOutcome, StepResult, StepStatus, SyntaxChecker, Term, Value,
+    split_statements,
 };
 pub use transport::{
     CertificateOptions, ClusterKey, CommonNameClientVerifier, FileWatcher, NoServerVerification,

@@ -228,6 +228,7 @@ impl Database {
     /// Returns `Io` or `Vfs` if a page cannot be read, and `InTransaction` if the write connection
     /// is busy.
     pub fn rehash(&mut self, expected: DatabaseHash) -> Result<bool, Error> {
+        self.ensure_no_transaction()?;
         let image = self.snapshot()?;
         let mut bytes = vec![0; self.page_size.len()];
         let (mut wrong, mut sum) = (Vec::new(), DatabaseHash::default());
@@ -464,14 +465,13 @@ impl Database {
         Ok(metadata.len())
     }
 
-    /// Takes a snapshot of the last commit.
+    /// Takes a snapshot of the last commit. The write connection may have a transaction open,
+    /// because its frames stay out of the WAL and its hashes until the commit.
     ///
     /// # Errors
     ///
-    /// Returns `InTransaction` if the write connection is busy, and `Vfs` if the WAL-index cannot
-    /// be read.
+    /// Returns `Vfs` if the WAL-index cannot be read.
     pub fn snapshot(&self) -> Result<DatabaseSnapshot, Error> {
-        self.ensure_no_transaction()?;
         self.shim.with_writer(|writer| {
             DatabaseSnapshot::freeze(self.shim.main, source_of(writer), &writer.hashes)
         })

@@ -6,19 +6,21 @@
 //! statements after a schema change, so the mode must be correct when a statement *runs*, not only
 //! when it is prepared. This also applies to the server's own control statements.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::ffi::c_int;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use rusqlite::ffi;
 
 use super::cancellation::CancelToken;
+use super::counters::{Changes, SessionChanges};
 use super::denial::Denial;
 use super::functions;
-use super::pragmas::{self, ForeignKeysPragma, Treatment};
+use super::pragmas::{self, Flags, ForeignKeysPragma, Treatment};
 
 /// The privileges with which the connection currently runs statements.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -32,6 +34,8 @@ pub(crate) enum Mode {
     Write = 2,
     /// A client that may only read.
     Read = 3,
+    /// A client's statement that is only compiled. Pragmas take effect then, and so are ignored.
+    Describe = 4,
 }
 
 /// The arguments of an authorizer callback (`sqlite3_set_authorizer`).
@@ -75,6 +79,25 @@ struct Clock {
     deadline: Option<Instant>,
 }
 
+/// The request-scoped pragmas that clients have set on a connection.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct FlagPragmas {
+    /// The pragmas to reset.
+    pub(crate) assigned: Flags,
+    /// The pragmas that differ from their defaults.
+    pub(crate) changed: Flags,
+}
+
+thread_local! {
+    static IS_DEPRIORITIZED: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Returns whether a slow query has lowered the priority of the current thread. Such a thread
+/// should not take new work.
+pub(crate) fn is_thread_deprioritized() -> bool {
+    IS_DEPRIORITIZED.get()
+}
+
 /// Authorizes the actions of one connection, and interrupts statements that time out or are
 /// cancelled.
 #[derive(Debug)]
@@ -83,8 +106,13 @@ pub(crate) struct Guard {
     denial: Mutex<Option<Denial>>,
     savepoint: Mutex<Option<SavepointAction>>,
     foreign_keys_pragma: Mutex<Option<ForeignKeysPragma>>,
-    /// The statements that reset request-scoped pragmas.
-    pragma_resets: Mutex<Vec<&'static str>>,
+    flags: Mutex<FlagPragmas>,
+    /// Set while a statement of a session runs.
+    session_changes: Mutex<Option<SessionChanges>>,
+    /// Whether a statement may have written since the flag was cleared.
+    pub(crate) has_written: AtomicBool,
+    /// Whether a statement may have created a temporary object since the flag was cleared.
+    pub(crate) has_used_temp: AtomicBool,
     /// Whether a statement is running, as opposed to being compiled.
     is_running: AtomicBool,
     ignored_database_list: AtomicBool,
@@ -98,7 +126,6 @@ pub(crate) struct Guard {
     cancel_token: Mutex<Option<CancelToken>>,
     /// The running time after which a statement lowers the priority of its thread.
     deprioritize_after: Mutex<Option<Duration>>,
-    is_deprioritized: AtomicBool,
     /// The time at which statements are preempted: interrupted, to be rerun later.
     preempt_at: Mutex<Option<Instant>>,
     was_preempted: AtomicBool,
@@ -114,7 +141,10 @@ impl Guard {
             denial: Mutex::new(None),
             savepoint: Mutex::new(None),
             foreign_keys_pragma: Mutex::new(None),
-            pragma_resets: Mutex::default(),
+            flags: Mutex::default(),
+            session_changes: Mutex::default(),
+            has_written: AtomicBool::new(false),
+            has_used_temp: AtomicBool::new(false),
             is_running: AtomicBool::new(false),
             ignored_database_list: AtomicBool::new(false),
             compares_polygons: AtomicBool::new(false),
@@ -125,7 +155,6 @@ impl Guard {
             shutdown,
             cancel_token: Mutex::new(None),
             deprioritize_after: Mutex::new(None),
-            is_deprioritized: AtomicBool::new(false),
             preempt_at: Mutex::new(None),
             was_preempted: AtomicBool::new(false),
             written_tables: Mutex::new(None),
@@ -153,6 +182,7 @@ impl Guard {
             0 => Mode::Server,
             1 => Mode::Vacuum,
             2 => Mode::Write,
+            4 => Mode::Describe,
             _ => Mode::Read,
         }
     }
@@ -210,9 +240,20 @@ impl Guard {
         self.foreign_keys_pragma.lock().take()
     }
 
-    /// Takes the statements that reset the request-scoped pragmas compiled since the last call.
-    pub(crate) fn take_pragma_resets(&self) -> Vec<&'static str> {
-        std::mem::take(&mut self.pragma_resets.lock())
+    /// The request-scoped pragmas that have been compiled and not yet reset.
+    pub(crate) fn flags(&self) -> MutexGuard<'_, FlagPragmas> {
+        self.flags.lock()
+    }
+
+    /// Sets or clears the session whose change counts the next statements see.
+    pub(crate) fn set_session_changes(&self, changes: Option<SessionChanges>) {
+        *self.session_changes.lock() = changes;
+    }
+
+    /// Returns the change counts that the running statement sees, given the connection's.
+    pub(crate) fn visible_changes(&self, connection: Changes) -> Changes {
+        let session = *self.session_changes.lock();
+        session.map_or(connection, |session| session.translate(connection))
     }
 
     /// Returns whether the last compiled statement is an ignored `PRAGMA database_list`.
@@ -271,26 +312,26 @@ impl Guard {
         self.was_preempted.swap(false, Ordering::Relaxed)
     }
 
+    /// Returns whether a statement was preempted since the last call to [`Self::preempt_at`].
+    pub(crate) fn was_preempted(&self) -> bool {
+        self.was_preempted.load(Ordering::Relaxed)
+    }
+
     /// Makes a statement that runs for longer than `time` lower the priority of its thread, unless
     /// a preemption time is set.
     pub(crate) fn deprioritize_after(&self, time: Duration) {
         *self.deprioritize_after.lock() = Some(time);
     }
 
-    /// Returns whether the thread's priority was lowered. Such a thread should not take new work.
-    pub(crate) fn is_deprioritized(&self) -> bool {
-        self.is_deprioritized.load(Ordering::Relaxed)
-    }
-
     fn deprioritize_if_slow(&self, started: Option<Instant>, now: Instant) {
-        if self.is_deprioritized() {
+        if is_thread_deprioritized() {
             return;
         }
         let (Some(after), Some(started)) = (*self.deprioritize_after.lock(), started) else {
             return;
         };
         if now.duration_since(started) >= after {
-            self.is_deprioritized.store(true, Ordering::Relaxed);
+            IS_DEPRIORITIZED.set(true);
             // On Linux this affects only the calling thread. A failure only affects fairness.
             let _ = rustix::process::setpriority_process(None, SLOW_PRIORITY);
         }
@@ -359,8 +400,11 @@ impl Guard {
                 is_preparing
             }
             ffi::SQLITE_PRAGMA => match treatment(self.mode(), action) {
-                Treatment::RunUntil(end) => {
-                    self.pragma_resets.lock().push(end);
+                Treatment::Flag { .. } if self.mode() == Mode::Describe => true,
+                Treatment::Flag { flag, is_default } => {
+                    let mut flags = self.flags.lock();
+                    flags.assigned.set(flag, true);
+                    flags.changed.set(flag, !is_default);
                     false
                 }
                 Treatment::ForeignKeys(pragma) => {
@@ -370,6 +414,9 @@ impl Guard {
                 Treatment::Ignore => true,
                 Treatment::Change => {
                     self.is_change.store(true, Ordering::Relaxed);
+                    self.has_written.store(true, Ordering::Relaxed);
+                    self.has_used_temp
+                        .fetch_or(is(action.database, "temp"), Ordering::Relaxed);
                     false
                 }
                 Treatment::Run | Treatment::Reject(_) => false,
@@ -387,7 +434,7 @@ impl Guard {
                 let is_nameless = action.first.is_none_or(<[u8]>::is_empty);
                 return is_nameless.then_some(()).ok_or(Denial::VacuumInto);
             }
-            Mode::Write | Mode::Read => {}
+            Mode::Write | Mode::Read | Mode::Describe => {}
         }
         match action.code {
             ffi::SQLITE_ATTACH | ffi::SQLITE_DETACH => Err(Denial::Attach),
@@ -404,7 +451,11 @@ impl Guard {
             // schema table directly.
             ffi::SQLITE_UPDATE if is_schema_table(action.first) => Ok(()),
             code if is(action.database, "temp") || TEMPORARY.contains(&code) => {
-                Err(Denial::TemporaryObject)
+                if mode == Mode::Read {
+                    return Err(Denial::WriteInQuery);
+                }
+                self.has_used_temp.store(true, Ordering::Relaxed);
+                Ok(())
             }
             _ => Ok(()),
         }

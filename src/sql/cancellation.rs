@@ -78,6 +78,13 @@ impl CancelToken {
         CancelOnDrop(self.clone())
     }
 
+    /// Makes the request uncancellable just before its commit. Returns `false` if it was cancelled,
+    /// in which case it must be rolled back.
+    #[must_use]
+    pub fn begin_commit(&self) -> bool {
+        self.make_uncancellable() != Transition::Cancelled
+    }
+
     /// Makes the request uncancellable, unless it was cancelled. Must precede its commit.
     pub(crate) fn make_uncancellable(&self) -> Transition {
         let exchanged = self.shared.state.compare_exchange(

@@ -1,8 +1,8 @@
-//! Explicit transactions that a client opens with BEGIN or SAVEPOINT within one request.
+//! Explicit transactions that a client opens with BEGIN or SAVEPOINT.
 //!
 //! Each level is emulated with a server savepoint, because the whole batch is a single SQLite
-//! transaction. An explicit transaction can span several texts, but cannot outlive its request: all
-//! requests share one connection, so the next request would become part of it.
+//! transaction. An explicit transaction can span several texts. It can outlive its request only if
+//! its session has the connection to itself; otherwise the next request would become part of it.
 
 use rusqlite::{Connection, ffi};
 
@@ -16,7 +16,16 @@ use super::values::{Outcome, StatementResult};
 /// The error for each statement of a transaction that its request left open.
 const LEFT_OPEN: &str = "rolled back, because the request left its transaction open: explicit \
      transactions cannot span requests; send BEGIN and COMMIT within one request, or use the \
-     `transaction` parameter";
+     `transaction` parameter; for interactive transactions, use a libSQL client \
+     (wallaby help transactions)";
+
+/// Limits the memory for the savepoint names of one transaction.
+const LEVELS_BYTES_MAX: usize = 16 << 20;
+
+/// The levels of a transaction that has not written, with which another connection can take it
+/// over. Each has a savepoint name, or `None` for BEGIN.
+#[derive(Clone, Debug)]
+pub struct Savepoints(Vec<Option<String>>);
 
 /// One BEGIN or SAVEPOINT.
 #[derive(Debug)]
@@ -25,6 +34,10 @@ struct Level {
     name: Option<String>,
     /// The change counters to restore if the level is rolled back.
     before: ChangeCounters,
+    /// Whether a server savepoint was opened for the level.
+    has_savepoint: bool,
+    /// The memory use of this level and the outer ones.
+    total_bytes: usize,
 }
 
 /// The open levels of a client's explicit transaction, outermost first.
@@ -35,6 +48,9 @@ pub(crate) struct ClientTransaction {
     inherited: usize,
     /// The number of trailing outcomes of the request that belong to the transaction.
     outcomes: usize,
+    /// Whether SQLite's transaction contains nothing else, and its owner ends it together with this
+    /// one. BEGIN then needs no savepoint, whose journal would copy every changed page.
+    pub(crate) is_exclusive: bool,
 }
 
 impl ClientTransaction {
@@ -111,16 +127,47 @@ impl ClientTransaction {
         name: Option<String>,
         counters: &CounterTracker,
     ) -> Result<(), Failure> {
-        control.open_savepoint()?;
-        let before = counters.current();
-        self.levels.push(Level { name, before });
+        let outer_bytes = self.levels.last().map_or(0, |level| level.total_bytes);
+        let total_bytes = outer_bytes + size_of::<Level>() + name.as_ref().map_or(0, String::len);
+        if total_bytes > LEVELS_BYTES_MAX {
+            let message = "too many savepoints are open; RELEASE those that are no longer needed";
+            return Err(Failure::new(ffi::SQLITE_TOOBIG, message));
+        }
+        let has_savepoint = name.is_some() || !self.is_exclusive;
+        if has_savepoint {
+            control.open_savepoint()?;
+        }
+        self.levels.push(Level {
+            name,
+            before: counters.current(),
+            has_savepoint,
+            total_bytes,
+        });
         Ok(())
+    }
+
+    /// Returns the open levels.
+    pub(crate) fn savepoints(&self) -> Savepoints {
+        Savepoints(self.levels.iter().map(|level| level.name.clone()).collect())
+    }
+
+    /// Opens the levels that the transaction had on another connection.
+    pub(crate) fn reopen(
+        &mut self,
+        control: &mut Control,
+        savepoints: Savepoints,
+        counters: &CounterTracker,
+    ) -> Result<(), Failure> {
+        let mut names = savepoints.0.into_iter();
+        names.try_for_each(|name| self.open(control, name, counters))
     }
 
     /// Emulates RELEASE: ends `level` and its inner levels, and keeps their changes.
     pub(crate) fn release(&mut self, control: &mut Control, level: usize) -> Result<(), Failure> {
-        while self.levels.len() > level {
-            control.release_savepoint()?;
+        while let Some(inner) = self.levels.get(level..).and_then(<[Level]>::last) {
+            if inner.has_savepoint {
+                control.release_savepoint()?;
+            }
             self.pop();
         }
         Ok(())
@@ -204,7 +251,9 @@ impl ClientTransaction {
         down_to: usize,
     ) -> Result<(), Failure> {
         while let Some(level) = self.levels.get(down_to..).and_then(<[Level]>::last) {
-            control.undo_savepoint()?;
+            if level.has_savepoint {
+                control.undo_savepoint()?;
+            }
             counters.restore(level.before);
             self.pop();
         }

@@ -57,3 +57,50 @@ impl CounterTracker {
         self.current = counters;
     }
 }
+
+/// The values of the SQL functions `changes()` and `total_changes()`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Changes {
+    pub(crate) last: i64,
+    pub(crate) total: i64,
+}
+
+/// Translates the change counts of a shared connection into those of the session that uses it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SessionChanges {
+    /// The session's counts before the running statement.
+    session: Changes,
+    /// The connection's total before the running statement.
+    connection_total: i64,
+}
+
+impl SessionChanges {
+    /// Call this before each statement of a session.
+    pub(crate) fn new(session: Changes, connection: &Connection) -> Self {
+        Self {
+            session,
+            connection_total: total_changes(connection),
+        }
+    }
+
+    /// Returns the session's counts, given the connection's. Once a trigger has changed rows, the
+    /// connection's last count belongs to the session too.
+    pub(crate) fn translate(self, connection: Changes) -> Changes {
+        match connection.total - self.connection_total {
+            0 => self.session,
+            changed => Changes {
+                last: connection.last,
+                total: self.session.total.saturating_add(changed),
+            },
+        }
+    }
+
+    /// The number of rows that were changed since [`Self::new`].
+    pub(crate) fn rows_changed(self, connection: &Connection) -> i64 {
+        total_changes(connection) - self.connection_total
+    }
+}
+
+fn total_changes(connection: &Connection) -> i64 {
+    i64::try_from(connection.total_changes()).unwrap_or(i64::MAX)
+}

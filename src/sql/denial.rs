@@ -17,14 +17,10 @@ pub(crate) enum Denial {
     /// COMMIT or ROLLBACK without a BEGIN in the same request.
     #[error(
         "explicit transactions cannot span requests: send BEGIN and COMMIT within one request, or \
-         use the `transaction` parameter"
+         use the `transaction` parameter; for interactive transactions, use a libSQL client \
+         (wallaby help transactions)"
     )]
     SpanningTransaction,
-    #[error(
-        "not authorized: temporary objects would be shared by all clients of this node, and are \
-         not replicated"
-    )]
-    TemporaryObject,
     #[error("not authorized: VACUUM INTO would write a file on the server")]
     VacuumInto,
     /// A write in a query request. Uses rqlite's message.

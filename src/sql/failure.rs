@@ -66,3 +66,12 @@ pub(crate) fn check_space(failure: Option<&Failure>) -> Result<(), Failure> {
 
 /// Wallaby's extended result code of `SQLITE_FULL` for a full disk, as opposed to a size limit.
 pub(crate) const NO_SPACE: c_int = ffi::SQLITE_FULL | (1 << 8);
+
+// SQLite's own result codes are never negative.
+
+/// The error code for a result that exceeds a memory limit.
+pub(crate) const RESULT_TOO_LARGE: c_int = -1;
+/// The error code for a step whose text is blank.
+pub(crate) const NO_STATEMENT: c_int = -2;
+/// The error code for a step whose text has several statements.
+pub(crate) const MANY_STATEMENTS: c_int = -3;

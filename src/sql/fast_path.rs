@@ -11,10 +11,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::cancellation::CancelToken;
 use super::reader::Reader;
-use super::readers::CorruptRead;
-use super::values::{Reply, Request};
+use super::values::Statement;
 use super::writer::SetupError;
 
 #[derive(Default)]
@@ -34,12 +32,14 @@ struct FastPathState {
 }
 
 impl FastPath {
-    /// Records the execution time of a request.
-    pub(crate) fn record(&self, request: &Request, elapsed: Duration) {
-        if elapsed > FAST_QUERY_MAX || !is_small(request) {
+    /// Records the execution time of a request with these texts.
+    pub(crate) fn record<'a>(&self, texts: impl Iterator<Item = &'a Statement>, elapsed: Duration) {
+        let Some(key) = (elapsed <= FAST_QUERY_MAX)
+            .then(|| self.key(texts))
+            .flatten()
+        else {
             return;
-        }
-        let key = self.key(request);
+        };
         let mut state = self.state.lock();
         if state.known.len() >= KNOWN_MAX {
             state.known.clear();
@@ -47,34 +47,22 @@ impl FastPath {
         state.known.insert(key);
     }
 
-    /// Runs a request that is known to be fast. Returns the request as the error if it is unknown
-    /// or was preempted.
-    pub(crate) fn run(
+    /// Calls `read` with a reader and its time slice, if a request with these texts is known to be
+    /// fast. Returns `None` if the request is unknown or `read` was preempted.
+    pub(crate) fn run<'a, T>(
         &self,
-        request: Request,
-        cancel_token: &CancelToken,
+        texts: impl Iterator<Item = &'a Statement>,
         open: impl FnOnce() -> Result<Reader, SetupError>,
-    ) -> Result<Result<Reply, CorruptRead>, Request> {
-        if !is_small(&request) {
-            return Err(request);
-        }
-        let key = self.key(&request);
-        let Some(mut reader) = self.take(key, open) else {
-            return Err(request);
-        };
-        let read = reader.read_within(&request, cancel_token, TIME_SLICE);
+        read: impl FnOnce(&mut Reader, Duration) -> Option<T>,
+    ) -> Option<T> {
+        let key = self.key(texts)?;
+        let mut reader = self.take(key, open)?;
+        let result = read(&mut reader, TIME_SLICE);
         self.put_back(reader);
-        match read {
-            Some(Ok(reply)) => Ok(Ok(reply)),
-            Some(Err(corruption)) => Ok(Err(CorruptRead {
-                corruption,
-                request,
-            })),
-            None => {
-                self.state.lock().known.remove(&key);
-                Err(request)
-            }
+        if result.is_none() {
+            self.state.lock().known.remove(&key);
         }
+        result
     }
 
     /// Returns a reader if `key` is known and fewer than [`READERS_MAX`] readers are busy.
@@ -123,21 +111,16 @@ impl FastPath {
         }
     }
 
-    fn key(&self, request: &Request) -> u64 {
-        let mut hasher = self.hashing.build_hasher();
-        request.transaction.hash(&mut hasher);
-        for statement in &request.statements {
+    /// Returns `None` unless the texts are small enough to hash and compile quickly, on a stack of
+    /// any size. SQLite compiles nested expressions recursively.
+    fn key<'a>(&self, texts: impl Iterator<Item = &'a Statement>) -> Option<u64> {
+        let (mut hasher, mut bytes_left) = (self.hashing.build_hasher(), TEXT_BYTES_MAX);
+        for statement in texts {
+            bytes_left = bytes_left.checked_sub(statement.sql.len())?;
             statement.sql.hash(&mut hasher);
         }
-        hasher.finish()
+        Some(hasher.finish())
     }
-}
-
-/// Whether a request is small enough to hash and compile quickly, on a stack of any size. SQLite
-/// compiles nested expressions recursively.
-fn is_small(request: &Request) -> bool {
-    let texts = request.statements.iter();
-    texts.map(|statement| statement.sql.len()).sum::<usize>() <= TEXT_BYTES_MAX
 }
 
 /// The longest execution time that qualifies for the fast path: many times the cost of a handoff.

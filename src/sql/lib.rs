@@ -3,6 +3,8 @@
 //! * The [`Writer`] runs a batch of write requests as one SQLite transaction (group commit). Each
 //!   request behaves as if it ran alone.
 //! * The [`Readers`] pool runs queries on read-only connections.
+//! * A session keeps its pragmas, counters and transaction between requests. Its [`Step`]s run in a
+//!   batch, on a reader, or alone on the writer; see [`Segment`].
 //! * [`Limits`] bound the size of statements, values and results, and an authorizer restricts what
 //!   statements can access. A request can have a timeout and can be cancelled ([`CancelToken`]).
 //!
@@ -12,6 +14,7 @@
 //! | `authorizer`, `denial`, `limits`, `functions`, `patterns` | access control and limits |
 //! | `writer`, `client_transaction`, `cancellation` | write batches |
 //! | `readers`, `reader`, `fast_path` | queries |
+//! | `session` | conditional steps, session state and interactive transactions |
 //! | `statement`, `raw`, `values`, `result_rows` | statement execution and results |
 //! | `tokens`, `syntax` | the SQL lexer and syntax checks |
 //! | `load`, `validate`, `integrity`, `dump`, `rebuild`, `private` | whole databases |
@@ -45,6 +48,7 @@ mod rebuild;
 mod result_rows;
 mod schema;
 mod script;
+mod session;
 mod settings;
 mod splitter;
 mod statement;
@@ -59,16 +63,27 @@ mod violations;
 mod writer;
 
 pub use cancellation::{CancelOnDrop, CancelToken};
+pub use client_transaction::Savepoints;
 pub use dump::{DumpError, dump, missing_table};
 pub use extensions::{ExtensionError, Extensions};
 pub use integrity::{IntegrityError, check_integrity};
 pub use limits::Limits;
 pub use private::{JournalMode, compact, set_journal_mode};
+pub use reader::StepsError;
 pub use readers::{
-    CorruptRead, QueueFull, ReadCallback, Readers, ReadersLoad, ReadersOptions, STACK_BYTES,
+    CorruptRead, HeldReader, QueueFull, ReadCallback, Readers, ReadersLoad, ReadersOptions,
+    STACK_BYTES, StepsRead,
 };
 pub use rebuild::build;
 pub use script::Script;
+pub use session::control::Boundary;
+pub use session::progress::{Progress, SessionState, Stop};
+pub use session::segment::{Access, Paging, Plan, Segment};
+pub use session::step::{
+    Column, Condition, Description, ErrorCode, Execution, Step, StepAction, StepError, StepOutcome,
+    StepResult, StepStatus, Term,
+};
+pub use splitter::split_statements;
 pub use syntax::{SyntaxChecker, SyntaxError};
 pub use tables::Tables;
 pub use temporary::set_temp_directory;
@@ -78,4 +93,4 @@ pub use values::{
     Outcome, Parameter, Reply, Request, RequestKind, Rows, Statement, StatementResult, Value,
 };
 pub use violations::ForeignKeyError;
-pub use writer::{BatchResult, Import, SetupError, SqlCommit, Writer, WriterOptions};
+pub use writer::{BatchResult, Import, SetupError, SqlCommit, Write, Writer, WriterOptions};

@@ -57,3 +57,46 @@ pub(crate) fn bind(
     }
     Ok(())
 }
+
+/// Binds the arguments of a step. Unlike [`bind`], this rejects surplus positional arguments, and
+/// accepts names with their prefix.
+///
+/// # Errors
+///
+/// A parameter has no value, a value has no parameter, or a value is too large.
+pub(crate) fn bind_exactly(
+    prepared: &mut Prepared,
+    arguments: &[Parameter],
+) -> Result<(), Failure> {
+    let count = prepared.parameter_count();
+    let mut is_bound = vec![false; count];
+    for (position, argument) in arguments.iter().enumerate() {
+        let mut bind_at = |prepared: &mut Prepared, index: usize| {
+            is_bound[index - 1] = true;
+            prepared.bind(index, &argument.value)
+        };
+        let Some(name) = &argument.name else {
+            if position >= count {
+                let given = arguments.len();
+                let message =
+                    format!("the statement has {count} parameters, but got {given} values");
+                return Err(Failure::new(ffi::SQLITE_RANGE, message));
+            }
+            bind_at(prepared, position + 1)?;
+            continue;
+        };
+        for prefix in ["", ":", "$", "@", "?"] {
+            let name = CString::new(format!("{prefix}{name}")).unwrap_or_default();
+            if let Some(index) = prepared.parameter_index(&name) {
+                bind_at(prepared, index)?;
+            }
+        }
+    }
+    let Some(position) = is_bound.iter().position(|is_bound| !is_bound) else {
+        return Ok(());
+    };
+    let name = prepared.parameter_name(position + 1);
+    let name = name.unwrap_or_else(|| (position + 1).to_string());
+    let message = format!("no value was given for parameter {name}");
+    Err(Failure::new(ffi::SQLITE_RANGE, message))
+}

@@ -1,20 +1,22 @@
 //! The pragmas that clients may use, and the scope of their effect.
 //!
 //! All clients share the connections of a node, so a setting that SQLite keeps per connection is
-//! kept per request here.
+//! kept per request here, or per session if the request belongs to one.
 //!
 //! | Pragmas | Treatment |
 //! |---|---|
 //! | [`READ_ONLY`], [`READ_ONLY_WITH_ARGUMENT`] | returns a result |
 //! | [`WRITING`], [`STORED`] | changes the database on all nodes |
 //! | [`REQUEST_SCOPED`] | applies until the end of the request |
-//! | `foreign_keys` | on the writer, changes the cluster-wide setting |
+//! | `foreign_keys` | changes the session's setting; else, on the writer, the cluster's |
 //! | `request_foreign_keys` | Wallaby only: overrides that setting until the end of the request |
 //! | [`REJECTED`] | rejected: has effects outside the database, or on other clients |
 //! | any other | ignored: tunes a connection, or is unknown to SQLite |
 //!
 //! As in rqlite, five more pragmas cause the whole request to be rejected: see
 //! [`has_disallowed_pragma`](super::tokens::has_disallowed_pragma).
+
+use serde::{Deserialize, Serialize};
 
 use super::denial::Denial;
 
@@ -25,8 +27,8 @@ pub(crate) enum Treatment {
     Run,
     /// SQLite runs the pragma, which counts as a write even if SQLite reports it as read-only.
     Change,
-    /// SQLite runs the pragma, and the given statement resets it at the end of the request.
-    RunUntil(&'static str),
+    /// SQLite runs the pragma, and Wallaby resets it at the end of the request.
+    Flag { flag: Flags, is_default: bool },
     /// Wallaby switches foreign key enforcement itself, because SQLite ignores the pragma inside a
     /// transaction.
     ForeignKeys(ForeignKeysPragma),
@@ -80,8 +82,42 @@ pub(crate) fn treat(name: &str, value: Option<&str>, is_read_only: bool) -> Trea
             reason,
         });
     }
-    let lasting = REQUEST_SCOPED.iter().find(|(lasting, _)| *lasting == name);
-    lasting.map_or(Treatment::Ignore, |(_, end)| Treatment::RunUntil(end))
+    let bit = REQUEST_SCOPED.iter().position(|(flag, _)| *flag == name);
+    bit.map_or(Treatment::Ignore, |bit| Treatment::Flag {
+        flag: Flags(1 << bit),
+        is_default: is_on(value) == REQUEST_SCOPED[bit].1,
+    })
+}
+
+/// A set of [`REQUEST_SCOPED`] pragmas, one bit each.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+pub(crate) struct Flags(u16);
+
+impl Flags {
+    /// `defer_foreign_keys`, which ends with its transaction.
+    pub(crate) const DEFER_FOREIGN_KEYS: Self = Self(1 << 2);
+
+    /// Returns whether all of `flags` are in the set.
+    pub(crate) fn contains(self, flags: Self) -> bool {
+        self.0 & flags.0 == flags.0
+    }
+
+    /// Adds or removes `flags`.
+    pub(crate) fn set(&mut self, flags: Self, is_member: bool) {
+        self.0 = if is_member {
+            self.0 | flags.0
+        } else {
+            self.0 & !flags.0
+        };
+    }
+
+    /// The statements that give each pragma of the set its default value, or the opposite one.
+    pub(crate) fn statements(self, is_default: bool) -> impl Iterator<Item = String> {
+        let pragmas = REQUEST_SCOPED.iter().enumerate();
+        pragmas
+            .filter(move |(bit, _)| self.0 & (1 << bit) != 0)
+            .map(move |(_, (name, default))| format!("PRAGMA {name}={}", *default == is_default))
+    }
 }
 
 /// Parses a boolean as SQLite does: the low byte of a leading unsigned integer, or a keyword.
@@ -168,28 +204,20 @@ const WRITING: [&str; 2] = ["incremental_vacuum", "optimize"];
 /// Pragmas whose value is stored in the database file. `auto_vacuum` may need a `VACUUM` to apply.
 const STORED: [&str; 3] = ["application_id", "auto_vacuum", "user_version"];
 
-/// Pragmas that change the behavior of the connection, each with the statement that resets it.
-const REQUEST_SCOPED: [(&str, &str); 11] = [
-    ("case_sensitive_like", "PRAGMA case_sensitive_like=OFF"),
-    ("count_changes", "PRAGMA count_changes=OFF"),
-    ("defer_foreign_keys", "PRAGMA defer_foreign_keys=OFF"),
-    (
-        "empty_result_callbacks",
-        "PRAGMA empty_result_callbacks=OFF",
-    ),
-    ("full_column_names", "PRAGMA full_column_names=OFF"),
-    (
-        "ignore_check_constraints",
-        "PRAGMA ignore_check_constraints=OFF",
-    ),
-    ("legacy_alter_table", "PRAGMA legacy_alter_table=OFF"),
-    ("recursive_triggers", "PRAGMA recursive_triggers=OFF"),
-    (
-        "reverse_unordered_selects",
-        "PRAGMA reverse_unordered_selects=OFF",
-    ),
-    ("short_column_names", "PRAGMA short_column_names=ON"),
-    ("trusted_schema", "PRAGMA trusted_schema=ON"),
+/// Boolean pragmas that change the behavior of the connection, each with its default. The order is
+/// part of the wire format: see [`Flags`].
+const REQUEST_SCOPED: [(&str, bool); 11] = [
+    ("case_sensitive_like", false),
+    ("count_changes", false),
+    ("defer_foreign_keys", false),
+    ("empty_result_callbacks", false),
+    ("full_column_names", false),
+    ("ignore_check_constraints", false),
+    ("legacy_alter_table", false),
+    ("recursive_triggers", false),
+    ("reverse_unordered_selects", false),
+    ("short_column_names", true),
+    ("trusted_schema", true),
 ];
 
 /// Pragmas that clients may not set, each with the reason.
@@ -215,12 +243,13 @@ mod tests {
     #[test]
     fn reset_statements_restore_connection_defaults() {
         let connection = rusqlite::Connection::open_in_memory().unwrap();
-        for (name, end) in REQUEST_SCOPED {
+        let resets = Flags(u16::MAX).statements(true);
+        for ((name, _), end) in REQUEST_SCOPED.into_iter().zip(resets) {
             let query = format!("PRAGMA {name}");
             let value = |sql: &str| connection.query_row(sql, (), |row| row.get::<_, i64>(0));
             // Some pragmas return no row.
             let before = value(&query).ok();
-            connection.execute_batch(end).unwrap();
+            connection.execute_batch(&end).unwrap();
             assert_eq!(value(&query).ok(), before, "{end}");
         }
     }

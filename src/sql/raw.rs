@@ -5,25 +5,19 @@
 //! replacement, extension loading, and two connection counters.
 #![allow(unsafe_code)]
 
+mod callbacks;
+
 use super::failure::Failure;
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::ptr::{self, NonNull};
-use std::sync::Arc;
 
 use rusqlite::{Connection, ffi};
 
-use super::authorizer::{Action, Decision, Guard};
 use super::functions::Delegate;
 use super::values::Value;
-
-/// The approximate number of VDBE instructions between calls of the progress handler: a fraction of
-/// a millisecond.
-const PROGRESS_INSTRUCTIONS: c_int = 1000;
-
-/// The key under which the connection keeps the guard alive.
-const GUARD_KEY: &CStr = c"wallaby-guard";
+pub(crate) use callbacks::install;
 
 /// Returns the error of the last call on `database`.
 ///
@@ -104,6 +98,19 @@ impl Prepared {
         let index =
             unsafe { ffi::sqlite3_bind_parameter_index(self.statement.as_ptr(), name.as_ptr()) };
         usize::try_from(index).ok().filter(|&index| index > 0)
+    }
+
+    /// Returns the name of the parameter at the 1-based `index`, with its prefix.
+    pub(crate) fn parameter_name(&self, index: usize) -> Option<String> {
+        let (statement, index) = (self.statement.as_ptr(), index_of(index));
+        // SAFETY: the statement is live. SQLite returns NULL for a parameter without a name.
+        unsafe { text_of(ffi::sqlite3_bind_parameter_name(statement, index)) }
+    }
+
+    /// Returns whether the statement has returned a row, and has neither completed nor been reset.
+    pub(crate) fn is_suspended(&self) -> bool {
+        // SAFETY: the statement is live.
+        unsafe { ffi::sqlite3_stmt_busy(self.statement.as_ptr()) != 0 }
     }
 
     /// Binds a copy of `value` to the parameter at the 1-based `index`.
@@ -496,74 +503,3 @@ unsafe fn compute(
 
 /// The subtype with which SQLite marks JSON text.
 const JSON_SUBTYPE: u32 = b'J' as u32;
-
-/// Installs `guard` as the connection's authorizer and progress handler. Call this once per
-/// connection, because setting an authorizer expires all prepared statements.
-pub(crate) fn install(connection: &Connection, guard: &Arc<Guard>) -> Result<(), Failure> {
-    let context = Arc::into_raw(Arc::clone(guard)).cast_mut().cast::<c_void>();
-    // SAFETY: the connection is open and borrowed by this thread. It owns the reference created
-    // above, and calls `release_guard` when it closes or if storing the pointer fails. The guard
-    // therefore outlives both callbacks.
-    unsafe {
-        let database = connection.handle();
-        let code =
-            ffi::sqlite3_set_clientdata(database, GUARD_KEY.as_ptr(), context, Some(release_guard));
-        if code != ffi::SQLITE_OK {
-            return Err(last_failure(database, code));
-        }
-        ffi::sqlite3_set_authorizer(database, Some(authorize), context);
-        ffi::sqlite3_progress_handler(database, PROGRESS_INSTRUCTIONS, Some(progress), context);
-    }
-    Ok(())
-}
-
-unsafe extern "C" fn release_guard(context: *mut c_void) {
-    // SAFETY: the pointer came from `Arc::into_raw` in `install`; SQLite calls this once.
-    drop(unsafe { Arc::from_raw(context.cast_const().cast::<Guard>()) });
-}
-
-unsafe extern "C" fn authorize(
-    context: *mut c_void,
-    code: c_int,
-    first: *const c_char,
-    second: *const c_char,
-    database: *const c_char,
-    _accessor: *const c_char,
-) -> c_int {
-    // SAFETY: the context is the guard that the connection keeps alive; the texts are null or
-    // NUL-terminated and valid during this call.
-    let (guard, first, second, database) = unsafe {
-        (
-            &*context.cast_const().cast::<Guard>(),
-            name(first),
-            name(second),
-            name(database),
-        )
-    };
-    match guard.authorize(&Action {
-        code,
-        first,
-        second,
-        database,
-    }) {
-        Decision::Allow => ffi::SQLITE_OK,
-        Decision::Deny => ffi::SQLITE_DENY,
-        Decision::Ignore => ffi::SQLITE_IGNORE,
-    }
-}
-
-/// # Safety
-/// `text` is null or NUL-terminated and outlives the result.
-unsafe fn name<'t>(text: *const c_char) -> Option<&'t [u8]> {
-    if text.is_null() {
-        return None;
-    }
-    // SAFETY: guaranteed by the caller.
-    Some(unsafe { CStr::from_ptr(text) }.to_bytes())
-}
-
-unsafe extern "C" fn progress(context: *mut c_void) -> c_int {
-    // SAFETY: the context is the guard that the connection keeps alive.
-    let guard = unsafe { &*context.cast_const().cast::<Guard>() };
-    c_int::from(guard.interrupts())
-}

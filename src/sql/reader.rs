@@ -8,11 +8,25 @@ use rusqlite::{Connection, OpenFlags};
 
 use super::authorizer::Guard;
 use super::cancellation::CancelToken;
-use super::readers::{CorruptRead, ReadersOptions};
+use super::client_transaction::Savepoints;
+use super::readers::ReadersOptions;
+use super::session::progress::{Progress, SessionState};
+use super::session::run::{Run, Venue};
+use super::session::segment::Segment;
+use super::session::step::StepError;
 use super::statement::Executor;
 use super::values::{Reply, Request, RequestKind};
 use super::writer::{SetupError, reject_request, scope_of, set_up};
 use pages::{CorruptPage, PageCheck};
+
+/// Why steps have no results. The connection that the session held, if any, is closed.
+#[derive(Debug)]
+pub enum StepsError {
+    /// A step read a corrupt page.
+    Corrupt(CorruptPage),
+    /// The connection failed.
+    Failed(StepError),
+}
 
 /// A connection and its executor. The executor is declared first so that its prepared statements
 /// are dropped before the connection.
@@ -60,48 +74,71 @@ impl Reader {
         })
     }
 
-    /// Runs a request until it completes or is cancelled, and returns it with the reply.
-    ///
-    /// # Errors
-    ///
-    /// The request read a corrupt page.
+    /// Runs a request until it completes or is cancelled. Returns `None` if it is preempted after
+    /// `time_slice`, and an error if it read a corrupt page.
     pub(crate) fn read(
-        &mut self,
-        request: Request,
-        cancel_token: &CancelToken,
-    ) -> Result<(Request, Reply), CorruptRead> {
-        self.executor.set_cancel_token(Some(cancel_token));
-        let _ = pages::take_corruption(&self.connection);
-        let reply = self.run(&request);
-        self.executor.set_cancel_token(None);
-        // Discard the reply, even a successful one, if a page failed verification.
-        match pages::take_corruption(&self.connection) {
-            Some(corruption) => Err(CorruptRead {
-                corruption,
-                request,
-            }),
-            None => Ok((request, reply)),
-        }
-    }
-
-    /// Like [`Self::read`], but returns `None` if the request is preempted after `time`.
-    pub(crate) fn read_within(
         &mut self,
         request: &Request,
         cancel_token: &CancelToken,
-        time: Duration,
+        time_slice: Option<Duration>,
     ) -> Option<Result<Reply, CorruptPage>> {
+        match self.supervise(cancel_token, time_slice, |reader| reader.run(request)) {
+            Ok((reply, was_preempted)) => (!was_preempted).then_some(Ok(reply)),
+            Err(corruption) => Some(Err(corruption)),
+        }
+    }
+
+    /// Runs the steps of a session. They continue the transaction or the suspended query that this
+    /// connection holds, if any. After an error, the connection must be closed.
+    pub(crate) fn run_steps(
+        &mut self,
+        segment: &Segment,
+        cancel_token: &CancelToken,
+        time_slice: Option<Duration>,
+    ) -> Result<Progress, StepsError> {
+        let run = |reader: &mut Self| {
+            let (executor, connection) = (&mut reader.executor, &reader.connection);
+            let mut run = Run::new(executor, connection, segment, Venue::Reader);
+            run.steps(usize::MAX).map(|()| run.into_progress())
+        };
+        let (progress, _) = self
+            .supervise(cancel_token, time_slice, run)
+            .map_err(StepsError::Corrupt)?;
+        progress.map_err(|failure| StepsError::Failed(failure.into()))
+    }
+
+    /// Returns the result of `work`, and whether a statement was preempted. The result is
+    /// discarded, even a successful one, if a page failed verification.
+    fn supervise<T>(
+        &mut self,
+        cancel_token: &CancelToken,
+        time_slice: Option<Duration>,
+        work: impl FnOnce(&mut Self) -> T,
+    ) -> Result<(T, bool), CorruptPage> {
         self.executor.set_cancel_token(Some(cancel_token));
         let _ = pages::take_corruption(&self.connection);
-        self.executor.preempt_at(Some(Instant::now() + time));
-        let reply = self.run(request);
+        self.executor
+            .preempt_at(time_slice.map(|time| Instant::now() + time));
+        let result = work(self);
         let was_preempted = self.executor.preempt_at(None);
         self.executor.set_cancel_token(None);
-        match pages::take_corruption(&self.connection) {
-            Some(corruption) => Some(Err(corruption)),
-            None if was_preempted => None,
-            None => Some(Ok(reply)),
-        }
+        pages::take_corruption(&self.connection).map_or(Ok((result, was_preempted)), Err)
+    }
+
+    /// Takes over a transaction from the writer, on the latest committed state.
+    pub(crate) fn adopt(
+        &mut self,
+        savepoints: Savepoints,
+        state: &SessionState,
+    ) -> Result<(), SetupError> {
+        Ok(self
+            .executor
+            .adopt_transaction(&self.connection, savepoints, state)?)
+    }
+
+    /// Returns the levels of the open transaction.
+    pub(crate) fn savepoints(&self) -> Savepoints {
+        self.executor.transaction.savepoints()
     }
 
     /// Returns whether all statements of a request are known to be read-only
@@ -115,15 +152,10 @@ impl Reader {
         is_read_only
     }
 
-    /// Returns whether no transaction is open. An open transaction would show a stale snapshot to
-    /// all later queries.
+    /// Returns whether neither a transaction nor a suspended query is open. Either would show a
+    /// stale snapshot to all later queries.
     pub(crate) fn is_autocommit(&self) -> bool {
-        self.connection.is_autocommit()
-    }
-
-    /// Returns whether a slow query has lowered the priority of the current thread.
-    pub(crate) fn is_deprioritized(&self) -> bool {
-        self.executor.is_deprioritized()
+        self.connection.is_autocommit() && !self.executor.is_suspended()
     }
 
     /// Runs the statements of a request. With `transaction`, they share one snapshot and stop at

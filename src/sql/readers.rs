@@ -15,7 +15,9 @@
 //! Only SQLite may open and close the database file. Closing any other descriptor for it would
 //! release the process's POSIX locks, and another process could then delete the WAL.
 
-use std::collections::VecDeque;
+mod queue;
+mod steps;
+
 use std::fmt;
 use std::io;
 use std::path::PathBuf;
@@ -24,16 +26,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use super::authorizer::is_thread_deprioritized;
 use super::cancellation::CancelToken;
 use super::extensions::Extensions;
 use super::fast_path::FastPath;
 use super::limits::Limits;
 use super::reader::Reader;
-use super::tokens::{self, Keyword};
+use super::tokens;
 use super::values::{Reply, Request};
 use super::writer::SetupError;
 use pages::{CorruptPage, PageCheck};
 use parking_lot::{Condvar, Mutex};
+use queue::{Job, Queue, TimeLimit};
+pub use steps::{HeldReader, StepsRead};
 
 /// The configuration of the reader pool.
 #[derive(Clone, Debug)]
@@ -78,43 +83,8 @@ struct Shared {
     /// Interrupts running statements when the pool closes.
     shutdown: Arc<AtomicBool>,
     fast_path: FastPath,
-}
-
-#[derive(Default)]
-struct Queue {
-    jobs: VecDeque<Job>,
-    /// Queries that were preempted after their time slice.
-    long: VecDeque<Job>,
-    /// The number of threads that are running a job without a time slice.
-    unlimited: usize,
-    is_closed: bool,
-    /// The total number of threads, and the number of idle ones.
-    threads: usize,
-    idle: usize,
-    /// The number of jobs dequeued so far, which the supervisor uses to detect a stall.
-    taken: u64,
-}
-
-/// How long a job may run.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-enum TimeLimit {
-    /// For [`TIME_SLICE`], after which the job is preempted and requeued.
-    TimeSlice,
-    /// Until the job completes.
-    Unlimited,
-}
-
-enum Job {
-    Read {
-        request: Request,
-        cancel_token: CancelToken,
-        done: ReadCallback,
-    },
-    Classify {
-        request: Request,
-        cancel_token: CancelToken,
-        done: Box<dyn FnOnce(Request, bool) + Send>,
-    },
+    /// Connections that read transactions no longer hold.
+    spare: Mutex<Vec<Reader>>,
 }
 
 /// A callback that receives the result of a query.
@@ -168,6 +138,7 @@ impl Readers {
             crowded: Condvar::new(),
             shutdown: Arc::default(),
             fast_path: FastPath::default(),
+            spare: Mutex::default(),
         });
         let readers = Self {
             shared,
@@ -300,9 +271,15 @@ impl Readers {
         cancel_token: &CancelToken,
     ) -> Result<Result<Reply, CorruptRead>, Request> {
         let shared = &self.shared;
-        shared
-            .fast_path
-            .run(request, cancel_token, || shared.open_reader())
+        let read = |reader: &mut Reader, time| reader.read(&request, cancel_token, Some(time));
+        let texts = request.statements.iter();
+        match shared.fast_path.run(texts, || shared.open_reader(), read) {
+            Some(read) => Ok(read.map_err(|corruption| CorruptRead {
+                corruption,
+                request,
+            })),
+            None => Err(request),
+        }
     }
 
     /// Calls `done` with the request and whether all its statements are known to be read-only
@@ -319,14 +296,8 @@ impl Readers {
         cancel_token: CancelToken,
         done: Box<dyn FnOnce(Request, bool) + Send>,
     ) -> Result<(), QueueFull> {
-        let certainly_writes = |keyword| {
-            matches!(
-                keyword,
-                Keyword::Change | Keyword::Define | Keyword::DefineVirtual | Keyword::Vacuum
-            )
-        };
         let mut statements = request.statements.iter();
-        if statements.any(|statement| certainly_writes(tokens::keyword(&statement.sql))) {
+        if statements.any(|statement| tokens::keyword(&statement.sql).is_write()) {
             done(request, false);
             return Ok(());
         }
@@ -386,6 +357,7 @@ impl Readers {
         loop {
             let threads = std::mem::take(&mut *self.threads.lock());
             if threads.is_empty() {
+                self.shared.spare.lock().clear();
                 return;
             }
             for thread in threads {
@@ -402,40 +374,6 @@ impl fmt::Debug for Readers {
             .debug_struct("Readers")
             .field("options", &self.shared.options)
             .finish()
-    }
-}
-
-impl Queue {
-    fn waiting(&self) -> usize {
-        self.jobs.len() + self.long.len()
-    }
-
-    /// Dequeues a job that may run now in a pool of at most `threads_max` threads.
-    fn take(&mut self, threads_max: usize) -> Option<(Job, TimeLimit)> {
-        let unlimited_max = threads_max
-            - threads_max
-                .div_ceil(RESERVED_THREAD_RATIO)
-                .min(threads_max - 1);
-        let (job, limit) = if self.unlimited < unlimited_max {
-            let long = self.long.pop_front();
-            (
-                long.or_else(|| self.jobs.pop_front())?,
-                TimeLimit::Unlimited,
-            )
-        } else {
-            (self.jobs.pop_front()?, TimeLimit::TimeSlice)
-        };
-        self.unlimited += usize::from(limit == TimeLimit::Unlimited);
-        self.taken += 1;
-        Some((job, limit))
-    }
-}
-
-impl Job {
-    fn cancel_token(&self) -> &CancelToken {
-        match self {
-            Self::Read { cancel_token, .. } | Self::Classify { cancel_token, .. } => cancel_token,
-        }
     }
 }
 
@@ -456,7 +394,7 @@ fn serve(shared: &Shared) -> ExitReason {
         if limit == TimeLimit::Unlimited {
             shared.queue.lock().unlimited -= 1;
         }
-        if reader.as_ref().is_some_and(Reader::is_deprioritized) {
+        if is_thread_deprioritized() {
             return ExitReason::Deprioritized;
         }
     }
@@ -504,15 +442,18 @@ fn fail_job(job: Job, error: &SetupError, page_check: Option<&PageCheck>) {
         }
         // Classify the request as a write. Running it will report any persistent error.
         Job::Classify { request, done, .. } => done(request, false),
+        Job::Steps(job) => job.fail(error, page_check),
     }
 }
 
 impl Shared {
     /// Runs a job on a thread's connection, opening the connection if necessary.
     fn run(&self, job: Job, limit: TimeLimit, reader: &mut Option<Reader>) {
-        if job.cancel_token().is_cancelled() {
-            return;
-        }
+        let job = match job {
+            Job::Steps(job) if job.is_held() => return self.run_steps(job, limit, &mut None),
+            job if job.cancel_token().is_cancelled() => return,
+            job => job,
+        };
         // An open transaction would show a stale snapshot to all later queries.
         if reader.as_ref().is_none_or(|reader| !reader.is_autocommit()) {
             *reader = None;
@@ -521,46 +462,57 @@ impl Shared {
                 Err(error) => return fail_job(job, &error, self.page_check.as_deref()),
             }
         }
-        let Some(reader) = reader else { return };
-        match job {
-            Job::Read {
-                request,
-                cancel_token,
-                done,
-            } => {
-                let started = Instant::now();
-                let read = match limit {
-                    TimeLimit::Unlimited => reader.read(request, &cancel_token),
-                    TimeLimit::TimeSlice => {
-                        match reader.read_within(&request, &cancel_token, TIME_SLICE) {
-                            Some(Ok(reply)) => Ok((request, reply)),
-                            Some(Err(corruption)) => Err(CorruptRead {
-                                corruption,
-                                request,
-                            }),
-                            None => {
-                                return self.requeue_as_long(Job::Read {
-                                    request,
-                                    cancel_token,
-                                    done,
-                                });
-                            }
-                        }
-                    }
-                };
-                if let Ok((request, _)) = &read {
-                    self.fast_path.record(request, started.elapsed());
-                }
-                done(read.map(|(_, reply)| reply));
+        match (job, reader) {
+            (Job::Steps(job), reader) => self.run_steps(job, limit, reader),
+            (_, None) => {}
+            (
+                Job::Read {
+                    request,
+                    cancel_token,
+                    done,
+                },
+                Some(reader),
+            ) => {
+                self.run_request(reader, request, cancel_token, done, limit);
             }
-            Job::Classify {
-                request,
-                cancel_token,
-                done,
-            } => {
+            (
+                Job::Classify {
+                    request,
+                    cancel_token,
+                    done,
+                },
+                Some(reader),
+            ) => {
                 let is_read_only = reader.is_read_only(&request, &cancel_token);
                 done(request, is_read_only);
             }
+        }
+    }
+
+    fn run_request(
+        &self,
+        reader: &mut Reader,
+        request: Request,
+        cancel_token: CancelToken,
+        done: ReadCallback,
+        limit: TimeLimit,
+    ) {
+        let started = Instant::now();
+        match reader.read(&request, &cancel_token, limit.time_slice()) {
+            Some(Ok(reply)) => {
+                let texts = request.statements.iter();
+                self.fast_path.record(texts, started.elapsed());
+                done(Ok(reply));
+            }
+            Some(Err(corruption)) => done(Err(CorruptRead {
+                corruption,
+                request,
+            })),
+            None => self.requeue_as_long(Job::Read {
+                request,
+                cancel_token,
+                done,
+            }),
         }
     }
 
@@ -573,7 +525,9 @@ impl Shared {
     }
 
     fn open_reader(&self) -> Result<Reader, SetupError> {
-        Reader::open(&self.options, self.page_check.as_ref(), &self.shutdown)
+        let spare = self.spare.lock().pop();
+        let open = || Reader::open(&self.options, self.page_check.as_ref(), &self.shutdown);
+        spare.map_or_else(open, Ok)
     }
 }
 
@@ -581,11 +535,6 @@ impl Shared {
 const THREADS_MIN: usize = 4;
 /// The supervisor starts another thread if no job is dequeued for this long.
 const STALL_INTERVAL: Duration = Duration::from_millis(20);
-/// One in this many threads, rounded up, is reserved for time-sliced queries, unless the pool has a
-/// single thread.
-const RESERVED_THREAD_RATIO: usize = 8;
-/// Long enough for almost all queries, and short enough that preemption wastes little work.
-const TIME_SLICE: Duration = Duration::from_millis(100);
 /// A surplus thread exits after being idle for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The stack size for threads that run SQL. SQLite compiles nested statements recursively.

@@ -172,7 +172,7 @@ fn is_allowed(pragma: &str) -> bool {
     let treatment = pragmas::treat(pragma, Some(""), false);
     matches!(
         treatment,
-        Treatment::Run | Treatment::Change | Treatment::RunUntil(_)
+        Treatment::Run | Treatment::Change | Treatment::Flag { .. }
     ) || pragma.eq_ignore_ascii_case("writable_schema")
 }
 

@@ -4,12 +4,9 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::failure::Failure;
+use super::failure::{Failure, RESULT_TOO_LARGE};
 use super::raw::Prepared;
 use super::values::{Rows, StatementResult, Value};
-
-/// The error code for a result that exceeds a memory limit. SQLite's own codes are never negative.
-pub(crate) const RESULT_TOO_LARGE: i32 = -1;
 
 /// The memory overhead of a value, in addition to its content.
 const VALUE_BYTES: usize = size_of::<Value>();
@@ -61,43 +58,75 @@ impl Drop for MemoryCharge {
     }
 }
 
-/// Runs `prepared` to completion, and collects its rows if `wants_rows` is set.
+/// How the rows of a statement are returned.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum RowFormat {
+    /// With rqlite's column types. For `qualify_columns`, see [`Request`](super::values::Request).
+    Rqlite { qualify_columns: bool },
+    /// With the column types exactly as declared.
+    Declared,
+    /// Like `Declared`, but the statement is suspended once its rows have this size.
+    Paged { page_bytes: usize },
+    /// Like `Declared`, but the rows are discarded.
+    ColumnsOnly,
+    /// The statement runs, and has no result set.
+    Discarded,
+}
+
+impl RowFormat {
+    /// Whether the statement belongs to a session, as opposed to a request of rqlite's API.
+    pub(crate) fn is_session(self) -> bool {
+        !matches!(self, Self::Rqlite { .. })
+    }
+
+    /// The same format without suspension.
+    pub(crate) fn unpaged(self) -> Self {
+        match self {
+            Self::Paged { .. } => Self::Declared,
+            format => format,
+        }
+    }
+}
+
+/// Runs `prepared`, and collects its rows unless they are to be discarded.
 ///
 /// # Errors
 ///
 /// See [`collect`].
 pub(crate) fn run(
     prepared: &mut Prepared,
-    wants_rows: bool,
-    qualify_columns: bool,
+    format: RowFormat,
     bytes_left: &mut usize,
 ) -> Result<StatementResult, Failure> {
-    if wants_rows {
-        return collect(prepared, qualify_columns, bytes_left).map(StatementResult::Rows);
+    if format != RowFormat::Discarded {
+        return collect(prepared, format, bytes_left).map(StatementResult::Rows);
     }
     while prepared.step()? {}
+    prepared.reset();
     Ok(StatementResult::Written {
         last_insert_id: 0,
         rows_affected: 0,
     })
 }
 
-/// Runs `prepared` to completion and returns its rows. `bytes_left` is the remaining result budget
-/// of the request. For `qualify_columns`, see [`Request`](super::values::Request).
+/// Runs `prepared` to completion or to the end of a page, and returns its rows. `bytes_left` is the
+/// remaining result budget of the request.
 ///
 /// # Errors
 ///
 /// A SQLite error, or [`RESULT_TOO_LARGE`] with some rows left unread.
 fn collect(
     prepared: &mut Prepared,
-    qualify_columns: bool,
+    format: RowFormat,
     bytes_left: &mut usize,
 ) -> Result<Rows, Failure> {
+    let qualify_columns =
+        matches!(format, RowFormat::Rqlite { qualify_columns } if qualify_columns);
     let mut has_row = prepared.step()?;
     // Read the columns after the first step, which recompiles the statement if the schema changed.
     let column_count = prepared.column_count();
     let types: Vec<_> = (0..column_count)
-        .map(|column| declared_type(prepared, column))
+        .map(|column| declared_type(prepared, column, format))
         .collect();
     let mut rows = Rows {
         columns: (0..column_count)
@@ -107,6 +136,9 @@ fn collect(
         types,
         values: Vec::new(),
     };
+    while has_row && format == RowFormat::ColumnsOnly {
+        has_row = prepared.step()?;
+    }
     let bytes_max = *bytes_left;
     let mut charge = MemoryCharge::default();
     while has_row {
@@ -116,7 +148,7 @@ fn collect(
             *bytes_left = bytes_left.checked_sub(cost).ok_or_else(too_large)?;
             row.push(prepared.value(column));
         }
-        if rows.values.is_empty() {
+        if rows.values.is_empty() && !format.is_session() {
             for (kind, value) in rows
                 .types
                 .iter_mut()
@@ -128,7 +160,17 @@ fn collect(
         }
         rows.values.push(row);
         charge.grow(bytes_max - *bytes_left, bytes_max)?;
+        // A page also ends before it would exhaust a small budget.
+        if let RowFormat::Paged { page_bytes } = format
+            && bytes_max - *bytes_left >= page_bytes.min(bytes_max / 2)
+        {
+            break;
+        }
         has_row = prepared.step()?;
+    }
+    // Unlike other statements, a completed EXPLAIN would still count as suspended.
+    if !has_row {
+        prepared.reset();
     }
     Ok(rows)
 }
@@ -151,11 +193,12 @@ fn column_name(prepared: &Prepared, column: usize, qualify: bool) -> String {
     }
 }
 
-fn declared_type(prepared: &Prepared, column: usize) -> String {
-    prepared
-        .column_declared_type(column)
-        .unwrap_or_default()
-        .to_lowercase()
+fn declared_type(prepared: &Prepared, column: usize, format: RowFormat) -> String {
+    let declared = prepared.column_declared_type(column).unwrap_or_default();
+    match format.is_session() {
+        true => declared,
+        false => declared.to_lowercase(),
+    }
 }
 
 fn storage_class(value: &Value) -> &'static str {

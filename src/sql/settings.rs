@@ -6,10 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ffi};
 
-use super::authorizer::{Guard, Mode};
+use super::authorizer::{FlagPragmas, Guard, Mode};
 use super::failure::Failure;
-use super::pragmas::ForeignKeysPragma;
+use super::pragmas::{Flags, ForeignKeysPragma};
 use super::raw;
+use super::session::progress::SessionState;
 
 /// The settings of one connection.
 #[derive(Debug)]
@@ -90,9 +91,38 @@ impl Settings {
     /// run.
     pub(crate) fn reset_pragmas(&self, connection: &Connection) -> Result<(), Failure> {
         self.guard.set_mode(Mode::Server);
-        for end in self.guard.take_pragma_resets() {
-            connection.execute_batch(end)?;
+        let assigned = self.guard.flags().assigned;
+        for reset in assigned.statements(true) {
+            connection.execute_batch(&reset)?;
         }
+        *self.guard.flags() = FlagPragmas::default();
+        Ok(())
+    }
+
+    /// Gives the connection the pragmas of a session.
+    pub(crate) fn use_session(
+        &mut self,
+        connection: &Connection,
+        state: &SessionState,
+    ) -> Result<(), Failure> {
+        self.reset_pragmas(connection)?;
+        self.enforce_foreign_keys(connection, state.foreign_keys)?;
+        self.set_flags(connection, state.flags, false)
+    }
+
+    /// Gives `flags` their default values, or the opposite ones.
+    pub(crate) fn set_flags(
+        &self,
+        connection: &Connection,
+        flags: Flags,
+        is_default: bool,
+    ) -> Result<(), Failure> {
+        self.guard.set_mode(Mode::Server);
+        self.guard.flags().assigned.set(flags, true);
+        for statement in flags.statements(is_default) {
+            connection.execute_batch(&statement)?;
+        }
+        self.guard.flags().changed.set(flags, !is_default);
         Ok(())
     }
 

@@ -1,10 +1,11 @@
-//! Reads a SQL file one statement at a time, so that memory is bounded by the longest statement.
+//! Splits SQL into statements. A file is read one statement at a time, so that memory is bounded by
+//! the longest statement.
 
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, ErrorKind, Read as _, Take};
 use std::path::Path;
 
-use super::tokens::{SemicolonScanner, Token, Tokens};
+use super::tokens::{SemicolonScanner, Token, Tokens, is_blank};
 
 const STATEMENT_BYTES_MAX: u64 = 256 << 20;
 
@@ -21,12 +22,10 @@ impl Splitter {
     pub(super) fn next_statement(&mut self) -> io::Result<Option<String>> {
         self.0.set_limit(STATEMENT_BYTES_MAX);
         let mut sql = self.segment()?;
-        // The body of a trigger contains semicolons, and ends with "; END".
         let mut is_in_trigger = creates_trigger(&sql);
         while is_in_trigger {
             let segment = self.segment()?;
-            let first = Tokens::new(&segment).next();
-            is_in_trigger = first.is_some_and(|token| !token.is_word("END"));
+            is_in_trigger = continues_trigger(&segment);
             sql.push_str(&segment);
         }
         Ok(Some(sql).filter(|sql| !sql.is_empty()))
@@ -52,6 +51,34 @@ impl Splitter {
         let message = "the input is neither a SQLite file nor SQL in UTF-8";
         text.ok_or_else(|| io::Error::new(ErrorKind::InvalidData, message))
     }
+}
+
+/// Splits `sql` into statements, each with its semicolon and the comments before it. A trigger
+/// definition is one statement. Blank statements are omitted.
+pub fn split_statements(mut sql: &str) -> impl Iterator<Item = &str> {
+    let segment_bytes = |text: &str| {
+        let end = SemicolonScanner::default().scan(text.as_bytes());
+        end.unwrap_or(text.len())
+    };
+    let statements = std::iter::from_fn(move || {
+        let mut end = segment_bytes(sql);
+        let mut is_in_trigger = creates_trigger(&sql[..end]);
+        while is_in_trigger {
+            let start = end;
+            end += segment_bytes(&sql[start..]);
+            is_in_trigger = continues_trigger(&sql[start..end]);
+        }
+        let (statement, rest) = sql.split_at(end);
+        sql = rest;
+        (end > 0).then_some(statement)
+    });
+    statements.filter(|statement| !is_blank(statement))
+}
+
+/// The body of a trigger contains semicolons, and ends with "; END".
+fn continues_trigger(segment: &str) -> bool {
+    let first = Tokens::new(segment).next();
+    first.is_some_and(|token| !token.is_word("END"))
 }
 
 fn creates_trigger(sql: &str) -> bool {

@@ -2,11 +2,13 @@
 //!
 //! A *text* is the SQL of one [`Statement`], and can contain several SQL statements.
 
+mod inspection;
+mod suspension;
 mod transactions;
 
 use std::ffi::{CStr, CString};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use rusqlite::{Connection, ffi};
@@ -17,13 +19,14 @@ use super::client_transaction::ClientTransaction;
 use super::control::Control;
 use super::counters::{ChangeCounters, CounterTracker};
 use super::denial::Denial;
-use super::failure::{Failure, explain_full};
+use super::failure::{Failure, MANY_STATEMENTS, NO_STATEMENT, RESULT_TOO_LARGE, explain_full};
 use super::functions;
 use super::limits::Limits;
 use super::parameters;
 use super::patterns;
 use super::raw::{self, Prepared};
-use super::result_rows::{self, RESULT_TOO_LARGE};
+use super::result_rows::{self, RowFormat};
+use super::session::control::BeginMode;
 use super::settings::Settings;
 use super::statement_cache::StatementCache;
 use super::tokens::{self, Keyword};
@@ -43,8 +46,8 @@ pub(crate) struct Scope {
     pub(crate) is_transaction: bool,
     /// The number of leading statements to run. The rerun of a batch skips the others.
     pub(crate) statements_max: usize,
-    /// See [`Request`](super::values::Request).
-    pub(crate) qualify_columns: bool,
+    /// How rows are returned. The text of a session must be exactly one statement.
+    pub(crate) rows: RowFormat,
 }
 
 /// Executes client SQL on one connection. Must be dropped before the connection.
@@ -55,17 +58,23 @@ pub(crate) struct Executor {
     pub(crate) control: Control,
     /// The change counters reported to clients.
     pub(crate) counters: CounterTracker,
-    cache: StatementCache,
+    /// The counters of the last statement that was undone, from before they were restored.
+    pub(crate) undone: Option<ChangeCounters>,
+    pub(crate) cache: StatementCache,
+    /// The query that has returned a page, and has more rows.
+    suspended: Option<Prepared>,
     pub(crate) settings: Settings,
     pub(crate) limits: Limits,
     /// The limits to restore after a text that runs with adjusted limits.
     default_limits: Option<Limits>,
     /// The transaction and savepoints that the client opened explicitly.
-    transaction: ClientTransaction,
+    pub(crate) transaction: ClientTransaction,
+    /// How the open transaction of a session was begun.
+    pub(crate) begin_mode: BeginMode,
     /// Whether a batch transaction was open before the client opened any transaction.
     in_batch: bool,
     /// Whether the last statement was read-only, which selects the timeout message.
-    was_read: bool,
+    pub(crate) was_read: bool,
     /// The number of leading statements of the last text that remain valid if the next statement
     /// aborts the transaction, because outside a batch they would already have been committed.
     /// `None` if a transaction opened by an earlier text stayed open throughout.
@@ -82,7 +91,7 @@ struct SubStatement {
     is_alone: bool,
     /// The number of parameters consumed by the preceding statements.
     first_parameter: usize,
-    /// Whether a savepoint already encloses the statement.
+    /// Whether a transaction of the client encloses the statement.
     is_protected: bool,
     /// Whether the statement came from the statement cache.
     is_cached: bool,
@@ -106,12 +115,15 @@ impl Executor {
         Ok(Self {
             control: Control::new(connection, &guard)?,
             counters: CounterTracker::new(),
+            undone: None,
             cache: StatementCache::default(),
+            suspended: None,
             guard,
             settings,
             limits,
             default_limits: None,
             transaction: ClientTransaction::default(),
+            begin_mode: BeginMode::Deferred,
             in_batch: false,
             was_read: false,
             statements_kept: None,
@@ -131,11 +143,6 @@ impl Executor {
     /// Returns whether the current request was cancelled.
     pub(crate) fn is_cancelled(&self) -> bool {
         self.guard.is_cancelled()
-    }
-
-    /// Returns whether a slow query has lowered the priority of the current thread.
-    pub(crate) fn is_deprioritized(&self) -> bool {
-        self.guard.is_deprioritized()
     }
 
     /// Returns whether `sql` contains a pragma that causes the whole request to be rejected. Cached
@@ -168,14 +175,7 @@ impl Executor {
         }
         self.guard.stop();
         self.guard.set_mode(Mode::Server);
-        let result = match self.default_limits.take() {
-            None => result,
-            Some(limits) => {
-                self.limits = limits;
-                limits.set_all(connection).and(result)
-            }
-        };
-        let (result, failure) = match result {
+        let (result, failure) = match self.restore_limits(connection).and(result) {
             Ok(output) => (output, None),
             Err(failure) => {
                 let failure = self.translate_error(connection, failure, scope.kind);
@@ -189,6 +189,14 @@ impl Executor {
         (Outcome { result, elapsed }, failure)
     }
 
+    fn restore_limits(&mut self, connection: &Connection) -> Result<(), Failure> {
+        let Some(limits) = self.default_limits.take() else {
+            return Ok(());
+        };
+        self.limits = limits;
+        limits.set_all(connection)
+    }
+
     /// Replaces a generic SQLite error message with the specific cause, where that is known.
     fn translate_error(
         &self,
@@ -198,6 +206,9 @@ impl Executor {
     ) -> Failure {
         if let Some(denial) = self.guard.take_denial() {
             failure.message = denial.to_string();
+            if denial == Denial::WriteInQuery {
+                failure.code = ffi::SQLITE_READONLY;
+            }
         } else if failure.code == ffi::SQLITE_FULL {
             failure = explain_full(connection, failure);
         } else if self.guard.has_timed_out() {
@@ -240,12 +251,18 @@ impl Executor {
                 (statement, scope),
                 bytes_left,
             );
-            self.cache.put(sql, (keyword, prepared));
+            match prepared.is_suspended() {
+                true => self.suspended = Some(prepared),
+                false => self.cache.put(sql, (keyword, prepared)),
+            }
             result
         } else {
             self.run_each(connection, statement, scope, bytes_left)
         };
         if result.is_err() {
+            if self.is_aborted(connection) {
+                self.undone = Some(self.counters.current());
+            }
             let (control, counters) = (&mut self.control, &mut self.counters);
             self.transaction
                 .abandon_text(connection, control, counters)?;
@@ -261,8 +278,7 @@ impl Executor {
         bytes_left: &mut usize,
     ) -> Result<StatementResult, Failure> {
         let sql = statement.sql.as_str();
-        let has_nul = |_| Failure::new(ffi::SQLITE_ERROR, "unrecognized token: \"\\0\"");
-        let terminated = CString::new(sql).map_err(has_nul)?;
+        let terminated = terminate(sql)?;
         let mut output = StatementResult::Written {
             last_insert_id: 0,
             rows_affected: 0,
@@ -279,6 +295,10 @@ impl Executor {
             let compares_polygons = self.guard.compares_polygons();
             let begin = offset;
             offset = end.max(begin + 1);
+            let is_last = tokens::is_blank(sql.get(end..).unwrap_or_default());
+            if scope.rows.is_session() && prepared.is_some() && !is_last {
+                return Err(many_statements());
+            }
             if !self.has_open_transaction() {
                 self.statements_kept = Some(count);
             }
@@ -295,7 +315,6 @@ impl Executor {
                 output = self.written();
                 continue;
             }
-            let is_last = tokens::is_blank(sql.get(end..).unwrap_or_default());
             let single = SubStatement {
                 keyword,
                 is_last,
@@ -306,21 +325,15 @@ impl Executor {
                 compares_polygons,
             };
             first_parameter += prepared.parameter_count();
-            output = self.run_single(
-                connection,
-                &mut prepared,
-                single,
-                (statement, scope),
-                bytes_left,
-            )?;
+            let text = (statement, scope);
+            output = self.run_single(connection, &mut prepared, single, text, bytes_left)?;
             if self.is_aborted(connection) {
-                return Err(Failure::new(
-                    ffi::SQLITE_ABORT,
-                    "the transaction was rolled back",
-                ));
+                return Err(rolled_back());
             }
             let has_default_limits = !compares_polygons && self.default_limits.is_none();
-            if single.is_alone && keyword.is_cacheable() && has_default_limits {
+            if prepared.is_suspended() {
+                self.suspended = Some(prepared);
+            } else if single.is_alone && keyword.is_cacheable() && has_default_limits {
                 self.cache.put(sql.to_owned(), (keyword, prepared));
             }
         }
@@ -371,43 +384,40 @@ impl Executor {
         if scope.kind == RequestKind::Query && !is_read {
             return Err(write_in_query());
         }
-        let bound = parameters::bind(prepared, &statement.parameters, single.first_parameter);
-        if let Err(failure) = bound {
-            prepared.reset();
-            return Err(failure);
-        }
-        let wants_rows = single.is_last
-            && prepared.column_count() > 0
-            && (scope.kind != RequestKind::Execute || !is_read);
+        self.guard.has_written.fetch_or(!is_read, Ordering::Relaxed);
+        let rows = self.row_format(prepared, single, scope, is_read);
+        bind(prepared, single, (statement, scope))?;
         // A single statement is atomic without a savepoint, with two exceptions: it can leave a
         // deferred foreign key violated, and its changes persist if its rows are read only partly.
+        let checks_foreign_keys = self.settings.foreign_keys && !single.is_protected;
         let needs_savepoint = !is_read
-            && !single.is_protected
             && !connection.is_autocommit()
-            && (self.settings.foreign_keys || wants_rows);
+            && (checks_foreign_keys || (rows != RowFormat::Discarded && !scope.is_transaction));
         let before = self.counters.current();
         if needs_savepoint {
             self.control.open_savepoint()?;
         }
         self.guard.set_running(run_mode(single.keyword, scope.kind));
-        let run = |prepared: &mut Prepared, bytes_left: &mut usize| {
+        let run = |prepared: &mut Prepared, rows: RowFormat, bytes_left: &mut usize| {
             self.counters.publish(connection);
-            let qualify_columns = scope.qualify_columns;
-            let mut run = || result_rows::run(prepared, wants_rows, qualify_columns, bytes_left);
+            let mut run = || result_rows::run(prepared, rows, bytes_left);
             let result = match single.compares_polygons {
                 true => functions::with_polygons(connection, run),
                 false => run(),
             };
-            prepared.reset();
+            if result.is_err() || !prepared.is_suspended() {
+                prepared.reset();
+            }
             result
         };
         let bytes_before = *bytes_left;
-        let mut result = run(prepared, bytes_left);
+        let mut result = run(prepared, rows, bytes_left);
         let mut again = || {
             *bytes_left = bytes_before;
             self.guard.set_running(run_mode(single.keyword, scope.kind));
-            parameters::bind(prepared, &statement.parameters, single.first_parameter)?;
-            run(prepared, bytes_left)
+            bind(prepared, single, (statement, scope))?;
+            // Later pages would not run under the adjusted limits.
+            run(prepared, rows.unpaged(), bytes_left)
         };
         if result.as_ref().is_err_and(patterns::is_too_long) {
             let blob_bytes = tokens::longest_blob_literal(&statement.sql);
@@ -427,13 +437,34 @@ impl Executor {
             self.counters.record(connection);
         }
         let result = if needs_savepoint && !connection.is_autocommit() {
-            self.close_savepoint(connection, before, result)
+            self.close_savepoint(connection, before, checks_foreign_keys, result)
         } else {
             result
         };
         match result? {
             StatementResult::Written { .. } => Ok(self.written()),
             output => Ok(output),
+        }
+    }
+
+    /// Only a query that runs under the default limits can be suspended.
+    fn row_format(
+        &self,
+        prepared: &Prepared,
+        single: SubStatement,
+        scope: Scope,
+        is_read: bool,
+    ) -> RowFormat {
+        let wants_rows = single.is_last
+            && prepared.column_count() > 0
+            && (scope.kind != RequestKind::Execute || !is_read);
+        let is_query = is_read && single.keyword != Keyword::Pragma;
+        if !wants_rows {
+            RowFormat::Discarded
+        } else if is_query && !single.compares_polygons && self.default_limits.is_none() {
+            scope.rows
+        } else {
+            scope.rows.unpaged()
         }
     }
 
@@ -457,14 +488,19 @@ impl Executor {
         &mut self,
         connection: &Connection,
         before: ChangeCounters,
+        checks_foreign_keys: bool,
         result: Result<StatementResult, Failure>,
     ) -> Result<StatementResult, Failure> {
         let is_too_large = result
             .as_ref()
             .is_err_and(|failure| failure.code == RESULT_TOO_LARGE);
-        let foreign_keys = self.settings.check_foreign_keys(connection);
+        let foreign_keys = match checks_foreign_keys {
+            true => self.settings.check_foreign_keys(connection),
+            false => Ok(()),
+        };
         if is_too_large || foreign_keys.is_err() {
             self.control.undo_savepoint()?;
+            self.undone = Some(self.counters.current());
             self.counters.restore(before);
         } else {
             self.control.release_savepoint()?;
@@ -481,33 +517,6 @@ impl Executor {
             last_insert_id,
             rows_affected,
         }
-    }
-
-    /// Returns whether SQLite reports every statement of a text as read-only. A statement that does
-    /// not compile counts as a write, because the local database may be older than the one on which
-    /// the text will run.
-    pub(crate) fn is_read_only(&self, connection: &Connection, statement: &Statement) -> bool {
-        let sql = statement.sql.as_str();
-        let Ok(terminated) = CString::new(sql) else {
-            return true;
-        };
-        self.guard.start(None);
-        let mut offset = 0;
-        let mut is_read_only = true;
-        while offset < sql.len() && is_read_only {
-            let keyword = tokens::keyword(sql.get(offset..).unwrap_or_default());
-            self.guard
-                .set_mode(prepare_mode(keyword, RequestKind::Unified));
-            let Ok((prepared, end)) = Prepared::new(connection, &terminated, offset) else {
-                is_read_only = false;
-                break;
-            };
-            offset = end.max(offset + 1);
-            is_read_only =
-                prepared.is_none_or(|prepared| prepared.is_read_only() || prepared.is_explain());
-            is_read_only &= !self.guard.is_change();
-        }
-        self.settings.reset_pragmas(connection).is_ok() && is_read_only
     }
 }
 
@@ -527,6 +536,36 @@ fn run_mode(keyword: Keyword, kind: RequestKind) -> Mode {
         (_, Keyword::Vacuum) => Mode::Vacuum,
         _ => Mode::Write,
     }
+}
+
+fn bind(
+    prepared: &mut Prepared,
+    single: SubStatement,
+    (statement, scope): (&Statement, Scope),
+) -> Result<(), Failure> {
+    let bound = match scope.rows.is_session() {
+        true => parameters::bind_exactly(prepared, &statement.parameters),
+        false => parameters::bind(prepared, &statement.parameters, single.first_parameter),
+    };
+    bound.inspect_err(|_| prepared.reset())
+}
+
+fn terminate(sql: &str) -> Result<CString, Failure> {
+    CString::new(sql).map_err(|_| Failure::new(ffi::SQLITE_ERROR, "unrecognized token: \"\\0\""))
+}
+
+/// The error for a step whose text is blank.
+pub(crate) fn no_statement() -> Failure {
+    Failure::new(NO_STATEMENT, "the SQL text contains no statement")
+}
+
+fn many_statements() -> Failure {
+    let message = "the SQL text contains more than one statement; send a batch or a sequence";
+    Failure::new(MANY_STATEMENTS, message)
+}
+
+fn rolled_back() -> Failure {
+    Failure::new(ffi::SQLITE_ABORT, "the transaction was rolled back")
 }
 
 fn write_in_query() -> Failure {

@@ -1,7 +1,7 @@
-//! The location of SQLite's temporary files, such as the copy that VACUUM makes.
+//! SQLite's temporary storage: temporary tables, sorts, and the copy that VACUUM makes.
 //!
-//! They are kept next to the database, because the system's temporary directory may be smaller or
-//! writable by other users.
+//! Temporary files are kept next to the database, because the system's temporary directory may be
+//! smaller or writable by other users.
 
 use std::path::Path;
 use std::sync::Once;
@@ -40,15 +40,26 @@ fn set(dir: &Path) -> Result<(), TempDirectoryError> {
 
 /// Runs `work` with temporary storage in files, for operations that need space proportional to a
 /// table or the database. Memory is the default, because only in-memory savepoint journals shrink
-/// when savepoints are released. Must not be called inside a transaction.
+/// when savepoints are released. Must not be called inside a transaction. Each change of
+/// `temp_store` also makes SQLite discard all temporary objects.
 pub(crate) fn with_files<T>(
     connection: &Connection,
     work: impl FnOnce() -> T,
 ) -> rusqlite::Result<T> {
-    connection.execute_batch("PRAGMA temp_store=FILE")?;
+    use_files(connection)?;
     let done = work();
-    if let Err(error) = connection.execute_batch("PRAGMA temp_store=MEMORY") {
+    if let Err(error) = use_memory(connection) {
         tracing::warn!(%error, "cannot reset temp_store; savepoint journals will use files");
     }
     Ok(done)
+}
+
+/// Moves temporary storage to files; see [`with_files`].
+pub(crate) fn use_files(connection: &Connection) -> rusqlite::Result<()> {
+    connection.execute_batch("PRAGMA temp_store=FILE")
+}
+
+/// Moves temporary storage back to memory.
+pub(crate) fn use_memory(connection: &Connection) -> rusqlite::Result<()> {
+    connection.execute_batch("PRAGMA temp_store=MEMORY")
 }

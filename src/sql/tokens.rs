@@ -235,6 +235,14 @@ impl Keyword {
         )
     }
 
+    /// Whether the statement certainly writes.
+    pub(crate) fn is_write(self) -> bool {
+        matches!(
+            self,
+            Self::Change | Self::Define | Self::DefineVirtual | Self::Vacuum
+        )
+    }
+
     /// Whether the statement can update the change counters. Creating a virtual table runs such
     /// statements internally, and rqlite reports their counters too.
     pub(crate) fn sets_counters(self) -> bool {
@@ -254,16 +262,23 @@ pub(crate) fn keyword(sql: &str) -> Keyword {
     let Some(Token::Word(word)) = tokens.next() else {
         return Keyword::Other;
     };
-    match word.to_ascii_uppercase().as_str() {
-        "BEGIN" => Keyword::Begin,
-        "COMMIT" | "END" => Keyword::Commit,
-        "INSERT" | "REPLACE" | "UPDATE" | "DELETE" => Keyword::Change,
-        "CREATE" if tokens.next().is_some_and(|token| token.is_word("VIRTUAL")) => {
+    // This runs several times for each statement, so it does not allocate.
+    let mut buffer = [0; "SAVEPOINT".len()];
+    let Some(upper) = buffer.get_mut(..word.len()) else {
+        return Keyword::Other;
+    };
+    upper.copy_from_slice(word.as_bytes());
+    upper.make_ascii_uppercase();
+    match &*upper {
+        b"BEGIN" => Keyword::Begin,
+        b"COMMIT" | b"END" => Keyword::Commit,
+        b"INSERT" | b"REPLACE" | b"UPDATE" | b"DELETE" => Keyword::Change,
+        b"CREATE" if tokens.next().is_some_and(|token| token.is_word("VIRTUAL")) => {
             Keyword::DefineVirtual
         }
-        "CREATE" | "DROP" | "ALTER" | "REINDEX" | "ANALYZE" => Keyword::Define,
-        "PRAGMA" => Keyword::Pragma,
-        "ROLLBACK" => {
+        b"CREATE" | b"DROP" | b"ALTER" | b"REINDEX" | b"ANALYZE" => Keyword::Define,
+        b"PRAGMA" => Keyword::Pragma,
+        b"ROLLBACK" => {
             let mut tail = tokens.take_while(|&token| token != Token::Symbol(b';'));
             if tail.any(|token| token.is_word("TO")) {
                 Keyword::Savepoint
@@ -271,9 +286,9 @@ pub(crate) fn keyword(sql: &str) -> Keyword {
                 Keyword::Rollback
             }
         }
-        "SAVEPOINT" | "RELEASE" => Keyword::Savepoint,
-        "VACUUM" => Keyword::Vacuum,
-        "WITH" => Keyword::With,
+        b"SAVEPOINT" | b"RELEASE" => Keyword::Savepoint,
+        b"VACUUM" => Keyword::Vacuum,
+        b"WITH" => Keyword::With,
         _ => Keyword::Other,
     }
 }

@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::session::progress::Progress;
+
 /// A SQLite value in one of the five storage classes.
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
 pub enum Value {
@@ -75,17 +77,18 @@ impl Request {
     /// Returns the approximate memory use of the request in bytes.
     #[must_use]
     pub fn weight(&self) -> usize {
-        let statements = self.statements.iter().map(|statement| {
-            let parameters = statement
-                .parameters
-                .iter()
-                .map(|parameter| match &parameter.value {
-                    Value::Blob(bytes) | Value::Text(bytes) => 64 + bytes.len(),
-                    _ => 64,
-                });
-            128 + statement.sql.len() + parameters.sum::<usize>()
+        256 + self.statements.iter().map(Statement::weight).sum::<usize>()
+    }
+}
+
+impl Statement {
+    /// Returns the approximate memory use of the statement in bytes.
+    pub(crate) fn weight(&self) -> usize {
+        let parameters = self.parameters.iter().map(|it| match &it.value {
+            Value::Blob(bytes) | Value::Text(bytes) => 64 + bytes.len(),
+            _ => 64,
         });
-        256 + statements.sum::<usize>()
+        128 + self.sql.len() + parameters.sum::<usize>()
     }
 }
 
@@ -118,6 +121,9 @@ pub enum StatementResult {
         /// `sqlite3_changes`, which persists across requests.
         rows_affected: i64,
     },
+    /// The results of a session's steps, as the only outcome of a reply. A [`Request`] never
+    /// produces this variant.
+    Steps(Box<Progress>),
 }
 
 /// The result of one statement with its execution time.
@@ -144,7 +150,29 @@ pub struct Reply {
 /// [`Reply::notices`] reads it.
 const NOTICE_COLUMN: &str = "remark";
 
+impl From<Progress> for Reply {
+    fn from(progress: Progress) -> Self {
+        let outcome = Outcome {
+            result: StatementResult::Steps(Box::new(progress)),
+            elapsed: Duration::ZERO,
+        };
+        Self {
+            outcomes: vec![outcome],
+            error: None,
+        }
+    }
+}
+
 impl Reply {
+    /// Returns the results of a session's steps, if the reply has them.
+    #[must_use]
+    pub fn into_progress(mut self) -> Option<Progress> {
+        match self.outcomes.pop()?.result {
+            StatementResult::Steps(progress) => Some(*progress),
+            _ => None,
+        }
+    }
+
     /// Returns the notices (warnings) that a load produced.
     pub fn notices(&self) -> impl Iterator<Item = std::borrow::Cow<'_, str>> {
         let rows = self.outcomes.iter().filter_map(|it| match &it.result {

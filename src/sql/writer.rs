@@ -15,13 +15,16 @@
 //! run, it is uncancellable, so a late cancellation does not cause a rerun.
 
 mod import;
+mod interactive;
 mod request;
 mod skips;
 mod standalone;
+mod steps;
 mod touch;
+mod write;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use rusqlite::config::DbConfig;
@@ -33,12 +36,15 @@ use super::extensions::Extensions;
 use super::failure::{Failure, NO_SPACE, explain_full};
 use super::functions;
 use super::limits::Limits;
+use super::result_rows::RowFormat;
 use super::statement::{Executor, Scope};
-use super::temporary::with_files;
+use super::statement_cache::StatementCache;
+use super::temporary::{use_files, use_memory, with_files};
 use super::tokens;
 use super::values::{Reply, Request, RequestKind};
 pub use import::Import;
 use skips::{Skip, Skips};
+pub use write::Write;
 
 /// The configuration of the write connection.
 #[derive(Clone, Debug)]
@@ -115,7 +121,7 @@ type BeforeCommit<'a> = &'a dyn Fn(&[Reply], Option<bool>);
 /// The requests of a batch and their cancellation tokens. A request without a token always runs.
 #[derive(Clone, Copy)]
 struct Batch<'a> {
-    requests: &'a [Request],
+    requests: &'a [Write],
     cancel_tokens: &'a [CancelToken],
     /// Called with the replies just before the COMMIT.
     before_commit: BeforeCommit<'a>,
@@ -231,10 +237,12 @@ impl Writer {
     }
 
     /// Runs a prefix of `batch` as one SQLite transaction. The prefix ends early when the time
-    /// budget is used up, before a request that must run alone, or before the request that causes a
-    /// second abort. At least one request runs, unless the batch is empty.
+    /// budget is used up, before a request that must run alone, after one that created a temporary
+    /// object, or before the request that causes a second abort. At least one request runs, unless
+    /// the batch is empty.
     pub fn run(&mut self, connection: &Connection, batch: &[Request]) -> BatchResult {
-        self.run_cancellable(connection, batch, &[], &|_, _| {})
+        let writes: Vec<_> = batch.iter().cloned().map(Write::from).collect();
+        self.run_cancellable(connection, &writes, &[], &|_, _| {})
     }
 
     /// Like [`Self::run`], with cancellation. `cancel_tokens` is in request order, and requests
@@ -244,7 +252,7 @@ impl Writer {
     pub fn run_cancellable(
         &mut self,
         connection: &Connection,
-        requests: &[Request],
+        requests: &[Write],
         cancel_tokens: &[CancelToken],
         before_commit: BeforeCommit<'_>,
     ) -> BatchResult {
@@ -254,12 +262,32 @@ impl Writer {
             before_commit,
         };
         self.foreign_keys_requested = None;
-        let end = match requests.iter().position(Self::runs_alone) {
+        let end = match requests.iter().position(Write::runs_alone) {
             Some(0) => self.run_standalone(connection, batch.head(1)),
             end => self.run_batch(connection, batch.head(end.unwrap_or(requests.len()))),
         };
         self.executor.settings.foreign_keys_pending = None;
+        // This only frees memory early. The next transaction tries again, and reports a failure.
+        let _ = self.reset_connection(connection);
         end
+    }
+
+    /// Removes what earlier requests left on the connection. No transaction may be open.
+    ///
+    /// Foreign key enforcement is left as it is, because a change expires all prepared statements.
+    /// Each request selects the setting that it needs.
+    fn reset_connection(&mut self, connection: &Connection) -> Result<(), Failure> {
+        let executor = &mut self.executor;
+        executor.transaction.forget();
+        executor.settings.reset_pragmas(connection)?;
+        if executor.guard.has_used_temp.load(Ordering::Relaxed) {
+            // Cached statements would bypass the authorizer, which detects temporary objects.
+            executor.cache = StatementCache::default();
+            use_files(connection)?;
+            use_memory(connection)?;
+            executor.guard.has_used_temp.store(false, Ordering::Relaxed);
+        }
+        Ok(())
     }
 
     fn run_batch(&mut self, connection: &Connection, mut batch: Batch<'_>) -> BatchResult {
@@ -318,10 +346,10 @@ impl Writer {
         if batch.requests.is_empty() {
             return Attempt::Committed(Vec::new());
         }
-        let mut statements = batch
-            .requests
-            .iter()
-            .flat_map(|request| &request.statements);
+        if let Err(failure) = self.reset_connection(connection) {
+            return Attempt::Failed(failure);
+        }
+        let mut statements = batch.requests.iter().flat_map(Write::statements);
         if !statements.any(|statement| tokens::builds_index(&statement.sql)) {
             return self.run_transaction_once(connection, batch, skips);
         }
@@ -338,8 +366,7 @@ impl Writer {
         batch: Batch<'_>,
         skips: &mut Skips,
     ) -> Attempt {
-        let reset = self.executor.reset_request(connection);
-        if let Err(failure) = reset.and_then(|()| self.executor.control.begin_immediate()) {
+        if let Err(failure) = self.executor.control.begin_immediate() {
             return Attempt::Failed(failure);
         }
         let mut uncancellable = Vec::new();
@@ -371,7 +398,9 @@ impl Writer {
         // A request may be preempted only if an earlier request is waiting for the commit.
         let mut has_run = false;
         for (number, request) in batch.requests.iter().enumerate() {
-            if has_run && started.elapsed() >= self.batch_time_max {
+            // Temporary objects can be discarded only between transactions.
+            let has_used_temp = self.executor.guard.has_used_temp.load(Ordering::Relaxed);
+            if has_run && (has_used_temp || started.elapsed() >= self.batch_time_max) {
                 break;
             }
             if batch.is_cancelled(number) {
@@ -385,7 +414,15 @@ impl Writer {
             self.executor.set_cancel_token(cancel_token);
             let overrun = started + self.batch_time_max * OVERRUN_FACTOR;
             self.executor.preempt_at(has_run.then_some(overrun));
-            let result = self.run_request(connection, request, number, skips);
+            let result = match (skips.requests.get(&number), request) {
+                (Some(reply), _) => Ok(Ok(reply.clone())),
+                (None, Write::Request(request)) => {
+                    self.run_request(connection, request, number, skips)
+                }
+                (None, Write::Steps(segment)) => {
+                    self.run_in_batch(connection, segment, skips.steps.get(&number))
+                }
+            };
             self.executor.set_cancel_token(None);
             if self.executor.preempt_at(None) {
                 return Err(self.roll_back(connection, Attempt::Overrun(number)));
@@ -505,7 +542,9 @@ pub(crate) fn scope_of(request: &Request) -> Scope {
         timeout: request.statement_timeout,
         is_transaction: request.transaction,
         statements_max: usize::MAX,
-        qualify_columns: request.qualify_columns,
+        rows: RowFormat::Rqlite {
+            qualify_columns: request.qualify_columns,
+        },
     }
 }
 

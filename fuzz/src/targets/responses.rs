@@ -96,6 +96,7 @@ fn envelope(script: &mut Script<'_>) -> Envelope {
             associative: flags & 1 != 0,
             blob_array: flags & 2 != 0,
             pretty: flags & 4 != 0,
+            raw_values: false,
             timings: flags & 8 != 0,
         },
     }

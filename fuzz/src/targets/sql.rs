@@ -131,7 +131,7 @@ fn contains_canary(result: &StatementResult) -> bool {
     };
     match result {
         StatementResult::Failed(text) => contains(text.as_bytes()),
-        StatementResult::Written { .. } => false,
+        StatementResult::Steps(..) | StatementResult::Written { .. } => false,
         StatementResult::Rows(rows) => {
             let names = rows.columns.iter().chain(&rows.types);
             let mut names = names.map(String::as_bytes);

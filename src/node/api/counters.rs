@@ -191,6 +191,18 @@ counted! {
         /// Snapshot transfers, sent or received, that reused pages from an interrupted transfer or
         /// from a database that was moved aside.
         TransfersResumed = ("snapshots", "transfers_resumed"),
+        /// Interactive transactions and streamed cursors that this node has opened.
+        TransactionsBegun = ("transactions", "begun"),
+        /// Interactive transactions that were committed, and streamed cursors that were completed.
+        TransactionsCommitted = ("transactions", "committed"),
+        /// Interactive transactions that their clients rolled back.
+        TransactionsRolledBack = ("transactions", "rolled_back"),
+        /// Interactive transactions that the server ended: by a limit, a cancellation or a failure.
+        TransactionsAborted = ("transactions", "aborted"),
+        /// Interactive transactions that the server rolled back because they exceeded a time limit.
+        TransactionTimeouts = ("transactions", "timeouts"),
+        /// Idle transactions that had only read, and gave up the write lock to waiting writers.
+        TransactionsDemoted = ("transactions", "demoted"),
         /// Execute requests forwarded to the leader.
         RemoteExecutions = ("proxy", "remote_executions"),
         /// Forwarded execute requests that failed.

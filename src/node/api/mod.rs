@@ -17,6 +17,7 @@ pub(crate) mod message;
 pub(crate) mod options;
 pub(crate) mod reported;
 pub(crate) mod requests;
+pub(crate) mod session;
 pub(crate) mod status;
 
 pub use auth::{CredentialStore, Credentials, Permission};

@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::auth::{CredentialStore, Credentials};
 use super::error::Error;
 use super::health_report::BackupSettings;
+use super::session::TransactionLimits;
 use crate::api::Discovery;
 use crate::api::Recovery;
 use raft::log::{Files, LogOptions};
@@ -89,6 +90,8 @@ pub struct NodeOptions {
     pub entry_bytes_max: usize,
     /// The maximum size of a transaction. A larger one is rejected and rolled back.
     pub transaction_bytes_max: u64,
+    /// The limits on transactions that span requests.
+    pub transactions: TransactionLimits,
     /// The memory limit for the pages of one transaction. Further pages go to a spool file.
     pub spool_bytes_max: u64,
     /// Bytes of checkpointed log that are retained for lagging followers.
@@ -162,6 +165,7 @@ impl NodeOptions {
             election: None,
             entry_bytes_max: ENTRY_BYTES_MAX,
             transaction_bytes_max: TRANSACTION_BYTES_MAX,
+            transactions: TransactionLimits::default(),
             spool_bytes_max: SPOOL_BYTES_MAX,
             log_tail_bytes: LOG_TAIL_BYTES,
             log_catch_up_bytes: LOG_CATCH_UP_BYTES,

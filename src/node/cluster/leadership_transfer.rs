@@ -16,6 +16,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use super::Cluster;
 use super::error::StepDownError;
 use crate::store::members::membership;
+use crate::store::transaction::lost;
 
 /// Pauses writes. Dropping the guard resumes them unless `kept` is set.
 struct WritePause<'a> {
@@ -132,6 +133,20 @@ impl Cluster {
         last_ack.is_some_and(|last| last.is_some_and(|last| last.elapsed() < limit))
     }
 
+    /// Gives the transaction that holds the write lock a share of the remaining time to finish, and
+    /// then rolls it back. The pause costs other writers nothing, since they wait for it anyway.
+    async fn finish_transaction(&self, deadline: Instant) {
+        let share = deadline.saturating_duration_since(Instant::now()) / 2;
+        let until = Instant::now() + share.min(self.options.transactions.idle_timeout);
+        while let Some(holder) = self.transactions.lock_holder() {
+            if Instant::now() >= until {
+                holder.abort(lost("leadership is being transferred"));
+                return;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
     async fn transfer_to(
         &self,
         to: u64,
@@ -166,6 +181,7 @@ impl Cluster {
             metrics.vote.leader_id.term
         };
         let mut pause = WritePause::new(self, term);
+        self.finish_transaction(deadline).await;
         let pause_deadline = deadline.min(Instant::now() + WRITE_PAUSE_MAX);
         while self.in_flight.is_active() || behind(0) {
             if Instant::now() > pause_deadline || !self.raft.is_leader() {

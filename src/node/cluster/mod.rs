@@ -65,6 +65,7 @@ use crate::store::applied_state::AppliedStateTracker;
 use crate::store::disk_space::DiskSpace;
 use crate::store::in_flight::InFlight;
 use crate::store::repair::Repairs;
+use crate::store::transactions::Transactions;
 use crate::store::watches::Watches;
 use crate::store::write::Leadership;
 use raft::log::Log;
@@ -80,6 +81,8 @@ pub(crate) struct Cluster {
     pub(crate) raft: Raft,
     pub(crate) log: Log,
     pub(crate) in_flight: Arc<InFlight>,
+    /// The interactive transactions that this node holds.
+    pub(crate) transactions: Arc<Transactions>,
     pub(crate) applied_state: Arc<AppliedStateTracker>,
     pub(crate) counters: Arc<Counters<NodeCounter>>,
     pub(crate) confirmations: Confirmations,
@@ -142,6 +145,14 @@ impl Cluster {
 impl Leadership for Cluster {
     fn leading(&self) -> Option<LeaderId> {
         self.leading()
+    }
+
+    fn is_leader(&self, leader: LeaderId) -> bool {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        metrics.state.is_leader()
+            && metrics.vote.leader_id == leader
+            && self.health.failure().is_none()
     }
 
     fn confirm(&self, timeout: Duration) -> BoxFuture<'_, bool> {

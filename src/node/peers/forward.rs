@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::session::{SessionOperation, SessionReply};
 use super::wire::WireLogId;
 use crate::api::auth::{Credentials, Permission};
 use crate::api::idempotency_key::IdempotencyKey;
@@ -57,6 +58,8 @@ pub(crate) enum Operation {
         options: LoadOptions,
         key: Option<IdempotencyKey>,
     },
+    /// Serve a session. The node that holds a read-only transaction receives this too.
+    Session(Box<SessionOperation>),
 }
 
 /// How statements are run: as writes, as reads, or as a mix of both.
@@ -95,6 +98,7 @@ pub(crate) enum OperationResult {
     Index(WireLogId),
     Sql(SqlResponse),
     Written(Vec<Result<WriteSummary, RequestError>>),
+    Session(SessionReply),
 }
 
 impl ForwardedRequest {
@@ -132,6 +136,8 @@ impl Operation {
             Self::Remove { .. } => (&[Remove], "remove node"),
             Self::StepDown { .. } => (&[LeaderOps], "stepdown"),
             Self::Promote { .. } => (&[Join], "promote"),
+            // Each statement is authorized separately.
+            Self::Session(_) => (&[], "session"),
         }
     }
 
@@ -143,6 +149,7 @@ impl Operation {
             Self::ExecuteAll(_)
             | Self::Load { .. }
             | Self::LoadWith { .. }
+            | Self::Session(_)
             | Self::StepDown { .. } => false,
         }
     }

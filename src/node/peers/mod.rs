@@ -18,6 +18,7 @@ pub(crate) mod forward;
 pub(crate) mod invalid_message;
 pub(crate) mod network;
 pub(crate) mod quorum;
+pub(crate) mod session;
 pub(crate) mod snapshot_error;
 pub(crate) mod snapshot_frame;
 pub(crate) mod snapshot_receiver;

@@ -10,6 +10,7 @@ use super::node::{Inner, Node};
 use crate::api::active_requests::{ActiveRequestReport, ActiveRequests, RequestInfo};
 use crate::api::auth::{Credentials, Permission};
 use crate::peers::wire::{self, kind};
+use crate::store::transaction::cancelled;
 use transport::Priority;
 
 /// A peer request for a node's active requests. The reply is a list of [`ActiveRequestReport`].
@@ -74,7 +75,7 @@ impl Node {
 }
 
 impl Inner {
-    /// Lists or cancels this node's requests, limited to those that the caller may see.
+    /// Lists or cancels this node's requests and transactions, as far as the caller may see them.
     pub(crate) async fn report_active_requests(
         self: &Arc<Self>,
         query: ActiveRequestsQuery,
@@ -86,7 +87,19 @@ impl Inner {
         let is_own = |info: &RequestInfo| info.caller.is_some() && info.caller == caller;
         let name = &self.cluster.membership.member.name;
         let is_shown = |info: &RequestInfo| sees_all || is_own(info);
-        self.active_requests
-            .report(name, cancel.as_deref(), is_shown)
+        let cancel = cancel.as_deref();
+        let mut reports = self.active_requests.report(name, cancel, is_shown);
+        for transaction in self.cluster.transactions.all() {
+            let is_own = caller.is_some() && transaction.owner.caller == caller;
+            let report = transaction.report(name);
+            if !(sees_all || is_own) || cancel.is_some_and(|id| id != report.id) {
+                continue;
+            }
+            if cancel.is_some() {
+                transaction.abort(cancelled());
+            }
+            reports.push(report);
+        }
+        reports
     }
 }

@@ -14,6 +14,7 @@ use tokio::time::{sleep, timeout, timeout_at};
 
 use super::node::{Inner, Node};
 use crate::api::blocking::blocking;
+use crate::store::transaction::lost;
 use crate::store::writer_thread::Job;
 use transport::BoxFuture;
 
@@ -67,6 +68,9 @@ impl Inner {
             // If the transfer times out, the other nodes hold an election.
             let transferred = self.cluster.transfer_leadership_on_shutdown();
             let _ = timeout_at(respond_by.into(), transferred).await;
+        }
+        for transaction in self.cluster.transactions.all() {
+            transaction.abort(lost(SHUTDOWN_REASON));
         }
         if let Err(error) = self.cluster.raft.shutdown().await {
             tracing::warn!(%error, "Raft did not shut down cleanly");

@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 
 use super::node::Inner;
 use crate::api::checks::{Check, Problem};
-use crate::api::{LeaderError, RequestError, WriteRequest};
+use crate::api::{LeaderError, RequestError};
 use crate::peers::wire::{self, kind};
 use sql::{Request, RequestKind, Statement};
 use transport::Priority;
@@ -70,10 +70,7 @@ impl Inner {
             statement_timeout: None,
             qualify_columns: false,
         };
-        let written = self
-            .writes
-            .write(WriteRequest::new(request, WRITE_TIMEOUT))
-            .await;
+        let written = self.writes.write(request.into(), None, WRITE_TIMEOUT).await;
         // Regardless of the pragma's outcome, the client's own write has not started.
         written.map(drop).map_err(|error| match error {
             LeaderError::NotLeader => error,

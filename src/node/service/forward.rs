@@ -113,7 +113,11 @@ impl Node {
     /// `KeyReused` if another write used the key, `InvalidInput` if the write cannot have a key,
     /// and `NotReady` or `OutOfService` if the node is not serving.
     pub fn check_key(&self, request: &Request, key: IdempotencyKey) -> Result<(), RequestError> {
-        match self.inner()?.reply_cache.lookup_request(key, request) {
+        match self
+            .inner()?
+            .reply_cache
+            .lookup_request(key, Writer::runs_alone(request))
+        {
             CacheLookup::Rejected(error) => Err(error),
             CacheLookup::Hit(..) | CacheLookup::Miss => Ok(()),
         }
@@ -212,16 +216,19 @@ impl Inner {
         let timeout = forwarded.timeout() + REPLY_MARGIN;
         let is_idempotent = forwarded.work.is_idempotent();
         active_requests::set_forwarded();
-        let (is_run, has_key) = match &forwarded.work {
-            Operation::Run { key, .. } => (true, key.is_some()),
-            _ => (false, false),
+        let (forwarder, has_key) = match &forwarded.work {
+            Operation::Run { key, .. } if !is_idempotent => (Some(&self.forwarder), key.is_some()),
+            Operation::Session(work) if work.waits_for_writer() => (Some(&self.forwarder), true),
+            Operation::Session(_) => (Some(&self.transaction_forwarder), true),
+            _ => (None, false),
         };
         let forwarding = async {
-            if is_run && !is_idempotent {
-                self.forwarder.request(&peer, node, body, timeout).await
-            } else {
-                let request = peer.request(kind::FORWARD, Priority::Data, body, timeout);
-                request.await
+            match forwarder {
+                Some(forwarder) => forwarder.request(&peer, node, body, timeout).await,
+                None => {
+                    peer.request(kind::FORWARD, Priority::Data, body, timeout)
+                        .await
+                }
             }
         };
         let reply = if is_idempotent || has_key {
@@ -264,9 +271,12 @@ impl Inner {
     /// Authorizes and serves a request that another node forwarded.
     pub(crate) async fn serve_forwarded(
         self: &Arc<Self>,
-        forwarded: ForwardedRequest,
+        mut forwarded: ForwardedRequest,
     ) -> ForwardedReply {
         self.admit(&forwarded).await?;
+        if let Operation::Session(work) = &mut forwarded.work {
+            work.restrict(self.access(forwarded.caller.as_ref()).await);
+        }
         let timeout = forwarded.timeout();
         self.lead(forwarded.work, timeout).await
     }
@@ -319,6 +329,10 @@ impl Inner {
                     .map(|()| OperationResult::Change)
                     .map_err(LeaderError::from)
             }
+            Operation::Session(work) => {
+                let served = Box::pin(self.serve_session(*work, timeout)).await;
+                served.map(OperationResult::Session)
+            }
             Operation::Load { .. } | Operation::LoadWith { .. } => {
                 let what = "the load request has no data stream".to_owned();
                 Err(LeaderError::Rejected(RequestError::InvalidInput(what)))
@@ -358,7 +372,10 @@ impl Inner {
             let written = if self.cluster.leading().is_none() {
                 Err(LeaderError::NotLeader)
             } else {
-                self.writes.write_all(run.clone(), left).await
+                let writes = run
+                    .iter()
+                    .map(|(request, key)| (request.clone().into(), *key));
+                self.writes.write_all(writes.collect(), left).await
             };
             let written = match written {
                 Ok(written) => written,

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `node`, `routing` | the [`Node`] handle; routing requests to the leader |
 //! | `read`, `read_index` | read consistency levels |
+//! | `session`, `holder` | sessions on the receiving node; their steps on the node that runs them |
 //! | `forward`, `forward_stream` | forwarding requests to the leader |
 //! | `handler`, `peer_error` | serving the requests of peers |
 //! | `backup`, `load`, `preparation` | backups and bulk loads |
@@ -43,6 +44,7 @@ mod forward;
 mod forward_stream;
 mod handler;
 mod health;
+mod holder;
 mod install_snapshot;
 pub(crate) mod load;
 pub(crate) mod maintenance;
@@ -56,6 +58,7 @@ mod read_index;
 mod restore_leader;
 mod restoring;
 mod routing;
+pub(crate) mod session;
 pub(crate) mod sqlite_info;
 pub(crate) mod status;
 mod tasks;

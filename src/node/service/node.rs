@@ -71,6 +71,9 @@ pub(crate) struct Inner {
     pub(crate) reply_cache: Arc<ReplyCache>,
     pub(crate) read_index_batcher: ReadIndexBatcher,
     pub(crate) forwarder: WriteForwarder,
+    /// Forwards the steps of open transactions. Writes that wait for such a transaction could fill
+    /// the other stream.
+    pub(crate) transaction_forwarder: WriteForwarder,
     /// The read indexes that followers are waiting for while this node is the leader.
     pub(crate) awaited: AwaitedIndex,
     pub(crate) backup_flags: [BackupFlag; 2],
@@ -272,17 +275,25 @@ impl Inner {
         }
     }
 
+    /// Checks that this node is the leader, and that the database is ready for a client's write.
+    pub(super) async fn check_writable(&self) -> Result<(), LeaderError> {
+        if self.cluster.leading().is_none() {
+            return Err(LeaderError::NotLeader);
+        }
+        self.check_restored()?;
+        self.restore_foreign_keys().await
+    }
+
     /// Serves a write on the leader.
     pub(crate) async fn write_as_leader(
         &self,
         write: WriteRequest,
     ) -> Result<SqlResponse, LeaderError> {
-        if self.cluster.leading().is_none() {
-            return Err(LeaderError::NotLeader);
-        }
-        self.check_restored()?;
-        self.restore_foreign_keys().await?;
-        let (reply, raft_index) = self.writes.write(write).await?;
+        self.check_writable().await?;
+        let written = self
+            .writes
+            .write(write.request.into(), write.key, write.timeout);
+        let (reply, raft_index) = written.await?;
         Ok(served(
             reply,
             raft_index,
@@ -398,7 +409,7 @@ impl Inner {
         await_reader(deadline, receiver).await
     }
 
-    fn readers(&self) -> Result<&Readers, RequestError> {
+    pub(super) fn readers(&self) -> Result<&Readers, RequestError> {
         let missing = || RequestError::NotReady("the database does not exist yet".to_owned());
         self.cluster.watches.readers.get().ok_or_else(missing)
     }
@@ -437,7 +448,7 @@ impl From<ReadRequest> for WriteRequest {
 }
 
 /// Waits for a reader thread's result until the deadline.
-async fn await_reader<T>(
+pub(super) async fn await_reader<T>(
     deadline: Instant,
     receiver: tokio::sync::oneshot::Receiver<T>,
 ) -> Result<T, RequestError> {
@@ -453,4 +464,4 @@ async fn await_reader<T>(
 }
 
 /// The maximum number of page repairs that one query waits for.
-const REPAIRS_MAX: usize = 16;
+pub(super) const REPAIRS_MAX: usize = 16;

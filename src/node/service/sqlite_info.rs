@@ -69,7 +69,9 @@ impl Node {
             .into_iter()
             .map(|outcome| match outcome.result {
                 StatementResult::Rows(rows) => first_column(rows),
-                StatementResult::Failed(_) | StatementResult::Written { .. } => Vec::new(),
+                StatementResult::Failed(_)
+                | StatementResult::Written { .. }
+                | StatementResult::Steps(_) => Vec::new(),
             });
         for name in PRAGMAS_SHOWN {
             let value = columns.next().unwrap_or_default();

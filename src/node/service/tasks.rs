@@ -41,6 +41,7 @@ pub(crate) fn start(inner: &Arc<Inner>, origin: Origin, was_closed: bool) {
     tokio::spawn(create_database(Arc::clone(inner), origin));
     tokio::spawn(super::foreign_keys::monitor(Arc::clone(inner)));
     tokio::spawn(super::restore_leader::monitor(Arc::clone(inner)));
+    tokio::spawn(super::holder::expire_transactions(Arc::clone(inner)));
     tokio::spawn(purge(Arc::clone(inner)));
     tokio::spawn(expire_snapshot_spools(Arc::clone(inner)));
     tokio::spawn(watch_log(Arc::clone(inner)));

@@ -181,6 +181,11 @@ impl DiskSpace {
         growth == 0 || growth <= free(&self.data_dir)
     }
 
+    /// The free bytes on the disk of the data directory.
+    pub(crate) fn data_free_bytes(&self) -> u64 {
+        free(&self.data_dir)
+    }
+
     /// Waits until there is enough space to apply a committed transaction.
     pub(crate) async fn wait_to_apply(&self, reservation: Reservation) {
         // Each page is written twice: to the WAL, and then to the main file.

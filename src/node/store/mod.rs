@@ -60,6 +60,8 @@ pub(crate) mod snapshot;
 pub(crate) mod spool;
 pub(crate) mod stages;
 pub(crate) mod traced;
+pub(crate) mod transaction;
+pub(crate) mod transactions;
 pub(crate) mod upload;
 pub(crate) mod waiters;
 pub(crate) mod watches;

@@ -19,7 +19,7 @@
 //! Cluster-wide settings (`PRAGMA foreign_keys`) use the same format and never expire: a reserved
 //! ID, the value as content, and no reply. The last commit timestamp is stored that way too, but
 //! never in a delta. A node adds it when it syncs or exports the cache, so that it survives a log
-//! purge.
+//! purge. The secret that authenticates session state is a setting whose reply is the secret.
 //!
 //! A batch that changes nothing still gets a log entry if a client supplied a key, because a retry
 //! of the write could change something.
@@ -33,6 +33,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use ttl_cache::{Found, TtlCache};
 
@@ -40,9 +41,10 @@ use crate::api::RequestError;
 use crate::api::error::Error;
 use crate::api::idempotency_key::IdempotencyKey;
 use crate::api::message;
+use crate::api::session::SessionSecret;
 use crate::store::commit_clock::CommitClock;
 use crate::store::foreign_keys::ForeignKeys;
-use sql::{Outcome, Reply, Request, StatementResult, Writer};
+use sql::{Outcome, Reply, StatementResult, Write};
 use wal::{ClusterId, CommitTime, Delta};
 
 /// The result of looking up an idempotency key.
@@ -64,6 +66,8 @@ pub(crate) struct ReplyCache {
     settings: TtlCache,
     foreign_keys: ForeignKeys,
     clock: Arc<CommitClock>,
+    /// The session secret that the next batch commits, unless the cluster has one by then.
+    proposed_secret: Mutex<Option<SessionSecret>>,
 }
 
 impl ReplyCache {
@@ -87,6 +91,7 @@ impl ReplyCache {
             settings,
             foreign_keys,
             clock,
+            proposed_secret: Mutex::default(),
         })
     }
 
@@ -114,6 +119,42 @@ impl ReplyCache {
             content: if is_on { ON } else { OFF },
         };
         put(metadata, key, Some(&[]));
+        true
+    }
+
+    /// The cluster's session secret, if this node has applied it.
+    pub(crate) fn session_secret(&self) -> Option<SessionSecret> {
+        match self.settings.find(SESSION_SECRET) {
+            Found::Hit { reply, .. } => reply[..].try_into().ok(),
+            Found::Miss | Found::KeyReused => None,
+        }
+    }
+
+    /// Stores the secret that the leader has sent. A node lacks it if it applied the secret's entry
+    /// before it was upgraded.
+    pub(crate) fn import_session_secret(&self, secret: SessionSecret) -> Result<(), Error> {
+        let mut metadata = Vec::new();
+        put(&mut metadata, SESSION_SECRET, Some(&secret));
+        self.insert(NO_ENTRY, &metadata, None)
+    }
+
+    /// Whether optional replies should be omitted, to leave capacity for those of forwarded writes.
+    pub(crate) fn is_half_full(&self) -> bool {
+        self.generated.bytes() > ttl_cache::BYTES_MAX / 2
+    }
+
+    /// Makes the next batch commit `secret`, unless the cluster already has one.
+    pub(crate) fn propose_session_secret(&self, secret: SessionSecret) {
+        *self.proposed_secret.lock() = Some(secret);
+    }
+
+    /// Adds the proposed session secret to a batch's metadata. Returns whether anything was added.
+    pub(crate) fn add_session_secret(&self, metadata: &mut Vec<u8>) -> bool {
+        let proposed = *self.proposed_secret.lock();
+        let Some(secret) = proposed.filter(|_| self.session_secret().is_none()) else {
+            return false;
+        };
+        put(metadata, SESSION_SECRET, Some(&secret));
         true
     }
 
@@ -157,9 +198,9 @@ impl ReplyCache {
         }
     }
 
-    /// Like [`Self::lookup`], but also rejects a request that cannot be made idempotent.
-    pub(crate) fn lookup_request(&self, key: IdempotencyKey, request: &Request) -> CacheLookup {
-        if Writer::runs_alone(request) {
+    /// Like [`Self::lookup`], but rejects a request that runs alone, which cannot be idempotent.
+    pub(crate) fn lookup_request(&self, key: IdempotencyKey, runs_alone: bool) -> CacheLookup {
+        if runs_alone {
             let reason = "a request with VACUUM is not a single transaction, so it cannot be made \
                  idempotent; send it without Idempotency-Key";
             return CacheLookup::Rejected(RequestError::InvalidInput(reason.to_owned()));
@@ -188,7 +229,8 @@ impl ReplyCache {
                 IdempotencyKey {
                     id: ORIGIN | RESTORE,
                     ..
-                } => self.settings.insert(index, &[cached])?,
+                }
+                | SESSION_SECRET => self.settings.insert(index, &[cached])?,
                 IdempotencyKey { id, content } if id == TIME => {
                     self.clock.observe(CommitTime(content));
                     generated.push(cached);
@@ -310,7 +352,7 @@ pub(crate) fn is_traced(metadata: &[u8]) -> bool {
 /// the write took effect.
 pub(crate) fn batch_metadata(
     keys: &[Option<IdempotencyKey>],
-    requests: &[Request],
+    requests: &[Write],
     replies: &[Reply],
 ) -> Vec<u8> {
     let mut metadata = Vec::new();
@@ -319,7 +361,8 @@ pub(crate) fn batch_metadata(
             continue;
         };
         let failed = |outcome: &Outcome| matches!(outcome.result, StatementResult::Failed(_));
-        let is_transaction = requests.get(number).is_some_and(|it| it.transaction);
+        let is_transaction =
+            matches!(requests.get(number), Some(Write::Request(it)) if it.transaction);
         match encode_reply(reply) {
             None if is_transaction && reply.outcomes.iter().any(failed) => {}
             encoded => put(&mut metadata, *key, encoded.as_deref()),
@@ -376,6 +419,8 @@ const LOADED: u64 = 2;
 /// The id of the setting that records that the database was created for `-auto-restore`. Its value
 /// is the initial value of [`ORIGIN`].
 const RESTORE: u128 = 5;
+/// The key of the setting that holds the session secret.
+const SESSION_SECRET: IdempotencyKey = IdempotencyKey { id: 6, content: 1 };
 /// The index for values that belong to no log entry. Journals reserve zero for sync markers.
 const NO_ENTRY: u64 = 1;
 const OFF: u64 = 1;
@@ -387,7 +432,7 @@ pub(crate) const DIRECTORY: &str = "receipts";
 const HEAD_BYTES: usize = 26;
 const TOO_LONG: u16 = u16::MAX;
 /// Retried requests are writes, which typically return at most one row.
-const REPLY_BYTES_MAX: usize = 4096;
+pub(crate) const REPLY_BYTES_MAX: usize = 4096;
 const CLIENT_KEY_TTL: Duration = Duration::from_secs(600);
 /// Short, because a forwarding node retries as soon as there is a new leader.
 const GENERATED_KEY_TTL: Duration = Duration::from_secs(60);

@@ -5,35 +5,38 @@
 //! transaction, one log entry, one fsync and one round trip.
 //!
 //! The writer thread takes batches from the queue and delivers the results itself, because thread
-//! wake-ups dominate the cost of a small write. If the requests are slow, [`Writer`] splits them
+//! wake-ups dominate the cost of a small write. If the requests are slow, the writer splits them
 //! into several time-bounded batches, so that early requests do not wait long for later ones.
+//!
+//! Interactive transactions wait here too, in arrival order. Each has the writer to itself. One
+//! batch runs between two transactions, so that neither kind of write starves.
+
+mod conclude;
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::{Condvar, Mutex};
-use tokio::sync::{Semaphore, oneshot};
+use parking_lot::{Condvar, Mutex, MutexGuard};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::group_commit::GroupCommitDelay;
-use super::in_flight::Discard;
 use super::proposer::Ticket;
 use super::reply_cache::{CacheLookup, ReplyCache};
 use super::stages::{Stage, Stages};
-use super::waiters::{Waiter, Waiters, deliver, respond, unknown_outcome};
-use super::writer_thread::{BatchResult, BatchSource, Job, Load, LoadKind, RunBatch, WriterHandle};
+use super::waiters::{Waiter, Waiters, deliver, respond};
+use super::writer_thread::{BatchSource, Begin, Job, Load, LoadKind, RunBatch, WriterHandle};
 use crate::api::LeaderError;
 use crate::api::active_requests;
 use crate::api::idempotency_key::IdempotencyKey;
-use crate::api::{RequestError, SqlResponse, WriteRequest};
-use mutants::{self, Bug};
+use crate::api::{RequestError, SqlResponse};
 use raft::LeaderId;
-use sql::{CancelToken, Reply, Request, SqlCommit, Writer};
+use sql::{CancelToken, Reply, SqlCommit, Write};
 use transport::BoxFuture;
 
 /// Requests that were submitted together and join the same batch. Usually there is only one.
 struct QueuedWrite {
-    requests: Vec<Request>,
+    requests: Vec<Write>,
     bytes: usize,
     /// Cancels all of the requests together.
     cancel_token: CancelToken,
@@ -45,6 +48,9 @@ struct QueuedWrite {
 pub(crate) trait Leadership: Send + Sync {
     /// The current leader ID if this node is the leader and ready to execute writes.
     fn leading(&self) -> Option<LeaderId>;
+
+    /// Whether this node still leads as `leader`, even if it starts no new writes.
+    fn is_leader(&self, leader: LeaderId) -> bool;
 
     /// Starts a new heartbeat round, and returns whether a quorum confirms the leadership within
     /// `timeout`.
@@ -68,6 +74,10 @@ pub(crate) struct WriteQueue {
 #[derive(Default)]
 struct WaitingWrites {
     writes: VecDeque<QueuedWrite>,
+    /// The transactions that wait for the write lock, each with its share of the queue's capacity.
+    begins: VecDeque<(Begin, OwnedSemaphorePermit)>,
+    /// Whether a transaction has begun since the last batch.
+    is_batch_due: bool,
     /// Whether a `Job::Writes` is queued or running on the writer thread.
     is_scheduled: bool,
     is_closed: bool,
@@ -76,7 +86,16 @@ struct WaitingWrites {
 
 impl BatchSource for WriteQueue {
     /// Runs on the writer thread.
-    fn run_next(self: Arc<Self>, run: &mut RunBatch<'_>) {
+    fn run_next(self: Arc<Self>, run: &mut RunBatch<'_>) -> Option<(LeaderId, Begin)> {
+        let begin = self.state.lock().take_begin();
+        if let Some(begin) = begin {
+            self.schedule_next(self.state.lock());
+            let Some(leader) = self.leadership.leading() else {
+                begin.job.finish(Err(LeaderError::NotLeader));
+                return None;
+            };
+            return Some((leader, begin));
+        }
         self.delay_batch();
         let started = Instant::now();
         let (requests, waiters, completed) = self.state.lock().take_batch();
@@ -87,7 +106,21 @@ impl BatchSource for WriteQueue {
             }
         }
         self.stages.record_batch(completed, started.elapsed());
-        self.schedule_next(completed, started.elapsed());
+        let mut state = self.state.lock();
+        let waiting = state.writes.len();
+        state
+            .delay
+            .record_batch(completed, waiting, started.elapsed());
+        self.schedule_next(state);
+        None
+    }
+
+    fn has_waiters(&self) -> bool {
+        self.waiting() > 0
+    }
+
+    fn is_leader(&self, leader: LeaderId) -> bool {
+        self.leadership.is_leader(leader)
     }
 }
 
@@ -115,7 +148,10 @@ impl WriteQueue {
     pub(crate) fn close(&self) {
         let mut state = self.state.lock();
         state.is_closed = true;
-        let writes = std::mem::take(&mut state.writes);
+        let writes = (
+            std::mem::take(&mut state.writes),
+            std::mem::take(&mut state.begins),
+        );
         drop(state);
         self.batch_ready.notify_one();
         drop(writes);
@@ -126,10 +162,11 @@ impl WriteQueue {
     /// A timeout or a dropped future cancels the write, unless it may already have committed.
     pub(crate) async fn write(
         self: &Arc<Self>,
-        write: WriteRequest,
+        write: Write,
+        key: Option<IdempotencyKey>,
+        timeout: Duration,
     ) -> Result<(Reply, Option<u64>), LeaderError> {
-        let keyed = vec![(write.request, write.key)];
-        let mut written = self.write_all(keyed, write.timeout).await?;
+        let mut written = self.write_all(vec![(write, key)], timeout).await?;
         let missing = || RequestError::NotCommitted("the request was not executed".to_owned());
         match written.pop().ok_or_else(missing)? {
             // Clients expect a JSON error for a failed write.
@@ -142,18 +179,12 @@ impl WriteQueue {
     /// succeeds or fails on its own, but they are cancelled together.
     pub(crate) async fn write_all(
         self: &Arc<Self>,
-        keyed: Vec<(Request, Option<IdempotencyKey>)>,
+        keyed: Vec<(Write, Option<IdempotencyKey>)>,
         timeout: Duration,
     ) -> Result<Vec<Result<(Reply, Option<u64>), LeaderError>>, LeaderError> {
         let (requests, keys): (Vec<_>, Vec<_>) = keyed.into_iter().unzip();
-        let bytes = requests.iter().map(Request::weight).sum::<usize>();
-        let permits = u32::try_from(bytes.min(QUEUE_BYTES_MAX)).expect("capped by the queue");
-        let permit = Arc::clone(&self.capacity).try_acquire_many_owned(permits);
-        let Ok(permit) = permit else {
-            let reason = format!("more than {} MiB are queued", QUEUE_BYTES_MAX >> 20);
-            return Err(LeaderError::Rejected(RequestError::Overloaded(reason)));
-        };
-        let permit = Arc::new(permit);
+        let bytes = requests.iter().map(Write::weight).sum::<usize>();
+        let permit = Arc::new(self.reserve(bytes)?);
         let cancel_token = CancelToken::default();
         // If the client disconnects, this future is dropped and the guard cancels the writes.
         let _cancel_on_drop = cancel_token.drop_guard();
@@ -204,6 +235,50 @@ impl WriteQueue {
         Ok(written)
     }
 
+    fn reserve(&self, bytes: usize) -> Result<OwnedSemaphorePermit, RequestError> {
+        let permits = u32::try_from(bytes.min(QUEUE_BYTES_MAX)).expect("capped by the queue");
+        let permit = Arc::clone(&self.capacity).try_acquire_many_owned(permits);
+        let reason = || format!("more than {} MiB are queued", QUEUE_BYTES_MAX >> 20);
+        permit.map_err(|_| RequestError::Overloaded(reason()))
+    }
+
+    /// Queues a transaction for the write lock, unless `waiters_max` are waiting already.
+    pub(crate) fn begin(self: &Arc<Self>, begin: Begin, waiters_max: usize) {
+        let permit = self.reserve(begin.job.segment.weight());
+        let mut state = self.state.lock();
+        if state.begins.len() >= waiters_max {
+            state.begins.retain(|(begin, _)| !begin.is_cancelled());
+        }
+        let rejection = match permit {
+            Err(error) => error.into(),
+            Ok(_) if state.is_closed => not_committed("this node is shutting down"),
+            Ok(_) if state.begins.len() >= waiters_max => {
+                let reason = format!("-transaction-max-waiters is {waiters_max}");
+                RequestError::Overloaded(reason).into()
+            }
+            Ok(permit) => {
+                state.begins.push_back((begin, permit));
+                if !state.is_scheduled {
+                    self.schedule_next(state);
+                }
+                return;
+            }
+        };
+        drop(state);
+        begin.job.finish(Err(rejection));
+    }
+
+    /// The number of writes and transactions that wait for the writer.
+    pub(crate) fn waiting(&self) -> usize {
+        let state = self.state.lock();
+        let writes = state
+            .writes
+            .iter()
+            .filter(|it| !it.cancel_token.is_cancelled());
+        let begins = state.begins.iter().filter(|(it, _)| !it.is_cancelled());
+        writes.count() + begins.count()
+    }
+
     /// Queues the write. Returns `false` if the queue is closed.
     fn push(self: &Arc<Self>, queued: QueuedWrite) -> bool {
         let mut state = self.state.lock();
@@ -233,7 +308,9 @@ impl WriteQueue {
     fn delay_batch(&self) {
         let mut state = self.state.lock();
         let waiting = state.writes.len();
-        let Some(limit) = state.delay.begin(waiting) else {
+        // The writes of waiting transactions cannot join the batch.
+        let limit = state.begins.is_empty().then(|| state.delay.begin(waiting));
+        let Some(limit) = limit.flatten() else {
             return;
         };
         let started = Instant::now();
@@ -250,13 +327,9 @@ impl WriteQueue {
             .record_delay(waiting, arrived, started.elapsed());
     }
 
-    /// Records a finished batch of `completed` writes, and schedules the next one if any are
-    /// queued.
-    fn schedule_next(self: &Arc<Self>, completed: usize, latency: Duration) {
-        let mut state = self.state.lock();
-        let waiting = state.writes.len();
-        state.delay.record_batch(completed, waiting, latency);
-        state.is_scheduled = !state.writes.is_empty();
+    /// Schedules the next batch or transaction, if any is queued.
+    fn schedule_next(self: &Arc<Self>, mut state: MutexGuard<'_, WaitingWrites>) {
+        state.is_scheduled = !state.writes.is_empty() || !state.begins.is_empty();
         let is_scheduled = state.is_scheduled;
         drop(state);
         if is_scheduled {
@@ -267,7 +340,7 @@ impl WriteQueue {
     fn run_batch(
         self: &Arc<Self>,
         leader: LeaderId,
-        mut requests: Vec<Request>,
+        mut requests: Vec<Write>,
         waiters: Vec<Waiter>,
         run: &mut RunBatch<'_>,
     ) {
@@ -309,7 +382,7 @@ impl WriteQueue {
     ///
     /// If a key occurs twice in the batch, returns the requests from the second occurrence on. They
     /// must wait until the first occurrence is decided.
-    fn reply_from_cache(&self, waiters: &Waiters, requests: &mut Vec<Request>) -> Vec<Request> {
+    fn reply_from_cache(&self, waiters: &Waiters, requests: &mut Vec<Write>) -> Vec<Write> {
         let (mut offset, mut seen_keys) = (0, HashSet::new());
         let keys = waiters.keys();
         // Do not run requests whose waiters were already told that the outcome is unknown.
@@ -319,7 +392,10 @@ impl WriteQueue {
                 offset += 1;
                 continue;
             };
-            let result = match self.reply_cache.lookup_request(key, &requests[offset]) {
+            let result = match self
+                .reply_cache
+                .lookup_request(key, requests[offset].runs_alone())
+            {
                 CacheLookup::Miss if !seen_keys.insert(key.id) => {
                     return requests.split_off(offset);
                 }
@@ -392,81 +468,28 @@ impl WriteQueue {
             }
         }
     }
-
-    /// Converts the result of a batch into results for its waiters.
-    fn conclude(&self, leader: LeaderId, waiters: Vec<Waiter>, end: BatchResult) {
-        if let Some(rejection) = end.rejection {
-            return respond(waiters, || Err(LeaderError::Rejected(rejection.clone())));
-        }
-        let outcome = end.batch_outcome;
-        match (end.sql_commit, outcome.discarded, outcome.committed) {
-            (SqlCommit::Done, None, Some(position)) if !end.is_stepwise => {
-                let index = Some(position.index);
-                deliver(waiters, end.replies, index);
-            }
-            // Nothing was replicated, so nothing proves that this node is still the leader, and the
-            // replies may be stale. Hold them until a new heartbeat round confirms the leadership.
-            // The leader ID must be unchanged, since the node may have been deposed and re-elected.
-            // The same applies to a stepwise request, which may end with reads after a committed
-            // write.
-            (SqlCommit::Done, None, committed) => {
-                let index = committed.map(|position| position.index);
-                let Some(runtime) = waiters.first().map(|waiter| waiter.runtime().clone()) else {
-                    return;
-                };
-                let (leadership, timeout) = (Arc::clone(&self.leadership), self.election_max * 2);
-                runtime.spawn(async move {
-                    if mutants::is(Bug::EmptyBatchUnconfirmed) {
-                        return deliver(waiters, end.replies, index);
-                    }
-                    match leadership.confirm(timeout).await {
-                        true if leadership.leading() == Some(leader) => {
-                            deliver(waiters, end.replies, index);
-                        }
-                        _ if index.is_some() => {
-                            let reason = "leadership could not be confirmed after a partial commit";
-                            respond(waiters, || Err(unknown(reason)));
-                        }
-                        _ => respond(waiters, || Err(LeaderError::NotLeader)),
-                    }
-                });
-            }
-            // The batch was partly committed. This is possible only for a request that contains
-            // VACUUM.
-            (_, Some(_), Some(_)) => {
-                let reason = "leadership was lost between two statements of the request";
-                respond(waiters, || Err(unknown(reason)));
-            }
-            (_, Some(Discard::NotCommitted(reason)), None) => {
-                tracing::debug!(reason, "batch was not committed; rerouting its requests");
-                respond(waiters, || Err(LeaderError::NotLeader));
-            }
-            (_, Some(Discard::Unknown(reason)), None) => {
-                respond(waiters, || {
-                    Err(LeaderError::Rejected(unknown_outcome(&reason)))
-                });
-            }
-            (SqlCommit::Rejected { .. }, None, Some(_)) => {
-                let reason = "only part of the request was committed";
-                respond(waiters, || Err(unknown(reason)));
-            }
-            (SqlCommit::Rejected { .. }, None, None) => {
-                let reason = "SQLite rolled back the batch";
-                respond(waiters, || Err(not_committed(reason)));
-            }
-        }
-    }
 }
 
 impl WaitingWrites {
+    /// Takes the next transaction, unless it is the turn of a batch.
+    fn take_begin(&mut self) -> Option<Begin> {
+        if std::mem::take(&mut self.is_batch_due) && !self.writes.is_empty() {
+            return None;
+        }
+        let mut begins = std::iter::from_fn(|| self.begins.pop_front());
+        let (begin, _) = begins.find(|(begin, _)| !begin.is_cancelled())?;
+        self.is_batch_due = true;
+        Some(begin)
+    }
+
     /// Takes queued writes up to the batch limits, and returns their requests, their waiters and
     /// the number of writes. A request that cannot share a transaction (VACUUM) forms its own
     /// batch.
-    fn take_batch(&mut self) -> (Vec<Request>, Vec<Waiter>, usize) {
+    fn take_batch(&mut self) -> (Vec<Write>, Vec<Waiter>, usize) {
         let (mut bytes, mut requests, mut waiters) = (0, Vec::new(), Vec::new());
         let mut writes = 0;
         while let Some(write) = self.writes.front() {
-            let alone = write.requests.iter().any(Writer::runs_alone);
+            let alone = write.requests.iter().any(Write::runs_alone);
             let full =
                 requests.len() >= BATCH_REQUESTS_MAX || bytes + write.bytes > BATCH_BYTES_MAX;
             if !requests.is_empty() && (alone || full) {
@@ -520,7 +543,7 @@ const QUEUE_BYTES_MAX: usize = 256 << 20;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use sql::RequestKind;
+    use sql::{Request, RequestKind};
 
     /// A write with `count` pipelined requests.
     fn queued(count: usize) -> QueuedWrite {
@@ -531,7 +554,7 @@ mod tests {
             statement_timeout: None,
             qualify_columns: false,
         };
-        let requests = vec![request; count];
+        let requests = vec![Write::from(request); count];
         let waiters = requests
             .iter()
             .map(|_| Waiter::new(None, None, None).0)

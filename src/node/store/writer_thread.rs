@@ -3,14 +3,17 @@
 //! It executes batches on the leader, injects deltas on followers, runs checkpoints and pins
 //! snapshots, one job at a time in arrival order. While a batch waits for the quorum the thread is
 //! blocked in xSync, so a caller that needs the thread must first decide the in-flight proposal.
+//! While an interactive transaction is open, most jobs are postponed; see [`interactive`].
 
 mod batches;
 mod checkpoint_error;
 mod checkpoints;
 mod inject;
+mod interactive;
 mod load;
 mod recorder;
 
+use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -21,6 +24,8 @@ use tokio::sync::oneshot;
 
 pub use checkpoint_error::CheckpointError;
 use checkpoints::CheckpointState;
+pub(crate) use interactive::Begin;
+use interactive::Holder;
 pub(crate) use load::{Load, LoadKind};
 use recorder::Recorder;
 
@@ -31,6 +36,7 @@ use super::received_snapshot::ReceivedSnapshot;
 use super::repair::Repairs;
 use super::reply_cache::ReplyCache;
 use super::snapshot::PinnedSnapshot;
+use super::transaction::{TransactionJob, lost};
 use super::watches::{DatabaseStats, WatchSenders};
 use crate::api::counters::{Counters, NodeCounter};
 use crate::api::error::Error;
@@ -38,9 +44,10 @@ use crate::api::health::Health;
 use crate::api::{CheckpointResult, RequestError};
 use crate::store::disk_space::DiskSpace;
 use pages::{Database, DatabaseOptions, PageCheck, PageHashes, StartLock};
+use raft::LeaderId;
 use raft::log::Log;
 use sql::{
-    CancelToken, Readers, ReadersOptions, Reply, Request, STACK_BYTES, SqlCommit, Writer,
+    CancelToken, Readers, ReadersOptions, Reply, STACK_BYTES, SqlCommit, Write, Writer,
     WriterOptions,
 };
 use wal::{Delta, PageNumber, Position};
@@ -51,7 +58,7 @@ pub(crate) struct BatchResult {
     pub(crate) replies: Vec<Reply>,
     /// The requests that have not been executed yet. The writer ends a batch early when its time
     /// budget is used up, or when too many requests have forced a rollback.
-    pub(crate) rest: Vec<Request>,
+    pub(crate) rest: Vec<Write>,
     /// Whether SQLite committed.
     pub(crate) sql_commit: SqlCommit,
     /// The outcome of the batch's proposals.
@@ -66,8 +73,10 @@ pub(crate) struct BatchResult {
 pub(crate) enum Job {
     /// Checkpoint as far as possible, then stop.
     Close { done: oneshot::Sender<()> },
-    /// Run the next batch of queued writes and deliver the results.
+    /// Run the next batch of queued writes, or begin the next interactive transaction.
     Writes(Arc<dyn BatchSource>),
+    /// Continue the interactive transaction that holds the write lock.
+    Steps(Box<TransactionJob>),
     /// Checkpoint as far as possible now.
     Checkpoint {
         done: oneshot::Sender<Result<CheckpointResult, CheckpointError>>,
@@ -97,13 +106,20 @@ pub(crate) enum Job {
 
 /// Supplies batches of writes to the writer thread.
 pub(crate) trait BatchSource: Send + Sync {
-    /// Executes the next batch with `run` and delivers the results.
-    fn run_next(self: Arc<Self>, run: &mut RunBatch<'_>);
+    /// Executes the next batch with `run` and delivers the results, or returns the transaction that
+    /// is to begin instead.
+    fn run_next(self: Arc<Self>, run: &mut RunBatch<'_>) -> Option<(LeaderId, Begin)>;
+
+    /// Whether any client waits for the writer.
+    fn has_waiters(&self) -> bool;
+
+    /// Whether this node still leads as `leader`.
+    fn is_leader(&self, leader: LeaderId) -> bool;
 }
 
 /// Executes requests as one transaction. Returns `None` if the database does not exist yet.
 pub(crate) type RunBatch<'a> =
-    dyn FnMut(Vec<Request>, &[CancelToken], &Ticket) -> Option<BatchResult> + 'a;
+    dyn FnMut(Vec<Write>, &[CancelToken], &Ticket) -> Option<BatchResult> + 'a;
 
 /// The configuration and shared state of the writer thread.
 pub(crate) struct WriterContext {
@@ -162,6 +178,8 @@ impl WriterHandle {
                     checkpoint,
                     recorder,
                     snapshot_requested_at: None,
+                    holder: None,
+                    postponed: VecDeque::new(),
                 };
                 let outcome = match hashes {
                     Some(hashes) => thread.open(lock, &hashes, &corrupted),
@@ -220,6 +238,10 @@ struct WriterThread {
     recorder: Recorder,
     /// When the oldest pending snapshot request arrived. Such a request may wait for a checkpoint.
     snapshot_requested_at: Option<Instant>,
+    /// The interactive transaction that holds the write lock.
+    holder: Option<Holder>,
+    /// The jobs that wait for the end of that transaction.
+    postponed: VecDeque<Job>,
 }
 
 /// Whether the database exists.
@@ -246,7 +268,7 @@ impl Open {
 impl WriterThread {
     fn run(mut self, queue: &mpsc::Receiver<Job>) {
         loop {
-            match queue.recv_timeout(self.step_timeout()) {
+            match self.next_job(queue) {
                 Ok(Job::Close { done }) => {
                     self.close();
                     // The caller may have stopped waiting.
@@ -254,6 +276,7 @@ impl WriterThread {
                     return;
                 }
                 Ok(job) => self.work(job),
+                Err(RecvTimeoutError::Timeout) if self.holder.is_some() => {}
                 Err(RecvTimeoutError::Timeout) => self.checkpoint_when_idle(),
                 Err(RecvTimeoutError::Disconnected) => return self.close(),
             }
@@ -266,11 +289,18 @@ impl WriterThread {
     fn work(&mut self, job: Job) {
         match job {
             Job::Writes(batches) => {
-                batches.run_next(&mut |requests, cancel_tokens, ticket| {
+                let next = Arc::clone(&batches).run_next(&mut |requests, cancel_tokens, ticket| {
                     let end = self.run_batch(requests, cancel_tokens, ticket);
                     self.publish_stats();
                     end
                 });
+                if let Some((leader, begin)) = next {
+                    self.begin_transaction(batches, leader, begin);
+                }
+                self.checkpoint_when_due();
+            }
+            Job::Steps(job) => {
+                self.run_steps(*job);
                 self.checkpoint_when_due();
             }
             Job::Load { load, ticket, done } => {
@@ -403,6 +433,7 @@ impl WriterThread {
     }
 
     fn close(&mut self) {
+        self.abort_transaction(lost("this node is shutting down"));
         // Snapshot transfers must not block the final checkpoint.
         self.context.gate_state.pinned_snapshots.revoke();
         self.checkpoint_at_shutdown();

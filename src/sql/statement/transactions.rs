@@ -4,7 +4,10 @@ use rusqlite::{Connection, ffi};
 
 use super::{Executor, Scope};
 use crate::authorizer::SavepointAction;
+use crate::client_transaction::Savepoints;
 use crate::failure::Failure;
+use crate::session::control::BeginMode;
+use crate::session::progress::SessionState;
 use crate::tokens::Keyword;
 use crate::values::Outcome;
 
@@ -84,10 +87,34 @@ impl Executor {
         connection: &Connection,
         outcomes: &mut [Outcome],
     ) -> Result<(), Failure> {
+        self.abandon_transaction(connection, outcomes)?;
+        self.settings.restore(connection)
+    }
+
+    /// Rolls back the client's transaction, if any, and marks the affected `outcomes` as failed.
+    pub(crate) fn abandon_transaction(
+        &mut self,
+        connection: &Connection,
+        outcomes: &mut [Outcome],
+    ) -> Result<(), Failure> {
         let (control, counters) = (&mut self.control, &mut self.counters);
         self.transaction
-            .abandon_request(connection, control, counters, outcomes)?;
-        self.settings.restore(connection)
+            .abandon_request(connection, control, counters, outcomes)
+    }
+
+    /// Takes over a deferred transaction that has not written from another connection.
+    pub(crate) fn adopt_transaction(
+        &mut self,
+        connection: &Connection,
+        savepoints: Savepoints,
+        state: &SessionState,
+    ) -> Result<(), Failure> {
+        self.settings.use_session(connection, state)?;
+        self.begin_mode = BeginMode::Deferred;
+        self.transaction
+            .reopen(&mut self.control, savepoints, &self.counters)?;
+        // A deferred transaction takes its snapshot when it first reads.
+        self.control.refresh_schema()
     }
 
     /// Resets the per-request state when no transaction is open, for example after a rollback.

@@ -14,6 +14,7 @@ use crate::authorizer::Mode;
 use crate::cancellation::{CancelToken, Transition};
 use crate::failure::{Failure, NO_SPACE, explain_full};
 use crate::patterns;
+use crate::result_rows::RowFormat;
 use crate::schema::{each_row, table_names};
 use crate::script::{Script, Summary};
 use crate::statement::Scope;
@@ -37,7 +38,9 @@ const SCOPE: Scope = Scope {
     timeout: None,
     is_transaction: false,
     statements_max: usize::MAX,
-    qualify_columns: false,
+    rows: RowFormat::Rqlite {
+        qualify_columns: false,
+    },
 };
 
 impl Writer {

@@ -18,9 +18,7 @@ impl Writer {
         number: usize,
         skips: &Skips,
     ) -> Result<Result<Reply, Skip>, Failure> {
-        if let Some(reply) = skips.requests.get(&number) {
-            return Ok(Ok(reply.clone()));
-        }
+        self.executor.settings.restore(connection)?;
         if let Some(reply) = reject_request(&self.executor, request) {
             return Ok(Ok(reply));
         }

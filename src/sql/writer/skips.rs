@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 
 use crate::counters::ChangeCounters;
+use crate::session::run::AbortedSteps;
 use crate::values::{Outcome, Reply};
 
 /// The work to skip after one abort, with its recorded results.
@@ -12,6 +13,8 @@ pub(super) enum Skip {
     Statements(Vec<(usize, SkippedStatement)>),
     /// A whole request that has `transaction` or was cancelled.
     Request(Reply),
+    /// The step that aborted the batch, and the earlier steps of the same transaction.
+    Steps(AbortedSteps),
 }
 
 /// A text that aborted its batch, or belongs to the explicit transaction that did.
@@ -30,6 +33,7 @@ pub(super) struct SkippedStatement {
 pub(super) struct Skips {
     pub(super) statements: HashMap<(usize, usize), SkippedStatement>,
     pub(super) requests: HashMap<usize, Reply>,
+    pub(super) steps: HashMap<usize, AbortedSteps>,
 }
 
 impl Skips {
@@ -38,7 +42,11 @@ impl Skips {
     pub(super) fn add(&mut self, request: usize, skip: Skip) {
         self.statements.retain(|(number, _), _| *number <= request);
         self.requests.retain(|number, _| *number <= request);
+        self.steps.retain(|number, _| *number <= request);
         match skip {
+            Skip::Steps(aborted) => {
+                self.steps.insert(request, aborted);
+            }
             Skip::Statements(skipped) => {
                 let skipped = skipped.into_iter();
                 self.statements

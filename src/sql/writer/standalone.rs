@@ -1,15 +1,20 @@
 //! Runs requests that contain a VACUUM and therefore cannot share a transaction.
 
 use std::slice;
+use std::sync::atomic::Ordering;
 
 use rusqlite::{Connection, ffi};
 
 use super::{
-    Batch, BatchResult, SqlCommit, Writer, cancelled_reply, reject_request, scope_of, with_files,
+    Batch, BatchResult, SqlCommit, Write, Writer, cancelled_reply, reject_request, scope_of,
+    with_files,
 };
 use crate::cancellation::Transition;
 use crate::tokens;
 use crate::values::{Reply, Request, Statement};
+
+const TEMPORARY_LOST: &str = "VACUUM discarded the temporary objects of this request, so the \
+    statements after it were not run; send VACUUM in a request of its own";
 
 impl Writer {
     /// Runs each text that contains a VACUUM in autocommit mode, and the texts between them as
@@ -20,7 +25,7 @@ impl Writer {
         connection: &Connection,
         batch: Batch<'_>,
     ) -> BatchResult {
-        let [request] = batch.requests else {
+        let [Write::Request(request)] = batch.requests else {
             unreachable!("the caller passes one request");
         };
         let cancel_token = batch.cancel_token(0);
@@ -41,6 +46,12 @@ impl Writer {
             if batch.is_cancelled(0) {
                 break;
             }
+            // A later statement could mistake a table of the database for a temporary one.
+            let has_used_temp = self.executor.guard.has_used_temp.load(Ordering::Relaxed);
+            if !is_first && has_used_temp && !has_vacuum(&statements[0]) {
+                reply.error = Some(TEMPORARY_LOST.to_owned());
+                break;
+            }
             let before = self.executor.counters.current();
             let (step_reply, is_rejected) = if has_vacuum(&statements[0]) {
                 self.executor.set_cancel_token(cancel_token);
@@ -50,10 +61,10 @@ impl Writer {
                 is_first &= tokens::keyword(&statements[0].sql) == tokens::Keyword::Vacuum;
                 (step_reply, is_rejected)
             } else {
-                let single = Request {
+                let single = Write::Request(Request {
                     statements: statements.to_vec(),
                     ..request.clone()
-                };
+                });
                 let single = Batch {
                     requests: slice::from_ref(&single),
                     before_commit: &|_, _| {},

@@ -110,8 +110,6 @@ fn access_outside_the_database_is_rejected() {
     let nested = format!("VACUUM main INTO (SELECT '{outside}')");
     let detail_attach = "a cluster has a single database; ATTACH and DETACH are not supported";
     let detail_vacuum = "VACUUM INTO would write a file on the server";
-    let temporary = "temporary objects would be shared by all clients of this node, \
-         and are not replicated";
     let table = [
         (attach.as_str(), detail_attach),
         ("ATTACH ':memory:' AS other", detail_attach),
@@ -122,16 +120,6 @@ fn access_outside_the_database_is_rejected() {
         (vacuum.as_str(), detail_vacuum),
         (nested.as_str(), detail_vacuum),
         ("VACUUM INTO ':memory:'", detail_vacuum),
-        ("CREATE TEMP TABLE s (x)", temporary),
-        ("CREATE TEMPORARY TABLE s AS SELECT 1", temporary),
-        ("CREATE TABLE temp.s (x)", temporary),
-        ("CREATE TEMP VIEW s AS SELECT 1", temporary),
-        ("CREATE VIEW temp.s AS SELECT 1", temporary),
-        (
-            "CREATE TEMP TRIGGER s AFTER INSERT ON t BEGIN DELETE FROM t; END",
-            temporary,
-        ),
-        ("CREATE VIRTUAL TABLE temp.s USING fts5(x)", temporary),
     ];
     let texts: Vec<&str> = table.iter().map(|(sql, _)| *sql).collect();
     for kind in [RequestKind::Execute, RequestKind::Unified] {
@@ -143,6 +131,46 @@ fn access_outside_the_database_is_rejected() {
     }
     let files: Vec<_> = std::fs::read_dir(directory.path()).unwrap().collect();
     assert!(files.is_empty(), "unexpected files: {files:?}");
+}
+
+#[test]
+fn temporary_objects_end_with_their_request() {
+    let creations = [
+        "CREATE TEMP TABLE s (x)",
+        "CREATE TEMPORARY TABLE s AS SELECT 1",
+        "CREATE TABLE temp.s (x)",
+        "CREATE TEMP VIEW s AS SELECT 1",
+        "CREATE VIEW temp.s AS SELECT 1",
+        "CREATE TEMP TRIGGER s AFTER INSERT ON t BEGIN DELETE FROM t; END",
+        "CREATE VIRTUAL TABLE temp.s USING fts5(x)",
+    ];
+    let connection = Connection::open_in_memory().unwrap();
+    connection.execute_batch("CREATE TABLE t (x)").unwrap();
+    let mut writer = Writer::new(&connection, &WriterOptions::default()).unwrap();
+    let count = request(
+        RequestKind::Query,
+        "SELECT count(*) FROM sqlite_temp_schema",
+    );
+    for kind in [
+        RequestKind::Execute,
+        RequestKind::Query,
+        RequestKind::Unified,
+    ] {
+        for sql in creations {
+            // The writer may run both requests as one batch, or leave the second for the next.
+            let batch = [request(kind, sql), count.clone()];
+            let mut replies = writer.run(&connection, &batch).replies;
+            if replies.len() == 1 {
+                replies.extend(writer.run(&connection, &batch[1..]).replies);
+            }
+            let has_failed = matches!(only(&replies[0]), StatementResult::Failed(_));
+            assert_eq!(has_failed, kind == RequestKind::Query, "{kind:?} {sql}");
+            let StatementResult::Rows(rows) = only(&replies[1]) else {
+                panic!("rows expected");
+            };
+            assert_eq!(rows.values, [[sql::Value::Integer(0)]], "{kind:?} {sql}");
+        }
+    }
 }
 
 /// Pragmas that affect files outside the database or other clients, each with a fragment of its

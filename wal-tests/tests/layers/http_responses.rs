@@ -62,6 +62,7 @@ const ASSOCIATIVE: Format = Format {
     associative: true,
     blob_array: false,
     pretty: false,
+    raw_values: false,
     timings: false,
 };
 

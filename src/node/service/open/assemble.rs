@@ -38,6 +38,7 @@ use crate::store::recovery::{Recovered, reconcile};
 use crate::store::repair::Repairs;
 use crate::store::reply_cache::ReplyCache;
 use crate::store::stages::Stages;
+use crate::store::transactions::Transactions;
 use crate::store::watches::DurableCheckpoint;
 use crate::store::watches::{WatchSenders, Watches};
 use crate::store::write::Leadership;
@@ -97,6 +98,7 @@ impl Assembly {
             reply_cache,
             read_index_batcher: ReadIndexBatcher::of(Arc::clone(&self.handler_node)),
             forwarder: WriteForwarder::default(),
+            transaction_forwarder: WriteForwarder::default(),
             awaited: self.awaited.clone(),
             backup_flags: BackupFlag::load(&self.options.data_dir),
             disk_usage: DiskUsageCache::default(),
@@ -130,6 +132,7 @@ impl Assembly {
             raft,
             log,
             in_flight: Arc::clone(&gate_state.in_flight),
+            transactions: Transactions::new(self.options.transactions, &self.counters),
             applied_state: Arc::clone(&gate_state.applied_state),
             counters: Arc::clone(&self.counters),
             confirmations: self.confirmations(),

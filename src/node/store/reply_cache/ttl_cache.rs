@@ -123,8 +123,13 @@ impl TtlCache {
 
     /// Whether new keys must be rejected. Committed replies are inserted regardless.
     pub(super) fn is_full(&self) -> bool {
+        self.bytes() > BYTES_MAX
+    }
+
+    /// The memory that the entries use.
+    pub(super) fn bytes(&self) -> usize {
         let state = self.state.lock();
-        state.young.bytes + state.old.bytes > BYTES_MAX
+        state.young.bytes + state.old.bytes
     }
 
     pub(super) fn insert(&self, index: u64, replies: &[CachedReply<'_>]) -> Result<(), Error> {

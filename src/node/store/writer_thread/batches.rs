@@ -9,7 +9,7 @@ use super::super::reply_cache::batch_metadata;
 use super::{BatchResult, DatabaseState, WriterThread};
 use crate::api::RequestError;
 use pages::CorruptPage;
-use sql::{CancelToken, Reply, Request, SqlCommit, Writer};
+use sql::{CancelToken, Reply, SqlCommit, Write};
 
 impl WriterThread {
     /// Executes a batch.
@@ -19,7 +19,7 @@ impl WriterThread {
     /// rejected.
     pub(super) fn run_batch(
         &mut self,
-        mut requests: Vec<Request>,
+        mut requests: Vec<Write>,
         cancel_tokens: &[CancelToken],
         ticket: &Ticket,
     ) -> Option<BatchResult> {
@@ -61,14 +61,14 @@ impl WriterThread {
 
     fn attempt(
         &mut self,
-        requests: &[Request],
+        requests: &[Write],
         cancel_tokens: &[CancelToken],
         ticket: &Ticket,
     ) -> Option<(BatchResult, Option<CorruptPage>)> {
         let DatabaseState::Open(open) = &mut self.state else {
             return None;
         };
-        let is_stepwise = matches!(requests, [request] if Writer::runs_alone(request));
+        let is_stepwise = matches!(requests, [request] if request.runs_alone());
         // Clear any corruption that earlier work found on this connection.
         let _ = open.database.take_corruption();
         self.context.gate_state.open(ticket.clone());
@@ -79,7 +79,10 @@ impl WriterThread {
         let annotate = |replies: &[Reply], foreign_keys| {
             let mut metadata = batch_metadata(&keys, requests, replies);
             let reply_cache = &self.context.reply_cache;
-            is_set.set(reply_cache.add_foreign_keys_setting(&mut metadata, foreign_keys));
+            let has_secret = reply_cache.add_session_secret(&mut metadata);
+            is_set.set(
+                reply_cache.add_foreign_keys_setting(&mut metadata, foreign_keys) || has_secret,
+            );
             self.context.gate_state.annotate(metadata);
         };
         let writer = &mut open.writer;
@@ -124,7 +127,7 @@ pub(super) fn nothing_proposed(batch_outcome: &BatchOutcome) -> bool {
 }
 
 /// Fills `end.rest` with the requests that have no reply, followed by those in `left_out`.
-fn with_rest(end: BatchResult, mut requests: Vec<Request>, left_out: Vec<Request>) -> BatchResult {
+fn with_rest(end: BatchResult, mut requests: Vec<Write>, left_out: Vec<Write>) -> BatchResult {
     let mut rest = match end.sql_commit {
         SqlCommit::Done => requests.split_off(end.replies.len().min(requests.len())),
         // Every waiter receives the error, so no request remains to be run.

@@ -5,7 +5,9 @@ use std::time::Duration;
 use rusqlite::Connection;
 use sql::{CancelToken, Request, RequestKind};
 
-use crate::batch::fixture::{FOO, Fixture, execute, results, statement, transaction, written};
+use crate::batch::fixture::{
+    FOO, Fixture, execute, results, statement, transaction, writes, written,
+};
 
 /// Writes until it is interrupted.
 const ENDLESS_WRITE: &str = "INSERT INTO foo(name) WITH RECURSIVE c(x) AS \
@@ -64,10 +66,12 @@ fn cancelled_request_rolls_back_only_itself() {
         ];
         let cancel_tokens = [(); 3].map(|()| CancelToken::default());
         let canceller = cancel_when_running(&cancel_tokens[1]);
-        let end =
-            fixture
-                .writer
-                .run_cancellable(&fixture.connection, &batch, &cancel_tokens, &|_, _| {});
+        let end = fixture.writer.run_cancellable(
+            &fixture.connection,
+            &writes(&batch),
+            &cancel_tokens,
+            &|_, _| {},
+        );
         assert!(
             canceller.join().unwrap(),
             "the request must still be cancellable"
@@ -106,10 +110,12 @@ fn error_is_discarded_with_conflicting_row() {
             (first.cancel(), last.cancel())
         })
     };
-    let run =
-        fixture
-            .writer
-            .run_cancellable(&fixture.connection, &batch, &cancel_tokens, &|_, _| {});
+    let run = fixture.writer.run_cancellable(
+        &fixture.connection,
+        &writes(&batch),
+        &cancel_tokens,
+        &|_, _| {},
+    );
     assert_eq!(
         canceller.join().unwrap(),
         (false, true),
@@ -135,10 +141,12 @@ fn many_cancellations_need_bounded_reruns() {
         assert!(cancel_token.cancel());
     }
     let canceller = cancel_when_running(&cancel_tokens[1]);
-    let end =
-        fixture
-            .writer
-            .run_cancellable(&fixture.connection, &batch, &cancel_tokens, &|_, _| {});
+    let end = fixture.writer.run_cancellable(
+        &fixture.connection,
+        &writes(&batch),
+        &cancel_tokens,
+        &|_, _| {},
+    );
     assert!(canceller.join().unwrap());
     assert_eq!(
         end.replies.len(),
@@ -162,10 +170,12 @@ fn request_cancelled_before_start_does_not_run() {
         ])],
     ] {
         let cancel_tokens = [cancel_token.clone()];
-        let end =
-            fixture
-                .writer
-                .run_cancellable(&fixture.connection, &batch, &cancel_tokens, &|_, _| {});
+        let end = fixture.writer.run_cancellable(
+            &fixture.connection,
+            &writes(&batch),
+            &cancel_tokens,
+            &|_, _| {},
+        );
         assert_eq!(end.replies.len(), 1);
         assert!(end.replies[0].error.is_some());
         assert!(names(&fixture).is_empty());
@@ -193,10 +203,12 @@ fn partially_committed_request_cannot_be_undone() {
         })
         .unwrap();
     let cancel_tokens = [cancel_token];
-    let end =
-        fixture
-            .writer
-            .run_cancellable(&fixture.connection, &batch, &cancel_tokens, &|_, _| {});
+    let end = fixture.writer.run_cancellable(
+        &fixture.connection,
+        &writes(&batch),
+        &cancel_tokens,
+        &|_, _| {},
+    );
     assert!(
         !told.try_recv().unwrap(),
         "the request is partially committed"

@@ -188,3 +188,7 @@ pub(crate) fn with_abort_triggers() -> Fixture {
 
 /// Longer than any batch in these tests.
 const LONG_BATCH_TIME: Duration = Duration::from_secs(60);
+
+pub(crate) fn writes(requests: &[Request]) -> Vec<sql::Write> {
+    requests.iter().cloned().map(Into::into).collect()
+}

@@ -153,11 +153,13 @@ fn add_transactions(random: &mut Random, statements: &mut Vec<Statement>, in_tra
 }
 
 const SPANNING: &str = "explicit transactions cannot span requests: send BEGIN and COMMIT within \
-     one request, or use the `transaction` parameter";
+     one request, or use the `transaction` parameter; for interactive transactions, use a libSQL \
+     client (wallaby help transactions)";
 
 const LEFT_OPEN: &str = "rolled back, because the request left its transaction open: explicit \
      transactions cannot span requests; send BEGIN and COMMIT within one request, or use the \
-     `transaction` parameter";
+     `transaction` parameter; for interactive transactions, use a libSQL client \
+     (wallaby help transactions)";
 
 /// A reply without its timings.
 type Results = (Vec<StatementResult>, Option<String>);

@@ -181,7 +181,7 @@ fn first_row(
     match only(&fixture.run(&[request])[0]) {
         StatementResult::Rows(rows) => Ok(rows.values[0].clone()),
         StatementResult::Failed(message) => Err(message),
-        other @ StatementResult::Written { .. } => panic!("{other:?}"),
+        other => panic!("{other:?}"),
     }
 }
 

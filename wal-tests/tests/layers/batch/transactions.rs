@@ -8,11 +8,13 @@ use crate::batch::fixture::{
 };
 
 const SPANNING: &str = "explicit transactions cannot span requests: send BEGIN and COMMIT within \
-     one request, or use the `transaction` parameter";
+     one request, or use the `transaction` parameter; for interactive transactions, use a libSQL \
+     client (wallaby help transactions)";
 
 const LEFT_OPEN: &str = "rolled back, because the request left its transaction open: explicit \
      transactions cannot span requests; send BEGIN and COMMIT within one request, or use the \
-     `transaction` parameter";
+     `transaction` parameter; for interactive transactions, use a libSQL client \
+     (wallaby help transactions)";
 
 /// Runs the requests one per batch and then all in one batch, and expects the same results.
 fn run(schema: &str, table: &[(&[&str], Vec<StatementResult>)]) -> Fixture {

@@ -11,7 +11,12 @@ const NODE_LAYERS: [&str; 5] = ["api", "store", "peers", "cluster", "service"];
 /// The largest allowed number of modules in a dependency cycle.
 const CYCLE_MODULES_MAX: usize = 4;
 
-const FILES_WITH_UNSAFE: [&str; 3] = ["src/pages/ffi.rs", "src/pages/vfs.rs", "src/sql/raw.rs"];
+const FILES_WITH_UNSAFE: [&str; 4] = [
+    "src/pages/ffi.rs",
+    "src/pages/vfs.rs",
+    "src/sql/raw.rs",
+    "src/sql/raw/callbacks.rs",
+];
 
 const FILE_LINES_MAX: usize = 600;
 const FUNCTION_LINES_MAX: usize = 70;

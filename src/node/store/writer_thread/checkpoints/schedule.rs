@@ -42,8 +42,11 @@ impl WriterThread {
         self.checkpoint_when_due();
     }
 
-    /// Takes one short step if a checkpoint is due.
+    /// Takes one short step if a checkpoint is due and no transaction holds the connection.
     pub(in super::super) fn checkpoint_when_due(&mut self) {
+        if self.holder.is_some() {
+            return;
+        }
         if self.context.health.failure().is_some() {
             self.checkpoint.next = Next::Idle;
             self.fail_requests(&CheckpointError::OutOfService);
@@ -64,7 +67,8 @@ impl WriterThread {
 
     /// Whether a checkpoint is copying frames. Pinning a snapshot now would block it.
     pub(in super::super) fn is_backfilling(&self) -> bool {
-        let is_running = matches!(self.checkpoint.next, Next::Now | Next::Soon);
+        let is_running =
+            self.holder.is_none() && matches!(self.checkpoint.next, Next::Now | Next::Soon);
         let DatabaseState::Open(open) = &self.state else {
             return false;
         };

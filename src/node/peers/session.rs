@@ -1,0 +1,97 @@
+//! The messages with which a node has the steps of a session run elsewhere: on the leader, or on
+//! the node that holds the session's read-only transaction.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::api::idempotency_key::IdempotencyKey;
+use crate::api::session::{SessionSecret, TransactionHandle, TransactionId, TransactionOwner};
+use sql::{Access, Progress, Segment, StepError};
+
+/// What a session asks of another node.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) enum SessionOperation {
+    /// Run steps as a member of a batch.
+    Batch {
+        segment: Segment,
+        key: Option<IdempotencyKey>,
+    },
+    /// Take the write lock, and run steps of which the first begins a transaction.
+    Begin {
+        id: TransactionId,
+        owner: TransactionOwner,
+        segment: Segment,
+        /// Limits each wait, but not the running time.
+        wait: Duration,
+    },
+    /// Run steps in an open transaction.
+    Continue {
+        handle: TransactionHandle,
+        segment: Segment,
+        continuation: Continuation,
+        /// Limits each wait, but not the running time.
+        wait: Duration,
+    },
+    /// Roll a transaction back, unless it is being committed.
+    Abort(TransactionId),
+    /// Return the session secret, creating it if necessary.
+    Secret,
+    /// Return the session secret if the node has it.
+    KnownSecret,
+}
+
+/// How steps continue a transaction.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub(crate) enum Continuation {
+    /// They run on the transaction's connection.
+    Run,
+    /// They write, so a demoted transaction must first take the write lock again.
+    Write,
+    /// They are the rest of a streamed cursor. The client already has the next handle, so the
+    /// sequence number stays, and a disconnect does not end the transaction.
+    Fetch,
+}
+
+/// The reply to a [`SessionOperation`].
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) enum SessionReply {
+    /// The steps ran.
+    Ran(Progress),
+    /// An earlier request ran the same steps and committed the transaction.
+    Replayed(Progress),
+    /// The transaction is over, and the steps have no results.
+    Failed(StepError),
+    /// The transaction was committed by an earlier request, whose results are not available.
+    Committed,
+    /// The transaction is open, but the handle has been used before.
+    Stale,
+    Secret(Option<SessionSecret>),
+}
+
+impl SessionOperation {
+    /// Whether the operation may have to wait until another client's transaction ends.
+    pub(crate) fn waits_for_writer(&self) -> bool {
+        match self {
+            Self::Batch { .. } | Self::Begin { .. } | Self::Secret => true,
+            Self::Continue { continuation, .. } => *continuation == Continuation::Write,
+            Self::Abort(_) | Self::KnownSecret => false,
+        }
+    }
+
+    /// Limits a forwarded operation to the permissions that the serving node grants, and to results
+    /// that fit into a reply.
+    pub(crate) fn restrict(&mut self, access: Access) {
+        if let Self::Batch { segment, .. }
+        | Self::Begin { segment, .. }
+        | Self::Continue { segment, .. } = self
+        {
+            segment.access.may_read &= access.may_read;
+            segment.access.may_write &= access.may_write;
+            segment.result_bytes_max = segment.result_bytes_max.min(RESULT_BYTES_MAX);
+        }
+    }
+}
+
+/// Leaves a margin below the size limit of a frame.
+const RESULT_BYTES_MAX: usize = 60 << 20;

@@ -1,0 +1,355 @@
+//! Serves the steps of sessions on the node that runs them: the leader, or the node that holds a
+//! read-only transaction.
+//!
+//! A transaction is linearized while it holds the write lock. The leader confirms its leadership
+//! with a quorum before BEGIN queues, so even a transaction that only reads and then rolls back has
+//! seen every earlier commit. A transaction that writes is checked again by the fence.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+
+use super::node::Inner;
+use crate::api::active_requests;
+use crate::api::auth::{Credentials, Permission};
+use crate::api::session::{TransactionHandle, TransactionId, TransactionOwner};
+use crate::api::{LeaderError, RequestError};
+use crate::peers::session::{Continuation, SessionOperation, SessionReply};
+use crate::store::disk_space;
+use crate::store::reply_cache::CacheLookup;
+use crate::store::transaction::{
+    Ending, Location, Transaction, TransactionJob, Turn, cancelled, lost,
+};
+use crate::store::writer_thread::{Begin, Job};
+use mutants::{self, Bug};
+use sql::{
+    Access, ErrorCode, HeldReader, Reply, Savepoints, Segment, StepError, StepsError, StepsRead,
+    Stop, Write,
+};
+use wal::Position;
+
+/// Enforces the limits that must interrupt a running statement, or that apply to readers.
+pub(super) async fn expire_transactions(inner: Arc<Inner>) {
+    let (cluster, mut free_before) = (&inner.cluster, 0);
+    loop {
+        tokio::time::sleep(EXPIRY_INTERVAL).await;
+        let wal_bytes = cluster.watches.db_stats.borrow().wal_bytes;
+        let growth_bytes_max = cluster.options.snapshot_wal_bytes_max;
+        cluster.transactions.expire(wal_bytes, growth_bytes_max);
+        let Some(holder) = cluster.transactions.lock_holder() else {
+            free_before = 0;
+            continue;
+        };
+        // Temporary files must not fill the disk of the Raft log. A transaction that uses no space
+        // continues on a full disk, because it may be deleting rows.
+        let free = cluster.disk_space.data_free_bytes();
+        let used = std::mem::replace(&mut free_before, free).saturating_sub(free);
+        if free < disk_space::reserve(&cluster.options)
+            && used > TEMPORARY_GROWTH_BYTES_MAX
+            && holder.idle().is_none()
+        {
+            holder.abort(lost("its temporary files were filling the leader's disk"));
+        } else if !cluster.raft.is_leader() {
+            holder.abort(lost("the leader changed"));
+        }
+    }
+}
+
+/// The connection that the next segment of a transaction goes to.
+enum Target {
+    Writer,
+    /// The writer, once the transaction has the write lock.
+    Queue(Option<(Savepoints, Position)>),
+    Reader(HeldReader),
+    /// The transaction has ended.
+    Nowhere,
+}
+
+/// Rolls a transaction back if its request is dropped. The client will never get the next handle.
+struct AbortOnDrop<'a>(Option<&'a Transaction>);
+
+impl Drop for AbortOnDrop<'_> {
+    fn drop(&mut self) {
+        if let Some(transaction) = self.0 {
+            transaction.abort(cancelled());
+        }
+    }
+}
+
+impl Inner {
+    /// What the caller may do according to this node's credential store.
+    pub(super) async fn access(&self, caller: Option<&Credentials>) -> Access {
+        Access {
+            may_read: self.authorizer.permits(caller, &[Permission::Query]).await,
+            may_write: self
+                .authorizer
+                .permits(caller, &[Permission::Execute])
+                .await,
+        }
+    }
+
+    /// Performs an operation of a session on this node.
+    pub(super) async fn serve_session(
+        &self,
+        work: SessionOperation,
+        timeout: Duration,
+    ) -> Result<SessionReply, LeaderError> {
+        match work {
+            SessionOperation::Batch { segment, key } => {
+                self.check_writable().await?;
+                let (reply, _) = self
+                    .writes
+                    .write(Write::Steps(segment), key, timeout)
+                    .await?;
+                Ok(steps_reply(reply))
+            }
+            SessionOperation::Begin {
+                id,
+                owner,
+                segment,
+                wait,
+            } => Box::pin(self.begin(id, owner, segment, wait.min(timeout))).await,
+            SessionOperation::Continue {
+                handle,
+                segment,
+                continuation,
+                wait,
+            } => Box::pin(self.resume(handle, segment, continuation, wait.min(timeout))).await,
+            SessionOperation::Abort(id) => {
+                if let Ok(transaction) = self.cluster.transactions.find(id) {
+                    transaction.abort(cancelled());
+                }
+                Ok(SessionReply::Failed(cancelled()))
+            }
+            SessionOperation::Secret => Box::pin(self.create_secret(timeout))
+                .await
+                .map(SessionReply::Secret),
+            SessionOperation::KnownSecret => {
+                Ok(SessionReply::Secret(self.reply_cache.session_secret()))
+            }
+        }
+    }
+
+    async fn begin(
+        &self,
+        id: TransactionId,
+        owner: TransactionOwner,
+        segment: Segment,
+        wait: Duration,
+    ) -> Result<SessionReply, LeaderError> {
+        if !segment.access.may_write {
+            return Err(RequestError::NotPermitted("Execute".to_owned()).into());
+        }
+        self.check_readable()?;
+        self.check_writable().await?;
+        self.confirmed().await?;
+        self.cluster
+            .transactions
+            .insert(id, owner, Location::Queued);
+        let handle = TransactionHandle::new(id, None, 0);
+        self.resume(handle, segment, Continuation::Run, wait).await
+    }
+
+    /// Runs a segment in the transaction that `handle` names.
+    async fn resume(
+        &self,
+        handle: TransactionHandle,
+        segment: Segment,
+        continuation: Continuation,
+        wait: Duration,
+    ) -> Result<SessionReply, LeaderError> {
+        let transaction = match self.cluster.transactions.find(handle.id) {
+            Ok(transaction) => transaction,
+            Err(ending) => return self.resolve(handle, &segment, ending, wait).await,
+        };
+        let in_doubt = || RequestError::Unknown(format!("no reply from a quorum within {wait:?}"));
+        let sequence = Arc::clone(&transaction.sequence).lock_owned();
+        let mut sequence = tokio::time::timeout(wait, sequence)
+            .await
+            .map_err(|_| in_doubt())?;
+        if let ending @ Some(_) = transaction.ending() {
+            return self.resolve(handle, &segment, ending, wait).await;
+        }
+        if *sequence != handle.sequence {
+            return Ok(SessionReply::Stale);
+        }
+        let is_fetch = continuation == Continuation::Fetch;
+        *sequence += u64::from(!is_fetch);
+        if let Some(step) = segment.steps.last() {
+            transaction.show(&step.statement.sql);
+        }
+        let turn = Turn::new(&transaction, sequence);
+        let cancel_token = turn.cancel_token.clone();
+        let _cancel_on_drop = cancel_token.drop_guard();
+        let mut abort_on_drop = AbortOnDrop((!is_fetch).then_some(&transaction));
+        active_requests::set_running_locally(&cancel_token);
+        let (done, mut result) = oneshot::channel();
+        let sequence = handle.sequence;
+        self.submit(
+            TransactionJob {
+                turn,
+                segment,
+                sequence,
+                done,
+            },
+            continuation,
+        );
+        let result = loop {
+            let finished = async {
+                tokio::select! {
+                    result = &mut result => result.ok(),
+                    () = transaction.aborted.notified() => None,
+                }
+            };
+            match tokio::time::timeout(wait, finished).await {
+                Ok(result) => break result,
+                // Only the age limit applies to running statements.
+                Err(_) if cancel_token.has_started() && !cancel_token.is_uncancellable() => {}
+                Err(_) => {
+                    transaction.abort(locked(wait));
+                    break None;
+                }
+            }
+        };
+        match (result, transaction.ending()) {
+            (Some(Err(error)), _) => {
+                transaction.abort(lost("it could not get the write lock"));
+                Err(error)
+            }
+            (_, Some(Ending::Aborted(error))) => Ok(SessionReply::Failed(error)),
+            (Some(Ok(progress)), _) => {
+                abort_on_drop.0 = None;
+                Ok(SessionReply::Ran(progress))
+            }
+            (None, Some(_)) => {
+                Err(RequestError::Unknown("the leader changed during COMMIT".to_owned()).into())
+            }
+            (None, None) => Err(in_doubt().into()),
+        }
+    }
+
+    /// Passes a segment to the connection of its transaction.
+    fn submit(&self, job: TransactionJob, continuation: Continuation) {
+        let target = job
+            .turn
+            .transaction
+            .with_location(|location| match location {
+                Location::Queued => Target::Queue(None),
+                Location::Writer => Target::Writer,
+                Location::Reader(reader) => match (&reader.held, reader.base) {
+                    (Some(held), Some(base)) if continuation == Continuation::Write => {
+                        Target::Queue(Some((held.savepoints(), base)))
+                    }
+                    _ => reader.held.take().map_or(Target::Nowhere, Target::Reader),
+                },
+                Location::Ended(_) => Target::Nowhere,
+            });
+        let limits = self.cluster.transactions.limits;
+        match (target, self.readers()) {
+            (Target::Writer, _) => self.writer_thread.submit(Job::Steps(Box::new(job))),
+            (Target::Queue(resumed), _) => {
+                let idle_timeout = limits.idle_timeout;
+                self.writes.begin(
+                    Begin {
+                        job,
+                        resumed,
+                        idle_timeout,
+                    },
+                    limits.waiters_max,
+                );
+            }
+            (Target::Reader(held), Ok(readers)) => {
+                let (segment, cancel_token) = (job.segment.clone(), job.turn.cancel_token.clone());
+                let done = Box::new(move |read| finish_read(job, read));
+                // If the queue is full, the job is dropped, which ends the transaction.
+                let _ = readers.submit_steps(segment, Some(held), cancel_token, done);
+            }
+            (Target::Reader(_) | Target::Nowhere, _) => {}
+        }
+    }
+
+    /// Replies to a request for a transaction that is no longer open here. The request may repeat a
+    /// COMMIT whose response was lost, possibly together with the previous leader.
+    async fn resolve(
+        &self,
+        handle: TransactionHandle,
+        segment: &Segment,
+        ending: Option<Ending>,
+        wait: Duration,
+    ) -> Result<SessionReply, LeaderError> {
+        let is_committed = match ending {
+            Some(Ending::Aborted(error)) => return Ok(SessionReply::Failed(error)),
+            Some(Ending::RolledBack) => {
+                return Ok(SessionReply::Failed(lost("an earlier request ended it")));
+            }
+            Some(Ending::Committed) => true,
+            _ if handle.reader.is_some() => {
+                return Ok(SessionReply::Failed(lost("its node has restarted")));
+            }
+            // Once a new entry is applied, an earlier proposal has been applied or never will be.
+            Some(Ending::Unknown) | None => self.commit_empty_entry(wait).await.map(|_| false)?,
+        };
+        let lookup = |key| match self.reply_cache.lookup(key) {
+            CacheLookup::Hit(reply, _) if !mutants::is(Bug::CommitRetryNotResolved) => Some(reply),
+            _ => None,
+        };
+        Ok(
+            if let Some(reply) = lookup(handle.id.results_key(handle.sequence, segment))
+                .and_then(Reply::into_progress)
+            {
+                SessionReply::Replayed(reply)
+            } else if is_committed || lookup(handle.id.commit_key()).is_some() {
+                SessionReply::Committed
+            } else if segment.may_commit() && handle.age() > RESOLUTION_WINDOW {
+                let message = "the leader no longer knows this transaction; if an earlier COMMIT \
+                    got no response, check whether it took effect, and otherwise run it again";
+                SessionReply::Failed(StepError::new(ErrorCode::OutcomeUnknown, message))
+            } else {
+                SessionReply::Failed(lost("the leader changed"))
+            },
+        )
+    }
+}
+
+/// Returns the connection to its transaction, or ends the transaction. Runs on a reader thread.
+fn finish_read(job: TransactionJob, read: StepsRead) {
+    let transaction = &job.turn.transaction;
+    let (progress, held) = match read {
+        Ok(read) => read,
+        Err(StepsError::Corrupt(_)) => return transaction.abort(lost("it read a corrupt page")),
+        Err(StepsError::Failed(error)) => return transaction.abort(error),
+    };
+    match held {
+        Some(held) => transaction.with_location(|location| {
+            if let Location::Reader(reader) = location {
+                reader.held = Some(held);
+            }
+        }),
+        None if progress.stop == Stop::Rollback => transaction.end(Ending::RolledBack),
+        None => transaction.end(Ending::Committed),
+    }
+    job.finish(Ok(progress));
+}
+
+/// Extracts the results of steps from the reply to a write.
+fn steps_reply(mut reply: Reply) -> SessionReply {
+    let message = reply.error.take().unwrap_or_default();
+    let failed = || SessionReply::Failed(StepError::new(ErrorCode::OTHER, message));
+    reply.into_progress().map_or_else(failed, SessionReply::Ran)
+}
+
+fn locked(wait: Duration) -> StepError {
+    let message = format!(
+        "database is locked: the transaction did not get the write lock within {wait:?}; \
+         GET /statements shows the holder"
+    );
+    StepError::new(ErrorCode::BUSY, message)
+}
+
+const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Per [`EXPIRY_INTERVAL`], once the disk is down to its reserve.
+const TEMPORARY_GROWTH_BYTES_MAX: u64 = 1 << 20;
+/// For a handle up to this age, a commit would still be in the reply cache, which keeps it for a
+/// minute. The difference allows for clock skew.
+const RESOLUTION_WINDOW: Duration = Duration::from_secs(50);

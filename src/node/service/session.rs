@@ -1,0 +1,406 @@
+//! Runs the steps of a session on behalf of the node that received the request.
+//!
+//! The node divides the steps into segments, and has each run where it belongs (see
+//! [`sql::Segment`]). Every failure becomes the result of a step, so the session survives it: many
+//! connection pools cannot replace a connection that the server has closed.
+
+mod dispatch;
+mod remote;
+mod secret;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::node::Node;
+use crate::api::RequestError;
+use crate::api::active_requests::ActiveRequest;
+use crate::api::session::{
+    Session, SessionRequest, StaleSession, TransactionHandle, TransactionOwner, TransactionState,
+    TransactionStats,
+};
+use crate::peers::session::SessionReply;
+use crate::store::transaction::cancelled;
+use mutants::{self, Bug};
+use sql::{
+    Access, Boundary, Description, ErrorCode, Execution, Paging, Progress, Segment, Step,
+    StepAction, StepError, StepOutcome, StepResult, Stop,
+};
+use transport::BoxFuture;
+
+/// The results of a [`SessionRequest`].
+pub struct SessionResponse {
+    /// The session after all steps, including those whose results are still in `cursor`.
+    pub session: Session,
+    /// Without `cursor`, exactly one result for each step.
+    pub results: Vec<StepResult>,
+    /// The remaining results of a streamed request.
+    pub cursor: Option<Cursor>,
+    /// The request as it was listed while it ran.
+    pub request: Arc<ActiveRequest>,
+}
+
+/// The results of a request that are not read yet. Dropping it discards them.
+pub struct Cursor(Box<Runner>);
+
+impl Cursor {
+    /// Returns the next results, with at most one page of a large query, or `None` at the end.
+    pub fn fetch(&mut self) -> BoxFuture<'_, Option<Vec<StepResult>>> {
+        Box::pin(async move {
+            if self.0.segment.steps.is_empty() {
+                return None;
+            }
+            if self.0.run().await.is_err() {
+                let message = "the cursor was closed by a later request in the same transaction";
+                self.0.failure = Some(StepError::new(ErrorCode::OTHER, message));
+                self.0.complete_locally();
+            }
+            Some(std::mem::take(&mut self.0.results))
+        })
+    }
+}
+
+impl Drop for Cursor {
+    fn drop(&mut self) {
+        if let (Some(handle), Ok(inner)) = (self.0.cursor, self.0.node.inner())
+            && let Ok(transaction) = inner.cluster.transactions.find(handle.id)
+        {
+            transaction.abort(cancelled());
+        }
+    }
+}
+
+/// The progress of one request.
+struct Runner {
+    node: Node,
+    owner: TransactionOwner,
+    timeout: Duration,
+    /// The remaining steps.
+    segment: Segment,
+    transaction: TransactionState,
+    /// The reader that a suspended query holds outside a transaction.
+    cursor: Option<TransactionHandle>,
+    /// Whether the client already has the session, so that only results remain to be fetched.
+    is_fetching: bool,
+    /// Why the last segment stopped.
+    stop: Stop,
+    /// Whether the running segment may commit something.
+    may_commit: bool,
+    /// A failure outside SQLite. It fails all remaining steps, which may depend on the failed one
+    /// without saying so, as an INSERT does on the BEGIN before it.
+    failure: Option<StepError>,
+    results: Vec<StepResult>,
+}
+
+impl Node {
+    /// Runs steps in a session. Queries outside a transaction are linearizable, and transactions
+    /// are strictly serializable.
+    ///
+    /// # Errors
+    ///
+    /// The request does not have the latest state of its open transaction. Any other failure is
+    /// reported as the result of the steps that it affects.
+    pub fn run_session(
+        &self,
+        request: SessionRequest,
+    ) -> BoxFuture<'_, Result<SessionResponse, StaleSession>> {
+        Box::pin(async move {
+            let SessionRequest {
+                session,
+                steps,
+                info,
+                timeout,
+                is_streamed,
+            } = request;
+            let access = match self.inner() {
+                Ok(inner) => inner.access(info.caller.as_ref()).await,
+                Err(_) => Access {
+                    may_read: false,
+                    may_write: false,
+                },
+            };
+            let mut runner = Runner {
+                node: self.clone(),
+                owner: TransactionOwner {
+                    client: info.client,
+                    caller: info.caller.clone(),
+                },
+                timeout,
+                segment: Segment {
+                    steps,
+                    statuses: Vec::new(),
+                    state: session.state,
+                    access,
+                    result_bytes_max: self.options().result_bytes_max,
+                    paging: if is_streamed { Paging::On } else { Paging::Off },
+                },
+                transaction: session.transaction,
+                cursor: None,
+                is_fetching: false,
+                stop: Stop::Finished,
+                may_commit: false,
+                failure: None,
+                results: Vec::new(),
+            };
+            let (request, ran) = self.active_requests().serve(info, runner.run()).await;
+            match ran {
+                Some(ran) => ran?,
+                None => runner.cancel(request.may_have_committed()),
+            }
+            Ok(runner.into_response(request))
+        })
+    }
+
+    /// Counts the interactive transactions that this node holds.
+    #[must_use]
+    pub fn transaction_stats(&self) -> TransactionStats {
+        let Ok(inner) = self.inner() else {
+            return TransactionStats::default();
+        };
+        let transactions = &inner.cluster.transactions;
+        let ages = transactions.all().into_iter().map(|it| it.since.elapsed());
+        TransactionStats {
+            writing: transactions.lock_holder().iter().count(),
+            reading: transactions.readers().len(),
+            waiting: inner.writes.waiting(),
+            oldest: ages.max().unwrap_or_default(),
+        }
+    }
+}
+
+impl Runner {
+    /// Runs segments until no step remains or a query is suspended.
+    async fn run(&mut self) -> Result<(), StaleSession> {
+        loop {
+            self.complete_locally();
+            if self.segment.steps.is_empty() {
+                return Ok(());
+            }
+            self.may_commit = false;
+            match self.dispatch().await {
+                Ok((SessionReply::Ran(progress), handle)) => self.absorb(progress, handle),
+                Ok((SessionReply::Replayed(progress), _)) => {
+                    self.absorb(progress, None);
+                    self.forbid_repetition();
+                }
+                Ok((SessionReply::Committed, _)) => self.absorb_commit(),
+                // A client that has lost a response can still give up the transaction.
+                Ok((SessionReply::Stale, _)) if self.is_rolling_back() => {
+                    self.fail(cancelled());
+                }
+                Ok((SessionReply::Stale | SessionReply::Secret(_), _)) => return Err(StaleSession),
+                Ok((SessionReply::Failed(error), _)) => self.fail(error),
+                Err(error) => self.fail(self.step_error(&error)),
+            }
+            if self.segment.paging == Paging::Resume && self.failure.is_none() {
+                return Ok(());
+            }
+        }
+    }
+
+    fn into_response(mut self, request: Arc<ActiveRequest>) -> SessionResponse {
+        self.is_fetching = true;
+        SessionResponse {
+            session: Session {
+                state: self.segment.state,
+                transaction: self.transaction,
+            },
+            results: std::mem::take(&mut self.results),
+            cursor: (!self.segment.steps.is_empty()).then(|| Cursor(Box::new(self))),
+            request,
+        }
+    }
+
+    fn is_autocommit(&self) -> bool {
+        matches!(self.transaction, TransactionState::Autocommit)
+    }
+
+    fn is_rolling_back(&self) -> bool {
+        let first = self.segment.steps.first();
+        first.and_then(Step::statement_boundary) == Some(Boundary::Rollback)
+    }
+
+    /// Takes over the results of a segment. `handle` names the connection that it ran on, if the
+    /// session may still hold it.
+    fn absorb(&mut self, progress: Progress, handle: Option<TransactionHandle>) {
+        let last = progress.results.last();
+        let is_open = last.map_or(!self.is_autocommit(), |it| !it.is_autocommit);
+        self.segment.advance(&progress.results);
+        self.segment.state = progress.state;
+        let is_suspended = self.segment.paging == Paging::Resume;
+        if !is_suspended && !self.is_fetching {
+            let bytes_max = &mut self.segment.result_bytes_max;
+            *bytes_max = bytes_max.saturating_sub(progress.result_bytes);
+        }
+        self.transaction = match handle {
+            Some(handle) if is_open => TransactionState::Open(handle),
+            _ => TransactionState::Autocommit,
+        };
+        self.cursor = handle.filter(|_| is_suspended && !is_open);
+        self.stop = progress.stop;
+        self.results.extend(progress.results);
+        let reason = match progress.stop {
+            Stop::NeedsTemporaryObject => TEMPORARY_OBJECT_LOST,
+            Stop::NeedsWriter if self.is_fetching => "a write cannot follow a streamed query",
+            _ => return,
+        };
+        self.failure = Some(StepError::new(ErrorCode::OTHER, reason));
+    }
+
+    /// Fails the steps after a repeated COMMIT, if the first request may have run them too.
+    fn forbid_repetition(&mut self) {
+        if !self.segment.is_repeatable() {
+            let message = "an earlier request has committed the transaction, and may or may not \
+                           have run the statements after COMMIT";
+            self.failure = Some(StepError::new(ErrorCode::OutcomeUnknown, message));
+        }
+    }
+
+    /// Continues after an earlier request has turned out to have committed the transaction.
+    fn absorb_commit(&mut self) {
+        self.end_transaction();
+        if self.segment.steps.first().and_then(Step::boundary) == Some(Boundary::Commit) {
+            let results = vec![StepResult {
+                outcome: StepOutcome::Executed(Execution::default()),
+                is_autocommit: true,
+            }];
+            self.segment.advance(&results);
+            self.results.extend(results);
+            self.forbid_repetition();
+        } else {
+            let message = "an earlier request has committed the transaction, and its results are \
+                           no longer available";
+            self.failure = Some(StepError::new(ErrorCode::OutcomeUnknown, message));
+        }
+    }
+
+    fn end_transaction(&mut self) {
+        self.transaction = TransactionState::Autocommit;
+        self.segment.state.end_transaction();
+    }
+
+    /// Fails the remaining steps, and gives up the transaction.
+    fn fail(&mut self, error: StepError) {
+        if let (TransactionState::Open(handle), false) = (self.transaction, self.is_fetching) {
+            self.release(handle);
+            self.transaction = TransactionState::Aborted(error.code);
+            if mutants::is(Bug::AbortedTransactionContinues) {
+                self.end_transaction();
+            }
+        }
+        self.failure = Some(error);
+    }
+
+    /// Fails the remaining steps after a user has cancelled the request.
+    fn cancel(&mut self, has_left_this_node: bool) {
+        self.fail(
+            match self.may_commit && (has_left_this_node || !self.is_autocommit()) {
+                true => self.step_error(&RequestError::Unknown(
+                    "the request was cancelled".to_owned(),
+                )),
+                false => StepError::new(ErrorCode::CANCELLED, "the request was cancelled"),
+            },
+        );
+        self.complete_locally();
+    }
+
+    /// Converts the error of the running segment.
+    fn step_error(&self, error: &RequestError) -> StepError {
+        use RequestError as Error;
+        let code = match error {
+            // The request may repeat a COMMIT that has succeeded, so no failure proves a rollback.
+            _ if self.may_commit && !self.is_autocommit() => ErrorCode::OutcomeUnknown,
+            Error::Unknown(_) | Error::ReplyNotCached(_) if self.may_commit => {
+                ErrorCode::OutcomeUnknown
+            }
+            Error::Unknown(reason) => {
+                return StepError::new(
+                    ErrorCode::BUSY,
+                    format!("not committed: {reason}; run it again"),
+                );
+            }
+            Error::NotPermitted(_) => ErrorCode::DENIED,
+            Error::Corrupt(_) => ErrorCode::CORRUPT,
+            Error::TooLarge(_) => ErrorCode::TooLarge,
+            Error::Failed(_)
+            | Error::InvalidInput(_)
+            | Error::KeyReused
+            | Error::ReplyNotCached(_) => ErrorCode::OTHER,
+            Error::NotCommitted(_)
+            | Error::Busy(_)
+            | Error::LeaderNotFound
+            | Error::NotReady(_)
+            | Error::Overloaded(_)
+            | Error::OutOfService(_)
+            | Error::TimedOut(_) => ErrorCode::BUSY,
+        };
+        match (code, error) {
+            (_, Error::Unknown(_) | Error::ReplyNotCached(_)) => {
+                StepError::new(code, error.to_string())
+            }
+            (ErrorCode::OutcomeUnknown, _) => {
+                StepError::new(code, Error::Unknown(error.to_string()).to_string())
+            }
+            _ => StepError::new(code, error.to_string()),
+        }
+    }
+
+    /// Completes the leading steps that need no connection: those that are skipped, that follow a
+    /// failure, or that belong to an aborted transaction.
+    fn complete_locally(&mut self) {
+        let steps = std::mem::take(&mut self.segment.steps);
+        let mut steps = steps.into_iter().peekable();
+        while let Some(outcome) = steps.peek().and_then(|step| self.local_outcome(step)) {
+            steps.next();
+            self.stop = Stop::Finished;
+            self.segment.statuses.extend(outcome.status());
+            let is_autocommit = self.is_autocommit();
+            self.results.push(StepResult {
+                outcome,
+                is_autocommit,
+            });
+        }
+        self.segment.steps = steps.collect();
+    }
+
+    fn local_outcome(&mut self, step: &Step) -> Option<StepOutcome> {
+        if !step
+            .condition
+            .holds(&self.segment.statuses, self.is_autocommit())
+        {
+            return Some(StepOutcome::Skipped);
+        }
+        let TransactionState::Aborted(code) = self.transaction else {
+            return self.failure.clone().map(StepOutcome::Failed);
+        };
+        let boundary = step.statement_boundary();
+        if step.action == StepAction::Describe && boundary.is_some() {
+            return Some(StepOutcome::Described(Description::default()));
+        }
+        if matches!(
+            boundary,
+            Some(Boundary::Rollback | Boundary::Commit | Boundary::Begin)
+        ) {
+            self.end_transaction();
+        }
+        let aborted = |next| {
+            StepError::new(
+                code,
+                format!("the server has ended the transaction after an earlier error; {next}"),
+            )
+        };
+        match (boundary, self.failure.clone()) {
+            (Some(Boundary::Rollback), _) => Some(StepOutcome::Executed(Execution::default())),
+            (_, Some(failure)) => Some(StepOutcome::Failed(failure)),
+            (Some(Boundary::Begin), None) => None,
+            (Some(Boundary::Commit), None) => {
+                Some(StepOutcome::Failed(aborted("COMMIT had no effect")))
+            }
+            (_, None) => Some(StepOutcome::Failed(aborted(
+                "statements fail until ROLLBACK",
+            ))),
+        }
+    }
+}
+
+const TEMPORARY_OBJECT_LOST: &str = "this request continues after a BEGIN, VACUUM or rollback that \
+    discards its temporary objects; create and use them within one transaction";

@@ -1,0 +1,280 @@
+//! Sends the next segment of a session to the connection that must run it.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use tokio::sync::oneshot;
+
+use super::Runner;
+use super::remote::{send, send_to_member};
+use crate::api::active_requests;
+use crate::api::session::{TransactionHandle, TransactionId, TransactionState};
+use crate::api::{RequestError, WriteRequest};
+use crate::peers::forward::ReadPurpose;
+use crate::peers::session::{Continuation, SessionOperation, SessionReply};
+use crate::service::node::{Inner, REPAIRS_MAX, await_reader};
+use crate::service::read_index::ReadIndexKey;
+use crate::service::routing::{NoLeaderPolicy, RequestKey, Route};
+use crate::store::transaction::{Location, ReadTransaction, lost};
+use sql::{
+    CancelToken, ErrorCode, Execution, HeldReader, Plan, Progress, Request, RequestKind,
+    StatementResult, StepError, StepOutcome, StepResult, StepsError, Stop,
+};
+
+/// The reply to a segment, with the handle of the connection that the session may now hold.
+type Dispatched = Result<(SessionReply, Option<TransactionHandle>), RequestError>;
+
+impl Runner {
+    pub(super) async fn dispatch(&mut self) -> Dispatched {
+        let deadline = Instant::now() + self.timeout;
+        let held = match self.transaction {
+            TransactionState::Open(handle) => Some(handle),
+            TransactionState::Autocommit | TransactionState::Aborted(_) => self.cursor,
+        };
+        // Rare paths are boxed, to keep the future of every request small.
+        if let Some(handle) = held {
+            self.may_commit = handle.reader.is_none() && self.segment.may_commit();
+            return Box::pin(self.resume(handle, deadline)).await;
+        }
+        let plan = self.segment.plan(self.stop);
+        self.may_commit = match plan {
+            Plan::Read => false,
+            Plan::Interactive => self.segment.may_commit(),
+            Plan::Batch | Plan::Vacuum => true,
+        };
+        match plan {
+            Plan::Read => self.read(deadline).await,
+            Plan::Batch => self.write(deadline).await,
+            Plan::Interactive => Box::pin(self.begin(deadline)).await,
+            Plan::Vacuum => Box::pin(self.vacuum()).await,
+        }
+    }
+
+    /// Runs steps on a reader of this node, once it has caught up with the leader.
+    async fn read(&self, deadline: Instant) -> Dispatched {
+        let index_key = ReadIndexKey {
+            purpose: ReadPurpose::Query,
+            caller: self.owner.caller.clone(),
+        };
+        // Unlike rqlite's clients, a session does not try another node, so it outwaits an election.
+        loop {
+            match self
+                .node
+                .catch_up_with_leader(&index_key, self.timeout, deadline)
+                .await
+            {
+                Err(RequestError::LeaderNotFound) if Instant::now() < deadline => {}
+                caught_up => break caught_up?,
+            }
+        }
+        let inner = self.node.inner()?;
+        inner.check_readable()?;
+        let cancel_token = CancelToken::default();
+        let _cancel_on_drop = cancel_token.drop_guard();
+        active_requests::set_running_locally(&cancel_token);
+        let readers = inner.readers()?;
+        if let Some(progress) = readers.try_steps(&self.segment, &cancel_token) {
+            return Ok((SessionReply::Ran(progress), None));
+        }
+        for _ in 0..REPAIRS_MAX {
+            let (sender, read) = oneshot::channel();
+            let done = Box::new(move |read| drop(sender.send(read)));
+            readers
+                .submit_steps(self.segment.clone(), None, cancel_token.clone(), done)
+                .map_err(|full| RequestError::Overloaded(full.to_string()))?;
+            match await_reader(deadline, read).await? {
+                Ok((progress, held)) => {
+                    let handle = held.map(|held| self.hold(inner, held)).transpose()?;
+                    return Ok((SessionReply::Ran(progress), handle));
+                }
+                Err(StepsError::Failed(error)) => return Ok((SessionReply::Failed(error), None)),
+                Err(StepsError::Corrupt(page)) => {
+                    inner.cluster.repairs.wait_repaired(page, deadline).await?;
+                }
+            }
+        }
+        Err(RequestError::Corrupt(
+            "the query repeatedly hit corrupt pages on this node".to_owned(),
+        ))
+    }
+
+    /// Registers the connection that a read-only transaction or a suspended query keeps.
+    fn hold(&self, inner: &Inner, held: HeldReader) -> Result<TransactionHandle, RequestError> {
+        let cluster = &inner.cluster;
+        if !cluster.transactions.make_reader_slot() {
+            return Err(RequestError::Busy(
+                "too many read transactions and cursors are open on this node \
+                 (-transaction-max-readers); try again later"
+                    .to_owned(),
+            ));
+        }
+        let reader = Location::Reader(ReadTransaction {
+            held: Some(held),
+            base: None,
+            wal_bytes: cluster.watches.db_stats.borrow().wal_bytes,
+        });
+        let id = TransactionId(inner.keys.generate(false).id);
+        let transaction = cluster.transactions.insert(id, self.owner.clone(), reader);
+        transaction.show(self.segment.steps.last().map_or("", |it| &it.statement.sql));
+        Ok(TransactionHandle::new(
+            id,
+            Some(cluster.membership.raft_id()),
+            0,
+        ))
+    }
+
+    /// Runs steps in a batch on the leader. As on rqlite's API, a forwarded write has a key.
+    async fn write(&self, deadline: Instant) -> Dispatched {
+        let key = &RequestKey::new(None);
+        let attempt = |inner: Arc<Inner>, route, left| {
+            let key = match route {
+                Route::Local if !active_requests::is_traced() => key.known(),
+                _ => Some(key.get_or_generate(&inner.keys)),
+            };
+            let segment = self.segment.clone();
+            let work = SessionOperation::Batch { segment, key };
+            send(inner, route, work, left, self.owner.caller.clone())
+        };
+        let reply = self
+            .node
+            .route_to_leader(deadline, NoLeaderPolicy::Wait, key, attempt);
+        Ok((reply.await?, None))
+    }
+
+    /// Begins a transaction on the leader. If the reply is lost, a new transaction replaces the
+    /// first one, which cannot commit without its handle.
+    async fn begin(&self, deadline: Instant) -> Dispatched {
+        let retry_key = self.node.inner()?.keys.generate(false);
+        let key = RequestKey::new((!self.may_commit).then_some(retry_key));
+        let attempt = |inner: Arc<Inner>, route, wait| async move {
+            let id = TransactionId(inner.keys.generate(false).id);
+            let (owner, segment) = (self.owner.clone(), self.segment.clone());
+            let work = SessionOperation::Begin {
+                id,
+                owner,
+                segment,
+                wait,
+            };
+            let reply = send(
+                inner,
+                route,
+                work,
+                self.reply_timeout(),
+                self.owner.caller.clone(),
+            );
+            Ok((reply.await?, Some(TransactionHandle::new(id, None, 1))))
+        };
+        self.node
+            .route_to_leader(deadline, NoLeaderPolicy::Wait, &key, attempt)
+            .await
+    }
+
+    /// Runs steps in the session's transaction.
+    async fn resume(&self, handle: TransactionHandle, deadline: Instant) -> Dispatched {
+        let continuation = match self.stop {
+            _ if self.is_fetching => Continuation::Fetch,
+            Stop::NeedsWriter => Continuation::Write,
+            _ => Continuation::Run,
+        };
+        let attempts = AtomicUsize::new(0);
+        let work = |wait| {
+            attempts.fetch_add(1, Ordering::Relaxed);
+            let segment = self.segment.clone();
+            SessionOperation::Continue {
+                handle,
+                segment,
+                continuation,
+                wait,
+            }
+        };
+        let caller = || self.owner.caller.clone();
+        let inner = self.node.inner()?;
+        let reply = if let Some(node) = handle.reader {
+            let reply = send_to_member(
+                inner,
+                node,
+                work(self.timeout),
+                self.reply_timeout(),
+                caller(),
+            );
+            let unavailable =
+                || SessionReply::Failed(lost("the node that holds it is unavailable"));
+            reply.await.unwrap_or_else(unavailable)
+        } else {
+            // A repeated page would be skipped silently; anything else is detected or resolved.
+            let key = (!self.is_fetching).then(|| handle.id.commit_key());
+            let attempt =
+                |inner, route, wait| send(inner, route, work(wait), self.reply_timeout(), caller());
+            let key = RequestKey::new(key);
+            self.node
+                .route_to_leader(deadline, NoLeaderPolicy::Wait, &key, attempt)
+                .await?
+        };
+        if matches!(reply, SessionReply::Stale) && attempts.into_inner() > 1 {
+            return Ok((
+                SessionReply::Failed(lost("a reply from the leader was lost")),
+                None,
+            ));
+        }
+        let sequence = handle.sequence + u64::from(!self.is_fetching);
+        Ok((
+            reply,
+            Some(TransactionHandle::new(handle.id, handle.reader, sequence)),
+        ))
+    }
+
+    /// How long another node may take for a segment of a transaction. That node enforces limits.
+    fn reply_timeout(&self) -> Duration {
+        self.timeout + self.node.options().transactions.age_max
+    }
+
+    /// Rolls a transaction back in the background. If that fails, its limits end it.
+    pub(super) fn release(&self, handle: TransactionHandle) {
+        let Ok(inner) = self.node.inner().cloned() else {
+            return;
+        };
+        let (work, timeout) = (SessionOperation::Abort(handle.id), self.timeout);
+        tokio::spawn(async move {
+            match (handle.reader, inner.route()) {
+                (Some(node), _) => drop(send_to_member(&inner, node, work, timeout, None).await),
+                (None, Some(route)) => drop(send(inner, route, work, timeout, None).await),
+                (None, None) => {}
+            }
+        });
+    }
+
+    /// Runs the first step as a request of its own, because VACUUM cannot be in a transaction.
+    async fn vacuum(&self) -> Dispatched {
+        let first = self.segment.steps.iter().take(1);
+        let request = Request {
+            statements: first.map(|step| step.statement.clone()).collect(),
+            transaction: false,
+            kind: RequestKind::Execute,
+            statement_timeout: None,
+            qualify_columns: false,
+        };
+        let caller = self.owner.caller.clone();
+        let write = WriteRequest {
+            caller,
+            ..WriteRequest::new(request, self.timeout)
+        };
+        let mut reply = self.node.execute(write).await?.reply;
+        let outcome = match (reply.error, reply.outcomes.pop().map(|it| it.result)) {
+            (Some(message), _) | (_, Some(StatementResult::Failed(message))) => {
+                StepOutcome::Failed(StepError::new(ErrorCode::OTHER, message))
+            }
+            _ => StepOutcome::Executed(Execution::default()),
+        };
+        let progress = Progress {
+            results: vec![StepResult {
+                outcome,
+                is_autocommit: true,
+            }],
+            state: self.segment.state,
+            result_bytes: 0,
+            stop: Stop::Finished,
+        };
+        Ok((SessionReply::Ran(progress), None))
+    }
+}

@@ -1,0 +1,70 @@
+//! Has an operation of a session performed on the node that is responsible for it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::api::LeaderError;
+use crate::api::auth::Credentials;
+use crate::peers::forward::{ForwardedReply, ForwardedRequest, Operation, OperationResult};
+use crate::peers::session::{SessionOperation, SessionReply};
+use crate::peers::wire::{self, kind};
+use crate::service::node::Inner;
+use crate::service::routing::Route;
+use transport::Priority;
+
+/// Performs `work` on the leader.
+pub(super) async fn send(
+    inner: Arc<Inner>,
+    route: Route,
+    work: SessionOperation,
+    timeout: Duration,
+    caller: Option<Credentials>,
+) -> Result<SessionReply, LeaderError> {
+    inner.check_readable()?;
+    if matches!(route, Route::Local) {
+        return inner.serve_session(work, timeout).await;
+    }
+    let forwarded = ForwardedRequest::new(Operation::Session(Box::new(work)), timeout, caller);
+    match inner.dispatch(route, forwarded).await? {
+        OperationResult::Session(reply) => Ok(reply),
+        other => Err(other.unexpected().into()),
+    }
+}
+
+/// Performs `work` on the member with the Raft ID `node`. Returns `None` after any failure.
+pub(super) async fn send_to_member(
+    inner: &Inner,
+    node: u64,
+    work: SessionOperation,
+    timeout: Duration,
+    caller: Option<Credentials>,
+) -> Option<SessionReply> {
+    if node == inner.cluster.membership.raft_id() {
+        return inner.serve_session(work, timeout).await.ok();
+    }
+    send_to_peer(inner, node, work, timeout, caller).await
+}
+
+/// Like [`send_to_member`], for a member other than this node.
+pub(super) async fn send_to_peer(
+    inner: &Inner,
+    node: u64,
+    work: SessionOperation,
+    timeout: Duration,
+    caller: Option<Credentials>,
+) -> Option<SessionReply> {
+    let mut members = inner.cluster.known_members().into_iter();
+    let member = members.find(|member| member.raft_id == node)?;
+    let peer = inner.cluster.endpoint.peer(&member.raft_addr, Some(node));
+    let forwarded = ForwardedRequest::new(Operation::Session(Box::new(work)), timeout, caller);
+    let body = Bytes::from(wire::encode(&forwarded));
+    let reply = peer
+        .request(kind::FORWARD, Priority::Data, body, timeout)
+        .await;
+    match wire::decode_reply::<ForwardedReply>(reply).ok()? {
+        Ok(OperationResult::Session(reply)) => Some(reply),
+        _ => None,
+    }
+}

@@ -1,0 +1,314 @@
+//! The state of one interactive transaction, shared by its requests and the thread that runs them.
+//!
+//! ```text
+//!   BEGIN ----------> Queued ---> Writer ---> Ended
+//!                                  |  ^         ^
+//!                  idle, only read v  | writes  |
+//!   BEGIN READONLY -------------> Reader -------+
+//! ```
+//!
+//! Any thread can end a transaction with [`Transaction::abort`], except while it is being
+//! committed. The writer thread notices that and rolls back.
+
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::sync::{Notify, OwnedMutexGuard, oneshot};
+
+use super::transactions::Transactions;
+use crate::api::LeaderError;
+use crate::api::active_requests::ActiveRequestReport;
+use crate::api::idempotency_key::IdempotencyKey;
+use crate::api::message;
+use crate::api::session::{TransactionId, TransactionOwner};
+use sql::{CancelToken, ErrorCode, HeldReader, Progress, Segment, StepError};
+use wal::Position;
+
+/// An interactive transaction, or the implicit read transaction of a streamed cursor.
+pub(crate) struct Transaction {
+    pub(crate) id: TransactionId,
+    pub(crate) owner: TransactionOwner,
+    pub(crate) since: Instant,
+    /// The number of segments that have run. It is locked while one runs.
+    pub(crate) sequence: Arc<tokio::sync::Mutex<u64>>,
+    /// Wakes the running request, which may be waiting in a queue.
+    pub(crate) aborted: Notify,
+    registry: Weak<Transactions>,
+    state: Mutex<State>,
+}
+
+struct State {
+    location: Location,
+    /// Cancels the running segment, if there is one.
+    running: Option<CancelToken>,
+    idle_since: Instant,
+    /// The beginning of the latest statement.
+    sql: String,
+}
+
+/// The connection that a transaction holds.
+pub(crate) enum Location {
+    /// None yet: the transaction waits for the write lock.
+    Queued,
+    Writer,
+    Reader(ReadTransaction),
+    Ended(Ending),
+}
+
+/// A transaction on a read connection.
+pub(crate) struct ReadTransaction {
+    /// `None` while a segment runs.
+    pub(crate) held: Option<HeldReader>,
+    /// For a demoted transaction, the last data entry in its snapshot.
+    pub(crate) base: Option<Position>,
+    /// The size of the WAL when the reader began to keep it from being reset.
+    pub(crate) wal_bytes: u64,
+}
+
+/// How a transaction ended.
+#[derive(Clone, Debug)]
+pub(crate) enum Ending {
+    Committed,
+    /// The client's own statement rolled it back.
+    RolledBack,
+    /// The server rolled it back.
+    Aborted(StepError),
+    /// It was proposed, and only the next leader knows the outcome.
+    Unknown,
+}
+
+impl Transaction {
+    pub(super) fn new(
+        id: TransactionId,
+        owner: TransactionOwner,
+        location: Location,
+        registry: Weak<Transactions>,
+    ) -> Self {
+        let since = Instant::now();
+        Self {
+            id,
+            owner,
+            since,
+            sequence: Arc::default(),
+            aborted: Notify::new(),
+            registry,
+            state: Mutex::new(State {
+                location,
+                running: None,
+                idle_since: since,
+                sql: String::new(),
+            }),
+        }
+    }
+
+    /// Calls `inspect` with the location, which cannot change meanwhile.
+    pub(crate) fn with_location<T>(&self, inspect: impl FnOnce(&mut Location) -> T) -> T {
+        inspect(&mut self.state.lock().location)
+    }
+
+    /// How the transaction ended, or `None` while it is open.
+    pub(crate) fn ending(&self) -> Option<Ending> {
+        self.with_location(|location| match location {
+            Location::Ended(ending) => Some(ending.clone()),
+            _ => None,
+        })
+    }
+
+    /// How long the transaction has run no segment, or `None` if one is running.
+    pub(crate) fn idle(&self) -> Option<Duration> {
+        let state = self.state.lock();
+        state.running.is_none().then(|| state.idle_since.elapsed())
+    }
+
+    /// Gives the write lock to the transaction. Returns `false` if it has ended.
+    pub(crate) fn take_write_lock(&self) -> bool {
+        self.with_location(|location| {
+            let is_open = !matches!(location, Location::Ended(_));
+            if is_open {
+                *location = Location::Writer;
+            }
+            is_open
+        })
+    }
+
+    /// Moves the transaction from the writer to a reader. Returns `false` if a request has arrived,
+    /// the transaction has ended, or there are too many readers.
+    pub(crate) fn demote(&self, open: impl FnOnce() -> Option<ReadTransaction>) -> bool {
+        let registry = self.registry.upgrade();
+        let Some(reader) = registry
+            .filter(|it| it.make_reader_slot())
+            .and_then(|_| open())
+        else {
+            return false;
+        };
+        let mut state = self.state.lock();
+        let is_idle = state.running.is_none() && matches!(state.location, Location::Writer);
+        if is_idle {
+            state.location = Location::Reader(reader);
+        }
+        is_idle
+    }
+
+    /// Rolls the transaction back and interrupts its statement. Does nothing if it has ended or is
+    /// being committed.
+    pub(crate) fn abort(&self, error: StepError) {
+        let state = self.state.lock();
+        if state.running.as_ref().is_none_or(CancelToken::cancel) {
+            self.end_locked(state, Ending::Aborted(error));
+            self.aborted.notify_one();
+        }
+    }
+
+    /// Records the end of the transaction, unless it has ended already.
+    pub(crate) fn end(&self, ending: Ending) {
+        self.end_locked(self.state.lock(), ending);
+    }
+
+    fn end_locked(&self, mut state: parking_lot::MutexGuard<'_, State>, ending: Ending) {
+        if matches!(state.location, Location::Ended(_)) {
+            return;
+        }
+        let released = std::mem::replace(&mut state.location, Location::Ended(ending.clone()));
+        drop(state);
+        drop(released);
+        if let Some(registry) = self.registry.upgrade() {
+            registry.remove(self.id, ending);
+        }
+    }
+
+    /// Records the statement that listings show.
+    pub(crate) fn show(&self, sql: &str) {
+        self.state.lock().sql = sql.chars().take(SQL_CHARS_MAX).collect();
+    }
+
+    /// Describes the transaction for `/statements`.
+    pub(crate) fn report(&self, node: &str) -> ActiveRequestReport {
+        let state = self.state.lock();
+        let holds = match state.location {
+            Location::Queued => "waiting for the write lock",
+            Location::Writer => "holding the write lock",
+            Location::Reader(_) => "holding a snapshot",
+            Location::Ended(_) => "ended",
+        };
+        let activity = match &state.running {
+            _ if matches!(state.location, Location::Queued) => "",
+            None => ", idle",
+            Some(running) if running.is_uncancellable() => ", waiting for the quorum",
+            Some(_) => ", running",
+        };
+        ActiveRequestReport {
+            id: format!(
+                "tx-{:016x}",
+                xxhash_rust::xxh3::xxh3_64(&self.id.0.to_le_bytes())
+            ),
+            node: node.to_owned(),
+            age_ms: u64::try_from(self.since.elapsed().as_millis()).unwrap_or(u64::MAX),
+            client: self.owner.client.to_string(),
+            user: self.owner.caller.as_ref().map(|it| it.username.clone()),
+            request: None,
+            statements: 1,
+            sql: state.sql.clone(),
+            state: format!("transaction: {holds}{activity}"),
+        }
+    }
+}
+
+/// The exclusive right to run one segment of a transaction. It stays with the thread that does the
+/// work, so the next request waits for that thread even if this request's client has disconnected.
+pub(crate) struct Turn {
+    pub(crate) transaction: Arc<Transaction>,
+    pub(crate) cancel_token: CancelToken,
+    _sequence: OwnedMutexGuard<u64>,
+}
+
+impl Turn {
+    pub(crate) fn new(transaction: &Arc<Transaction>, sequence: OwnedMutexGuard<u64>) -> Self {
+        let cancel_token = CancelToken::default();
+        let mut state = transaction.state.lock();
+        if matches!(state.location, Location::Ended(_)) {
+            cancel_token.cancel();
+        }
+        state.running = Some(cancel_token.clone());
+        Self {
+            transaction: Arc::clone(transaction),
+            cancel_token,
+            _sequence: sequence,
+        }
+    }
+}
+
+impl Drop for Turn {
+    /// Ends a transaction that the segment has left without a connection.
+    fn drop(&mut self) {
+        let mut state = self.transaction.state.lock();
+        state.running = None;
+        state.idle_since = Instant::now();
+        if let Location::Queued | Location::Reader(ReadTransaction { held: None, .. }) =
+            state.location
+        {
+            let ending = Ending::Aborted(lost("the server could not run its statements"));
+            self.transaction.end_locked(state, ending);
+        }
+    }
+}
+
+/// A segment of a transaction on its way to a connection.
+pub(crate) struct TransactionJob {
+    pub(crate) turn: Turn,
+    pub(crate) segment: Segment,
+    /// The sequence number of the request's handle.
+    pub(crate) sequence: u64,
+    /// Dropped if the transaction ends without results; [`Transaction::ending`] then says why.
+    pub(crate) done: oneshot::Sender<Result<Progress, LeaderError>>,
+}
+
+impl TransactionJob {
+    /// Ends the turn and then delivers the result, so that the next request finds the turn free.
+    pub(crate) fn finish(self, result: Result<Progress, LeaderError>) {
+        drop(self.turn);
+        // The client may have disconnected.
+        let _ = self.done.send(result);
+    }
+}
+
+impl TransactionId {
+    /// The key that the reply cache has if the transaction was committed.
+    pub(crate) const fn commit_key(self) -> IdempotencyKey {
+        IdempotencyKey {
+            id: self.0,
+            content: 0,
+        }
+    }
+
+    /// The key under which the reply cache has the results of the segment that committed.
+    pub(crate) fn results_key(self, sequence: u64, segment: &Segment) -> IdempotencyKey {
+        let request = message::encode(&(self, sequence, &segment.steps));
+        IdempotencyKey {
+            id: xxhash_rust::xxh3::xxh3_128(&request),
+            content: 0,
+        }
+    }
+}
+
+/// The error for a transaction that was rolled back through no fault of its own.
+pub(crate) fn lost(reason: &str) -> StepError {
+    let message = format!("the transaction was rolled back because {reason}; run it again");
+    StepError::new(ErrorCode::BUSY, message)
+}
+
+/// The error for a transaction that a user has cancelled, or whose client has disconnected.
+pub(crate) fn cancelled() -> StepError {
+    StepError::new(
+        ErrorCode::CANCELLED,
+        "the transaction was cancelled and rolled back",
+    )
+}
+
+/// The error for a transaction that has exceeded a time limit.
+pub(crate) fn timed_out(reason: &str) -> StepError {
+    let message = format!("the transaction was rolled back because {reason}");
+    StepError::new(ErrorCode::TransactionTimeout, message)
+}
+
+const SQL_CHARS_MAX: usize = 200;

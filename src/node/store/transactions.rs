@@ -1,0 +1,143 @@
+//! The registry of the interactive transactions that a node holds, and of those that ended lately.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use super::transaction::{Ending, Location, Transaction, timed_out};
+use crate::api::counters::{Counters, NodeCounter};
+use crate::api::session::{TransactionId, TransactionLimits, TransactionOwner};
+use sql::ErrorCode;
+
+/// The transactions of one node.
+pub(crate) struct Transactions {
+    pub(crate) limits: TransactionLimits,
+    counters: Arc<Counters<NodeCounter>>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    open: HashMap<TransactionId, Arc<Transaction>>,
+    /// Tells a client that returns what became of its transaction. Oldest first.
+    ended: VecDeque<(TransactionId, Ending)>,
+}
+
+impl Transactions {
+    pub(crate) fn new(
+        limits: TransactionLimits,
+        counters: &Arc<Counters<NodeCounter>>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            limits,
+            counters: Arc::clone(counters),
+            state: Mutex::default(),
+        })
+    }
+
+    /// Registers a new transaction.
+    pub(crate) fn insert(
+        self: &Arc<Self>,
+        id: TransactionId,
+        owner: TransactionOwner,
+        location: Location,
+    ) -> Arc<Transaction> {
+        let transaction = Arc::new(Transaction::new(id, owner, location, Arc::downgrade(self)));
+        self.state.lock().open.insert(id, Arc::clone(&transaction));
+        self.counters.count(NodeCounter::TransactionsBegun);
+        transaction
+    }
+
+    pub(super) fn remove(&self, id: TransactionId, ending: Ending) {
+        self.counters.count(match &ending {
+            Ending::Committed => NodeCounter::TransactionsCommitted,
+            Ending::RolledBack => NodeCounter::TransactionsRolledBack,
+            Ending::Aborted(_) | Ending::Unknown => NodeCounter::TransactionsAborted,
+        });
+        if matches!(&ending, Ending::Aborted(it) if it.code == ErrorCode::TransactionTimeout) {
+            self.counters.count(NodeCounter::TransactionTimeouts);
+        }
+        let mut state = self.state.lock();
+        state.open.remove(&id);
+        if state.ended.len() >= ENDED_MAX {
+            state.ended.pop_front();
+        }
+        state.ended.push_back((id, ending));
+    }
+
+    /// Returns an open transaction, or else how it ended if that is still known.
+    pub(crate) fn find(&self, id: TransactionId) -> Result<Arc<Transaction>, Option<Ending>> {
+        let state = self.state.lock();
+        state.open.get(&id).cloned().ok_or_else(|| {
+            let ended = state.ended.iter().rfind(|(ended, _)| *ended == id);
+            ended.map(|(_, ending)| ending.clone())
+        })
+    }
+
+    /// The open transactions, in no particular order.
+    pub(crate) fn all(&self) -> Vec<Arc<Transaction>> {
+        self.state.lock().open.values().cloned().collect()
+    }
+
+    /// The transaction that holds the write lock.
+    pub(crate) fn lock_holder(&self) -> Option<Arc<Transaction>> {
+        let is_writer = |location: &mut Location| matches!(location, Location::Writer);
+        self.all()
+            .into_iter()
+            .find(|it| it.with_location(is_writer))
+    }
+
+    /// The transactions that hold a read connection.
+    pub(crate) fn readers(&self) -> Vec<Arc<Transaction>> {
+        let is_reader = |location: &mut Location| matches!(location, Location::Reader(_));
+        let mut readers = self.all();
+        readers.retain(|it| it.with_location(is_reader));
+        readers
+    }
+
+    /// Returns whether another transaction may hold a read connection. At the limit, it takes the
+    /// place of one that has exceeded the idle timeout, so that vanished clients lock nobody out.
+    pub(crate) fn make_reader_slot(&self) -> bool {
+        let readers = self.readers();
+        if readers.len() < self.limits.readers_max {
+            return true;
+        }
+        let idlest = readers.iter().max_by_key(|reader| reader.idle());
+        let idlest = idlest.filter(|reader| reader.idle() >= Some(self.limits.idle_timeout));
+        let reason =
+            "it was idle while all read connections were in use (-transaction-max-readers)";
+        idlest.inspect(|it| it.abort(timed_out(reason))).is_some()
+    }
+
+    /// Rolls back the transactions that are too old, and the readers that have let the WAL grow by
+    /// more than `growth_bytes_max` to its current size of `wal_bytes`. A reader whose client seems
+    /// to have vanished may let it grow only by a fraction of that.
+    pub(crate) fn expire(&self, wal_bytes: u64, growth_bytes_max: u64) {
+        let age_max = self.limits.age_max;
+        let growth = |location: &mut Location| match location {
+            Location::Reader(reader) => wal_bytes.saturating_sub(reader.wal_bytes),
+            _ => 0,
+        };
+        for transaction in self.all() {
+            let growth_bytes_max = match transaction.idle() > Some(ABANDONED_AFTER) {
+                true => growth_bytes_max / ABANDONED_GROWTH_DIVISOR,
+                false => growth_bytes_max,
+            };
+            if transaction.since.elapsed() > age_max {
+                let reason =
+                    format!("it was open for more than {age_max:?} (-transaction-timeout)");
+                transaction.abort(timed_out(&reason));
+            } else if transaction.with_location(growth) > growth_bytes_max {
+                transaction.abort(timed_out("its snapshot blocked checkpoints for too long"));
+            }
+        }
+    }
+}
+
+const ABANDONED_AFTER: Duration = Duration::from_secs(30);
+/// 16 MiB by default, which is four times the size that triggers a checkpoint.
+const ABANDONED_GROWTH_DIVISOR: u64 = 64;
+/// A client that returns later than this many transactions gets a less specific error.
+const ENDED_MAX: usize = 16 << 10;

@@ -1,0 +1,284 @@
+//! Runs an interactive transaction on the writer thread, across several requests.
+//!
+//! The transaction is an ordinary SQLite transaction on the write connection. Nothing of it reaches
+//! the WAL or the log before COMMIT, which passes the gate like the commit of a batch. Between its
+//! requests, the thread treats other jobs as follows:
+//!
+//! | Job | Treatment |
+//! |---|---|
+//! | a snapshot request | served, because the quorum may depend on the follower that needs it |
+//! | a write, a load, a checkpoint | postponed; the transaction's idle time counts meanwhile |
+//! | another leader's delta or snapshot, shutdown | the transaction is rolled back first |
+
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::time::{Duration, Instant};
+
+use super::{BatchSource, DatabaseState, Job, WriterThread};
+use crate::api::counters::NodeCounter;
+use crate::store::in_flight::Discard;
+use crate::store::proposer::Ticket;
+use crate::store::reply_cache::{REPLY_BYTES_MAX, batch_metadata};
+use crate::store::transaction::{
+    Ending, ReadTransaction, Transaction, TransactionJob, cancelled, lost, timed_out,
+};
+use crate::store::waiters::Waiters;
+use mutants::{self, Bug};
+use raft::LeaderId;
+use sql::{
+    ErrorCode, Progress, Reply, Savepoints, SessionState, SqlCommit, StepError, StepOutcome,
+    StepResult, Stop,
+};
+use wal::Position;
+
+/// A transaction that waits for the write lock, with the steps to run once it has the lock.
+pub(crate) struct Begin {
+    pub(crate) job: TransactionJob,
+    /// For a demoted transaction, its levels and the last data entry in its snapshot.
+    pub(crate) resumed: Option<(Savepoints, Position)>,
+    pub(crate) idle_timeout: Duration,
+}
+
+impl Begin {
+    pub(crate) fn is_cancelled(&self) -> bool {
+        self.job.turn.cancel_token.is_cancelled()
+    }
+}
+
+/// The transaction that holds the write lock.
+pub(super) struct Holder {
+    transaction: Arc<Transaction>,
+    /// The only leadership under which the transaction can commit.
+    leader: LeaderId,
+    queue: Arc<dyn BatchSource>,
+    state: SessionState,
+    idle_timeout: Duration,
+    /// How long the transaction has kept others waiting without running a statement.
+    idle_total: Duration,
+    /// The part of `idle_total` since its last request.
+    idle_current: Duration,
+}
+
+impl WriterThread {
+    /// Waits for a job that can run now.
+    pub(super) fn next_job(&mut self, queue: &Receiver<Job>) -> Result<Job, RecvTimeoutError> {
+        if self.holder.is_none() {
+            let postponed = self.postponed.pop_front();
+            return postponed.map_or_else(|| queue.recv_timeout(self.step_timeout()), Ok);
+        }
+        let is_waiting = |job: &Job| !matches!(job, Job::Writes(queue) if !queue.has_waiters());
+        let (has_waiters, since) = (self.postponed.iter().any(is_waiting), Instant::now());
+        let job = queue.recv_timeout(POLL_INTERVAL);
+        self.supervise(has_waiters.then(|| since.elapsed()));
+        match job? {
+            job @ (Job::Steps(_) | Job::PinSnapshot | Job::Close { .. }) => Ok(job),
+            job @ (Job::Inject { .. } | Job::Install { .. }) => {
+                self.abort_transaction(lost(LEADER_CHANGED));
+                Ok(job)
+            }
+            job @ (Job::Writes(_) | Job::Load { .. } | Job::Checkpoint { .. }) => {
+                self.postponed.push_back(job);
+                Err(RecvTimeoutError::Timeout)
+            }
+        }
+    }
+
+    /// Enforces the limits after a pause in which the transaction has kept others waiting for
+    /// `blocked`.
+    fn supervise(&mut self, blocked: Option<Duration>) {
+        let Some(holder) = &mut self.holder else {
+            return;
+        };
+        holder.idle_total += blocked.unwrap_or_default();
+        holder.idle_current += blocked.unwrap_or_default();
+        let limit = holder.idle_timeout;
+        if holder.transaction.ending().is_some() {
+            self.release_write_lock();
+        } else if !holder.queue.is_leader(holder.leader) {
+            self.abort_transaction(lost(LEADER_CHANGED));
+        } else if holder.idle_total >= limit {
+            let (owner, age) = (
+                &holder.transaction.owner,
+                holder.transaction.since.elapsed(),
+            );
+            let client = owner.client;
+            tracing::warn!(%client, ?age, "rolled back an idle transaction that blocked writers");
+            self.abort_transaction(timed_out(&format!(
+                "it was idle for {limit:?} in total while other writers waited \
+                 (-transaction-idle-timeout); keep transactions short"
+            )));
+        } else if holder.idle_current >= limit / DEMOTIONS_PER_IDLE_TIMEOUT {
+            self.demote();
+        }
+    }
+
+    /// Moves a deferred transaction that has only read to a reader. Nothing can commit in between,
+    /// so the reader's snapshot is the state that the transaction has seen.
+    fn demote(&mut self) {
+        let (Some(holder), DatabaseState::Open(open)) = (&self.holder, &self.state) else {
+            return;
+        };
+        let Some(savepoints) = open.writer.savepoints_if_unwritten() else {
+            return;
+        };
+        let reader = || {
+            let readers = self.context.watch_senders.readers.get()?;
+            Some(ReadTransaction {
+                // On failure, the transaction keeps the lock until its idle timeout.
+                held: Some(readers.adopt(savepoints, &holder.state).ok()?),
+                base: self.context.gate_state.applied_state.positions().data,
+                wal_bytes: open.wal_bytes(),
+            })
+        };
+        if holder.transaction.demote(reader) {
+            self.context
+                .counters
+                .count(NodeCounter::TransactionsDemoted);
+            self.release_write_lock();
+        }
+    }
+
+    /// Gives the write lock to a transaction, and runs its first steps.
+    pub(super) fn begin_transaction(
+        &mut self,
+        queue: Arc<dyn BatchSource>,
+        leader: LeaderId,
+        begin: Begin,
+    ) {
+        let (job, DatabaseState::Open(open)) = (begin.job, &mut self.state) else {
+            return;
+        };
+        let (state, transaction) = (job.segment.state, Arc::clone(&job.turn.transaction));
+        let latest = self.context.gate_state.applied_state.positions().data;
+        let is_outdated = matches!(&begin.resumed, Some((_, base)) if Some(*base) != latest);
+        if is_outdated && !mutants::is(Bug::StaleTransactionResumed) {
+            return job.finish(Ok(outdated(state)));
+        }
+        if !transaction.take_write_lock() {
+            return;
+        }
+        let _ = open.database.take_corruption();
+        let resumed = begin.resumed.map(|(savepoints, _)| (savepoints, &state));
+        let begun = open
+            .writer
+            .begin_interactive(open.database.connection(), resumed);
+        self.holder = Some(Holder {
+            transaction,
+            leader,
+            queue,
+            state,
+            idle_timeout: begin.idle_timeout,
+            idle_total: Duration::ZERO,
+            idle_current: Duration::ZERO,
+        });
+        match begun {
+            Ok(()) => self.run_steps(job),
+            Err(error) => self.abort_transaction(error),
+        }
+    }
+
+    /// Runs a segment, and commits or rolls back if it ends the transaction.
+    pub(super) fn run_steps(&mut self, job: TransactionJob) {
+        let (Some(holder), DatabaseState::Open(open)) = (&mut self.holder, &mut self.state) else {
+            return;
+        };
+        if holder.transaction.id != job.turn.transaction.id {
+            return;
+        }
+        let (connection, cancel_token) = (open.database.connection(), &job.turn.cancel_token);
+        let ran = open
+            .writer
+            .run_interactive(connection, &job.segment, cancel_token);
+        if let Some(corruption) = open.database.take_corruption() {
+            let reason = self.context.repairs.explain(corruption);
+            return self.abort_transaction(lost(&format!("it read a corrupt page ({reason})")));
+        }
+        let progress = match ran {
+            Ok(progress) => progress,
+            Err(error) => return self.abort_transaction(error),
+        };
+        holder.state = progress.state;
+        holder.idle_current = Duration::ZERO;
+        let ending = match progress.stop {
+            Stop::Commit if cancel_token.begin_commit() => self.commit(&job, &progress),
+            Stop::Commit => Ending::Aborted(cancelled()),
+            Stop::Rollback => Ending::RolledBack,
+            _ => return job.finish(Ok(progress)),
+        };
+        let has_results = matches!(ending, Ending::Committed | Ending::RolledBack);
+        job.turn.transaction.end(ending);
+        self.publish_stats();
+        if has_results {
+            job.finish(Ok(progress));
+        }
+        self.release_write_lock();
+    }
+
+    /// Commits the transaction together with the cached replies that make its COMMIT safe to retry.
+    fn commit(&mut self, job: &TransactionJob, progress: &Progress) -> Ending {
+        let (Some(holder), DatabaseState::Open(open)) = (&self.holder, &mut self.state) else {
+            return Ending::Aborted(cancelled());
+        };
+        let (id, gate_state) = (holder.transaction.id, &self.context.gate_state);
+        gate_state.open(Ticket {
+            leader: holder.leader,
+            waiters: Waiters::default(),
+        });
+        let keys = [id.commit_key(), id.results_key(job.sequence, &job.segment)].map(Some);
+        // Without cached results, a retry learns only that the transaction committed.
+        let fits =
+            progress.result_bytes <= REPLY_BYTES_MAX && !self.context.reply_cache.is_half_full();
+        let results = fits.then(|| progress.clone().into());
+        let replies: Vec<_> = std::iter::once(Reply::default()).chain(results).collect();
+        gate_state.annotate(batch_metadata(&keys, &[], &replies));
+        let committed = open.writer.commit_interactive(open.database.connection());
+        match (committed, gate_state.close().discarded) {
+            (_, Some(Discard::Unknown(_))) => Ending::Unknown,
+            (_, Some(Discard::NotCommitted(_))) => Ending::Aborted(lost(LEADER_CHANGED)),
+            (Ok(SqlCommit::Done), None) => Ending::Committed,
+            (Ok(SqlCommit::Rejected { .. }), None) => {
+                Ending::Aborted(lost("SQLite could not commit it"))
+            }
+            (Err(error), None) => Ending::Aborted(error),
+        }
+    }
+
+    /// Rolls back the transaction that holds the write lock, if any.
+    pub(super) fn abort_transaction(&mut self, error: StepError) {
+        if let Some(holder) = &self.holder {
+            holder.transaction.abort(error);
+            self.release_write_lock();
+        }
+    }
+
+    fn release_write_lock(&mut self) {
+        self.holder = None;
+        if let DatabaseState::Open(open) = &mut self.state {
+            open.writer.end_interactive(open.database.connection());
+        }
+    }
+}
+
+/// The result of a write in a demoted transaction whose snapshot is no longer the latest state. As
+/// in SQLite, the transaction stays open and can still read.
+fn outdated(state: SessionState) -> Progress {
+    let message = "database is locked: another client committed while this transaction was idle; \
+                   roll back and run it again, or begin it with BEGIN IMMEDIATE";
+    let result = StepResult {
+        outcome: StepOutcome::Failed(StepError::new(ErrorCode::OUTDATED, message)),
+        is_autocommit: false,
+    };
+    Progress {
+        results: vec![result],
+        state,
+        result_bytes: 0,
+        stop: Stop::Finished,
+    }
+}
+
+const LEADER_CHANGED: &str = "the leader changed or lost its quorum";
+/// How soon the thread notices that an idle transaction was cancelled or has exceeded a limit.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// A transaction is demoted after this fraction of the idle timeout: one second by default. A
+/// demoted transaction can rarely write again, so a stall of a busy client must not suffice.
+const DEMOTIONS_PER_IDLE_TIMEOUT: u32 = 5;

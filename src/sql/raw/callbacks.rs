@@ -1,0 +1,136 @@
+//! The callbacks through which SQLite consults a connection's [`Guard`].
+
+use std::ffi::{CStr, c_char, c_int, c_void};
+use std::sync::Arc;
+
+use rusqlite::{Connection, ffi};
+
+use super::last_failure;
+use crate::authorizer::{Action, Decision, Guard};
+use crate::counters::Changes;
+use crate::failure::Failure;
+
+/// The approximate number of VDBE instructions between calls of the progress handler: a fraction of
+/// a millisecond.
+const PROGRESS_INSTRUCTIONS: c_int = 1000;
+
+/// The key under which the connection keeps the guard alive.
+const GUARD_KEY: &CStr = c"wallaby-guard";
+
+/// Installs `guard` as the connection's authorizer and progress handler, and as the source of its
+/// change counters. Call this once per connection,
+/// because setting an authorizer expires all prepared statements.
+pub(crate) fn install(connection: &Connection, guard: &Arc<Guard>) -> Result<(), Failure> {
+    let context = Arc::into_raw(Arc::clone(guard)).cast_mut().cast::<c_void>();
+    // SAFETY: the connection is open and borrowed by this thread. It owns the reference created
+    // above, and calls `release_guard` when it closes or if storing the pointer fails. The guard
+    // therefore outlives all callbacks.
+    unsafe {
+        let database = connection.handle();
+        let code =
+            ffi::sqlite3_set_clientdata(database, GUARD_KEY.as_ptr(), context, Some(release_guard));
+        if code != ffi::SQLITE_OK {
+            return Err(last_failure(database, code));
+        }
+        ffi::sqlite3_set_authorizer(database, Some(authorize), context);
+        ffi::sqlite3_progress_handler(database, PROGRESS_INSTRUCTIONS, Some(progress), context);
+        let functions: [(&CStr, Function); 2] =
+            [(c"changes", changes), (c"total_changes", total_changes)];
+        for (name, function) in functions {
+            let (name, flags) = (name.as_ptr(), ffi::SQLITE_UTF8 | ffi::SQLITE_INNOCUOUS);
+            let code = ffi::sqlite3_create_function_v2(
+                database,
+                name,
+                0,
+                flags,
+                context,
+                Some(function),
+                None,
+                None,
+                None,
+            );
+            if code != ffi::SQLITE_OK {
+                return Err(last_failure(database, code));
+            }
+        }
+    }
+    Ok(())
+}
+
+unsafe extern "C" fn release_guard(context: *mut c_void) {
+    // SAFETY: the pointer came from `Arc::into_raw` in `install`; SQLite calls this once.
+    drop(unsafe { Arc::from_raw(context.cast_const().cast::<Guard>()) });
+}
+
+unsafe extern "C" fn authorize(
+    context: *mut c_void,
+    code: c_int,
+    first: *const c_char,
+    second: *const c_char,
+    database: *const c_char,
+    _accessor: *const c_char,
+) -> c_int {
+    // SAFETY: the context is the guard that the connection keeps alive; the texts are null or
+    // NUL-terminated and valid during this call.
+    let (guard, first, second, database) = unsafe {
+        (
+            &*context.cast_const().cast::<Guard>(),
+            name(first),
+            name(second),
+            name(database),
+        )
+    };
+    match guard.authorize(&Action {
+        code,
+        first,
+        second,
+        database,
+    }) {
+        Decision::Allow => ffi::SQLITE_OK,
+        Decision::Deny => ffi::SQLITE_DENY,
+        Decision::Ignore => ffi::SQLITE_IGNORE,
+    }
+}
+
+/// # Safety
+/// `text` is null or NUL-terminated and outlives the result.
+unsafe fn name<'t>(text: *const c_char) -> Option<&'t [u8]> {
+    if text.is_null() {
+        return None;
+    }
+    // SAFETY: guaranteed by the caller.
+    Some(unsafe { CStr::from_ptr(text) }.to_bytes())
+}
+
+unsafe extern "C" fn progress(context: *mut c_void) -> c_int {
+    // SAFETY: the context is the guard that the connection keeps alive.
+    let guard = unsafe { &*context.cast_const().cast::<Guard>() };
+    c_int::from(guard.interrupts())
+}
+
+type Arguments = *mut *mut ffi::sqlite3_value;
+type Function = unsafe extern "C" fn(*mut ffi::sqlite3_context, c_int, Arguments);
+
+unsafe extern "C" fn changes(context: *mut ffi::sqlite3_context, _: c_int, _: Arguments) {
+    // SAFETY: SQLite passes the context of a call to a function that `install` registered.
+    unsafe { ffi::sqlite3_result_int64(context, visible_changes(context).last) };
+}
+
+unsafe extern "C" fn total_changes(context: *mut ffi::sqlite3_context, _: c_int, _: Arguments) {
+    // SAFETY: as above.
+    unsafe { ffi::sqlite3_result_int64(context, visible_changes(context).total) };
+}
+
+/// # Safety
+/// `context` belongs to a running call of a function whose user data is the connection's guard.
+unsafe fn visible_changes(context: *mut ffi::sqlite3_context) -> Changes {
+    // SAFETY: guaranteed by the caller.
+    unsafe {
+        let database = ffi::sqlite3_context_db_handle(context);
+        let guard = &*ffi::sqlite3_user_data(context).cast_const().cast::<Guard>();
+        guard.visible_changes(Changes {
+            last: ffi::sqlite3_changes64(database),
+            total: ffi::sqlite3_total_changes64(database),
+        })
+    }
+}

@@ -1,0 +1,95 @@
+//! The queue of the reader pool, which reserves some threads for short queries.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use super::ReadCallback;
+use super::steps::StepsJob;
+use crate::cancellation::CancelToken;
+use crate::values::Request;
+
+#[derive(Default)]
+pub(super) struct Queue {
+    pub(super) jobs: VecDeque<Job>,
+    /// Queries that were preempted after their time slice.
+    pub(super) long: VecDeque<Job>,
+    /// The number of threads that are running a job without a time slice.
+    pub(super) unlimited: usize,
+    pub(super) is_closed: bool,
+    /// The total number of threads, and the number of idle ones.
+    pub(super) threads: usize,
+    pub(super) idle: usize,
+    /// The number of jobs dequeued so far, which the supervisor uses to detect a stall.
+    pub(super) taken: u64,
+}
+
+/// How long a job may run.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum TimeLimit {
+    /// For one time slice, after which the job is preempted and requeued.
+    TimeSlice,
+    /// Until the job completes.
+    Unlimited,
+}
+
+pub(super) enum Job {
+    Read {
+        request: Request,
+        cancel_token: CancelToken,
+        done: ReadCallback,
+    },
+    Classify {
+        request: Request,
+        cancel_token: CancelToken,
+        done: Box<dyn FnOnce(Request, bool) + Send>,
+    },
+    Steps(Box<StepsJob>),
+}
+
+impl Queue {
+    pub(super) fn waiting(&self) -> usize {
+        self.jobs.len() + self.long.len()
+    }
+
+    /// Dequeues a job that may run now in a pool of at most `threads_max` threads.
+    pub(super) fn take(&mut self, threads_max: usize) -> Option<(Job, TimeLimit)> {
+        let unlimited_max = threads_max
+            - threads_max
+                .div_ceil(RESERVED_THREAD_RATIO)
+                .min(threads_max - 1);
+        let (job, limit) = if self.unlimited < unlimited_max {
+            let long = self.long.pop_front();
+            (
+                long.or_else(|| self.jobs.pop_front())?,
+                TimeLimit::Unlimited,
+            )
+        } else {
+            (self.jobs.pop_front()?, TimeLimit::TimeSlice)
+        };
+        self.unlimited += usize::from(limit == TimeLimit::Unlimited);
+        self.taken += 1;
+        Some((job, limit))
+    }
+}
+
+impl TimeLimit {
+    /// The time after which the job is preempted, if any.
+    pub(super) fn time_slice(self) -> Option<Duration> {
+        (self == Self::TimeSlice).then_some(TIME_SLICE)
+    }
+}
+
+impl Job {
+    pub(super) fn cancel_token(&self) -> &CancelToken {
+        match self {
+            Self::Read { cancel_token, .. } | Self::Classify { cancel_token, .. } => cancel_token,
+            Self::Steps(job) => &job.cancel_token,
+        }
+    }
+}
+
+/// One in this many threads, rounded up, is reserved for time-sliced queries, unless the pool has a
+/// single thread.
+const RESERVED_THREAD_RATIO: usize = 8;
+/// Long enough for almost all queries, and short enough that preemption wastes little work.
+const TIME_SLICE: Duration = Duration::from_millis(100);

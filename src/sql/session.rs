@@ -1,0 +1,11 @@
+//! Sessions: client connections whose pragmas, counters and transaction outlast a request.
+//!
+//! A session owns no SQLite connection while it has no transaction. Its state is a small value that
+//! travels with each request, and is applied to whichever connection runs the next steps.
+
+mod cascade;
+pub(crate) mod control;
+pub(crate) mod progress;
+pub(crate) mod run;
+pub(crate) mod segment;
+pub(crate) mod step;

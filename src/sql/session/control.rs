@@ -1,0 +1,98 @@
+//! Recognizes the steps that begin and end transactions.
+
+use super::step::{Step, StepAction};
+use crate::splitter::split_statements;
+use crate::tokens::{self, Keyword, Token, Tokens};
+
+/// How a transaction begins.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum BeginMode {
+    /// BEGIN, BEGIN DEFERRED, or an outermost SAVEPOINT.
+    Deferred,
+    /// BEGIN IMMEDIATE or BEGIN EXCLUSIVE.
+    Immediate,
+    /// libSQL's BEGIN TRANSACTION READONLY. SQLite parses that word as the transaction's name.
+    ReadOnly,
+}
+
+/// A statement that begins or ends a transaction.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Boundary {
+    /// BEGIN.
+    Begin,
+    /// COMMIT or END.
+    Commit,
+    /// RELEASE, which commits if it names the outermost savepoint.
+    Release,
+    /// ROLLBACK without TO.
+    Rollback,
+}
+
+impl Step {
+    /// The kind of the statement that the step runs. Describing counts as a plain query.
+    pub(crate) fn keyword(&self) -> Keyword {
+        match self.action {
+            StepAction::Describe => Keyword::Other,
+            StepAction::Query | StepAction::Execute => tokens::keyword(&self.statement.sql),
+        }
+    }
+
+    /// How the step affects the boundaries of a transaction, if at all.
+    #[must_use]
+    pub fn boundary(&self) -> Option<Boundary> {
+        self.statement_boundary()
+            .filter(|_| self.action != StepAction::Describe)
+    }
+
+    /// Like [`Self::boundary`], even if the step only describes its statement. Some clients
+    /// describe every statement before they run it.
+    #[must_use]
+    pub fn statement_boundary(&self) -> Option<Boundary> {
+        match tokens::keyword(&self.statement.sql) {
+            Keyword::Begin => Some(Boundary::Begin),
+            Keyword::Commit => Some(Boundary::Commit),
+            Keyword::Rollback => Some(Boundary::Rollback),
+            Keyword::Savepoint if self.has_word(1, "RELEASE") => Some(Boundary::Release),
+            _ => None,
+        }
+    }
+
+    /// The mode of the transaction that the step begins if none is open.
+    pub(crate) fn begin_mode(&self) -> Option<BeginMode> {
+        match self.keyword() {
+            Keyword::Begin if self.has_word(4, "READONLY") => Some(BeginMode::ReadOnly),
+            Keyword::Begin if self.has_word(2, "IMMEDIATE") || self.has_word(2, "EXCLUSIVE") => {
+                Some(BeginMode::Immediate)
+            }
+            Keyword::Begin => Some(BeginMode::Deferred),
+            Keyword::Savepoint if self.has_word(1, "SAVEPOINT") => Some(BeginMode::Deferred),
+            _ => None,
+        }
+    }
+
+    /// Whether any of the `later` steps could end the transaction that this step begins.
+    pub(crate) fn may_end_in(&self, later: &[Self]) -> bool {
+        let is_savepoint = self.keyword() == Keyword::Savepoint;
+        later.iter().any(|step| match step.boundary() {
+            Some(Boundary::Commit | Boundary::Rollback) => true,
+            Some(Boundary::Release) => is_savepoint,
+            Some(Boundary::Begin) | None => false,
+        })
+    }
+
+    /// Whether the step is a single VACUUM, which cannot run inside a batch.
+    pub(crate) fn is_vacuum(&self) -> bool {
+        self.keyword() == Keyword::Vacuum && self.is_single()
+    }
+
+    /// Whether the text has exactly one statement.
+    pub(crate) fn is_single(&self) -> bool {
+        split_statements(&self.statement.sql).take(2).count() == 1
+    }
+
+    /// Whether `word` is among the first `count` tokens.
+    fn has_word(&self, count: usize, word: &str) -> bool {
+        let tokens = Tokens::new(&self.statement.sql).filter(|it| *it != Token::Symbol(b';'));
+        tokens.take(count).any(|token| token.is_word(word))
+    }
+}

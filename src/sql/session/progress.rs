@@ -1,0 +1,77 @@
+//! What a connection returns after it has run steps: their results and the session's new state.
+//!
+//! These types are encoded with bincode; see [`super::step`].
+
+use serde::{Deserialize, Serialize};
+
+use super::step::StepResult;
+use crate::pragmas::Flags;
+
+/// The settings and counters that SQLite would keep in the session's connection.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub struct SessionState {
+    pub(crate) foreign_keys: bool,
+    /// Whether the client has set `foreign_keys` itself.
+    pub(crate) has_set_foreign_keys: bool,
+    /// The pragmas that differ from their defaults.
+    pub(crate) flags: Flags,
+    pub(crate) last_insert_id: i64,
+    pub(crate) changes: i64,
+    pub(crate) total_changes: i64,
+}
+
+impl Default for SessionState {
+    /// Foreign keys start on, as in libSQL's server.
+    fn default() -> Self {
+        Self {
+            foreign_keys: true,
+            has_set_foreign_keys: false,
+            flags: Flags::default(),
+            last_insert_id: 0,
+            changes: 0,
+            total_changes: 0,
+        }
+    }
+}
+
+impl SessionState {
+    /// Resets the settings that end with a transaction.
+    pub fn end_transaction(&mut self) {
+        self.flags.set(Flags::DEFER_FOREIGN_KEYS, false);
+    }
+}
+
+/// The results of a prefix of a segment.
+#[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
+pub struct Progress {
+    /// One result for each step that ran or was skipped.
+    pub results: Vec<StepResult>,
+    /// The session's state after those steps.
+    pub state: SessionState,
+    /// The memory that their rows use.
+    pub result_bytes: usize,
+    /// Why the connection stopped.
+    pub stop: Stop,
+}
+
+/// Why a connection stopped running the steps of a segment.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub enum Stop {
+    /// No steps remain, or the next one must be planned anew.
+    Finished,
+    /// The next step was cancelled or preempted.
+    Interrupted,
+    /// The last step is suspended.
+    Suspended,
+    /// A reader found that the next step, or the transaction that it begins, writes.
+    NeedsWriter,
+    /// The next step begins a transaction that turned out to stay open.
+    NeedsTransaction,
+    /// The last step asks to commit the transaction that holds the connection.
+    Commit,
+    /// The last step ended the transaction that holds the connection without committing it.
+    Rollback,
+    /// The remaining steps cannot run, because they name a temporary object that is discarded with
+    /// this batch. The name could refer to a table of the database instead.
+    NeedsTemporaryObject,
+}

@@ -1,0 +1,231 @@
+//! The steps of a session request, and their results.
+//!
+//! These types are encoded with bincode in forwarded requests and cached replies, so the order of
+//! their fields and variants is part of the wire and disk formats.
+
+use std::time::Duration;
+
+use rusqlite::ffi;
+use serde::{Deserialize, Serialize};
+
+use crate::failure::{Failure, MANY_STATEMENTS, NO_STATEMENT, RESULT_TOO_LARGE};
+use crate::values::{Statement, Value};
+
+/// One SQL statement of a request, with the condition under which it runs.
+#[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
+pub struct Step {
+    /// The step is skipped unless this holds.
+    pub condition: Condition,
+    /// What to do with the statement.
+    pub action: StepAction,
+    /// Exactly one SQL statement. A parameter name may include its prefix, such as `:` or `?`.
+    pub statement: Statement,
+}
+
+/// What a step does with its statement.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub enum StepAction {
+    /// Runs the statement and returns its rows.
+    Query,
+    /// Runs the statement and discards its rows.
+    Execute,
+    /// Compiles the statement without running it.
+    Describe,
+}
+
+/// A Boolean expression over the results of earlier steps. The empty expression is true.
+///
+/// The terms are in postfix order, so that neither decoding nor evaluation is recursive.
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
+pub struct Condition(pub Vec<Term>);
+
+/// An operand or operator of a [`Condition`]. Steps are numbered from 0 within their request.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub enum Term {
+    /// The step ran and succeeded.
+    Succeeded(usize),
+    /// The step ran and failed.
+    Failed(usize),
+    /// No transaction is open.
+    IsAutocommit,
+    /// Negates the preceding value.
+    Not,
+    /// Whether all of this many preceding values are true.
+    And(usize),
+    /// Whether any of this many preceding values is true.
+    Or(usize),
+}
+
+/// How a step ended, as far as conditions can tell.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub enum StepStatus {
+    /// The condition was false.
+    Skipped,
+    /// The step ran without an error.
+    Succeeded,
+    /// The step returned an error.
+    Failed,
+}
+
+impl Condition {
+    /// Evaluates the expression, given the statuses of all earlier steps.
+    #[must_use]
+    pub fn holds(&self, statuses: &[StepStatus], is_autocommit: bool) -> bool {
+        let mut stack = Vec::new();
+        for term in &self.0 {
+            let value = match *term {
+                Term::Succeeded(step) => statuses.get(step) == Some(&StepStatus::Succeeded),
+                Term::Failed(step) => statuses.get(step) == Some(&StepStatus::Failed),
+                Term::IsAutocommit => is_autocommit,
+                Term::Not => stack.pop() == Some(false),
+                Term::And(count) => stack
+                    .drain(stack.len().saturating_sub(count)..)
+                    .all(|it| it),
+                Term::Or(count) => stack
+                    .drain(stack.len().saturating_sub(count)..)
+                    .any(|it| it),
+            };
+            stack.push(value);
+        }
+        stack.pop().unwrap_or(true)
+    }
+}
+
+/// The result of a step, or one page of it (see [`Execution::has_more`]).
+#[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
+pub struct StepResult {
+    /// What the step produced.
+    pub outcome: StepOutcome,
+    /// Whether no transaction is open after the step.
+    pub is_autocommit: bool,
+}
+
+/// What a step produced.
+#[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
+pub enum StepOutcome {
+    /// The condition was false.
+    Skipped,
+    /// The statement ran.
+    Executed(Execution),
+    /// The statement was compiled.
+    Described(Description),
+    /// The statement failed, or could not be run.
+    Failed(StepError),
+}
+
+impl StepOutcome {
+    /// The status of the step, or `None` if further pages of its result follow.
+    #[must_use]
+    pub const fn status(&self) -> Option<StepStatus> {
+        match self {
+            Self::Executed(Execution { has_more: true, .. }) => None,
+            Self::Executed(_) | Self::Described(_) => Some(StepStatus::Succeeded),
+            Self::Skipped => Some(StepStatus::Skipped),
+            Self::Failed(_) => Some(StepStatus::Failed),
+        }
+    }
+}
+
+/// The output of a statement.
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
+pub struct Execution {
+    /// The result columns.
+    pub columns: Vec<Column>,
+    /// The values, row by row.
+    pub rows: Vec<Vec<Value>>,
+    /// Whether the next result belongs to the same step: another page, or the error that ends it.
+    pub has_more: bool,
+    /// The number of rows that an INSERT, UPDATE or DELETE changed; 0 for other statements.
+    pub rows_affected: u64,
+    /// The session's `last_insert_rowid()` after an INSERT, UPDATE or DELETE.
+    pub last_insert_id: Option<i64>,
+    /// The execution time.
+    pub elapsed: Duration,
+}
+
+/// A result column.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub struct Column {
+    /// The column name.
+    pub name: String,
+    /// The type as written in the table definition, or `None` for an expression.
+    pub declared_type: Option<String>,
+}
+
+/// The interface of a compiled statement.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+pub struct Description {
+    /// The name of each parameter with its prefix, or `None` for `?` and for an unused index.
+    pub parameters: Vec<Option<String>>,
+    /// The result columns.
+    pub columns: Vec<Column>,
+    /// `sqlite3_stmt_isexplain`.
+    pub is_explain: bool,
+    /// `sqlite3_stmt_readonly`.
+    pub is_read_only: bool,
+}
+
+/// Why a step failed.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize, thiserror::Error)]
+#[error("{message}")]
+pub struct StepError {
+    /// The kind of failure.
+    pub code: ErrorCode,
+    /// The message for the client. No caller may branch on it.
+    pub message: String,
+}
+
+/// The kind of a [`StepError`].
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub enum ErrorCode {
+    /// An extended result code of SQLite. See the associated constants for Wallaby's own uses.
+    Sqlite(i32),
+    /// The text contains no statement.
+    NoStatement,
+    /// The text contains more than one statement.
+    ManyStatements,
+    /// The arguments do not match the statement's parameters.
+    Arguments,
+    /// The rows exceed the memory limit for results.
+    TooLarge,
+    /// The transaction was rolled back because it exceeded a time limit.
+    TransactionTimeout,
+    /// The statement may or may not have been committed.
+    OutcomeUnknown,
+}
+
+impl ErrorCode {
+    /// `SQLITE_BUSY`: nothing was committed, and the statement or transaction can be retried.
+    pub const BUSY: Self = Self::Sqlite(ffi::SQLITE_BUSY);
+    /// `SQLITE_BUSY_SNAPSHOT`: the transaction cannot write, because its snapshot is outdated.
+    pub const OUTDATED: Self = Self::Sqlite(ffi::SQLITE_BUSY_SNAPSHOT);
+    /// `SQLITE_CORRUPT`: the statement needs a corrupt page.
+    pub const CORRUPT: Self = Self::Sqlite(ffi::SQLITE_CORRUPT);
+    /// `SQLITE_INTERRUPT`: the statement or transaction was cancelled.
+    pub const CANCELLED: Self = Self::Sqlite(ffi::SQLITE_INTERRUPT);
+    /// `SQLITE_AUTH`: the user lacks a permission.
+    pub const DENIED: Self = Self::Sqlite(ffi::SQLITE_AUTH);
+    /// `SQLITE_ERROR`: any other failure.
+    pub const OTHER: Self = Self::Sqlite(ffi::SQLITE_ERROR);
+}
+
+impl StepError {
+    /// Creates an error from its kind and message.
+    pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
+        let message = message.into();
+        Self { code, message }
+    }
+}
+
+impl From<Failure> for StepError {
+    fn from(failure: Failure) -> Self {
+        let code = match failure.code {
+            NO_STATEMENT => ErrorCode::NoStatement,
+            MANY_STATEMENTS => ErrorCode::ManyStatements,
+            RESULT_TOO_LARGE => ErrorCode::TooLarge,
+            ffi::SQLITE_RANGE => ErrorCode::Arguments,
+            code => ErrorCode::Sqlite(code),
+        };
+        Self::new(code, failure.message)
+    }
+}

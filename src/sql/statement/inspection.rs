@@ -1,0 +1,89 @@
+//! Compiles statements without running them.
+
+use std::ffi::CString;
+
+use rusqlite::Connection;
+
+use super::{DATABASES, Executor, many_statements, no_statement, prepare_mode, terminate};
+use crate::authorizer::Mode;
+use crate::failure::Failure;
+use crate::raw::Prepared;
+use crate::session::step::{Column, Description};
+use crate::tokens::{self, Keyword};
+use crate::values::{RequestKind, Statement};
+
+impl Executor {
+    /// Returns whether SQLite reports every statement of a text as read-only. A statement that does
+    /// not compile counts as a write, because the local database may be older than the one on which
+    /// the text will run.
+    pub(crate) fn is_read_only(&self, connection: &Connection, statement: &Statement) -> bool {
+        let sql = statement.sql.as_str();
+        let Ok(terminated) = CString::new(sql) else {
+            return true;
+        };
+        self.guard.start(None);
+        let mut offset = 0;
+        let mut is_read_only = true;
+        while offset < sql.len() && is_read_only {
+            let keyword = tokens::keyword(sql.get(offset..).unwrap_or_default());
+            self.guard
+                .set_mode(prepare_mode(keyword, RequestKind::Unified));
+            let Ok((prepared, end)) = Prepared::new(connection, &terminated, offset) else {
+                is_read_only = false;
+                break;
+            };
+            offset = end.max(offset + 1);
+            is_read_only =
+                prepared.is_none_or(|prepared| prepared.is_read_only() || prepared.is_explain());
+            is_read_only &= !self.guard.is_change();
+        }
+        self.settings.reset_pragmas(connection).is_ok() && is_read_only
+    }
+
+    /// Describes the only statement of `sql`, under the schema that the connection currently sees.
+    pub(crate) fn describe(
+        &mut self,
+        connection: &Connection,
+        sql: &str,
+    ) -> Result<Description, Failure> {
+        self.guard.start(None);
+        let described = self.compile_description(connection, sql);
+        self.guard.stop();
+        self.guard.set_mode(Mode::Server);
+        self.restore_limits(connection)
+            .and(described)
+            .map_err(|failure| self.translate_error(connection, failure, RequestKind::Unified))
+    }
+
+    fn compile_description(
+        &mut self,
+        connection: &Connection,
+        sql: &str,
+    ) -> Result<Description, Failure> {
+        self.control.refresh_schema()?;
+        let keyword = tokens::keyword(sql);
+        let mode = match keyword.is_control() {
+            true => Mode::Server,
+            false => Mode::Describe,
+        };
+        let (mut prepared, end) = self.compile(connection, &terminate(sql)?, 0, (keyword, mode))?;
+        if keyword == Keyword::Pragma && self.guard.has_ignored_database_list() {
+            prepared = Prepared::new(connection, DATABASES, 0)?.0;
+        }
+        let prepared = prepared.ok_or_else(no_statement)?;
+        if !tokens::is_blank(sql.get(end..).unwrap_or_default()) {
+            return Err(many_statements());
+        }
+        let column = |column| Column {
+            name: prepared.column_name(column),
+            declared_type: prepared.column_declared_type(column),
+        };
+        let parameters = 1..=prepared.parameter_count();
+        Ok(Description {
+            parameters: parameters.map(|it| prepared.parameter_name(it)).collect(),
+            columns: (0..prepared.column_count()).map(column).collect(),
+            is_explain: prepared.is_explain(),
+            is_read_only: prepared.is_read_only() && !self.guard.is_change(),
+        })
+    }
+}

@@ -1,0 +1,99 @@
+//! An interactive transaction, which has the write connection to itself across requests.
+//!
+//! It is never rerun, because its client has already seen results. Its temporary storage is in
+//! files, because a migration may sort a whole table, and the choice cannot change after BEGIN.
+
+use std::sync::atomic::Ordering;
+
+use rusqlite::Connection;
+
+use super::{Attempt, SqlCommit, Writer};
+use crate::cancellation::CancelToken;
+use crate::client_transaction::Savepoints;
+use crate::failure::Failure;
+use crate::session::control::BeginMode;
+use crate::session::progress::{Progress, SessionState};
+use crate::session::run::{Run, Venue};
+use crate::session::segment::Segment;
+use crate::session::step::StepError;
+use crate::temporary::{use_files, use_memory};
+
+impl Writer {
+    /// Begins SQLite's transaction. The next step must be the session's BEGIN or SAVEPOINT, unless
+    /// `resumed` has the levels and state of a transaction that a reader has held so far. No batch
+    /// may run until [`Self::end_interactive`], which must also follow a failure.
+    ///
+    /// # Errors
+    ///
+    /// SQLite cannot begin a transaction, for example because it is out of memory.
+    pub fn begin_interactive(
+        &mut self,
+        connection: &Connection,
+        resumed: Option<(Savepoints, &SessionState)>,
+    ) -> Result<(), StepError> {
+        self.reset_connection(connection)?;
+        use_files(connection).map_err(Failure::from)?;
+        let executor = &mut self.executor;
+        executor.control.begin_immediate()?;
+        executor.transaction.is_exclusive = true;
+        executor.guard.has_written.store(false, Ordering::Relaxed);
+        if let Some((savepoints, state)) = resumed {
+            executor.adopt_transaction(connection, savepoints, state)?;
+        }
+        Ok(())
+    }
+
+    /// Runs steps until the segment or the transaction ends. A step that ends the transaction only
+    /// stops the run; the caller then commits or rolls back.
+    ///
+    /// # Errors
+    ///
+    /// The transaction cannot continue, for example because the disk is full.
+    pub fn run_interactive(
+        &mut self,
+        connection: &Connection,
+        segment: &Segment,
+        cancel_token: &CancelToken,
+    ) -> Result<Progress, StepError> {
+        self.executor.set_cancel_token(Some(cancel_token));
+        let mut run = Run::new(&mut self.executor, connection, segment, Venue::Interactive);
+        let result = run.steps(usize::MAX).map(|()| run.into_progress());
+        self.executor.set_cancel_token(None);
+        Ok(result?)
+    }
+
+    /// Returns the levels of the transaction if a reader could take it over: it is deferred, and
+    /// has only read.
+    #[must_use]
+    pub fn savepoints_if_unwritten(&self) -> Option<Savepoints> {
+        let executor = &self.executor;
+        let is_movable = executor.begin_mode == BeginMode::Deferred
+            && !executor.guard.has_written.load(Ordering::Relaxed)
+            && !executor.is_suspended();
+        is_movable.then(|| executor.transaction.savepoints())
+    }
+
+    /// Commits SQLite's transaction. This blocks until Raft has decided the outcome.
+    ///
+    /// # Errors
+    ///
+    /// SQLite rolled back before the commit gate, for example because a disk is full.
+    pub fn commit_interactive(&mut self, connection: &Connection) -> Result<SqlCommit, StepError> {
+        match self.commit(connection, Vec::new()) {
+            Attempt::Committed(_) => Ok(SqlCommit::Done),
+            Attempt::Failed(failure) => Err(failure.into()),
+            _ => Ok(SqlCommit::Rejected { partial: false }),
+        }
+    }
+
+    /// Rolls back what was not committed, and discards the session's temporary objects.
+    pub fn end_interactive(&mut self, connection: &Connection) {
+        self.executor.discard_suspended();
+        // After a failure, the next transaction also fails and reports the error to its clients.
+        if !connection.is_autocommit() {
+            let _ = self.executor.control.rollback();
+        }
+        let _ = self.reset_connection(connection);
+        let _ = use_memory(connection);
+    }
+}

@@ -1,0 +1,46 @@
+//! The unit of work in a batch.
+
+use super::Writer;
+use crate::session::segment::Segment;
+use crate::values::{Request, Statement};
+
+/// One member of a batch. It receives one reply.
+#[derive(Clone, Debug)]
+pub enum Write {
+    /// A request of rqlite's API.
+    Request(Request),
+    /// Steps of a session that has no open transaction.
+    Steps(Segment),
+}
+
+impl From<Request> for Write {
+    fn from(request: Request) -> Self {
+        Self::Request(request)
+    }
+}
+
+impl Write {
+    /// Whether the write needs a batch of its own; see [`Writer::runs_alone`].
+    #[must_use]
+    pub fn runs_alone(&self) -> bool {
+        matches!(self, Self::Request(request) if Writer::runs_alone(request))
+    }
+
+    /// Returns the approximate memory use of the write in bytes.
+    #[must_use]
+    pub fn weight(&self) -> usize {
+        match self {
+            Self::Request(request) => request.weight(),
+            Self::Steps(segment) => segment.weight(),
+        }
+    }
+
+    pub(super) fn statements(&self) -> impl Iterator<Item = &Statement> {
+        let (statements, steps) = match self {
+            Self::Request(request) => (&request.statements[..], &[][..]),
+            Self::Steps(segment) => (&[][..], &segment.steps[..]),
+        };
+        let of_steps = steps.iter().map(|step| &step.statement);
+        statements.iter().chain(of_steps)
+    }
+}
