@@ -28,6 +28,7 @@ pub use targets::bodies::bodies;
 pub use targets::data_files::data_files;
 pub use targets::delta::delta;
 pub use targets::frames::frames;
+pub use targets::hrana::hrana;
 pub use targets::inject::inject;
 pub use targets::load::load;
 pub use targets::log::log;
@@ -107,7 +108,7 @@ const fn target(
 }
 
 /// All fuzz targets.
-pub const TARGETS: [Target; 16] = [
+pub const TARGETS: [Target; 17] = [
     target("responses", responses, targets::responses::samples),
     Target {
         words: &targets::bodies::WORDS,
@@ -115,6 +116,10 @@ pub const TARGETS: [Target; 16] = [
     },
     target("delta", delta, targets::delta::samples),
     target("frames", frames, targets::frames::samples),
+    Target {
+        words: &targets::hrana::WORDS,
+        ..target("hrana", hrana, targets::hrana::samples)
+    },
     target("inject", inject, targets::inject::samples),
     Target {
         bytes_max: 16 << 10,

@@ -68,11 +68,8 @@ impl ServeConfig {
         check(&flags)?;
         let log = log(&flags)?;
         let queue = queue(&flags);
-        let http_adv_addr = flags
-            .http_adv_addr
-            .as_ref()
-            .unwrap_or(&flags.http_addr)
-            .clone();
+        let http_adv_addr = flags.http_adv_addr.as_ref();
+        let http_adv_addr = http_adv_addr.unwrap_or(&flags.http_addr).clone();
         let (join, join_http) = join_targets(&flags)?;
         let result_bytes_max = flags.http.http_max_response;
         let has_tls = flags.http.http_cert.is_some();
@@ -110,6 +107,7 @@ impl ServeConfig {
             scrub_rate: flags.scrub_rate,
             scrub_interval: flags.scrub_interval,
             result_bytes_max,
+            transactions: flags.transactions.limits()?,
             ..NodeOptions::new(data_dir.clone(), flags.raft_addr, http_adv_addr)
         };
         flags.member.apply(&mut node);

@@ -18,6 +18,7 @@ use crate::cli::node_tls_flags::NodeTlsFlags;
 use crate::cli::rqlited_flags::RqlitedFlags;
 use crate::cli::store_flags::StoreFlags;
 use crate::cli::timing_flags::TimingFlags;
+use crate::cli::transaction_flags::TransactionFlags;
 
 /// The whole command line.
 #[derive(clap::Parser)]
@@ -248,6 +249,9 @@ pub(crate) struct ServeFlags {
     /// Intervals, timeouts and retry counts.
     #[command(flatten)]
     pub(crate) timing: TimingFlags,
+    /// The limits on interactive transactions.
+    #[command(flatten)]
+    pub(crate) transactions: TransactionFlags,
     /// The node's role, and its removal from the cluster.
     #[command(flatten)]
     pub(crate) member: MemberFlags,

@@ -91,6 +91,8 @@ impl HttpConfig {
                 connections_max: flags.http_max_connections,
                 header_timeout: flags.http_header_timeout,
                 idle_timeout: flags.http_idle_timeout,
+                libsql_redirect: flags.libsql_redirect,
+                libsql_timeout: flags.libsql_timeout,
                 otlp,
                 response_bytes_max: flags.http_max_response,
                 slow_request_threshold: Some(flags.log_slow).filter(|slow| !slow.is_zero()),
@@ -225,6 +227,7 @@ fn check_limits(flags: &HttpFlags, body_bytes_max: usize) -> Result<(), ConfigEr
         )?;
     }
     let range = Duration::from_millis(1)..=TIMEOUT_LIMIT;
+    check_duration("libsql-timeout", flags.libsql_timeout, range.clone())?;
     check_duration("http-max-timeout", flags.http_max_timeout, range)?;
     let bounds = [
         (

@@ -72,6 +72,15 @@ pub(crate) struct HttpFlags {
     /// timeout expires.
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_duration)]
     pub(crate) http_max_timeout: Duration,
+    /// Timeout of a request from a libSQL client: for finding a leader, for the write lock, for the
+    /// quorum, and for statements outside a transaction.
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_duration)]
+    pub(crate) libsql_timeout: Duration,
+    /// Direct libSQL clients to the leader's advertised address when they begin a write
+    /// transaction.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
+        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    pub(crate) libsql_redirect: bool,
     /// Log SQL requests slower than this, with the start of their SQL but no parameters; 0s
     /// disables the slow query log.
     #[arg(long, value_name = "DURATION", default_value = "500ms", value_parser = parse_duration)]

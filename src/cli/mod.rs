@@ -30,6 +30,7 @@ mod serve;
 mod store_flags;
 mod stores;
 mod timing_flags;
+mod transaction_flags;
 mod usage_hint;
 mod version;
 

@@ -1,4 +1,4 @@
-//! Wallaby's HTTP server, which implements rqlite's API on top of a [`node::Node`].
+//! Wallaby's HTTP server, which implements rqlite's and libSQL's APIs on top of a [`node::Node`].
 //!
 //! A request passes through these modules:
 //!
@@ -9,13 +9,14 @@
 //! 4. [`encoding`] parses statements and renders results. Its JSON, dates and durations follow Go's
 //!    standard library, because rqlite's clients were written against that output.
 //!
-//! `telemetry` provides status, metrics and OpenTelemetry export. `console` serves the web console
-//! and the manual.
+//! [`hrana`] replaces the last two steps for libSQL's protocol. `telemetry` provides status,
+//! metrics and OpenTelemetry export. `console` serves the web console and the manual.
 
 pub mod auth;
 mod console;
 pub mod encoding;
 pub mod handlers;
+pub mod hrana;
 pub mod server;
 mod telemetry;
 

@@ -4,6 +4,7 @@ pub(crate) mod bodies;
 pub(crate) mod data_files;
 pub(crate) mod delta;
 pub(crate) mod frames;
+pub(crate) mod hrana;
 pub(crate) mod inject;
 pub(crate) mod load;
 pub(crate) mod log;

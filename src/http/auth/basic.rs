@@ -14,8 +14,12 @@ pub(crate) fn credentials(headers: &HeaderMap) -> Option<Credentials> {
     if !scheme.eq_ignore_ascii_case("basic") {
         return None;
     }
-    let decoded = String::from_utf8(STANDARD.decode(encoded).ok()?).ok()?;
-    let (username, password) = decoded.split_once(':')?;
+    split(str::from_utf8(&STANDARD.decode(encoded).ok()?).ok()?)
+}
+
+/// Splits `USERNAME:PASSWORD` at its first colon.
+pub(crate) fn split(text: &str) -> Option<Credentials> {
+    let (username, password) = text.split_once(':')?;
     Some(Credentials {
         username: username.to_owned(),
         password: password.to_owned(),

@@ -52,6 +52,18 @@ pub const MANUAL: &[Section] = &[
         pages: &[embed!("quickstart"), embed!("install")],
     },
     Section {
+        title: "Applications",
+        pages: &[
+            embed!("transactions"),
+            embed!("prisma"),
+            embed!("drizzle"),
+            embed!("sqlalchemy"),
+            embed!("gorm"),
+            embed!("gorm"),
+            embed!("sqlalchemy"),
+        ],
+    },
+    Section {
         title: "Guides",
         pages: &[
             embed!("cluster"),

@@ -15,7 +15,8 @@
 //! reported as failed.
 //!
 //! The third rule applies only to declared column types. An expression that yields text in one row
-//! and a BLOB in a later row therefore keeps all bytes of the BLOB.
+//! and a BLOB in a later row therefore keeps all bytes of the BLOB. `raw_values` turns the first
+//! three rules off.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -41,14 +42,18 @@ pub(crate) struct Cells {
 }
 
 impl Cells {
-    pub(crate) fn new(rows: &Rows, blob_array: bool) -> Self {
+    pub(crate) fn new(rows: &Rows, blob_array: bool, raw_values: bool) -> Self {
         let declared = rows
             .declared
             .iter()
             .copied()
             .chain(std::iter::repeat(false));
         let kind = |(name, is_declared): (&String, bool)| {
-            if is_declared { kind(name) } else { Kind::Plain }
+            if is_declared && !raw_values {
+                kind(name)
+            } else {
+                Kind::Plain
+            }
         };
         Self {
             kinds: rows.types.iter().zip(declared).map(kind).collect(),

@@ -32,6 +32,8 @@ pub struct Format {
     pub blob_array: bool,
     /// Indent by four spaces per level.
     pub pretty: bool,
+    /// Render values as they are stored, whatever the declared type of their column.
+    pub raw_values: bool,
     /// Include the elapsed time of each statement and of the request.
     pub timings: bool,
 }
@@ -251,6 +253,8 @@ fn write_rowless_result(fields: &mut Fields<'_>, outcome: &Outcome, envelope: &E
             }
         }
         StatementResult::Rows(_) => unreachable!("rows are written by `write_rows`"),
+        // Only requests of a session have such results.
+        StatementResult::Steps(..) => {}
     }
 }
 
@@ -299,7 +303,7 @@ fn write_rows(
     from: usize,
     (chunk_bytes, bytes_max): (usize, usize),
 ) -> Result<usize, ResponseTooLarge> {
-    let cells = Cells::new(rows, format.blob_array);
+    let cells = Cells::new(rows, format.blob_array, format.raw_values);
     // Every row repeats the names, so escape them only once.
     let names = if format.associative {
         names(rows)

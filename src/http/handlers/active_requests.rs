@@ -11,6 +11,9 @@
 //! | `statements`, `sql` | the statement count, and the start of the first, without parameters |
 //! | `state` | whether the request is running, or what it is waiting for |
 //!
+//! An open transaction is listed too, by the node that holds it, with a `state` that starts with
+//! `transaction: `. Cancelling it rolls it back.
+//!
 //! Any user can list and cancel their own requests. Those of other users require the `statements`
 //! permission. A cancelled read, or a cancelled write that committed nothing, returns an error that
 //! says so. A cancelled write that may have committed returns 409.
@@ -19,8 +22,7 @@ use http::{HeaderMap, HeaderName, Method, Response, StatusCode};
 use serde_json::{Value, json};
 
 use node::{
-    ActiveRequestReport, Credentials, Reply, Request as Statements, RequestError, RequestInfo,
-    RequestKind, SqlResponse,
+    ActiveRequestReport, Credentials, Reply, RequestError, RequestInfo, RequestKind, SqlResponse,
 };
 
 use crate::encoding::json;
@@ -80,15 +82,14 @@ fn to_json(report: &ActiveRequestReport) -> Value {
     entry
 }
 
-/// Builds the description under which an active request is listed.
+/// Builds the description under which an active request is listed, from its first statement and
+/// the number of statements.
 pub(crate) fn describe(
-    request: &Statements,
+    (sql, statements): (&str, usize),
     caller: Option<&Credentials>,
     context: &RequestContext,
     name: Option<String>,
 ) -> RequestInfo {
-    let first = request.statements.first();
-    let sql = first.map_or("", |statement| statement.sql.as_str());
     let mut end = sql.len().min(SQL_BYTES_MAX);
     while !sql.is_char_boundary(end) {
         end -= 1;
@@ -97,7 +98,7 @@ pub(crate) fn describe(
         client: context.address(),
         caller: caller.cloned(),
         request: name,
-        statements: request.statements.len(),
+        statements,
         sql: sql[..end].to_owned(),
         is_traced: context.traced.is_some(),
     }

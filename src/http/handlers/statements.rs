@@ -40,7 +40,7 @@ const RAFT_INDEX: HeaderName = HeaderName::from_static("x-wallaby-raft-index");
 
 /// Larger bodies are parsed on a blocking thread, because they would stall the other requests on
 /// this runtime worker for milliseconds.
-const INLINE_BODY_BYTES_MAX: usize = 256 * 1024;
+pub(crate) const INLINE_BODY_BYTES_MAX: usize = 256 * 1024;
 
 pub(crate) async fn handle(
     server: &Arc<Server>,
@@ -78,7 +78,9 @@ pub(crate) async fn handle(
         envelope.elapsed = started.elapsed();
         return queued::handle(server, &parameters, (request, key), caller, envelope).await;
     }
-    let info = active_requests::describe(&request, caller.as_ref(), &context, name);
+    let first = request.statements.first().map_or("", |first| &first.sql);
+    let summary = (first, request.statements.len());
+    let info = active_requests::describe(summary, caller.as_ref(), &context, name);
     let level = level(server, &parameters);
     // A request that can be served from the local database is never redirected.
     let is_local = kind != RequestKind::Execute && level == Level::None;
@@ -142,6 +144,7 @@ fn envelope(kind: RequestKind, parameters: &Parameters) -> Envelope {
             associative: parameters.flag("associative"),
             blob_array: parameters.flag("blob_array"),
             pretty: parameters.flag("pretty"),
+            raw_values: parameters.flag("raw_values"),
             timings: parameters.flag("timings"),
         },
     }

@@ -42,7 +42,7 @@ const RESERVED_BYTES_MAX: usize = 64 * 1024;
 pub(crate) const UNIT_BYTES: usize = 64 * 1024;
 
 /// Bodies up to this size are not charged to the budget; the connection itself uses more memory.
-const FREE_BYTES: usize = 4 * 1024;
+pub(crate) const FREE_BYTES: usize = 4 * 1024;
 
 /// This many bytes, or the end of the body, must arrive within each read timeout. By default that
 /// is about 0.5 KiB per second.

@@ -23,7 +23,7 @@ use crate::server::state::Server;
 
 /// Larger results are rendered in chunks or on a blocking thread, because they would stall the
 /// other requests on this runtime worker for milliseconds.
-const INLINE_BYTES_MAX: usize = 512 << 10;
+pub(crate) const INLINE_BYTES_MAX: usize = 512 << 10;
 
 /// Builds the response to a completed request. `body_lease` identifies the client to charge.
 pub(crate) async fn response(
@@ -76,16 +76,21 @@ fn with_lease(chunks: impl Iterator<Item = Bytes> + Send + 'static, lease: Lease
 /// Estimates the memory that the results occupy.
 fn estimated_bytes(reply: &Reply) -> usize {
     let outcomes = reply.outcomes.iter();
-    let rows = outcomes.filter_map(|outcome| match &outcome.result {
-        StatementResult::Rows(rows) => Some(&rows.values),
-        StatementResult::Failed(_) | StatementResult::Written { .. } => None,
+    let bytes = outcomes.map(|outcome| match &outcome.result {
+        StatementResult::Rows(rows) => row_bytes(&rows.values),
+        _ => 0,
     });
-    let bytes = rows.flatten().flatten().map(|value| match value {
+    bytes.sum()
+}
+
+/// Estimates the memory that rows occupy.
+pub(crate) fn row_bytes(rows: &[Vec<Value>]) -> usize {
+    let bytes = rows.iter().flatten().map(|value| match value {
         Value::Blob(bytes) | Value::Text(bytes) => size_of::<Value>() + bytes.len(),
         Value::Integer(_) | Value::Null | Value::Real(_) => size_of::<Value>(),
     });
     bytes.sum()
 }
 
-const BUDGET_EXHAUSTED: &str = "too many large responses are waiting for clients to read them; \
-    retry later, or select less data";
+pub(crate) const BUDGET_EXHAUSTED: &str = "too many large responses are waiting for clients to \
+    read them; retry later, or select less data";

@@ -30,6 +30,10 @@ pub struct HttpOptions {
     pub header_timeout: Duration,
     /// How long a connection may stay open without a request.
     pub idle_timeout: Duration,
+    /// Whether libSQL's clients are directed to the leader when they begin a write transaction.
+    pub libsql_redirect: bool,
+    /// The timeout of a libSQL request that has no `timeout` parameter.
+    pub libsql_timeout: Duration,
     /// The OpenTelemetry collector to export to, if any.
     pub otlp: Option<OtlpOptions>,
     /// The configuration of the write queue.
@@ -64,6 +68,8 @@ impl Default for HttpOptions {
             connections_max: 4096,
             header_timeout: Duration::from_secs(5),
             idle_timeout: Duration::from_secs(120),
+            libsql_redirect: false,
+            libsql_timeout: Duration::from_secs(30),
             otlp: None,
             queue: QueueOptions::default(),
             reports: Vec::new(),

@@ -9,7 +9,7 @@
 //! | `replace` | `true`, `false` | by content | `/db/load`: whether existing data is replaced |
 //! | `qualify_columns` | flag | off | `table.column` for columns that come from a table |
 //! | `timings`, `pretty`, `associative` | flag | off | response format |
-//! | `raft_index`, `blob_array` | flag | off | response format |
+//! | `raft_index`, `blob_array`, `raw_values` | flag | off | response format |
 //! | `raft_index` | number | 0 | a read waits until this log index is applied |
 //! | `timeout` | duration | 30 s | request timeout; the statements are then cancelled |
 //! | `linearizable_timeout` | duration | 10 s | timeout for confirming the leader |

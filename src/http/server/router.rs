@@ -12,13 +12,14 @@ use std::time::Instant;
 
 use http::header::{
     ACCESS_CONTROL_ALLOW_CREDENTIALS, ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS,
-    ACCESS_CONTROL_ALLOW_ORIGIN, CONTENT_TYPE, WWW_AUTHENTICATE,
+    ACCESS_CONTROL_ALLOW_ORIGIN, CONTENT_TYPE, UPGRADE, WWW_AUTHENTICATE,
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 
-use node::{Credentials, RequestError};
+use node::{Credentials, ErrorCode, RequestError, StepError};
 
 use crate::auth::basic;
+use crate::auth::bearer;
 use crate::auth::error::AuthError;
 use crate::auth::origin::OriginError;
 use crate::console::web;
@@ -34,6 +35,7 @@ use crate::handlers::readiness;
 use crate::handlers::removal;
 use crate::handlers::statements;
 use crate::handlers::syntax;
+use crate::hrana;
 use crate::server::activity::RequestContext;
 use crate::server::body;
 use crate::server::body::Body;
@@ -72,7 +74,7 @@ pub(crate) async fn handle(server: &Arc<Server>, mut request: Request<Body>) -> 
         () = context.evicted(), if is_get => {
             respond::text(StatusCode::SERVICE_UNAVAILABLE, respond::EVICTED)
         }
-        () = context.shutdown_timed_out() => respond::plain_error(&shutdown_error(is_read_only)),
+        () = context.shutdown_timed_out() => shutdown_response(uri.path(), is_read_only),
     };
     let (status, elapsed) = (response.status(), started.elapsed());
     server.latency.record(uri.path(), status, elapsed);
@@ -83,15 +85,19 @@ pub(crate) async fn handle(server: &Arc<Server>, mut request: Request<Body>) -> 
     response
 }
 
-/// The error for a request that shutdown interrupts. If the connection were simply closed, the
+/// The response to a request that shutdown interrupts. If the connection were simply closed, the
 /// client could assume that the request never arrived, retry it, and apply a write twice.
-fn shutdown_error(is_read_only: bool) -> RequestError {
+fn shutdown_response(path: &str, is_read_only: bool) -> Response<Body> {
     let reason = "this node is shutting down".to_owned();
     if is_read_only {
-        RequestError::OutOfService(reason)
-    } else {
-        RequestError::Unknown(reason)
+        return respond::plain_error(&RequestError::OutOfService(reason));
     }
+    let error = RequestError::Unknown(reason);
+    if routes::find(path).is_some_and(Route::is_hrana) {
+        let error = StepError::new(ErrorCode::OutcomeUnknown, error.to_string());
+        return hrana::error::step_response(&error);
+    }
+    respond::plain_error(&error)
 }
 
 fn add_common_headers(headers: &mut HeaderMap, server: &Server) {
@@ -126,10 +132,9 @@ async fn dispatch(server: &Arc<Server>, request: Request<Body>) -> Response<Body
         }
     };
     let (route, caller) = (routed.route, routed.caller.as_ref());
-    if !server.node.permits(caller, route.permissions).await {
-        let error = AuthError::explain(server.options.users.as_deref(), caller, route.permissions);
+    if let Err(response) = authorize(server, route, caller).await {
         body::ignore(request).await;
-        return unauthorized(route, &error);
+        return response;
     }
     if !route.methods.is_empty() && !route.methods.contains(&request.method().as_str()) {
         body::ignore(request).await;
@@ -153,8 +158,31 @@ async fn dispatch(server: &Arc<Server>, request: Request<Body>) -> Response<Body
     if let Endpoint::Statements(kind) = route.endpoint {
         return statements::handle(server, kind, routed.parameters, routed.caller, request).await;
     }
+    if let Endpoint::Hrana(api) = route.endpoint {
+        let (parameters, caller) = (&routed.parameters, routed.caller);
+        let handled = hrana::handler::handle(server, api, parameters, caller, request);
+        return Box::pin(handled)
+            .await
+            .unwrap_or_else(|rejection| rejection);
+    }
     // Boxed so that the future of every request is not as large as that of the largest handler.
     Box::pin(dispatch_other(server, routed, request)).await
+}
+
+/// Checks the permissions of a route. The error is the response that rejects the request.
+async fn authorize(
+    server: &Server,
+    route: &Route,
+    caller: Option<&Credentials>,
+) -> Result<(), Response<Body>> {
+    if route.is_hrana() {
+        return hrana::access::authorize(server, caller).await;
+    }
+    if server.node.permits(caller, route.permissions).await {
+        return Ok(());
+    }
+    let error = AuthError::explain(server.options.users.as_deref(), caller, route.permissions);
+    Err(unauthorized(route, &error))
 }
 
 /// A request that matched a route.
@@ -180,6 +208,9 @@ enum Unrouted {
         paths = routes::ROUTES.map(|route| route.path).join(" ")
     )]
     NotFound(String),
+    /// libSQL's clients open a WebSocket at the root path.
+    #[error("WebSocket is not supported; give the libSQL client an http:// or https:// URL")]
+    WebSocket,
 }
 
 impl Unrouted {
@@ -187,7 +218,7 @@ impl Unrouted {
         let status = match self {
             Self::Origin(error) => error.status(),
             Self::Preflight => return respond::empty(StatusCode::OK),
-            Self::InvalidUrl(_) => StatusCode::BAD_REQUEST,
+            Self::InvalidUrl(_) | Self::WebSocket => StatusCode::BAD_REQUEST,
             Self::NotFound(_) => StatusCode::NOT_FOUND,
         };
         respond::text(status, &self.to_string())
@@ -199,7 +230,11 @@ fn route_request(server: &Server, request: &Request<Body>) -> Result<Routed, Unr
     let path = parameters::unescape(request.uri().path(), false);
     let route = path.as_ref().ok().and_then(|path| routes::find(path));
     let is_page = route.is_some_and(Route::is_page);
-    let caller = basic::credentials(request.headers());
+    let caller = if route.is_some_and(Route::is_hrana) {
+        bearer::credentials(request.headers())
+    } else {
+        basic::credentials(request.headers())
+    };
     let is_user = || {
         let users = server.options.users.as_ref().zip(caller.as_ref());
         users.is_some_and(|(users, caller)| users.is_authenticated(caller))
@@ -209,6 +244,10 @@ fn route_request(server: &Server, request: &Request<Body>) -> Result<Routed, Unr
         return Err(Unrouted::Preflight);
     }
     let path = path?;
+    let is_websocket = |value: &HeaderValue| value.as_bytes().eq_ignore_ascii_case(b"websocket");
+    if path == "/" && request.headers().get(UPGRADE).is_some_and(is_websocket) {
+        return Err(Unrouted::WebSocket);
+    }
     let parameters = Parameters::parse(request.uri().query().unwrap_or_default())?;
     let parameters = parameters.within(server.options.timeout_max);
     let Some(route) = route else {
@@ -236,6 +275,11 @@ async fn dispatch_other(
         Endpoint::Boot => load::boot(server, parameters, caller, request).await,
         Endpoint::Console => web::console(&routed.path, request.method()),
         Endpoint::History => respond::json(StatusCode::OK, server.history.to_json()),
+        Endpoint::Hrana(api) => {
+            let handled = hrana::handler::handle(server, api, parameters, caller, request).await;
+            handled.unwrap_or_else(|rejection| rejection)
+        }
+        Endpoint::HranaVersion => respond::empty(StatusCode::OK),
         Endpoint::DownloadSnapshot => download_snapshot::handle(server).await,
         Endpoint::Leader => leader::handle(server, parameters, request, caller).await,
         Endpoint::Licenses => web::licences(),

@@ -6,6 +6,8 @@
 
 use node::{Permission, RequestKind};
 
+use crate::hrana::api::Api;
+
 /// One entry of the routing table.
 #[derive(Clone, Copy, Debug)]
 pub struct Route {
@@ -15,7 +17,7 @@ pub struct Route {
     pub is_prefix: bool,
     /// The allowed methods; others get 405. An empty list allows all methods.
     pub methods: &'static [&'static str],
-    /// The permissions that a user needs, all of which are required.
+    /// The permissions that a user needs: all of them, or one if [`Self::is_hrana`].
     pub permissions: &'static [Permission],
     /// Whether 401 and 405 responses declare a JSON content type, as in rqlite.
     pub is_json: bool,
@@ -29,6 +31,8 @@ pub(crate) enum Endpoint {
     Boot,
     Console,
     History,
+    Hrana(Api),
+    HranaVersion,
     DownloadSnapshot,
     Leader,
     Licenses,
@@ -77,12 +81,24 @@ const fn prefix(
     }
 }
 
+const fn hrana(path: &'static str, api: Api) -> Route {
+    let permissions = &[Permission::Query, Permission::Execute];
+    exact(path, &["POST"], permissions, Endpoint::Hrana(api)).json()
+}
+
 impl Route {
     const fn json(self) -> Self {
         Self {
             is_json: true,
             ..self
         }
+    }
+
+    /// Whether the route runs statements for libSQL's clients. It then accepts Bearer tokens, and
+    /// the node checks the permission of each statement.
+    #[must_use]
+    pub const fn is_hrana(&self) -> bool {
+        matches!(self.endpoint, Endpoint::Hrana(_))
     }
 
     /// Whether the route is a page that users open through a link.
@@ -95,6 +111,7 @@ impl Route {
         matches!(
             self.endpoint,
             Endpoint::Boot
+                | Endpoint::Hrana(_)
                 | Endpoint::Leader
                 | Endpoint::Load
                 | Endpoint::Promote
@@ -119,12 +136,20 @@ const UNIFIED: Endpoint = Endpoint::Statements(RequestKind::Unified);
 
 /// All routes, in the order in which they are tried.
 #[rustfmt::skip]
-pub const ROUTES: [Route; 24] = [
+pub const ROUTES: [Route; 32] = [
     exact("/", &[], &[], Endpoint::Root),
     prefix("/console", &["GET", "HEAD"], &[Permission::Ui], Endpoint::Console),
     prefix("/db/execute", &["POST"], &[Permission::Execute], EXECUTE).json(),
     prefix("/db/query", &["GET", "POST"], &[Permission::Query], QUERY).json(),
     prefix("/db/request", &["POST"], &[Permission::Query, Permission::Execute], UNIFIED).json(),
+    hrana("/v2/pipeline", Api::Pipeline),
+    hrana("/v3/pipeline", Api::Pipeline),
+    hrana("/v3/cursor", Api::Cursor),
+    hrana("/v1/execute", Api::Execute),
+    hrana("/v1/batch", Api::Batch),
+    exact("/v1", &["GET"], &[], Endpoint::HranaVersion),
+    exact("/v2", &["GET"], &[], Endpoint::HranaVersion),
+    exact("/v3", &["GET"], &[], Endpoint::HranaVersion),
     prefix("/db/sql", &["GET", "POST"], &[Permission::Query], Endpoint::Sql).json(),
     prefix("/db/backup", &["GET"], &[Permission::Backup], Endpoint::Backup),
     prefix("/db/load", &["POST"], &[Permission::Load], Endpoint::Load),

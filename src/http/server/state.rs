@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use http::Request;
 
-use crate::auth::basic;
+use crate::auth::bearer;
 use crate::auth::origin::OriginPolicy;
 use crate::handlers::queue::{Queue, QueueStatus};
 use crate::server::activity::RequestContext;
@@ -45,7 +45,7 @@ impl Server {
     /// address.
     pub(crate) fn client_id(&self, request: &Request<Body>) -> ClientId {
         if let Some(users) = &self.options.users
-            && let Some(caller) = basic::credentials(request.headers())
+            && let Some(caller) = bearer::credentials(request.headers())
             && users.is_authenticated(&caller)
         {
             return ClientId::User(caller.username);

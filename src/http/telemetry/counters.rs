@@ -17,6 +17,10 @@ counted! {
         ExecuteStatements = ("http", "execute_stmts_rx"),
         /// Total requests that failed because there was no leader.
         LeaderNotFound = ("http", "leader_not_found"),
+        /// Total requests to libSQL's pipeline, cursor and version 1 endpoints.
+        LibsqlRequests = ("http", "libsql_requests"),
+        /// Total statements received through libSQL's protocol.
+        LibsqlStatements = ("http", "libsql_stmts_rx"),
         /// Total requests to `/db/load`.
         Loads = ("http", "loads"),
         /// Total requests to `/db/query`.
@@ -47,6 +51,7 @@ impl HttpCounter {
         match endpoint {
             Endpoint::Backup => Some(Self::Backups),
             Endpoint::Boot => Some(Self::Boots),
+            Endpoint::Hrana(_) => Some(Self::LibsqlRequests),
             Endpoint::Load => Some(Self::Loads),
             Endpoint::Ready => Some(Self::Readyz),
             Endpoint::Reap => Some(Self::Reaps),

@@ -14,7 +14,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 
-use node::{ArchiveVerification, MemberStatus, NodeStatus, blocking};
+use node::{ArchiveVerification, MemberStatus, NodeStatus, TransactionStats, blocking};
 
 use crate::server::body::{self, Body};
 use crate::server::state::Server;
@@ -70,7 +70,9 @@ fn registry(server: &Server, status: &NodeStatus, machine: Vec<GaugeValue>) -> R
         "Queued writes waiting to be executed",
         queued,
     );
-    for (name, help, value) in gauges(status).into_iter().chain(machine).chain([queue]) {
+    let others = transactions(&server.node.transaction_stats());
+    let others = others.into_iter().chain(machine).chain([queue]);
+    for (name, help, value) in gauges(status).into_iter().chain(others) {
         registry.register(name, help, ConstGauge::new(value));
     }
     for (name, help, measured) in server.node.histograms() {
@@ -200,6 +202,32 @@ fn gauges(status: &NodeStatus) -> Vec<GaugeValue> {
             "database_transfers",
             "Snapshot transfers in progress",
             status.transfers.len() as f64,
+        ),
+    ]
+}
+
+/// The gauges of the interactive transactions that this node holds.
+fn transactions(stats: &TransactionStats) -> [GaugeValue; 4] {
+    [
+        (
+            "transactions_writing",
+            "Open transactions that hold the write lock",
+            stats.writing as f64,
+        ),
+        (
+            "transactions_reading",
+            "Open transactions that hold a read connection",
+            stats.reading as f64,
+        ),
+        (
+            "transactions_waiting",
+            "Transactions waiting for the write lock",
+            stats.waiting as f64,
+        ),
+        (
+            "transactions_oldest_seconds",
+            "Age of the oldest open transaction",
+            stats.oldest.as_secs_f64(),
         ),
     ]
 }

@@ -14,6 +14,22 @@ pub(crate) fn log(
     elapsed: Duration,
     served: Result<&SqlResponse, &RequestError>,
 ) {
+    log_with(server, info, elapsed, || match served {
+        Ok(served) => {
+            let error = served.reply.error.as_deref();
+            (rows(served), error.unwrap_or("ok").to_owned())
+        }
+        Err(error) => (0, error.to_string()),
+    });
+}
+
+/// Like [`log`], with a function that returns the number of rows and the outcome.
+pub(crate) fn log_with(
+    server: &Server,
+    info: &RequestInfo,
+    elapsed: Duration,
+    summarize: impl FnOnce() -> (usize, String),
+) {
     if server
         .options
         .slow_request_threshold
@@ -21,13 +37,7 @@ pub(crate) fn log(
     {
         return;
     }
-    let (rows, outcome) = match served {
-        Ok(served) => {
-            let error = served.reply.error.as_deref();
-            (rows(served), error.unwrap_or("ok").to_owned())
-        }
-        Err(error) => (0, error.to_string()),
-    };
+    let (rows, outcome) = summarize();
     let RequestInfo {
         client, statements, ..
     } = info;
@@ -43,7 +53,7 @@ fn rows(served: &SqlResponse) -> usize {
     let results = served.reply.outcomes.iter().map(|outcome| &outcome.result);
     let counts = results.map(|result| match result {
         StatementResult::Rows(rows) => rows.values.len(),
-        StatementResult::Failed(_) | StatementResult::Written { .. } => 0,
+        _ => 0,
     });
     counts.sum()
 }

@@ -56,6 +56,7 @@ pub(crate) async fn handle(server: &Server, parameters: &Parameters) -> Response
         "os": operating_system(),
         "runtime": runtime(),
         "store": store(server.node.options(), &status, &facts),
+        "transactions": transactions(server),
         "wallaby": wallaby(server, &status),
     });
     for report in &server.options.reports {
@@ -100,6 +101,17 @@ fn tls(server: &Server) -> Value {
         "enabled": "true",
         "key_file": options.key.to_string_lossy(),
         "next_protos": ["h2", "http/1.1"],
+    })
+}
+
+/// The interactive transactions that this node holds.
+fn transactions(server: &Server) -> Value {
+    let stats = server.node.transaction_stats();
+    json!({
+        "oldest": duration::format(stats.oldest),
+        "reading": stats.reading,
+        "waiting": stats.waiting,
+        "writing": stats.writing,
     })
 }
 

@@ -8,7 +8,7 @@ const TOKEN = new RegExp([
   /[\w$\u0080-\uffff]+|[^]/, // words, and each other character
 ].map((part) => part.source).join("|"), "g");
 const SKIPPED = /^(?:--|\/\*|\s)/;
-const TRIGGER = /^(?:EXPLAIN )?CREATE (?:TEMP |TEMPORARY )?TRIGGER\b/;
+const TRIGGER = /^(?:EXPLAIN (?:QUERY PLAN )?)?CREATE (?:TEMP |TEMPORARY )?TRIGGER\b/;
 
 // Returns the statements without their terminating semicolons.
 export function split(text) {
@@ -30,7 +30,7 @@ export function split(text) {
 
 // A trigger body contains semicolons and ends with "; END". The END of a CASE never follows one.
 function isComplete(tokens) {
-  const isTrigger = TRIGGER.test(tokens.slice(0, 4).join(" "));
+  const isTrigger = TRIGGER.test(tokens.slice(0, 6).join(" "));
   return !isTrigger || tokens.slice(-2).join(" ") === "; END";
 }
 

@@ -1,0 +1,128 @@
+//! Batons: the signed state of a stream, which the client returns with its next request.
+//!
+//! A baton is the following in URL-safe base64. Integers are little-endian, and each byte string is
+//! preceded by its length in four bytes. Nodes of different versions read each other's batons, so
+//! this is a wire format.
+//!
+//! | Field | Size |
+//! |---|---|
+//! | format version | 1 byte |
+//! | sequence number, which makes a baton differ from its predecessor | 8 bytes |
+//! | the encoded [`Session`] | byte string |
+//! | for each stored SQL text, its id and the text | 4 bytes, byte string |
+//! | HMAC-SHA256 of all of the above, under a key derived from the username | 32 bytes |
+
+use std::collections::BTreeMap;
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use ring::hmac;
+
+use node::Session;
+
+use crate::hrana::error::ProtocolError;
+
+/// The limits on stored SQL, which travels with every request and response of its stream.
+pub(super) const STORED_TEXTS_MAX: usize = 128;
+pub(super) const STORED_BYTES_MAX: usize = 256 << 10;
+
+const VERSION: u8 = 1;
+const TAG_BYTES: usize = 32;
+
+/// The state of a stream between two requests. The default is a new stream.
+#[derive(Debug, Default)]
+pub struct Stream {
+    /// The state of the SQL connection.
+    pub session: Session,
+    /// The texts of `store_sql`, by id.
+    pub stored: BTreeMap<i32, String>,
+    sequence: u64,
+}
+
+/// Signs and verifies the batons of one user.
+#[derive(Clone, Debug)]
+pub struct BatonKey(hmac::Key);
+
+impl BatonKey {
+    /// Derives a user's key from the cluster's secret. Anonymous clients have the empty name.
+    #[must_use]
+    pub fn new(secret: &[u8; 32], username: &str) -> Self {
+        let secret = hmac::Key::new(hmac::HMAC_SHA256, secret);
+        let derived = hmac::sign(&secret, username.as_bytes());
+        Self(hmac::Key::new(hmac::HMAC_SHA256, derived.as_ref()))
+    }
+
+    /// Returns the next baton of a stream.
+    #[must_use]
+    pub fn sign(&self, stream: &Stream) -> String {
+        let mut bytes = Vec::with_capacity(256);
+        bytes.push(VERSION);
+        bytes.extend_from_slice(&stream.sequence.wrapping_add(1).to_le_bytes());
+        put_string(&mut bytes, &stream.session.encode());
+        for (id, sql) in &stream.stored {
+            bytes.extend_from_slice(&id.to_le_bytes());
+            put_string(&mut bytes, sql.as_bytes());
+        }
+        let tag = hmac::sign(&self.0, &bytes);
+        bytes.extend_from_slice(tag.as_ref());
+        URL_SAFE_NO_PAD.encode(bytes)
+    }
+
+    /// Restores the stream of a baton.
+    ///
+    /// # Errors
+    /// Fails unless this key signed the baton.
+    pub fn verify(&self, baton: &str) -> Result<Stream, ProtocolError> {
+        let stream = URL_SAFE_NO_PAD.decode(baton).ok().and_then(|bytes| {
+            let (payload, tag) = bytes.split_last_chunk::<TAG_BYTES>()?;
+            hmac::verify(&self.0, payload, tag).ok()?;
+            Stream::decode(payload)
+        });
+        stream.ok_or(ProtocolError::Baton)
+    }
+}
+
+impl Stream {
+    /// Whether a baton claims to belong to a write transaction, without verifying it.
+    pub(super) fn claims_write_lock(baton: &str) -> bool {
+        let bytes = URL_SAFE_NO_PAD.decode(baton).unwrap_or_default();
+        let payload = bytes.split_last_chunk::<TAG_BYTES>();
+        let stream = payload.and_then(|(payload, _)| Self::decode(payload));
+        stream.is_some_and(|stream| stream.session.holds_write_lock())
+    }
+
+    /// Decodes the signed part of a baton.
+    #[must_use]
+    pub fn decode(mut payload: &[u8]) -> Option<Self> {
+        let rest = &mut payload;
+        if take(rest)? != [VERSION] {
+            return None;
+        }
+        let mut stream = Self {
+            sequence: u64::from_le_bytes(take(rest)?),
+            session: Session::decode(take_string(rest)?)?,
+            stored: BTreeMap::new(),
+        };
+        while !rest.is_empty() {
+            let id = i32::from_le_bytes(take(rest)?);
+            let sql = str::from_utf8(take_string(rest)?).ok()?;
+            stream.stored.insert(id, sql.to_owned());
+        }
+        Some(stream)
+    }
+}
+
+fn put_string(out: &mut Vec<u8>, bytes: &[u8]) {
+    let length = u32::try_from(bytes.len()).expect("sessions and stored SQL are bounded");
+    out.extend_from_slice(&length.to_le_bytes());
+    out.extend_from_slice(bytes);
+}
+
+fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
+    rest.split_off(..N)?.try_into().ok()
+}
+
+fn take_string<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let length = usize::try_from(u32::from_le_bytes(take(rest)?)).ok()?;
+    rest.split_off(..length)
+}

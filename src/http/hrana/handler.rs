@@ -1,0 +1,258 @@
+//! The handler of the Hrana endpoints that run statements.
+
+use std::mem;
+use std::time::{Duration, Instant};
+
+use http::{Request, Response, StatusCode};
+
+use node::{
+    Credentials, ErrorCode, Execution, Permission, RequestError, Session, SessionRequest,
+    SessionResponse, StepError, StepOutcome, StepResult, blocking,
+};
+
+use crate::handlers::active_requests;
+use crate::handlers::statements::INLINE_BODY_BYTES_MAX;
+use crate::hrana::access;
+use crate::hrana::api::Api;
+use crate::hrana::baton::{BatonKey, Stream};
+use crate::hrana::cursor::Entries;
+use crate::hrana::delivery::{self, Completed};
+use crate::hrana::error::{self, ProtocolError};
+use crate::hrana::plan::Plan;
+use crate::hrana::request::Pipeline;
+use crate::hrana::response::{self, Continuation};
+use crate::server::activity::RequestContext;
+use crate::server::body::{self, Body, BodyError};
+use crate::server::budget::Lease;
+use crate::server::parameters::Parameters;
+use crate::server::respond;
+use crate::server::state::Server;
+use crate::telemetry::counters::HttpCounter;
+use crate::telemetry::slow_request;
+
+/// A request that has been validated.
+struct Prepared {
+    plan: Plan,
+    stream: Stream,
+    /// The key for the baton of the response, or `None` if the request closes the stream.
+    key: Option<BatonKey>,
+    lease: Lease,
+}
+
+/// Runs a request. The error is a response too, which ends the request early.
+pub(crate) async fn handle(
+    server: &Server,
+    api: Api,
+    parameters: &Parameters,
+    caller: Option<Credentials>,
+    request: Request<Body>,
+) -> Result<Response<Body>, Response<Body>> {
+    let started = Instant::now();
+    let context = RequestContext::of(&request);
+    let name = active_requests::request_id(request.headers());
+    let timeout = match parameters.text("timeout") {
+        Some(_) => parameters.timeout,
+        None => server
+            .options
+            .libsql_timeout
+            .min(server.options.timeout_max),
+    };
+    let caller = caller.as_ref();
+    let prepared = prepare(server, api, caller, timeout, request).await?;
+    let statements = prepared.plan.statements();
+    let (steps, mut stream) = (prepared.plan.steps, prepared.stream);
+    let was_autocommit = stream.session.is_autocommit();
+    let may_write = server.node.permits(caller, &[Permission::Execute]).await;
+    let (mut results, mut cursor) = (Vec::new(), None);
+    if let Some(first) = steps.first() {
+        let summary = (first.statement.sql.as_str(), statements);
+        let request = SessionRequest {
+            session: mem::take(&mut stream.session),
+            info: active_requests::describe(summary, caller, &context, name),
+            steps,
+            timeout,
+            is_streamed: api == Api::Cursor,
+        };
+        let served = run(server, &context, request, (may_write, started)).await?;
+        (stream.session, results, cursor) = (served.session, served.results, served.cursor);
+    }
+    let continuation = prepared.key.map(|key| Continuation {
+        baton: Some(key.sign(&stream)),
+        base_url: base_url(server, &stream.session),
+    });
+    let is_query = |it: &Execution| !it.columns.is_empty() && it.last_insert_id.is_none();
+    let completed = Completed {
+        api,
+        continuation: continuation.unwrap_or_default(),
+        layout: prepared.plan.layout,
+        is_read_only: !may_write || executions(&results).all(is_query),
+        results,
+        cursor,
+        was_autocommit,
+    };
+    Ok(delivery::response(server, &prepared.lease, completed).await)
+}
+
+/// Reads and validates a request without running any of it.
+async fn prepare(
+    server: &Server,
+    api: Api,
+    caller: Option<&Credentials>,
+    timeout: Duration,
+    request: Request<Body>,
+) -> Result<Prepared, Response<Body>> {
+    let bytes_max = server.options.body_bytes_max;
+    let body = body::read(server, request, bytes_max).await;
+    let (body, mut lease) = body.map_err(|error| body_error(&error))?;
+    let body_bytes = body.len();
+    let parsed = offload(body_bytes, move || Pipeline::parse(api, &body)).await;
+    let pipeline = parsed.map_err(|error| error.response())?;
+    let closes_stream = pipeline.closes_stream();
+    let mut key = None;
+    // The key is fetched first, because a response without its baton would lose the stream.
+    if pipeline.baton.is_some() || !closes_stream {
+        match server.node.session_secret(timeout).await {
+            Ok(secret) => {
+                let owner = access::baton_owner(server, caller).await;
+                key = Some(BatonKey::new(&secret, owner));
+            }
+            Err(cause) => return Err(unavailable(api, pipeline, &cause)),
+        }
+    }
+    // Every stored text is part of the body, either in a request or in the baton.
+    let work_bytes = body_bytes.saturating_mul(1 + pipeline.stored_references());
+    let planned = offload(work_bytes, move || {
+        let mut stream = match pipeline.baton.as_ref().zip(key.as_ref()) {
+            Some((baton, key)) => key.verify(baton)?,
+            None => Stream::default(),
+        };
+        let plan = Plan::new(pipeline, &mut stream, bytes_max)?;
+        Ok::<_, ProtocolError>((plan, stream, key))
+    });
+    let (plan, stream, key) = planned.await.map_err(|error| error.response())?;
+    if plan.expanded_bytes > body::FREE_BYTES {
+        // The budget may be as small as one body.
+        let bytes = (body_bytes + plan.expanded_bytes).min(bytes_max);
+        let covered = lease.cover(bytes, body::UNIT_BYTES).await;
+        covered.map_err(|exhausted| body_error(&exhausted.into()))?;
+    }
+    Ok(Prepared {
+        plan,
+        stream,
+        key: key.filter(|_| !closes_stream),
+        lease,
+    })
+}
+
+/// Runs the steps on the node, and records them in the counters and the slow request log.
+async fn run(
+    server: &Server,
+    context: &RequestContext,
+    request: SessionRequest,
+    (may_write, started): (bool, Instant),
+) -> Result<SessionResponse, Response<Body>> {
+    let statements = request.info.statements as u64;
+    server
+        .counters
+        .add(HttpCounter::LibsqlStatements, statements);
+    let held_write_lock = request.session.holds_write_lock();
+    let running = server.node.run_session(request);
+    let served = if may_write {
+        running.await
+    } else {
+        let evicted = || error::step_response(&StepError::new(ErrorCode::BUSY, respond::EVICTED));
+        context.unless_evicted(running).await.ok_or_else(evicted)?
+    };
+    let served = served.map_err(|stale| {
+        error::response(StatusCode::BAD_REQUEST, "BATON_REUSED", &stale.to_string())
+    })?;
+    let (elapsed, results) = (started.elapsed(), &served.results);
+    let has_written = held_write_lock || executions(results).any(|it| it.last_insert_id.is_some());
+    // Only the request that ends a transaction waits for the quorum.
+    if has_written && served.session.is_autocommit() {
+        server.history.record_write(elapsed);
+    }
+    slow_request::log_with(server, &served.request.info, elapsed, || {
+        let failure = results.iter().find_map(|result| match &result.outcome {
+            StepOutcome::Failed(error) => Some(error::code_name(error.code)),
+            _ => None,
+        });
+        let rows = executions(results).map(|it| it.rows.len()).sum();
+        (rows, failure.unwrap_or("ok").to_owned())
+    });
+    Ok(served)
+}
+
+fn executions(results: &[StepResult]) -> impl Iterator<Item = &Execution> {
+    results.iter().filter_map(|result| match &result.outcome {
+        StepOutcome::Executed(execution) => Some(execution),
+        _ => None,
+    })
+}
+
+/// Runs `work` on a blocking thread if it processes enough bytes to stall this runtime worker.
+async fn offload<T: Send + 'static>(bytes: usize, work: impl FnOnce() -> T + Send + 'static) -> T {
+    if bytes <= INLINE_BODY_BYTES_MAX {
+        work()
+    } else {
+        blocking(work).await
+    }
+}
+
+/// With `-libsql-redirect`, the leader's URL while the session holds the write lock.
+fn base_url(server: &Server, session: &Session) -> Option<String> {
+    if !server.options.libsql_redirect || !session.holds_write_lock() {
+        return None;
+    }
+    // The leader names itself too, because the client may have reached it through a load balancer.
+    Some(match server.node.leader_elsewhere().ok()? {
+        Some(leader) => server.url(&leader.http_addr),
+        None => server.url(server.node.http_addr()),
+    })
+}
+
+/// The response of a node that cannot get the key for batons. Every request fails and the client
+/// gets its baton back, so that its stream survives.
+fn unavailable(api: Api, pipeline: Pipeline, cause: &RequestError) -> Response<Body> {
+    // The request may repeat a COMMIT that has succeeded.
+    let code = match pipeline
+        .baton
+        .as_deref()
+        .is_some_and(Stream::claims_write_lock)
+    {
+        true => ErrorCode::OutcomeUnknown,
+        false => ErrorCode::BUSY,
+    };
+    let cause = StepError::new(
+        code,
+        format!("this node could not run the request: {cause}"),
+    );
+    let continuation = Continuation {
+        baton: pipeline.baton,
+        base_url: None,
+    };
+    let requests = pipeline.requests.len();
+    if requests > UNAVAILABLE_REQUESTS_MAX {
+        return error::step_response(&cause);
+    }
+    let output = if api == Api::Cursor {
+        let mut output = Entries::header(&continuation);
+        Entries::default().fail(&mut output, &cause);
+        output
+    } else {
+        response::failed_pipeline(&continuation, requests, &cause)
+    };
+    respond::json(StatusCode::OK, output.into_bytes())
+}
+
+/// Bounds the response of [`unavailable`], which repeats its error for every request.
+const UNAVAILABLE_REQUESTS_MAX: usize = 1024;
+
+fn body_error(cause: &BodyError) -> Response<Body> {
+    let code = match cause {
+        BodyError::Overloaded => error::code_name(ErrorCode::BUSY),
+        BodyError::Read(_) | BodyError::Timeout(_) => "PROTOCOL_ERROR",
+        BodyError::TooLarge(_) => "REQUEST_TOO_LARGE",
+    };
+    error::response(cause.status(), code, &cause.to_string())
+}

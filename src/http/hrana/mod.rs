@@ -1,0 +1,24 @@
+//! Hrana, libSQL's protocol, in versions 1 to 3 as JSON over HTTP.
+//!
+//! A Hrana stream corresponds to one SQLite connection, and so to one [`node::Session`]. The server
+//! keeps no table of streams: the client carries the session from request to request in a baton.
+//!
+//! 1. [`request`] parses the body.
+//! 2. [`baton`] verifies the baton and restores the stream.
+//! 3. [`plan`] validates the requests and flattens them into one list of steps. Nothing has run up
+//!    to this point, so a protocol error changes nothing.
+//! 4. `handler` passes the steps to the node.
+//! 5. [`response`] and [`cursor`] render the results into an [`output::Output`].
+
+pub(crate) mod access;
+pub mod api;
+pub mod baton;
+pub mod cursor;
+mod delivery;
+pub mod error;
+pub(crate) mod handler;
+pub mod output;
+pub mod plan;
+pub mod request;
+pub mod response;
+mod value;
