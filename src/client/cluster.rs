@@ -165,6 +165,16 @@ impl Cluster {
         parse_json(self.send(&request, request::read_text)?).map(|response| response.content)
     }
 
+    /// Posts JSON that is safe to send again without an idempotency key, and parses the response.
+    ///
+    /// # Errors
+    /// Those of [`Self::request`].
+    pub(crate) fn post_idempotent(&self, path: &str, body: &Value) -> Result<Value, ClientError> {
+        let content = Content::Json(body.to_string().into());
+        let request = Request::new(Method::POST, path, content)?.idempotent();
+        parse_json(self.send(&request, request::read_text)?).map(|response| response.content)
+    }
+
     /// Uploads a file, with an idempotency key.
     ///
     /// # Errors

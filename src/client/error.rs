@@ -199,6 +199,9 @@ pub enum UsageError {
 /// A failure of a statement or a dot command in the shell.
 #[derive(Debug, thiserror::Error)]
 pub enum ShellError {
+    /// `COMMIT` of an aborted transaction.
+    #[error("cannot commit - the transaction was aborted")]
+    CommitAborted,
     /// The cluster rejected a row of a CSV file.
     #[error("{}, line {line}: {message}; {imported} rows were imported", file.display())]
     CsvRow {
@@ -208,7 +211,7 @@ pub enum ShellError {
         line: u64,
         /// The error that the node reported.
         message: String,
-        /// The number of rows that earlier batches committed.
+        /// The number of rows that earlier batches committed, or that the open transaction got.
         imported: usize,
     },
     /// `.import` must create the table, and the file has no header line.
@@ -220,6 +223,9 @@ pub enum ShellError {
     /// The arguments of `.import` are malformed.
     #[error("usage: .import [-skip N] FILE TABLE")]
     ImportUsage,
+    /// This dot command would miss the changes of the open transaction, or wait for its lock.
+    #[error("{0} cannot run inside a transaction; enter COMMIT or ROLLBACK first")]
+    InTransaction(&'static str),
     /// An argument is not one of the accepted values.
     #[error("invalid {name} {value:?}; expected one of {}", expected.join(", "))]
     InvalidValue {
@@ -251,21 +257,28 @@ pub enum ShellError {
     #[error("cannot install the Ctrl-C handler: {0}")]
     SignalHandler(io::Error),
     /// A statement failed on the cluster.
-    #[error("{message}{}{excerpt}", if *is_rolled_back { ROLLED_BACK } else { "" })]
+    #[error("{message}{excerpt}")]
     Statement {
         /// The error that the node reported.
         message: String,
-        /// Whether the statement was part of a larger transaction.
-        is_rolled_back: bool,
         /// Further lines that show where the error is; may be empty.
         excerpt: String,
     },
     /// The line editor failed.
     #[error("cannot read from the terminal: {0}")]
     Terminal(rustyline::error::ReadlineError),
-    /// The input ended inside a transaction with this many statements.
-    #[error("missing COMMIT: {0} statements after BEGIN were not executed")]
-    Uncommitted(usize),
+    /// A statement or a dot command was entered in an aborted transaction.
+    #[error("the transaction is aborted; enter ROLLBACK to continue")]
+    TransactionAborted,
+    /// The node at this URL is too old to keep a transaction open.
+    #[error(
+        "{0} runs a version without interactive transactions; upgrade the cluster, or load the \
+         script with `wallaby import`"
+    )]
+    TransactionsUnsupported(String),
+    /// The input ended inside a transaction.
+    #[error("missing COMMIT: the open transaction was rolled back")]
+    Uncommitted,
     /// No dot command has this name, or several start with it.
     #[error("unknown or ambiguous command {0}; enter .help for a list")]
     UnknownCommand(String),
@@ -325,4 +338,3 @@ fn describe_rejection(url: &str, status: StatusCode, message: &str) -> String {
 const ADDITIVE_LOAD_HINT: &str = "\nThe database is unchanged. SQL is added to the existing data; \
                                   to replace the whole database instead, add -replace.";
 const MAY_HAVE_COMMITTED: &str = "; a write may have committed";
-const ROLLED_BACK: &str = "; the transaction was rolled back";

@@ -21,6 +21,8 @@ pub(crate) struct Request {
     /// A random ID, sent as `X-Request-Id` and also used as the idempotency key.
     id: String,
     has_idempotency_key: bool,
+    /// Whether sending the request again cannot repeat its effect.
+    is_idempotent: bool,
 }
 
 /// The body of a request.
@@ -42,6 +44,7 @@ impl Request {
     pub(crate) fn new(method: Method, path: &str, content: Content) -> Result<Self, ClientError> {
         let random = getrandom::u64().map_err(ClientError::Random)?;
         Ok(Self {
+            is_idempotent: method.is_idempotent(),
             method,
             path: path.to_owned(),
             content,
@@ -54,6 +57,14 @@ impl Request {
     pub(crate) fn with_idempotency_key(self) -> Self {
         Self {
             has_idempotency_key: true,
+            ..self.idempotent()
+        }
+    }
+
+    /// Declares that the request is safe to send again, whatever its method.
+    pub(crate) fn idempotent(self) -> Self {
+        Self {
+            is_idempotent: true,
             ..self
         }
     }
@@ -65,7 +76,7 @@ impl Request {
 
     /// Whether sending the request again cannot repeat its effect.
     pub(crate) fn is_idempotent(&self) -> bool {
-        self.has_idempotency_key || self.method.is_idempotent()
+        self.is_idempotent
     }
 
     /// Whether the request can change the state of the cluster.

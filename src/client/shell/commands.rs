@@ -5,6 +5,7 @@ use std::path::Path;
 use super::csv_import::Import;
 use super::mode::Mode;
 use super::session::Session;
+use super::transaction::State;
 use super::{input, schema};
 use crate::address::percent_encode;
 use crate::{ClientError, ShellError, backup, restore, status};
@@ -83,7 +84,16 @@ fn is_on(words: &[&str]) -> Result<bool, ClientError> {
     }
 }
 
+/// Rejects a command that works on the committed database as a whole.
+fn require_autocommit(session: &Session, name: &'static str) -> Result<(), ClientError> {
+    match session.state() {
+        State::Autocommit => Ok(()),
+        State::Open | State::Aborted => Err(ShellError::InTransaction(name).into()),
+    }
+}
+
 fn dump(session: &mut Session, words: &[&str]) -> Result<(), ClientError> {
+    require_autocommit(session, ".dump")?;
     let tables = words.join(",");
     let chosen = if tables.is_empty() {
         String::new()
@@ -101,7 +111,8 @@ fn help(session: &mut Session, _: &[&str]) -> Result<(), ClientError> {
     };
     let commands: String = COMMANDS.iter().map(line).collect();
     session.output.write(&format!(
-        "{commands}\nAny other input is SQL. End each statement with a semicolon.\n"
+        "{commands}\nAny other input is SQL. End each statement with a semicolon.\n\
+         After BEGIN, the prompt shows * while the transaction is open and ! if it is aborted.\n"
     ))
 }
 
@@ -221,6 +232,7 @@ const fn command(
 #[rustfmt::skip]
 pub(super) const COMMANDS: [Command; 27] = [
     command(".backup", "FILE", "Back up the database to a new file", |session, words| {
+        require_autocommit(session, ".backup")?;
         let file = Path::new(argument(words, "FILE")?);
         let summary = backup::save(&session.cluster, "/db/backup", file, false)?;
         session.output.write(&(summary + "\n"))
@@ -262,6 +274,7 @@ pub(super) const COMMANDS: [Command; 27] = [
         input::file(session, Path::new(argument(words, "FILE")?))
     }),
     command(".restore", "FILE", "Replace the database with a backup", |session, words| {
+        require_autocommit(session, ".restore")?;
         session.is_schema_stale = true;
         restore::load_backup(&session.cluster, Path::new(argument(words, "FILE")?), None, false)
     }),

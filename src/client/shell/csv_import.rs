@@ -1,4 +1,5 @@
-//! `.import FILE TABLE`: imports a CSV file in batches, each of which is one transaction.
+//! `.import FILE TABLE`: imports a CSV file in batches. Outside an explicit transaction, each
+//! batch commits on its own.
 //!
 //! As in `sqlite3`, a missing table is created with TEXT columns named by the first line. If the
 //! table exists, the first line is imported as data. Short rows are padded with NULL.
@@ -12,6 +13,7 @@ use serde_json::{Value, json};
 
 use super::session::Session;
 use super::syntax::{identifier, literal};
+use super::transaction::State;
 use crate::{ClientError, ShellError, transfer};
 
 /// The arguments of `.import`.
@@ -91,10 +93,11 @@ impl Import<'_> {
     }
 
     /// Sends a batch as one statement, so that the reply is small enough for the nodes to cache. If
-    /// that fails, sends one statement per row to find the offending row.
+    /// that fails, sends one statement per row to find the offending row. In a transaction the
+    /// first failure may end the transaction, so the rows are sent separately from the start.
     fn send(
         &self,
-        session: &Session,
+        session: &mut Session,
         batch: &[StringRecord],
         width: usize,
         sent: usize,
@@ -115,8 +118,9 @@ impl Import<'_> {
                 .flat_map(|row| (0..width).map(move |at| value(row, at)));
             std::iter::once(text).chain(values).collect()
         };
-        let send = |statements: Value| session.request("transaction", statements);
-        if errors(&send(json!([insert(batch)]))?).next().is_none() {
+        let is_autocommit = session.state() == State::Autocommit;
+        let mut send = |statements| session.request("transaction", statements);
+        if is_autocommit && errors(&send(vec![insert(batch)])?).next().is_none() {
             return Ok(());
         }
         let response = send(batch.chunks(1).map(insert).collect())?;
@@ -128,13 +132,13 @@ impl Import<'_> {
             file: self.file.to_owned(),
             line,
             message: message.to_owned(),
-            imported: sent,
+            imported: if is_autocommit { sent } else { sent + number },
         }))
     }
 }
 
 /// Returns the number of columns of a table, or 0 if the table does not exist.
-fn columns(session: &Session, table: &str) -> Result<usize, ClientError> {
+fn columns(session: &mut Session, table: &str) -> Result<usize, ClientError> {
     let count = format!("SELECT count(*) FROM pragma_table_info({})", literal(table));
     let rows = session.query(&count)?;
     let count = rows.first().and_then(|row| row[0].as_u64()).unwrap_or(0);

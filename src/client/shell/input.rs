@@ -1,7 +1,7 @@
 //! Runs statements and dot commands from files, pipes and arguments.
 
 use std::fs::File;
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead as _, BufReader, Read};
 use std::path::Path;
 
 use super::commands;
@@ -21,7 +21,7 @@ pub(super) fn file(session: &mut Session, path: &Path) -> Result<(), ClientError
     }
     let file = File::open(path).map_err(ClientError::file(path))?;
     session.depth += 1;
-    let read = lines(session, BufReader::new(file));
+    let read = lines(session, file);
     session.depth -= 1;
     read.map_err(ClientError::file(path))
 }
@@ -30,28 +30,56 @@ pub(super) fn file(session: &mut Session, path: &Path) -> Result<(), ClientError
 ///
 /// # Errors
 /// The input cannot be read.
-pub(super) fn lines(session: &mut Session, input: impl BufRead) -> std::io::Result<()> {
-    let mut script = Script::default();
-    for line in input.lines() {
-        script.push(&line?);
-        run_pending(session, &mut script);
-        if session.should_exit || session.is_aborted {
-            return Ok(());
+pub(super) fn lines(session: &mut Session, input: impl Read) -> std::io::Result<()> {
+    let mut input = BufReader::with_capacity(BUFFER_BYTES, input);
+    let (mut script, mut items) = (Script::default(), Vec::new());
+    while let Some(line) = input.by_ref().lines().next() {
+        if let Ok(line) = &line {
+            script.push(line);
+            items.extend(std::iter::from_fn(|| script.next()));
         }
+        // Collect the lines that have arrived, but never wait for more: the program that writes
+        // them may be waiting for a result.
+        if line.is_err() || !input.buffer().contains(&b'\n') {
+            run_all(session, &std::mem::take(&mut items));
+            if session.should_exit || session.is_aborted {
+                return Ok(());
+            }
+        }
+        line?;
     }
-    if let Some(item) = script.rest() {
-        run(session, &item);
-    }
+    run_all(session, script.rest().as_slice());
     Ok(())
 }
 
 /// Runs the complete statements and commands that `script` has buffered.
 pub(super) fn run_pending(session: &mut Session, script: &mut Script) {
-    while let Some(item) = script.next() {
-        run(session, &item);
-        if session.should_exit || session.is_aborted {
-            script.clear();
-        }
+    let items: Vec<Item> = std::iter::from_fn(|| script.next()).collect();
+    run_all(session, &items);
+    if session.should_exit || session.is_aborted {
+        script.clear();
+    }
+}
+
+/// Runs items until the session stops. The statements of a transaction share requests, because a
+/// dump would otherwise hold the write lock for one round trip per row.
+fn run_all(session: &mut Session, mut items: &[Item]) {
+    while let [first, ..] = items
+        && !session.should_exit
+        && !session.is_aborted
+    {
+        let batch = items.iter().take(BATCH_MAX).map_while(|item| match item {
+            Item::Statement(text, line) if session.can_batch(text) => Some((text.as_str(), *line)),
+            _ => None,
+        });
+        let batch: Vec<_> = batch.collect();
+        let finished = if batch.is_empty() {
+            run(session, first);
+            1
+        } else {
+            session.run_batch(&batch)
+        };
+        items = &items[finished..];
     }
 }
 
@@ -65,3 +93,7 @@ fn run(session: &mut Session, item: &Item) {
 
 /// The maximum nesting of `.read`, as in `sqlite3`.
 const DEPTH_MAX: usize = 25;
+/// The amount of input that is read at once, which also limits the size of a batch.
+const BUFFER_BYTES: usize = 256 << 10;
+/// The maximum number of statements in one request.
+const BATCH_MAX: usize = 1000;

@@ -4,13 +4,14 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `statement`, `script` | splitting input into statements and commands |
-//! | `session` | the connection, the settings and the open transaction |
+//! | `session` | the connection and the settings |
+//! | `transaction`, `hrana` | explicit transactions |
 //! | `value`, `format`, `grid`, `mode` | formatting results |
 //! | `commands`, `schema`, `csv_import` | dot commands |
 //! | `input`, `repl`, `completion` | reading input |
 //!
-//! Nodes do not keep a transaction open between requests. The shell therefore buffers the
-//! statements after BEGIN, and sends them as one request at COMMIT.
+//! A statement outside a transaction goes to `/db/request`, which has read consistency levels and
+//! idempotency keys. A transaction runs over libSQL's protocol.
 
 mod commands;
 mod completion;
@@ -18,6 +19,7 @@ mod csv_import;
 mod error_location;
 mod format;
 mod grid;
+mod hrana;
 mod input;
 mod mode;
 mod output;
@@ -28,6 +30,7 @@ mod script;
 mod session;
 mod statement;
 mod syntax;
+mod transaction;
 mod value;
 
 use std::io::{self, IsTerminal as _};
@@ -66,7 +69,7 @@ pub struct ShellFlags {
     /// Read consistency level: none, weak, linearizable, strong or auto.
     #[arg(long, value_name = "LEVEL", default_value = "weak")]
     pub level: String,
-    /// Statement timeout.
+    /// Statement timeout; inside a transaction, the timeout for the write lock and the commit.
     #[arg(long, value_name = "DURATION", default_value = "30s")]
     pub timeout: String,
     /// SQL statements or dot commands to run instead of reading stdin.
@@ -77,8 +80,8 @@ pub struct ShellFlags {
 /// Runs the statements in the arguments or, if there are none, those on stdin.
 ///
 /// # Errors
-/// No node is reachable, the input cannot be read or ends inside a transaction, or a statement
-/// failed in a non-interactive session.
+/// No node is reachable, or the input cannot be read. In a non-interactive session, also if a
+/// statement failed or the input ended inside a transaction.
 pub fn run(flags: &ShellFlags) -> Result<(), ClientError> {
     let cluster = Cluster::new(&flags.cluster)?;
     let is_stdin_terminal = flags.statements.is_empty() && io::stdin().is_terminal();
@@ -107,20 +110,21 @@ pub fn run(flags: &ShellFlags) -> Result<(), ClientError> {
         session.is_interactive = true;
         let node = session.cluster.node();
         session.hint(&format!("Connected to {node}. Enter .help for usage."));
-        repl::run(&mut session)?;
-        return session.end();
-    }
-    let stdin = Path::new("stdin");
-    if flags.statements.is_empty() {
-        input::lines(&mut session, io::stdin().lock()).map_err(ClientError::file(stdin))?;
-    }
-    for text in &flags.statements {
-        if !session.should_exit && !session.is_aborted {
-            input::lines(&mut session, text.as_bytes()).map_err(ClientError::file(stdin))?;
+        let read = repl::run(&mut session);
+        if session.end().is_err() {
+            session.hint("The open transaction was rolled back.");
         }
+        return read;
     }
+    let read = if flags.statements.is_empty() {
+        input::lines(&mut session, io::stdin().lock())
+    } else {
+        let mut texts = flags.statements.iter();
+        texts.try_for_each(|text| input::lines(&mut session, text.as_bytes()))
+    };
     let end = session.end();
     session.finish_item(end, None);
+    read.map_err(ClientError::file(Path::new("stdin")))?;
     match session.failures {
         0 => Ok(()),
         failures => Err(ClientError::StatementsFailed(failures)),

@@ -11,6 +11,7 @@ use signal_hook::consts::SIGINT;
 use super::completion::Completion;
 use super::script::Script;
 use super::session::Session;
+use super::transaction::State;
 use super::{input, schema};
 use crate::{ClientError, ShellError};
 
@@ -77,10 +78,11 @@ pub(super) fn run(session: &mut Session) -> Result<(), ClientError> {
 }
 
 fn prompt(session: &Session, script: &Script) -> &'static str {
-    match (script.has_partial_statement(), session.is_in_transaction()) {
+    match (script.has_partial_statement(), session.state()) {
         (true, _) => "    ...> ",
-        (false, true) => "wallaby*> ",
-        (false, false) => "wallaby> ",
+        (false, State::Open) => "wallaby*> ",
+        (false, State::Aborted) => "wallaby!> ",
+        (false, State::Autocommit) => "wallaby> ",
     }
 }
 

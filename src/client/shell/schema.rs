@@ -6,6 +6,7 @@ use serde_json::Value;
 
 use super::session::Session;
 use super::syntax::literal;
+use super::transaction::State;
 use crate::ClientError;
 
 /// Column names by table or view.
@@ -33,8 +34,9 @@ pub(super) fn indexes(session: &mut Session, pattern: Option<&str>) -> Result<()
 /// triggers.
 pub(super) fn schema(session: &mut Session, pattern: Option<&str>) -> Result<(), ClientError> {
     let pattern = literal(pattern.unwrap_or("%"));
+    let objects = objects(session);
     let rows = session.query(&format!(
-        "SELECT sql || ';' || char(10) FROM sqlite_schema WHERE sql IS NOT NULL AND tbl_name LIKE \
+        "SELECT sql || ';' || char(10) FROM {objects} WHERE sql IS NOT NULL AND tbl_name LIKE \
          {pattern} ORDER BY rowid"
     ))?;
     let text: String = rows.iter().filter_map(|row| row[0].as_str()).collect();
@@ -42,7 +44,7 @@ pub(super) fn schema(session: &mut Session, pattern: Option<&str>) -> Result<(),
 }
 
 /// Fetches the names for tab completion. Returns no names if the query fails.
-pub(super) fn names(session: &Session) -> Names {
+pub(super) fn names(session: &mut Session) -> Names {
     let columns = format!(
         "SELECT m.name, p.name FROM sqlite_schema AS m, pragma_table_info(m.name) AS p WHERE \
          m.type IN ('table', 'view') LIMIT {NAMES_MAX}"
@@ -63,8 +65,9 @@ pub(super) fn names(session: &Session) -> Names {
 
 /// Prints names in columns, top to bottom and then left to right, like `sqlite3` and `ls`.
 fn list(session: &mut Session, condition: &str) -> Result<(), ClientError> {
+    let objects = objects(session);
     let rows = session.query(&format!(
-        "SELECT name FROM sqlite_schema WHERE {condition} AND name NOT LIKE 'sqlite\\_%' ESCAPE \
+        "SELECT name FROM {objects} WHERE {condition} AND name NOT LIKE 'sqlite\\_%' ESCAPE \
          '\\' ORDER BY name"
     ))?;
     let names: Vec<&str> = rows
@@ -72,6 +75,16 @@ fn list(session: &mut Session, condition: &str) -> Result<(), ClientError> {
         .filter_map(|row: &Value| row[0].as_str())
         .collect();
     session.output.write(&in_columns(&names))
+}
+
+/// The schema table. Temporary objects exist only inside a transaction, and follow the others.
+fn objects(session: &Session) -> &'static str {
+    if session.state() == State::Open {
+        "(SELECT rowid AS rowid, * FROM sqlite_schema \
+         UNION ALL SELECT rowid + (1 << 32), * FROM sqlite_temp_schema)"
+    } else {
+        "sqlite_schema"
+    }
 }
 
 fn in_columns(names: &[&str]) -> String {

@@ -10,6 +10,7 @@ use super::error_location;
 use super::format::Format;
 use super::output::Output;
 use super::statement::{self, Kind};
+use super::transaction::{Context, State, Transaction};
 use crate::address::percent_encode;
 use crate::{ClientError, Cluster, ShellError};
 
@@ -40,8 +41,7 @@ pub(super) struct Session {
     changes: u64,
     /// This session's `PRAGMA foreign_keys`; `None` follows the cluster's setting.
     foreign_keys: Option<bool>,
-    /// The statements buffered since BEGIN. Nodes keep no transaction open between requests.
-    transaction: Option<Vec<String>>,
+    transaction: Transaction,
 }
 
 impl Session {
@@ -63,13 +63,18 @@ impl Session {
             depth: 0,
             changes: 0,
             foreign_keys: None,
-            transaction: None,
+            transaction: Transaction::default(),
         }
     }
 
-    /// Whether statements are being buffered until COMMIT.
-    pub(super) fn is_in_transaction(&self) -> bool {
-        self.transaction.is_some()
+    /// Whether a transaction is open.
+    pub(super) fn state(&self) -> State {
+        self.transaction.state
+    }
+
+    /// Whether the input comes from a file, a pipe or the arguments, and not from a user.
+    fn is_script(&self) -> bool {
+        !self.is_interactive || self.depth > 0
     }
 
     /// Clears the error or Ctrl-C of the previous line, so that it does not abort the next one.
@@ -87,7 +92,8 @@ impl Session {
     }
 
     /// Finishes a statement or command: prints its error, if any, and decides whether the script
-    /// continues. `line` is the line number of the statement.
+    /// continues. `line` is the line number of the statement. Any error in a script aborts the open
+    /// transaction, because the script would otherwise commit a part of it.
     pub(super) fn finish_item(&mut self, result: Result<(), ClientError>, line: Option<usize>) {
         self.output.end_item();
         let Err(error) = result else { return };
@@ -96,79 +102,107 @@ impl Session {
         self.is_aborted = self.bail || is_cancelled;
         // The terminal has echoed ^C, so start a new line.
         let prefix = if is_cancelled { "\n" } else { "" };
-        let location = line.filter(|_| !self.is_interactive || self.depth > 0);
+        let location = line.filter(|_| self.is_script());
         let location = location.map_or_else(String::new, |line| format!(" near line {line}"));
         // If stderr is closed, the exit status still reports the failure.
         let _ = writeln!(io::stderr(), "{prefix}Error{location}: {error}");
+        if self.is_script() && self.state() == State::Open {
+            self.transaction.abort(&self.cluster);
+        }
+        if let Some(notice) = self.transaction.notice.take() {
+            let _ = writeln!(io::stderr(), "{notice}");
+        }
     }
 
-    /// Runs a statement, or buffers it if a transaction is open.
+    /// Runs a statement and prints its result.
     ///
     /// # Errors
-    /// The request or a statement failed, or BEGIN, COMMIT or ROLLBACK is out of place.
+    /// The request or the statement failed, or BEGIN, COMMIT or ROLLBACK is out of place.
     pub(super) fn run(&mut self, text: &str) -> Result<(), ClientError> {
-        match (statement::kind(text), self.transaction.take()) {
-            (Kind::Empty, transaction) => self.transaction = transaction,
-            (Kind::Begin, None) => {
-                self.transaction = Some(Vec::new());
-                self.hint("Statements are buffered and run at COMMIT; ROLLBACK discards them.");
+        let kind = statement::kind(text);
+        match (kind, self.state()) {
+            (Kind::Empty, _) => Ok(()),
+            (Kind::Begin, State::Open) => Err(ShellError::NestedTransaction.into()),
+            (Kind::Commit, State::Autocommit) => Err(ShellError::NoTransaction("commit").into()),
+            (Kind::Rollback, State::Autocommit) => {
+                Err(ShellError::NoTransaction("rollback").into())
             }
-            (Kind::Begin, transaction) => {
-                self.transaction = transaction;
-                return Err(ShellError::NestedTransaction.into());
-            }
-            (Kind::Commit, None) => return Err(ShellError::NoTransaction("commit").into()),
-            (Kind::Rollback, None) => return Err(ShellError::NoTransaction("rollback").into()),
-            (Kind::Rollback, Some(_)) => {}
-            (Kind::Commit, Some(statements)) if statements.is_empty() => {}
-            (Kind::Commit, Some(statements)) => {
-                let sent = self.send(&statements, "transaction&");
-                if matches!(sent, Err(ClientError::Unreachable(_))) {
-                    // Nothing was executed, so the user can retry the COMMIT.
-                    self.transaction = Some(statements);
+            (Kind::Commit | Kind::Rollback, State::Aborted) => {
+                self.transaction = Transaction::default();
+                self.is_schema_stale = true;
+                match kind {
+                    Kind::Commit => Err(ShellError::CommitAborted.into()),
+                    _ => Ok(()),
                 }
-                return sent;
             }
-            (Kind::Other, None) if statement::sets_foreign_keys(text) => {
-                return self.set_foreign_keys(text);
+            // The notice of the abort said that statements are skipped.
+            (_, State::Aborted) if kind != Kind::Begin && self.is_script() => Ok(()),
+            (Kind::Other, State::Autocommit) if statement::sets_foreign_keys(text) => {
+                self.set_foreign_keys(text)
             }
-            (Kind::Other, None) => return self.send(&[text.to_owned()], ""),
-            (Kind::Other, Some(mut statements)) => {
-                statements.push(text.to_owned());
-                self.transaction = Some(statements);
-            }
+            _ => self.send(text, kind),
         }
-        Ok(())
     }
 
-    /// Discards the open transaction at the end of input.
+    /// Whether a statement can share a request with its neighbors. In a script's transaction that
+    /// makes no visible difference, because the first error aborts the transaction.
+    pub(super) fn can_batch(&self, text: &str) -> bool {
+        self.state() == State::Open
+            && self.is_script()
+            && !self.shows_time
+            && statement::kind(text) == Kind::Other
+    }
+
+    /// Runs and finishes statements that [`Self::can_batch`] accepts, each with its line number, in
+    /// one request. Stops after the first error. Returns the number of finished statements.
+    pub(super) fn run_batch(&mut self, batch: &[(&str, usize)]) -> usize {
+        let statements = batch.iter().map(|(text, _)| json!(text)).collect();
+        let response = match self.request("", statements) {
+            Ok(response) => response,
+            Err(error) => {
+                self.finish_item(Err(error), batch.first().map(|(_, line)| *line));
+                return 1;
+            }
+        };
+        for (index, (text, line)) in batch.iter().enumerate() {
+            let printed = self.print(text, &response["results"][index]);
+            let has_failed = printed.is_err();
+            self.finish_item(printed, Some(*line));
+            if has_failed {
+                return index + 1;
+            }
+        }
+        batch.len()
+    }
+
+    /// Rolls back the open transaction at the end of input.
     ///
     /// # Errors
-    /// The transaction had buffered statements.
+    /// A transaction was open.
     pub(super) fn end(&mut self) -> Result<(), ClientError> {
-        match self.transaction.take() {
-            Some(statements) if !statements.is_empty() => {
-                Err(ShellError::Uncommitted(statements.len()).into())
-            }
-            _ => Ok(()),
-        }
+        self.reset_abort();
+        self.transaction.end(&self.cluster)
     }
 
     /// Runs an internal statement at the session's consistency level, and returns its rows.
     ///
     /// # Errors
     /// The request or the statement failed.
-    pub(super) fn query(&self, sql: &str) -> Result<Vec<Value>, ClientError> {
-        self.query_at_level(&self.level, sql)
+    pub(super) fn query(&mut self, sql: &str) -> Result<Vec<Value>, ClientError> {
+        self.query_at_level(&self.level.clone(), sql)
     }
 
     /// Like [`Self::query`], at the given consistency level.
     ///
     /// # Errors
     /// The request or the statement failed.
-    pub(super) fn query_at_level(&self, level: &str, sql: &str) -> Result<Vec<Value>, ClientError> {
+    pub(super) fn query_at_level(
+        &mut self,
+        level: &str,
+        sql: &str,
+    ) -> Result<Vec<Value>, ClientError> {
         let query = format!("level={}", percent_encode(level));
-        let mut response = self.cluster.request(&query, &json!([sql]))?;
+        let mut response = self.request(&query, vec![json!(sql)])?;
         let result = &mut response["results"][0];
         if let Some(message) = result["error"].as_str() {
             return Err(ClientError::Sql(message.to_owned()));
@@ -179,52 +213,92 @@ impl Session {
         })
     }
 
-    /// Sends statements with this session's foreign key setting.
+    /// Runs statements in the open transaction until one fails. Outside a transaction, sends them
+    /// to `/db/request` with the query string `query` and this session's foreign key setting.
     ///
     /// # Errors
-    /// The request failed as a whole.
-    pub(super) fn request(&self, query: &str, mut statements: Value) -> Result<Value, ClientError> {
-        let (Some(is_on), Some(list)) = (self.foreign_keys, statements.as_array_mut()) else {
-            return self.cluster.request(query, &statements);
+    /// The request failed as a whole, or the transaction is aborted.
+    pub(super) fn request(
+        &mut self,
+        query: &str,
+        mut statements: Vec<Value>,
+    ) -> Result<Value, ClientError> {
+        match (self.state(), self.foreign_keys) {
+            (State::Aborted, _) => Err(ShellError::TransactionAborted.into()),
+            (State::Open, _) => self.run_in_transaction(Kind::Other, &statements),
+            (State::Autocommit, None) => self.cluster.request(query, &statements.into()),
+            (State::Autocommit, Some(is_on)) => {
+                statements.insert(0, json!(format!("PRAGMA request_foreign_keys={is_on}")));
+                without_first_result(self.cluster.request(query, &statements.into())?)
+            }
+        }
+    }
+
+    fn run_in_transaction(
+        &mut self,
+        kind: Kind,
+        statements: &[Value],
+    ) -> Result<Value, ClientError> {
+        let context = Context {
+            cluster: &self.cluster,
+            timeout: &self.timeout,
+            is_script: self.is_script(),
         };
-        list.insert(0, json!(format!("PRAGMA request_foreign_keys={is_on}")));
-        let mut response = self.cluster.request(query, &statements)?;
-        if let Some(results) = response["results"]
-            .as_array_mut()
-            .filter(|it| !it.is_empty())
-            && let Some(error) = results.remove(0)["error"].as_str()
-        {
-            return Err(ClientError::Sql(error.to_owned()));
+        self.transaction.run(&context, kind, statements)
+    }
+
+    /// Runs the BEGIN or SAVEPOINT that opens a transaction. A new stream enforces foreign keys, so
+    /// it first gets the setting that applies to the shell's other statements.
+    fn begin(&mut self, text: &str) -> Result<Value, ClientError> {
+        self.transaction = Transaction::default();
+        let is_on = match self.foreign_keys {
+            Some(is_on) => Ok(is_on),
+            None => self.evaluate_foreign_keys("PRAGMA foreign_keys"),
+        };
+        let is_on = is_on.inspect_err(|_| self.transaction.abort(&self.cluster))?;
+        let statements = [json!(format!("PRAGMA foreign_keys={is_on}")), json!(text)];
+        let response = without_first_result(self.run_in_transaction(Kind::Begin, &statements)?)?;
+        if self.state() == State::Open && !self.is_script() {
+            self.hint("The cluster rolls back a transaction that idles while other clients wait.");
         }
         Ok(response)
     }
 
-    /// Applies `PRAGMA foreign_keys` to this session only. The leader evaluates it in a read-only
-    /// request, which does not change the cluster's setting.
+    /// Applies `PRAGMA foreign_keys` to this session only.
     fn set_foreign_keys(&mut self, pragma: &str) -> Result<(), ClientError> {
-        let evaluate = |pragma: &str| {
-            let statements = json!([pragma, "PRAGMA foreign_keys"]);
-            let response = self.cluster.request("level=weak", &statements)?;
-            let results = &response["results"];
-            let mut parts = [&response, &results[0], &results[1]].into_iter();
-            match parts.find_map(|item| item["error"].as_str()) {
-                Some(error) => Err(ClientError::Sql(error.to_owned())),
-                None => Ok(results[1]["values"][0][0] == 1),
-            }
-        };
-        let is_on = evaluate(pragma)?;
-        if evaluate(&format!("PRAGMA request_foreign_keys={is_on}"))? != is_on {
+        let is_on = self.evaluate_foreign_keys(pragma)?;
+        if self.evaluate_foreign_keys(&format!("PRAGMA request_foreign_keys={is_on}"))? != is_on {
             return Err(ShellError::ForeignKeysUnsupported.into());
         }
         self.foreign_keys = Some(is_on);
         Ok(())
     }
 
-    fn send(&mut self, statements: &[String], query: &str) -> Result<(), ClientError> {
+    /// Returns whether foreign keys are enforced after `pragma`. The leader evaluates it in a
+    /// read-only request, which does not change the cluster's setting.
+    fn evaluate_foreign_keys(&self, pragma: &str) -> Result<bool, ClientError> {
+        let statements = json!([pragma, "PRAGMA foreign_keys"]);
+        let response = self.cluster.request("level=weak", &statements)?;
+        let results = &response["results"];
+        let mut parts = [&response, &results[0], &results[1]].into_iter();
+        match parts.find_map(|item| item["error"].as_str()) {
+            Some(error) => Err(ClientError::Sql(error.to_owned())),
+            None => Ok(results[1]["values"][0][0] == 1),
+        }
+    }
+
+    fn send(&mut self, text: &str, kind: Kind) -> Result<(), ClientError> {
         let (started, first_node) = (Instant::now(), self.cluster.node());
-        let (level, timeout) = (percent_encode(&self.level), percent_encode(&self.timeout));
-        let query = format!("{query}blob_array&timings&level={level}&timeout={timeout}");
-        let response = self.request(&query, json!(statements))?;
+        let response = match (kind, self.state()) {
+            (Kind::Begin, _) | (Kind::Savepoint, State::Autocommit) => self.begin(text)?,
+            (_, State::Open) => self.run_in_transaction(kind, &[json!(text)])?,
+            _ => {
+                let (level, timeout) = (percent_encode(&self.level), percent_encode(&self.timeout));
+                let query =
+                    format!("blob_array&raw_values&timings&level={level}&timeout={timeout}");
+                self.request(&query, vec![json!(text)])?
+            }
+        };
         let elapsed = started.elapsed();
         let node = self.cluster.node();
         if node != first_node {
@@ -233,32 +307,7 @@ impl Session {
         if let Some(message) = response["error"].as_str() {
             return Err(ClientError::Sql(message.to_owned()));
         }
-        self.is_schema_stale |= statements
-            .iter()
-            .any(|text| statement::changes_schema(text));
-        let results = response["results"].as_array().into_iter().flatten();
-        for (result, statement) in results.zip(statements) {
-            if let Some(message) = result["error"].as_str() {
-                let is_rolled_back = statements.len() > 1;
-                let mut excerpt = error_location::excerpt(statement, message);
-                if is_rolled_back && excerpt.is_empty() {
-                    excerpt = format!("\n  {statement}");
-                }
-                return Err(ClientError::Shell(ShellError::Statement {
-                    message: message.to_owned(),
-                    is_rolled_back,
-                    excerpt,
-                }));
-            }
-            self.output.write(&self.format.text(result))?;
-            let changes = result["rows_affected"].as_u64().unwrap_or(0);
-            self.changes += changes;
-            if self.shows_changes {
-                let total = self.changes;
-                let text = format!("changes: {changes}   total_changes: {total}\n");
-                self.output.write(&text)?;
-            }
-        }
+        self.print(text, &response["results"][0])?;
         if self.shows_time {
             let (all, node) = (elapsed.as_secs_f64(), response["time"].as_f64());
             let node = node.unwrap_or(0.0);
@@ -267,4 +316,36 @@ impl Session {
         }
         Ok(())
     }
+
+    /// Prints the result of the statement `text`, or returns its error.
+    fn print(&mut self, text: &str, result: &Value) -> Result<(), ClientError> {
+        self.is_schema_stale |= statement::changes_schema(text);
+        if let Some(message) = result["error"].as_str() {
+            return Err(ClientError::Shell(ShellError::Statement {
+                message: message.to_owned(),
+                excerpt: error_location::excerpt(text, message),
+            }));
+        }
+        self.output.write(&self.format.text(result))?;
+        let changes = result["rows_affected"].as_u64().unwrap_or(0);
+        self.changes += changes;
+        if self.shows_changes {
+            let total = self.changes;
+            let text = format!("changes: {changes}   total_changes: {total}\n");
+            self.output.write(&text)?;
+        }
+        Ok(())
+    }
+}
+
+/// Removes the result of a pragma that the shell put before the user's statements.
+fn without_first_result(mut response: Value) -> Result<Value, ClientError> {
+    if let Some(results) = response["results"]
+        .as_array_mut()
+        .filter(|it| !it.is_empty())
+        && let Some(error) = results.remove(0)["error"].as_str()
+    {
+        return Err(ClientError::Sql(error.to_owned()));
+    }
+    Ok(response)
 }

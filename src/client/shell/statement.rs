@@ -2,7 +2,7 @@
 
 use sql::{Token, Tokens};
 
-/// The role of a statement in the shell, which buffers a transaction until it is complete.
+/// The role of a statement in a transaction.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Kind {
     /// `BEGIN`.
@@ -13,8 +13,12 @@ pub(super) enum Kind {
     Empty,
     /// Any other statement.
     Other,
+    /// `RELEASE`, which commits a transaction that `SAVEPOINT` began.
+    Release,
     /// `ROLLBACK` without `TO`.
     Rollback,
+    /// `SAVEPOINT`, which begins a transaction if none is open.
+    Savepoint,
 }
 
 const SEMICOLON: Token<'static> = Token::Symbol(b';');
@@ -54,6 +58,10 @@ pub(super) fn kind(statement: &str) -> Kind {
         Kind::Commit
     } else if first.is_word("ROLLBACK") && !tokens.any(|token| token.is_word("TO")) {
         Kind::Rollback
+    } else if first.is_word("SAVEPOINT") {
+        Kind::Savepoint
+    } else if first.is_word("RELEASE") {
+        Kind::Release
     } else {
         Kind::Other
     }
@@ -62,16 +70,14 @@ pub(super) fn kind(statement: &str) -> Kind {
 /// Returns whether a statement may create, rename or drop a table or a column.
 pub(super) fn changes_schema(statement: &str) -> bool {
     let first = tokens(statement).next();
-    first.is_some_and(|token| is_any_of(token, &["ALTER", "CREATE", "DROP"]))
+    first.is_some_and(|token| is_any_of(token, &["ALTER", "CREATE", "DROP", "ROLLBACK"]))
 }
 
 /// Returns whether a statement assigns to `PRAGMA foreign_keys`, in any spelling.
 pub(super) fn sets_foreign_keys(statement: &str) -> bool {
-    let mut tokens = tokens(statement);
     // SQLite applies the pragma while compiling it, even under EXPLAIN.
-    let is_prefix = |token| token == SEMICOLON || is_any_of(token, &["EXPLAIN", "QUERY", "PLAN"]);
-    let first = tokens.find(|token| !is_prefix(*token));
-    if !first.is_some_and(|token| token.is_word("PRAGMA")) {
+    let mut tokens = without_explain(statement);
+    if !tokens.next().is_some_and(|token| token.is_word("PRAGMA")) {
         return false;
     }
     let mut name = "";
@@ -90,8 +96,14 @@ pub(super) fn is_identifier_char(c: char) -> bool {
     c.is_alphanumeric() || c == '_' || c == '$'
 }
 
+/// Returns the tokens of a statement after any `EXPLAIN` or `EXPLAIN QUERY PLAN`.
+fn without_explain(statement: &str) -> impl Iterator<Item = Token<'_>> {
+    tokens(statement)
+        .skip_while(|token| *token == SEMICOLON || is_any_of(*token, &["EXPLAIN", "QUERY", "PLAN"]))
+}
+
 fn creates_trigger(statement: &str) -> bool {
-    let mut tokens = tokens(statement);
+    let mut tokens = without_explain(statement);
     tokens.next().is_some_and(|token| token.is_word("CREATE"))
         && tokens
             .find(|token| !is_any_of(*token, &["TEMP", "TEMPORARY"]))
@@ -128,6 +140,7 @@ mod tests {
     #[test]
     fn split_ignores_semicolons_in_quotes_comments_and_triggers() {
         let trigger = "create temp trigger g after insert on t begin select 1; select 'end'; end;";
+        let explained = format!("EXPLAIN QUERY PLAN {trigger}");
         for (text, first) in [
             ("SELECT 1; SELECT 2;", Some("SELECT 1;")),
             (
@@ -140,6 +153,7 @@ mod tests {
             ("SELECT 1 /* ;", None),
             ("SELECT 1 -- ;", None),
             (trigger, Some(trigger)),
+            (&explained, Some(&explained)),
             (&trigger[..trigger.len() - 5], None),
             (
                 "CREATE TABLE trigger_(a); END;",

@@ -1,7 +1,7 @@
 //! Decodes result values from JSON and formats them.
 //!
 //! JSON has only one number type, so a whole number in a REAL column is treated as a real. BLOBs
-//! arrive as arrays of bytes, except from columns declared as text.
+//! arrive as arrays of bytes.
 
 use std::borrow::Cow;
 

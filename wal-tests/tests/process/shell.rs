@@ -1,5 +1,7 @@
 //! `wallaby shell` with piped input, compared with the `sqlite3` shell.
 
+mod transactions;
+
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
@@ -44,7 +46,12 @@ CREATE TABLE log(x);
 CREATE TRIGGER g AFTER INSERT ON log BEGIN UPDATE t SET name = 'new' WHERE id = 2; SELECT 1; END;
 BEGIN; INSERT INTO log VALUES(1);
 INSERT INTO log VALUES(2); COMMIT;
-BEGIN; DELETE FROM t; ROLLBACK;
+CREATE TABLE typed(day DATE, flag BOOLEAN, note TEXT);
+INSERT INTO typed VALUES('2024-01-02', 7, x'41'); SELECT * FROM typed;
+BEGIN; SELECT * FROM t; SELECT * FROM typed; SELECT 1.0 AS one;
+SAVEPOINT s; DELETE FROM t; SELECT count(*) FROM t; ROLLBACK TO s; SELECT count(*) FROM t;
+DELETE FROM t; ROLLBACK;
+DROP TABLE typed;
 .tables
 .indexes
 .schema
