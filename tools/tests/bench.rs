@@ -72,6 +72,8 @@ fn reported_requests_match_database() {
         "read-strong",
         "mixed",
         "large",
+        "hrana-insert",
+        "hrana-read",
     ] {
         let one = run(&["--workload", workload]);
         assert!(
@@ -80,6 +82,35 @@ fn reported_requests_match_database() {
         );
     }
     assert_eq!(rows(&cluster, "bench_rows"), 500);
+}
+
+#[test]
+fn tpcb_transactions_match_history() {
+    let flags = ["-transaction-idle-timeout", "1m"];
+    let cluster = ProcessCluster::start(1, &Formation::Expect, &flags);
+    let address = cluster.address(0);
+    let arguments = |workload| {
+        let mut arguments = vec!["run", "--endpoints", address, "--json", "--rows", "100000"];
+        arguments.extend(["--seconds", "0.2", "--warm-up", "0", "--connections", "4"]);
+        arguments.extend(["--workload", workload]);
+        arguments
+    };
+    let mut committed = 0;
+    for workload in ["tpcb-interactive", "tpcb-batch"] {
+        let one = measured(&arguments(workload)).remove(0);
+        committed += one["requests"].as_u64().expect("a number");
+        assert_eq!(rows(&cluster, "pgbench_history"), committed, "{workload}");
+    }
+    // A failed step of a batch is a failure, although the request itself succeeds.
+    let sql = "CREATE TRIGGER reject BEFORE INSERT ON pgbench_history \
+        BEGIN SELECT RAISE(ABORT, 'rejected'); END";
+    drop(cluster.client().execute_sql(address, sql));
+    let output = bench(&arguments("tpcb-batch"));
+    assert!(
+        text(&output).contains("requests failed"),
+        "{}",
+        text(&output)
+    );
 }
 
 #[test]

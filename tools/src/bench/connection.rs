@@ -92,7 +92,7 @@ fn tls(ca_file: &Path, is_h2: bool) -> Result<Arc<ClientConfig>, BoxError> {
     Ok(Arc::new(config))
 }
 
-/// A POST request to rqlite's HTTP API.
+/// A POST request.
 #[derive(Clone, Debug)]
 pub struct Request {
     /// Path and query.
@@ -222,8 +222,11 @@ impl Connection {
 /// Whether a response reports a failed statement. A substring search suffices because the JSON is
 /// compact, as in rqlite, and no workload stores this text in a value.
 fn has_error(body: &[u8]) -> bool {
-    body.windows(ERROR.len()).any(|window| window == ERROR)
+    let contains = |text: &[u8]| body.windows(text.len()).any(|window| window == text);
+    contains(ERROR) || contains(STEP_ERROR)
 }
 
 const ERROR: &[u8] = b"\"error\":";
+/// A failed step of a Hrana batch has no `error` key.
+const STEP_ERROR: &[u8] = b"\"message\":";
 const TIMEOUT: Duration = Duration::from_secs(5);

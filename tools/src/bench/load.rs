@@ -7,6 +7,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use wal_tests::seed::Random;
 
 use super::connection::{Connection, Endpoint};
+use super::hrana::send_stream;
 use super::measurement::Measurement;
 use super::processes;
 use super::workload::Workload;
@@ -107,10 +108,10 @@ impl Sender {
             if let Some(due) = due {
                 sleep_until(due).await;
             }
-            let request = load.workload.next(&mut random, load.table_rows);
+            let requests = load.workload.next(&mut random, load.table_rows);
             // In an open loop, latency includes any send delay, to avoid coordinated omission.
             let start = due.unwrap_or_else(Instant::now);
-            let response = timeout(TIMEOUT, connection.send(request)).await;
+            let response = timeout(TIMEOUT, send_stream(&mut connection, requests)).await;
             let now = Instant::now();
             number += 1;
             let response =
@@ -119,9 +120,11 @@ impl Sender {
             if start >= measure_from {
                 is_any_measured = true;
                 match response {
-                    Ok(_) => measured.record_success(now - measure_from, now - start),
+                    Ok(()) => measured.record_success(now - measure_from, now - start),
                     Err(error) => measured.record_failure(error.to_string()),
                 }
+            } else if !is_broken {
+                measured.warm_up_successes += 1;
             }
             if is_broken && !self.reconnect(&mut connection).await {
                 break;

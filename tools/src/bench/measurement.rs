@@ -17,6 +17,8 @@ pub struct Measurement {
     pub time: Duration,
     /// Rows that each request writes or reads.
     pub rows: u64,
+    /// The number of successful requests during the warm-up, which no other field includes.
+    pub warm_up_successes: u64,
     /// The number of failed requests.
     pub failed: u64,
     /// The error message of the first failed request.
@@ -39,6 +41,7 @@ impl Measurement {
             responses: vec![0; whole(time.as_secs_f64() / INTERVAL.as_secs_f64()).max(1)],
             time,
             rows,
+            warm_up_successes: 0,
             failed: 0,
             first_failure: None,
             cpu_times: Vec::new(),
@@ -78,6 +81,7 @@ impl Measurement {
         for (sum, more) in self.responses.iter_mut().zip(&other.responses) {
             *sum += more;
         }
+        self.warm_up_successes += other.warm_up_successes;
         self.failed += other.failed;
         self.first_failure = self.first_failure.take().or(other.first_failure);
     }

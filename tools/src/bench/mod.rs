@@ -1,4 +1,4 @@
-//! A load generator for servers that implement rqlite's HTTP API, and baselines to compare with.
+//! A load generator for rqlite's HTTP API and libSQL's protocol, and baselines to compare with.
 //!
 //! A [`Load`] sends a workload over a number of connections for a fixed time and yields a
 //! [`Measurement`]. In a closed loop, each connection sends its next request when it receives the
@@ -9,12 +9,14 @@
 pub mod baselines;
 pub mod connection;
 pub mod echo;
+mod hrana;
 pub mod load;
 pub mod measurement;
 pub mod plain_server;
 pub mod plot;
 pub mod processes;
 pub mod replicated_echo;
+pub mod tpcb;
 pub mod transaction;
 pub mod workload;
 

@@ -7,6 +7,7 @@ use wal_tests::seed::Random;
 
 use super::connection::{Connection, Request};
 use super::transaction::Transaction;
+use super::{hrana, tpcb};
 use crate::BoxError;
 
 /// A kind of request.
@@ -28,6 +29,14 @@ pub enum Workload {
     Large,
     /// Sends a transaction as literal SQL, without parameters.
     Sql(Transaction),
+    /// Like [`Self::Insert`], over Hrana.
+    HranaInsert,
+    /// Like [`Self::Read`], over Hrana, where reads are linearizable.
+    HranaRead,
+    /// pgbench's TPC-B-like transaction over Hrana. Its seven requests are measured as one.
+    TpcbInteractive,
+    /// pgbench's TPC-B-like transaction as one conditional batch of Hrana.
+    TpcbBatch,
 }
 
 /// The read consistency level.
@@ -45,7 +54,7 @@ pub enum Level {
 
 impl Workload {
     /// All workloads with their names.
-    pub const ALL: [(Self, &'static str); 16] = [
+    pub const ALL: [(Self, &'static str); 20] = [
         (Self::Insert, "insert"),
         (Self::Batch, "batch"),
         (Self::Update, "update"),
@@ -56,6 +65,10 @@ impl Workload {
         (Self::Read(Level::Strong), "read-strong"),
         (Self::Mixed, "mixed"),
         (Self::Large, "large"),
+        (Self::HranaInsert, "hrana-insert"),
+        (Self::HranaRead, "hrana-read"),
+        (Self::TpcbInteractive, "tpcb-interactive"),
+        (Self::TpcbBatch, "tpcb-batch"),
         sql(0),
         sql(1),
         sql(2),
@@ -101,21 +114,24 @@ impl Workload {
     /// Fails if a request fails.
     pub async fn prepare(self, connection: &mut Connection, rows: u64) -> Result<(), BoxError> {
         let sql = match self {
-            Self::Insert | Self::Batch => {
+            Self::Insert | Self::Batch | Self::HranaInsert => {
                 "CREATE TABLE IF NOT EXISTS bench_log(id INTEGER PRIMARY KEY, name TEXT, n INTEGER)"
             }
             Self::Large => {
                 "CREATE TABLE IF NOT EXISTS bench_large(id INTEGER PRIMARY KEY, name TEXT)"
             }
             Self::Sql(_) => return prepare_accounts(connection, rows).await,
+            Self::TpcbInteractive | Self::TpcbBatch => {
+                return tpcb::prepare(connection, rows).await;
+            }
             _ => return prepare_rows(connection, rows).await,
         };
         execute(connection, sql).await
     }
 
-    /// Generates the next request.
+    /// Generates the next request, or all requests of the next interactive transaction.
     #[must_use]
-    pub fn next(self, random: &mut Random, rows: u64) -> Request {
+    pub fn next(self, random: &mut Random, rows: u64) -> Vec<Request> {
         let row = 1 + random.number_below(rows.max(1));
         let value = random.number_below(1_000_000);
         let (path, body) = match self {
@@ -153,11 +169,16 @@ impl Workload {
                 let body = format!(r#"[["INSERT INTO bench_large(name) VALUES(?)","{text}"]]"#);
                 (EXECUTE, body)
             }
+            Self::HranaInsert => {
+                let name = hrana::text(&format!("customer number {value}"));
+                return vec![hrana::autocommit(INSERT, &[name, hrana::integer(value)])];
+            }
+            Self::HranaRead => return vec![hrana::autocommit(SELECT, &[hrana::integer(row)])],
+            Self::TpcbInteractive => return hrana::interactive(&tpcb::statements(random, rows)),
+            Self::TpcbBatch => return vec![hrana::batch(&tpcb::statements(random, rows))],
         };
-        Request {
-            path,
-            body: Bytes::from(body),
-        }
+        let body = Bytes::from(body);
+        vec![Request { path, body }]
     }
 }
 
@@ -178,7 +199,7 @@ impl Level {
 }
 
 fn insertion(value: u64) -> String {
-    format!(r#"["INSERT INTO bench_log(name, n) VALUES(?, ?)","customer number {value}",{value}]"#)
+    format!(r#"["{INSERT}","customer number {value}",{value}]"#)
 }
 
 fn update(column: &str, row: u64, value: u64) -> String {
@@ -186,7 +207,7 @@ fn update(column: &str, row: u64, value: u64) -> String {
 }
 
 fn selection(row: u64) -> String {
-    format!(r#"[["SELECT n, name FROM bench_rows WHERE id = ?",{row}]]"#)
+    format!(r#"[["{SELECT}",{row}]]"#)
 }
 
 async fn prepare_rows(connection: &mut Connection, rows: u64) -> Result<(), BoxError> {
@@ -228,15 +249,15 @@ async fn prepare_accounts(connection: &mut Connection, rows: u64) -> Result<(), 
     Ok(())
 }
 
-async fn execute(connection: &mut Connection, sql: &str) -> Result<(), BoxError> {
+pub(super) async fn execute(connection: &mut Connection, sql: &str) -> Result<(), BoxError> {
     let body = Bytes::from(serde_json::json!([sql]).to_string());
     let path = "/db/execute?timeout=120s";
     connection.send(Request { path, body }).await.map(drop)
 }
 
 /// Counts the rows of a table whose IDs run from 1 without gaps.
-async fn count(connection: &mut Connection, table: &str) -> Result<u64, BoxError> {
-    let sql = format!("SELECT coalesce(max(id), 0) FROM {table}");
+pub(super) async fn count(connection: &mut Connection, table: &str) -> Result<u64, BoxError> {
+    let sql = format!("SELECT coalesce(max(rowid), 0) FROM {table}");
     let request = Request {
         path: "/db/query?level=strong&timeout=120s",
         body: Bytes::from(serde_json::json!([sql]).to_string()),
@@ -247,6 +268,8 @@ async fn count(connection: &mut Connection, table: &str) -> Result<u64, BoxError
     rows.ok_or_else(|| format!("expected a row count, got {parsed}").into())
 }
 
+const INSERT: &str = "INSERT INTO bench_log(name, n) VALUES(?, ?)";
+const SELECT: &str = "SELECT n, name FROM bench_rows WHERE id = ?";
 const EXECUTE: &str = "/db/execute";
 const EXECUTE_TRANSACTION: &str = "/db/execute?transaction";
 const BATCH_ROWS: u64 = 100;

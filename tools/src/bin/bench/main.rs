@@ -6,6 +6,7 @@
 //! cargo run --release -p tools --bin bench -- floors
 //! cargo run --release -p tools --bin bench -- cluster
 //! cargo run --release -p tools --bin bench -- bytes
+//! cargo run --release -p tools --bin bench -- tpcb
 //! ```
 //!
 //! Results depend on the machine and its load, so no thresholds are enforced. The exit code is
@@ -13,8 +14,10 @@
 
 mod bytes;
 mod cluster;
+mod postgres;
 mod servers;
 mod table;
+mod tpcb;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -26,7 +29,7 @@ use tools::bench::connection::Endpoint;
 use tools::bench::measurement::median;
 use tools::bench::{Load, Measurement, Workload, baselines, plot, run};
 
-/// Load generator for rqlite's HTTP API, with baseline measurements.
+/// Load generator for rqlite's HTTP API and libSQL's protocol, with baseline measurements.
 #[derive(Parser)]
 #[command(name = "bench")]
 struct Command {
@@ -54,6 +57,8 @@ enum Action {
     Cluster(cluster::Cluster),
     /// Start a local cluster and measure the log and network bytes per transaction.
     Bytes(bytes::Bytes),
+    /// Start a local cluster and PostgreSQL, and compare them on a TPC-B-like transaction.
+    Tpcb(tpcb::Tpcb),
     /// Run a baseline server; used internally by the other commands.
     #[command(hide = true, subcommand)]
     Serve(servers::Kind),
@@ -82,6 +87,10 @@ struct Compare {
     /// URLs of the second cluster, separated by commas.
     #[arg(long, value_delimiter = ',')]
     b: Vec<String>,
+    /// Workload of the second cluster, if it differs. To compare two workloads, name the same
+    /// cluster twice.
+    #[arg(long, value_parser = Workload::named)]
+    b_workload: Option<Workload>,
     /// Number of measurements per cluster.
     #[arg(long, default_value_t = 5)]
     rounds: usize,
@@ -92,7 +101,7 @@ struct Compare {
 #[derive(Args)]
 struct LoadOptions {
     /// insert, batch, update, update-indexed, read-none, read-weak, read-linearizable, read-strong,
-    /// mixed or large.
+    /// mixed, large, hrana-insert, hrana-read, tpcb-interactive or tpcb-batch.
     #[arg(long, default_value = "insert", value_parser = Workload::named)]
     workload: Workload,
     #[arg(long, default_value_t = 64)]
@@ -168,6 +177,7 @@ fn main() -> ExitCode {
             }
             Action::Cluster(cluster) => cluster.run(&runtime),
             Action::Bytes(bytes) => bytes.run(&runtime),
+            Action::Tpcb(tpcb) => tpcb.run(&runtime),
             Action::Serve(kind) => runtime.block_on(kind.serve()).map_err(BoxError::from),
         });
     match result {
@@ -214,10 +224,11 @@ fn check_failures(measured: &Measurement) -> Result<(), BoxError> {
 
 /// Measures clusters A and B alternately, swapping their order in each round.
 async fn compare_clusters(options: &Compare) -> Result<(), BoxError> {
-    let loads = [
+    let mut loads = [
         options.load_options.load(&options.a)?,
         options.load_options.load(&options.b)?,
     ];
+    loads[1].workload = options.b_workload.unwrap_or(loads[0].workload);
     let (mut rates, mut medians) = (Vec::new(), Vec::new());
     for round in 0..options.rounds.max(1) {
         let mut rate = [0.0; 2];
