@@ -20,6 +20,7 @@ pub mod register;
 #[cfg(test)]
 mod self_test;
 pub mod set;
+pub mod transactions;
 pub mod witness;
 
 use std::collections::{BTreeMap, HashMap};

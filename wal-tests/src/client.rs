@@ -315,7 +315,7 @@ fn read(mut response: ureq::http::Response<ureq::Body>) -> Result<Response, ureq
 }
 
 /// Returns whether no connection was established, so the request cannot have reached the server.
-fn never_sent(error: &ureq::Error) -> bool {
+pub(crate) fn never_sent(error: &ureq::Error) -> bool {
     match error {
         ureq::Error::Io(error) => error.kind() == std::io::ErrorKind::ConnectionRefused,
         ureq::Error::ConnectionFailed | ureq::Error::HostNotFound => true,
@@ -363,7 +363,7 @@ const REJECTIONS: [&str; 9] = [
 ];
 
 /// Larger than any database or response in the tests.
-const BODY_BYTES_MAX: u64 = 2 << 30;
+pub(crate) const BODY_BYTES_MAX: u64 = 2 << 30;
 
 #[cfg(test)]
 mod tests {

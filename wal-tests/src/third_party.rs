@@ -189,6 +189,33 @@ impl Setup {
         self.run(install);
         Some(project)
     }
+
+    /// Copies the Go module in `folder`, downloads its dependencies, and returns the copy. Returns
+    /// `None` if the test must be skipped.
+    ///
+    /// # Panics
+    ///
+    /// If the registry is reachable but the download fails.
+    #[track_caller]
+    pub fn go(&self, folder: &Path) -> Option<PathBuf> {
+        let project = self.path("project");
+        copy(folder, &project);
+        let is_ready = self.has(&[&["go", "version"]])
+            && self.can_reach_registry(go(&project, &["mod", "download"]));
+        is_ready.then_some(project)
+    }
+}
+
+/// Builds a `go` command that runs in `project`, without cgo.
+#[must_use]
+pub fn go(project: &Path, words: &[&str]) -> Command {
+    let mut command = command(&["go"]);
+    command.args(words).current_dir(project);
+    // On a new machine Go first compiles its standard library; these flags speed that up.
+    let flags = std::env::var("GOFLAGS").unwrap_or_default();
+    command.env("GOFLAGS", flags + " '-gcflags=all=-N -l -dwarf=false'");
+    command.env("CGO_ENABLED", "0").env("GOGC", "400");
+    command
 }
 
 /// Builds a command from a program and its arguments.

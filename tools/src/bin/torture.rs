@@ -50,6 +50,8 @@ fn parse(arguments: &[String]) -> Result<(Plan, bool), BoxError> {
         events_min: 0,
         schedule: Schedule::named("all").ok_or("no schedule")?,
         clients: 12,
+        transaction_clients: 0,
+        transactions_min: 0,
     };
     let mut lenient = false;
     let mut words = arguments.iter();
@@ -78,6 +80,7 @@ fn parse(arguments: &[String]) -> Result<(Plan, bool), BoxError> {
             }
             "--seconds" => plan.time = Duration::from_secs(number()?),
             "--seed" => plan.seed = number()?,
+            "--transaction-clients" => plan.transaction_clients = small()?.min(200),
             _ => return Err(format!("unknown option {word}").into()),
         }
     }
@@ -120,7 +123,7 @@ fn missing(report: &Report) -> Vec<String> {
 fn usage() -> String {
     format!(
         "usage: torture [--seed N] [--minutes N | --seconds N] [--events N] [--schedule NAME] \
-         [--nodes N] [--clients N] [--lenient]\nschedules: {}",
+         [--nodes N] [--clients N] [--transaction-clients N] [--lenient]\nschedules: {}",
         Schedule::names().join(", ")
     )
 }

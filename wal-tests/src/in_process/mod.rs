@@ -18,7 +18,7 @@ use crate::scratch;
 use crate::simulation::cluster::copy;
 use crate::simulation::threads;
 
-pub use requests::{Incarnation, Pending, current, request};
+pub use requests::{Incarnation, Pending, current, request, session_request, step};
 
 /// An in-process cluster and the links between its nodes.
 pub struct InProcessCluster {

@@ -4,8 +4,8 @@ use std::sync::PoisonError;
 use std::time::Duration;
 
 use node::{
-    Level, Node, ReadRequest, Request, RequestError, RequestKind, SqlResponse, Statement,
-    WriteRequest,
+    Condition, Level, Node, ReadRequest, Request, RequestError, RequestInfo, RequestKind, Session,
+    SessionRequest, SqlResponse, Statement, Step, StepAction, WriteRequest,
 };
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
@@ -149,6 +149,39 @@ impl InProcessCluster {
 #[must_use]
 pub fn current(node: &SharedNode) -> Option<Incarnation> {
     node.lock().unwrap_or_else(PoisonError::into_inner).clone()
+}
+
+/// Builds an unconditional step that returns its rows.
+#[must_use]
+pub fn step(sql: &str) -> Step {
+    Step {
+        condition: Condition::default(),
+        action: StepAction::Query,
+        statement: Statement {
+            sql: sql.to_owned(),
+            parameters: Vec::new(),
+        },
+    }
+}
+
+/// Builds an anonymous request that continues `session`.
+#[must_use]
+pub fn session_request(session: Session, steps: Vec<Step>, timeout: Duration) -> SessionRequest {
+    let info = RequestInfo {
+        client: [127, 0, 0, 1].into(),
+        caller: None,
+        request: None,
+        statements: steps.len(),
+        sql: String::new(),
+        is_traced: false,
+    };
+    SessionRequest {
+        session,
+        steps,
+        info,
+        timeout,
+        is_streamed: false,
+    }
 }
 
 /// Builds a request that runs the statements without an enclosing transaction.

@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use node::{
-    ClusterKey, Node, NodeCounter, NodeOptions, NodeStatus, ReadRequest, RequestError, SqlResponse,
-    WriteRequest,
+    ClusterKey, Node, NodeCounter, NodeOptions, NodeStatus, ReadRequest, RequestError,
+    SessionRequest, SessionResponse, SqlResponse, StaleSession, WriteRequest,
 };
 use tokio::sync::{mpsc, oneshot};
 
@@ -23,6 +23,10 @@ enum Command {
     Execute(
         WriteRequest,
         oneshot::Sender<Result<SqlResponse, RequestError>>,
+    ),
+    Session(
+        Box<SessionRequest>,
+        oneshot::Sender<Result<SessionResponse, StaleSession>>,
     ),
     Snapshot(oneshot::Sender<Result<DatabaseSnapshot, RequestError>>),
     Query(
@@ -173,6 +177,8 @@ impl Cluster {
         options.checkpoint_wal_bytes = 128 << 10;
         options.checkpoint_entries = 200;
         options.checkpoint_interval = Duration::from_secs(2);
+        options.transactions.idle_timeout = super::transactions::IDLE_TIMEOUT;
+        options.transactions.age_max = Duration::from_secs(10);
         options
     }
 
@@ -356,6 +362,18 @@ impl Cluster {
         self.ask(node, |reply| Command::Query(read, reply)).await
     }
 
+    /// Sends a session request to a node. Returns `None` if the node stopped without responding.
+    /// Dropping the future disconnects the client.
+    pub async fn run_session(
+        &self,
+        node: usize,
+        request: SessionRequest,
+    ) -> Option<Result<SessionResponse, StaleSession>> {
+        let request = Box::new(request);
+        self.ask(node, |reply| Command::Session(request, reply))
+            .await
+    }
+
     /// Takes a snapshot of a node's database.
     pub async fn snapshot(&self, node: usize) -> Option<Result<DatabaseSnapshot, RequestError>> {
         self.ask(node, Command::Snapshot).await
@@ -428,6 +446,14 @@ async fn serve(node: Node, command: Command) {
     match command {
         Command::Close(_) => {}
         Command::Execute(write, reply) => drop(reply.send(node.execute(write).await)),
+        Command::Session(request, mut reply) => {
+            let response = tokio::select! {
+                biased;
+                response = node.run_session(*request) => response,
+                () = reply.closed() => return,
+            };
+            drop(reply.send(response));
+        }
         Command::Snapshot(reply) => drop(reply.send(snapshot(&node).await)),
         Command::Query(read, reply) => drop(reply.send(node.query(read).await)),
     }

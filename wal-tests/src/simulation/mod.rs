@@ -12,6 +12,7 @@
 //! | `disk` | Raft log files that lose unsynced data on power loss |
 //! | `cluster` | the nodes and their lifecycle |
 //! | `clients` | the clients and the guarantees that they check |
+//! | `transactions` | clients that run interactive transactions, checked for serializability |
 //! | `faults` | fault injection |
 //! | `trial` | one run and its verdict |
 //! | `command` | many runs, each in its own process |
@@ -32,4 +33,5 @@ pub mod faults;
 pub mod network;
 pub mod system;
 pub mod threads;
+pub mod transactions;
 pub mod trial;

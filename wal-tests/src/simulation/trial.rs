@@ -13,9 +13,11 @@ use super::cluster::{Cluster, Counts};
 use super::events::Events;
 use super::faults::Nemesis;
 use super::network::Network;
-use super::threads;
+use super::{threads, transactions};
 use crate::in_process::{DatabaseSnapshot, request};
 use crate::seed::Random;
+use crate::transactions::{TABLE, Workload};
+use crate::workload::CommitStatus;
 use crate::{checker, workload};
 
 /// The parameters of a run.
@@ -65,12 +67,18 @@ pub struct Metrics {
     pub counts: Counts,
     /// The counters of the clients.
     pub counters: Counters,
+    /// Transactions of the transaction workload that committed.
+    pub committed: u64,
+    /// Transactions of that workload that are known not to be committed.
+    pub rolled_back: u64,
+    /// COMMIT requests that were resent and then had a definite outcome.
+    pub resolved: u64,
 }
 
 impl Metrics {
     /// The name and value of each metric, in a fixed order.
     #[must_use]
-    pub fn all(&self) -> [(&'static str, u64); 14] {
+    pub fn all(&self) -> [(&'static str, u64); 17] {
         [
             ("faults", self.faults),
             ("starts", self.counts.starts),
@@ -83,6 +91,9 @@ impl Metrics {
             ("unknown", self.counters.unknown),
             ("reads", self.counters.reads),
             ("failed reads", self.counters.reads_failed),
+            ("transactions", self.committed),
+            ("rolled back", self.rolled_back),
+            ("resent commits", self.resolved),
             ("datagrams", self.datagrams),
             ("lost", self.lost),
             ("waits", self.waits),
@@ -138,6 +149,7 @@ async fn trial(plan: Plan, cluster: Arc<Cluster>, mut random: Random) -> Metrics
     let ledger = Arc::new(Mutex::new(Ledger::new(CLIENTS)));
     let watch = tokio::spawn(watch(Arc::clone(&cluster)));
     let mut nemesis = Nemesis::new(Arc::clone(&cluster), random.fork(), plan.disks_lie);
+    let workload = Arc::new(Workload::new(transactions::IDLE_TIMEOUT, 15));
     let mut clients = Vec::new();
     let begun = begin(&cluster).await;
     if begun {
@@ -153,11 +165,17 @@ async fn trial(plan: Plan, cluster: Arc<Cluster>, mut random: Random) -> Metrics
             };
             clients.push(tokio::spawn(client.work(until)));
         }
+        for _ in 0..TRANSACTION_CLIENTS {
+            let (cluster, workload) = (Arc::clone(&cluster), Arc::clone(&workload));
+            let work = transactions::work(cluster, workload, random.fork(), until);
+            clients.push(tokio::spawn(work));
+        }
         nemesis.run(until).await;
         for client in clients {
             client.await.expect("a client panicked");
         }
         end(&cluster, &ledger).await;
+        transactions::check(&cluster, &workload, random.fork()).await;
     }
     watch.abort();
     let terms = cluster.running().into_iter();
@@ -168,6 +186,7 @@ async fn trial(plan: Plan, cluster: Arc<Cluster>, mut random: Random) -> Metrics
         .lock()
         .unwrap_or_else(PoisonError::into_inner)
         .counters;
+    let summary = workload.summary();
     let metrics = Metrics {
         nodes: cluster.size(),
         seconds: threads::elapsed().as_secs_f64(),
@@ -178,6 +197,9 @@ async fn trial(plan: Plan, cluster: Arc<Cluster>, mut random: Random) -> Metrics
         waits: threads::waits(),
         counts,
         counters,
+        committed: summary.count(CommitStatus::Acknowledged),
+        rolled_back: summary.count(CommitStatus::Rejected),
+        resolved: summary.resolved,
     };
     cluster
         .events
@@ -192,7 +214,7 @@ async fn begin(cluster: &Arc<Cluster>) -> bool {
     for node in 0..cluster.size() {
         cluster.start(node);
     }
-    let tables = [workload::TABLE, MARKS];
+    let tables = [workload::TABLE, MARKS, TABLE];
     let begin = threads::elapsed();
     loop {
         let write = WriteRequest::new(
@@ -373,6 +395,7 @@ fn compare(
 }
 
 const CLIENTS: usize = 4;
+const TRANSACTION_CLIENTS: usize = 3;
 const WATCH_INTERVAL: Duration = Duration::from_millis(50);
 const ROUNDS_PER_EVENT: u64 = 20;
 /// In simulated time, like all durations in this module.

@@ -15,6 +15,7 @@ mod nemesis;
 mod report;
 mod sampler;
 mod schedule;
+mod transactions;
 
 use std::time::{Duration, Instant};
 
@@ -30,6 +31,7 @@ use clients::Clients;
 use disks::Disks;
 use nemesis::Nemesis;
 use sampler::Sampler;
+use transactions::TransactionClients;
 
 pub use clients::Counters;
 pub use fault::Fault;
@@ -51,8 +53,12 @@ pub struct Plan {
     pub events_min: usize,
     /// The kinds and frequency of faults.
     pub schedule: Schedule,
-    /// The number of concurrent clients.
+    /// The number of concurrent clients of rqlite's API.
     pub clients: usize,
+    /// The number of concurrent clients that run interactive transactions.
+    pub transaction_clients: usize,
+    /// Fault injection is repeated until those clients have committed this many transactions.
+    pub transactions_min: u64,
 }
 
 /// Runs a plan.
@@ -65,7 +71,8 @@ pub struct Plan {
 pub fn run(plan: &Plan) -> Report {
     let begin = Instant::now();
     let mut random = Random::new(plan.seed);
-    let (mut cluster, network) = partition::prepare(plan.nodes, &FLAGS, random.bits());
+    let flags = [&FLAGS[..], &transactions::FLAGS].concat();
+    let (mut cluster, network) = partition::prepare(plan.nodes, &flags, random.bits());
     println!(
         "{} nodes, connected by {}; {} clients; schedule {}; seed {}",
         plan.nodes,
@@ -79,10 +86,19 @@ pub fn run(plan: &Plan) -> Report {
     create_tables(&cluster);
     let sampler = Sampler::start(cluster.addresses());
     let clients = Clients::start(plan.clients, cluster.addresses(), &mut random);
+    let transactions =
+        TransactionClients::start(plan.transaction_clients, &cluster.addresses(), &mut random);
     let mut nemesis = Nemesis::new(plan, cluster, network, disks, &clients, random.fork());
     nemesis.run();
+    // A transaction visits several nodes, so few commit during a fault. Alternate faults and rests.
+    while transactions.committed() < plan.transactions_min {
+        let goal = transactions.committed() + COMMITS_PER_REST;
+        nemesis.rest_until(|| transactions.committed() >= goal);
+        nemesis.run();
+    }
     let (disks, network, faults, mut cluster) = nemesis.finish();
     clients.wait_acknowledged(clients.acknowledged() + 50);
+    let (transactions, anomalies) = transactions.finish();
     let (operations, queued, counters) = clients.stop();
     let totals = sampler.stop();
     cluster.wait_all_ready();
@@ -99,6 +115,8 @@ pub fn run(plan: &Plan) -> Report {
         frames: network.switched().map(Switched::counts),
         faults,
         counters,
+        transactions,
+        anomalies,
         totals,
         snapshot_bytes: snapshot.bytes.len(),
         time: begin.elapsed(),
@@ -114,7 +132,7 @@ pub fn run(plan: &Plan) -> Report {
 }
 
 fn create_tables(cluster: &ProcessCluster) {
-    let statements = serde_json::json!(SCHEMA);
+    let statements = serde_json::json!([&SCHEMA[..], &[crate::transactions::TABLE]].concat());
     let outcome = cluster.client().execute(cluster.address(0), &statements);
     let _ = outcome.expect_success();
 }
@@ -146,6 +164,9 @@ fn run_checkers(
         queued: queued.attempts.len(),
     }
 }
+
+/// The number of transactions that commit between two rounds of faults.
+const COMMITS_PER_REST: u64 = 100;
 
 /// Small limits that cause frequent checkpoints and log purges, so that a briefly absent node needs
 /// a snapshot, and that split large transactions into chunks.

@@ -142,6 +142,21 @@ impl<'a> Nemesis<'a> {
         }
     }
 
+    /// Lets the active faults expire, and injects no others until `is_done` returns `true`.
+    ///
+    /// # Panics
+    ///
+    /// If that takes too long.
+    pub(super) fn rest_until(&mut self, is_done: impl Fn() -> bool) {
+        let deadline = Instant::now() + TIMEOUT;
+        while !is_done() {
+            assert!(Instant::now() < deadline, "no progress: {:?}", self.states);
+            self.end_faults(Instant::now());
+            self.poll_nodes();
+            std::thread::sleep(TICK);
+        }
+    }
+
     /// Heals all faults and waits until all nodes have recovered. The returned disks must outlive
     /// the cluster's processes.
     ///

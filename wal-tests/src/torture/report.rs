@@ -9,9 +9,10 @@ use super::clients::Counters;
 use super::fault::Fault;
 use super::nemesis::InjectedFaults;
 use super::sampler::NodeTotals;
-use crate::checker::{self, append, register, set, witness};
+use crate::checker::{self, append, register, set, transactions, witness};
 use crate::history::CommitStatus;
 use crate::network::Counts;
+use crate::transactions::Summary;
 
 /// The statistics and verdict of a run.
 #[derive(Clone, Debug)]
@@ -26,6 +27,10 @@ pub struct Report {
     pub faults: InjectedFaults,
     /// The clients' request counts.
     pub counters: Counters,
+    /// What the clients of interactive transactions did.
+    pub transactions: Summary,
+    /// The anomalies in their history.
+    pub anomalies: Vec<transactions::Anomaly>,
     /// The nodes' counters.
     pub totals: NodeTotals,
     /// The size of the compared snapshots in bytes.
@@ -79,6 +84,8 @@ impl Report {
     #[must_use]
     pub fn violations(&self) -> Vec<String> {
         let mut wrong = self.verdicts.violations();
+        let anomalies = self.anomalies.iter();
+        wrong.extend(anomalies.map(|it| format!("transactions: {it:?}")));
         let malformed = self.counters.malformed.iter();
         wrong.extend(malformed.map(|what| format!("response: {what}")));
         let ended = self.faults.unexpected_ends.iter();
@@ -201,6 +208,9 @@ impl fmt::Display for Report {
             self.time.as_secs_f64()
         )?;
         self.requests_by_kind(f)?;
+        if plan.transaction_clients > 0 {
+            write!(f, "{}", self.transactions)?;
+        }
         self.faults_by_kind(f)?;
         self.coverage(f)?;
         let verdicts = &self.verdicts;

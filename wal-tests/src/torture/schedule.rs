@@ -29,7 +29,7 @@ impl Schedule {
         let (name, faults) = TABLE.into_iter().find(|(found, _)| *found == name)?;
         let millis = Duration::from_millis;
         let (gap, length) = match name {
-            "short" => ((100, 700), (200, 1500)),
+            "short" | "failovers" => ((100, 700), (200, 1500)),
             _ => ((200, 2600), (200, 4000)),
         };
         Some(Self {
@@ -83,9 +83,9 @@ fn between((least, most): (Duration, Duration), random: &mut Random) -> Duration
     least + (most - least) * share / 1000
 }
 
-/// The name and faults of each schedule. `short` has more frequent, shorter faults for quick runs.
-/// `blackout` allows the loss of quorum.
-const TABLE: [(&str, &[Fault]); 9] = [
+/// The name and faults of each schedule. `short` and `failovers` have more frequent, shorter
+/// faults. `blackout` allows the loss of quorum.
+const TABLE: [(&str, &[Fault]); 10] = [
     ("all", &Fault::ALL),
     ("short", &Fault::ALL),
     (
@@ -145,6 +145,24 @@ const TABLE: [(&str, &[Fault]); 9] = [
     (
         "blackout",
         &[KillAll, Isolate, IsolateLeader, Halves, Pause, Kill],
+    ),
+    (
+        "failovers",
+        &[
+            Kill,
+            KillAll,
+            KillLeader,
+            Stop,
+            Pause,
+            PauseLeader,
+            Isolate,
+            IsolateLeader,
+            Bridge,
+            Deaf,
+            Mute,
+            ClientsCut,
+            Transfer,
+        ],
     ),
     ("none", &[]),
 ];

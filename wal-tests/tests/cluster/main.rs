@@ -21,6 +21,7 @@ mod settings;
 mod shutdown;
 mod simulation;
 mod smoke;
+mod transactions;
 mod writers;
 
 wal_tests::intercept_libc!();

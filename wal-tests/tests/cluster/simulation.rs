@@ -54,6 +54,8 @@ fn clusters_preserve_invariants_under_faults() {
         "no election occurred after the first"
     );
     assert!(metric(&text, "acknowledged") > 100 * seeds);
+    assert!(metric(&text, "transactions") > 50 * seeds);
+    assert!(metric(&text, "resent commits") > 0);
     if seeds >= FULL_COVERAGE_SEEDS {
         for what in ["installs", "truncated", "discarded", "rejected", "unknown"] {
             assert!(metric(&text, what) > 0, "no `{what}` event occurred");
@@ -91,9 +93,18 @@ fn same_seed_replays_same_events() {
 /// Self-test: the simulation must be able to detect data loss.
 #[test]
 fn lost_syncs_are_detected() {
-    let arguments = ["--seeds", "201..201", "--seconds", "10", "--lying-disks"];
-    let (passed, text) = simulate(&arguments);
-    assert!(!passed, "the loss of acknowledged writes was not detected");
+    // A run loses data only if a write was acknowledged just before one of its power failures.
+    let run = |seed: u64| {
+        simulate(&[
+            "--seeds",
+            &seed.to_string(),
+            "--seconds",
+            "10",
+            "--lying-disks",
+        ])
+    };
+    let failed = (202..210).map(run).find(|(passed, _)| !passed);
+    let (_, text) = failed.expect("the loss of acknowledged writes was not detected");
     assert!(text.contains("to replay: cargo run --release -p tools --bin simulate -- --seed"));
 }
 

@@ -42,16 +42,26 @@ fn mailpit_keeps_accepted_mail() {
 
 #[test]
 fn sqlalchemy_dialect_suite_passes() {
-    let setup = Setup::new("sqlalchemy");
-    let folder = sources("sqlalchemy");
-    let Some(python) = setup.python(&folder.join("requirements.txt")) else {
+    run_dialect_suite("sqlalchemy", "rqlite+pyrqlite");
+}
+
+#[test]
+fn sqlalchemy_dialect_suite_passes_over_libsql() {
+    run_dialect_suite("python-libsql", "sqlite+libsql");
+}
+
+/// Runs SQLAlchemy's suite with the dialect that is pinned in `folder`.
+#[track_caller]
+fn run_dialect_suite(folder: &'static str, dialect: &str) {
+    let setup = Setup::new(folder);
+    let Some(python) = setup.python(&sources(folder).join("requirements.txt")) else {
         return;
     };
     let project = setup.path("suite");
-    copy(&folder, &project);
+    copy(&sources("sqlalchemy"), &project);
     with_leader_crash(|addresses| {
         let mut suite = Command::new(&python);
-        suite.args(["-B", "compare.py", &addresses[0]]);
+        suite.args(["-B", "compare.py", dialect, &addresses[0]]);
         suite.current_dir(&project).env("PYTHONPATH", &project);
         suite.envs(NO_PROXIES);
         setup.run(suite)

@@ -10,5 +10,7 @@ mod clouds;
 mod large;
 mod load_large;
 mod low_memory;
+mod orms;
 mod power_cuts;
 mod torture;
+mod transactions;

@@ -10,7 +10,7 @@ use wal_tests::seed::seed;
 use wal_tests::torture::{self, Fault, Plan, Schedule};
 use wal_tests::workload::CommitStatus;
 
-fn setting(name: &str, default: usize) -> usize {
+pub(crate) fn setting(name: &str, default: usize) -> usize {
     std::env::var(name).map_or(default, |text| text.parse().unwrap())
 }
 
@@ -23,6 +23,8 @@ fn invariants_hold_under_all_faults() {
         events_min: setting("WAL_EVENTS", 60),
         schedule: Schedule::named("short").unwrap(),
         clients: 8,
+        transaction_clients: 0,
+        transactions_min: 0,
     };
     let report = torture::run(&plan);
     println!("{report}");

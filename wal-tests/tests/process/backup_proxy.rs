@@ -4,13 +4,13 @@
 use std::fs;
 use std::io::{self, Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
-use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::thread;
 
 use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::nginx::Nginx;
 use wal_tests::process::run;
-use wal_tests::{ports, scratch};
+use wal_tests::scratch;
 
 fn node_with_rows(count: u32) -> ProcessCluster {
     let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
@@ -25,35 +25,11 @@ fn node_with_rows(count: u32) -> ProcessCluster {
     cluster
 }
 
-struct Nginx(Child);
-
-impl Drop for Nginx {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 /// Starts nginx in front of `upstream`, and returns its address.
-fn nginx(cluster: &mut ProcessCluster, dir: &Path, upstream: &str) -> (Nginx, String) {
-    let address = format!("127.0.0.1:{}", ports::reserve(1)[0]);
-    // Without temporary files nginx reads no faster than its client.
-    let config = format!(
-        "daemon off; master_process off; pid pid; error_log stderr crit; events {{}}
-         http {{ access_log off; proxy_max_temp_file_size 0; client_body_temp_path t;
-           proxy_temp_path t; fastcgi_temp_path t; uwsgi_temp_path t; scgi_temp_path t;
-           server {{ listen {address} sndbuf=16k;
-             location / {{ proxy_pass http://{upstream}; }} }} }}"
-    );
-    fs::write(dir.join("nginx.conf"), config).unwrap();
-    let arguments = ["-p", dir.to_str().unwrap(), "-c", "nginx.conf"];
-    let installed = Some(Path::new("/usr/sbin/nginx")).filter(|path| path.exists());
-    let program = installed.unwrap_or(Path::new("nginx"));
-    let process = Nginx(Command::new(program).args(arguments).spawn().unwrap());
-    cluster.wait("nginx", |_| {
-        TcpStream::connect(&address).map_err(|error| error.to_string())
-    });
-    (process, address)
+fn nginx(cluster: &mut ProcessCluster, upstream: &str) -> (Nginx, String) {
+    let nginx = Nginx::start(cluster, &[upstream.to_owned()]);
+    let address = nginx.address().to_owned();
+    (nginx, address)
 }
 
 /// Relays connections to a node, and closes each after `limit` bytes of response.
@@ -85,10 +61,9 @@ fn truncating_relay(node: &str, limit: u64, hides_length: bool) -> String {
 fn plain_http_client_detects_truncation_behind_nginx() {
     let mut cluster = node_with_rows(10);
     let (node, client) = (cluster.address(0).to_owned(), cluster.client().clone());
-    let dirs = [scratch::on_disk(), scratch::on_disk()];
-    let (_nginx, intact) = nginx(&mut cluster, dirs[0].path(), &node);
+    let (_nginx, intact) = nginx(&mut cluster, &node);
     let relay = truncating_relay(&node, 50_000, false);
-    let (_nginx, broken) = nginx(&mut cluster, dirs[1].path(), &relay);
+    let (_nginx, broken) = nginx(&mut cluster, &relay);
     for form in ["", "vacuum", "compress", "fmt=sql", "fmt=sql&compress"] {
         let download = |address| client.download(address, &format!("/db/backup?{form}"));
         assert!(download(&intact).unwrap().bytes == download(&node).unwrap().bytes);
@@ -98,9 +73,9 @@ fn plain_http_client_detects_truncation_behind_nginx() {
 
 #[test]
 fn backup_through_nginx_fails_when_the_node_is_killed() {
-    let (mut cluster, dir) = (node_with_rows(1200), scratch::on_disk());
+    let mut cluster = node_with_rows(1200);
     let node = cluster.address(0).to_owned();
-    let (_nginx, proxy) = nginx(&mut cluster, dir.path(), &node);
+    let (_nginx, proxy) = nginx(&mut cluster, &node);
     let mut backup = Command::new(wal_tests::process::binary());
     backup.args(["backup", "-host", &proxy, "-sql", "-"]);
     let mut backup = backup
@@ -126,13 +101,9 @@ fn backup_through_nginx_fails_when_the_node_is_killed() {
 /// The response has no length, as from a node of the previous version.
 #[test]
 fn truncated_backup_fails_in_every_form_and_keeps_the_older_file() {
-    let (mut cluster, dir) = (node_with_rows(10), scratch::on_disk());
+    let mut cluster = node_with_rows(10);
     let node = cluster.address(0).to_owned();
-    let (_nginx, proxy) = nginx(
-        &mut cluster,
-        dir.path(),
-        &truncating_relay(&node, 50_000, true),
-    );
+    let (_nginx, proxy) = nginx(&mut cluster, &truncating_relay(&node, 50_000, true));
     let check = |words: &[&str]| {
         let dir = scratch::on_disk();
         let [old, new] = ["old", "new"].map(|name| dir.path().join(name).display().to_string());
@@ -183,7 +154,7 @@ fn truncated_backup_fails_in_every_form_and_keeps_the_older_file() {
 fn import_errors_name_the_proxy_limit_and_a_non_regular_file() {
     let (mut cluster, dir) = (node_with_rows(1), scratch::on_disk());
     let node = cluster.address(0).to_owned();
-    let (_nginx, proxy) = nginx(&mut cluster, dir.path(), &node);
+    let (_nginx, proxy) = nginx(&mut cluster, &node);
     let file = dir.path().join("large.sql").display().to_string();
     fs::write(&file, "SELECT 1;\n".repeat(110_000)).unwrap();
     for (file, expected) in [

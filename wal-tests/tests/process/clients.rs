@@ -1,4 +1,4 @@
-//! Published rqlite clients work unmodified, against a single node and through a follower.
+//! Published rqlite and libSQL clients work unmodified, against single nodes and clusters.
 //!
 //! The clients are installed from their registries; the programs that use them are in
 //! `wal-tests/clients`.
@@ -7,7 +7,8 @@ use std::path::Path;
 use std::process::Command;
 
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::third_party::{NO_PROXIES, Setup, command, copy, sources};
+use wal_tests::orm_workload::{self, Route};
+use wal_tests::third_party::{NO_PROXIES, Setup, command, copy, go, sources};
 
 /// Runs the programs against a single node, then through a follower of a three-node cluster,
 /// without and with authentication.
@@ -115,6 +116,21 @@ fn writes_of_unknown_outcome_are_sent_once(setup: &Setup, mut program: Command) 
     cluster.assert_healthy_logs();
 }
 
+/// The nightly tests add leader kills and the ORMs.
+#[test]
+fn libsql_client_transactions_work_behind_nginx() {
+    let setup = Setup::new("@libsql/client");
+    let Some(project) = setup.javascript(&sources("libsql")) else {
+        return;
+    };
+    let mut run = command(&["node", "readme.mjs"]);
+    run.current_dir(&project).envs(NO_PROXIES);
+    as_in_readme(&setup, "js", ["", ""], &project.join("readme.mjs"), run);
+    let mut program = command(&["node", "main.js"]);
+    program.current_dir(project);
+    orm_workload::run(&setup, program, Route::Nginx, 0);
+}
+
 #[test]
 fn rust_client_works() {
     let setup = Setup::new("rust");
@@ -142,31 +158,20 @@ fn rust_client_works() {
 #[test]
 fn go_client_works() {
     let setup = Setup::new("go");
-    if !setup.has(&[&["go", "version"]]) {
+    let Some(project) = setup.go(&sources("go")) else {
         return;
-    }
-    let project = setup.path("project");
-    copy(&sources("go"), &project);
-    let go = |words: &[&str]| {
-        let mut command = command(&["go"]);
-        command.args(words).current_dir(&project);
-        // On a new machine Go first compiles its standard library; these flags speed that up.
-        let flags = std::env::var("GOFLAGS").unwrap_or_default();
-        command.env("GOFLAGS", flags + " '-gcflags=all=-N -l -dwarf=false'");
-        command.env("CGO_ENABLED", "0").env("GOGC", "400");
-        command
     };
-    if !setup.can_reach_registry(go(&["mod", "download"])) {
-        return;
-    }
     let frame = [
         "package main\nimport (\"fmt\"; \"github.com/rqlite/gorqlite\")\nfunc main() {\n",
         "}\n",
     ];
-    let mut run = go(&["run", "-mod=readonly", "./readme"]);
+    let mut run = go(&project, &["run", "-mod=readonly", "./readme"]);
     run.envs(NO_PROXIES);
     as_in_readme(&setup, "go", frame, &project.join("readme/main.go"), run);
-    setup.run(go(&["build", "-mod=readonly", "-o", "round_trip"]));
+    setup.run(go(
+        &project,
+        &["build", "-mod=readonly", "-o", "round_trip"],
+    ));
     let program = || Command::new(project.join("round_trip"));
     round_trips(&setup, &[&program], &["queue"]);
 }

@@ -251,11 +251,12 @@ const TIMED: [&str; 2] = [
 ];
 /// Test sizes for a nightly run, unless the variable is already set. Each variable is documented in
 /// the test that reads it.
-const SIZES: [(&str, &str); 20] = [
+const SIZES: [(&str, &str); 25] = [
     ("FUZZ_SECONDS", "600"),
     ("WAL_ATTEMPTS", "20"),
     ("WAL_CHECKPOINT_KILLS", "100"),
     ("WAL_CRASH_POINTS", "200000"),
+    ("WAL_CURSOR_MIB", "8192"),
     ("WAL_DESTROYED", "100"),
     ("WAL_ERROR_POINTS", "2000"),
     ("WAL_EVENTS", "2000"),
@@ -263,8 +264,10 @@ const SIZES: [(&str, &str); 20] = [
     ("WAL_KILLS", "200"),
     ("WAL_LARGE_MIB", "300"),
     ("WAL_LOAD_MIB", "1024"),
+    ("WAL_ORM_KILLS", "6"),
     ("WAL_POWER_CUTS", "1000"),
     ("WAL_POWER_CUTS_OF_ALL", "100"),
+    ("WAL_REQUESTS", "20000"),
     ("WAL_RESTART_MIB", "1024"),
     ("WAL_RESTORES", "1000"),
     ("WAL_SECONDS", "3600"),
@@ -272,15 +275,18 @@ const SIZES: [(&str, &str); 20] = [
     ("WAL_SEQUENCES", "200"),
     ("WAL_SIMULATIONS", "2000"),
     ("WAL_SMALL_MIB", "1024"),
+    ("WAL_TRANSACTIONS", "10000"),
+    ("WAL_TRANSACTION_CLIENTS", "32"),
 ];
 /// Tests that run only nightly or when selected by name. They install clients, applications or an
 /// S3 server, which takes longer than any test. The clients for three other languages are tested in
 /// every run.
-const NIGHTLY_ONLY: [&str; 5] = [
+const NIGHTLY_ONLY: [&str; 6] = [
     "nightly applications::",
     "nightly archive::litestream",
     "nightly archive_faults::",
     "nightly clouds::",
+    "nightly orms::",
     "process clients::rust_client_works",
 ];
 /// Slow tests, which start first so that they do not prolong the end of the run.

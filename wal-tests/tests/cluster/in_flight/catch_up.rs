@@ -12,7 +12,7 @@ use wal_tests::subprocess::simulated;
 use crate::in_flight::fixture::{count, long_lease, others, three_nodes};
 
 /// Checkpoints and purges the log as early as possible.
-fn purge_eagerly(options: &mut NodeOptions) {
+pub(crate) fn purge_eagerly(options: &mut NodeOptions) {
     options.log_tail_bytes = 64 << 10;
     options.checkpoint_wal_bytes = 256 << 10;
     options.log_segment_bytes = 1 << 20;
@@ -120,7 +120,7 @@ fn proposal_commits_when_quorum_needs_snapshot() {
 
 /// Waits until the follower's log starts after index `end`, which shows that it installed a
 /// snapshot.
-fn wait_for_snapshot(cluster: &InProcessCluster, follower: usize, end: u64) {
+pub(crate) fn wait_for_snapshot(cluster: &InProcessCluster, follower: usize, end: u64) {
     cluster.wait("the snapshot to be installed", |cluster| {
         match cluster.status(follower).purged_index {
             purged if purged > end => Ok(()),

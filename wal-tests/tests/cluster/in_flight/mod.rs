@@ -1,6 +1,6 @@
 //! The outcome of an in-flight proposal, and of the requests queued behind it, when links fail.
 
-mod catch_up;
+pub(crate) mod catch_up;
 mod discard;
 pub(crate) mod fixture;
 mod keep;

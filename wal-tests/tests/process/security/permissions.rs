@@ -15,7 +15,7 @@ const METHODS: [&str; 6] = ["GET", "POST", "PUT", "PATCH", "DELETE", "HEAD"];
 const CHALLENGE: Option<&str> = Some("Basic realm=\"rqlite\"");
 
 /// The permissions required for each path: rqlite's, plus those of Wallaby's own endpoints.
-const REQUIRED: [(&str, &[&str]); 24] = [
+const REQUIRED: [(&str, &[&str]); 32] = [
     ("/", &[]),
     ("/boot", &["load"]),
     ("/console", &["ui"]),
@@ -38,6 +38,14 @@ const REQUIRED: [(&str, &[&str]); 24] = [
     ("/snapshot", &["snapshot"]),
     ("/statements", &[]),
     ("/status", &["status"]),
+    ("/v1", &[]),
+    ("/v1/batch", &["execute", "query"]),
+    ("/v1/execute", &["execute", "query"]),
+    ("/v2", &[]),
+    ("/v2/pipeline", &["execute", "query"]),
+    ("/v3", &[]),
+    ("/v3/cursor", &["execute", "query"]),
+    ("/v3/pipeline", &["execute", "query"]),
     ("/wallaby/history", &["status"]),
     ("/wallaby/image", &["backup"]),
 ];
@@ -68,16 +76,20 @@ fn check(address: &str, caller: &str, headers: &[&str], granted: &[Permission]) 
     // For a valid user, `caller` is the username.
     let is_authenticated = headers.iter().any(|header| **header == as_user(caller));
     for route in &ROUTES {
-        let is_granted = route
-            .permissions
-            .iter()
-            .all(|needed| granted.contains(needed));
+        let has = |needed: &Permission| granted.contains(needed);
+        let is_granted = if route.is_hrana() {
+            route.permissions.iter().any(has)
+        } else {
+            route.permissions.iter().all(has)
+        };
         for method in METHODS {
             let line = format!("{method} {}", route.path);
             let response = send(address, &line, headers);
             let is_served = route.methods.is_empty() || route.methods.contains(&method);
             let about = format!("{line} by {caller}: {}", response.status);
             match (is_granted, is_served) {
+                // The tests in `hrana::access` check the body.
+                (false, _) if route.is_hrana() => assert_eq!(response.status, 401, "{about}"),
                 (false, _) => {
                     let body = denial(route, method, granted, is_authenticated);
                     assert_rejected(&response, (401, &body), route, &about);

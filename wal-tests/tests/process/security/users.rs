@@ -54,7 +54,7 @@ pub(crate) fn as_user(name: &str) -> String {
 }
 
 /// Returns the output of `wallaby hash-password` for `password`.
-fn hashed(password: &str) -> String {
+pub(crate) fn hashed(password: &str) -> String {
     let mut hashing = Command::new(process::binary())
         .arg("hash-password")
         .stdin(Stdio::piped())

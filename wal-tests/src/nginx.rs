@@ -1,0 +1,65 @@
+//! nginx as a reverse proxy or a round-robin load balancer in front of nodes.
+
+use std::net::TcpStream;
+use std::path::Path;
+use std::process::{Child, Command};
+
+use crate::cluster::ProcessCluster;
+use crate::{ports, scratch};
+
+/// A running nginx with a bare `proxy_pass`, which is killed on drop.
+pub struct Nginx {
+    process: Child,
+    address: String,
+    _dir: scratch::Dir,
+}
+
+impl Nginx {
+    /// Starts nginx, which sends requests to each of `upstreams` in turn.
+    ///
+    /// # Panics
+    ///
+    /// If nginx is not installed or does not start.
+    #[must_use]
+    pub fn start(cluster: &mut ProcessCluster, upstreams: &[String]) -> Self {
+        let (dir, port) = (scratch::on_disk(), ports::reserve(1)[0]);
+        let address = format!("127.0.0.1:{port}");
+        // `max_fails=0` puts a restarted node back into rotation at once.
+        let servers = upstreams.join(" max_fails=0; server ");
+        // Without temporary files nginx reads no faster than its client.
+        let config = format!(
+            "daemon off; master_process off; pid pid; error_log stderr crit; events {{}}
+             http {{ access_log off; proxy_max_temp_file_size 0; client_body_temp_path t;
+               proxy_temp_path t; fastcgi_temp_path t; uwsgi_temp_path t; scgi_temp_path t;
+               upstream nodes {{ server {servers} max_fails=0; }}
+               server {{ listen {address} sndbuf=16k;
+                 location / {{ proxy_pass http://nodes; }} }} }}"
+        );
+        std::fs::write(dir.path().join("nginx.conf"), config).expect("failed to write nginx.conf");
+        let installed = Some(Path::new("/usr/sbin/nginx")).filter(|path| path.exists());
+        let mut command = Command::new(installed.unwrap_or(Path::new("nginx")));
+        command.arg("-p").arg(dir.path()).args(["-c", "nginx.conf"]);
+        let nginx = Self {
+            process: command.spawn().expect("failed to start nginx"),
+            address,
+            _dir: dir,
+        };
+        cluster.wait("nginx", |_| {
+            TcpStream::connect(&nginx.address).map_err(|error| error.to_string())
+        });
+        nginx
+    }
+
+    /// The address that nginx listens on.
+    #[must_use]
+    pub fn address(&self) -> &str {
+        &self.address
+    }
+}
+
+impl Drop for Nginx {
+    fn drop(&mut self) {
+        drop(self.process.kill());
+        drop(self.process.wait());
+    }
+}

@@ -1,0 +1,159 @@
+//! Runs the [transaction workload](crate::transactions) over libSQL's protocol.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use node::{Step, Term};
+use serde_json::{Value, json};
+
+use crate::checker::transactions::Anomaly;
+use crate::hrana::{self, Error, Rows, Stream};
+use crate::seed::Random;
+use crate::transactions::{Client, Reply, SendError, Summary, Transport, Workload};
+use crate::workload::CommitStatus;
+
+/// Short limits, so that an abandoned transaction does not stall the run. The first is
+/// [`IDLE_TIMEOUT`].
+pub(super) const FLAGS: [&str; 4] = [
+    "-transaction-idle-timeout",
+    "500ms",
+    "-transaction-timeout",
+    "20s",
+];
+const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
+/// Long enough to cover an election and the queue for the write lock.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The running client threads.
+pub(super) struct TransactionClients {
+    workload: Arc<Workload>,
+    stop: Arc<AtomicBool>,
+    threads: Vec<JoinHandle<()>>,
+    /// The client for the final read.
+    reader: Client<Http>,
+}
+
+impl TransactionClients {
+    pub(super) fn start(clients: usize, addresses: &[String], random: &mut Random) -> Self {
+        let workload = Arc::new(Workload::new(IDLE_TIMEOUT, 5));
+        let stop = Arc::new(AtomicBool::new(false));
+        let mut new_client = || {
+            let transport = Http {
+                addresses: addresses.to_vec(),
+                stream: Stream::new().with_timeout(REQUEST_TIMEOUT),
+                random: random.fork(),
+            };
+            Client::new(Arc::clone(&workload), transport, random.fork())
+        };
+        let start = |_| {
+            let (mut client, stop) = (new_client(), Arc::clone(&stop));
+            let work = async move {
+                while !stop.load(Ordering::Relaxed) {
+                    if client.transact().await.commit_status != CommitStatus::Acknowledged {
+                        // Dead nodes refuse connections immediately, so avoid a busy loop.
+                        tokio::time::sleep(Duration::from_millis(30)).await;
+                    }
+                }
+            };
+            std::thread::spawn(move || block_on(work))
+        };
+        let threads = (0..clients).map(start).collect();
+        let reader = new_client();
+        Self {
+            workload,
+            stop,
+            threads,
+            reader,
+        }
+    }
+
+    /// Transactions committed so far.
+    pub(super) fn committed(&self) -> u64 {
+        self.workload.summary().count(CommitStatus::Acknowledged)
+    }
+
+    /// Stops the clients after their current transactions, reads the final lists and checks the
+    /// history.
+    pub(super) fn finish(mut self) -> (Summary, Vec<Anomaly>) {
+        self.stop.store(true, Ordering::Relaxed);
+        for thread in self.threads {
+            thread.join().expect("a client panicked");
+        }
+        let last = (0..30).find_map(|_| block_on(self.reader.read_all()));
+        let anomalies = self
+            .workload
+            .check(&last.expect("failed to read the final lists"));
+        (self.workload.summary(), anomalies)
+    }
+}
+
+/// Runs a client on a runtime of its own, which its requests may block.
+fn block_on<T>(work: impl Future<Output = T>) -> T {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .build();
+    runtime.expect("failed to start the runtime").block_on(work)
+}
+
+/// Sends each request as a batch to `/v3/pipeline`.
+struct Http {
+    addresses: Vec<String>,
+    stream: Stream,
+    random: Random,
+}
+
+impl Transport for Http {
+    type Baton = Option<String>;
+
+    async fn send(
+        &mut self,
+        baton: &Option<String>,
+        steps: &[Step],
+        disconnect_after: Option<Duration>,
+    ) -> Result<(Option<String>, Vec<Reply>), SendError> {
+        let mut stream = match disconnect_after {
+            Some(time) => self.stream.clone().with_client_timeout(time),
+            None => self.stream.clone(),
+        };
+        stream.baton.clone_from(baton);
+        let address = &self.addresses[self.random.below(self.addresses.len())];
+        let steps: Vec<Value> = steps.iter().map(encode).collect();
+        match stream.batch(address, &steps) {
+            Ok(results) => Ok((stream.baton, results.into_iter().map(reply).collect())),
+            Err(Error::Transport {
+                may_have_arrived: false,
+                ..
+            }) => Err(SendError::NotSent),
+            Err(Error::Status { status: 400, body }) => Err(SendError::Rejected(body)),
+            // Any other status, such as that of a node that shuts down, leaves the outcome open.
+            Err(_) => Err(SendError::Lost),
+        }
+    }
+}
+
+fn encode(step: &Step) -> Value {
+    let condition = match step.condition.0[..] {
+        [] => Value::Null,
+        [Term::Succeeded(step)] => json!({"type": "ok", "step": step}),
+        [Term::Succeeded(step), Term::Not] => {
+            json!({"type": "not", "cond": {"type": "ok", "step": step}})
+        }
+        _ => unreachable!("the workload uses no other condition"),
+    };
+    json!({"condition": condition, "stmt": hrana::statement(&step.statement.sql, &[])})
+}
+
+fn reply(result: Option<Result<Rows, Error>>) -> Reply {
+    match result {
+        None => Reply::Skipped,
+        Some(Ok(Rows { rows, .. })) => {
+            let text = rows.iter().flatten().next().and_then(Value::as_str);
+            Reply::Done(text.unwrap_or_default().to_owned())
+        }
+        Some(Err(error)) if error.code() == Some("OUTCOME_UNKNOWN") => Reply::Unknown,
+        Some(Err(Error::Step { code, message })) => Reply::Failed(format!("{code}: {message}")),
+        Some(Err(error)) => unreachable!("not the error of a step: {error:?}"),
+    }
+}

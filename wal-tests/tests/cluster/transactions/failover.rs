@@ -1,0 +1,185 @@
+//! Transactions during elections, partitions, shutdowns and leadership transfers.
+
+use std::thread::sleep;
+use std::time::Duration;
+
+use node::ErrorCode;
+use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
+use wal_tests::links::Rule;
+use wal_tests::subprocess::simulated;
+
+use super::fixture::{
+    Connection, READ, assert_rows, no_idle_timeout, others, start, wait_transactions,
+};
+use crate::in_flight::fixture::long_lease;
+
+/// Deposes a leader that has an open transaction and waiters. The transaction must be rolled back,
+/// and the waiters must succeed on the next leader.
+fn assert_waiters_move(depose: fn(&mut InProcessCluster, usize)) {
+    let (mut cluster, old) = start(no_idle_timeout);
+    let [follower, other] = others(old);
+    let mut holder = Connection::writing(&cluster, follower, 1);
+    let mut waiter = Connection::default();
+    let begin = waiter.send(&cluster, follower, "BEGIN");
+    let write = cluster.begin(other, &["INSERT INTO t VALUES(2)"], WAIT_TIMEOUT);
+    wait_transactions(&cluster, old, [1, 0, 2]);
+    depose(&mut cluster, old);
+    waiter.receive(&cluster, begin).unwrap();
+    waiter.must(&cluster, other, "INSERT INTO t VALUES(2)");
+    waiter.must(&cluster, follower, "COMMIT");
+    cluster.outcome(write).unwrap();
+    for sql in ["INSERT INTO t VALUES(3)", "COMMIT"] {
+        assert_eq!(holder.run(&cluster, follower, sql), Err(ErrorCode::BUSY));
+    }
+    if !cluster.runs(old) {
+        cluster.start_node(old);
+    }
+    wait_transactions(&cluster, old, [0, 0, 0]);
+    assert_rows(&cluster, &[2, 2]);
+}
+
+#[test]
+fn waiters_move_after_leader_crash() {
+    simulated(|| assert_waiters_move(InProcessCluster::kill));
+}
+
+#[test]
+fn waiters_move_after_shutdown() {
+    simulated(|| assert_waiters_move(InProcessCluster::stop));
+}
+
+/// The old leader wakes up with its transaction still open, and must apply its successor's entries.
+#[test]
+fn waiters_move_after_leader_stalls() {
+    simulated(|| {
+        assert_waiters_move(|cluster, old| {
+            cluster.pause(old);
+            sleep(Duration::from_secs(3));
+            cluster.resume(old);
+            let _ = cluster.wait_leader_other_than(old);
+        });
+    });
+}
+
+#[test]
+fn waiter_on_deposed_leader_moves() {
+    simulated(|| {
+        let (cluster, old) = start(no_idle_timeout);
+        let mut holder = Connection::writing(&cluster, old, 1);
+        let mut waiter = Connection::default();
+        let begin = waiter.send(&cluster, old, "BEGIN");
+        wait_transactions(&cluster, old, [1, 0, 1]);
+        cluster.cut_off(old);
+        let new = cluster.wait_leader_other_than(old);
+        let _ = cluster.commit(new, &["INSERT INTO t VALUES(2)"]);
+        cluster.heal();
+        waiter.receive(&cluster, begin).unwrap();
+        assert_eq!(waiter.run(&cluster, old, READ), Ok(vec![2]));
+        waiter.must(&cluster, old, "COMMIT");
+        assert_eq!(holder.run(&cluster, old, "COMMIT"), Err(ErrorCode::BUSY));
+        assert_rows(&cluster, &[2]);
+    });
+}
+
+#[test]
+fn leadership_transfer_lets_holder_finish() {
+    simulated(|| {
+        let (cluster, old) = start(|_| {});
+        let mut holder = Connection::writing(&cluster, old, 1);
+        let mut waiter = Connection::default();
+        let begin = waiter.send(&cluster, old, "BEGIN");
+        wait_transactions(&cluster, old, [1, 0, 1]);
+        let transfer = cluster.at(old, |node| async move {
+            node.step_down(None, true, WAIT_TIMEOUT, None).await
+        });
+        sleep(Duration::from_secs(1));
+        assert!(!transfer.is_finished());
+        holder.must(&cluster, others(old)[0], "INSERT INTO t VALUES(2)");
+        holder.must(&cluster, others(old)[1], "COMMIT");
+        cluster.join(transfer).unwrap();
+        assert_ne!(cluster.wait_leader(), old);
+        waiter.receive(&cluster, begin).unwrap();
+        waiter.must(&cluster, old, "INSERT INTO t VALUES(3)");
+        waiter.must(&cluster, old, "COMMIT");
+        assert_rows(&cluster, &[1, 2, 3]);
+    });
+}
+
+#[test]
+fn abandoned_transaction_does_not_block_leadership_transfer() {
+    simulated(|| {
+        let (cluster, old) = start(|_| {});
+        let mut holder = Connection::writing(&cluster, old, 1);
+        let transfer = cluster.at(old, |node| async move {
+            node.step_down(None, true, Duration::from_secs(4), None)
+                .await
+        });
+        cluster.join(transfer).unwrap();
+        assert_eq!(holder.run(&cluster, old, "COMMIT"), Err(ErrorCode::BUSY));
+        assert_rows(&cluster, &[]);
+    });
+}
+
+#[test]
+fn isolated_leader_serves_no_stale_transaction() {
+    simulated(|| {
+        let (cluster, old) = start(no_idle_timeout);
+        let soon = Duration::from_millis(500);
+        let run = |client: &mut Connection, sql| {
+            let pending = client.send_within(&cluster, old, sql, soon);
+            client.receive(&cluster, pending)
+        };
+        let mut holder = Connection::writing(&cluster, old, 1);
+        cluster.cut_off(old);
+        let new = cluster.wait_leader_other_than(old);
+        let _ = cluster.commit(new, &["INSERT INTO t VALUES(2)"]);
+        assert!(run(&mut holder.clone(), "COMMIT").is_err());
+        for sql in [
+            "BEGIN",
+            "BEGIN IMMEDIATE",
+            "BEGIN TRANSACTION READONLY",
+            READ,
+        ] {
+            let outcome = run(&mut Connection::default(), sql);
+            assert_eq!(outcome, Err(ErrorCode::BUSY), "{sql}");
+        }
+        cluster.heal();
+        assert_eq!(holder.run(&cluster, old, "COMMIT"), Err(ErrorCode::BUSY));
+        assert_rows(&cluster, &[2]);
+    });
+}
+
+/// The leader dies while COMMIT waits for the quorum. The resent COMMIT must report what happened.
+#[test]
+fn commit_in_flight_is_resolved_by_next_leader() {
+    simulated(|| {
+        let (mut cluster, _) = start(long_lease);
+        for (n, is_replicated) in [(1, true), (2, false)] {
+            let old = cluster.wait_leader();
+            let mut client = Connection::writing(&cluster, old, n);
+            let before = cluster.status(old).last_log_index;
+            for follower in others(old) {
+                cluster.links().set(follower, old, Rule::Cut);
+                if !is_replicated {
+                    cluster.links().set(old, follower, Rule::Cut);
+                }
+            }
+            let lost = client.send(&cluster, old, "COMMIT");
+            let receiver = if is_replicated { others(old)[0] } else { old };
+            cluster.wait("the entry to be appended", |cluster| {
+                let is_appended = cluster.status(receiver).last_log_index > before;
+                is_appended
+                    .then_some(())
+                    .ok_or_else(|| "no entry".to_owned())
+            });
+            assert!(!lost.is_finished());
+            cluster.kill(old);
+            let outcome = client.run(&cluster, others(old)[0], "COMMIT");
+            assert_eq!(outcome.err(), (!is_replicated).then_some(ErrorCode::BUSY));
+            cluster.heal();
+            cluster.start_node(old);
+            cluster.wait_ready();
+            assert_rows(&cluster, &[1]);
+        }
+    });
+}

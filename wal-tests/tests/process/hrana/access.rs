@@ -1,0 +1,56 @@
+//! Authentication with Bearer tokens, and the binding of a baton to its user.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use serde_json::json;
+use wal_tests::hrana::Stream;
+
+use super::{error_message, rejection, start, step};
+use crate::security::raw::{post, send};
+use crate::security::users::{UsersFile, as_user, harness_user, hashed, user};
+
+#[test]
+fn bearer_token_is_username_and_password() {
+    // In base64 this token has padding and differs between the two alphabets.
+    let token = "ann:???:>>>";
+    let ann = json!({"username": "ann", "password": "???:>>>", "perms": ["query"]});
+    let file = UsersFile::new(&json!([harness_user(), ann, user("bob", &["status"])]));
+    let cluster = start(1, &["-auth", file.text()]);
+    let address = cluster.address(0);
+    let body = step("SELECT 1").to_string();
+    let select = |header: &str| post(address, "/v1/execute", &[header], &body);
+    let bearer = |token: &str| format!("Authorization: Bearer {token}");
+    let (standard, url_safe) = (STANDARD.encode(token), URL_SAFE_NO_PAD.encode(token));
+    for token in [token, &standard, &url_safe] {
+        assert_eq!(select(&bearer(token)).status, 200, "{token}");
+    }
+    for token in ["", "ann", "ann:wrong", "???:>>>", "eyJ.eyJ.sig"] {
+        let message = error_message(&select(&bearer(token)), 401, "UNAUTHORIZED");
+        assert!(message.contains("USERNAME:PASSWORD"), "{message}");
+    }
+    let message = error_message(&select(&as_user("bob")), 401, "UNAUTHORIZED");
+    assert!(message.contains("`query` and the `execute`"), "{message}");
+    let rqlite = send(address, "GET /db/query?q=SELECT+1", &[&bearer(token)]);
+    assert_eq!(rqlite.status, 401);
+}
+
+#[test]
+fn baton_belongs_to_its_authenticated_user() {
+    // Everybody may query, so a wrong password is not rejected before the baton is checked.
+    let everybody = json!({"username": "*", "perms": ["ready", "status", "backup", "query"]});
+    let ann = json!({"username": "ann", "password": hashed("ann-secret"), "perms": ["execute"]});
+    let file = UsersFile::new(&json!([everybody, ann, user("bob", &["all"])]));
+    let cluster = start(1, &["-auth", file.text()]);
+    let address = cluster.address(0);
+    let mut stream = Stream::new().with_token("ann:ann-secret");
+    stream.execute(address, "BEGIN").unwrap();
+    stream.execute(address, "CREATE TABLE t(v)").unwrap();
+    for token in ["bob:bob-secret", "ann:wrong", ""] {
+        let result = stream.clone().with_token(token).execute(address, "COMMIT");
+        assert_eq!(rejection(result), (400, "BATON_INVALID".to_owned()));
+    }
+    let mut stream = stream.with_user("ann", "ann-secret");
+    stream.execute(address, "COMMIT").unwrap();
+    let mut anonymous = Stream::new().with_token("");
+    anonymous.execute(address, "SELECT * FROM t").unwrap();
+}

@@ -1,0 +1,145 @@
+//! Batons: what they carry, where they are valid, and what makes them invalid.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use wal_tests::hrana::{Rows, Stream};
+
+use super::{rejection, rows, start};
+
+/// Keeps a stall on a busy machine from causing an election.
+const STABLE_LEADER: [&str; 2] = ["-raft-election-timeout", "20s"];
+
+fn store(id: usize, sql: &str) -> Value {
+    json!({"type": "store_sql", "sql_id": id, "sql": sql})
+}
+
+fn execute_stored(id: usize) -> Value {
+    json!({"type": "execute", "stmt": {"sql_id": id}})
+}
+
+#[test]
+fn baton_is_valid_on_every_node_and_after_a_full_restart() {
+    let mut cluster = start(3, &[]);
+    let mut stream = Stream::new();
+    let pragma = "PRAGMA foreign_keys = OFF";
+    stream.execute(cluster.address(1), pragma).unwrap();
+    let request = store(7, "PRAGMA foreign_keys");
+    stream.request(cluster.address(2), &request).unwrap();
+    let check = |stream: &mut Stream, address: &str| {
+        let before = stream.baton.clone();
+        let response = stream.request(address, &execute_stored(7)).unwrap();
+        assert_eq!(Rows::from_json(&response["result"]).integer(), 0);
+        assert!(stream.baton.is_some() && stream.baton != before);
+    };
+    let mut old = stream.clone();
+    for node in 0..3 {
+        check(&mut stream, cluster.address(node));
+    }
+    (0..3).for_each(|node| cluster.kill(node));
+    // A node without a quorum fails the statement, but the stream survives.
+    cluster.start_node(0);
+    let mut stream = stream.with_timeout(Duration::from_millis(200));
+    cluster.wait(
+        "the node to report a retryable error",
+        |cluster| match stream.execute(cluster.address(0), "SELECT * FROM sqlite_schema") {
+            Err(error) if error.code() == Some("SQLITE_BUSY") => Ok(()),
+            other => Err(format!("{other:?}")),
+        },
+    );
+    (1..3).for_each(|node| cluster.start_node(node));
+    cluster.wait_all_ready();
+    let mut stream = stream.with_timeout(Duration::from_secs(80));
+    for node in 0..3 {
+        check(&mut stream, cluster.address(node));
+    }
+    check(&mut old, cluster.address(0));
+}
+
+#[test]
+fn stored_sql_is_bounded() {
+    let cluster = start(1, &[]);
+    let (address, mut stream) = (cluster.address(0), Stream::new());
+    let requests: Vec<Value> = (0..=128).map(|id| store(id, "SELECT 1")).collect();
+    let mut responses = stream.pipeline(address, &requests).unwrap();
+    let error = responses.pop().unwrap().unwrap_err();
+    assert_eq!(error.code(), Some("SQL_STORE_TOO_MANY"));
+    assert!(responses.iter().all(Result::is_ok));
+    let close = |id: usize| json!({"type": "close_sql", "sql_id": id});
+    let large = store(0, &" ".repeat(256 << 10));
+    let requests = [close(0), close(999), large, store(0, "SELECT 2")];
+    let responses = stream.pipeline(address, &requests).unwrap();
+    let codes = responses.iter().map(|it| it.as_ref().err()?.code());
+    assert!(codes.eq([None, None, Some("SQL_STORE_TOO_LARGE"), None]));
+    let response = stream.request(address, &execute_stored(0)).unwrap();
+    assert_eq!(Rows::from_json(&response["result"]).integer(), 2);
+}
+
+#[test]
+fn forged_and_reused_batons_leave_the_transaction_alone() {
+    let (cluster, other_cluster) = (start(1, &[]), start(1, &[]));
+    let (address, mut stream) = (cluster.address(0), Stream::new());
+    stream.execute(address, "CREATE TABLE t(v)").unwrap();
+    let foreign = stream.clone().execute(other_cluster.address(0), "SELECT 1");
+    assert_eq!(rejection(foreign), (400, "BATON_INVALID".to_owned()));
+    stream.execute(address, "BEGIN").unwrap();
+    let mut outdated = stream.clone();
+    stream.execute(address, "INSERT INTO t VALUES(1)").unwrap();
+    let reused = outdated.execute(address, "INSERT INTO t VALUES(2)");
+    assert_eq!(rejection(reused), (400, "BATON_REUSED".to_owned()));
+    let baton = stream.baton.clone().unwrap();
+    let altered = (0..baton.len()).step_by(3).map(|at| {
+        let other = if &baton[at..=at] == "A" { "B" } else { "A" };
+        format!("{}{other}{}", &baton[..at], &baton[at + 1..])
+    });
+    let resized = [String::new(), baton[4..].to_owned(), format!("{baton}AAAA")];
+    for forged in altered.chain(resized) {
+        outdated.baton = Some(forged);
+        let result = outdated.execute(address, "ROLLBACK");
+        assert_eq!(rejection(result), (400, "BATON_INVALID".to_owned()));
+    }
+    stream.execute(address, "COMMIT").unwrap();
+    assert_eq!(rows(address, "SELECT v FROM t"), json!([[1]]));
+}
+
+#[test]
+fn redirect_names_the_leader_during_a_write_transaction() {
+    let mut cluster = start(2, &[&STABLE_LEADER[..], &["-libsql-redirect"]].concat());
+    let leader = cluster.wait_leader();
+    let url = format!("http://{}", cluster.address(leader));
+    let mut stream = Stream::new();
+    for address in cluster.addresses() {
+        for (sql, is_redirected) in [
+            ("CREATE TABLE IF NOT EXISTS t(v)", false),
+            ("BEGIN TRANSACTION READONLY", false),
+            ("COMMIT", false),
+            ("BEGIN IMMEDIATE", true),
+            ("COMMIT", false),
+        ] {
+            stream.execute(&address, sql).unwrap();
+            let expected = is_redirected.then_some(&url);
+            assert_eq!(stream.base_url.as_ref(), expected, "{sql}");
+        }
+    }
+}
+
+#[test]
+fn open_transactions_appear_in_status_and_metrics() {
+    let cluster = start(1, &[]);
+    let address = cluster.address(0);
+    let mut streams = [Stream::new(), Stream::new(), Stream::new()];
+    let modes = ["IMMEDIATE", "READONLY", "READONLY"];
+    for (stream, mode) in streams.iter_mut().zip(modes) {
+        stream.execute(address, &format!("BEGIN {mode}")).unwrap();
+        assert_eq!(stream.base_url, None, "redirects are off by default");
+    }
+    let status = cluster.client().json(address, "/status?key=transactions");
+    let status = status.unwrap();
+    let metrics = crate::security::raw::send(address, "GET /metrics", &[]).text();
+    for (name, count) in [("writing", 1), ("reading", 2), ("waiting", 0)] {
+        assert_eq!(status[name], count, "{status}");
+        let line = format!("\nwallaby_transactions_{name} {count}");
+        assert!(metrics.contains(&line), "{line}");
+    }
+    assert_ne!(status["oldest"], "0s");
+}

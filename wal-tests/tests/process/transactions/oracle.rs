@@ -1,0 +1,151 @@
+//! Plain SQLite as the model of a stream, and a common form for its results and the server's.
+
+use std::cell::Cell;
+use std::path::Path;
+
+use rusqlite::types::ValueRef;
+use rusqlite::{Connection, ErrorCode};
+use serde_json::{Value, json};
+use wal_tests::hrana::{Error, Rows, batch_results};
+
+/// One SQLite connection.
+pub(super) struct Oracle {
+    connection: Connection,
+    /// Whether the open transaction began in an earlier request.
+    is_interactive: Cell<bool>,
+}
+
+impl Oracle {
+    pub(super) fn open(path: &Path) -> Self {
+        let connection = Connection::open(path).unwrap();
+        let settings = "PRAGMA foreign_keys = ON; PRAGMA synchronous = OFF";
+        connection.execute_batch(settings).unwrap();
+        Self {
+            connection,
+            is_interactive: Cell::new(false),
+        }
+    }
+
+    pub(super) fn begin_request(&self) {
+        // Compiling alone does not always notice a schema change by another connection.
+        self.query("SELECT count(*) FROM sqlite_schema").unwrap();
+        self.is_interactive.set(!self.is_autocommit());
+    }
+
+    pub(super) fn is_interactive(&self) -> bool {
+        self.is_interactive.get()
+    }
+
+    pub(super) fn violates_foreign_keys(&self) -> bool {
+        let violations = self.query("PRAGMA foreign_key_check").unwrap();
+        !violations.rows.is_empty()
+    }
+
+    pub(super) fn is_autocommit(&self) -> bool {
+        self.connection.is_autocommit()
+    }
+
+    /// Runs a statement.
+    pub(super) fn execute(&self, sql: &str) -> Result<Rows, Error> {
+        let result = self.query(sql).map_err(step_error);
+        if self.is_autocommit() {
+            self.is_interactive.set(false);
+            // The one deliberate difference: temporary objects end with their transaction.
+            let cleanup = "DROP TRIGGER IF EXISTS temp.watch; DROP TABLE IF EXISTS temp.scratch";
+            self.connection.execute_batch(cleanup).unwrap();
+        }
+        result
+    }
+
+    fn query(&self, sql: &str) -> rusqlite::Result<Rows> {
+        let mut statement = self.connection.prepare(sql)?;
+        let mut result = Rows {
+            columns: statement.column_names().map(str::to_owned).collect(),
+            ..Rows::default()
+        };
+        let mut rows = statement.raw_query();
+        while let Some(row) = rows.next()? {
+            let values = (0..result.columns.len()).map(|index| plain(row.get_ref_unwrap(index)));
+            result.rows.push(values.collect());
+        }
+        let keywords = ["INSERT", "REPLACE", "UPDATE", "DELETE", "WITH"];
+        if keywords.iter().any(|keyword| sql.starts_with(keyword)) {
+            result.affected_row_count = self.connection.changes();
+            result.last_insert_rowid = Some(self.connection.last_insert_rowid());
+        }
+        Ok(result)
+    }
+
+    /// Compiles a statement, and returns what [`observed`] returns for a `describe` request.
+    pub(super) fn describe(&self, sql: &str) -> Value {
+        match self.connection.prepare(sql) {
+            Ok(statement) => {
+                let columns: Vec<_> = statement.column_names().collect();
+                json!([columns, statement.readonly()])
+            }
+            Err(error) => comparable(Err(step_error(error))),
+        }
+    }
+}
+
+/// Converts a response of the server to the form in which the oracle's results are expressed.
+pub(super) fn observed(response: Result<Value, Error>) -> Value {
+    let response = match response {
+        Ok(response) => response,
+        Err(error) => return comparable(Err(error)),
+    };
+    let result = &response["result"];
+    match response["type"].as_str().unwrap() {
+        "execute" => comparable(Ok(Rows::from_json(result))),
+        "batch" => {
+            let steps = batch_results(result).into_iter();
+            steps.map(|step| json!(step.map(comparable))).collect()
+        }
+        "describe" => json!([Rows::from_json(result).columns, result["is_readonly"]]),
+        "get_autocommit" => response["is_autocommit"].clone(),
+        _ => Value::Null,
+    }
+}
+
+/// Converts the result of a statement to JSON.
+pub(super) fn comparable(result: Result<Rows, Error>) -> Value {
+    match result {
+        Ok(result) => json!({
+            "columns": result.columns,
+            "rows": result.rows,
+            "changes": result.affected_row_count,
+            "rowid": result.last_insert_rowid,
+        }),
+        Err(Error::Step { code, message }) => json!({"code": code, "message": message}),
+        Err(other) => panic!("{other:?}"),
+    }
+}
+
+fn plain(value: ValueRef<'_>) -> Value {
+    match value {
+        ValueRef::Null => Value::Null,
+        ValueRef::Integer(number) => json!(number),
+        ValueRef::Real(number) => json!(number),
+        ValueRef::Text(text) => json!(String::from_utf8_lossy(text)),
+        ValueRef::Blob(_) => panic!("the workload stores no blobs"),
+    }
+}
+
+fn step_error(error: rusqlite::Error) -> Error {
+    let (error, message) = match error {
+        rusqlite::Error::SqliteFailure(error, Some(message))
+        | rusqlite::Error::SqlInputError {
+            error,
+            msg: message,
+            ..
+        } => (error, message),
+        other => panic!("{other:?}"),
+    };
+    let code = match error.code {
+        ErrorCode::ConstraintViolation => "SQLITE_CONSTRAINT",
+        ErrorCode::Unknown => "SQLITE_ERROR",
+        other => panic!("{other:?}: {message}"),
+    };
+    let code = code.to_owned();
+    Error::Step { code, message }
+}
