@@ -276,6 +276,15 @@ pub enum ShellError {
          script with `wallaby import`"
     )]
     TransactionsUnsupported(String),
+    /// A temporary object would be discarded as soon as its statement ends.
+    #[error("temporary objects last only until the end of a transaction; run BEGIN first")]
+    TemporaryOutsideTransaction,
+    /// A transaction asks for the rowid of an INSERT that ran before it.
+    #[error(
+        "last_insert_rowid() does not see an INSERT from before BEGIN; move that INSERT into the \
+         transaction"
+    )]
+    RowidBeforeInsert,
     /// The input ended inside a transaction.
     #[error("missing COMMIT: the open transaction was rolled back")]
     Uncommitted,

@@ -14,6 +14,9 @@ use super::transaction::{Context, State, Transaction};
 use crate::address::percent_encode;
 use crate::{ClientError, Cluster, ShellError};
 
+const SHARED_ROWID: &str = "Warning: outside a transaction, last_insert_rowid() may be 0 or belong \
+    to another client. Use RETURNING, or put both statements between BEGIN and COMMIT.";
+
 /// A shell session, interactive or scripted.
 pub(super) struct Session {
     pub(super) cluster: Cluster,
@@ -39,6 +42,8 @@ pub(super) struct Session {
     /// The current nesting depth of `.read`.
     pub(super) depth: usize,
     changes: u64,
+    /// The value of `changes` when the transaction began.
+    changes_at_begin: u64,
     /// This session's `PRAGMA foreign_keys`; `None` follows the cluster's setting.
     foreign_keys: Option<bool>,
     transaction: Transaction,
@@ -62,6 +67,7 @@ impl Session {
             failures: 0,
             depth: 0,
             changes: 0,
+            changes_at_begin: 0,
             foreign_keys: None,
             transaction: Transaction::default(),
         }
@@ -140,8 +146,26 @@ impl Session {
             (Kind::Other, State::Autocommit) if statement::sets_foreign_keys(text) => {
                 self.set_foreign_keys(text)
             }
+            (Kind::Other, State::Autocommit) if statement::creates_temporary_object(text) => {
+                Err(ShellError::TemporaryOutsideTransaction.into())
+            }
+            (Kind::Other, State::Open) if self.misses_earlier_insert(text) => {
+                Err(ShellError::RowidBeforeInsert.into())
+            }
+            (Kind::Other, State::Autocommit) if statement::reads_last_rowid(text) => {
+                // The statement still runs if stderr is closed.
+                let _ = writeln!(io::stderr(), "{SHARED_ROWID}");
+                self.send(text, kind)
+            }
             _ => self.send(text, kind),
         }
+    }
+
+    /// Whether a statement would see a rowid of 0, because each transaction has a new stream.
+    fn misses_earlier_insert(&self, text: &str) -> bool {
+        self.changes > 0
+            && self.changes == self.changes_at_begin
+            && statement::reads_last_rowid(text)
     }
 
     /// Whether a statement can share a request with its neighbors. In a script's transaction that
@@ -150,6 +174,7 @@ impl Session {
         self.state() == State::Open
             && self.is_script()
             && !self.shows_time
+            && !self.misses_earlier_insert(text)
             && statement::kind(text) == Kind::Other
     }
 
@@ -251,6 +276,7 @@ impl Session {
     /// it first gets the setting that applies to the shell's other statements.
     fn begin(&mut self, text: &str) -> Result<Value, ClientError> {
         self.transaction = Transaction::default();
+        self.changes_at_begin = self.changes;
         let is_on = match self.foreign_keys {
             Some(is_on) => Ok(is_on),
             None => self.evaluate_foreign_keys("PRAGMA foreign_keys"),

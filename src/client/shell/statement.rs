@@ -91,6 +91,25 @@ pub(super) fn sets_foreign_keys(statement: &str) -> bool {
     false
 }
 
+/// Returns whether a statement creates a temporary table, index, view or trigger.
+pub(super) fn creates_temporary_object(statement: &str) -> bool {
+    let is_temp = |token: &Token<'_>| match token {
+        Token::Word(name) | Token::Quoted(name) => name.eq_ignore_ascii_case("temp"),
+        Token::Symbol(_) => false,
+    };
+    // The longest prefix is CREATE UNIQUE INDEX IF NOT EXISTS temp, followed by a dot.
+    let head: Vec<_> = tokens(statement).take(8).collect();
+    let mut pairs = head.windows(2);
+    matches!(head[..], [create, second, ..] if create.is_word("CREATE")
+        && (is_any_of(second, &["TEMP", "TEMPORARY"])
+            || pairs.any(|pair| is_temp(&pair[0]) && pair[1] == Token::Symbol(b'.'))))
+}
+
+/// Returns whether running a statement calls `last_insert_rowid()` directly.
+pub(super) fn reads_last_rowid(statement: &str) -> bool {
+    !changes_schema(statement) && tokens(statement).any(|token| token.is_word("last_insert_rowid"))
+}
+
 /// Returns whether a character may appear in an unquoted identifier.
 pub(super) fn is_identifier_char(c: char) -> bool {
     c.is_alphanumeric() || c == '_' || c == '$'

@@ -238,3 +238,20 @@ fn prompt_shows_open_and_aborted_transactions() {
         .query(cluster.address(0), "strong", "SELECT a FROM t");
     assert_eq!(json!(rows.unwrap()), json!([[1], [3]]));
 }
+
+#[test]
+fn state_that_ends_with_a_transaction_is_not_used_outside_it() {
+    let cluster = cluster(1, &[]);
+    let shell = |script: &str| run(&["shell", "-host", cluster.address(0), script]);
+    for script in ["CREATE TEMP TABLE t(a);", "CREATE TABLE \"temp\".t(a);"] {
+        assert_contains(&error(&shell(script)), "run BEGIN first");
+    }
+    let copy = "INSERT INTO t VALUES(-last_insert_rowid());";
+    let script = format!("INSERT INTO t VALUES(7); BEGIN; {copy} COMMIT;");
+    assert_contains(&error(&shell(&script)), "from before BEGIN");
+    let script = format!("INSERT INTO t VALUES(8); BEGIN; INSERT INTO t VALUES(9); {copy} COMMIT;");
+    succeed(&cluster, &script);
+    assert_eq!(succeed(&cluster, "SELECT a FROM t ORDER BY a;"), "-3 7 8 9");
+    let warned = shell("SELECT last_insert_rowid();");
+    assert_contains(&String::from_utf8_lossy(&warned.stderr), "another client");
+}
