@@ -57,8 +57,6 @@ pub const MANUAL: &[Section] = &[
             embed!("transactions"),
             embed!("prisma"),
             embed!("drizzle"),
-            embed!("sqlalchemy"),
-            embed!("gorm"),
             embed!("gorm"),
             embed!("sqlalchemy"),
         ],
