@@ -124,6 +124,7 @@ async fn serve_until(
     // Requests get 80% of the timeout, their last responses 10%, and queued writes the rest.
     let (started, timeout) = (Instant::now(), server.options.shutdown_timeout);
     shutdown.send_replace(Some(started + timeout * 8 / 10));
+    let unblocking = tokio::spawn(unblock_queue(Arc::clone(&server), timeout / 8));
     let finished = async { while connections.join_next().await.is_some() {} };
     if timeout_at(started + timeout * 9 / 10, finished)
         .await
@@ -132,7 +133,19 @@ async fn serve_until(
         tracing::info!("shutdown timeout expired; aborting the remaining HTTP requests");
     }
     tokio::join!(server.queue.close(started + timeout), exporter.finish());
+    unblocking.abort();
     Ok(())
+}
+
+/// During shutdown, rolls back transactions that keep queued writes waiting. Those writes have been
+/// acknowledged, whereas the client of a transaction gets an error and can retry.
+async fn unblock_queue(server: Arc<Server>, grace_period: Duration) {
+    loop {
+        sleep(grace_period).await;
+        if server.queue.status().waiting > 0 {
+            server.node.preempt_transaction(grace_period).await;
+        }
+    }
 }
 
 /// Periodically adds a point to the history for the console's charts.

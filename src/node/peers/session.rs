@@ -39,6 +39,8 @@ pub(crate) enum SessionOperation {
     Secret,
     /// Return the session secret if the node has it.
     KnownSecret,
+    /// Roll back the transaction that holds the write lock, unless it is being committed.
+    Preempt,
 }
 
 /// How steps continue a transaction.
@@ -75,7 +77,7 @@ impl SessionOperation {
         match self {
             Self::Batch { .. } | Self::Begin { .. } | Self::Secret => true,
             Self::Continue { continuation, .. } => *continuation == Continuation::Write,
-            Self::Abort(_) | Self::KnownSecret => false,
+            Self::Abort(_) | Self::KnownSecret | Self::Preempt => false,
         }
     }
 

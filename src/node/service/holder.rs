@@ -122,6 +122,12 @@ impl Inner {
                 }
                 Ok(SessionReply::Failed(cancelled()))
             }
+            SessionOperation::Preempt => {
+                let error = lost("it blocked the queued writes of a node that was shutting down");
+                let holder = self.cluster.transactions.lock_holder();
+                holder.inspect(|holder| holder.abort(error.clone()));
+                Ok(SessionReply::Failed(error))
+            }
             SessionOperation::Secret => Box::pin(self.create_secret(timeout))
                 .await
                 .map(SessionReply::Secret),
@@ -163,7 +169,8 @@ impl Inner {
             Ok(transaction) => transaction,
             Err(ending) => return self.resolve(handle, &segment, ending, wait).await,
         };
-        let in_doubt = || RequestError::Unknown(format!("no reply from a quorum within {wait:?}"));
+        let in_doubt =
+            || RequestError::Unknown(format!("no reply from a quorum within {wait:.1?}"));
         let sequence = Arc::clone(&transaction.sequence).lock_owned();
         let mut sequence = tokio::time::timeout(wait, sequence)
             .await
@@ -341,7 +348,7 @@ fn steps_reply(mut reply: Reply) -> SessionReply {
 
 fn locked(wait: Duration) -> StepError {
     let message = format!(
-        "database is locked: the transaction did not get the write lock within {wait:?}; \
+        "database is locked: the transaction did not get the write lock within {wait:.1?}; \
          GET /statements shows the holder"
     );
     StepError::new(ErrorCode::BUSY, message)

@@ -69,7 +69,9 @@ impl Inner {
         match tokio::time::timeout(TIMEOUT, checkpointed).await {
             Ok(Ok(result)) => result.map_err(MaintenanceError::Checkpoint),
             Ok(Err(_)) => Err(MaintenanceError::ShuttingDown),
-            Err(_) => Err(MaintenanceError::TimedOut("a running write to finish")),
+            Err(_) => Err(MaintenanceError::TimedOut(
+                "a write or transaction to finish",
+            )),
         }
     }
 

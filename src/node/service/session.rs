@@ -18,7 +18,7 @@ use crate::api::session::{
     Session, SessionRequest, StaleSession, TransactionHandle, TransactionOwner, TransactionState,
     TransactionStats,
 };
-use crate::peers::session::SessionReply;
+use crate::peers::session::{SessionOperation, SessionReply};
 use crate::store::transaction::cancelled;
 use mutants::{self, Bug};
 use sql::{
@@ -147,6 +147,20 @@ impl Node {
                 None => runner.cancel(request.may_have_committed()),
             }
             Ok(runner.into_response(request))
+        })
+    }
+
+    /// Asks the leader to roll back the transaction that holds the write lock, if any. A node that
+    /// is shutting down calls this for writes that it has acknowledged but not yet committed.
+    pub fn preempt_transaction(&self, timeout: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if let Ok(inner) = self.inner()
+                && let Some(route) = inner.route()
+            {
+                // The caller repeats the request while its writes are still waiting.
+                let work = SessionOperation::Preempt;
+                drop(remote::send(Arc::clone(inner), route, work, timeout, None).await);
+            }
         })
     }
 

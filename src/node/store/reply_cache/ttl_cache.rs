@@ -299,7 +299,7 @@ mod tests {
         };
         let metadata = |request: &Request| {
             let (keys, replies) = ([Some(key(1))], [long.clone()]);
-            batch_metadata(&keys, std::slice::from_ref(request), &replies)
+            batch_metadata(&keys, &[request.clone().into()], &replies)
         };
         assert!(metadata(&request).is_empty(), "it was rolled back");
         request.transaction = false;

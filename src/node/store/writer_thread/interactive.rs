@@ -7,7 +7,8 @@
 //! | Job | Treatment |
 //! |---|---|
 //! | a snapshot request | served, because the quorum may depend on the follower that needs it |
-//! | a write, a load, a checkpoint | postponed; the transaction's idle time counts meanwhile |
+//! | a write, a load | postponed; the transaction's idle time counts meanwhile |
+//! | a checkpoint | postponed |
 //! | another leader's delta or snapshot, shutdown | the transaction is rolled back first |
 
 use std::sync::Arc;
@@ -66,7 +67,10 @@ impl WriterThread {
             let postponed = self.postponed.pop_front();
             return postponed.map_or_else(|| queue.recv_timeout(self.step_timeout()), Ok);
         }
-        let is_waiting = |job: &Job| !matches!(job, Job::Writes(queue) if !queue.has_waiters());
+        let is_waiting = |job: &Job| match job {
+            Job::Writes(queue) => queue.has_waiters(),
+            job => matches!(job, Job::Load { .. }),
+        };
         let (has_waiters, since) = (self.postponed.iter().any(is_waiting), Instant::now());
         let job = queue.recv_timeout(POLL_INTERVAL);
         self.supervise(has_waiters.then(|| since.elapsed()));

@@ -205,3 +205,15 @@ fn cursor_that_leaves_its_transaction_open_leaks_no_reader() {
     wait_none_listed(&mut cluster);
     cluster.assert_healthy_logs();
 }
+
+#[test]
+fn shutdown_preempts_a_transaction_that_blocks_queued_writes() {
+    let mut cluster = start(3, &[]);
+    let mut holder = Connection::new(&cluster, 0);
+    holder.run(&["CREATE TABLE t(v)", "BEGIN", "INSERT INTO t VALUES('lost')"]);
+    let queued = ["INSERT INTO t VALUES('acknowledged')"];
+    rqlite(&cluster, 1, "/db/execute?queue", &queued);
+    assert!(cluster.stop(1).success());
+    holder.fails("COMMIT", "SQLITE_BUSY");
+    assert_eq!(holder.rows(VALUES), json!([["acknowledged"]]));
+}
