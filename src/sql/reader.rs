@@ -11,7 +11,7 @@ use super::cancellation::CancelToken;
 use super::client_transaction::Savepoints;
 use super::readers::ReadersOptions;
 use super::session::progress::{Progress, SessionState};
-use super::session::run::{Run, Venue};
+use super::session::run::{ConnectionKind, Run};
 use super::session::segment::Segment;
 use super::session::step::StepError;
 use super::statement::Executor;
@@ -98,7 +98,7 @@ impl Reader {
     ) -> Result<Progress, StepsError> {
         let run = |reader: &mut Self| {
             let (executor, connection) = (&mut reader.executor, &reader.connection);
-            let mut run = Run::new(executor, connection, segment, Venue::Reader);
+            let mut run = Run::new(executor, connection, segment, ConnectionKind::Reader);
             run.steps(usize::MAX).map(|()| run.into_progress())
         };
         let (progress, _) = self

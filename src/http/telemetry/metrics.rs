@@ -221,7 +221,7 @@ fn transactions(stats: &TransactionStats) -> [GaugeValue; 4] {
         ),
         (
             "transactions_waiting",
-            "Transactions waiting for the write lock",
+            "Transactions and other writes waiting for the write lock",
             stats.waiting as f64,
         ),
         (

@@ -9,6 +9,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use sql::Access;
 use tokio::sync::Semaphore;
 
 /// The username and password of a request.
@@ -121,6 +122,14 @@ impl Authorizer {
     /// Whether authentication is enabled.
     pub(crate) fn has_credential_store(&self) -> bool {
         self.credential_store.is_some()
+    }
+
+    /// Whether the caller may read and write in a session on this node.
+    pub(crate) async fn access(&self, caller: Option<&Credentials>) -> Access {
+        Access {
+            may_read: self.permits(caller, &[Permission::Query]).await,
+            may_write: self.permits(caller, &[Permission::Execute]).await,
+        }
     }
 
     /// Whether the caller has all of `permissions` on this node. Password checks queue for a

@@ -275,7 +275,7 @@ impl Inner {
     ) -> ForwardedReply {
         self.admit(&forwarded).await?;
         if let Operation::Session(work) = &mut forwarded.work {
-            work.restrict(self.access(forwarded.caller.as_ref()).await);
+            work.restrict(self.authorizer.access(forwarded.caller.as_ref()).await);
         }
         let timeout = forwarded.timeout();
         self.lead(forwarded.work, timeout).await

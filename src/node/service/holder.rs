@@ -12,20 +12,19 @@ use tokio::sync::oneshot;
 
 use super::node::Inner;
 use crate::api::active_requests;
-use crate::api::auth::{Credentials, Permission};
 use crate::api::session::{TransactionHandle, TransactionId, TransactionOwner};
 use crate::api::{LeaderError, RequestError};
 use crate::peers::session::{Continuation, SessionOperation, SessionReply};
 use crate::store::disk_space;
 use crate::store::reply_cache::CacheLookup;
 use crate::store::transaction::{
-    Ending, Location, Transaction, TransactionJob, Turn, cancelled, lost,
+    Ending, Location, SegmentGuard, Transaction, TransactionJob, cancelled, lost,
 };
 use crate::store::writer_thread::{Begin, Job};
 use mutants::{self, Bug};
 use sql::{
-    Access, ErrorCode, HeldReader, Reply, Savepoints, Segment, StepError, StepsError, StepsRead,
-    Stop, Write,
+    ErrorCode, HeldReader, Reply, Savepoints, Segment, StepError, StepsError, StepsRead, Stop,
+    Write,
 };
 use wal::Position;
 
@@ -62,8 +61,7 @@ enum Target {
     /// The writer, once the transaction has the write lock.
     Queue(Option<(Savepoints, Position)>),
     Reader(HeldReader),
-    /// The transaction has ended.
-    Nowhere,
+    Ended,
 }
 
 /// Rolls a transaction back if its request is dropped. The client will never get the next handle.
@@ -78,17 +76,6 @@ impl Drop for AbortOnDrop<'_> {
 }
 
 impl Inner {
-    /// What the caller may do according to this node's credential store.
-    pub(super) async fn access(&self, caller: Option<&Credentials>) -> Access {
-        Access {
-            may_read: self.authorizer.permits(caller, &[Permission::Query]).await,
-            may_write: self
-                .authorizer
-                .permits(caller, &[Permission::Execute])
-                .await,
-        }
-    }
-
     /// Performs an operation of a session on this node.
     pub(super) async fn serve_session(
         &self,
@@ -186,8 +173,8 @@ impl Inner {
         if let Some(step) = segment.steps.last() {
             transaction.show(&step.statement.sql);
         }
-        let turn = Turn::new(&transaction, sequence);
-        let cancel_token = turn.cancel_token.clone();
+        let guard = SegmentGuard::new(&transaction, sequence);
+        let cancel_token = guard.cancel_token.clone();
         let _cancel_on_drop = cancel_token.drop_guard();
         let mut abort_on_drop = AbortOnDrop((!is_fetch).then_some(&transaction));
         active_requests::set_running_locally(&cancel_token);
@@ -195,7 +182,7 @@ impl Inner {
         let sequence = handle.sequence;
         self.submit(
             TransactionJob {
-                turn,
+                guard,
                 segment,
                 sequence,
                 done,
@@ -239,7 +226,7 @@ impl Inner {
     /// Passes a segment to the connection of its transaction.
     fn submit(&self, job: TransactionJob, continuation: Continuation) {
         let target = job
-            .turn
+            .guard
             .transaction
             .with_location(|location| match location {
                 Location::Queued => Target::Queue(None),
@@ -248,9 +235,9 @@ impl Inner {
                     (Some(held), Some(base)) if continuation == Continuation::Write => {
                         Target::Queue(Some((held.savepoints(), base)))
                     }
-                    _ => reader.held.take().map_or(Target::Nowhere, Target::Reader),
+                    _ => reader.held.take().map_or(Target::Ended, Target::Reader),
                 },
-                Location::Ended(_) => Target::Nowhere,
+                Location::Ended(_) => Target::Ended,
             });
         let limits = self.cluster.transactions.limits;
         match (target, self.readers()) {
@@ -267,12 +254,12 @@ impl Inner {
                 );
             }
             (Target::Reader(held), Ok(readers)) => {
-                let (segment, cancel_token) = (job.segment.clone(), job.turn.cancel_token.clone());
+                let (segment, cancel_token) = (job.segment.clone(), job.guard.cancel_token.clone());
                 let done = Box::new(move |read| finish_read(job, read));
                 // If the queue is full, the job is dropped, which ends the transaction.
                 let _ = readers.submit_steps(segment, Some(held), cancel_token, done);
             }
-            (Target::Reader(_) | Target::Nowhere, _) => {}
+            (Target::Reader(_) | Target::Ended, _) => {}
         }
     }
 
@@ -321,7 +308,7 @@ impl Inner {
 
 /// Returns the connection to its transaction, or ends the transaction. Runs on a reader thread.
 fn finish_read(job: TransactionJob, read: StepsRead) {
-    let transaction = &job.turn.transaction;
+    let transaction = &job.guard.transaction;
     let (progress, held) = match read {
         Ok(read) => read,
         Err(StepsError::Corrupt(_)) => return transaction.abort(lost("it read a corrupt page")),

@@ -22,8 +22,8 @@ use crate::peers::session::{SessionOperation, SessionReply};
 use crate::store::transaction::cancelled;
 use mutants::{self, Bug};
 use sql::{
-    Access, Boundary, Description, ErrorCode, Execution, Paging, Progress, Segment, Step,
-    StepAction, StepError, StepOutcome, StepResult, Stop,
+    Boundary, Description, ErrorCode, Execution, Paging, Progress, Segment, Step, StepAction,
+    StepError, StepOutcome, StepResult, Stop,
 };
 use transport::BoxFuture;
 
@@ -111,13 +111,7 @@ impl Node {
                 timeout,
                 is_streamed,
             } = request;
-            let access = match self.inner() {
-                Ok(inner) => inner.access(info.caller.as_ref()).await,
-                Err(_) => Access {
-                    may_read: false,
-                    may_write: false,
-                },
-            };
+            let access = self.shell.authorizer.access(info.caller.as_ref()).await;
             let mut runner = Runner {
                 node: self.clone(),
                 owner: TransactionOwner {
@@ -191,12 +185,12 @@ impl Runner {
             }
             self.may_commit = false;
             match self.dispatch().await {
-                Ok((SessionReply::Ran(progress), handle)) => self.absorb(progress, handle),
+                Ok((SessionReply::Ran(progress), handle)) => self.record_progress(progress, handle),
                 Ok((SessionReply::Replayed(progress), _)) => {
-                    self.absorb(progress, None);
-                    self.forbid_repetition();
+                    self.record_progress(progress, None);
+                    self.fail_unrepeatable_steps();
                 }
-                Ok((SessionReply::Committed, _)) => self.absorb_commit(),
+                Ok((SessionReply::Committed, _)) => self.record_earlier_commit(),
                 // A client that has lost a response can still give up the transaction.
                 Ok((SessionReply::Stale, _)) if self.is_rolling_back() => {
                     self.fail(cancelled());
@@ -233,9 +227,9 @@ impl Runner {
         first.and_then(Step::statement_boundary) == Some(Boundary::Rollback)
     }
 
-    /// Takes over the results of a segment. `handle` names the connection that it ran on, if the
+    /// Records the results of a segment. `handle` names the connection that it ran on, if the
     /// session may still hold it.
-    fn absorb(&mut self, progress: Progress, handle: Option<TransactionHandle>) {
+    fn record_progress(&mut self, progress: Progress, handle: Option<TransactionHandle>) {
         let last = progress.results.last();
         let is_open = last.map_or(!self.is_autocommit(), |it| !it.is_autocommit);
         self.segment.advance(&progress.results);
@@ -261,7 +255,7 @@ impl Runner {
     }
 
     /// Fails the steps after a repeated COMMIT, if the first request may have run them too.
-    fn forbid_repetition(&mut self) {
+    fn fail_unrepeatable_steps(&mut self) {
         if !self.segment.is_repeatable() {
             let message = "an earlier request has committed the transaction, and may or may not \
                            have run the statements after COMMIT";
@@ -269,8 +263,8 @@ impl Runner {
         }
     }
 
-    /// Continues after an earlier request has turned out to have committed the transaction.
-    fn absorb_commit(&mut self) {
+    /// Responds to a request whose transaction an earlier request has already committed.
+    fn record_earlier_commit(&mut self) {
         self.end_transaction();
         if self.segment.steps.first().and_then(Step::boundary) == Some(Boundary::Commit) {
             let results = vec![StepResult {
@@ -279,7 +273,7 @@ impl Runner {
             }];
             self.segment.advance(&results);
             self.results.extend(results);
-            self.forbid_repetition();
+            self.fail_unrepeatable_steps();
         } else {
             let message = "an earlier request has committed the transaction, and its results are \
                            no longer available";
@@ -305,9 +299,9 @@ impl Runner {
     }
 
     /// Fails the remaining steps after a user has cancelled the request.
-    fn cancel(&mut self, has_left_this_node: bool) {
+    fn cancel(&mut self, may_have_committed: bool) {
         self.fail(
-            match self.may_commit && (has_left_this_node || !self.is_autocommit()) {
+            match self.may_commit && (may_have_committed || !self.is_autocommit()) {
                 true => self.step_error(&RequestError::Unknown(
                     "the request was cancelled".to_owned(),
                 )),

@@ -216,13 +216,13 @@ impl Transaction {
 
 /// The exclusive right to run one segment of a transaction. It stays with the thread that does the
 /// work, so the next request waits for that thread even if this request's client has disconnected.
-pub(crate) struct Turn {
+pub(crate) struct SegmentGuard {
     pub(crate) transaction: Arc<Transaction>,
     pub(crate) cancel_token: CancelToken,
     _sequence: OwnedMutexGuard<u64>,
 }
 
-impl Turn {
+impl SegmentGuard {
     pub(crate) fn new(transaction: &Arc<Transaction>, sequence: OwnedMutexGuard<u64>) -> Self {
         let cancel_token = CancelToken::default();
         let mut state = transaction.state.lock();
@@ -238,7 +238,7 @@ impl Turn {
     }
 }
 
-impl Drop for Turn {
+impl Drop for SegmentGuard {
     /// Ends a transaction that the segment has left without a connection.
     fn drop(&mut self) {
         let mut state = self.transaction.state.lock();
@@ -255,7 +255,7 @@ impl Drop for Turn {
 
 /// A segment of a transaction on its way to a connection.
 pub(crate) struct TransactionJob {
-    pub(crate) turn: Turn,
+    pub(crate) guard: SegmentGuard,
     pub(crate) segment: Segment,
     /// The sequence number of the request's handle.
     pub(crate) sequence: u64,
@@ -264,9 +264,9 @@ pub(crate) struct TransactionJob {
 }
 
 impl TransactionJob {
-    /// Ends the turn and then delivers the result, so that the next request finds the turn free.
+    /// Releases the guard and then delivers the result, so that the next request does not wait.
     pub(crate) fn finish(self, result: Result<Progress, LeaderError>) {
-        drop(self.turn);
+        drop(self.guard);
         // The client may have disconnected.
         let _ = self.done.send(result);
     }

@@ -1,4 +1,4 @@
-//! The registry of the interactive transactions that a node holds, and of those that ended lately.
+//! The registry of the interactive transactions that a node holds, and of recently ended ones.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ pub(crate) struct Transactions {
 #[derive(Default)]
 struct State {
     open: HashMap<TransactionId, Arc<Transaction>>,
-    /// Tells a client that returns what became of its transaction. Oldest first.
+    /// The outcomes of recent transactions, for their clients' next requests. Oldest first.
     ended: VecDeque<(TransactionId, Ending)>,
 }
 
@@ -97,8 +97,8 @@ impl Transactions {
         readers
     }
 
-    /// Returns whether another transaction may hold a read connection. At the limit, it takes the
-    /// place of one that has exceeded the idle timeout, so that vanished clients lock nobody out.
+    /// Returns whether another transaction may hold a read connection. At the limit, this evicts a
+    /// reader that has exceeded the idle timeout, so that abandoned readers cannot block new ones.
     pub(crate) fn make_reader_slot(&self) -> bool {
         let readers = self.readers();
         if readers.len() < self.limits.readers_max {
@@ -112,8 +112,8 @@ impl Transactions {
     }
 
     /// Rolls back the transactions that are too old, and the readers that have let the WAL grow by
-    /// more than `growth_bytes_max` to its current size of `wal_bytes`. A reader whose client seems
-    /// to have vanished may let it grow only by a fraction of that.
+    /// more than `growth_bytes_max` to its current size of `wal_bytes`. A reader that has been idle
+    /// for [`ABANDONED_AFTER`] may let the WAL grow only by a fraction of that.
     pub(crate) fn expire(&self, wal_bytes: u64, growth_bytes_max: u64) {
         let age_max = self.limits.age_max;
         let growth = |location: &mut Location| match location {
@@ -139,5 +139,45 @@ impl Transactions {
 const ABANDONED_AFTER: Duration = Duration::from_secs(30);
 /// 16 MiB by default, which is four times the size that triggers a checkpoint.
 const ABANDONED_GROWTH_DIVISOR: u64 = 64;
-/// A client that returns later than this many transactions gets a less specific error.
+/// The number of outcomes that are retained. A request for an older one gets a less specific error.
 const ENDED_MAX: usize = 16 << 10;
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+    use crate::store::transaction::ReadTransaction;
+
+    #[test]
+    fn reader_is_rolled_back_when_the_wal_outgrows_its_limit() {
+        let transactions = Transactions::new(TransactionLimits::default(), &Arc::default());
+        let insert = |id, location| {
+            let (client, caller) = (Ipv4Addr::LOCALHOST.into(), None);
+            transactions.insert(
+                TransactionId(id),
+                TransactionOwner { client, caller },
+                location,
+            )
+        };
+        let reader = |wal_bytes| {
+            Location::Reader(ReadTransaction {
+                held: None,
+                base: None,
+                wal_bytes,
+            })
+        };
+        let all = [
+            insert(1, reader(100)),
+            insert(2, reader(1100)),
+            insert(3, Location::Writer),
+        ];
+        transactions.expire(1101, 1000);
+        let has_ended = all.each_ref().map(|it| it.ending().is_some());
+        assert_eq!(has_ended, [true, false, false]);
+        assert!(matches!(
+            transactions.find(TransactionId(1)),
+            Err(Some(Ending::Aborted(error))) if error.code == ErrorCode::TransactionTimeout
+        ));
+    }
+}

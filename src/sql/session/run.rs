@@ -20,7 +20,7 @@ use crate::values::{Outcome, RequestKind, Statement, StatementResult};
 
 /// The kind of connection that runs a segment.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum Venue {
+pub(crate) enum ConnectionKind {
     /// A reader, which the session may keep for a transaction that does not write.
     Reader,
     /// The writer, shared with the other members of a batch.
@@ -49,7 +49,7 @@ pub(crate) struct Run<'a> {
     executor: &'a mut Executor,
     connection: &'a Connection,
     segment: &'a Segment,
-    venue: Venue,
+    connection_kind: ConnectionKind,
     statuses: Vec<StepStatus>,
     results: Vec<StepResult>,
     state: SessionState,
@@ -67,13 +67,14 @@ impl<'a> Run<'a> {
         executor: &'a mut Executor,
         connection: &'a Connection,
         segment: &'a Segment,
-        venue: Venue,
+        connection_kind: ConnectionKind,
     ) -> Self {
         let is_not_query = |step: &Step| step.keyword() != Keyword::Other;
-        let paged_from = match segment.paging == Paging::Off || venue == Venue::Batch {
-            true => usize::MAX,
-            false => segment.steps.iter().rposition(is_not_query).unwrap_or(0),
-        };
+        let paged_from =
+            match segment.paging == Paging::Off || connection_kind == ConnectionKind::Batch {
+                true => usize::MAX,
+                false => segment.steps.iter().rposition(is_not_query).unwrap_or(0),
+            };
         Self {
             bytes_left: segment
                 .result_bytes_max
@@ -81,7 +82,7 @@ impl<'a> Run<'a> {
             executor,
             connection,
             segment,
-            venue,
+            connection_kind,
             statuses: segment.statuses.clone(),
             results: Vec::new(),
             state: segment.state,
@@ -149,10 +150,10 @@ impl<'a> Run<'a> {
             }
         }
         // Undo a transaction that cannot stay on this connection. Another one runs it again.
-        let may_stay = match self.venue {
-            Venue::Reader => self.executor.begin_mode == BeginMode::ReadOnly,
-            Venue::Batch => false,
-            Venue::Interactive => true,
+        let may_stay = match self.connection_kind {
+            ConnectionKind::Reader => self.executor.begin_mode == BeginMode::ReadOnly,
+            ConnectionKind::Batch => false,
+            ConnectionKind::Interactive => true,
         };
         let must_undo = self.is_in_transaction() && (!may_stay || self.stop == Stop::Interrupted);
         if let Some((offset, state)) = self.begun.filter(|_| must_undo) {
@@ -186,9 +187,9 @@ impl<'a> Run<'a> {
             self.begun = Some((offset, self.state));
         }
         let result = self.execute(offset, step);
-        let is_held = self.venue == Venue::Interactive || self.begun.is_none();
-        let is_rolled_back =
-            self.connection.is_autocommit() && (is_held || self.venue == Venue::Batch);
+        let is_held = self.connection_kind == ConnectionKind::Interactive || self.begun.is_none();
+        let is_rolled_back = self.connection.is_autocommit()
+            && (is_held || self.connection_kind == ConnectionKind::Batch);
         if let Err(failure) = &result {
             check_space(Some(failure))?;
             let code = failure.code & 0xff;
@@ -198,7 +199,10 @@ impl<'a> Run<'a> {
             if self.executor.guard.was_preempted() {
                 return Ok(Some(Stop::Interrupted));
             }
-            if code == ffi::SQLITE_READONLY && self.venue == Venue::Reader && self.may_write() {
+            if code == ffi::SQLITE_READONLY
+                && self.connection_kind == ConnectionKind::Reader
+                && self.may_write()
+            {
                 return Ok(Some(Stop::NeedsWriter));
             }
         }
@@ -222,10 +226,10 @@ impl<'a> Run<'a> {
         };
         let mode = if may_write { mode } else { BeginMode::ReadOnly };
         self.executor.begin_mode = mode;
-        match self.venue {
-            Venue::Interactive => true,
-            Venue::Reader if mode == BeginMode::ReadOnly => true,
-            Venue::Reader | Venue::Batch => step.may_end_in(later),
+        match self.connection_kind {
+            ConnectionKind::Interactive => true,
+            ConnectionKind::Reader if mode == BeginMode::ReadOnly => true,
+            ConnectionKind::Reader | ConnectionKind::Batch => step.may_end_in(later),
         }
     }
 
@@ -314,9 +318,9 @@ impl<'a> Run<'a> {
         step: &Step,
         statement: &Statement,
     ) -> Result<Outcome, Failure> {
-        let page_bytes = match self.venue {
-            Venue::Interactive => WRITER_PAGE_BYTES,
-            Venue::Reader | Venue::Batch => READER_PAGE_BYTES,
+        let page_bytes = match self.connection_kind {
+            ConnectionKind::Interactive => WRITER_PAGE_BYTES,
+            ConnectionKind::Reader | ConnectionKind::Batch => READER_PAGE_BYTES,
         };
         if offset == 0 && self.segment.paging == Paging::Resume {
             return self
@@ -324,7 +328,7 @@ impl<'a> Run<'a> {
                 .resume(self.connection, page_bytes, &mut self.bytes_left);
         }
         let scope = Scope {
-            kind: match self.venue != Venue::Reader && self.may_write() {
+            kind: match self.connection_kind != ConnectionKind::Reader && self.may_write() {
                 true => RequestKind::Unified,
                 false => RequestKind::Query,
             },

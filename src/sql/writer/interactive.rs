@@ -13,7 +13,7 @@ use crate::client_transaction::Savepoints;
 use crate::failure::Failure;
 use crate::session::control::BeginMode;
 use crate::session::progress::{Progress, SessionState};
-use crate::session::run::{Run, Venue};
+use crate::session::run::{ConnectionKind, Run};
 use crate::session::segment::Segment;
 use crate::session::step::StepError;
 use crate::temporary::{use_files, use_memory};
@@ -56,7 +56,12 @@ impl Writer {
         cancel_token: &CancelToken,
     ) -> Result<Progress, StepError> {
         self.executor.set_cancel_token(Some(cancel_token));
-        let mut run = Run::new(&mut self.executor, connection, segment, Venue::Interactive);
+        let mut run = Run::new(
+            &mut self.executor,
+            connection,
+            segment,
+            ConnectionKind::Interactive,
+        );
         let result = run.steps(usize::MAX).map(|()| run.into_progress());
         self.executor.set_cancel_token(None);
         Ok(result?)

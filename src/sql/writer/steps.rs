@@ -10,7 +10,7 @@ use super::skips::Skip;
 use crate::failure::Failure;
 use crate::schema::strings;
 use crate::session::progress::Stop;
-use crate::session::run::{AbortedSteps, Run, Venue};
+use crate::session::run::{AbortedSteps, ConnectionKind, Run};
 use crate::session::segment::Segment;
 use crate::session::step::Step;
 use crate::tokens::{Token, Tokens};
@@ -25,7 +25,12 @@ impl Writer {
         segment: &Segment,
         aborted: Option<&AbortedSteps>,
     ) -> Result<Result<Reply, Skip>, Failure> {
-        let mut run = Run::new(&mut self.executor, connection, segment, Venue::Batch);
+        let mut run = Run::new(
+            &mut self.executor,
+            connection,
+            segment,
+            ConnectionKind::Batch,
+        );
         run.steps(aborted.map_or(usize::MAX, |aborted| aborted.first))?;
         if connection.is_autocommit() {
             return Ok(Err(Skip::Steps(run.into_aborted())));

@@ -57,7 +57,7 @@ impl Runner {
             purpose: ReadPurpose::Query,
             caller: self.owner.caller.clone(),
         };
-        // Unlike rqlite's clients, a session does not try another node, so it outwaits an election.
+        // libSQL's clients do not try another node, so the read waits until a leader is elected.
         loop {
             match self
                 .node

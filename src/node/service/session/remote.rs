@@ -47,7 +47,8 @@ pub(super) async fn send_to_member(
     send_to_peer(inner, node, work, timeout, caller).await
 }
 
-/// Like [`send_to_member`], for a member other than this node.
+/// Like [`send_to_member`], for a member other than this node. [`Inner::serve_session`] calls
+/// this variant, because the other one would make it recursive.
 pub(super) async fn send_to_peer(
     inner: &Inner,
     node: u64,

@@ -42,7 +42,7 @@ pub(crate) struct Begin {
 
 impl Begin {
     pub(crate) fn is_cancelled(&self) -> bool {
-        self.job.turn.cancel_token.is_cancelled()
+        self.job.guard.cancel_token.is_cancelled()
     }
 }
 
@@ -152,7 +152,7 @@ impl WriterThread {
         let (job, DatabaseState::Open(open)) = (begin.job, &mut self.state) else {
             return;
         };
-        let (state, transaction) = (job.segment.state, Arc::clone(&job.turn.transaction));
+        let (state, transaction) = (job.segment.state, Arc::clone(&job.guard.transaction));
         let latest = self.context.gate_state.applied_state.positions().data;
         let is_outdated = matches!(&begin.resumed, Some((_, base)) if Some(*base) != latest);
         if is_outdated && !mutants::is(Bug::StaleTransactionResumed) {
@@ -186,10 +186,10 @@ impl WriterThread {
         let (Some(holder), DatabaseState::Open(open)) = (&mut self.holder, &mut self.state) else {
             return;
         };
-        if holder.transaction.id != job.turn.transaction.id {
+        if holder.transaction.id != job.guard.transaction.id {
             return;
         }
-        let (connection, cancel_token) = (open.database.connection(), &job.turn.cancel_token);
+        let (connection, cancel_token) = (open.database.connection(), &job.guard.cancel_token);
         let ran = open
             .writer
             .run_interactive(connection, &job.segment, cancel_token);
@@ -210,7 +210,7 @@ impl WriterThread {
             _ => return job.finish(Ok(progress)),
         };
         let has_results = matches!(ending, Ending::Committed | Ending::RolledBack);
-        job.turn.transaction.end(ending);
+        job.guard.transaction.end(ending);
         self.publish_stats();
         if has_results {
             job.finish(Ok(progress));
