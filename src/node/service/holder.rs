@@ -141,7 +141,16 @@ impl Inner {
             .transactions
             .insert(id, owner, Location::Queued);
         let handle = TransactionHandle::new(id, None, 0);
-        self.resume(handle, segment, Continuation::Run, wait).await
+        match self.resume(handle, segment, Continuation::Run, wait).await {
+            // Nothing has committed and the client has seen no result, so the next leader can run
+            // the same request.
+            Ok(SessionReply::Failed(error))
+                if error.code == ErrorCode::BUSY && self.cluster.leading().is_none() =>
+            {
+                Err(LeaderError::NotLeader)
+            }
+            reply => reply,
+        }
     }
 
     /// Runs a segment in the transaction that `handle` names.

@@ -198,8 +198,7 @@ impl WriteQueue {
             waiters,
         };
         if !self.push(queued) {
-            let reason = "this node is shutting down";
-            return Err(not_committed(reason));
+            return Err(LeaderError::NotLeader);
         }
         let deadline = tokio::time::Instant::now() + timeout;
         let count = receivers.len();
@@ -211,10 +210,8 @@ impl WriteQueue {
             }
             let one = match result {
                 Ok(Ok(written)) => written.map(|written| (written.reply, written.raft_index)),
-                Ok(Err(_)) if cancel_token.cancel() => {
-                    let reason = "the node is shutting down";
-                    Err(not_committed(reason))
-                }
+                // This node is shutting down, and the next leader can run the write.
+                Ok(Err(_)) if cancel_token.cancel() => Err(LeaderError::NotLeader),
                 Ok(Err(_)) => Err(unknown("the node stopped while the write was in progress")),
                 // The writes are cancelled together, so none of the others will run.
                 Err(_) if cancel_token.cancel() => {
@@ -251,7 +248,7 @@ impl WriteQueue {
         }
         let rejection = match permit {
             Err(error) => error.into(),
-            Ok(_) if state.is_closed => not_committed("this node is shutting down"),
+            Ok(_) if state.is_closed => LeaderError::NotLeader,
             Ok(_) if state.begins.len() >= waiters_max => {
                 let reason = format!("-transaction-max-waiters is {waiters_max}");
                 RequestError::Overloaded(reason).into()
