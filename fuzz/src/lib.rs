@@ -25,6 +25,7 @@ pub mod script;
 mod targets;
 
 pub use targets::bodies::bodies;
+pub use targets::changes::changes;
 pub use targets::data_files::data_files;
 pub use targets::delta::delta;
 pub use targets::frames::frames;
@@ -108,12 +109,13 @@ const fn target(
 }
 
 /// All fuzz targets.
-pub const TARGETS: [Target; 17] = [
+pub const TARGETS: [Target; 18] = [
     target("responses", responses, targets::responses::samples),
     Target {
         words: &targets::bodies::WORDS,
         ..target("bodies", bodies, targets::bodies::samples)
     },
+    target("changes", changes, targets::changes::samples),
     target("delta", delta, targets::delta::samples),
     target("frames", frames, targets::frames::samples),
     Target {

@@ -87,11 +87,17 @@ pub enum Bug {
     StaleTransactionResumed,
     /// A resent COMMIT is reported as rolled back without consulting the reply cache.
     CommitRetryNotResolved,
+    /// A rollback to a savepoint keeps the row changes that were captured since the savepoint.
+    RolledBackRowsPublished,
+    /// The change feed delivers the row changes of a delta that the fence rejected.
+    RejectedRowsDelivered,
+    /// The change feed skips commits that were purged from the log, instead of failing.
+    FeedGapIgnored,
 }
 
 impl Bug {
     /// Every bug, in declaration order.
-    pub const ALL: [Self; 33] = [
+    pub const ALL: [Self; 36] = [
         Self::AckBeforeSync,
         Self::AckBeforeWrite,
         Self::VoteNotSynced,
@@ -125,6 +131,9 @@ impl Bug {
         Self::AbortedTransactionContinues,
         Self::StaleTransactionResumed,
         Self::CommitRetryNotResolved,
+        Self::RolledBackRowsPublished,
+        Self::RejectedRowsDelivered,
+        Self::FeedGapIgnored,
     ];
 
     /// Returns the test that detects this bug: the test binary and a substring of the test name.
@@ -169,6 +178,9 @@ impl Bug {
             }
             Self::StaleTransactionResumed => ("cluster", "demoted_transaction_cannot_overwrite"),
             Self::CommitRetryNotResolved => ("cluster", "commit_retry_survives_failover"),
+            Self::RolledBackRowsPublished => ("cluster", "rolled_back_rows_are_not_delivered"),
+            Self::RejectedRowsDelivered => ("cluster", "rejected_delta_is_not_delivered"),
+            Self::FeedGapIgnored => ("cluster", "purged_position_is_gone"),
         }
     }
 

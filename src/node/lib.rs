@@ -19,6 +19,10 @@ mod store;
 pub use api::active_requests::{ActiveRequest, ActiveRequestReport, ActiveRequests, RequestInfo};
 pub use api::blocking::blocking;
 pub use api::bounded_queue::BoundedQueue;
+pub use api::changes::{
+    ChangeEvent, ChangeOptions, ChangeStatus, Consumer, FeedError, FeedPosition, FeedRequest,
+    FeedStart, Gone, InvalidPosition,
+};
 pub use api::checks::{Check, Problem, Severity};
 pub use api::counters::{Count, Counted, Counters, NodeCounter};
 pub use api::health_report::{
@@ -38,6 +42,7 @@ pub use api::{
 };
 pub use service::archiving::{AppliedState, Deltas};
 pub use service::backup::{Backup, BackupFormat, BackupRequest};
+pub use service::changes::feed::ChangeFeed;
 #[doc(hidden)]
 pub use service::decoders;
 pub use service::load::SingleNodeError;
@@ -64,10 +69,10 @@ pub mod files {
 }
 
 pub use sql::{
-    Column, Condition, Description, ErrorCode, Execution, ExtensionError, Extensions, Outcome,
-    Parameter, Reply, Request, RequestKind, Rows, STACK_BYTES, Statement, StatementResult, Step,
-    StepAction, StepError, StepOutcome, StepResult, StepStatus, SyntaxChecker, Term, Value,
-    split_statements,
+    Change, Column, Condition, Description, ErrorCode, Execution, ExtensionError, Extensions,
+    ObjectKind, Outcome, Parameter, Reply, Request, RequestKind, ResetReason, RowImage, Rows,
+    STACK_BYTES, Statement, StatementResult, Step, StepAction, StepError, StepOutcome, StepResult,
+    StepStatus, SyntaxChecker, TableLayout, Term, Value, split_statements,
 };
 pub use transport::{
     CertificateOptions, ClusterKey, CommonNameClientVerifier, FileWatcher, NoServerVerification,

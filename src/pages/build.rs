@@ -8,7 +8,11 @@ use std::env;
 
 const FLAGS_VARIABLE: &str = "LIBSQLITE3_FLAGS";
 const SYSTEM_LIBRARY_VARIABLE: &str = "LIBSQLITE3_SYS_USE_PKG_CONFIG";
-const REQUIRED_FLAGS: [&str; 2] = ["SQLITE_ENABLE_MATH_FUNCTIONS", "SQLITE_ENABLE_GEOPOLY"];
+const REQUIRED_FLAGS: [&str; 3] = [
+    "SQLITE_ENABLE_MATH_FUNCTIONS",
+    "SQLITE_ENABLE_GEOPOLY",
+    "SQLITE_ENABLE_PREUPDATE_HOOK",
+];
 
 fn main() {
     println!("cargo::rerun-if-env-changed={FLAGS_VARIABLE}");

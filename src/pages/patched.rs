@@ -22,10 +22,19 @@ impl Captured<'_> {
     ///
     /// If the header is invalid or belongs to a multi-chunk batch.
     pub fn patches(&self, header: DeltaHeader, metadata: &[u8]) -> io::Result<Bytes> {
-        let before = self.before().map_err(io::Error::other)?;
-        let size = self.page_size().len();
         let mut writer = DeltaWriter::new(header, Encoding::Zstd);
         writer.set_metadata(metadata);
+        self.patches_into(writer)
+    }
+
+    /// Like [`Self::patches`], with a writer that has no pages yet.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::patches`].
+    pub fn patches_into(&self, mut writer: DeltaWriter) -> io::Result<Bytes> {
+        let before = self.before().map_err(io::Error::other)?;
+        let size = self.page_size().len();
         let (mut small, mut large) = (Block::default(), Block::default());
         for (index, page) in self.page_numbers().iter().enumerate() {
             let (mut old, mut new) = (vec![0; size], vec![0; size]);

@@ -15,6 +15,7 @@
 //! | `writer`, `client_transaction`, `cancellation` | write batches |
 //! | `readers`, `reader`, `fast_path` | queries |
 //! | `session` | conditional steps, session state and interactive transactions |
+//! | `changes` | capturing row and schema changes |
 //! | `statement`, `raw`, `values`, `result_rows` | statement execution and results |
 //! | `tokens`, `syntax` | the SQL lexer and syntax checks |
 //! | `load`, `validate`, `integrity`, `dump`, `rebuild`, `private` | whole databases |
@@ -25,6 +26,7 @@
 
 mod authorizer;
 mod cancellation;
+mod changes;
 mod client_transaction;
 mod control;
 mod counters;
@@ -63,6 +65,11 @@ mod violations;
 mod writer;
 
 pub use cancellation::{CancelOnDrop, CancelToken};
+pub use changes::record::{
+    Change, ChangeDecoder, MalformedChanges, ObjectKind, ResetReason, RowImage, TableLayout,
+};
+pub use changes::recorder::Capture;
+pub use changes::spool::{CaptureLimits, RowSpool};
 pub use client_transaction::Savepoints;
 pub use dump::{DumpError, dump, missing_table};
 pub use extensions::{ExtensionError, Extensions};

@@ -28,7 +28,10 @@ impl Writer {
         source: &Path,
         only_if_empty: bool,
     ) -> BatchResult {
-        let (reply, sql_commit) = match copy(source, connection, only_if_empty) {
+        self.executor.tracker.record_load(&[]);
+        let copied = copy(source, connection, only_if_empty);
+        self.executor.tracker.discard();
+        let (reply, sql_commit) = match copied {
             Ok(()) => {
                 self.executor.counters = CounterTracker::new();
                 (Reply::default(), SqlCommit::Done)

@@ -2,10 +2,11 @@
 //!
 //! These are prepared statements whose names and text need not be UTF-8 (rusqlite panics on them,
 //! and a loaded database can contain them), an authorizer shared between threads, function
-//! replacement, extension loading, and two connection counters.
+//! replacement, extension loading, change capture, and two connection counters.
 #![allow(unsafe_code)]
 
 mod callbacks;
+mod capture;
 
 use super::failure::Failure;
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
@@ -18,6 +19,7 @@ use rusqlite::{Connection, ffi};
 use super::functions::Delegate;
 use super::values::Value;
 pub(crate) use callbacks::install;
+pub(crate) use capture::{start_capture, stop_capture};
 
 /// Returns the error of the last call on `database`.
 ///
@@ -83,6 +85,12 @@ impl Prepared {
     fn failure(&self, code: c_int) -> Failure {
         // SAFETY: the statement keeps its connection from being closed.
         unsafe { last_failure(ffi::sqlite3_db_handle(self.statement.as_ptr()), code) }
+    }
+
+    /// Returns the SQL text that the statement was compiled from.
+    pub(crate) fn sql(&self) -> String {
+        // SAFETY: the statement is live, and owns the text.
+        unsafe { text_of(ffi::sqlite3_sql(self.statement.as_ptr())) }.unwrap_or_default()
     }
 
     /// Returns the highest parameter index.

@@ -2,6 +2,7 @@
 //!
 //! A *text* is the SQL of one [`Statement`], and can contain several SQL statements.
 
+mod capture;
 mod inspection;
 mod suspension;
 mod transactions;
@@ -15,6 +16,7 @@ use rusqlite::{Connection, ffi};
 
 use super::authorizer::{Guard, Mode};
 use super::cancellation::CancelToken;
+use super::changes::tracker::Tracker;
 use super::client_transaction::ClientTransaction;
 use super::control::Control;
 use super::counters::{ChangeCounters, CounterTracker};
@@ -61,6 +63,8 @@ pub(crate) struct Executor {
     /// The counters of the last statement that was undone, from before they were restored.
     pub(crate) undone: Option<ChangeCounters>,
     pub(crate) cache: StatementCache,
+    /// Captures changes. Only the writer ever enables it.
+    pub(crate) tracker: Tracker,
     /// The query that has returned a page, and has more rows.
     suspended: Option<Prepared>,
     pub(crate) settings: Settings,
@@ -117,6 +121,7 @@ impl Executor {
             counters: CounterTracker::new(),
             undone: None,
             cache: StatementCache::default(),
+            tracker: Tracker::default(),
             suspended: None,
             guard,
             settings,
@@ -244,7 +249,7 @@ impl Executor {
                 is_cached: true,
                 compares_polygons: false,
             };
-            let result = self.run_single(
+            let result = self.run_tracked(
                 connection,
                 &mut prepared,
                 single,
@@ -259,7 +264,8 @@ impl Executor {
         } else {
             self.run_each(connection, statement, scope, bytes_left)
         };
-        if result.is_err() {
+        if let Err(failure) = &result {
+            self.abort_if_not_undone(connection, failure, scope)?;
             if self.is_aborted(connection) {
                 self.undone = Some(self.counters.current());
             }
@@ -326,7 +332,7 @@ impl Executor {
             };
             first_parameter += prepared.parameter_count();
             let text = (statement, scope);
-            output = self.run_single(connection, &mut prepared, single, text, bytes_left)?;
+            output = self.run_tracked(connection, &mut prepared, single, text, bytes_left)?;
             if self.is_aborted(connection) {
                 return Err(rolled_back());
             }

@@ -81,6 +81,11 @@ impl Tables {
         copied
     }
 
+    /// The names of the selected tables.
+    pub(super) fn names(&self) -> &[String] {
+        &self.names
+    }
+
     fn includes(&self, table: &Object) -> bool {
         self.names.iter().any(|name| table.is_named(name))
     }

@@ -32,6 +32,8 @@ use rusqlite::{Connection, ffi};
 
 use super::authorizer::Guard;
 use super::cancellation::{CancelToken, Transition};
+use super::changes::recorder::Capture;
+use super::changes::tracker::Tracker;
 use super::extensions::Extensions;
 use super::failure::{Failure, NO_SPACE, explain_full};
 use super::functions;
@@ -57,6 +59,8 @@ pub struct WriterOptions {
     pub extensions: Extensions,
     /// The time budget of a batch. No request starts later than this after the first one.
     pub batch_time_max: Duration,
+    /// Receives the changes of each transaction while it is enabled.
+    pub capture: Arc<Capture>,
 }
 
 impl Default for WriterOptions {
@@ -66,6 +70,7 @@ impl Default for WriterOptions {
             limits: Limits::default(),
             extensions: Extensions::default(),
             batch_time_max: Duration::from_millis(50),
+            capture: Arc::default(),
         }
     }
 }
@@ -193,8 +198,10 @@ impl Writer {
         connection.execute_batch(
             "PRAGMA synchronous=FULL; PRAGMA wal_autocheckpoint=0; PRAGMA temp_store=MEMORY;",
         )?;
+        let mut executor = Executor::new(connection, guard, &options.foreign_keys, options.limits)?;
+        executor.tracker = Tracker::new(&options.capture);
         Ok(Self {
-            executor: Executor::new(connection, guard, &options.foreign_keys, options.limits)?,
+            executor,
             result_bytes_max: options.limits.result_bytes_max,
             batch_time_max: options.batch_time_max,
             ran_out_of_space: false,
@@ -366,7 +373,7 @@ impl Writer {
         batch: Batch<'_>,
         skips: &mut Skips,
     ) -> Attempt {
-        if let Err(failure) = self.executor.control.begin_immediate() {
+        if let Err(failure) = self.executor.begin_write(connection) {
             return Attempt::Failed(failure);
         }
         let mut uncancellable = Vec::new();
@@ -450,7 +457,7 @@ impl Writer {
     }
 
     fn commit(&mut self, connection: &Connection, replies: Vec<Reply>) -> Attempt {
-        match self.executor.control.commit() {
+        match self.executor.commit_write(connection) {
             Ok(()) => Attempt::Committed(replies),
             Err(failure) if failure.code == ffi::SQLITE_IOERR_FSYNC => {
                 if connection.is_autocommit() {

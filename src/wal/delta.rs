@@ -2,12 +2,12 @@
 //!
 //! The leader encodes a delta once. The same bytes are stored in the Raft log, sent over the
 //! network and applied by every node. A batch that is too large for one log entry is split into
-//! several deltas, called chunks. All integers are little-endian. The layout of version 2:
+//! several deltas, called chunks. All integers are little-endian. The layout of version 3:
 //!
 //! | Offset | Size | Field | Meaning |
 //! |---|---|---|---|
 //! | 0 | 8 | magic | 89 57 41 4c 4c 44 0a 1a: not text, and altered by newline conversion |
-//! | 8 | 4 | version | 2 or 1; checked before any of the following fields |
+//! | 8 | 4 | version | 3, 2 or 1; checked before any of the following fields |
 //! | 12 | 4 | flags | bit 0: the base position is present; other bits are zero |
 //! | 16 | 16 | cluster | cluster id, never zero |
 //! | 32 | 8 | origin | Raft id of the node that executed the batch |
@@ -22,15 +22,17 @@
 //! | 104 | 16 | hash after | database hash after the batch in the last chunk, else zero |
 //! | 120 | 4 | chunk number | starts at 1 |
 //! | 124 | 4 | chunks | number of chunks in the batch |
-//! | 128 | 4 | n | number of page table entries, never zero |
-//! | 132 | 4 | payload checksum | CRC-32 of the payload and the metadata |
-//! | 136 | 8 | payload length | in bytes |
+//! | 128 | 4 | n | number of page table entries; zero only in a chunk before the last |
+//! | 132 | 4 | payload checksum | CRC-32 of everything after the page table |
+//! | 136 | 4 | payload length | in bytes |
+//! | 140 | 4 | rows length | in bytes |
 //! | 144 | 4 | metadata length | in bytes; zero if there is no metadata |
 //! | 148 | 8 | time | commit time in microseconds since the Unix epoch; zero if unknown |
 //! | 156 | 4 | header checksum | CRC-32 of bytes 0..156 and the page table |
 //! | 160 | 12 n | page table | see below; no duplicate pages; ascending in a multi-chunk batch |
 //! | 160 + 12 n | | payload | the data of each entry, in table order |
-//! | | | metadata | opaque bytes from the layer above; the delta ends here |
+//! | | | metadata | opaque bytes from the layer above |
+//! | | | rows | for change data capture, see `delta_rows`; the delta ends here |
 //!
 //! A page table entry describes one page, or a block of 1 to 64 pages stored as patches:
 //!
@@ -42,9 +44,9 @@
 //! | 9 | 1 | more pages | number of pages after the first; zero except in a patch block |
 //! | 10 | 2 | reserved | zero |
 //!
-//! Version 1 has the same layout without patch blocks and metadata. It is still read but no longer
-//! written. The earliest builds that used version 2 support neither metadata nor commit times, and
-//! reject a delta that has either.
+//! Version 2 has no rows, and at least one page. It is written unless change data capture is
+//! enabled. Its earliest builds reject a delta with metadata or a commit time. Version 1 also has no
+//! patch blocks and no metadata. It is still read but no longer written.
 //!
 //! A page number never exceeds the page count and is never the lock-byte page. A patch block:
 //!
@@ -77,6 +79,7 @@ use mutants::Bug;
 
 use super::delta_error::{DeltaError, Violation};
 use super::delta_pages::{Block, Stored, TableEntry, images};
+use super::delta_rows;
 use super::hash::DatabaseHash;
 use super::page::{PageCount, PageNumber, PageSize};
 use super::position::{ClusterId, CommitTime, Position};
@@ -170,6 +173,8 @@ pub struct Delta {
     pages: usize,
     /// The byte offset of the metadata.
     metadata: usize,
+    /// The byte offset of the rows section.
+    rows: usize,
 }
 
 impl Delta {
@@ -181,13 +186,15 @@ impl Delta {
     /// version, or violates a rule of the format.
     pub fn decode(bytes: Bytes) -> Result<Self, DeltaError> {
         let (header, entries, pages) = check(&bytes)?;
-        let metadata = bytes.len() - u32_at(&bytes, 144) as usize;
+        let rows = bytes.len() - u32_at(&bytes, 140) as usize;
+        let metadata = rows - u32_at(&bytes, 144) as usize;
         Ok(Self {
             header,
             bytes,
             entries,
             pages,
             metadata,
+            rows,
         })
     }
 
@@ -216,7 +223,25 @@ impl Delta {
     /// Returns the opaque metadata attached by the layer above. Usually empty.
     #[must_use]
     pub fn metadata(&self) -> &[u8] {
-        &self.bytes[self.metadata..]
+        &self.bytes[self.metadata..self.rows]
+    }
+
+    /// Returns this chunk's part of the captured rows, or `None` if capture was disabled.
+    ///
+    /// # Errors
+    ///
+    /// The section does not decompress.
+    pub fn rows(&self) -> Result<Option<Vec<u8>>, DeltaError> {
+        let section = Some(&self.bytes[self.rows..]).filter(|section| !section.is_empty());
+        let decode = |section| delta_rows::decode(section).ok_or(Violation::Rows.at(self.rows));
+        section.map(decode).transpose()
+    }
+
+    /// Returns the uncompressed size of the rows in an encoded delta, like [`Self::peek_len`].
+    #[must_use]
+    pub fn peek_rows_bytes(bytes: &[u8]) -> Option<usize> {
+        let section_bytes = u32_at(bytes.get(..HEADER_BYTES)?, 140) as usize;
+        delta_rows::content_bytes(&bytes[bytes.len().checked_sub(section_bytes)?..])
     }
 
     /// Returns a copy of this delta with a different cluster id.
@@ -241,10 +266,11 @@ impl Delta {
             entries: self.entries,
             pages: self.pages,
             metadata: self.metadata,
+            rows: self.rows,
         }
     }
 
-    /// Returns the number of pages, which is at least one.
+    /// Returns the number of pages. The last chunk of a batch has at least one.
     #[must_use]
     #[expect(clippy::len_without_is_empty, reason = "a delta is never empty")]
     pub const fn len(&self) -> usize {
@@ -340,9 +366,9 @@ fn check(bytes: &[u8]) -> Result<(DeltaHeader, usize, usize), DeltaError> {
         return Err(Violation::HeaderChecksum.at(156));
     }
     let header = parse_header(head)?;
-    let metadata_bytes = u32_at(head, 144);
-    let payload_bytes = u64_at(head, 136);
-    let content_bytes = payload_bytes.saturating_add(metadata_bytes.into());
+    let [payload_bytes, rows_bytes, metadata_bytes] = [136, 140, 144].map(|at| u32_at(head, at));
+    let content_bytes =
+        u64::from(payload_bytes) + u64::from(metadata_bytes) + u64::from(rows_bytes);
     if (content.len() as u64) < content_bytes {
         return Err(DeltaError::Truncated);
     }
@@ -352,7 +378,11 @@ fn check(bytes: &[u8]) -> Result<(DeltaHeader, usize, usize), DeltaError> {
     if crc32fast::hash(content) != u32_at(head, 132) {
         return Err(Violation::PayloadChecksum.at(132));
     }
-    let payload = &content[..content.len() - metadata_bytes as usize];
+    let has_rows = version >= VERSION_WITH_ROWS;
+    if has_rows != (rows_bytes > 0) || has_rows && Delta::peek_rows_bytes(bytes).is_none() {
+        return Err(Violation::Rows.at(140));
+    }
+    let payload = &content[..payload_bytes as usize];
     let pages = check_table(&header, version, table, payload)?;
     Ok((header, entries, pages))
 }
@@ -414,7 +444,7 @@ fn check_table(
     payload: &[u8],
 ) -> Result<usize, DeltaError> {
     let (entries, _) = table.as_chunks::<ENTRY_BYTES>();
-    if entries.is_empty() {
+    if entries.is_empty() && (version < VERSION_WITH_ROWS || header.chunk.is_last()) {
         return Err(Violation::NoPages.at(128));
     }
     let length_mismatch = Violation::PayloadLength.at(136);
@@ -516,8 +546,10 @@ fn u128_at(bytes: &[u8], offset: usize) -> u128 {
 pub(super) const MAGIC: [u8; 8] = [0x89, b'W', b'A', b'L', b'L', b'D', 0x0a, 0x1a];
 /// The maximum total size, in bytes, of the page images in a single-chunk batch.
 pub const IMAGE_BYTES_MAX: usize = 32 << 20;
-/// The delta format version that this build writes. Older versions can still be read.
-pub const VERSION: u32 = 2;
+/// The latest delta format version. Older versions can still be read.
+pub const VERSION: u32 = 3;
+pub(super) const VERSION_WITH_ROWS: u32 = 3;
+pub(super) const VERSION_WITHOUT_ROWS: u32 = 2;
 const VERSIONS: RangeInclusive<u32> = 1..=VERSION;
 pub(super) const FLAG_BASE: u32 = 1;
 pub(super) const ENCODING_RAW: u8 = 0;

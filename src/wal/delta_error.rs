@@ -63,6 +63,9 @@ pub enum Violation {
     /// The page table has no entries.
     #[error("empty page table")]
     NoPages,
+    /// The rows section is invalid, or does not decompress to its stated length.
+    #[error("invalid rows section")]
+    Rows,
     /// The pages of a single-chunk delta exceed
     /// [`IMAGE_BYTES_MAX`](super::delta::IMAGE_BYTES_MAX).
     #[error("too many pages for a single chunk")]

@@ -8,8 +8,10 @@ use zstd::bulk::Compressor;
 
 use super::delta::{
     Chunk, DeltaHeader, ENCODING_PATCH, ENCODING_RAW, ENCODING_ZSTD, ENTRY_BYTES, Encoding,
-    FLAG_BASE, HEADER_BYTES, MAGIC, VERSION, check_header, header_checksum,
+    FLAG_BASE, HEADER_BYTES, MAGIC, VERSION_WITH_ROWS, VERSION_WITHOUT_ROWS, check_header,
+    header_checksum,
 };
+use super::delta_rows;
 use super::leb128;
 use super::page::{PageNumber, PageSize};
 use super::patch::{self, PAGES_MAX};
@@ -26,6 +28,8 @@ pub struct DeltaWriter {
     table: Vec<u8>,
     payload: Vec<u8>,
     metadata: Vec<u8>,
+    /// The encoded rows section; empty if there is none.
+    rows: Vec<u8>,
 }
 
 impl DeltaWriter {
@@ -47,6 +51,7 @@ impl DeltaWriter {
             table: Vec::new(),
             payload: Vec::new(),
             metadata: Vec::new(),
+            rows: Vec::new(),
         }
     }
 
@@ -161,41 +166,63 @@ impl DeltaWriter {
         self.metadata = metadata.to_vec();
     }
 
+    /// Sets this chunk's part of the captured rows, which may be empty.
+    ///
+    /// # Panics
+    ///
+    /// If `rows` is longer than [`IMAGE_BYTES_MAX`](super::delta::IMAGE_BYTES_MAX).
+    pub fn set_rows(&mut self, rows: &[u8]) {
+        self.rows = delta_rows::encode(rows);
+    }
+
     /// Returns the current size of the encoded delta in bytes.
     #[must_use]
     pub fn bytes_len(&self) -> usize {
-        HEADER_BYTES + self.table.len() + self.payload.len() + self.metadata.len()
+        HEADER_BYTES + self.table.len() + self.payload.len() + self.metadata.len() + self.rows.len()
     }
 
     /// Returns the encoded delta.
     ///
     /// # Panics
     ///
-    /// If a page was added twice, or if no page was added. A batch without changes has no delta.
+    /// If a page was added twice, or if no page was added. Only a chunk with rows may have no
+    /// pages, unless it is the last one.
     #[must_use]
     pub fn finish(self) -> Bytes {
-        assert!(!self.table.is_empty(), "a delta is never empty");
+        let version = if self.rows.is_empty() {
+            VERSION_WITHOUT_ROWS
+        } else {
+            VERSION_WITH_ROWS
+        };
+        let needs_pages = self.rows.is_empty() || self.header.chunk.is_last();
+        assert!(
+            !self.table.is_empty() || !needs_pages,
+            "a delta is never empty"
+        );
         let mut pages = self.pages.clone();
         pages.sort_unstable();
         assert!(pages.is_sorted_by(|a, b| a < b), "duplicate page");
         let entries = u32::try_from(self.table.len() / ENTRY_BYTES)
             .expect("pages are distinct, so there are fewer than 2^32");
         let mut bytes = Vec::with_capacity(self.bytes_len());
-        put_header(&mut bytes, &self.header);
+        put_header(&mut bytes, version, &self.header);
         bytes.extend_from_slice(&entries.to_le_bytes());
         let mut content = crc32fast::Hasher::new();
         content.update(&self.payload);
         content.update(&self.metadata);
+        content.update(&self.rows);
         bytes.extend_from_slice(&content.finalize().to_le_bytes());
-        bytes.extend_from_slice(&(self.payload.len() as u64).to_le_bytes());
-        let metadata_bytes = u32::try_from(self.metadata.len()).expect("metadata is under 4 GiB");
-        bytes.extend_from_slice(&metadata_bytes.to_le_bytes());
+        for section in [&self.payload, &self.rows, &self.metadata] {
+            let length = u32::try_from(section.len()).expect("a log entry is under 4 GiB");
+            bytes.extend_from_slice(&length.to_le_bytes());
+        }
         bytes.extend_from_slice(&self.header.time.0.to_le_bytes());
         let checksum = header_checksum(&bytes, &self.table);
         bytes.extend_from_slice(&checksum.to_le_bytes());
         bytes.extend_from_slice(&self.table);
         bytes.extend_from_slice(&self.payload);
         bytes.extend_from_slice(&self.metadata);
+        bytes.extend_from_slice(&self.rows);
         Bytes::from(bytes)
     }
 
@@ -207,13 +234,13 @@ impl DeltaWriter {
 }
 
 /// Writes bytes 0..128 of the layout.
-fn put_header(bytes: &mut Vec<u8>, header: &DeltaHeader) {
+fn put_header(bytes: &mut Vec<u8>, version: u32, header: &DeltaHeader) {
     let flags = if header.base.is_some() { FLAG_BASE } else { 0 };
     let base = header
         .base
         .map_or([0; 3], |base| [base.term, base.node, base.index]);
     bytes.extend_from_slice(&MAGIC);
-    bytes.extend_from_slice(&VERSION.to_le_bytes());
+    bytes.extend_from_slice(&version.to_le_bytes());
     bytes.extend_from_slice(&flags.to_le_bytes());
     bytes.extend_from_slice(&header.cluster.0.to_le_bytes());
     bytes.extend_from_slice(&header.origin.to_le_bytes());
@@ -231,7 +258,7 @@ fn put_header(bytes: &mut Vec<u8>, header: &DeltaHeader) {
 }
 
 /// The fastest positive level, because compression on the leader adds to commit latency.
-const ZSTD_LEVEL: i32 = 1;
+pub(super) const ZSTD_LEVEL: i32 = 1;
 
 #[cfg(test)]
 mod tests {

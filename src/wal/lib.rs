@@ -21,6 +21,7 @@
 pub mod delta;
 mod delta_error;
 mod delta_pages;
+mod delta_rows;
 mod delta_writer;
 mod fence;
 pub mod format;

@@ -39,6 +39,13 @@ pub fn delta(data: &[u8]) -> Verdict {
     let Ok(delta) = decoded else {
         return Verdict::Rejected;
     };
+    let rows_bytes = Delta::peek_rows_bytes(&bytes);
+    assert!(rows_bytes <= Some(IMAGE_BYTES_MAX));
+    let bound = Bound::PLAIN.and(rows_bytes.unwrap_or(0));
+    let Ok(rows) = bounded(bound, bytes.len(), || delta.rows()) else {
+        return Verdict::Rejected;
+    };
+    assert_eq!(rows.as_ref().map(Vec::len), rows_bytes);
     let pages = delta.len() * delta.header().page_size.len();
     let budget = if delta.header().chunk == Chunk::WHOLE {
         assert!(
@@ -104,8 +111,12 @@ fn assert_round_trip(delta: &Delta, old: Old) {
     for (page, image) in &pages {
         whole.push(*page, image);
     }
+    if let Ok(Some(rows)) = delta.rows() {
+        whole.set_rows(&rows);
+    }
     let again = Delta::decode(whole.finish()).expect("decode the encoder's output");
     assert_eq!(again.header(), delta.header());
+    assert!(again.rows() == delta.rows(), "rows changed when re-encoded");
     assert!(read(&again) == pages, "pages changed when re-encoded");
     if delta.header().chunk != Chunk::WHOLE {
         return;
@@ -143,10 +154,12 @@ fn repaired(mut bytes: Vec<u8>) -> Vec<u8> {
     else {
         return bytes;
     };
-    let payload = bytes.len() - table_end;
+    let length = |at: usize| u32::from_le_bytes([0, 1, 2, 3].map(|byte| head[at + byte]));
+    let content = u32::try_from(bytes.len() - table_end).unwrap_or(u32::MAX);
+    let payload = content.saturating_sub(length(140).saturating_add(length(144)));
     let checksum = crc32fast::hash(&bytes[table_end..]);
     bytes[132..136].copy_from_slice(&checksum.to_le_bytes());
-    bytes[136..144].copy_from_slice(&(payload as u64).to_le_bytes());
+    bytes[136..140].copy_from_slice(&payload.to_le_bytes());
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&bytes[..156]);
     hasher.update(&bytes[HEADER_BYTES..table_end]);
@@ -155,8 +168,8 @@ fn repaired(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes
 }
 
-pub(crate) fn samples() -> Vec<Sample> {
-    let header = |chunk: Chunk, page_size: u32| DeltaHeader {
+fn header(chunk: Chunk, page_size: u32) -> DeltaHeader {
+    DeltaHeader {
         cluster: ClusterId(1),
         origin: 2,
         epoch: 3,
@@ -172,7 +185,18 @@ pub(crate) fn samples() -> Vec<Sample> {
         hash_after: DatabaseHash(u128::from(chunk.is_last()) * 12),
         chunk,
         time: CommitTime(13),
-    };
+    }
+}
+
+/// Returns a chunk that has rows and no pages.
+fn only_rows(rows: &[u8]) -> Bytes {
+    let first = Chunk { number: 1, of: 2 };
+    let mut writer = DeltaWriter::new(header(first, 512), Encoding::Raw);
+    writer.set_rows(rows);
+    writer.finish()
+}
+
+pub(crate) fn samples() -> Vec<Sample> {
     let written = |header: DeltaHeader, encoding| {
         let mut writer = DeltaWriter::new(header, encoding);
         for number in [1, 2, 9] {
@@ -214,6 +238,8 @@ pub(crate) fn samples() -> Vec<Sample> {
         ("zstd", written(header(Chunk::WHOLE, 1024), Encoding::Zstd)),
         ("patches", patched),
         ("last-chunk", written(header(last, 512), Encoding::Zstd)),
+        ("rows", only_rows(b"a few rows")),
+        ("zstd-rows", only_rows(&b"row".repeat(10_000))),
     ] {
         samples.push(Sample::new(name, [&[0], &bytes[..]].concat()));
         samples.push(Sample::new(

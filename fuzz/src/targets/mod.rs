@@ -1,6 +1,7 @@
 //! The fuzz target functions, one per file.
 
 pub(crate) mod bodies;
+pub(crate) mod changes;
 pub(crate) mod data_files;
 pub(crate) mod delta;
 pub(crate) mod frames;

@@ -59,12 +59,18 @@ pub enum Permission {
     Ui,
     /// `statements`: list and cancel the statements of other users.
     Statements,
+    /// `changes`: read the change feed.
+    Changes,
+    /// `changes-admin`: enable and disable change data capture.
+    ChangesAdmin,
 }
 
 impl Permission {
     /// All permissions, by name.
-    pub const ALL: [(Self, &'static str); 13] = [
+    pub const ALL: [(Self, &'static str); 15] = [
         (Self::Backup, "backup"),
+        (Self::Changes, "changes"),
+        (Self::ChangesAdmin, "changes-admin"),
         (Self::Execute, "execute"),
         (Self::Join, "join"),
         (Self::JoinReadOnly, "join-read-only"),

@@ -65,6 +65,12 @@ checks! {
     Clock = "clock",
     /// Foreign key enforcement contradicts `-fk`.
     ForeignKeys = "foreign_keys",
+    /// `-cdc-config` cannot enable change data capture.
+    ChangeCapture = "cdc_capture",
+    /// Deliveries to the webhook fail, lag, or have missed changes.
+    ChangeDelivery = "cdc_delivery",
+    /// A consumer of the change feed is about to fall out of the retained log.
+    ChangeLag = "cdc_lag",
 }
 
 /// How urgent a problem is.

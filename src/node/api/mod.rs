@@ -7,6 +7,7 @@ pub(crate) mod auth;
 pub(crate) mod blocking;
 pub(crate) mod bootstrap;
 pub(crate) mod bounded_queue;
+pub(crate) mod changes;
 pub(crate) mod checks;
 pub(crate) mod counters;
 pub(crate) mod error;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::auth::{CredentialStore, Credentials};
+use super::changes::ChangeOptions;
 use super::error::Error;
 use super::health_report::BackupSettings;
 use super::session::TransactionLimits;
@@ -90,6 +91,8 @@ pub struct NodeOptions {
     pub entry_bytes_max: usize,
     /// The maximum size of a transaction. A larger one is rejected and rolled back.
     pub transaction_bytes_max: u64,
+    /// The configuration of change data capture.
+    pub changes: ChangeOptions,
     /// The limits on transactions that span requests.
     pub transactions: TransactionLimits,
     /// The memory limit for the pages of one transaction. Further pages go to a spool file.
@@ -165,6 +168,7 @@ impl NodeOptions {
             election: None,
             entry_bytes_max: ENTRY_BYTES_MAX,
             transaction_bytes_max: TRANSACTION_BYTES_MAX,
+            changes: ChangeOptions::default(),
             transactions: TransactionLimits::default(),
             spool_bytes_max: SPOOL_BYTES_MAX,
             log_tail_bytes: LOG_TAIL_BYTES,

@@ -60,6 +60,17 @@ pub(crate) enum Operation {
     },
     /// Serve a session. The node that holds a read-only transaction receives this too.
     Session(Box<SessionOperation>),
+    /// Change the setting of change data capture.
+    Capture(CaptureChange),
+}
+
+/// A change to the setting of change data capture.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+pub(crate) enum CaptureChange {
+    Enable,
+    Disable,
+    /// Enable it for a member that has a webhook. No client can request this.
+    StartWebhook,
 }
 
 /// How statements are run: as writes, as reads, or as a mix of both.
@@ -87,6 +98,8 @@ pub(crate) enum ReadPurpose {
     Request,
     /// A readiness check, which only tests whether the node has caught up.
     Readiness,
+    /// A client's change feed.
+    Changes,
 }
 
 /// The result of a successful [`Operation`].
@@ -132,10 +145,13 @@ impl Operation {
                 ReadPurpose::Query => (&[Query], "query"),
                 ReadPurpose::Request => (&[Query, Execute], "Request"),
                 ReadPurpose::Readiness => (&[], "readyz"),
+                ReadPurpose::Changes => (&[Permission::Changes], "changes"),
             },
             Self::Remove { .. } => (&[Remove], "remove node"),
             Self::StepDown { .. } => (&[LeaderOps], "stepdown"),
             Self::Promote { .. } => (&[Join], "promote"),
+            Self::Capture(CaptureChange::StartWebhook) => (&[], "changes"),
+            Self::Capture(_) => (&[Permission::ChangesAdmin], "changes"),
             // Each statement is authorized separately.
             Self::Session(_) => (&[], "session"),
         }
@@ -145,7 +161,9 @@ impl Operation {
     pub(crate) fn is_idempotent(&self) -> bool {
         match self {
             Self::Run { mode, .. } => matches!(mode, SqlMode::Query(_)),
-            Self::ReadIndex(_) | Self::Remove { .. } | Self::Promote { .. } => true,
+            Self::ReadIndex(_) | Self::Remove { .. } | Self::Promote { .. } | Self::Capture(_) => {
+                true
+            }
             Self::ExecuteAll(_)
             | Self::Load { .. }
             | Self::LoadWith { .. }

@@ -22,7 +22,7 @@
 //! | 21 | request, control | empty | `cluster::progress::ProgressReport`, if available |
 //! | 21 | request, control | the byte 1 | `cluster::progress::ProgressWithHealth` |
 //!
-//! Kinds 8 and 10 are the only ones that a peer without a cluster may send or receive.
+//! Kinds 8, 10 and 25 are the only ones that a peer without a cluster may send or receive.
 //!
 //! [`ForwardedReply`]: super::forward::LeaderAnswer
 //! [`ForwardedRequest`]: super::forward::LeaderCall

@@ -22,6 +22,7 @@ use super::read_index::ReadIndexKey;
 use crate::api::RequestError;
 use crate::api::auth::Credentials;
 use crate::api::blocking::blocking;
+use crate::api::changes::FeedPosition;
 use crate::peers::forward::ReadPurpose;
 use crate::store::scratch::{Scratch, check_space};
 use crate::store::snapshot::PinnedSnapshot;
@@ -64,11 +65,19 @@ pub struct Backup {
     format: BackupFormat,
     is_compressed: bool,
     bytes: u64,
+    position: FeedPosition,
     extensions: Extensions,
     _permit: OwnedSemaphorePermit,
 }
 
 impl Backup {
+    /// The position at which the change feed continues the backup. Its index is that of the last
+    /// commit in the backup.
+    #[must_use]
+    pub const fn position(&self) -> FeedPosition {
+        self.position
+    }
+
     /// The size of the output, if it is known in advance.
     #[must_use]
     pub fn bytes(&self) -> Option<u64> {
@@ -182,6 +191,10 @@ impl Node {
                 .pin_snapshot()
                 .await
                 .ok_or_else(missing)?;
+            let (cluster, manifest) = (inner.cluster.membership.cluster(), pinned.manifest());
+            let (cluster, manifest) = cluster.zip(manifest).ok_or_else(missing)?;
+            let index = manifest.data.map_or(0, |commit| commit.index);
+            let position = FeedPosition::at(cluster, index, manifest.hash);
             let dir = inner.cluster.options.data_dir.clone();
             let extensions = inner.cluster.options.extensions.clone();
             let BackupRequest {
@@ -196,6 +209,7 @@ impl Node {
                     format,
                     is_compressed,
                     bytes,
+                    position,
                     extensions,
                     _permit: permit,
                 })

@@ -133,7 +133,7 @@ impl Node {
 
     /// Performs `work` on the leader, retrying until the timeout while it is known to have had no
     /// effect.
-    async fn run_on_leader(
+    pub(super) async fn run_on_leader(
         &self,
         work: Operation,
         timeout: Duration,
@@ -333,6 +333,10 @@ impl Inner {
                 let served = Box::pin(self.serve_session(*work, timeout)).await;
                 served.map(OperationResult::Session)
             }
+            Operation::Capture(change) => {
+                let changed = Box::pin(self.change_capture(change, timeout)).await;
+                changed.map(|()| OperationResult::Change)
+            }
             Operation::Load { .. } | Operation::LoadWith { .. } => {
                 let what = "the load request has no data stream".to_owned();
                 Err(LeaderError::Rejected(RequestError::InvalidInput(what)))
@@ -347,7 +351,7 @@ impl Inner {
         timeout: Duration,
     ) -> Result<Vec<Result<WriteSummary, RequestError>>, LeaderError> {
         self.check_restored()?;
-        self.restore_foreign_keys().await?;
+        self.apply_flags().await?;
         let deadline = Instant::now() + timeout;
         let mut summaries = Vec::with_capacity(requests.len());
         let mut requests = requests.into_iter().peekable();

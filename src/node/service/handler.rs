@@ -54,6 +54,7 @@ pub(crate) struct Peers {
     pub(crate) raft: Arc<OnceLock<Raft>>,
     pub(crate) counters: Arc<Counters<NodeCounter>>,
     pub(crate) snapshots: Arc<SnapshotReceiver>,
+    pub(crate) has_webhook: bool,
     /// Set when startup is complete. Weak, because the node owns the endpoint that owns this
     /// handler.
     pub(crate) node: Arc<OnceLock<Weak<Inner>>>,
@@ -126,6 +127,13 @@ impl Handler for Shared {
 pub(crate) struct Shared(pub(crate) Arc<Peers>);
 
 impl Peers {
+    fn inner(&self) -> Result<Arc<Inner>, PeerError> {
+        self.node
+            .get()
+            .and_then(Weak::upgrade)
+            .ok_or(PeerError::Starting)
+    }
+
     async fn serve_request(
         &self,
         peer: &PeerIdentity,
@@ -147,6 +155,7 @@ impl Peers {
                 let adopted: AdoptReply = to_wire(admitted).and_then(adopt);
                 return Ok(wire::encode(&adopted));
             }
+            kind::CAPTURE => return Ok(wire::encode(&self.has_webhook)),
             _ if peer.cluster.is_none() => return Err(PeerError::NoCluster),
             _ => {}
         }
@@ -182,17 +191,20 @@ impl Peers {
                     inner.is_some_and(|it| it.reply_cache.foreign_keys().is_set_since_start());
                 Ok(wire::encode(&is_set))
             }
+            kind::LOG_PAGE => {
+                let (request, inner) = (wire::decode(&body)?, self.inner()?);
+                let page = blocking(move || inner.read_log_page(request)).await;
+                Ok(page.map_or(REJECTED, |page| wire::encode(&page)))
+            }
             kind::ACTIVE_REQUESTS => {
-                let inner = self.node.get().and_then(Weak::upgrade);
-                let inner = inner.ok_or(PeerError::Starting)?;
+                let inner = self.inner()?;
                 Ok(wire::encode(
                     &inner.report_active_requests(wire::decode(&body)?).await,
                 ))
             }
             kind::PAGES => {
                 let wanted: RepairRequest = wire::decode(&body)?;
-                let inner = self.node.get().and_then(Weak::upgrade);
-                let inner = inner.ok_or(PeerError::Starting)?;
+                let inner = self.inner()?;
                 Ok(blocking(move || inner.cluster.repairs.serve(&wanted)).await)
             }
             kind::JOIN => {
@@ -281,6 +293,11 @@ impl Peers {
             };
             if let Err(reason) = self.gate.admit(addr, caller, one_of).await {
                 return JoinReply::Unauthorized(reason.to_string());
+            }
+            if let Ok(inner) = self.inner()
+                && let Err(error) = inner.check_joining_node(joining.raft_id, addr).await
+            {
+                return JoinReply::Rejected(error.to_string());
             }
         }
         Arc::clone(&self.member_changes).handle_join(joining).await

@@ -212,7 +212,7 @@ impl Inner {
         key: Option<IdempotencyKey>,
         timeout: Duration,
     ) -> Result<SqlResponse, LeaderError> {
-        self.restore_foreign_keys().await?;
+        self.apply_flags().await?;
         let total_timeout = timeout + extra_timeout(upload.bytes());
         let preparation = Preparation {
             upload: Arc::clone(upload),

@@ -10,6 +10,7 @@
 //! | `backup`, `load`, `preparation` | backups and bulk loads |
 //! | `maintenance` | manual checkpoints and log purging |
 //! | `archiving` | the interface used by the archiver |
+//! | `changes` | change data capture: the feed, its setting and its retention |
 //! | `restoring`, `restore_leader` | waiting for `-auto-restore` |
 //! | `open`, `tasks`, `close`, `offline` | startup, background tasks, shutdown, offline recovery |
 //! | `status`, `disk_usage`, `sqlite_info` | status reporting |
@@ -35,6 +36,7 @@ mod active_requests;
 pub(crate) mod archiving;
 pub(crate) mod backup;
 mod backup_flags;
+pub(crate) mod changes;
 mod close;
 #[doc(hidden)]
 pub mod decoders;

@@ -26,7 +26,10 @@ use crate::cluster::membership::Membership;
 use crate::peers::append_feed::AwaitedIndex;
 use crate::peers::forward::{ForwardedRequest, Operation, ReadGuarantees, ReadPurpose, SqlMode};
 use crate::peers::snapshot_receiver::SnapshotReceiver;
+use crate::service::changes::retention::Consumers;
+use crate::service::changes::setting::WebhookStart;
 use crate::store::disk_space::DiskSpace;
+use crate::store::hash_chain::HashChain;
 use crate::store::reply_cache::ReplyCache;
 use crate::store::snapshot::SnapshotRegistry;
 use crate::store::stages::Stages;
@@ -90,6 +93,9 @@ pub(crate) struct Inner {
     /// Whether this node must still restore the database from a backup.
     pub(crate) awaits_restore: AtomicBool,
     pub(crate) leader_restore: LeaderRestore,
+    pub(crate) hash_chain: Arc<HashChain>,
+    pub(crate) consumers: Consumers,
+    pub(crate) webhook_start: WebhookStart,
 }
 
 /// What this node knows about a pending restore on the leader.
@@ -281,7 +287,28 @@ impl Inner {
             return Err(LeaderError::NotLeader);
         }
         self.check_restored()?;
+        self.apply_flags().await
+    }
+
+    /// Brings the replicated settings in line with `-fk` and `-cdc-config`, before a write.
+    pub(super) async fn apply_flags(&self) -> Result<(), LeaderError> {
+        self.start_webhook().await?;
         self.restore_foreign_keys().await
+    }
+
+    /// Commits the settings that have been proposed to the reply cache, with a write that is empty.
+    pub(super) async fn commit_settings(&self, timeout: Duration) -> Result<(), LeaderError> {
+        let empty = Request {
+            statements: Vec::new(),
+            transaction: false,
+            kind: sql::RequestKind::Execute,
+            statement_timeout: None,
+            qualify_columns: false,
+        };
+        self.writes
+            .write(empty.into(), None, timeout)
+            .await
+            .map(drop)
     }
 
     /// Serves a write on the leader.

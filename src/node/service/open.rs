@@ -154,6 +154,7 @@ async fn start(options: NodeOptions) -> Result<Arc<Shell>, Error> {
         member_changes: Arc::clone(&member_changes),
         addresses: Arc::clone(&addresses),
         hash_chain: Arc::clone(&hash_chain),
+        has_webhook: options.changes.has_webhook,
         validator: Arc::clone(&validator),
         raft: Arc::clone(&raft),
         counters: Arc::clone(&counters),

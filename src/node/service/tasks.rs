@@ -42,6 +42,7 @@ pub(crate) fn start(inner: &Arc<Inner>, origin: Origin, was_closed: bool) {
     tokio::spawn(super::foreign_keys::monitor(Arc::clone(inner)));
     tokio::spawn(super::restore_leader::monitor(Arc::clone(inner)));
     tokio::spawn(super::holder::expire_transactions(Arc::clone(inner)));
+    tokio::spawn(super::changes::setting::monitor(Arc::clone(inner)));
     tokio::spawn(purge(Arc::clone(inner)));
     tokio::spawn(expire_snapshot_spools(Arc::clone(inner)));
     tokio::spawn(watch_log(Arc::clone(inner)));
@@ -162,6 +163,7 @@ async fn purge(inner: Arc<Inner>) {
                 .log
                 .index_of_tail(inner.cluster.options.log_tail_bytes);
             let upto = upto.min(keep.saturating_sub(1)).min(purge_limit(&inner));
+            let upto = upto.min(inner.consumer_purge_limit());
             let purged = inner.cluster.log.purged().map_or(0, |purged| purged.index);
             // Purging only a few entries is not worthwhile unless they are large.
             let options = &inner.cluster.options;
@@ -193,17 +195,22 @@ async fn purge(inner: Arc<Inner>) {
     }
 }
 
-/// The highest index that can be purged without affecting snapshot receivers, reachable lagging
-/// followers, or the archive. Returns `u64::MAX` once the log exceeds its size limit.
+/// The highest index that can be purged without affecting the readers of the log.
 pub(super) fn purge_limit(inner: &Inner) -> u64 {
+    let (log, options) = (&inner.cluster.log, &inner.cluster.options);
+    let bytes_max = options
+        .log_tail_bytes
+        .saturating_add(options.log_catch_up_bytes);
+    // A reader that is too far behind loses its entries, unless they are retained for the others.
+    let is_served = |index: &u64| log.bytes_between(*index, u64::MAX) <= bytes_max;
+    let needed = needed_indexes(inner).into_iter().filter(is_served);
+    needed.fold(inner.webhook_purge_limit(), u64::min)
+}
+
+/// The indexes after which snapshot receivers, reachable lagging followers and the archive need
+/// the log.
+fn needed_indexes(inner: &Inner) -> Vec<u64> {
     let options = &inner.cluster.options;
-    if inner.cluster.log.bytes()
-        > options
-            .log_tail_bytes
-            .saturating_add(options.log_catch_up_bytes)
-    {
-        return u64::MAX;
-    }
     let receivers = inner.snapshots.transfers.needed();
     let metrics = inner.cluster.raft.metrics();
     let metrics = metrics.borrow_watched();
@@ -225,8 +232,7 @@ pub(super) fn purge_limit(inner: &Inner) -> u64 {
         .into_iter()
         .chain(followers)
         .chain(archived)
-        .min()
-        .unwrap_or(u64::MAX)
+        .collect()
 }
 
 /// Deletes the spool of an interrupted snapshot transfer that has not been resumed.

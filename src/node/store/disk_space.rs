@@ -181,6 +181,11 @@ impl DiskSpace {
         growth == 0 || growth <= free(&self.data_dir)
     }
 
+    /// The free bytes on the disk of the log.
+    pub(crate) fn log_free_bytes(&self) -> u64 {
+        free(self.log_dir.as_ref().unwrap_or(&self.data_dir))
+    }
+
     /// The free bytes on the disk of the data directory.
     pub(crate) fn data_free_bytes(&self) -> u64 {
         free(&self.data_dir)

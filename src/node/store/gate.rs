@@ -20,13 +20,13 @@ use super::proposer::{Proposer, Ticket};
 use super::reply_cache;
 use super::reservation::Reservation;
 use super::snapshot::{PinnedSnapshot, SnapshotRegistry};
+use super::split::{Split, row_units};
 use super::stages::{Stage, Stages};
 use super::traced::ProposalTimes;
 use mutants::{self, Bug};
 use pages::{self, Captured, CommitDecision, DatabaseSnapshot, Gate};
-use wal::{
-    Chunk, ClusterId, DatabaseHash, DeltaHeader, DeltaWriter, Encoding, Fence, PageSize, Position,
-};
+use sql::Capture;
+use wal::{Chunk, ClusterId, DeltaHeader, Fence, PageSize, Position};
 
 /// Checks that the cluster has the disk space for a transaction before it is proposed. May block.
 pub(crate) type AdmissionCheck =
@@ -61,6 +61,8 @@ pub(crate) struct GateState {
     pub(crate) hash_chain: Arc<HashChain>,
     admission_check: AdmissionCheck,
     pub(crate) entry_bytes_max: usize,
+    /// The row changes of the transaction that is committing.
+    pub(crate) capture: Arc<Capture>,
     /// The snapshots that are currently pinned.
     pub(crate) pinned_snapshots: Arc<SnapshotRegistry>,
     state: Mutex<BatchState>,
@@ -88,21 +90,22 @@ impl GateState {
         origin: Origin,
         applied_state: Arc<AppliedStateTracker>,
         proposer: Arc<Proposer>,
-        stages: Arc<Stages>,
         hash_chain: Arc<HashChain>,
         admission_check: AdmissionCheck,
         entry_bytes_max: usize,
+        capture: Arc<Capture>,
     ) -> Arc<Self> {
         let state = Mutex::new(BatchState::default());
         Arc::new(Self {
             origin,
             in_flight: Arc::clone(&proposer.in_flight),
+            stages: Arc::clone(&proposer.stages),
             applied_state,
             proposer,
-            stages,
             hash_chain,
             admission_check,
             entry_bytes_max,
+            capture,
             pinned_snapshots: Arc::default(),
             state,
         })
@@ -178,7 +181,8 @@ pub(crate) struct QuorumGate(pub(crate) Arc<GateState>);
 impl Gate for QuorumGate {
     fn check_space(&mut self, pages: usize, page_size: PageSize) -> Result<(), pages::SpaceError> {
         self.0.settle();
-        let required = Reservation::of(pages as u64, page_size);
+        let rows = row_units(self.0.capture.pending_bytes(), page_size);
+        let required = Reservation::of(pages as u64 + rows, page_size);
         (self.0.admission_check)(required)
     }
 
@@ -234,19 +238,20 @@ impl GateState {
         // Snapshot requests made before the proposal was registered could not wake this thread.
         self.serve_snapshot_requests(|| transaction.snapshot());
         let metadata = std::mem::take(&mut self.state.lock().metadata);
-        let split = Split::new(transaction, self.entry_bytes_max, metadata);
-        let header = self.header(transaction, sequence, base);
+        let (header, rows) = (
+            self.header(transaction, sequence, base),
+            self.capture.take(),
+        );
+        let split = Split::new(transaction, header, metadata, rows, self.entry_bytes_max);
         if split.of == 1 {
-            match transaction.patches(header, &split.metadata) {
+            match split.encode(1) {
                 Ok(chunk) => {
                     self.stages.count(Stage::Appended);
                     self.proposer.propose_whole(sequence, ticket, chunk);
                 }
                 Err(error) => self.discard_unreadable(sequence, &error),
             }
-        } else if let Some(outcome) =
-            self.propose_chunks(transaction, &split, &header, ticket, signals)
-        {
+        } else if let Some(outcome) = self.propose_chunks(&split, ticket, signals) {
             return outcome;
         }
         let proposed = Instant::now();
@@ -269,17 +274,14 @@ impl GateState {
     /// decided before the last chunk is sent.
     fn propose_chunks(
         &self,
-        transaction: &Captured<'_>,
-        split: &Split,
-        whole: &DeltaHeader,
+        split: &Split<'_>,
         ticket: Ticket,
         signals: &Receiver<Signal>,
     ) -> Option<ProposalOutcome> {
-        let sequence = whole.sequence;
+        let sequence = split.header.sequence;
         let chunks = self.proposer.begin(sequence, ticket);
         for number in 1..=split.of {
-            let header = split.header(whole, number);
-            let chunk = match encode_chunk(transaction, split, header) {
+            let chunk = match split.encode(number) {
                 Ok(chunk) => chunk,
                 Err(error) => {
                     self.discard_unreadable(sequence, &error);
@@ -287,7 +289,7 @@ impl GateState {
                 }
             };
             self.stages.count(Stage::Appended);
-            match self.send_chunk(chunk, &chunks, transaction, signals) {
+            match self.send_chunk(chunk, &chunks, split.transaction, signals) {
                 ChunkSend::Sent => {}
                 // The proposer has stopped and has already decided the outcome.
                 ChunkSend::Closed => break,
@@ -298,7 +300,7 @@ impl GateState {
     }
 
     fn discard_unreadable(&self, sequence: u64, error: &io::Error) {
-        let reason = format!("failed to read the captured pages: {error}");
+        let reason = format!("failed to read the captured transaction: {error}");
         drop(
             self.in_flight
                 .discard(sequence, Discard::NotCommitted(reason)),
@@ -386,77 +388,11 @@ impl GateState {
     }
 }
 
-/// Encodes one chunk of a large transaction. Chunks contain full page images rather than patches,
-/// because a follower could not keep all the previous page versions in memory.
-fn encode_chunk(
-    transaction: &Captured<'_>,
-    split: &Split,
-    header: DeltaHeader,
-) -> io::Result<Bytes> {
-    let mut writer = DeltaWriter::new(header, Encoding::Zstd);
-    if header.chunk.is_last() {
-        writer.set_metadata(&split.metadata);
-    }
-    let mut image = vec![0; transaction.page_size().len()];
-    let pages = transaction.page_numbers();
-    let first = (header.chunk.number as usize - 1) * split.pages_per_chunk;
-    let last = (first + split.pages_per_chunk).min(pages.len());
-    for (index, page) in pages.iter().enumerate().take(last).skip(first) {
-        transaction.read(index, &mut image)?;
-        writer.push(*page, &image);
-    }
-    Ok(writer.finish())
-}
-
 /// The result of sending a chunk to the proposer.
 enum ChunkSend {
     Closed,
     Sent,
     Decided(ProposalOutcome),
-}
-
-/// How a transaction is split into chunks.
-struct Split {
-    pages_per_chunk: usize,
-    of: u32,
-    /// Carried by the last chunk.
-    metadata: Vec<u8>,
-}
-
-impl Split {
-    fn new(transaction: &Captured<'_>, entry_bytes_max: usize, metadata: Vec<u8>) -> Self {
-        let pages = transaction.page_numbers().len();
-        let one = DeltaWriter::bytes_max_for(transaction.page_size(), 1);
-        let two = DeltaWriter::bytes_max_for(transaction.page_size(), 2);
-        let pages_per_chunk = (entry_bytes_max.saturating_sub(one) / (two - one) + 1).max(1);
-        let of = u32::try_from(pages.div_ceil(pages_per_chunk)).expect("page numbers are 32 bits");
-        Self {
-            pages_per_chunk,
-            of,
-            metadata,
-        }
-    }
-
-    /// The header of chunk `number`, counted from 1.
-    fn header(&self, whole: &DeltaHeader, number: u32) -> DeltaHeader {
-        let chunk = Chunk {
-            number,
-            of: self.of,
-        };
-        let carried = |hash, carries| {
-            if carries {
-                hash
-            } else {
-                DatabaseHash::default()
-            }
-        };
-        DeltaHeader {
-            hash_before: carried(whole.hash_before, chunk.is_first()),
-            hash_after: carried(whole.hash_after, chunk.is_last()),
-            chunk,
-            ..*whole
-        }
-    }
 }
 
 /// Poll interval while the proposer has no capacity. A chunk takes a few milliseconds anyway.

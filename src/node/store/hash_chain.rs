@@ -103,6 +103,12 @@ impl HashChain {
         self.known.lock().record(entry, after);
     }
 
+    /// The database hash after a recent data entry.
+    pub(crate) fn hash_after(&self, entry: Position) -> Option<DatabaseHash> {
+        let (known, after) = *self.known.lock().0.get(&entry.index)?;
+        (known == entry).then_some(after)
+    }
+
     /// Checks on the leader that a transaction was executed on the database that the log produces.
     ///
     /// # Errors

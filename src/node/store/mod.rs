@@ -11,6 +11,7 @@
 //! | `writer_thread`, `watches` | all database writes, including checkpoints |
 //! | `gate`, `in_flight`, `proposer` | proposing a batch and waiting for its outcome |
 //! | `apply`, `applied_state`, `chunks` | applying committed entries |
+//! | `split`, `capture_settings` | dividing a commit into deltas; change data capture |
 //! | `hash_chain`, `rebuild` | detecting divergence; rebuilding a node from its peers |
 //! | `repair`, `repair_task`, `page_history` | repairing corrupt pages |
 //! | `snapshot`, `manifest`, `spool`, `received_snapshot` | reading and receiving snapshots |
@@ -31,6 +32,7 @@
 
 pub(crate) mod applied_state;
 pub(crate) mod apply;
+pub(crate) mod capture_settings;
 pub(crate) mod chunks;
 pub(crate) mod commit_clock;
 pub(crate) mod data_dir;
@@ -57,6 +59,7 @@ pub(crate) mod reply_cache;
 pub(crate) mod reservation;
 pub(crate) mod scratch;
 pub(crate) mod snapshot;
+mod split;
 pub(crate) mod spool;
 pub(crate) mod stages;
 pub(crate) mod traced;

@@ -31,7 +31,7 @@ pub(crate) struct Proposer {
     runtime: Handle,
     raft: OnceLock<Raft>,
     pub(crate) in_flight: Arc<InFlight>,
-    stages: Arc<Stages>,
+    pub(crate) stages: Arc<Stages>,
 }
 
 impl Proposer {

@@ -20,6 +20,7 @@
 //! ID, the value as content, and no reply. The last commit timestamp is stored that way too, but
 //! never in a delta. A node adds it when it syncs or exports the cache, so that it survives a log
 //! purge. The secret that authenticates session state is a setting whose reply is the secret.
+//! The settings of change data capture are described by [`CaptureUpdate`].
 //!
 //! A batch that changes nothing still gets a log entry if a client supplied a key, because a retry
 //! of the write could change something.
@@ -42,6 +43,7 @@ use crate::api::error::Error;
 use crate::api::idempotency_key::IdempotencyKey;
 use crate::api::message;
 use crate::api::session::SessionSecret;
+use crate::store::capture_settings::{self, CaptureSettings, CaptureUpdate};
 use crate::store::commit_clock::CommitClock;
 use crate::store::foreign_keys::ForeignKeys;
 use sql::{Outcome, Reply, StatementResult, Write};
@@ -64,6 +66,10 @@ pub(crate) struct ReplyCache {
     generated: TtlCache,
     /// Cluster-wide settings, which never expire.
     settings: TtlCache,
+    /// The state of the webhook, which changes every second. An entry expires only when a later
+    /// one is inserted, so the latest is never lost.
+    webhook: TtlCache,
+    capture_settings: CaptureSettings,
     foreign_keys: ForeignKeys,
     clock: Arc<CommitClock>,
     /// The session secret that the next batch commits, unless the cluster has one by then.
@@ -85,8 +91,29 @@ impl ReplyCache {
         let generated = TtlCache::open(&dir, "drawn", GENERATED_KEY_TTL)?;
         let clock = Arc::<CommitClock>::default();
         clock.observe(CommitTime(generated.latest(TIME).unwrap_or(0)));
+        let webhook = TtlCache::open(&dir, "webhook", CLIENT_KEY_TTL)?;
+        let named = TtlCache::open(&dir, "named", CLIENT_KEY_TTL)?;
+        let capture_settings = CaptureSettings::default();
+        for (cache, id) in [
+            (&settings, capture_settings::CAPTURE),
+            (&webhook, capture_settings::WEBHOOK),
+        ] {
+            // An older version stores an unknown setting like a client's key.
+            let stored = cache.latest_with_index(id);
+            if let Some((content, index)) = stored.or_else(|| named.latest_with_index(id))
+                && let Some(update) = CaptureUpdate::decode(id, content)
+            {
+                if stored.is_none() {
+                    let metadata = capture_metadata(&[update]);
+                    cache.insert(index, &MetadataReader(&metadata).collect::<Vec<_>>())?;
+                }
+                capture_settings.apply(update, index);
+            }
+        }
         Ok(Self {
-            named: TtlCache::open(&dir, "named", CLIENT_KEY_TTL)?,
+            webhook,
+            capture_settings,
+            named,
             generated,
             settings,
             foreign_keys,
@@ -98,6 +125,18 @@ impl ReplyCache {
     /// Whether the cluster enforces foreign keys.
     pub(crate) fn foreign_keys(&self) -> &ForeignKeys {
         &self.foreign_keys
+    }
+
+    /// The settings of change data capture.
+    pub(crate) fn capture_settings(&self) -> &CaptureSettings {
+        &self.capture_settings
+    }
+
+    /// Adds the proposed capture settings to a commit's metadata. Returns whether there were any.
+    pub(crate) fn add_capture_settings(&self, metadata: &mut Vec<u8>) -> bool {
+        let updates = self.capture_settings.pending();
+        metadata.extend(capture_metadata(&updates));
+        !updates.is_empty()
     }
 
     /// The timestamp of the last commit.
@@ -211,6 +250,17 @@ impl ReplyCache {
     /// Stores the metadata and timestamp of the committed delta at `index`.
     pub(crate) fn insert_from_delta(&self, index: u64, delta: &Delta) -> Result<(), Error> {
         self.clock.observe(delta.header().time);
+        // A node lacks the setting if it received it before it was upgraded, and has let it expire.
+        if let Some(base) = delta.header().base
+            && Delta::peek_rows_bytes(delta.bytes()).is_some()
+            && !self.capture_settings.includes(&[CaptureUpdate::Enable])
+        {
+            self.insert(
+                base.index,
+                &capture_metadata(&[CaptureUpdate::Enable]),
+                None,
+            )?;
+        }
         self.insert(index, delta.metadata(), Some(delta.header().time))
     }
 
@@ -221,6 +271,14 @@ impl ReplyCache {
         }
         let (mut named, mut generated) = (Vec::new(), Vec::new());
         for cached in MetadataReader(metadata) {
+            if let Some(update) = CaptureUpdate::decode(cached.key.id, cached.key.content) {
+                match cached.key.id {
+                    capture_settings::WEBHOOK => self.webhook.insert(index, &[cached])?,
+                    _ => self.settings.insert(index, &[cached])?,
+                }
+                self.capture_settings.apply(update, index);
+                continue;
+            }
             match cached.key {
                 IdempotencyKey { id, content } if id == FOREIGN_KEYS => {
                     self.settings.insert(index, &[cached])?;
@@ -248,6 +306,7 @@ impl ReplyCache {
         self.store_commit_time()?;
         self.named.sync()?;
         self.settings.sync()?;
+        self.webhook.sync()?;
         self.generated.sync()
     }
 
@@ -256,6 +315,7 @@ impl ReplyCache {
         self.store_commit_time()?;
         let mut chunks = self.named.export_chunks()?;
         chunks.extend(self.settings.export_chunks()?);
+        chunks.extend(self.webhook.export_chunks()?);
         chunks.extend(self.generated.export_chunks()?);
         Ok(chunks)
     }
@@ -389,6 +449,14 @@ fn put(metadata: &mut Vec<u8>, key: IdempotencyKey, encoded: Option<&[u8]>) {
     metadata.extend_from_slice(encoded.unwrap_or_default());
 }
 
+fn capture_metadata(updates: &[CaptureUpdate]) -> Vec<u8> {
+    let mut metadata = Vec::new();
+    for (id, content) in updates.iter().map(|update| update.encode()) {
+        put(&mut metadata, IdempotencyKey { id, content }, Some(&[]));
+    }
+    metadata
+}
+
 /// The metadata of the genesis entry, which creates an empty database.
 pub(crate) fn genesis_metadata(cluster: ClusterId, awaits_restore: bool) -> Vec<u8> {
     let (content, mut metadata) = (origin(cluster), Vec::new());
@@ -421,6 +489,7 @@ const LOADED: u64 = 2;
 const RESTORE: u128 = 5;
 /// The key of the setting that holds the session secret.
 const SESSION_SECRET: IdempotencyKey = IdempotencyKey { id: 6, content: 1 };
+// The IDs 7 and 8 belong to `capture_settings`.
 /// The index for values that belong to no log entry. Journals reserve zero for sync markers.
 const NO_ENTRY: u64 = 1;
 const OFF: u64 = 1;

@@ -11,6 +11,7 @@ use std::ops::{AddAssign, SubAssign};
 use openraft::EntryPayload;
 use serde::{Deserialize, Serialize};
 
+use super::split::row_units;
 use raft::{Entry, LogId};
 use wal::{Delta, DeltaHeader, PageSize};
 
@@ -182,7 +183,9 @@ impl EntryReservation {
             return None;
         };
         let header = DeltaHeader::peek(&payload.0)?;
-        let pages = Delta::peek_len(&payload.0)?;
+        // Captured rows count as pages, because they are written to the log and staged too.
+        let rows_bytes = Delta::peek_rows_bytes(&payload.0).unwrap_or(0) as u64;
+        let pages = Delta::peek_len(&payload.0)? + row_units(rows_bytes, header.page_size);
         let own = Reservation::of(pages, header.page_size);
         let written = Reservation {
             log: own.log,

@@ -30,6 +30,8 @@ struct Row {
     sequence: u64,
     /// Bytes of the encoded entry.
     bytes: u32,
+    /// The total size of the preceding entries, including purged ones. Only differences matter.
+    offset: u64,
     /// `None` until the entry is flushed. The entry stays in the cache until then.
     location: Option<Location>,
 }
@@ -72,6 +74,7 @@ impl Table {
         self.push(
             log_id,
             Row {
+                offset: self.end_offset(),
                 leader_id: log_id.leader_id,
                 sequence: 0,
                 bytes,
@@ -86,6 +89,7 @@ impl Table {
         self.push(
             log_id,
             Row {
+                offset: self.end_offset(),
                 leader_id: log_id.leader_id,
                 sequence,
                 bytes,
@@ -94,6 +98,12 @@ impl Table {
         );
         self.cached_bytes += bytes as usize;
         self.cached.push_back(entry);
+    }
+
+    fn end_offset(&self) -> u64 {
+        self.rows
+            .back()
+            .map_or(0, |last| last.offset + u64::from(last.bytes))
     }
 
     fn push(&mut self, log_id: LogId, row: Row) {
@@ -206,24 +216,14 @@ impl Table {
         let row_offset = |index: u64| usize::try_from(index.saturating_sub(self.base)).unwrap_or(0);
         let end = row_offset(to.saturating_add(1)).min(self.rows.len());
         let begin = row_offset(after.saturating_add(1)).min(end);
-        self.rows
-            .range(begin..end)
-            .map(|row| u64::from(row.bytes))
-            .sum()
+        let offset = |row| self.rows.get(row).map_or(self.end_offset(), |it| it.offset);
+        offset(end) - offset(begin)
     }
 
     /// First index of the longest suffix of the log that fits in `bytes`.
     pub(super) fn index_of_tail(&self, bytes: u64) -> u64 {
-        let mut left = bytes;
-        let mut index = self.base + self.rows.len() as u64;
-        for row in self.rows.iter().rev() {
-            let Some(rest) = left.checked_sub(u64::from(row.bytes)) else {
-                break;
-            };
-            left = rest;
-            index -= 1;
-        }
-        index
+        let start = self.end_offset().saturating_sub(bytes);
+        self.base + self.rows.partition_point(|row| row.offset < start) as u64
     }
 
     /// Returns the last entry of each leader in an inclusive index range. openraft's documentation

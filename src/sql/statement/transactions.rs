@@ -24,6 +24,9 @@ impl Executor {
         keyword: Keyword,
         scope: Scope,
     ) -> Result<(), Failure> {
+        if !scope.is_transaction && !self.has_open_transaction() {
+            self.tracker.divide();
+        }
         let (control, counters) = (&mut self.control, &mut self.counters);
         if keyword == Keyword::Savepoint {
             return self.run_savepoint(connection, scope);
@@ -73,6 +76,25 @@ impl Executor {
     /// Returns whether SQLite has rolled back a transaction that should still be open.
     pub(super) fn is_aborted(&self, connection: &Connection) -> bool {
         (self.in_batch || self.has_open_transaction()) && connection.is_autocommit()
+    }
+
+    /// Aborts the batch after a failure whose statement may have kept some of its rows.
+    ///
+    /// SQLite opens no statement journal for the type checks of a STRICT table. In autocommit mode
+    /// it undoes the statement by rolling back the whole transaction, and so must the batch.
+    pub(super) fn abort_if_not_undone(
+        &mut self,
+        connection: &Connection,
+        failure: &Failure,
+        scope: Scope,
+    ) -> Result<(), Failure> {
+        let is_autocommit = self.in_batch && !scope.is_transaction && !self.has_open_transaction();
+        match failure.code {
+            ffi::SQLITE_CONSTRAINT_DATATYPE if is_autocommit && !connection.is_autocommit() => {
+                self.control.rollback()
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Releases the savepoints that a request with `transaction` left open, keeping their changes.

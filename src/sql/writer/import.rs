@@ -118,7 +118,8 @@ impl Writer {
             self.executor
                 .settings
                 .enforce_foreign_keys(connection, false)?;
-            self.executor.control.begin_immediate()?;
+            self.executor.begin_write(connection)?;
+            self.executor.tracker.keep_undivided();
             // Any flag pragma expires cached statements, so that the authorizer sees every write.
             connection.execute_batch("PRAGMA defer_foreign_keys=OFF")?;
             let existing = table_names(connection)?;
@@ -220,6 +221,7 @@ impl Writer {
         foreign_keys: bool,
     ) -> Result<Summary, Failure> {
         let guard = &self.executor.guard;
+        self.executor.tracker.record_load(tables.names());
         // The file's schema is untrusted client SQL.
         guard.set_running(Mode::Write);
         tables.copy(connection, self.executor.limits)?;

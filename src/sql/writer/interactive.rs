@@ -34,7 +34,7 @@ impl Writer {
         self.reset_connection(connection)?;
         use_files(connection).map_err(Failure::from)?;
         let executor = &mut self.executor;
-        executor.control.begin_immediate()?;
+        executor.begin_write(connection)?;
         executor.transaction.is_exclusive = true;
         executor.guard.has_written.store(false, Ordering::Relaxed);
         if let Some((savepoints, state)) = resumed {

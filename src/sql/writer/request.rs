@@ -83,6 +83,7 @@ impl Writer {
         let mut bytes_left = self.result_bytes_max;
         let mut reply = Reply::default();
         let mut has_failed = false;
+        self.executor.tracker.divide();
         self.executor.control.open_savepoint()?;
         for statement in request
             .statements

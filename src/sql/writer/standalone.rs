@@ -107,7 +107,8 @@ impl Writer {
             };
             (reply, false)
         };
-        if let Err(failure) = self.executor.reset_request(connection) {
+        let configured = self.executor.configure_capture(connection);
+        if let Err(failure) = configured.and_then(|()| self.executor.reset_request(connection)) {
             return unready(failure.message);
         }
         // VACUUM copies the whole database, which may not fit in memory.

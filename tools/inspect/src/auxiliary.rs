@@ -215,6 +215,8 @@ pub(super) fn delta_row(delta: &Delta) -> Row {
         )
         .with("time", time_text(header.time))
         .with("pages", delta.len())
+        // The captured row changes, before compression. Absent if capture was disabled.
+        .with("rows_bytes", Delta::peek_rows_bytes(delta.bytes()))
         .with("bytes", delta.bytes().len())
 }
 

@@ -403,7 +403,11 @@ fn record_text(record: &LogRecord) -> (&'static str, String) {
 
 fn delta_text(payload: &Bytes) -> String {
     match Delta::decode(payload.clone()) {
-        Ok(delta) => format!("{} pages, {} bytes", delta.len(), payload.len()),
+        Ok(delta) => {
+            let rows = Delta::peek_rows_bytes(payload).map(|it| format!(", {it} bytes of rows"));
+            let (pages, rows) = (delta.len(), rows.unwrap_or_default());
+            format!("{pages} pages, {} bytes{rows}", payload.len())
+        }
         Err(error) => error.to_string(),
     }
 }

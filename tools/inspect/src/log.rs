@@ -431,13 +431,14 @@ impl Log {
         Ok(Bytes::from(segment.source.read(offset, length)?))
     }
 
-    /// Decodes the full page images of an entry to validate them, and returns its page count.
+    /// Validates the full page images and the rows of an entry, and returns its page count.
     pub(super) fn read_pages(&self, entry: &LogEntry) -> Result<usize, InspectError> {
         let failed = |error| InspectError::InvalidDelta(entry.position, error);
         let delta = Delta::decode(self.payload(entry)?).map_err(failed)?;
         for page in delta.full_pages() {
             page.map_err(failed)?;
         }
+        delta.rows().map_err(failed)?;
         Ok(delta.len())
     }
 

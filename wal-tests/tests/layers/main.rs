@@ -10,6 +10,7 @@
 mod authorizer;
 mod batch;
 mod capture;
+mod changes;
 mod chunks;
 mod differential;
 mod dumps;

@@ -71,7 +71,7 @@ impl Assembly {
             node: self.raft_id,
             epoch: random_u64()?,
         };
-        let gate_state = self.gate_state(origin, &applied_state, &proposer, &stages);
+        let gate_state = self.gate_state(origin, &applied_state, &proposer, &from.reply_cache);
         let pinned_snapshots = Arc::clone(&gate_state.pinned_snapshots);
         let (log, reply_cache) = (from.log.clone(), Arc::clone(&from.reply_cache));
         let was_closed = from.was_closed;
@@ -109,6 +109,9 @@ impl Assembly {
             loads: Arc::new(Semaphore::new(1)),
             awaits_restore: AtomicBool::new(self.options.awaits_restore),
             leader_restore: Default::default(),
+            hash_chain: Arc::clone(&self.hash_chain),
+            consumers: Default::default(),
+            webhook_start: Default::default(),
         });
         drop(self.handler_node.set(Arc::downgrade(&inner)));
         tokio::spawn(Arc::clone(&self.member_changes).finish_changes());
@@ -159,8 +162,9 @@ impl Assembly {
         origin: Origin,
         applied_state: &Arc<AppliedStateTracker>,
         proposer: &Arc<Proposer>,
-        stages: &Arc<Stages>,
+        reply_cache: &ReplyCache,
     ) -> Arc<GateState> {
+        let capture = reply_cache.capture_settings().create_capture(&self.options);
         let quorum_space = QuorumSpace {
             runtime: tokio::runtime::Handle::current(),
             node: Arc::clone(&self.cluster),
@@ -169,10 +173,10 @@ impl Assembly {
             origin,
             Arc::clone(applied_state),
             Arc::clone(proposer),
-            Arc::clone(stages),
             Arc::clone(&self.hash_chain),
             Box::new(move |required| Ok(quorum_space.reserve(required)?)),
             self.options.entry_bytes_max,
+            capture,
         )
     }
 
@@ -256,6 +260,7 @@ impl Assembly {
                 foreign_keys: Arc::clone(foreign_keys),
                 limits,
                 extensions: options.extensions.clone(),
+                capture: Arc::clone(&gate_state.capture),
                 ..WriterOptions::default()
             },
             readers: ReadersOptions {

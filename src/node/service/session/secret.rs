@@ -13,7 +13,6 @@ use crate::api::{LeaderError, RequestError};
 use crate::peers::session::{SessionOperation, SessionReply};
 use crate::service::node::{Inner, Node};
 use crate::service::routing::{NoLeaderPolicy, RequestKey};
-use sql::{Request, RequestKind};
 use transport::BoxFuture;
 
 impl Node {
@@ -71,14 +70,7 @@ impl Inner {
             .map_err(|error| RequestError::Failed(format!("no random numbers: {error}")))?;
         let secret = self.secret_of_peers().await.unwrap_or(secret);
         self.reply_cache.propose_session_secret(secret);
-        let empty = Request {
-            statements: Vec::new(),
-            transaction: false,
-            kind: RequestKind::Execute,
-            statement_timeout: None,
-            qualify_columns: false,
-        };
-        self.writes.write(empty.into(), None, timeout).await?;
+        self.commit_settings(timeout).await?;
         Ok(self.reply_cache.session_secret())
     }
 

@@ -115,10 +115,15 @@ impl TtlCache {
 
     /// The content field of the newest entry with this ID.
     pub(super) fn latest(&self, id: u128) -> Option<u64> {
+        self.latest_with_index(id).map(|(content, _)| content)
+    }
+
+    /// Like [`Self::latest`], with the log index of the entry.
+    pub(super) fn latest_with_index(&self, id: u128) -> Option<(u64, u64)> {
         let state = self.state.lock();
         let generations = [&state.young, &state.old].into_iter();
         let mut entry = generations.filter_map(|generation| generation.entries.get(&id));
-        entry.next().map(|entry| entry.content)
+        entry.next().map(|entry| (entry.content, entry.index))
     }
 
     /// Whether new keys must be rejected. Committed replies are inserted regardless.

@@ -79,9 +79,10 @@ impl WriterThread {
         let annotate = |replies: &[Reply], foreign_keys| {
             let mut metadata = batch_metadata(&keys, requests, replies);
             let reply_cache = &self.context.reply_cache;
-            let has_secret = reply_cache.add_session_secret(&mut metadata);
             is_set.set(
-                reply_cache.add_foreign_keys_setting(&mut metadata, foreign_keys) || has_secret,
+                reply_cache.add_session_secret(&mut metadata)
+                    | reply_cache.add_capture_settings(&mut metadata)
+                    | reply_cache.add_foreign_keys_setting(&mut metadata, foreign_keys),
             );
             self.context.gate_state.annotate(metadata);
         };

@@ -234,7 +234,9 @@ impl WriterThread {
             progress.result_bytes <= REPLY_BYTES_MAX && !self.context.reply_cache.is_half_full();
         let results = fits.then(|| progress.clone().into());
         let replies: Vec<_> = std::iter::once(Reply::default()).chain(results).collect();
-        gate_state.annotate(batch_metadata(&keys, &[], &replies));
+        let mut metadata = batch_metadata(&keys, &[], &replies);
+        self.context.reply_cache.add_capture_settings(&mut metadata);
+        gate_state.annotate(metadata);
         let committed = open.writer.commit_interactive(open.database.connection());
         match (committed, gate_state.close().discarded) {
             (_, Some(Discard::Unknown(_))) => Ending::Unknown,

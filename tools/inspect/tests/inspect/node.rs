@@ -51,6 +51,7 @@ fn extracts_every_state_of_running_node() {
         .filter(|entry| entry["effect"] == "staged")
         .count();
     assert!(staged > 0, "expected some chunked transactions");
+    assert_rows_shown(&dir, &entries);
     cluster.stop(0);
     let copied = scratch::on_disk();
     copy(&dir, copied.path());
@@ -102,6 +103,11 @@ fn states(cluster: &ProcessCluster) -> Vec<Snapshot> {
         "INSERT INTO t(v) VALUES ('the last row')",
         "INSERT INTO other VALUES ('elsewhere')",
     ] {
+        // The log then has chunked transactions both without and with captured rows.
+        if sql.starts_with("DELETE") {
+            let enabled = client.post(address, "/db/changes/enable", "text/plain", b"");
+            assert_eq!(enabled.unwrap().status, 200);
+        }
         write(client, address, sql);
         images.push(client.snapshot(address).unwrap());
     }
@@ -111,6 +117,16 @@ fn states(cluster: &ProcessCluster) -> Vec<Snapshot> {
             .all(|pair| pair[0].data_index < pair[1].data_index)
     );
     images
+}
+
+/// Asserts that `show` reports the captured rows of a chunk that has no pages.
+fn assert_rows_shown(dir: &Path, entries: &[serde_json::Value]) {
+    let entry = entries.iter().find(|entry| entry["pages"] == 0);
+    let index = entry.expect("a chunk with only rows")["index"].to_string();
+    let (code, out, _) = inspect(&["show", text(dir), "--entry", &index, "--json"]);
+    assert_eq!(code, 0, "{out}");
+    let rows_bytes = objects(&out, "delta")[0]["rows_bytes"].as_u64();
+    assert!(rows_bytes > Some(0), "{out}");
 }
 
 fn assert_extracted(dir: &Path, image: &Snapshot) {

@@ -36,6 +36,19 @@ fn aborting_requests() -> Vec<(Request, &'static str)> {
 }
 
 #[test]
+fn type_error_in_strict_table_keeps_no_row_of_its_statement() {
+    let mut fixture = Fixture::plain("CREATE TABLE s(a INT) STRICT");
+    let replies = fixture.run(&[
+        execute(&["INSERT INTO s VALUES (1)"]),
+        execute(&["INSERT INTO s VALUES (2); INSERT INTO s VALUES (3), ('x')"]),
+        execute(&["INSERT INTO s VALUES (4)"]),
+    ]);
+    let message = "cannot store TEXT value in INT column s.a";
+    assert_eq!(results(&replies[1]), [failed(message)]);
+    assert_eq!(fixture.committed("SELECT a FROM s"), [1, 2, 4]);
+}
+
+#[test]
 fn aborting_statement_is_skipped_on_rerun() {
     for (aborting, message) in aborting_requests() {
         let mut fixture = with_abort_triggers();

@@ -88,6 +88,77 @@ fn metadata_round_trips() {
 }
 
 #[test]
+fn chunk_with_only_rows_matches_golden_bytes() {
+    let header = DeltaHeader {
+        chunk: Chunk { number: 1, of: 2 },
+        hash_after: DatabaseHash::default(),
+        ..golden_raw().0
+    };
+    let mut writer = DeltaWriter::new(header, Encoding::Zstd);
+    writer.set_metadata(b"note");
+    writer.set_rows(b"rows");
+    let golden = golden_of("v3", "rows.hex");
+    assert_eq!(writer.finish(), golden);
+    assert_eq!(decode_all(&golden), Ok((header, Vec::new())));
+    let delta = Delta::decode(golden).unwrap();
+    assert_eq!(delta.rows(), Ok(Some(b"rows".to_vec())));
+    assert_eq!(delta.metadata(), b"note");
+}
+
+#[test]
+fn rows_round_trip() {
+    assert_eq!(Delta::decode(golden("raw.hex")).unwrap().rows(), Ok(None));
+    let mut random = Random::new(seed());
+    let noise = (0..50_000).map(|_| random.bits() as u8).collect();
+    for (rows, stored_bytes_max) in [(vec![], 0), (vec![7; 50_000], 100), (noise, 50_000)] {
+        let (header, pages) = random_delta(&mut random);
+        let mut writer = DeltaWriter::new(header, Encoding::Zstd);
+        for (page, image) in &pages {
+            writer.push(*page, image);
+        }
+        let plain = writer.bytes_len();
+        writer.set_rows(&rows);
+        let bytes = writer.finish();
+        assert!(bytes.len() <= plain + 4 + stored_bytes_max);
+        assert_eq!(decode_all(&bytes), Ok((header, pages)));
+        assert_eq!(Delta::peek_rows_bytes(&bytes), Some(rows.len()));
+        let delta = Delta::decode(bytes).unwrap().in_cluster(ClusterId(5));
+        assert_eq!(delta.rows(), Ok(Some(rows)));
+    }
+}
+
+#[test]
+fn invalid_rows_sections_are_rejected() {
+    let rules: [(usize, &[u8], Violation); 6] = [
+        (8, &[2], Violation::Rows),
+        // The section becomes part of the metadata, or is too short for its length field.
+        (140, &[0, 0, 0, 0, 12], Violation::Rows),
+        (140, &[3, 0, 0, 0, 9], Violation::Rows),
+        // The content is shorter than what is stored, or too large to decompress in memory.
+        (164, &[3], Violation::Rows),
+        (164, &[1, 0, 0, 2], Violation::Rows),
+        (124, &[1], Violation::NoPages),
+    ];
+    let changed = |offset: usize, bytes: &[u8]| {
+        let mut corrupted = golden_of("v3", "rows.hex").to_vec();
+        corrupted[offset..offset + bytes.len()].copy_from_slice(bytes);
+        Delta::decode(with_checksums_repaired(corrupted))
+    };
+    for (offset, bytes, expected) in rules {
+        let result = changed(offset, bytes);
+        let is_expected =
+            matches!(&result, Err(DeltaError::Corrupt { reason, .. }) if *reason == expected);
+        assert!(is_expected, "offset {offset}: {result:?}");
+    }
+    // A longer content marks the stored bytes as compressed, which they are not.
+    let rejected = Err(DeltaError::Corrupt {
+        reason: Violation::Rows,
+        offset: 164,
+    });
+    assert_eq!(changed(164, &[5]).unwrap().rows(), rejected);
+}
+
+#[test]
 fn truncated_delta_is_rejected() {
     for golden in goldens() {
         for length in 0..golden.len() {
@@ -113,7 +184,10 @@ fn any_flipped_bit_is_rejected() {
             let result = Delta::decode(corrupted.into());
             match bit / 8 {
                 0..8 => assert_eq!(result, Err(DeltaError::NotADelta)),
-                8..12 => assert!(matches!(result, Err(DeltaError::Unsupported { .. }))),
+                // The two lowest bits can turn one supported version into another.
+                8..12 if bit >= 8 * 8 + 2 => {
+                    assert!(matches!(result, Err(DeltaError::Unsupported { .. })));
+                }
                 _ => assert!(result.is_err(), "bit {bit}"),
             }
         }
@@ -123,9 +197,9 @@ fn any_flipped_bit_is_rejected() {
 #[test]
 fn unknown_version_is_unsupported_not_corrupt() {
     let mut later = golden("raw.hex").to_vec();
-    later[8] += 1;
+    later[8] = 4;
     let rejected = |version| Err(DeltaError::Unsupported { version });
-    assert_eq!(Delta::decode(later.into()), rejected(3));
+    assert_eq!(Delta::decode(later.into()), rejected(4));
     let mut before = golden("raw.hex").to_vec();
     before[8] = 0;
     assert_eq!(Delta::decode(before.into()), rejected(0));
@@ -166,7 +240,9 @@ fn corruption_with_valid_checksums_does_not_panic() {
             let mut corrupted = golden.to_vec();
             corrupted[bit / 8] ^= 1 << (bit % 8);
             let corrupted = with_checksums_repaired(corrupted);
-            if let Ok((header, pages)) = decode_all(&corrupted) {
+            if let Ok((header, pages)) = decode_all(&corrupted)
+                && !pages.is_empty()
+            {
                 // An accepted delta must be valid, so it must survive another round trip.
                 let again = encode(header, Encoding::Raw, &pages);
                 assert_eq!(decode_all(&again), Ok((header, pages)), "bit {bit}");
@@ -375,12 +451,13 @@ pub(super) fn golden(name: &str) -> Bytes {
     golden_of("v2", name)
 }
 
-fn goldens() -> [Bytes; 3] {
-    ["raw.hex", "zstd.hex", "patch.hex"].map(golden)
+fn goldens() -> [Bytes; 4] {
+    let [raw, zstd, patch] = ["raw.hex", "zstd.hex", "patch.hex"].map(golden);
+    [raw, zstd, patch, golden_of("v3", "rows.hex")]
 }
 
 /// Reads a golden file, which holds hex digits and `#` line comments.
-fn golden_of(version: &str, name: &str) -> Bytes {
+pub(super) fn golden_of(version: &str, name: &str) -> Bytes {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("golden/delta")
         .join(version)

@@ -3,6 +3,7 @@
 //! Random tests print their seed; `WAL_SEED=n cargo test-all format::` replays one.
 
 mod blocks;
+mod changes;
 mod delta;
 mod hash;
 mod patch;

@@ -1,0 +1,145 @@
+//! Turns the captured rows of one commit into events, one chunk at a time.
+
+use std::sync::Arc;
+
+use super::commits::{Commit, unreadable};
+use crate::api::changes::{ChangeEvent, FeedError, FeedPosition, Gone};
+use crate::service::node::Inner;
+use sql::{Change, ChangeDecoder, MalformedChanges};
+use wal::Delta;
+
+/// The events of one commit.
+pub(super) struct CommitEvents {
+    commit: Commit,
+    decoder: ChangeDecoder,
+    /// The position after the last decoded change.
+    decoded: FeedPosition,
+    /// The number of leading changes that the consumer already has.
+    skipped: u64,
+    /// The transaction of the last decoded change, and the number of that change within it.
+    order: (u32, u64),
+    /// An event is held back until the next one shows whether it ends a transaction.
+    held: Option<ChangeEvent>,
+}
+
+impl CommitEvents {
+    /// Starts at `position`, which must be the one before the commit or within it.
+    pub(super) async fn open(
+        inner: &Arc<Inner>,
+        mut commit: Commit,
+        position: FeedPosition,
+    ) -> Result<Self, FeedError> {
+        let first = commit.next_chunk(inner).await?;
+        let first = first.ok_or_else(|| unreadable(commit.index, &MalformedChanges))?;
+        let header = first.header();
+        let before = FeedPosition::at(header.cluster, commit.base_index(), header.hash_before);
+        if position.check.is_some() && position.check != before.check {
+            return Err(Gone::OtherTimeline.into());
+        }
+        let mut events = Self {
+            commit,
+            decoder: ChangeDecoder::default(),
+            decoded: before,
+            skipped: position.events,
+            order: (0, 0),
+            held: None,
+        };
+        events.push(&first)?;
+        Ok(events)
+    }
+
+    /// The position at which the events start.
+    pub(super) const fn start(&self) -> FeedPosition {
+        FeedPosition {
+            events: self.skipped,
+            ..self.decoded
+        }
+    }
+
+    /// The position after the commit.
+    pub(super) fn end(&self) -> FeedPosition {
+        let header = &self.commit.header;
+        FeedPosition::at(header.cluster, self.commit.index, header.hash_after)
+    }
+
+    fn push(&mut self, chunk: &Delta) -> Result<(), FeedError> {
+        let index = self.commit.index;
+        let rows = chunk.rows().map_err(|error| unreadable(index, &error))?;
+        self.decoder.push(&rows.ok_or(Gone::NotCaptured { index })?);
+        Ok(())
+    }
+
+    /// Appends the events of `tables` to `events`, and subtracts the encoded size of all decoded
+    /// changes from `budget_bytes`. Returns `true` at the end of the commit, and `false` if the
+    /// budget is used up first.
+    pub(super) async fn read(
+        &mut self,
+        inner: &Arc<Inner>,
+        tables: &[String],
+        events: &mut Vec<ChangeEvent>,
+        budget_bytes: &mut usize,
+    ) -> Result<bool, FeedError> {
+        let index = self.commit.index;
+        let is_selected = |name: &str| tables.iter().any(|it| it.eq_ignore_ascii_case(name));
+        while *budget_bytes > 0 {
+            let buffered = self.decoder.len();
+            let next = self
+                .decoder
+                .next_change()
+                .map_err(|error| unreadable(index, &error))?;
+            *budget_bytes = budget_bytes.saturating_sub(buffered - self.decoder.len());
+            if let Some((transaction, change)) = next {
+                let is_selected = tables.is_empty() || change.affects(is_selected);
+                let event = self.number(transaction, change);
+                if is_selected && self.decoded.events > self.skipped {
+                    events.extend(self.held.replace(event).map(|previous| ChangeEvent {
+                        ends_transaction: previous.transaction != transaction,
+                        ..previous
+                    }));
+                }
+            } else if let Some(chunk) = self.commit.next_chunk(inner).await? {
+                self.push(&chunk)?;
+            } else {
+                events.extend(self.finish()?);
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn number(&mut self, transaction: u32, change: Change) -> ChangeEvent {
+        let order = if self.order.0 == transaction {
+            self.order.1 + 1
+        } else {
+            1
+        };
+        self.order = (transaction, order);
+        self.decoded.events += 1;
+        ChangeEvent {
+            change,
+            index: self.commit.index,
+            time_us: self.commit.header.time.0,
+            transaction,
+            order,
+            ends_transaction: false,
+            ends_commit: false,
+            position: self.decoded,
+        }
+    }
+
+    /// Returns the last event of the commit.
+    fn finish(&mut self) -> Result<Option<ChangeEvent>, FeedError> {
+        if !self.decoder.is_empty() {
+            return Err(unreadable(self.commit.index, &MalformedChanges).into());
+        }
+        if self.decoded.events < self.skipped {
+            return Err(Gone::OtherTimeline.into());
+        }
+        Ok(self.held.take().map(|last| ChangeEvent {
+            ends_transaction: true,
+            ends_commit: true,
+            position: self.end(),
+            ..last
+        }))
+    }
+}

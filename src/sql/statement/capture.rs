@@ -1,0 +1,69 @@
+//! The executor's calls to change capture.
+
+use rusqlite::Connection;
+
+use super::{Executor, Scope, SubStatement};
+use crate::authorizer::Mode;
+use crate::failure::Failure;
+use crate::raw::Prepared;
+use crate::tokens::Keyword;
+use crate::values::{Statement, StatementResult};
+
+impl Executor {
+    /// Applies the current capture setting to the connection. No transaction may be open.
+    pub(crate) fn configure_capture(&mut self, connection: &Connection) -> Result<(), Failure> {
+        self.guard.set_mode(Mode::Server);
+        self.tracker.configure(connection, &mut self.cache)
+    }
+
+    /// Begins a transaction of the writer, and the recording of its changes.
+    pub(crate) fn begin_write(&mut self, connection: &Connection) -> Result<(), Failure> {
+        self.configure_capture(connection)?;
+        self.control.begin_immediate()?;
+        self.tracker.begin(connection).inspect_err(|_| {
+            // If the rollback fails, the next BEGIN also fails and reports the error.
+            let _ = self.control.rollback();
+        })
+    }
+
+    /// Commits a transaction of the writer. The commit gate takes its changes.
+    pub(crate) fn commit_write(&mut self, connection: &Connection) -> Result<(), Failure> {
+        let mut commit = || {
+            self.tracker.check()?;
+            self.control.commit()?;
+            if self.tracker.has_changes() {
+                self.control.begin_immediate()?;
+                self.control.touch(connection)?;
+                self.control.commit()?;
+            }
+            Ok(())
+        };
+        let committed = commit();
+        self.tracker.discard();
+        committed
+    }
+
+    /// Runs one statement of a text, and records the changes that the preupdate hook misses.
+    pub(super) fn run_tracked(
+        &mut self,
+        connection: &Connection,
+        prepared: &mut Prepared,
+        single: SubStatement,
+        text: (&Statement, Scope),
+        bytes_left: &mut usize,
+    ) -> Result<StatementResult, Failure> {
+        if !self.tracker.is_active() || prepared.is_read_only() && single.keyword != Keyword::Pragma
+        {
+            return self.run_single(connection, prepared, single, text, bytes_left);
+        }
+        if !single.is_protected {
+            self.tracker.divide();
+        }
+        self.guard.set_mode(Mode::Server);
+        self.tracker.before_write(connection, single.keyword)?;
+        let result = self.run_single(connection, prepared, single, text, bytes_left);
+        self.guard.set_mode(Mode::Server);
+        self.tracker.after_write(connection, prepared);
+        result
+    }
+}
