@@ -59,6 +59,8 @@ pub const MANUAL: &[Section] = &[
             embed!("drizzle"),
             embed!("gorm"),
             embed!("sqlalchemy"),
+            embed!("changes"),
+            embed!("webhook"),
         ],
     },
     Section {

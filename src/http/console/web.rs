@@ -90,7 +90,7 @@ struct File {
     content: &'static str,
 }
 
-const FILES: [File; 21] = [
+const FILES: [File; 22] = [
     File {
         name: "",
         content_type: "text/html; charset=utf-8",
@@ -103,6 +103,7 @@ const FILES: [File; 21] = [
     },
     script("api.js", include_str!("assets/api.js")),
     script("catalog.js", include_str!("assets/catalog.js")),
+    script("changes.js", include_str!("assets/changes.js")),
     script("chart.js", include_str!("assets/chart.js")),
     script("elements.js", include_str!("assets/elements.js")),
     script("export.js", include_str!("assets/export.js")),

@@ -111,7 +111,8 @@ fn array(out: &mut Vec<u8>, bytes: &[u8]) {
     out.push(b']');
 }
 
-fn base64(out: &mut Vec<u8>, bytes: &[u8]) {
+/// Appends a JSON string with the bytes in base64.
+pub(crate) fn base64(out: &mut Vec<u8>, bytes: &[u8]) {
     out.push(b'"');
     let start = out.len();
     out.resize(start + bytes.len().div_ceil(3) * 4, 0);

@@ -1,6 +1,7 @@
-//! Request and response bodies, compatible with rqlite's byte for byte.
+//! Request and response bodies. Those that rqlite has are compatible with it byte for byte.
 
 pub(crate) mod cell;
+pub(crate) mod changes;
 pub mod date;
 pub mod duration;
 pub mod json;

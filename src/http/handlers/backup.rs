@@ -9,6 +9,9 @@
 //! | `compress` | any of the above, gzip-compressed, with the same content type |
 //! | `noleader` | this node's local data, without contacting the leader |
 //!
+//! The headers `X-Wallaby-Raft-Index` and `X-Wallaby-Changes-Position` identify the backup's last
+//! commit. A change feed that starts at that position continues the backup exactly.
+//!
 //! A client can detect a truncated backup: a file by its `Content-Length`, and the other formats by
 //! the missing terminator of the chunked body. HTTP/1.0, which nginx uses for upstreams by default,
 //! has no chunked encoding, so there every format gets a `Content-Length`. Computing the length
@@ -18,14 +21,15 @@ use std::io::{self, Write};
 
 use bytes::Bytes;
 use futures_util::stream;
-use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
-use http::{HeaderValue, Response, StatusCode, Uri, Version};
+use http::header::{ACCESS_CONTROL_EXPOSE_HEADERS, CONTENT_LENGTH, CONTENT_TYPE};
+use http::{HeaderName, HeaderValue, Response, StatusCode, Uri, Version};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::{Duration, timeout};
 
 use node::{Backup, BackupFormat, BackupRequest, Credentials, RequestError, blocking};
 
+use crate::handlers::statements::RAFT_INDEX;
 use crate::server::body::{Body, streamed};
 use crate::server::parameters::Parameters;
 use crate::server::redirect;
@@ -36,6 +40,8 @@ use crate::server::state::Server;
 const CHUNK_BYTES: usize = 64 * 1024;
 /// The number of chunks buffered for the client.
 const CHUNKS_MAX: usize = 4;
+
+const CHANGES_POSITION: HeaderName = HeaderName::from_static("x-wallaby-changes-position");
 
 pub(crate) async fn handle(
     server: &Server,
@@ -87,11 +93,29 @@ pub(crate) async fn handle(
             Err(error) => return respond::plain_error(&error),
         }
     };
-    let mut response = Response::new(body(backup, server.options.write_timeout));
+    let mut response = stream_response(server, backup);
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, content_type);
     if let Some(length) = length {
         headers.insert(CONTENT_LENGTH, HeaderValue::from(length));
+    }
+    response
+}
+
+/// Creates the response that streams a backup and reports its position.
+fn stream_response(server: &Server, backup: Backup) -> Response<Body> {
+    let position = backup.position();
+    let mut response = Response::new(body(backup, server.options.write_timeout));
+    let headers = response.headers_mut();
+    headers.insert(RAFT_INDEX, HeaderValue::from(position.index()));
+    let position = HeaderValue::try_from(position.to_string());
+    headers.insert(
+        CHANGES_POSITION,
+        position.expect("a position is printable ASCII"),
+    );
+    if server.options.allow_origin.is_some() {
+        let names = HeaderValue::from_static("X-Wallaby-Raft-Index, X-Wallaby-Changes-Position");
+        headers.insert(ACCESS_CONTROL_EXPOSE_HEADERS, names);
     }
     response
 }

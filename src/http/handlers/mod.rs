@@ -2,6 +2,7 @@
 
 pub(crate) mod active_requests;
 pub(crate) mod backup;
+pub(crate) mod changes;
 pub(crate) mod download_snapshot;
 pub(crate) mod idempotency_key;
 pub(crate) mod leader;

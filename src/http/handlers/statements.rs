@@ -36,7 +36,7 @@ use crate::telemetry::counters::HttpCounter;
 use crate::telemetry::slow_request;
 
 const SERVED_BY: HeaderName = HeaderName::from_static("x-rqlite-served-by");
-const RAFT_INDEX: HeaderName = HeaderName::from_static("x-wallaby-raft-index");
+pub(crate) const RAFT_INDEX: HeaderName = HeaderName::from_static("x-wallaby-raft-index");
 
 /// Larger bodies are parsed on a blocking thread, because they would stall the other requests on
 /// this runtime worker for milliseconds.

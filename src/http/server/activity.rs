@@ -72,6 +72,8 @@ struct ActivityState {
     head_since: Option<Instant>,
     blocked_since: Option<Instant>,
     is_h2: bool,
+    /// A lower bound on the write timeout, which a change feed raises.
+    write_timeout_min: Duration,
 }
 
 impl Activity {
@@ -88,6 +90,7 @@ impl Activity {
             head_since: None,
             blocked_since: None,
             is_h2: false,
+            write_timeout_min: Duration::ZERO,
         };
         Arc::new(Self {
             address,
@@ -113,7 +116,7 @@ impl Activity {
         let write_timeout = if self.holder.is_evicted() {
             options.write_timeout.min(EVICTED_WRITE_TIMEOUT)
         } else {
-            options.write_timeout
+            options.write_timeout.max(state.write_timeout_min)
         };
         let exceeds = |since: Option<Instant>, max| since.is_some_and(|at| at.elapsed() > max);
         let is_idle = state.requests == 0 && state.blocked_since.is_none();
@@ -257,6 +260,17 @@ impl RequestContext {
     /// Completes when the request's connection is evicted.
     pub(crate) async fn evicted(&self) {
         self.activity.evicted().await;
+    }
+
+    /// Extends the connection's write timeout, for a client that processes the response as it
+    /// arrives. Eviction still applies.
+    pub(crate) fn allow_slow_reading(&self) {
+        self.activity.state.lock().write_timeout_min = SLOW_READER_WRITE_TIMEOUT;
+    }
+
+    /// Completes when the server starts to shut down.
+    pub(crate) async fn shutdown_started(&self) {
+        self.activity.shutdown_deadline().await;
     }
 
     /// Completes when the server is shutting down and the deadline for requests has passed.
@@ -450,6 +464,10 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for TrackedStream<S> {
         self.stream.is_write_vectored()
     }
 }
+
+/// The kernel reports a socket as writable only after much of its buffer has been sent, which can
+/// be thousands of events. The timeout is finite so that an abandoned feed is closed eventually.
+const SLOW_READER_WRITE_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 
 /// The upper bound on the write timeout of an evicted connection.
 const EVICTED_WRITE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -19,6 +19,8 @@ pub(crate) enum UrlError {
     Separator(String),
     #[error("this endpoint does not support `tables`; to load single tables, use /db/load")]
     TablesUnsupported,
+    #[error("capture applies to all tables; to select tables, pass `tables` to GET /db/changes")]
+    TablesCaptured,
     #[error("`tables` is given more than once; list all tables as tables=a,b")]
     TablesRepeated,
 }
@@ -32,7 +34,7 @@ pub(crate) fn validate(
 ) -> Result<(), UrlError> {
     let used = match route.endpoint {
         Endpoint::Load => "tables, replace, timeout, redirect, pretty, timings",
-        Endpoint::Boot | Endpoint::Promote => "timeout",
+        Endpoint::Boot | Endpoint::Promote | Endpoint::SetCapture(_) => "timeout",
         Endpoint::Remove => "timeout, redirect",
         Endpoint::Snapshot => "trailing_logs",
         Endpoint::Reap => "no parameters",
@@ -47,6 +49,9 @@ pub(crate) fn validate(
     let mut has_tables = false;
     for (name, value) in parameters.all() {
         match name.as_str() {
+            "tables" if matches!(route.endpoint, Endpoint::SetCapture(_)) => {
+                return Err(UrlError::TablesCaptured);
+            }
             "tables" if route.endpoint != Endpoint::Load => {
                 return Err(UrlError::TablesUnsupported);
             }

@@ -24,15 +24,13 @@
 //! rqlite responds to most of these errors with 200 and a top-level `error`. A client that checks
 //! only the status would mistake a failed write for a success, so Wallaby uses an error status.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, RETRY_AFTER, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderValue, Response, StatusCode};
 
-use node::{Reply, RequestError, RequestKind};
+use node::{Reply, RequestError};
 
-use crate::encoding::response::{self, Envelope, Format};
+use crate::encoding::response::{self, Envelope};
 use crate::server::body::{self, Body};
 
 pub(crate) const JSON: HeaderValue = HeaderValue::from_static("application/json; charset=utf-8");
@@ -76,33 +74,16 @@ fn with_body(status: StatusCode, body: Body, content_type: HeaderValue) -> Respo
     response
 }
 
-/// A plain-text error response, for endpoints that do not return statement results.
-pub(crate) fn plain_error(cause: &RequestError) -> Response<Body> {
-    let envelope = Envelope {
-        kind: RequestKind::Execute,
-        elapsed: Duration::ZERO,
-        raft_index: None,
-        format: Format::default(),
-    };
-    let response = error(cause, &envelope);
-    text(response.status(), &cause.to_string())
-}
-
-/// The error response defined by the table in the module documentation.
-pub(crate) fn error(cause: &RequestError, envelope: &Envelope) -> Response<Body> {
-    let status = match cause {
-        RequestError::NotPermitted(_) => return text(StatusCode::UNAUTHORIZED, &cause.to_string()),
-        RequestError::Busy(_) | RequestError::LeaderNotFound => {
-            return text(StatusCode::SERVICE_UNAVAILABLE, &cause.to_string());
-        }
-        RequestError::Failed(_) => {
-            return text(StatusCode::INTERNAL_SERVER_ERROR, &cause.to_string());
-        }
-        RequestError::TooLarge(_) => {
-            return text(StatusCode::PAYLOAD_TOO_LARGE, &cause.to_string());
-        }
-        RequestError::InvalidInput(_) => return text(StatusCode::BAD_REQUEST, &cause.to_string()),
-        RequestError::Corrupt(_)
+/// The status defined by the table in the module documentation.
+pub(crate) fn status(cause: &RequestError) -> StatusCode {
+    match cause {
+        RequestError::NotPermitted(_) => StatusCode::UNAUTHORIZED,
+        RequestError::Failed(_) => StatusCode::INTERNAL_SERVER_ERROR,
+        RequestError::TooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
+        RequestError::InvalidInput(_) => StatusCode::BAD_REQUEST,
+        RequestError::Busy(_)
+        | RequestError::Corrupt(_)
+        | RequestError::LeaderNotFound
         | RequestError::NotCommitted(_)
         | RequestError::NotReady(_)
         | RequestError::Overloaded(_)
@@ -110,12 +91,32 @@ pub(crate) fn error(cause: &RequestError, envelope: &Envelope) -> Response<Body>
         RequestError::TimedOut(_) => StatusCode::GATEWAY_TIMEOUT,
         RequestError::ReplyNotCached(_) | RequestError::Unknown(_) => StatusCode::CONFLICT,
         RequestError::KeyReused => StatusCode::UNPROCESSABLE_ENTITY,
-    };
+    }
+}
+
+/// A plain-text error response, for endpoints that do not return statement results.
+pub(crate) fn plain_error(cause: &RequestError) -> Response<Body> {
+    text(status(cause), &cause.to_string())
+}
+
+/// The error response defined by the table in the module documentation.
+pub(crate) fn error(cause: &RequestError, envelope: &Envelope) -> Response<Body> {
+    if matches!(
+        cause,
+        RequestError::Busy(_)
+            | RequestError::Failed(_)
+            | RequestError::InvalidInput(_)
+            | RequestError::LeaderNotFound
+            | RequestError::NotPermitted(_)
+            | RequestError::TooLarge(_)
+    ) {
+        return plain_error(cause);
+    }
     let reply = Reply {
         outcomes: Vec::new(),
         error: Some(cause.to_string()),
     };
-    json(status, response::render(&reply, envelope))
+    json(status(cause), response::render(&reply, envelope))
 }
 
 /// The error message for a read that was evicted in favour of other requests.

@@ -25,6 +25,7 @@ use crate::auth::origin::OriginError;
 use crate::console::web;
 use crate::handlers::active_requests;
 use crate::handlers::backup;
+use crate::handlers::changes;
 use crate::handlers::download_snapshot;
 use crate::handlers::leader;
 use crate::handlers::load;
@@ -81,7 +82,7 @@ pub(crate) async fn handle(server: &Arc<Server>, mut request: Request<Body>) -> 
     if let (Some(traced), Some(trace)) = (&server.traced, &context.traced) {
         traced.finish(trace, status, elapsed);
     }
-    add_common_headers(response.headers_mut(), server);
+    add_common_headers(response.headers_mut(), server, uri.path());
     response
 }
 
@@ -100,21 +101,26 @@ fn shutdown_response(path: &str, is_read_only: bool) -> Response<Body> {
     respond::plain_error(&error)
 }
 
-fn add_common_headers(headers: &mut HeaderMap, server: &Server) {
+fn add_common_headers(headers: &mut HeaderMap, server: &Server, path: &str) {
     headers.insert(VERSION, HeaderValue::from_static(env!("CARGO_PKG_VERSION")));
     let methods = HeaderValue::from_static("OPTIONS, GET, POST");
     headers.insert(ACCESS_CONTROL_ALLOW_METHODS, methods);
     let allow_origin = server.options.allow_origin.as_deref();
-    let allow_headers = if server.node.has_credential_store() {
+    let has_users = server.node.has_credential_store();
+    if has_users {
         headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static(CHALLENGE));
         // Never combined with `*`, which would let any page use the browser's saved credentials.
         if allow_origin != Some("*") {
             let yes = HeaderValue::from_static("true");
             headers.insert(ACCESS_CONTROL_ALLOW_CREDENTIALS, yes);
         }
-        "Content-Type, Authorization"
-    } else {
-        "Content-Type"
+    }
+    // On the paths that rqlite has, the list is the same as rqlite's.
+    let allow_headers = match (has_users, path == routes::CHANGES) {
+        (false, false) => "Content-Type",
+        (false, true) => "Content-Type, Last-Event-ID",
+        (true, false) => "Content-Type, Authorization",
+        (true, true) => "Content-Type, Authorization, Last-Event-ID",
     };
     let allow_headers = HeaderValue::from_static(allow_headers);
     headers.insert(ACCESS_CONTROL_ALLOW_HEADERS, allow_headers);
@@ -273,6 +279,7 @@ async fn dispatch_other(
             backup::handle(server, parameters, request.uri(), request.version(), caller).await
         }
         Endpoint::Boot => load::boot(server, parameters, caller, request).await,
+        Endpoint::Changes => changes::feed(server, parameters, caller, request).await,
         Endpoint::Console => web::console(&routed.path, request.method()),
         Endpoint::History => respond::json(StatusCode::OK, server.history.to_json()),
         Endpoint::Hrana(api) => {
@@ -292,6 +299,9 @@ async fn dispatch_other(
         Endpoint::Reap => maintenance::reap(server).await,
         Endpoint::Remove => removal::handle(server, parameters, request, caller).await,
         Endpoint::Root => web::root(request.method()),
+        Endpoint::SetCapture(is_enabled) => {
+            changes::set_capture(server, is_enabled, parameters, caller).await
+        }
         Endpoint::Snapshot => maintenance::snapshot(server, parameters).await,
         Endpoint::Sql => syntax::handle(server, parameters, request).await,
         Endpoint::Statements(kind) => {

@@ -29,6 +29,7 @@ pub struct Route {
 pub(crate) enum Endpoint {
     Backup,
     Boot,
+    Changes,
     Console,
     History,
     Hrana(Api),
@@ -45,6 +46,7 @@ pub(crate) enum Endpoint {
     Reap,
     Remove,
     Root,
+    SetCapture(bool),
     Snapshot,
     Sql,
     Statements(RequestKind),
@@ -84,6 +86,17 @@ const fn prefix(
 const fn hrana(path: &'static str, api: Api) -> Route {
     let permissions = &[Permission::Query, Permission::Execute];
     exact(path, &["POST"], permissions, Endpoint::Hrana(api)).json()
+}
+
+const fn set_capture(path: &'static str, is_enabled: bool) -> Route {
+    let permissions = &[Permission::ChangesAdmin];
+    exact(
+        path,
+        &["POST"],
+        permissions,
+        Endpoint::SetCapture(is_enabled),
+    )
+    .json()
 }
 
 impl Route {
@@ -130,13 +143,16 @@ impl Route {
     }
 }
 
+/// The path of the change feed.
+pub(crate) const CHANGES: &str = "/db/changes";
+
 const EXECUTE: Endpoint = Endpoint::Statements(RequestKind::Execute);
 const QUERY: Endpoint = Endpoint::Statements(RequestKind::Query);
 const UNIFIED: Endpoint = Endpoint::Statements(RequestKind::Unified);
 
 /// All routes, in the order in which they are tried.
 #[rustfmt::skip]
-pub const ROUTES: [Route; 32] = [
+pub const ROUTES: [Route; 35] = [
     exact("/", &[], &[], Endpoint::Root),
     prefix("/console", &["GET", "HEAD"], &[Permission::Ui], Endpoint::Console),
     prefix("/db/execute", &["POST"], &[Permission::Execute], EXECUTE).json(),
@@ -152,6 +168,9 @@ pub const ROUTES: [Route; 32] = [
     exact("/v3", &["GET"], &[], Endpoint::HranaVersion),
     prefix("/db/sql", &["GET", "POST"], &[Permission::Query], Endpoint::Sql).json(),
     prefix("/db/backup", &["GET"], &[Permission::Backup], Endpoint::Backup),
+    exact(CHANGES, &["GET"], &[Permission::Changes], Endpoint::Changes).json(),
+    set_capture("/db/changes/enable", true),
+    set_capture("/db/changes/disable", false),
     prefix("/db/load", &["POST"], &[Permission::Load], Endpoint::Load),
     exact("/boot", &["POST"], &[Permission::Load], Endpoint::Boot),
     exact("/snapshot", &["POST"], &[Permission::Snapshot], Endpoint::Snapshot),

@@ -78,6 +78,9 @@ impl Server {
         let mut counts = self.counters.all();
         counts.extend(self.node.counters().all());
         counts.extend_from_slice(&status.stages);
+        for report in &self.options.reports {
+            counts.extend((report.counts)());
+        }
         counts.push(Count {
             map: "cluster",
             name: "num_client_force_new_conn",

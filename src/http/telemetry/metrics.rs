@@ -18,7 +18,7 @@ use node::{ArchiveVerification, MemberStatus, NodeStatus, TransactionStats, bloc
 
 use crate::server::body::{self, Body};
 use crate::server::state::Server;
-use crate::telemetry::health;
+use crate::telemetry::{changes, health};
 
 #[derive(Clone, Debug, EncodeLabelSet, Eq, Hash, PartialEq)]
 struct Member {
@@ -55,7 +55,8 @@ fn registry(server: &Server, status: &NodeStatus, machine: Vec<GaugeValue>) -> R
     let mut registry = Registry::with_prefix("wallaby");
     for count in server.counts(status) {
         let name = count.name.to_ascii_lowercase();
-        let name = format!("{}_{}", count.map, name.trim_start_matches("num_"));
+        let map = count.map.replace('.', "_");
+        let name = format!("{map}_{}", name.trim_start_matches("num_"));
         // The registry adds this prefix to every name.
         let name = name.trim_start_matches("wallaby_");
         let help = count.about.trim().trim_end_matches('.');
@@ -89,6 +90,9 @@ fn registry(server: &Server, status: &NodeStatus, machine: Vec<GaugeValue>) -> R
         registry.register("process_cpu_seconds", help, ConstCounter::new(seconds));
     }
     health::register(&mut registry, &server.node.health());
+    if let Ok(status) = server.node.change_status() {
+        changes::register(&mut registry, &status);
+    }
     archive(&mut registry, status);
     members(&mut registry, status);
     let build = Family::<Build, Gauge>::default();

@@ -1,5 +1,6 @@
 //! Status, health, metrics and traces.
 
+pub(crate) mod changes;
 pub(crate) mod counters;
 pub(crate) mod health;
 pub(crate) mod history;

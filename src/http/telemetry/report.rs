@@ -5,11 +5,14 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
+use node::Count;
+
 /// One section of `/status`, computed for each request.
 #[derive(Clone)]
 pub struct Report {
     pub(crate) key: &'static str,
     pub(crate) value: Arc<dyn Fn() -> Value + Send + Sync>,
+    pub(crate) counts: Arc<dyn Fn() -> Vec<Count> + Send + Sync>,
 }
 
 impl Report {
@@ -18,7 +21,15 @@ impl Report {
         Self {
             key,
             value: Arc::new(value),
+            counts: Arc::new(Vec::new),
         }
+    }
+
+    /// Adds the component's counters to `/debug/vars` and the metrics.
+    #[must_use]
+    pub fn with_counts(mut self, counts: impl Fn() -> Vec<Count> + Send + Sync + 'static) -> Self {
+        self.counts = Arc::new(counts);
+        self
     }
 }
 

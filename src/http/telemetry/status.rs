@@ -31,13 +31,14 @@ use crate::server::body::Body;
 use crate::server::parameters::Parameters;
 use crate::server::respond;
 use crate::server::state::Server;
-use crate::telemetry::health;
+use crate::telemetry::{changes, health};
 
 pub(crate) async fn handle(server: &Server, parameters: &Parameters) -> Response<Body> {
     let status = server.status().await;
     let facts = server.node.sqlite_info().await;
     let mut tree = json!({
         "build": { "version": env!("CARGO_PKG_VERSION"), "compiler_toolchain": "rustc" },
+        "changes": server.node.change_status().ok().as_ref().map(changes::section),
         "cluster": {
             "addr": status.raft_addr,
             "api_addr": status.http_addr,

@@ -54,13 +54,24 @@ fn counters(map: &BTreeMap<String, u64>) -> Vec<u8> {
 
 fn command_line(arguments: impl Iterator<Item = std::ffi::OsString>) -> Vec<u8> {
     let mut out = vec![b'['];
+    let mut follows_webhook_flag = false;
     for (position, argument) in arguments.enumerate() {
         if position > 0 {
             out.push(b',');
         }
         let mut argument = argument.to_string_lossy().into_owned();
-        if argument.contains("://") {
+        let is_webhook = follows_webhook_flag || argument.contains("-cdc-config=");
+        follows_webhook_flag = argument.ends_with("-cdc-config");
+        if let Some(scheme_end) = argument.find("://") {
             argument = archive::redact(&argument);
+            // The path of a webhook's URL often contains a token.
+            let host = scheme_end + "://".len();
+            let path = argument
+                .get(host..)
+                .and_then(|rest| rest.find(['/', '?', '#']));
+            if let Some(path) = path.filter(|_| is_webhook) {
+                argument.truncate(host + path);
+            }
         }
         json::string(&mut out, &argument);
     }

@@ -26,18 +26,37 @@ export function post(path, body, options = {}) {
 }
 
 // Returns the response body as text.
-export async function send(method, path, options) {
-  let response;
-  let body;
+export function send(method, path, options) {
+  return request(path, { method, ...options }, text);
+}
+
+// Resolves once the response has started, to an iterator over batches of complete lines.
+export function stream(path, signal) {
+  return request(path, { signal }, lines);
+}
+
+async function request(path, options, read) {
   try {
-    response = await fetch(address(path), { method, ...options });
-    body = await text(response);
+    const response = await fetch(address(path), options);
+    if (response.ok) return await read(response);
+    throw new RequestError(response.status, errorMessage(response, await text(response)));
   } catch (error) {
     if (error instanceof RequestError || error.name === "AbortError") throw error;
     throw new RequestError(0, "The node is not responding. It may be stopped or unreachable.");
   }
-  if (!response.ok) throw new RequestError(response.status, errorMessage(response, body));
-  return body;
+}
+
+async function* lines(response) {
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+  let rest = "";
+  for (;;) {
+    const { done, value } = await reader.read();
+    if (done) return;
+    const batch = value.split("\n");
+    batch[0] = rest + batch[0];
+    rest = batch.pop();
+    yield batch;
+  }
 }
 
 async function text(response) {

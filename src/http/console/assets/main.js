@@ -1,6 +1,7 @@
 // Entry point: routing, periodic refresh and the error banner.
 
 import { send } from "./api.js";
+import * as changes from "./changes.js";
 import { find } from "./elements.js";
 import * as query from "./query.js";
 import * as running from "./running.js";
@@ -20,6 +21,7 @@ const PAGES = {
   query: [ping, ping],
   schema: [schema.show, ping],
   running: [running.show, running.show],
+  changes: [changes.show, changes.show],
   backup: [ping, ping],
   restore: [ping, ping],
 };
@@ -39,6 +41,7 @@ function open() {
     if (isCurrent) link.setAttribute("aria-current", "page");
     else link.removeAttribute("aria-current");
   }
+  changes.disconnect();
   attempt(PAGES[current][0], rest.join("/"));
 }
 
@@ -65,7 +68,7 @@ function refresh() {
   else attempt(PAGES[current][1]);
 }
 
-for (const part of [query, running, status, transfer]) part.prepare();
+for (const part of [changes, query, running, status, transfer]) part.prepare();
 find("host").textContent = location.host;
 addEventListener("hashchange", open);
 open();

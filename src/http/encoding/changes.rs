@@ -1,0 +1,224 @@
+//! Encodes the change feed in Debezium's envelope, as newline-delimited JSON or as Server-Sent
+//! Events. Unlike in query results, the JSON of a value identifies its storage class:
+//!
+//! | Stored | JSON |
+//! |---|---|
+//! | NULL | `null` |
+//! | integer | all digits; with `int64=string`, `{"integer":"..."}` from a magnitude of 2^53 |
+//! | real | always with `.` or an exponent; infinity is `9e999` |
+//! | text | a string, or `{"text_base64":"..."}` if it is not UTF-8 |
+//! | BLOB | `{"base64":"..."}` |
+
+use std::fmt;
+use std::io::Write as _;
+
+use node::{Change, ChangeEvent, FeedPosition, RowImage, TableLayout, Value};
+
+use crate::encoding::{cell, json};
+
+/// JavaScript's `Number.MAX_SAFE_INTEGER`.
+const SAFE_INTEGER_MAX: u64 = (1 << 53) - 1;
+
+/// The encoding that a consumer requested.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FeedFormat {
+    /// Whether each message is a Server-Sent Event instead of a line.
+    pub(crate) is_event_stream: bool,
+    /// Whether integers beyond [`SAFE_INTEGER_MAX`] are written as text.
+    pub(crate) quotes_large_integers: bool,
+}
+
+/// A message about the feed itself.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Notice<'a> {
+    Heartbeat,
+    End,
+    Error { status: u16, message: &'a str },
+}
+
+impl FeedFormat {
+    /// Appends a notice. `position` resumes after all earlier messages.
+    pub(crate) fn notice(self, out: &mut Vec<u8>, notice: Notice<'_>, position: FeedPosition) {
+        self.begin(out, position);
+        match notice {
+            Notice::Heartbeat => out.extend_from_slice(br#"{"op":"heartbeat""#),
+            Notice::End => out.extend_from_slice(br#"{"op":"end""#),
+            Notice::Error { status, message } => {
+                put(
+                    out,
+                    format_args!(r#"{{"op":"error","status":{status},"error":"#),
+                );
+                json::string(out, message);
+            }
+        }
+        put(
+            out,
+            format_args!(r#","source":{{"position":"{position}"}}}}"#),
+        );
+        self.end(out);
+    }
+
+    /// Appends an event. `now_ms` is the Unix time at which it is sent.
+    pub(crate) fn event(self, out: &mut Vec<u8>, event: &ChangeEvent, now_ms: u64) {
+        self.begin(out, event.position);
+        self.change(out, &event.change);
+        self.source(out, event);
+        out.extend_from_slice(br#","transaction":{"id":""#);
+        json::unsigned(out, event.index);
+        out.push(b'.');
+        json::unsigned(out, event.transaction.into());
+        out.extend_from_slice(br#"","total_order":"#);
+        json::unsigned(out, event.order);
+        out.extend_from_slice(br#","last":"#);
+        json::boolean(out, event.ends_transaction);
+        out.extend_from_slice(br#"},"ts_ms":"#);
+        json::unsigned(out, now_ms);
+        out.push(b'}');
+        self.end(out);
+    }
+
+    fn begin(self, out: &mut Vec<u8>, position: FeedPosition) {
+        if self.is_event_stream {
+            put(out, format_args!("id: {position}\ndata: "));
+        }
+    }
+
+    fn end(self, out: &mut Vec<u8>) {
+        out.push(b'\n');
+        if self.is_event_stream {
+            out.push(b'\n');
+        }
+    }
+
+    /// Opens the envelope, and appends the fields that precede `source`.
+    fn change(self, out: &mut Vec<u8>, change: &Change) {
+        match change {
+            Change::Row {
+                table,
+                before,
+                after,
+            } => {
+                out.extend_from_slice(match (before, after) {
+                    (None, _) => br#"{"op":"c","before":"#,
+                    (_, None) => br#"{"op":"d","before":"#,
+                    _ => br#"{"op":"u","before":"#,
+                });
+                self.row(out, table, before.as_ref());
+                out.extend_from_slice(br#","after":"#);
+                self.row(out, table, after.as_ref());
+            }
+            Change::Schema {
+                object,
+                tables,
+                ddl,
+            } => {
+                out.extend_from_slice(br#"{"op":"ddl","ddl":"#);
+                json::string(out, ddl);
+                put(
+                    out,
+                    format_args!(r#","object":"{}","tables":"#, object.name()),
+                );
+                names(out, tables);
+            }
+            Change::Reset { reason, tables } => {
+                let reason = reason.name();
+                put(
+                    out,
+                    format_args!(r#"{{"op":"reset","reason":"{reason}","tables":"#),
+                );
+                names(out, tables);
+            }
+        }
+    }
+
+    fn source(self, out: &mut Vec<u8>, event: &ChangeEvent) {
+        out.extend_from_slice(br#","source":{"connector":"wallaby""#);
+        if let Change::Row { table, .. } = &event.change {
+            out.extend_from_slice(br#","table":"#);
+            json::string(out, &table.name);
+        }
+        let (index, time_ms, position) = (event.index, event.time_us / 1000, event.position);
+        put(
+            out,
+            format_args!(r#","index":{index},"ts_ms":{time_ms},"position":"{position}""#),
+        );
+        if let Change::Row {
+            table,
+            before,
+            after,
+        } = &event.change
+        {
+            out.extend_from_slice(br#","key":"#);
+            names(
+                out,
+                table.key.iter().filter_map(|&at| table.columns.get(at)),
+            );
+            for (name, row) in [(br#","old_rowid":"#, before), (br#","new_rowid":"#, after)] {
+                out.extend_from_slice(name);
+                let rowid = row.as_ref().and_then(|row| row.rowid);
+                self.value(out, &rowid.map_or(Value::Null, Value::Integer));
+            }
+        }
+        out.push(b'}');
+    }
+
+    fn row(self, out: &mut Vec<u8>, table: &TableLayout, row: Option<&RowImage>) {
+        let Some(row) = row else {
+            out.extend_from_slice(b"null");
+            return;
+        };
+        out.push(b'{');
+        for (at, (column, value)) in table.columns.iter().zip(&row.values).enumerate() {
+            if at > 0 {
+                out.push(b',');
+            }
+            json::string(out, column);
+            out.push(b':');
+            self.value(out, value);
+        }
+        out.push(b'}');
+    }
+
+    fn value(self, out: &mut Vec<u8>, value: &Value) {
+        match value {
+            Value::Integer(value)
+                if self.quotes_large_integers && value.unsigned_abs() > SAFE_INTEGER_MAX =>
+            {
+                put(out, format_args!(r#"{{"integer":"{value}"}}"#));
+            }
+            Value::Integer(value) => json::integer(out, *value),
+            // `Debug` writes the shortest digits that round-trip, with a fraction or an exponent.
+            Value::Real(value) if value.is_finite() => put(out, format_args!("{value:?}")),
+            Value::Real(f64::INFINITY) => out.extend_from_slice(b"9e999"),
+            Value::Real(f64::NEG_INFINITY) => out.extend_from_slice(b"-9e999"),
+            // SQLite stores NaN as NULL.
+            Value::Null | Value::Real(_) => out.extend_from_slice(b"null"),
+            Value::Text(bytes) => match str::from_utf8(bytes) {
+                Ok(text) => json::string(out, text),
+                Err(_) => tagged_bytes(out, br#"{"text_base64":"#, bytes),
+            },
+            Value::Blob(bytes) => tagged_bytes(out, br#"{"base64":"#, bytes),
+        }
+    }
+}
+
+fn tagged_bytes(out: &mut Vec<u8>, opening: &[u8], bytes: &[u8]) {
+    out.extend_from_slice(opening);
+    cell::base64(out, bytes);
+    out.push(b'}');
+}
+
+fn names<'a>(out: &mut Vec<u8>, names: impl IntoIterator<Item = &'a String>) {
+    out.push(b'[');
+    for (at, name) in names.into_iter().enumerate() {
+        if at > 0 {
+            out.push(b',');
+        }
+        json::string(out, name);
+    }
+    out.push(b']');
+}
+
+fn put(out: &mut Vec<u8>, text: fmt::Arguments<'_>) {
+    out.write_fmt(text).expect("writing to a Vec cannot fail");
+}

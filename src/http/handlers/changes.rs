@@ -1,0 +1,307 @@
+//! `GET /db/changes`, which streams the change feed, and `POST /db/changes/enable` and `disable`.
+//!
+//! | Parameter | Meaning |
+//! |---|---|
+//! | `from` | `start`, `now` or a position; the header `Last-Event-ID` overrides it |
+//! | `tables=a,b` | only the events of these tables |
+//! | `follow` | wait for commits, unless `false` or `0`; implied by `Accept: text/event-stream` |
+//! | `int64=string` | write the integers that JavaScript would round as text |
+//! | `timeout` | how long to wait for the leader before the response starts |
+//!
+//! The response body reads the feed only when the connection can take more data, so a slow consumer
+//! costs one batch of events and the connection's send buffer. A failure after the headers is
+//! reported in a last message, with the position to resume from.
+
+use std::convert::Infallible;
+use std::slice;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::vec;
+
+use bytes::Bytes;
+use futures_util::stream;
+use http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
+use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode};
+use serde_json::json;
+
+use node::{Change, ChangeEvent, ChangeFeed, Consumer, Credentials, FeedError, FeedPosition};
+use node::{FeedRequest, FeedStart, RequestError, blocking};
+
+use crate::encoding::changes::{FeedFormat, Notice};
+use crate::server::activity::RequestContext;
+use crate::server::body::{Body, streamed};
+use crate::server::delivery::row_bytes;
+use crate::server::parameters::Parameters;
+use crate::server::respond;
+use crate::server::state::Server;
+use crate::telemetry::changes::section;
+
+/// A body chunk ends with the event that reaches this size.
+const CHUNK_BYTES: usize = 256 << 10;
+/// Larger batches are encoded on a blocking thread, so that they do not delay other requests.
+const INLINE_BYTES_MAX: usize = 32 << 10;
+/// The approximate size of an event without its values.
+const ENVELOPE_BYTES: usize = 256;
+/// The time between heartbeats if the position advances without events, and if it does not.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+
+const EVENT_STREAM: &str = "text/event-stream";
+const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
+/// Tells nginx to pass on each chunk at once.
+const PROXY_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
+
+/// Why the request for a feed is invalid.
+#[derive(Debug, thiserror::Error)]
+enum InvalidRequest {
+    #[error("the parameter `from` is required; pass `start`, `now`, or a position to resume from")]
+    StartMissing,
+    #[error(
+        "{0} cannot be {1:?}; pass the `source.position` of an event or the position of a backup, \
+         or use from=start or from=now"
+    )]
+    Start(&'static str, String),
+    #[error("int64 cannot be {0:?}; the only valid value is `string`")]
+    Int64(String),
+    #[error("there is no parameter `table`; use `tables`, as in tables=a,b")]
+    Table,
+}
+
+/// Handles `/db/changes`.
+pub(crate) async fn feed(
+    server: &Server,
+    parameters: &Parameters,
+    caller: Option<Credentials>,
+    request: Request<Body>,
+) -> Response<Body> {
+    let (start, format) = match parse(parameters, request.headers()) {
+        Ok(parsed) => parsed,
+        Err(error) => return error_response(StatusCode::BAD_REQUEST, &error.to_string()),
+    };
+    let context = RequestContext::of(&request);
+    let is_on = |value: &str| value != "0" && !value.eq_ignore_ascii_case("false");
+    let follows = format.is_event_stream || parameters.text("follow").is_some_and(is_on);
+    let opening = server.node.changes(FeedRequest {
+        start,
+        tables: parameters.tables(),
+        follows,
+        consumer: Consumer::Client(caller),
+        timeout: parameters.timeout,
+    });
+    let feed = match opening.await {
+        Ok(feed) => feed,
+        Err(error) => return error_response(status(&error), &message(&error)),
+    };
+    context.allow_slow_reading();
+    let sender = FeedSender {
+        feed,
+        format,
+        follows,
+        context,
+        pending: Vec::new().into_iter(),
+        last_sent: None,
+    };
+    let chunks = stream::unfold(Some(sender), |sender| async move {
+        let (chunk, sender) = sender?.next_chunk().await;
+        Some((Ok::<_, Infallible>(Bytes::from(chunk)), sender))
+    });
+    let mut response = Response::new(streamed(chunks));
+    let content_type = if format.is_event_stream {
+        EVENT_STREAM
+    } else {
+        "application/x-ndjson"
+    };
+    for (name, value) in [
+        (CONTENT_TYPE, content_type),
+        (CACHE_CONTROL, "no-store"),
+        (X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (PROXY_BUFFERING, "no"),
+    ] {
+        response
+            .headers_mut()
+            .insert(name, HeaderValue::from_static(value));
+    }
+    response
+}
+
+/// Handles `/db/changes/enable` and `/db/changes/disable`.
+pub(crate) async fn set_capture(
+    server: &Server,
+    is_enabled: bool,
+    parameters: &Parameters,
+    caller: Option<Credentials>,
+) -> Response<Body> {
+    let set = server
+        .node
+        .set_capture(is_enabled, parameters.timeout, caller)
+        .await;
+    match set.and_then(|()| server.node.change_status()) {
+        Ok(status) => respond::json(StatusCode::OK, section(&status).to_string()),
+        Err(error) => error_response(respond::status(&error), &error.to_string()),
+    }
+}
+
+fn parse(
+    parameters: &Parameters,
+    headers: &HeaderMap,
+) -> Result<(FeedStart, FeedFormat), InvalidRequest> {
+    // Ignoring this misspelling would send the changes of all tables.
+    if parameters.flag("table") {
+        return Err(InvalidRequest::Table);
+    }
+    let resumed = headers.get(LAST_EVENT_ID).filter(|id| !id.is_empty());
+    let start = if let Some(id) = resumed {
+        let id = String::from_utf8_lossy(id.as_bytes());
+        let invalid = |_| InvalidRequest::Start("Last-Event-ID", id.to_string());
+        FeedStart::After(id.parse().map_err(invalid)?)
+    } else {
+        let from = parameters
+            .text("from")
+            .ok_or(InvalidRequest::StartMissing)?;
+        let invalid = |_| InvalidRequest::Start("from", from.to_owned());
+        from.parse().map_err(invalid)?
+    };
+    let quotes_large_integers = match parameters.text("int64") {
+        None => false,
+        Some("string") => true,
+        Some(other) => return Err(InvalidRequest::Int64(other.to_owned())),
+    };
+    let accepted = headers
+        .get_all(ACCEPT)
+        .iter()
+        .filter_map(|value| value.to_str().ok());
+    let mut media_types = accepted.flat_map(|list| list.split([',', ';']));
+    let format = FeedFormat {
+        is_event_stream: media_types.any(|name| name.trim().eq_ignore_ascii_case(EVENT_STREAM)),
+        quotes_large_integers,
+    };
+    Ok((start, format))
+}
+
+fn status(error: &FeedError) -> StatusCode {
+    match error {
+        FeedError::Disabled => StatusCode::CONFLICT,
+        FeedError::Gone(_) => StatusCode::GONE,
+        FeedError::Request(error) => respond::status(error),
+    }
+}
+
+fn message(error: &FeedError) -> String {
+    match error {
+        FeedError::Request(RequestError::NotPermitted(_)) => {
+            "the `changes` permission is missing; grant it in the -auth file of every node"
+                .to_owned()
+        }
+        _ => error.to_string(),
+    }
+}
+
+fn error_response(status: StatusCode, message: &str) -> Response<Body> {
+    respond::json(status, json!({ "error": message }).to_string())
+}
+
+/// Turns a feed into the chunks of a response body.
+struct FeedSender {
+    feed: ChangeFeed,
+    format: FeedFormat,
+    follows: bool,
+    context: RequestContext,
+    /// The events that the feed has returned and that are not encoded yet.
+    pending: vec::IntoIter<ChangeEvent>,
+    /// The time and the position of the last message.
+    last_sent: Option<(Instant, FeedPosition)>,
+}
+
+impl FeedSender {
+    /// Waits for the next chunk. Also returns the sender, unless this chunk is the last.
+    async fn next_chunk(mut self) -> (Vec<u8>, Option<Self>) {
+        let mut out = Vec::new();
+        while self.pending.as_slice().is_empty() {
+            let position = self.feed.position();
+            if self.is_heartbeat_due(position) {
+                self.format.notice(&mut out, Notice::Heartbeat, position);
+                self.last_sent = Some((Instant::now(), position));
+                return (out, Some(self));
+            }
+            match self.next_batch().await {
+                Ok(Some(events)) => self.pending = events.into_iter(),
+                Ok(None) => {
+                    self.format
+                        .notice(&mut out, Notice::End, self.feed.position());
+                    return (out, None);
+                }
+                Err(error) => {
+                    let (status, message) = (status(&error).as_u16(), &message(&error));
+                    self.format
+                        .notice(&mut out, Notice::Error { status, message }, position);
+                    return (out, None);
+                }
+            }
+        }
+        if is_small(self.pending.as_slice()) {
+            (self.encode_pending(), Some(self))
+        } else {
+            blocking(move || (self.encode_pending(), Some(self))).await
+        }
+    }
+
+    fn is_heartbeat_due(&self, position: FeedPosition) -> bool {
+        self.follows
+            && self.last_sent.is_none_or(|(at, sent)| {
+                let interval = if sent == position {
+                    HEARTBEAT_INTERVAL
+                } else {
+                    PROGRESS_INTERVAL
+                };
+                at.elapsed() >= interval
+            })
+    }
+
+    /// Reads the feed, unless the connection has to close: a graceful close waits for the response
+    /// to end. The feed is unusable after an error, because its read may have been cancelled.
+    async fn next_batch(&mut self) -> Result<Option<Vec<ChangeEvent>>, FeedError> {
+        let error = tokio::select! {
+            biased;
+            () = self.context.shutdown_started() => {
+                RequestError::OutOfService("this node is shutting down".to_owned())
+            }
+            () = self.context.evicted() => {
+                RequestError::Busy("this node has too many connections; resume later".to_owned())
+            }
+            batch = self.feed.next() => return batch,
+        };
+        Err(FeedError::Request(error))
+    }
+
+    /// Encodes one chunk of the pending events.
+    fn encode_pending(&mut self) -> Vec<u8> {
+        let now = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default();
+        let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
+        let mut out =
+            Vec::with_capacity((2 * ENVELOPE_BYTES * self.pending.len()).min(CHUNK_BYTES));
+        let started = Instant::now();
+        while out.len() < CHUNK_BYTES
+            && let Some(event) = self.pending.next()
+        {
+            self.format.event(&mut out, &event, now_ms);
+            self.last_sent = Some((started, event.position));
+        }
+        out
+    }
+}
+
+/// Whether the events take less time to encode than to hand to another thread.
+fn is_small(events: &[ChangeEvent]) -> bool {
+    let mut bytes = 0;
+    events.iter().all(|event| {
+        bytes += ENVELOPE_BYTES;
+        if let Change::Row { before, after, .. } = &event.change {
+            let rows = before.iter().chain(after);
+            bytes += rows
+                .map(|row| row_bytes(slice::from_ref(&row.values)))
+                .sum::<usize>();
+        }
+        bytes <= INLINE_BYTES_MAX
+    })
+}
