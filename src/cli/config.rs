@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use node::NodeOptions;
-use ops::{DiscoveryOptions, MaintenanceOptions};
+use ops::{DiscoveryOptions, MaintenanceOptions, WebhookOptions};
 use wallaby_http::QueueOptions;
 
 use crate::cli::address::{check_host_port, has_scheme};
@@ -44,6 +44,8 @@ pub(crate) struct ServeConfig {
     pub(crate) join_interval: Duration,
     /// The archive, automatic backups and automatic restore.
     pub(crate) stores: StoreConfig,
+    /// The receiver of row changes.
+    pub(crate) webhook: Option<WebhookOptions>,
     /// Files, directories and archives with SQLite extensions.
     pub(crate) extensions: Vec<PathBuf>,
     /// The log level and format.
@@ -108,12 +110,14 @@ impl ServeConfig {
             scrub_interval: flags.scrub_interval,
             result_bytes_max,
             transactions: flags.transactions.limits()?,
+            changes: flags.cdc.options()?,
             ..NodeOptions::new(data_dir.clone(), flags.raft_addr, http_adv_addr)
         };
         flags.member.apply(&mut node);
         Ok(Self {
             data_dir,
             discovery: flags.discovery.options(&node, has_tls, !node.replica),
+            webhook: flags.cdc.webhook(!node.replica)?,
             node,
             http_addr: flags.http_addr,
             http,
@@ -153,7 +157,11 @@ fn check(flags: &ServeFlags) -> Result<(), ConfigError> {
         has_bootstrap_expect,
         is_voter,
     })?;
-    flags.rqlited.check(has_bootstrap_expect, is_voter)
+    if has_bootstrap_expect && !is_voter {
+        let rule = "bootstrapping only applicable to voting nodes";
+        return Err(ConfigError::Conflict(rule));
+    }
+    Ok(())
 }
 
 /// The number of reader threads; 0 selects the maximum.

@@ -61,8 +61,6 @@ pub(crate) enum ValueError {
     },
     #[error("must be 1 to 255 bytes without control characters")]
     NodeId,
-    #[error("{0} is not implemented; remove the flag")]
-    NotImplemented(&'static str),
     #[error("invalid value `{value}`; expected one of {expected}")]
     NotOneOf {
         value: String,
@@ -82,6 +80,8 @@ pub(crate) enum ValueError {
     TooShortUnlessZero(Duration),
     #[error("cannot resolve {addr}: {source}")]
     Unresolvable { addr: String, source: io::Error },
+    #[error(transparent)]
+    Webhook(#[from] ops::WebhookConfigError),
 }
 
 impl ConfigError {

@@ -10,6 +10,7 @@ use std::time::Duration;
 use clap::builder::TypedValueParser as _;
 
 use super::flag_values::parse_duration;
+use crate::cli::cdc_flags::CdcFlags;
 use crate::cli::discovery_flags::DiscoveryFlags;
 use crate::cli::http_flags::HttpFlags;
 use crate::cli::logging::LogFormat;
@@ -47,6 +48,8 @@ pub(crate) enum Command {
     },
     /// Write an online backup of the database to a file.
     Backup(client::backup::BackupFlags),
+    /// Print the change feed, or manage change data capture with `enable`, `disable` and `status`.
+    Changes(client::changes::ChangesFlags),
     /// Run a local three-node cluster, kill its leader, and verify that the nodes stay identical.
     Demo(DemoFlags),
     /// Read a password from stdin, and print its hash for the -auth file.
@@ -142,6 +145,9 @@ pub(crate) struct ServeFlags {
     /// The archive, automatic backups and automatic restore.
     #[command(flatten)]
     pub(crate) stores: StoreFlags,
+    /// Change data capture.
+    #[command(flatten)]
+    pub(crate) cdc: CdcFlags,
     /// Comma-separated SQLite extensions to load: files, directories, or .zip and .tar.gz archives.
     /// Must be the same on every node.
     #[arg(long, value_name = "LIST", value_delimiter = ',',

@@ -7,6 +7,7 @@ mod address;
 mod arguments;
 mod backup_config;
 mod backup_settings;
+mod cdc_flags;
 mod completions;
 mod config;
 mod config_error;
@@ -67,6 +68,7 @@ pub(crate) fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     match line.command {
         Command::Archive(flags) => exit_status(client::archive_admin::run(&flags)),
         Command::Backup(flags) => exit_status(client::backup::run(&flags)),
+        Command::Changes(flags) => exit_status(client::changes::run(&flags)),
         Command::Completions { shell } => exit_status(completions::run(shell)),
         Command::Demo(flags) => demo::run(&flags),
         Command::HashPassword => exit_status(hash_password::run()),

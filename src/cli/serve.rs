@@ -11,8 +11,8 @@ use tokio::time::timeout_at;
 
 use node::{Node, STACK_BYTES, take_data_dir};
 use ops::{
-    Discovery, DiscoveryError, Maintenance, PeersFileError, Reporter, mark_restore_pending,
-    peers_file,
+    Discovery, DiscoveryError, Maintenance, PeersFileError, Reporter, Webhook,
+    mark_restore_pending, peers_file,
 };
 use wallaby_http::{HttpOptions, Report};
 
@@ -149,9 +149,8 @@ async fn serve(
             addr: config.http_addr.clone(),
             source,
         })?;
-    let is_local = listener
-        .local_addr()
-        .is_ok_and(|addr| addr.ip().is_loopback());
+    let local_addr = listener.local_addr();
+    let is_local = local_addr.is_ok_and(|addr| addr.ip().is_loopback());
     if let Some(warning) = http.security_warning().filter(|_| !is_local) {
         tracing::warn!(http_addr = config.http_addr, "{warning}");
     }
@@ -163,15 +162,11 @@ async fn serve(
         "starting"
     );
     let node = Node::open(config.node).await?;
-    let reporter = discovery
-        .as_ref()
-        .map(|discovery| Reporter::start(&node, discovery));
+    let reporter = discovery.as_ref().map(|it| Reporter::start(&node, it));
+    let webhook = config.webhook.map(|options| Webhook::start(&node, options));
     let options = HttpOptions {
         queue: config.queue,
-        reports: discovery
-            .map(|discovery| Report::new("disco", move || discovery.status()))
-            .into_iter()
-            .collect(),
+        reports: reports(discovery, webhook.as_ref()),
         ..http.options
     };
     let maintenance = Maintenance::start(&node, config.maintenance);
@@ -191,6 +186,9 @@ async fn serve(
     // three nodes that are started one after another would deadlock.
     notify_systemd(NotifyState::Ready);
     let served = wallaby_http::serve(node.clone(), listener, options, stop).await;
+    if let Some(webhook) = webhook {
+        webhook.stop().await;
+    }
     drop((maintenance, reporter, background));
     // Close the node even if the HTTP server failed, so that in-flight writes finish. The timeout
     // ensures that a hung disk cannot prevent the process from being replaced.
@@ -210,6 +208,16 @@ async fn serve(
     }
     tracing::info!("stopped");
     Ok(())
+}
+
+/// The sections of `/status` for the optional components.
+fn reports(discovery: Option<Discovery>, webhook: Option<&Webhook>) -> Vec<Report> {
+    let disco = discovery.map(|discovery| Report::new("disco", move || discovery.status()));
+    let cdc = webhook.map(|webhook| {
+        let (status, counts) = (webhook.stats(), webhook.stats());
+        Report::new("cdc", move || status.status()).with_counts(move || counts.counts())
+    });
+    disco.into_iter().chain(cdc).collect()
 }
 
 /// Sends an `sd_notify` message. Does nothing unless a service manager has set `NOTIFY_SOCKET`.

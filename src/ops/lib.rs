@@ -1,5 +1,5 @@
 //! Operational features that use only a node's public API: archiving, automatic backup and restore,
-//! periodic maintenance, node discovery and `peers.json` recovery.
+//! the webhook, periodic maintenance, node discovery and `peers.json` recovery.
 
 mod archiver;
 mod auto_backup;
@@ -9,6 +9,7 @@ mod discovery;
 pub mod env_vars;
 mod maintenance;
 pub mod peers_file;
+mod webhook;
 
 pub use archiver::{ArchiveOptions, archive};
 pub use auto_backup::{AutoBackupOptions, back_up};
@@ -19,3 +20,4 @@ pub use background::BackgroundThread;
 pub use discovery::{Discovery, DiscoveryError, DiscoveryOptions, Reporter};
 pub use maintenance::{Maintenance, MaintenanceOptions};
 pub use peers_file::PeersFileError;
+pub use webhook::{EndpointError, Webhook, WebhookConfigError, WebhookOptions, WebhookStats};

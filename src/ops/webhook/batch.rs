@@ -1,0 +1,238 @@
+//! Encodes changes in rqlite's JSON. A *message* holds the changes of one Raft index, and a *batch*
+//! is the messages of one request:
+//!
+//! ```text
+//! {"service_id":"s","node_id":"1","payload":[{"index":4,"commit_timestamp":1795000000000,
+//!   "events":[{"op":"INSERT","table":"t","new_row_id":1,"after":{"id":1}}]}]}
+//! ```
+//!
+//! A message that stands for changes without row events also has the field `reset`.
+
+use std::io::{self, Write as _};
+use std::mem;
+use std::path::PathBuf;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use tokio::time::Instant;
+
+use node::{Change, ChangeEvent, RowImage, TableLayout, Value};
+
+use super::body::{Body, Spool};
+use super::config::WebhookOptions;
+
+/// A batch under construction.
+#[derive(Default)]
+pub(super) struct Batch {
+    spool: Spool,
+    /// The JSON after the spooled part.
+    json: Vec<u8>,
+    /// The message that has been started and not finished.
+    open: Option<OpenMessage>,
+    /// The number of messages, including an open one.
+    pub(super) messages: usize,
+    /// The number of row events.
+    pub(super) events: u64,
+    /// Whether the batch has a change from the log, rather than only a notice of lost changes.
+    pub(super) has_changes: bool,
+    /// The index of the last message.
+    pub(super) last_index: u64,
+    /// The commit time of the first change, in Unix microseconds.
+    pub(super) first_time_us: Option<u64>,
+    /// When the first message was added.
+    pub(super) started: Option<Instant>,
+}
+
+#[derive(Default)]
+struct OpenMessage {
+    has_events: bool,
+    reset: Option<&'static str>,
+}
+
+/// Adds messages to batches.
+pub(super) struct Encoder<'a> {
+    pub(super) options: &'a WebhookOptions,
+    pub(super) node_id: &'a str,
+}
+
+impl Encoder<'_> {
+    /// Adds an event, unless it is a schema change or is filtered out.
+    pub(super) fn push(&self, batch: &mut Batch, event: &ChangeEvent) {
+        let includes = |table: &String| self.options.includes(table);
+        match &event.change {
+            Change::Row {
+                table,
+                before,
+                after,
+            } if includes(&table.name) => {
+                if mem::replace(&mut self.message_of(batch, event).has_events, true) {
+                    batch.json.push(b',');
+                }
+                self.row(&mut batch.json, table, before.as_ref(), after.as_ref());
+                batch.events += 1;
+            }
+            Change::Reset { reason, tables }
+                if tables.is_empty() || tables.iter().any(includes) =>
+            {
+                let message = self.message_of(batch, event);
+                message.reset.get_or_insert(reason.name());
+            }
+            _ => {}
+        }
+        if event.ends_commit {
+            batch.finish_message();
+        }
+    }
+
+    /// Adds a message which says that changes up to `index` were not delivered.
+    pub(super) fn push_loss(&self, batch: &mut Batch, index: u64, now_us: u64, why: &'static str) {
+        self.message(batch, index, now_us).reset = Some(why);
+        batch.finish_message();
+    }
+
+    fn message_of<'b>(&self, batch: &'b mut Batch, event: &ChangeEvent) -> &'b mut OpenMessage {
+        batch.has_changes = true;
+        batch.first_time_us.get_or_insert(event.time_us);
+        self.message(batch, event.index, event.time_us)
+    }
+
+    /// Returns the open message, and starts one if there is none.
+    fn message<'b>(&self, batch: &'b mut Batch, index: u64, time_us: u64) -> &'b mut OpenMessage {
+        if batch.open.is_none() {
+            let out = &mut batch.json;
+            if batch.messages == 0 {
+                self.envelope(out);
+                batch.started = Some(Instant::now());
+            } else {
+                out.push(b',');
+            }
+            let time_ms = time_us / 1000;
+            write!(
+                out,
+                r#"{{"index":{index},"commit_timestamp":{time_ms},"events":["#
+            )
+            .expect(INFALLIBLE);
+            batch.messages += 1;
+            batch.last_index = index;
+        }
+        batch.open.get_or_insert_default()
+    }
+
+    fn envelope(&self, out: &mut Vec<u8>) {
+        out.push(b'{');
+        if !self.options.service_id.is_empty() {
+            out.extend_from_slice(br#""service_id":"#);
+            string(out, &self.options.service_id);
+            out.push(b',');
+        }
+        out.extend_from_slice(br#""node_id":"#);
+        string(out, self.node_id);
+        out.extend_from_slice(br#","payload":["#);
+    }
+
+    fn row(
+        &self,
+        out: &mut Vec<u8>,
+        table: &TableLayout,
+        before: Option<&RowImage>,
+        after: Option<&RowImage>,
+    ) {
+        let operation = match (before, after) {
+            (None, _) => "INSERT",
+            (_, None) => "DELETE",
+            _ => "UPDATE",
+        };
+        write!(out, r#"{{"op":"{operation}","table":"#).expect(INFALLIBLE);
+        string(out, &table.name);
+        for (name, image) in [("new_row_id", after), ("old_row_id", before)] {
+            // rqlite omits a rowid of zero too.
+            if let Some(rowid) = image.and_then(|it| it.rowid).filter(|&rowid| rowid != 0) {
+                write!(out, r#","{name}":{rowid}"#).expect(INFALLIBLE);
+            }
+        }
+        for (name, image) in [("before", before), ("after", after)] {
+            let Some(image) = image.filter(|_| !self.options.row_ids_only) else {
+                continue;
+            };
+            write!(out, r#","{name}":{{"#).expect(INFALLIBLE);
+            for (position, (column, cell)) in table.columns.iter().zip(&image.values).enumerate() {
+                if position > 0 {
+                    out.push(b',');
+                }
+                string(out, column);
+                out.push(b':');
+                value(out, cell);
+            }
+            out.push(b'}');
+        }
+        out.push(b'}');
+    }
+}
+
+impl Batch {
+    /// Whether a message lacks some of its events, so that the batch cannot be sent yet.
+    pub(super) const fn is_incomplete(&self) -> bool {
+        self.open.is_some()
+    }
+
+    /// Whether the batch must be sent as soon as it is complete.
+    pub(super) fn is_full(&self, options: &WebhookOptions) -> bool {
+        let is_large = !self.spool.is_empty() || self.json.len() >= BUFFER_BYTES;
+        is_large || self.messages >= options.batch_messages_max
+    }
+
+    /// Whether [`Self::spill`] is needed to keep memory bounded.
+    pub(super) fn must_spill(&self) -> bool {
+        self.is_incomplete() && self.json.len() >= 2 * BUFFER_BYTES
+    }
+
+    /// Moves the JSON from memory to a file in `dir`. After an error the batch is unusable.
+    pub(super) async fn spill(&mut self, dir: PathBuf) -> io::Result<()> {
+        let (spool, json) = (mem::take(&mut self.spool), mem::take(&mut self.json));
+        self.spool = node::blocking(move || spool.append(&dir, &json)).await?;
+        Ok(())
+    }
+
+    /// Ends the JSON, and moves it out of the batch.
+    pub(super) fn take_body(&mut self) -> Body {
+        self.json.extend_from_slice(b"]}");
+        Body {
+            spool: mem::take(&mut self.spool),
+            tail: mem::take(&mut self.json).into(),
+        }
+    }
+
+    fn finish_message(&mut self) {
+        let Some(message) = self.open.take() else {
+            return;
+        };
+        self.json.push(b']');
+        if let Some(reason) = message.reset {
+            write!(self.json, r#","reset":"{reason}""#).expect(INFALLIBLE);
+        }
+        self.json.push(b'}');
+    }
+}
+
+/// Appends a value as Go encodes it. As in query results, infinity is `null`.
+fn value(out: &mut Vec<u8>, value: &Value) {
+    let is_plain = |real: f64| real == 0.0 || (1e-6..1e21).contains(&real.abs());
+    let written = match value {
+        Value::Integer(integer) => write!(out, "{integer}"),
+        Value::Real(real) if is_plain(*real) => write!(out, "{real}"),
+        Value::Real(real) if real.is_finite() => write!(out, "{real:e}"),
+        Value::Null | Value::Real(_) => write!(out, "null"),
+        Value::Blob(bytes) => write!(out, "\"{}\"", STANDARD.encode(bytes)),
+        Value::Text(bytes) => return string(out, &String::from_utf8_lossy(bytes)),
+    };
+    written.expect(INFALLIBLE);
+}
+
+fn string(out: &mut Vec<u8>, text: &str) {
+    serde_json::to_writer(out, text).expect(INFALLIBLE);
+}
+
+/// A batch of this size accepts no further message. Spilling starts at twice the size, so that only
+/// a large commit is spooled.
+const BUFFER_BYTES: usize = 1 << 20;
+const INFALLIBLE: &str = "writing to a Vec cannot fail";

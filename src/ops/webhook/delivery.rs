@@ -1,0 +1,282 @@
+//! The leader's delivery loop: reads the change feed, builds batches, and sends them in order.
+//!
+//! `Progress::delivered_index` never passes a message that the receiver has not accepted. That
+//! includes the notice of a gap or of a dropped batch, so a leader change cannot hide a loss.
+
+use std::convert::Infallible;
+use std::time::Duration;
+use std::{io, mem};
+
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use node::{
+    ChangeEvent, ChangeFeed, Consumer, FeedError, FeedPosition, FeedRequest, FeedStart, Gone,
+    Problem,
+};
+
+use super::batch::{Batch, Encoder};
+use super::body::Body;
+use super::progress::{Counter, RECEIVER_REMEDY, Shared, now_us};
+use super::sink::{SendError, Sink};
+
+/// Events from the feed, and the index up to which the feed has returned all commits.
+type Chunk = Result<(Vec<ChangeEvent>, u64), FeedError>;
+
+#[derive(Debug, thiserror::Error)]
+enum ReadError {
+    #[error(transparent)]
+    Feed(#[from] FeedError),
+    #[error("cannot spool a large commit in the data directory: {0}")]
+    Spool(#[from] io::Error),
+}
+
+struct Delivery<'a> {
+    shared: &'a Shared,
+    encoder: Encoder<'a>,
+    sink: Sink,
+    batch: Batch,
+    /// Every commit up to this index was delivered, skipped, or is covered by `batch`.
+    read_index: u64,
+    /// The loss that `batch` starts with: the index of its message, and the reason.
+    unreported_loss: Option<(u64, &'static str)>,
+}
+
+/// Delivers the changes after `index` until the future is dropped.
+pub(super) async fn deliver(shared: &Shared, index: u64) -> Infallible {
+    let mut delivery = Delivery {
+        shared,
+        encoder: Encoder {
+            options: &shared.options,
+            node_id: &shared.node_id,
+        },
+        sink: Sink::default(),
+        batch: Batch::default(),
+        read_index: index,
+        unreported_loss: None,
+    };
+    loop {
+        let Err(error) = delivery.follow().await;
+        // Send what is complete, since the log may not have it any more.
+        if !matches!(error, ReadError::Spool(_)) && delivery.deadline().is_some() {
+            delivery.flush().await;
+        }
+        delivery.rewind();
+        if let Err(error) = delivery.skip_gap(error).await {
+            shared.fail(error.problem());
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+}
+
+impl Delivery<'_> {
+    /// Delivers the changes after `read_index` until reading them fails.
+    async fn follow(&mut self) -> Result<Infallible, ReadError> {
+        let start = FeedStart::After(FeedPosition::after_index(self.read_index));
+        let feed = open(self.shared, start).await?;
+        // `ChangeFeed::next` cannot be cancelled for a batch's deadline, but a receive can.
+        let (sender, receiver) = mpsc::channel(1);
+        tokio::select! {
+            never = read_ahead(feed, sender) => match never {},
+            failed = self.consume(receiver) => failed,
+        }
+    }
+
+    async fn consume(
+        &mut self,
+        mut chunks: mpsc::Receiver<Chunk>,
+    ) -> Result<Infallible, ReadError> {
+        loop {
+            let chunk = match self.deadline() {
+                Some(deadline) => timeout_at(deadline, chunks.recv()).await.ok().flatten(),
+                None => chunks.recv().await,
+            };
+            if let Some(chunk) = chunk {
+                let (events, index) = chunk?;
+                self.add(events, index).await?;
+            }
+            if self.deadline().is_some_and(|at| at <= Instant::now()) {
+                self.flush().await;
+            }
+        }
+    }
+
+    /// When the batch must be sent. `None` if it is empty or incomplete.
+    fn deadline(&self) -> Option<Instant> {
+        let started = self.batch.started.filter(|_| !self.batch.is_incomplete())?;
+        Some(started + self.shared.options.batch_delay_max)
+    }
+
+    async fn add(&mut self, events: Vec<ChangeEvent>, index: u64) -> io::Result<()> {
+        let (shared, last_time_us) = (self.shared, events.last().map(|event| event.time_us));
+        for event in events {
+            self.encoder.push(&mut self.batch, &event);
+            if self.batch.must_spill() {
+                let dir = shared.node.options().data_dir.clone();
+                self.batch.spill(dir).await?;
+            }
+            if event.ends_commit {
+                self.read_index = event.index;
+                if self.batch.is_full(&shared.options) {
+                    self.flush().await;
+                }
+            }
+        }
+        self.read_index = self.read_index.max(index);
+        if self.batch.messages == 0 {
+            shared.recover();
+            let mut progress = shared.progress.lock();
+            progress.delivered_index = self.read_index;
+            progress.reached_time_us = last_time_us;
+        }
+        Ok(())
+    }
+
+    /// Sends the batch, and starts the next one.
+    async fn flush(&mut self) {
+        let shared = self.shared;
+        let mut batch = mem::take(&mut self.batch);
+        shared
+            .counters
+            .add(Counter::Messages, batch.messages as u64);
+        shared.counters.add(Counter::Events, batch.events);
+        {
+            let mut progress = shared.progress.lock();
+            progress.blocked_since.get_or_insert_with(Instant::now);
+            progress.reached_time_us = batch.first_time_us;
+        }
+        let Err(error) = self.send(batch.take_body()).await else {
+            self.unreported_loss = None;
+            shared.recover();
+            let mut progress = shared.progress.lock();
+            (progress.delivered_index, progress.sent_index) = (self.read_index, batch.last_index);
+            return;
+        };
+        if batch.has_changes {
+            let cause = format!(
+                "The webhook dropped changes up to index {} after transmit_max_retries: {error}.",
+                batch.last_index
+            );
+            shared.lose(Counter::Dropped, cause);
+            self.unreported_loss = Some((batch.last_index, "dropped"));
+        }
+        self.start_with_loss();
+        sleep(shared.options.backoff_min).await;
+    }
+
+    /// Sends a body until the receiver accepts it, or the attempts are used up.
+    async fn send(&mut self, body: Body) -> Result<(), SendError> {
+        let (shared, options) = (self.shared, &self.shared.options);
+        let (mut attempts, mut backoff) = (0, options.backoff_min);
+        loop {
+            // The caller notices the loss of leadership only at its next poll.
+            while !shared.node.is_leader() {
+                sleep(RETRY_INTERVAL).await;
+            }
+            shared.counters.add(Counter::Bytes, body.bytes());
+            let Err(error) = self.sink.send(options, body.clone()).await else {
+                shared.counters.count(Counter::Delivered);
+                return Ok(());
+            };
+            shared.counters.count(Counter::Failed);
+            let sink = options.sink_name();
+            let cause = format!("Webhook requests to {sink} are failing: {error}.");
+            shared.fail(Problem::warning(cause, RECEIVER_REMEDY));
+            attempts += 1;
+            if options.attempts_max == Some(attempts) {
+                return Err(error);
+            }
+            sleep(backoff).await;
+            backoff = backoff.saturating_mul(2).min(options.backoff_max);
+            shared.counters.count(Counter::Retries);
+        }
+    }
+
+    /// Discards the batch, so that its changes are read again.
+    fn rewind(&mut self) {
+        let delivered = self.shared.progress.lock().delivered_index;
+        self.read_index = self.unreported_loss.map_or(delivered, |(index, _)| index);
+        self.start_with_loss();
+    }
+
+    /// Starts a new batch, with the notice of a loss if the receiver has yet to accept one.
+    fn start_with_loss(&mut self) {
+        self.batch = Batch::default();
+        if let Some((index, reason)) = self.unreported_loss {
+            self.encoder
+                .push_loss(&mut self.batch, index, now_us(), reason);
+        }
+    }
+
+    /// Continues at the oldest retained change if `error` says that earlier ones are gone for good.
+    /// Returns any other error.
+    async fn skip_gap(&mut self, error: ReadError) -> Result<(), ReadError> {
+        let is_gone = matches!(error, ReadError::Feed(FeedError::Gone(_)));
+        if !is_gone || error.unreachable_member().is_some() {
+            return Err(error);
+        }
+        let earliest = open(self.shared, FeedStart::Earliest).await?;
+        let index = earliest.position().index();
+        if index <= self.read_index {
+            return Err(error);
+        }
+        let cause = format!(
+            "The webhook skipped the changes from index {} to {index}, which are not in the log.",
+            self.read_index + 1
+        );
+        self.shared.lose(Counter::Gaps, cause);
+        self.unreported_loss = Some((index, "gap"));
+        self.rewind();
+        Ok(())
+    }
+}
+
+impl ReadError {
+    /// A member that does not respond, and may still have the changes.
+    fn unreachable_member(&self) -> Option<&str> {
+        match self {
+            Self::Feed(FeedError::Gone(Gone::Purged { unreachable, .. })) => unreachable.as_deref(),
+            _ => None,
+        }
+    }
+
+    fn problem(&self) -> Problem {
+        match self.unreachable_member() {
+            Some(member) => Problem::critical(
+                format!("The webhook waits for {member}, which may have undelivered changes."),
+                "Start that member. To skip the changes instead, remove it from the cluster.",
+            ),
+            None => Problem::warning(
+                format!("The webhook cannot read changes: {self}."),
+                "Check this node's log and its free disk space.",
+            ),
+        }
+    }
+}
+
+async fn open(shared: &Shared, start: FeedStart) -> Result<ChangeFeed, FeedError> {
+    let request = FeedRequest {
+        start,
+        tables: Vec::new(),
+        follows: true,
+        consumer: Consumer::Webhook,
+        timeout: LEADER_TIMEOUT,
+    };
+    shared.node.changes(request).await
+}
+
+/// Reads the feed while the previous chunk is being delivered. Stops after an error.
+async fn read_ahead(mut feed: ChangeFeed, chunks: mpsc::Sender<Chunk>) -> Infallible {
+    while let Ok(slot) = chunks.reserve().await {
+        let events = feed.next().await;
+        let has_failed = events.is_err();
+        slot.send(events.map(|events| (events.unwrap_or_default(), feed.position().index())));
+        if has_failed {
+            break;
+        }
+    }
+    std::future::pending().await
+}
+
+pub(super) const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
