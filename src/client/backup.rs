@@ -95,13 +95,17 @@ pub(crate) fn save(
     let partial = PathBuf::from(partial);
     let bar = transfer::bar(None);
     let (to, progress) = (partial.clone(), bar.clone());
-    let download = cluster.download(path, move |response| write(&to, &progress, response));
+    let download = cluster.download(path, move |response| {
+        let position = describe_position(&response).unwrap_or_default();
+        Ok((write(&to, &progress, response)?, position))
+    });
     bar.finish_and_clear();
     let saved = download.and_then(|response| {
-        let bytes = response.content.map_err(ClientError::file(&partial))?;
+        let (written, position) = response.content;
+        let bytes = written.map_err(ClientError::file(&partial))?;
         fs::rename(&partial, file).map_err(ClientError::file(file))?;
         Ok(format!(
-            "Wrote {}: backup from {}, {bytes} bytes",
+            "Wrote {}: backup from {}, {bytes} bytes{position}",
             file.display(),
             response.node
         ))
@@ -111,6 +115,16 @@ pub(crate) fn save(
         let _ = fs::remove_file(&partial);
     }
     saved
+}
+
+/// A further line of the summary, with the last commit of the backup. `None` for an older node.
+fn describe_position(response: &Response<Body>) -> Option<String> {
+    let header = |name: &str| response.headers().get(name)?.to_str().ok();
+    Some(format!(
+        "\nRaft index {}; for later changes, use `wallaby changes -from {}`",
+        header("X-Wallaby-Raft-Index")?,
+        header("X-Wallaby-Changes-Position")?
+    ))
 }
 
 /// Writes the response body to a file and syncs it. The errors are those of `transfer::copy`.

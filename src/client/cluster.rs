@@ -100,6 +100,17 @@ impl Cluster {
         self.nodes.borrow()[0].clone()
     }
 
+    /// Whether [`Self::node`] responds to a liveness probe.
+    pub(crate) fn is_node_responding(&self) -> bool {
+        self.connection.is_responding(&self.node())
+    }
+
+    /// Closes all connections, and sends the next request to the next node first.
+    pub(crate) fn leave_node(&self) {
+        self.connection.close_all();
+        self.nodes.borrow_mut().rotate_left(1);
+    }
+
     /// Adds the other members as failover targets. Does nothing if the node responds with an error,
     /// for example because the user may not list the members.
     ///

@@ -92,14 +92,19 @@ impl Connection {
                 return Err(ClientError::Cancelled { is_confirmed });
             }
             if last_probe.elapsed() > PROBE_INTERVAL {
-                let probe = Request::new(Method::GET, "/readyz?noleader", Content::Empty)?;
-                if self.status(node, &probe).is_none() {
+                if !self.is_responding(node) {
                     self.close_all();
                     return Ok(Attempt::Interrupted(ConnectionError::Unresponsive));
                 }
                 last_probe = Instant::now();
             }
         }
+    }
+
+    /// Sends a liveness probe to `node`.
+    pub(crate) fn is_responding(&self, node: &str) -> bool {
+        let probe = Request::new(Method::GET, "/readyz?noleader", Content::Empty);
+        probe.is_ok_and(|probe| self.status(node, &probe).is_some())
     }
 
     /// Sends a request on a new thread, and returns the channel for its outcome.
@@ -136,7 +141,7 @@ impl Connection {
     }
 
     /// Closes all connections, which also unblocks the threads that wait on them.
-    fn close_all(&self) {
+    pub(crate) fn close_all(&self) {
         self.agent.replace(self.config.clone().into()).shutdown();
     }
 }

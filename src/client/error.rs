@@ -28,6 +28,22 @@ pub enum ClientError {
     /// The user did not confirm a destructive command.
     #[error("not confirmed; nothing was changed")]
     Declined,
+    /// The connection failed while the change feed was being read.
+    #[error("lost the connection to {url}: {source}")]
+    Disconnected {
+        /// The URL of the node.
+        url: String,
+        /// The connection failure.
+        source: ConnectionError,
+    },
+    /// The change feed stopped before its last line.
+    #[error("the change feed is truncated: {source}; to continue, use -from {position}")]
+    FeedTruncated {
+        /// The position after the last printed line.
+        position: String,
+        /// The failure that ended the response.
+        source: Box<Self>,
+    },
     /// A local file cannot be read or written.
     #[error("{}: {source}", file.display())]
     File {
@@ -44,6 +60,9 @@ pub enum ClientError {
         /// Whether the file was to be added to the existing data.
         is_additive: bool,
     },
+    /// The node at this URL reports no status of change data capture.
+    #[error("{0} is still starting, or runs a version without change data capture")]
+    NoChangeCapture(String),
     /// The node at this URL is too old to report its health.
     #[error("{0} runs a version without health checks; name an upgraded node with -host")]
     NoHealthChecks(String),
@@ -120,13 +139,16 @@ pub enum ConnectionError {
     /// The node's TLS certificate failed verification.
     #[error("{0}; specify the CA that issued it with -ca-cert FILE")]
     Certificate(Box<ureq::Error>),
+    /// A streamed response ended before its last line.
+    #[error("the response ended early")]
+    Closed,
     /// Connecting, sending or receiving failed.
     #[error(transparent)]
     Http(Box<ureq::Error>),
     /// The thread that sent the request panicked.
     #[error("the request thread panicked")]
     Panicked,
-    /// The node did not respond to a liveness probe while the request was pending.
+    /// The node missed a liveness probe or its heartbeats while the request was pending.
     #[error("the node stopped responding")]
     Unresponsive,
 }

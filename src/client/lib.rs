@@ -8,6 +8,7 @@ mod address;
 pub mod archive_admin;
 mod archive_flags;
 pub mod backup;
+pub mod changes;
 mod cluster;
 mod completeness;
 mod connection;

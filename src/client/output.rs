@@ -8,7 +8,12 @@ pub(crate) fn print_line(text: impl Display) {
     let _ = writeln!(io::stdout().lock(), "{text}");
 }
 
+/// Prints a line on standard error, where it does not mix with the data on stdout.
+pub(crate) fn note(text: impl Display) {
+    let _ = writeln!(io::stderr().lock(), "{text}");
+}
+
 /// Prints a warning on standard error.
 pub(crate) fn warn(text: impl Display) {
-    let _ = writeln!(io::stderr().lock(), "warning: {text}");
+    note(format_args!("warning: {text}"));
 }

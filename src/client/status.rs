@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::output::print_line;
 use crate::switch::switch;
 use crate::table::table;
-use crate::{ClientError, Cluster, ClusterFlags};
+use crate::{ClientError, Cluster, ClusterFlags, changes};
 
 /// The flags of `wallaby status`.
 #[derive(clap::Args)]
@@ -38,7 +38,8 @@ pub fn run(flags: &StatusFlags) -> Result<(), ClientError> {
     let mut target = None;
     let status = loop {
         let status = Status::fetch(&cluster);
-        let is_final = status.as_ref().is_ok_and(|Status { members, health }| {
+        let is_final = status.as_ref().is_ok_and(|status| {
+            let (members, health) = (&status.members, &status.health);
             let leader = members.iter().find(|member| member["leader"] == true);
             target = target.or_else(|| leader.and_then(index));
             let has_caught_up = target.is_some() && members.iter().all(|it| index(it) >= target);
@@ -56,6 +57,7 @@ pub fn run(flags: &StatusFlags) -> Result<(), ClientError> {
             "status": health["status"],
             "problems": health["problems"],
             "archive": health["archive"],
+            "changes": status.changes,
             "members": status.members,
         }));
     } else {
@@ -72,6 +74,7 @@ pub fn run(flags: &StatusFlags) -> Result<(), ClientError> {
 pub(crate) struct Status {
     members: Vec<Value>,
     health: Value,
+    changes: Value,
 }
 
 impl Status {
@@ -80,14 +83,18 @@ impl Status {
         Ok(Self {
             members: members(cluster)?,
             health: cluster.json("/status?key=health")?,
+            changes: changes::fetch_status(cluster)?,
         })
     }
 
-    /// The members, the archive, and each problem with its remedy.
+    /// The members, the archive, change data capture, and each problem with its remedy.
     pub(crate) fn render(&self) -> String {
         let mut sections = vec![overview(&self.members)];
         if self.health["archive"].is_object() {
             sections.push(archive(&self.health["archive"]));
+        }
+        if self.changes["enabled"] == true {
+            sections.push(changes::summary(&self.changes));
         }
         for problem in self.health["problems"].as_array().into_iter().flatten() {
             let [severity, check, node, cause, remedy] =

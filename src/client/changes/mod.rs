@@ -1,0 +1,106 @@
+//! `wallaby changes`: prints the change feed, and turns change data capture on or off.
+
+mod event;
+mod feed;
+
+use serde_json::{Value, json};
+
+use crate::output::print_line;
+use crate::status::text;
+use crate::switch::switch;
+use crate::{ClientError, Cluster, ClusterFlags};
+
+/// The flags of `wallaby changes`.
+#[derive(clap::Args)]
+pub struct ChangesFlags {
+    /// Connection settings.
+    #[command(flatten)]
+    pub cluster: ClusterFlags,
+    /// Keep printing new changes until Ctrl-C, and reconnect if the node fails.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
+        default_missing_value = "true", value_parser = switch, value_name = "BOOL",
+        conflicts_with = "action")]
+    pub follow: bool,
+    /// Print JSON.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
+        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    pub json: bool,
+    /// Start after this position, or at `start` or `now` (default: now with -follow, else start).
+    #[arg(long, value_name = "POSITION", conflicts_with = "action")]
+    pub from: Option<String>,
+    /// Print only the changes of these tables (comma-separated).
+    #[arg(long, value_name = "LIST", conflicts_with = "action")]
+    pub tables: Option<String>,
+    /// Action to perform (default: print the changes).
+    pub action: Option<ChangesAction>,
+}
+
+/// An action of `wallaby changes`.
+#[derive(Clone, Copy, Debug, Eq, PartialEq, clap::ValueEnum)]
+pub enum ChangesAction {
+    /// Turn change data capture on for the whole cluster.
+    Enable,
+    /// Turn change data capture off. Consumers cannot resume across later writes.
+    Disable,
+    /// Show whether capture is on, the retained log, and the consumers.
+    Status,
+}
+
+/// Prints the changes, or performs the action and prints the resulting status.
+///
+/// # Errors
+/// Capture is off, the position is no longer available, the feed was truncated, or the request
+/// failed.
+pub fn run(flags: &ChangesFlags) -> Result<(), ClientError> {
+    let cluster = Cluster::new(&flags.cluster)?;
+    let status = match flags.action {
+        None => return feed::print(&cluster, flags),
+        Some(ChangesAction::Enable) => cluster.post_idempotent("/db/changes/enable", &json!({})),
+        Some(ChangesAction::Disable) => cluster.post_idempotent("/db/changes/disable", &json!({})),
+        Some(ChangesAction::Status) => fetch_status(&cluster),
+    }?;
+    if !status["enabled"].is_boolean() {
+        return Err(ClientError::NoChangeCapture(cluster.node()));
+    }
+    if flags.json {
+        print_line(status);
+    } else {
+        print_line(summary(&status));
+        if flags.action == Some(ChangesAction::Status) && status["enabled"] == true {
+            print_line(details(&status, &cluster.node()));
+        }
+    }
+    Ok(())
+}
+
+/// Fetches the `changes` object of `/status`, which is empty on an older node.
+pub(crate) fn fetch_status(cluster: &Cluster) -> Result<Value, ClientError> {
+    cluster.json("/status?key=changes")
+}
+
+/// One line that says whether capture is on.
+pub(crate) fn summary(status: &Value) -> String {
+    match status["enabled_index"].as_u64() {
+        Some(index) => format!("Change data capture: on since index {index}"),
+        None => "Change data capture: off".to_owned(),
+    }
+}
+
+/// The retained log and the consumers of `node`, and the progress of the webhook.
+fn details(status: &Value, node: &str) -> String {
+    let field = |key: &str| text(&status[key]);
+    let mut lines = format!(
+        "Log of {node}: after index {}, last commit at index {}\nConsumers of this node: {}",
+        field("retained_index"),
+        field("commit_index"),
+        field("consumers"),
+    );
+    if status["consumers"].as_u64() > Some(0) {
+        let lag = field("consumer_lag_bytes");
+        lines.push_str(&format!(", at most {lag} bytes of log behind"));
+    }
+    if let Some(index) = status["acknowledged_index"].as_u64() {
+        lines.push_str(&format!("\nWebhook: delivered up to index {index}"));
+    }
+    lines
+}
