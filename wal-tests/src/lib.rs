@@ -41,4 +41,5 @@ pub mod torn_disk;
 pub mod torture;
 pub mod trace;
 pub mod transactions;
+pub mod webhook;
 pub mod workload;

@@ -6,6 +6,7 @@
 //! replicated them.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -233,6 +234,36 @@ fn forge(cluster: &mut InProcessCluster, forger: &mut Forger) {
         assert_eq!(status.data_index, data_index, "a forged entry was applied");
         assert!(status.applied_index > last.index);
     }
+}
+
+/// Restarts three nodes with a second copy of these entries at the end of their logs.
+pub(crate) fn append_copies(cluster: &mut InProcessCluster, indexes: RangeInclusive<u64>) {
+    cluster.wait_converged();
+    cluster.links().set_all(Rule::Cut);
+    let statuses = [0, 1, 2].map(|node| cluster.status(node));
+    (0..3).for_each(|node| cluster.stop(node));
+    for (node, status) in statuses.iter().enumerate() {
+        let identity = LogIdentity {
+            cluster: ClusterId(u128::from_str_radix(&status.cluster_id, 16).unwrap()),
+            node: status.raft_id,
+        };
+        let dir = cluster.options(node).data_dir.clone();
+        let log = open(&dir, identity);
+        let mut last = log.last().unwrap();
+        let read = log.read_blocking(*indexes.start(), *indexes.end(), usize::MAX);
+        let mut entries = read.unwrap();
+        log.close();
+        drop(log);
+        for entry in &mut entries {
+            last.index += 1;
+            entry.log_id = log_id_of(last);
+        }
+        append(cluster, &dir, identity, entries, node == 0);
+    }
+    cluster.heal();
+    (0..3).for_each(|node| cluster.start_node(node));
+    cluster.wait_leader();
+    cluster.wait_converged();
 }
 
 /// Stops a follower until it needs a snapshot. A partition is not enough, because entries in

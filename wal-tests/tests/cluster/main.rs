@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
+mod changes;
 mod chaos;
 mod chunks;
 mod fence;
@@ -22,6 +23,7 @@ mod shutdown;
 mod simulation;
 mod smoke;
 mod transactions;
+mod webhook;
 mod writers;
 
 wal_tests::intercept_libc!();

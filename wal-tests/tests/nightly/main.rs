@@ -6,6 +6,7 @@
 mod applications;
 mod archive;
 mod archive_faults;
+mod changes;
 mod clouds;
 mod large;
 mod load_large;

@@ -79,7 +79,9 @@ fn console_is_self_contained_with_strict_csp() {
     let page = text(request(&cluster, "GET", "/console/"));
     assert_eq!(header(&head, "content-length"), page.len().to_string());
     assert_eq!(text(head), "");
-    for name in ["Status", "Query", "Schema", "Running", "Backup", "Restore"] {
+    for name in [
+        "Status", "Query", "Schema", "Running", "Changes", "Backup", "Restore",
+    ] {
         let link = format!("<a href=\"#{}\">{name}</a>", name.to_lowercase());
         assert!(page.contains(&link), "{name}");
     }
@@ -264,5 +266,54 @@ fn transaction_left_open_is_an_error_and_changes_nothing() {
                 shown.contains(expected).then_some(()).ok_or(shown)
             });
         }
+    });
+}
+
+#[test]
+fn changes_page_follows_filters_and_pauses() {
+    with_private_network(|| {
+        let setup = Setup::new("changes in the console");
+        let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
+        let Some(mut page) = opened(&setup, &mut cluster, "changes") else {
+            return;
+        };
+        let (client, address) = (cluster.client().clone(), cluster.address(0).to_owned());
+        let write = |sql: &str| drop(client.execute_sql(&address, sql).expect_success());
+        // Runs a script once, and then waits until the page shows all of `texts`.
+        let mut shows = |script: &str, texts: &[&str]| {
+            page.evaluate(script).unwrap();
+            cluster.wait(texts[0], |_| {
+                let shown = page.evaluate("document.body.innerText")?.to_string();
+                let has_all = texts.iter().all(|text| shown.contains(text));
+                has_all.then(|| shown.clone()).ok_or(shown)
+            })
+        };
+        let click = |name: &str| format!("document.getElementById('changes-{name}').click()");
+        shows("", &["Change data capture is off."]);
+        shows(&click("enable"), &["Live: no changes yet"]);
+        write("CREATE TABLE t(a, b); CREATE TABLE u(c)");
+        write("INSERT INTO t VALUES(9223372036854775807, x'cafe'); UPDATE t SET b = '<i>'");
+        let values = [
+            "a=9223372036854775807",
+            "b=x'cafe'",
+            "b='<i>'",
+            "CREATE TABLE u(c)",
+        ];
+        shows("", &[&["Live: 4 changes"], &values[..]].concat());
+        shows(&click("pause"), &["Paused: 4 changes"]);
+        write("INSERT INTO u VALUES('during the pause')");
+        shows(
+            &click("pause"),
+            &["Live: 5 changes", "c='during the pause'"],
+        );
+        let filter = "const tables = document.getElementById('changes-tables');
+                      tables.value = 'u'; tables.dispatchEvent(new Event('change'))";
+        assert!(!shows(filter, &["Live: 2 changes"]).contains("cafe"));
+        write(
+            "INSERT INTO u WITH RECURSIVE n(i) AS \
+             (VALUES(1001) UNION ALL SELECT i + 1 FROM n WHERE i < 2000) SELECT i FROM n",
+        );
+        let shown = shows("", &["the latest 200 changes", "c=2000", "c=1801"]);
+        assert!(!shown.contains("c=1800"));
     });
 }

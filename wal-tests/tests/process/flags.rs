@@ -1,5 +1,5 @@
 //! Compatibility with rqlited's flags. As listed in `flags/rqlited.txt`, each flag is accepted in
-//! every form, rejected with an explanation, or logged as having no effect.
+//! every form, and either works or is logged as having no effect.
 
 use std::fs;
 use std::path::Path;
@@ -62,7 +62,7 @@ fn run(arguments: &[&str]) -> Output {
 }
 
 #[track_caller]
-fn assert_rejected(arguments: &[&str], expected: &str) {
+pub(super) fn assert_rejected(arguments: &[&str], expected: &str) {
     let output = run(arguments);
     let error = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(2), "{arguments:?}: {error}");
@@ -72,7 +72,7 @@ fn assert_rejected(arguments: &[&str], expected: &str) {
 #[test]
 fn every_flag_is_accepted_in_every_form() {
     let version = process::run(&["version"]).stdout;
-    for flag in flags().iter().filter(|flag| flag.class != "refused") {
+    for flag in &flags() {
         let Flag { name, sample, .. } = flag;
         let (one, two) = (format!("-{name}"), format!("--{name}"));
         let (one_with, two_with) = (format!("{one}={sample}"), format!("{two}={sample}"));
@@ -114,33 +114,12 @@ fn help_lists_every_flag_with_its_default() {
 }
 
 #[test]
-fn unimplemented_flags_are_rejected() {
-    for flag in of_class(&flags(), "refused") {
-        let (name, sample) = (&flag.name, &flag.sample);
-        let sentence = format!("wallaby: -{name}: ");
-        assert_rejected(&[&format!("-{name}={sample}")], &sentence);
-        assert_rejected(
-            &[&format!("-{name}={sample}")],
-            " is not implemented; remove the flag\n",
-        );
-    }
-    assert_rejected(
-        &["-cdc-config", "stdout"],
-        "wallaby: -cdc-config: change data capture is not implemented; remove the flag\n",
-    );
-}
-
-#[test]
-fn no_effect_flags_are_logged_and_defaults_accepted() {
+fn no_effect_flags_are_logged() {
     let flags = flags();
     let samples = of_class(&flags, "no-effect").into_iter();
-    let mut arguments: Vec<String> = samples
+    let arguments: Vec<String> = samples
         .map(|flag| format!("-{}={}", flag.name, flag.sample))
         .collect();
-    for flag in of_class(&flags, "refused") {
-        let default = flag.default.clone().unwrap_or_default();
-        arguments.push(format!("-{}={default}", flag.name));
-    }
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let cluster = ProcessCluster::start(1, &Formation::Join, &arguments);
     let log = cluster.log_text(0);

@@ -96,6 +96,68 @@ fn rolling_upgrade_fails_no_request() {
     serve_while_restarted(&[old, new, old, new]);
 }
 
+/// `WAL_OLD_BINARY` must be a version without change data capture.
+#[test]
+fn rolling_upgrade_must_precede_change_capture() {
+    let Some(old) = std::env::var_os("WAL_OLD_BINARY") else {
+        println!("skipped: set WAL_OLD_BINARY to the binary of the previous version");
+        return;
+    };
+    let (old, new) = (Path::new(&old), process::binary());
+    let mut cluster = ProcessCluster::prepare(3, &Formation::Join, &["-join-attempts", "1"]);
+    for (node, program) in [new, old].into_iter().enumerate() {
+        cluster.use_binary(program);
+        cluster.start_node(node);
+        cluster.wait_ready(node);
+    }
+    let feed = cluster
+        .client()
+        .get(cluster.address(1), "/db/changes?from=now");
+    if feed.unwrap().status != 404 {
+        println!("skipped: WAL_OLD_BINARY supports change data capture");
+        return;
+    }
+    let enable = |cluster: &ProcessCluster| {
+        let response = cluster.client().post(
+            cluster.address(0),
+            "/db/changes/enable",
+            "application/json",
+            b"",
+        );
+        response.unwrap()
+    };
+    let rejection = enable(&cluster);
+    println!("{rejection:?}");
+    assert_eq!(rejection.status, 400);
+    assert!(rejection.body.contains("node2") && rejection.body.contains("upgrade"));
+    let create = cluster
+        .client()
+        .execute_sql(cluster.address(1), "CREATE TABLE t(v)");
+    let _ = create.expect_success();
+
+    assert!(cluster.stop(1).success());
+    cluster.use_binary(new);
+    cluster.start_node(1);
+    cluster.wait_ready(1);
+    cluster.wait("capture to be enabled", |cluster| match enable(cluster) {
+        response if response.status == 200 => Ok(()),
+        response => Err(response.body),
+    });
+    cluster.use_binary(old);
+    cluster.start_node(2);
+    assert!(!cluster.wait_end(2).success());
+    let log = cluster.log_text(2);
+    println!("{log}");
+    assert!(log.contains("change data capture"));
+    let members = cluster
+        .client()
+        .json(cluster.address(0), "/nodes?nonvoters")
+        .unwrap();
+    assert_eq!(members.as_object().unwrap().len(), 2, "{members}");
+    let _ = cluster.assert_identical();
+    cluster.assert_healthy_logs();
+}
+
 /// Starts three nodes with the first binary, then does a rolling restart with each later binary
 /// while clients write and read.
 fn serve_while_restarted(programs: &[&Path]) {

@@ -235,9 +235,10 @@ const NIGHTLY_TIMEOUT: Duration = Duration::from_secs(8 * 3600);
 const NIGHTLY_PROGRAM: &str = "nightly";
 /// Title prefixes of CPU-bound tests that use simulated time or have no threads that wait for each
 /// other. Only these may run at low priority, where a thread can stall for seconds.
-const CLOCKLESS: [&str; 5] = [
+const CLOCKLESS: [&str; 6] = [
     "cluster ",
     "inspect corruption::",
+    "layers changes::",
     "layers differential::",
     "layers format::",
     "layers log_crash::",
@@ -251,9 +252,11 @@ const TIMED: [&str; 2] = [
 ];
 /// Test sizes for a nightly run, unless the variable is already set. Each variable is documented in
 /// the test that reads it.
-const SIZES: [(&str, &str); 25] = [
+const SIZES: [(&str, &str); 29] = [
     ("FUZZ_SECONDS", "600"),
     ("WAL_ATTEMPTS", "20"),
+    ("WAL_CAPTURED_ROWS", "1000000"),
+    ("WAL_CHANGES", "1000000"),
     ("WAL_CHECKPOINT_KILLS", "100"),
     ("WAL_CRASH_POINTS", "200000"),
     ("WAL_CURSOR_MIB", "8192"),
@@ -261,10 +264,12 @@ const SIZES: [(&str, &str); 25] = [
     ("WAL_ERROR_POINTS", "2000"),
     ("WAL_EVENTS", "2000"),
     ("WAL_FAULTS", "10000"),
+    ("WAL_FEED_FAULTS", "510"),
     ("WAL_KILLS", "200"),
     ("WAL_LARGE_MIB", "300"),
     ("WAL_LOAD_MIB", "1024"),
     ("WAL_ORM_KILLS", "6"),
+    ("WAL_OUTAGE_SECONDS", "3600"),
     ("WAL_POWER_CUTS", "1000"),
     ("WAL_POWER_CUTS_OF_ALL", "100"),
     ("WAL_REQUESTS", "20000"),

@@ -7,12 +7,14 @@
 //! cargo run --release -p tools --bin bench -- cluster
 //! cargo run --release -p tools --bin bench -- bytes
 //! cargo run --release -p tools --bin bench -- tpcb
+//! cargo run --release -p tools --bin bench -- changes
 //! ```
 //!
 //! Results depend on the machine and its load, so no thresholds are enforced. The exit code is
 //! non-zero only on errors, including failed requests.
 
 mod bytes;
+mod changes;
 mod cluster;
 mod postgres;
 mod servers;
@@ -59,6 +61,8 @@ enum Action {
     Bytes(bytes::Bytes),
     /// Start a local cluster and PostgreSQL, and compare them on a TPC-B-like transaction.
     Tpcb(tpcb::Tpcb),
+    /// Start local clusters and measure the cost of change data capture.
+    Changes(changes::Changes),
     /// Run a baseline server; used internally by the other commands.
     #[command(hide = true, subcommand)]
     Serve(servers::Kind),
@@ -178,6 +182,7 @@ fn main() -> ExitCode {
             Action::Cluster(cluster) => cluster.run(&runtime),
             Action::Bytes(bytes) => bytes.run(&runtime),
             Action::Tpcb(tpcb) => tpcb.run(&runtime),
+            Action::Changes(changes) => changes.run(&runtime),
             Action::Serve(kind) => runtime.block_on(kind.serve()).map_err(BoxError::from),
         });
     match result {

@@ -1,7 +1,7 @@
 //! Interactive transactions: isolation, the limits on the write lock, failovers and snapshots.
 
 mod failover;
-mod fixture;
+pub(crate) mod fixture;
 mod limits;
 mod snapshots;
 

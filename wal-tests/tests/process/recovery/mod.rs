@@ -1,5 +1,6 @@
 //! Disaster recovery after operator mistakes, tested with real processes and the command line.
 
+mod changes;
 mod clock;
 mod defects;
 mod fixture;

@@ -15,11 +15,14 @@ const METHODS: [&str; 6] = ["GET", "POST", "PUT", "PATCH", "DELETE", "HEAD"];
 const CHALLENGE: Option<&str> = Some("Basic realm=\"rqlite\"");
 
 /// The permissions required for each path: rqlite's, plus those of Wallaby's own endpoints.
-const REQUIRED: [(&str, &[&str]); 32] = [
+const REQUIRED: [(&str, &[&str]); 35] = [
     ("/", &[]),
     ("/boot", &["load"]),
     ("/console", &["ui"]),
     ("/db/backup", &["backup"]),
+    ("/db/changes", &["changes"]),
+    ("/db/changes/disable", &["changes-admin"]),
+    ("/db/changes/enable", &["changes-admin"]),
     ("/db/execute", &["execute"]),
     ("/db/load", &["load"]),
     ("/db/query", &["query"]),
