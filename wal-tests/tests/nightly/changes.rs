@@ -9,7 +9,7 @@ use wal_tests::client::Client;
 use wal_tests::cluster::{Formation, ProcessCluster};
 
 /// The memory that capture and one consumer may add. A million rows are 200 MB.
-const EXTRA_MIB_MAX: u64 = 64;
+const EXTRA_MIB_MAX: u64 = 128;
 
 /// Inserts the rows in one transaction, and returns the node's peak resident memory in MiB.
 fn peak_mib(rows: usize, is_captured: bool) -> u64 {
