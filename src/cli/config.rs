@@ -99,6 +99,7 @@ impl ServeConfig {
             checkpoint_wal_bytes: checkpoint_wal_bytes(flags.raft_snap_wal_size),
             heartbeat: flags.raft_heartbeat_timeout,
             election: flags.raft_election_timeout,
+            connect_timeout: flags.cluster_connect_timeout,
             entry_bytes_max: flags.entry_bytes,
             transaction_bytes_max: flags.max_transaction_bytes,
             spool_bytes_max: flags.spool_bytes,
@@ -313,13 +314,19 @@ fn check_limits(flags: &ServeFlags) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// Checks the ranges of the heartbeat interval and the election timeout.
+/// Checks the ranges of the timeouts between nodes.
 fn check_timeouts(flags: &ServeFlags) -> Result<(), ConfigError> {
     let check = |flag, value: Option<Duration>, min_ms, max_ms| {
         let range = Duration::from_millis(min_ms)..=Duration::from_millis(max_ms);
         value.map_or(Ok(()), |value| check_duration(flag, value, range))
     };
     let (heartbeat, election) = (flags.raft_heartbeat_timeout, flags.raft_election_timeout);
+    check(
+        "cluster-connect-timeout",
+        Some(flags.cluster_connect_timeout),
+        100,
+        600_000,
+    )?;
     check("raft-heartbeat-timeout", heartbeat, 10, 60_000)?;
     check("raft-election-timeout", election, 50, 600_000)
 }

@@ -192,9 +192,13 @@ pub(crate) struct ServeFlags {
     /// Interval between the leader's heartbeats (default: 90ms).
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) raft_heartbeat_timeout: Option<Duration>,
-    /// Minimum time a follower waits for the leader before it starts an election (default: 250ms).
+    /// Time a follower waits for a silent leader before it starts an election (default: 650ms).
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) raft_election_timeout: Option<Duration>,
+    /// Timeout for connecting to another node, not counting the DNS lookup. Attempts are repeated
+    /// (rqlited: 30s).
+    #[arg(long, value_name = "DURATION", default_value = "3s", value_parser = parse_duration)]
+    pub(crate) cluster_connect_timeout: Duration,
     /// Capacity of the write queue. When the queue is full, further queued writes block.
     #[arg(long, value_name = "N", default_value_t = 1024)]
     pub(crate) write_queue_capacity: usize,

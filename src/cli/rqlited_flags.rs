@@ -130,9 +130,7 @@ const IGNORED_HEADING: &str = "Ignored, for compatibility with rqlited";
 const PROFILES: &str = "there is no Go runtime to profile; use perf or a similar profiler";
 
 #[rustfmt::skip]
-static COMPAT_FLAGS: [CompatFlag; 8] = [
-    row("cluster-connect-timeout", "30s", Kind::Duration,
-        "connection attempts are short, and are retried for as long as necessary"),
+static COMPAT_FLAGS: [CompatFlag; 7] = [
     row("compress-snap-transport", "false", Kind::Switch,
         "a lagging node receives only the pages that differ"),
     row("cpu-profile", "", Kind::Text, PROFILES),
@@ -142,6 +140,6 @@ static COMPAT_FLAGS: [CompatFlag; 8] = [
     row("raft-commit-timeout", "50ms", Kind::Duration,
         "followers learn of a commit with the next entry or heartbeat"),
     row("raft-leader-lease-timeout", "0s", Kind::Duration,
-        "the leader lease is derived from -raft-election-timeout"),
+        "the leader lease equals -raft-election-timeout"),
     row("trace-profile", "", Kind::Text, PROFILES),
 ];

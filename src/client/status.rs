@@ -136,11 +136,14 @@ pub(crate) fn members(cluster: &Cluster) -> Result<Vec<Value>, ClientError> {
 
 /// Formats the members as a table.
 pub(crate) fn overview(members: &[Value]) -> String {
-    let headers = ["NODE", "ROLE", "ADDRESS", "VERSION", "BEHIND", "DATABASE"];
+    let headers = [
+        "NODE", "ROLE", "ADDRESS", "VERSION", "RTT", "BEHIND", "DATABASE",
+    ];
     let leader = members.iter().find(|member| member["leader"] == true);
     let rows = members.iter().map(|member| {
         let details = &member["wallaby"];
         let is_reachable = member["reachable"] == true;
+        let round_trip = details["round_trip_seconds"].as_f64();
         let behind = match &details["catch_up"]["percent"] {
             Value::Null if !is_reachable => "unreachable".to_owned(),
             Value::Null => match details["lag_entries"].as_u64().unwrap_or(0) {
@@ -160,6 +163,7 @@ pub(crate) fn overview(members: &[Value]) -> String {
             text(&details["role"]),
             text(&member["api_addr"]),
             text(&member["version"]),
+            round_trip.map_or_else(String::new, |seconds| format!("{:.1} ms", seconds * 1e3)),
             behind,
             database.to_owned(),
         ]

@@ -12,20 +12,20 @@
 //! ```
 
 use super::frame::Priority;
-use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::timeout;
 
+use super::dial::{HANDSHAKE_INTERVAL, UDP_ADVICE, dial_any, no_handshake, resolve, unreachable};
 use super::endpoint::Inner;
 use super::error::CloseCode;
 use super::frame::Role;
-use super::hello::{self, Hello};
+use super::hello::Hello;
 use super::limits::{DATA_REQUESTS_MAX, LONG_STREAMS_MAX};
 use super::stream::{FrameReader, FrameWriter};
 use super::trust::Side;
@@ -60,6 +60,12 @@ impl Peer {
     #[must_use]
     pub fn connection_number(&self) -> Option<u64> {
         self.link.live().map(|live| live.number)
+    }
+
+    /// QUIC's smoothed round-trip time, or `None` if there is no open connection.
+    #[must_use]
+    pub fn round_trip(&self) -> Option<Duration> {
+        self.link.live().map(|live| live.connection.rtt())
     }
 
     /// Opens the connection if necessary, so that the next request does not wait for a handshake.
@@ -107,10 +113,15 @@ impl Peer {
                 addr,
                 after: deadline,
             }),
-            Err(_) => Err(TransportError::Unreachable {
-                addr,
-                reason: format!("no connection within {deadline:?}"),
-            }),
+            Err(_) if self.link.is_up() => Err(unreachable(
+                &addr,
+                format!("no stream became available within {deadline:?}"),
+            )),
+            Err(_) if self.link.is_resolving.load(Ordering::Relaxed) => Err(unreachable(
+                &addr,
+                format!("the DNS lookup is taking more than {deadline:?}"),
+            )),
+            Err(_) => Err(no_handshake(&addr, "the node", deadline)),
         }
     }
 
@@ -179,35 +190,58 @@ impl Peer {
     /// The attempt runs in its own task. Otherwise callers with timeouts shorter than a handshake
     /// would keep cancelling each other's attempts.
     async fn live(&self) -> Result<Live, TransportError> {
-        let mut outcome = {
+        let (mut outcome, failure) = {
             let mut state = self.link.state.lock();
             match &*state {
                 LinkState::Up(live) if live.connection.close_reason().is_none() => {
                     return Ok(live.clone());
                 }
-                LinkState::Connecting(outcome) if outcome.has_changed().is_ok() => outcome.clone(),
-                LinkState::Connecting(_) | LinkState::Down | LinkState::Up(_) => {
-                    if matches!(*state, LinkState::Up(_)) {
-                        self.endpoint
-                            .reconnect_count
-                            .fetch_add(1, Ordering::Relaxed);
-                    }
-                    let (sender, outcome) = watch::channel(None);
-                    *state = LinkState::Connecting(outcome.clone());
-                    let attempt = connect(self.endpoint.clone(), self.link.clone(), sender);
-                    self.endpoint.runtime.spawn(attempt);
-                    outcome
+                LinkState::Connecting(outcome, failure) if outcome.has_changed().is_ok() => {
+                    (outcome.clone(), failure.clone())
                 }
+                _ => self.start_attempt(&mut state),
             }
         };
-        let finished = outcome.wait_for(Option::is_some).await;
-        match finished.ok().and_then(|outcome| outcome.clone()) {
-            Some(outcome) => outcome,
-            None => Err(TransportError::Unreachable {
-                addr: self.link.addr.to_string(),
-                reason: "the endpoint's runtime has shut down".to_owned(),
-            }),
-        }
+        let finished = outcome.wait_for(Option::is_some);
+        let finished = match failure {
+            // The peer is probably still down, so the caller does not wait for the whole attempt.
+            Some(failure) => timeout(HANDSHAKE_INTERVAL, finished)
+                .await
+                .map_err(|_| failure)?,
+            None => finished.await,
+        };
+        let finished = finished.ok().and_then(|outcome| outcome.clone());
+        let stopped = || {
+            unreachable(
+                self.addr(),
+                "the endpoint's runtime has shut down".to_owned(),
+            )
+        };
+        finished.ok_or_else(stopped)?
+    }
+
+    fn start_attempt(
+        &self,
+        state: &mut LinkState,
+    ) -> (watch::Receiver<Outcome>, Option<TransportError>) {
+        let failure = match state {
+            LinkState::Up(live) => {
+                self.endpoint
+                    .reconnect_count
+                    .fetch_add(1, Ordering::Relaxed);
+                let is_silent =
+                    live.connection.close_reason() == Some(quinn::ConnectionError::TimedOut);
+                let reason = || format!("the connection timed out; {UDP_ADVICE}");
+                is_silent.then(|| unreachable(self.addr(), reason()))
+            }
+            LinkState::Down(failure) => failure.take(),
+            LinkState::Connecting(..) => None,
+        };
+        let (sender, outcome) = watch::channel(None);
+        *state = LinkState::Connecting(outcome.clone(), failure.clone());
+        let attempt = connect(self.endpoint.clone(), self.link.clone(), sender);
+        self.endpoint.runtime.spawn(attempt);
+        (outcome, failure)
     }
 }
 
@@ -216,6 +250,8 @@ pub(super) struct Link {
     addr: Arc<str>,
     expected: Option<u64>,
     state: Mutex<LinkState>,
+    /// Whether the current attempt is still waiting for DNS.
+    is_resolving: AtomicBool,
     data_requests: Arc<Semaphore>,
 }
 
@@ -224,7 +260,8 @@ impl Link {
         Self {
             addr: addr.into(),
             expected,
-            state: Mutex::new(LinkState::Down),
+            state: Mutex::new(LinkState::Down(None)),
+            is_resolving: AtomicBool::new(false),
             data_requests: Arc::new(Semaphore::new(DATA_REQUESTS_MAX)),
         }
     }
@@ -239,7 +276,7 @@ impl Link {
             && live.identity.cluster.is_none()
         {
             live.connection.close(CloseCode::Reassigned.into(), reason);
-            *state = LinkState::Down;
+            *state = LinkState::Down(None);
         }
     }
 
@@ -251,7 +288,7 @@ impl Link {
             let name = endpoint.name_of(&self.addr);
             let side = Side::Server(&name);
             drop(endpoint.verify_peer(&live.connection, &self.addr, side));
-            *state = LinkState::Down;
+            *state = LinkState::Down(None);
         }
     }
 
@@ -263,9 +300,10 @@ impl Link {
     }
 }
 
+/// The error, if any, says that the peer was last found unreachable.
 enum LinkState {
-    Connecting(watch::Receiver<Outcome>),
-    Down,
+    Connecting(watch::Receiver<Outcome>, Option<TransportError>),
+    Down(Option<TransportError>),
     Up(Live),
 }
 
@@ -288,7 +326,7 @@ async fn connect(endpoint: Arc<Inner>, link: Arc<Link>, sender: watch::Sender<Ou
             node: endpoint.node,
             expected: link.expected,
         };
-        let mut outcome = dial_all(&endpoint, &link.addr, hello).await;
+        let mut outcome = attempt(&endpoint, &link, hello).await;
         let mut state = link.state.lock();
         // The trusted CAs may have been reloaded during the handshake.
         let name = endpoint.name_of(&link.addr);
@@ -311,76 +349,24 @@ async fn connect(endpoint: Arc<Inner>, link: Arc<Link>, sender: watch::Sender<Ou
         }
         *state = match &outcome {
             Ok(live) => LinkState::Up(live.clone()),
-            Err(_) => LinkState::Down,
+            Err(error @ TransportError::Unreachable { .. }) => LinkState::Down(Some(error.clone())),
+            Err(_) => LinkState::Down(None),
         };
         sender.send_replace(Some(outcome));
         return;
     }
 }
 
-/// Resolves the host name and tries each address with an equal share of the remaining time.
-async fn dial_all(endpoint: &Inner, addr: &Arc<str>, hello: Hello) -> Result<Live, TransportError> {
-    let unreachable = |reason: String| TransportError::Unreachable {
-        addr: addr.to_string(),
-        reason,
-    };
-    let end = Instant::now() + endpoint.connect_timeout;
-    let found: Vec<SocketAddr> = timeout_at(end, tokio::net::lookup_host(&**addr))
-        .await
-        .map_err(|_| unreachable("name resolution timed out".to_owned()))?
-        .map_err(|error| unreachable(error.to_string()))?
-        .filter(|found| endpoint.can_reach(found))
-        .take(ADDRESSES_MAX)
-        .collect();
-    let mut last = unreachable("no address matches this node's address family".to_owned());
-    let mut left = u32::try_from(found.len()).unwrap_or(1);
-    for found in found {
-        let share = end.saturating_duration_since(Instant::now()) / left;
-        left -= 1;
-        match timeout(share, dial(endpoint, addr, found, hello)).await {
-            Ok(Ok(live)) => return Ok(live),
-            Ok(Err(error)) => last = error,
-            Err(_) => {
-                let limit = endpoint.connect_timeout;
-                last = unreachable(format!("no reply from {found} within {limit:?}"));
-            }
-        }
-    }
-    Err(last)
+/// Resolves the peer's name and connects to one of its addresses.
+async fn attempt(endpoint: &Arc<Inner>, link: &Link, hello: Hello) -> Result<Live, TransportError> {
+    link.is_resolving.store(true, Ordering::Relaxed);
+    let addresses = resolve(endpoint, &link.addr).await;
+    link.is_resolving.store(false, Ordering::Relaxed);
+    let (connection, identity) = dial_any(endpoint, &link.addr, addresses?, hello).await?;
+    Ok(Live {
+        connection,
+        identity,
+        number: endpoint.dialed_count.fetch_add(1, Ordering::Relaxed),
+        long_streams: Arc::new(Semaphore::new(LONG_STREAMS_MAX as usize)),
+    })
 }
-
-async fn dial(
-    endpoint: &Inner,
-    addr: &Arc<str>,
-    found: SocketAddr,
-    hello: Hello,
-) -> Result<Live, TransportError> {
-    let unreachable = |reason: String| TransportError::Unreachable {
-        addr: addr.to_string(),
-        reason,
-    };
-    let socket = endpoint
-        .socket()
-        .ok_or_else(|| unreachable("this node's endpoint is closed".to_owned()))?;
-    let connection = socket
-        .connect_with(endpoint.client_config(), found, &endpoint.name_of(addr))
-        .map_err(|error| unreachable(error.to_string()))?
-        .await
-        .map_err(|error| TransportError::connecting(addr, &error))?;
-    let certified = endpoint.certified(&connection);
-    match hello::offer(&connection, addr, hello, certified).await {
-        Ok(identity) => Ok(Live {
-            connection,
-            identity,
-            number: endpoint.dialed_count.fetch_add(1, Ordering::Relaxed),
-            long_streams: Arc::new(Semaphore::new(LONG_STREAMS_MAX as usize)),
-        }),
-        Err(error) => {
-            connection.close(CloseCode::Rejected.into(), error.to_string().as_bytes());
-            Err(error)
-        }
-    }
-}
-
-/// Maximum addresses tried per attempt. More would leave too little time for each.
-const ADDRESSES_MAX: usize = 4;

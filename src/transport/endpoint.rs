@@ -21,7 +21,7 @@ use super::pki::CertificateOptions;
 use super::rejection_log::RejectionLog;
 use super::reload::{CertificateReloader, Expiry};
 use super::server::{self, Handler};
-use super::sockets::{Sockets, SystemSockets};
+use super::sockets::{Resolver, Sockets, SystemSockets};
 use super::tls::{BoxError, Tls};
 use super::trust::{Side, Trust, chain_of};
 use super::{ClusterKey, TransportError, limits};
@@ -41,7 +41,7 @@ pub struct EndpointOptions {
     pub keep_alive: Duration,
     /// Time without incoming packets after which a connection is considered dead.
     pub idle_timeout: Duration,
-    /// Timeout of a connection attempt, including name resolution and the hello.
+    /// Timeout of the handshake and the hello. It starts when the name has been resolved.
     pub connect_timeout: Duration,
 }
 
@@ -189,6 +189,7 @@ pub(super) struct Inner {
     pub(super) runtime: Handle,
     pub(super) node: u64,
     pub(super) connect_timeout: Duration,
+    pub(super) resolver: Resolver,
     client_config: RwLock<quinn::ClientConfig>,
     /// The current certificate verifiers, if they can be reloaded.
     trust: RwLock<Option<Arc<Trust>>>,
@@ -253,6 +254,7 @@ impl Inner {
             runtime,
             node: options.node,
             connect_timeout: options.connect_timeout,
+            resolver: sockets.resolver(),
             client_config: RwLock::new(client_config),
             trust: RwLock::new(trust.map(Arc::new)),
             transport,
@@ -495,13 +497,9 @@ fn transport_config(
     options: &EndpointOptions,
 ) -> Result<TransportConfig, quinn::VarIntBoundsExceeded> {
     let mut config = TransportConfig::default();
-    // A lost handshake packet is first retransmitted after three times the initial RTT. This value
-    // allows two retransmissions within the connect timeout, which QUIC's default of 333 ms would
-    // not (RFC 9002 section 6.2.2).
-    let initial_rtt =
-        (options.connect_timeout / 12).clamp(Duration::from_millis(5), Duration::from_millis(333));
     config
-        .initial_rtt(initial_rtt)
+        .initial_rtt(limits::INITIAL_RTT)
+        .congestion_controller_factory(Arc::new(super::congestion::Factory))
         .keep_alive_interval(Some(options.keep_alive))
         .max_idle_timeout(Some(IdleTimeout::try_from(options.idle_timeout)?))
         .max_concurrent_bidi_streams(limits::STREAMS_MAX.into())

@@ -33,6 +33,8 @@
 mod alert;
 mod certificate;
 mod client;
+mod congestion;
+mod dial;
 mod endpoint;
 mod error;
 mod file_watcher;
@@ -62,6 +64,6 @@ pub use key::{ClusterKey, KeyError};
 pub use limits::{FRAME_BYTES_MAX, FRAME_HEADER_BYTES};
 pub use pki::{CertificateOptions, system_root_store};
 pub use server::{BoxFuture, Handler};
-pub use sockets::{Sockets, SystemSockets};
+pub use sockets::{Resolver, Sockets, SystemSockets};
 pub use stream::{FrameReader, FrameWriter};
 pub use verifiers::{CommonNameClientVerifier, NoServerVerification};

@@ -65,6 +65,10 @@ pub(super) const CONNECTIONS_BEFORE_RETRY: usize = 64;
 /// Number of cached peer links at which unused links are evicted.
 pub(super) const CACHED_LINKS_MAX: usize = 64;
 
+/// The round-trip time that is assumed until one is measured. A lost handshake packet is first sent
+/// again after three times this (RFC 9002 section 6.2.2).
+pub(super) const INITIAL_RTT: Duration = Duration::from_millis(100);
+
 /// How long a rejected or closing connection may take to deliver its final packets.
 pub(super) const LINGER: Duration = Duration::from_millis(500);
 

@@ -7,7 +7,11 @@ use std::sync::Arc;
 
 use quinn::{AsyncUdpSocket, Runtime as _};
 
-use super::limits;
+use super::{BoxFuture, limits};
+
+/// Looks up the addresses of `host:port`.
+pub type Resolver =
+    Box<dyn Fn(String) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> + Send + Sync>;
 
 /// Creates UDP sockets. Simulation tests substitute their own implementation and run the rest of
 /// the transport unchanged.
@@ -17,6 +21,11 @@ pub trait Sockets: Debug + Send + Sync + 'static {
     /// # Errors
     /// Fails if the address cannot be bound.
     fn bind(&self, addr: SocketAddr) -> io::Result<Arc<dyn AsyncUdpSocket>>;
+
+    /// Returns the resolver for peers' names. The default is the operating system's.
+    fn resolver(&self) -> Resolver {
+        Box::new(|addr| Box::pin(async { Ok(tokio::net::lookup_host(addr).await?.collect()) }))
+    }
 }
 
 /// Creates operating system sockets.

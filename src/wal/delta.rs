@@ -45,8 +45,8 @@
 //! | 10 | 2 | reserved | zero |
 //!
 //! Version 2 has no rows, and at least one page. It is written unless change data capture is
-//! enabled. Its earliest builds reject a delta with metadata or a commit time. Version 1 also has no
-//! patch blocks and no metadata. It is still read but no longer written.
+//! enabled. Its earliest builds reject a delta with metadata or a commit time. Version 1 also has
+//! no patch blocks and no metadata. It is still read but no longer written.
 //!
 //! A page number never exceeds the page count and is never the lock-byte page. A patch block:
 //!

@@ -12,7 +12,8 @@
 
 use std::collections::VecDeque;
 use std::net::{SocketAddr, UdpSocket};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::time::{Duration, Instant};
 
 use crate::seed::Random;
 
@@ -27,6 +28,15 @@ pub enum Rule {
     Lossy(u8),
     /// All datagrams are delivered.
     Open,
+}
+
+/// The properties that all links have in addition to their rules.
+#[derive(Clone, Copy, Debug)]
+pub struct Path {
+    /// The delay in each direction.
+    pub delay: Duration,
+    /// Longer datagrams are dropped.
+    pub datagram_bytes_max: usize,
 }
 
 /// The links between a set of nodes. Forwarding stops on drop.
@@ -48,6 +58,8 @@ struct State {
     held: Vec<Vec<VecDeque<Datagram>>>,
     random: Random,
     lost: usize,
+    /// The path, and the queue of the thread that delays datagrams until their arrival time.
+    path: Option<(Path, mpsc::Sender<(Instant, Datagram)>)>,
 }
 
 struct Datagram {
@@ -81,6 +93,7 @@ impl Links {
                     .collect(),
                 random: Random::new(seed),
                 lost: 0,
+                path: None,
             }),
         });
         let inside = runtime.enter();
@@ -130,6 +143,19 @@ impl Links {
         for datagram in released {
             datagram.send();
         }
+    }
+
+    /// Delays all datagrams, and limits their size.
+    pub fn set_path(&self, path: Path) {
+        let (queue, delayed) = mpsc::channel::<(Instant, Datagram)>();
+        // A thread, because Tokio's timers would add up to a millisecond.
+        std::thread::spawn(move || {
+            for (arrival, datagram) in delayed {
+                std::thread::sleep(arrival.saturating_duration_since(Instant::now()));
+                datagram.send();
+            }
+        });
+        self.shared.lock().path = Some((path, queue));
     }
 
     /// Sets the rule for both directions between two nodes.
@@ -190,15 +216,25 @@ impl Shared {
                 if state.random.below(100) < usize::from(percent) {
                     state.lost += 1;
                 } else {
-                    datagram.send();
+                    state.deliver(datagram);
                 }
             }
-            Rule::Open => datagram.send(),
+            Rule::Open => state.deliver(datagram),
         }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    fn deliver(&mut self, datagram: Datagram) {
+        match &self.path {
+            None => datagram.send(),
+            Some((path, _)) if datagram.bytes.len() > path.datagram_bytes_max => self.lost += 1,
+            Some((path, queue)) => drop(queue.send((Instant::now() + path.delay, datagram))),
+        }
     }
 }
 
@@ -281,8 +317,6 @@ const HELD_MAX: usize = 4096;
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     fn node() -> (UdpSocket, SocketAddr) {

@@ -142,6 +142,9 @@ fn write_extensions(out: &mut Vec<u8>, member: &MemberStatus) {
 /// The role and replication progress of a member, for `/nodes` and `/status`.
 pub(crate) fn report(member: &MemberStatus) -> Value {
     let mut report = json!({ "role": member.role.name() });
+    if let Some(round_trip) = member.round_trip {
+        report["round_trip_seconds"] = json!(round_trip.as_secs_f64());
+    }
     if let Some(catch_up) = member.catch_up {
         report["catch_up"] = json!({
             "bytes_per_second": catch_up.bytes_per_second,

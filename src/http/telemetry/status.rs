@@ -173,7 +173,7 @@ fn store(options: &NodeOptions, status: &NodeStatus, facts: &SqliteInfo) -> Valu
         "db_conf": { "fk_constraints": status.foreign_keys },
         "dir": status.data_dir,
         "dir_size": status.disk_usage.dir_bytes,
-        "election_timeout": duration::format(options.election_min()),
+        "election_timeout": duration::format(options.election_timeout()),
         "fsm_index": status.applied_index,
         "fsm_term": status.applied_term,
         "heartbeat_timeout": duration::format(options.heartbeat()),

@@ -9,6 +9,7 @@ pub(crate) mod bootstrap;
 pub(crate) mod bounded_queue;
 pub(crate) mod changes;
 pub(crate) mod checks;
+pub(crate) mod consumers;
 pub(crate) mod counters;
 pub(crate) mod error;
 pub(crate) mod health;

@@ -85,8 +85,10 @@ pub struct NodeOptions {
     pub reap_replicas: Duration,
     /// Time between heartbeats; `None`: 90 ms.
     pub heartbeat: Option<Duration>,
-    /// The minimum election timeout; the maximum is 1.6 times this. `None`: 250 ms.
+    /// See [`Self::election_timeout`]; `None`: 650 ms.
     pub election: Option<Duration>,
+    /// The timeout for connecting to a peer, not counting the DNS lookup.
+    pub connect_timeout: Duration,
     /// The maximum size of a log entry. A larger transaction is replicated in chunks.
     pub entry_bytes_max: usize,
     /// The maximum size of a transaction. A larger one is rejected and rolled back.
@@ -166,6 +168,7 @@ impl NodeOptions {
             reap_replicas: Duration::ZERO,
             heartbeat: None,
             election: None,
+            connect_timeout: CONNECT_TIMEOUT,
             entry_bytes_max: ENTRY_BYTES_MAX,
             transaction_bytes_max: TRANSACTION_BYTES_MAX,
             changes: ChangeOptions::default(),
@@ -199,16 +202,11 @@ impl NodeOptions {
         self.heartbeat.unwrap_or(HEARTBEAT)
     }
 
-    /// The minimum election timeout.
+    /// How long a follower waits for a silent leader. This is also the duration of the leader's
+    /// lease, and about the time that a vote request may take.
     #[must_use]
-    pub fn election_min(&self) -> Duration {
-        self.election.unwrap_or(ELECTION_MIN)
-    }
-
-    /// The maximum election timeout, which is also the duration of the leader's lease.
-    #[must_use]
-    pub fn election_max(&self) -> Duration {
-        self.election_min().mul_f64(1.6)
+    pub fn election_timeout(&self) -> Duration {
+        self.election.unwrap_or(ELECTION_TIMEOUT)
     }
 }
 
@@ -251,18 +249,20 @@ const SNAPSHOT_WAL_BYTES_MAX: u64 = 1 << 30;
 /// 256 MiB: four segments.
 pub(super) const LOG_TAIL_BYTES: u64 = 256 << 20;
 
-/// Failover takes the lease plus one randomized election timeout.
 const HEARTBEAT: Duration = Duration::from_millis(90);
-const ELECTION_MIN: Duration = Duration::from_millis(250);
+/// Twice the round trip between distant continents, and short enough for a failover within 1 s.
+const ELECTION_TIMEOUT: Duration = Duration::from_millis(650);
+/// A connection takes two or three round trips, and a lost packet adds about three.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Validates the constraints that flag parsing does not check.
 pub(crate) fn check(options: &NodeOptions) -> Result<(), Error> {
     let invalid = |what: String| Err(Error::Configuration(what));
-    if options.heartbeat() * 2 > options.election_min() {
+    if options.heartbeat() * 2 > options.election_timeout() {
         return invalid(format!(
             "the heartbeat interval ({:?}) must be at most half of the election timeout ({:?})",
             options.heartbeat(),
-            options.election_min()
+            options.election_timeout()
         ));
     }
     if options.entry_bytes_max < ENTRY_BYTES_MIN {

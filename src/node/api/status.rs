@@ -60,6 +60,8 @@ pub struct MemberStatus {
     pub reachable: bool,
     /// The round-trip time of the probe.
     pub elapsed: Duration,
+    /// The round-trip time of this node's connection to the member, if there is one.
+    pub round_trip: Option<Duration>,
     /// The member's version, if it replied.
     pub version: String,
     /// Why the probe failed.

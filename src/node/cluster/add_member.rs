@@ -356,7 +356,8 @@ pub(crate) async fn change(
 }
 
 /// Generous, so that a busy node is not mistaken for a dead one.
-const GREETING_TIMEOUT: Duration = Duration::from_secs(3);
+/// Includes the DNS lookup and the handshake.
+const GREETING_TIMEOUT: Duration = Duration::from_secs(10);
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);

@@ -20,14 +20,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use openraft::async_runtime::WatchReceiver as _;
 
 use super::Cluster;
 use crate::api::DiscoveryResult;
-use crate::peers::wire::{self, JoinReply, JoinRequest, kind};
+use crate::peers::wire::{self, ControlError, JoinReply, JoinRequest, kind};
 use crate::store::members::{is_fully_joined, membership};
 use raft::Role;
-use transport::Priority;
+use transport::{Peer, Priority};
 
 /// This node's status in its local copy of the membership.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -45,6 +47,8 @@ enum MembershipState {
 enum JoinFailure {
     #[error("no node replied")]
     NoReply,
+    #[error("no node replied: {0}")]
+    Unreachable(ControlError),
     #[error("the nodes that replied have no leader")]
     NoLeader,
     #[error("{0}")]
@@ -195,6 +199,9 @@ impl Cluster {
             }
             // An earlier, more specific reason is more useful to the operator.
             Ok(_) | Err(JoinFailure::NoReply) => attempts.made += 1,
+            Err(JoinFailure::Unreachable(_)) if !matches!(attempts.last, JoinFailure::NoReply) => {
+                attempts.made += 1;
+            }
             Err(failure) => {
                 attempts.last = failure;
                 attempts.made += 1;
@@ -249,6 +256,7 @@ impl Cluster {
         let body = Bytes::from(wire::encode(&request));
         let mut tried: Vec<String> = Vec::new();
         let mut next = self.candidate_addrs(is_returning).await;
+        self.prefer_connected(&mut next).await;
         let mut failure = JoinFailure::NoReply;
         while let Some(addr) = next.pop() {
             if tried.contains(&addr) || tried.len() >= ADDRS_MAX {
@@ -274,10 +282,25 @@ impl Cluster {
                     self.membership.clear_rejections();
                     return Ok(reply);
                 }
-                Err(error) => tracing::debug!(addr, %error, "join request failed"),
+                Err(error) if matches!(failure, JoinFailure::NoLeader) => {
+                    tracing::debug!(addr, %error, "join request failed");
+                }
+                Err(error) => failure = JoinFailure::Unreachable(error),
             }
         }
         Err(failure)
+    }
+
+    /// Waits for the first connection to any of `addrs`, and moves the connected ones to the end.
+    /// Each node that is down would otherwise cost a connect timeout.
+    async fn prefer_connected(&self, addrs: &mut [String]) {
+        let peers: Vec<_> = addrs
+            .iter()
+            .map(|addr| self.endpoint.peer(addr, None))
+            .collect();
+        let mut connecting: FuturesUnordered<_> = peers.iter().map(Peer::connect).collect();
+        while let Some(Err(_)) = connecting.next().await {}
+        addrs.sort_by_cached_key(|addr| self.endpoint.peer(addr, None).remote().is_some());
     }
 
     /// Returns the addresses to try, with the most promising last. A returning member does not use
@@ -354,7 +377,7 @@ const LEADERLESS_BEFORE_WARNING: u32 = 3;
 const REMOVED: &str = "removed from the cluster; restart the node with -join to rejoin, or with \
      an empty data directory";
 /// Longer than the leader waits for the joining node to catch up before it replies.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Much shorter than the timeout of a request to an unresponsive address.
 const ADMISSION_POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -18,6 +18,8 @@ pub(crate) struct LeaderContact(Mutex<ContactState>);
 struct ContactState {
     /// The arrival time and sender of the last message from a node that claims to be the leader.
     arrived: Option<(Instant, u64)>,
+    /// When the leader last announced a leadership transfer.
+    transfer: Option<Instant>,
     /// The arrival time of the last accepted message.
     last: Option<Instant>,
     /// Everything that was committed by this time is applied locally.
@@ -64,6 +66,16 @@ impl LeaderContact {
     /// Returns the time since the last accepted message from a leader, if there was one.
     pub(crate) fn since_contact(&self) -> Option<Duration> {
         self.0.lock().last.map(|last| last.elapsed())
+    }
+
+    /// Records that the leader has announced a leadership transfer.
+    pub(crate) fn record_transfer(&self) {
+        self.0.lock().transfer = Some(Instant::now());
+    }
+
+    /// Returns the time since the last announcement of a leadership transfer, if there was one.
+    pub(crate) fn since_transfer(&self) -> Option<Duration> {
+        self.0.lock().transfer.map(|at| at.elapsed())
     }
 
     /// Returns an upper bound on the staleness of the database at index `applied`, if known.

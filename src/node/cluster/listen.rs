@@ -33,8 +33,8 @@ pub(crate) fn listen(options: &NodeOptions, identity: &Identity) -> Result<Endpo
         node: identity.raft_id,
         cluster: identity.cluster,
         keep_alive: options.heartbeat(),
-        idle_timeout: options.election_max().max(IDLE_MIN),
-        connect_timeout: options.election_min(),
+        idle_timeout: options.election_timeout().max(IDLE_MIN),
+        connect_timeout: options.connect_timeout,
     };
     Ok(Endpoint::bind_over(options.sockets.as_ref(), &opened)?)
 }

@@ -22,7 +22,7 @@ impl Cluster {
     /// Returns how long a leader may go without contact (with this follower, or with a quorum)
     /// before it is no longer reported as the leader. Raft itself keeps it until the next election.
     pub(crate) fn contact_timeout(&self) -> Duration {
-        self.options.election_max() * CONTACT_TIMEOUT_ELECTIONS
+        self.options.election_timeout() * CONTACT_TIMEOUT_ELECTIONS
     }
 
     /// Returns the leader's Raft id, unless the contact timeout has expired.
@@ -68,6 +68,10 @@ impl Cluster {
             http_addr: member.http_addr.clone(),
             voter: voters.contains(id),
             leader: leader == Some(*id),
+            round_trip: self
+                .endpoint
+                .peer(&member.raft_addr, Some(*id))
+                .round_trip(),
             ..MemberStatus::default()
         };
         config.nodes().map(describe).collect()

@@ -359,18 +359,21 @@ impl Membership {
         };
         let body = Bytes::from(wire::encode(&greeting));
         let mut replies = GreetingReplies::default();
-        for addr in targets
+        let others = targets
             .iter()
-            .filter(|addr| **addr != self.member.raft_addr)
-        {
-            let peer = endpoint.peer(addr, None);
-            let reply = peer.request(
-                kind::GREETING,
-                Priority::Control,
-                body.clone(),
-                REQUEST_TIMEOUT,
-            );
-            match reply.await {
+            .filter(|addr| **addr != self.member.raft_addr);
+        let greetings = others.map(|addr| {
+            let (peer, body) = (endpoint.peer(addr, None), body.clone());
+            async move {
+                (
+                    addr,
+                    peer.request(kind::GREETING, Priority::Control, body, REQUEST_TIMEOUT)
+                        .await,
+                )
+            }
+        });
+        for (addr, reply) in futures_util::future::join_all(greetings).await {
+            match reply {
                 Ok(reply) => match wire::decode::<GreetingReply>(&reply) {
                     Ok(peer) if peer.raft_id != mine => {
                         self.record_rejection(addr, peer.rejection.as_deref());
@@ -542,6 +545,7 @@ const BOOTSTRAP_PEERS_MAX: usize = 64;
 /// A node that still wants to bootstrap repeats its greeting much sooner than this.
 const BOOTSTRAP_PEER_TTL: Duration = Duration::from_secs(10);
 const GREETING_INTERVAL: Duration = Duration::from_millis(300);
+/// A connection attempt outlives a request that times out, and serves the next round.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 const JOIN_INTERVAL: Duration = Duration::from_secs(1);
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(30);

@@ -16,6 +16,7 @@
 
 pub(crate) mod add_member;
 pub(crate) mod disk_monitor;
+pub(crate) mod election;
 pub(crate) mod error;
 pub(crate) mod join;
 pub(crate) mod join_auth;

@@ -72,7 +72,7 @@ pub(crate) async fn watch_leader(cluster: Arc<Cluster>) {
 
 /// While this node is the leader, logs the peers that do not acknowledge heartbeats.
 pub(crate) async fn watch_peers(cluster: Arc<Cluster>) {
-    let limit = cluster.options.election_max() * 4;
+    let limit = cluster.options.election_timeout() * 4;
     let mut missed_checks: BTreeMap<u64, u32> = BTreeMap::new();
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;

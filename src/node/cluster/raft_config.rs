@@ -13,13 +13,14 @@ pub(crate) fn raft_config(options: &NodeOptions) -> Result<Config, Error> {
     let config = Config {
         cluster_name: "wallaby".to_owned(),
         heartbeat_interval: ms(options.heartbeat()),
-        election_timeout_min: ms(options.election_min()),
-        election_timeout_max: ms(options.election_max()),
+        // The minimum limits vote requests, and the maximum is the lease: see `election`.
+        election_timeout_min: ms(options.election_timeout() * 7 / 8),
+        election_timeout_max: ms(options.election_timeout()),
         enable_pre_vote: Some(true),
         // A restarted leader must win a new election. Leadership then implies a new term, and
         // applying the first entry of that term proves that all earlier entries are applied.
         enable_leader_restore: Some(false),
-        quorum_loss_probe_interval: Some(ms(options.election_max() * 2)),
+        quorum_loss_probe_interval: Some(ms(options.election_timeout() * 2)),
         max_payload_entries: 512,
         // Snapshots and purges are driven by checkpoint records and log size: see `service::tasks`.
         snapshot_policy: SnapshotPolicy::Never,

@@ -2,7 +2,8 @@
 //!
 //! Each round performs the request once for all callers that were waiting when the round began. A
 //! caller that arrives later waits for the next round, because the result of the current round may
-//! predate its request.
+//! predate its request. If the network is slow, the next round starts while the current one is
+//! still running, so that the caller waits for little more than one round trip.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -13,6 +14,7 @@ use openraft::ReadPolicy;
 use openraft::errors::{LinearizableReadError, RaftError};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
+use tokio::time::sleep_until;
 
 use crate::api::counters::{Counters, NodeCounter};
 use crate::peers::quorum::{Quorum, QuorumError};
@@ -48,44 +50,40 @@ where
     {
         let (sender, mut arriving) = mpsc::unbounded_channel::<(Q, oneshot::Sender<A>)>();
         tokio::spawn(async move {
-            // The callers waiting for the next round. A key is present, possibly with no callers,
-            // while a round for it is running.
-            let mut waiting: HashMap<Q, Vec<oneshot::Sender<A>>> = HashMap::new();
-            let mut running = JoinSet::new();
+            let mut queues: HashMap<Q, Queue<A>> = HashMap::new();
+            let (mut running, mut pacing) = (JoinSet::new(), Pacing::default());
             loop {
-                let mut begin = Vec::new();
+                let due_at = queues.values().filter_map(Queue::overlap_at).min();
                 tokio::select! {
                     arrived = arriving.recv() => {
                         let Some(first) = arrived else { return };
                         let more = std::iter::from_fn(|| arriving.try_recv().ok());
                         for (request, waiter) in std::iter::once(first).chain(more) {
-                            waiting.entry(request.clone()).or_insert_with(|| {
-                                begin.push(request);
-                                Vec::new()
-                            }).push(waiter);
+                            queues.entry(request).or_default().waiters.push(waiter);
                         }
                     }
-                    Some(Ok(request)) = running.join_next(), if !running.is_empty() => {
-                        begin.push(request);
+                    Some(Ok((request, took))) = running.join_next(), if !running.is_empty() => {
+                        pacing.record(took);
+                        queues.entry(request).and_modify(|queue| queue.running -= 1);
                     }
+                    () = async { sleep_until(due_at.unwrap_or_else(Instant::now).into()).await },
+                        if due_at.is_some() => {}
                 }
-                for request in begin {
-                    let waiters = waiting.get_mut(&request).map(std::mem::take);
-                    let waiters = waiters.unwrap_or_default();
-                    if waiters.iter().all(oneshot::Sender::is_closed) {
-                        waiting.remove(&request);
-                        continue;
+                queues.retain(|request, queue| {
+                    if let Some(waiters) = queue.begin_round(&pacing) {
+                        let (request, started) = (request.clone(), Instant::now());
+                        let round = submit(request.clone());
+                        running.spawn(async move {
+                            let reply = round.await;
+                            for waiter in waiters {
+                                // The send fails only if the caller has timed out or was cancelled.
+                                let _ = waiter.send(reply.clone());
+                            }
+                            (request, started.elapsed())
+                        });
                     }
-                    let round = submit(request.clone());
-                    running.spawn(async move {
-                        let reply = round.await;
-                        for waiter in waiters {
-                            // The send fails only if the caller has timed out or was cancelled.
-                            let _ = waiter.send(reply.clone());
-                        }
-                        request
-                    });
-                }
+                    queue.running > 0
+                });
             }
         });
         Self(sender)
@@ -98,6 +96,76 @@ where
         tokio::time::timeout(timeout, wait).await.ok()?.ok()
     }
 }
+
+/// The rounds of one request.
+struct Queue<A> {
+    /// The callers that wait for the next round.
+    waiters: Vec<oneshot::Sender<A>>,
+    running: usize,
+    /// When the next round may begin although others are still running.
+    next_at: Option<Instant>,
+}
+
+impl<A> Default for Queue<A> {
+    fn default() -> Self {
+        Self {
+            waiters: Vec::new(),
+            running: 0,
+            next_at: None,
+        }
+    }
+}
+
+impl<A> Queue<A> {
+    /// When a round is due that overlaps the running ones.
+    fn overlap_at(&self) -> Option<Instant> {
+        self.next_at
+            .filter(|_| !self.waiters.is_empty() && self.running < OVERLAP_MAX)
+    }
+
+    /// Returns the callers of the next round, if it begins now.
+    fn begin_round(&mut self, pacing: &Pacing) -> Option<Vec<oneshot::Sender<A>>> {
+        if self.running > 0 && self.overlap_at().is_none_or(|at| at > Instant::now()) {
+            return None;
+        }
+        let waiters = std::mem::take(&mut self.waiters);
+        if waiters.iter().all(oneshot::Sender::is_closed) {
+            return None;
+        }
+        self.running += 1;
+        self.next_at = pacing.interval().map(|interval| Instant::now() + interval);
+        Some(waiters)
+    }
+}
+
+/// Estimates the network's share of a round from the fastest recent one. On a local network, rounds
+/// are slow only if the nodes are busy, and then more rounds would make them slower still.
+#[derive(Default)]
+struct Pacing {
+    fastest: Option<Duration>,
+}
+
+impl Pacing {
+    fn record(&mut self, took: Duration) {
+        // The estimate rises slowly, so that it follows a leader that has moved away.
+        let ceiling = self
+            .fastest
+            .map(|it| it + it / 16 + Duration::from_micros(20));
+        self.fastest = Some(ceiling.map_or(took, |ceiling| ceiling.min(took)));
+    }
+
+    /// The time between the starts of overlapping rounds, or `None` if they must not overlap.
+    fn interval(&self) -> Option<Duration> {
+        let fastest = self.fastest.filter(|fastest| *fastest >= SLOW_ROUND)?;
+        Some(fastest / ROUNDS_PER_ROUND_TRIP)
+    }
+}
+
+const SLOW_ROUND: Duration = Duration::from_millis(3);
+/// A caller waits for at most this fraction of a round trip before its round begins.
+const ROUNDS_PER_ROUND_TRIP: u32 = 16;
+/// Limits the rounds while the quorum does not respond.
+const OVERLAP_MAX: usize = 32;
 
 /// The ReadIndex rounds in which a quorum confirms that this node is the leader.
 pub(crate) type Confirmations = Rounds<(), Option<Position>>;
@@ -143,8 +211,7 @@ pub(crate) async fn confirmed(
         let index = linearizer.map_err(Box::new)?;
         let index = *index.read_log_id().log_id();
         if !mutants::is(Bug::AcknowledgedByIndex) {
-            // Usually returns at once, because the ReadIndex round has already collected the
-            // acknowledgements.
+            // openraft has sent heartbeats, but does not wait for their own replies.
             quorum
                 .wait_acknowledged(raft, index.leader_id, started)
                 .await?;

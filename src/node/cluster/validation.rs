@@ -268,7 +268,7 @@ impl MessageValidator {
             }
             None => cluster.contact.since_contact(),
         };
-        since_contact.is_some_and(|elapsed| elapsed < cluster.options.election_max())
+        since_contact.is_some_and(|elapsed| elapsed < cluster.options.election_timeout())
     }
 
     /// Logs a validation failure, rate-limited per kind of violation, and returns it.

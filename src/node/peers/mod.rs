@@ -15,6 +15,7 @@ pub(crate) mod addresses;
 pub(crate) mod append_feed;
 pub(crate) mod append_frame;
 pub(crate) mod forward;
+mod heartbeats;
 pub(crate) mod invalid_message;
 pub(crate) mod network;
 pub(crate) mod quorum;

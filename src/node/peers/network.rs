@@ -25,6 +25,7 @@ use tokio::task::JoinHandle;
 use super::addresses::Addresses;
 use super::append_feed::{AppendFeed, AwaitedIndex, InFlight};
 use super::append_frame;
+use super::heartbeats::{HeartbeatResult, Heartbeats};
 use super::invalid_message::InvalidMessage;
 use super::quorum::Quorum;
 use super::snapshot_sender::SnapshotSender;
@@ -57,8 +58,9 @@ pub(crate) struct Network {
     /// Records the entries that peers reject because of a database hash mismatch.
     pub(crate) hash_chain: Arc<HashChain>,
     pub(crate) validator: Arc<dyn ReplyValidator>,
-    /// A peer that sends no acknowledgement for this long is considered stalled.
-    pub(crate) stall: Duration,
+    pub(crate) heartbeat_interval: Duration,
+    /// The duration of the leader's lease.
+    pub(crate) lease: Duration,
     /// The highest index that a follower is waiting for.
     pub(crate) awaited: AwaitedIndex,
     /// The latest acknowledgement from each peer.
@@ -75,7 +77,8 @@ impl Network {
             target,
             raft_addr: node.raft_addr.clone(),
             snapshots: self.snapshots.clone(),
-            stall: self.stall,
+            lease: self.lease,
+            heartbeats: Heartbeats::new(self.heartbeat_interval, self.lease),
             awaited: self.awaited.clone(),
             quorum: self.quorum.clone(),
             lane,
@@ -113,7 +116,8 @@ pub(crate) struct Link {
     /// The peer's address when the link was created.
     raft_addr: String,
     snapshots: SnapshotSender,
-    stall: Duration,
+    lease: Duration,
+    heartbeats: Heartbeats,
     awaited: AwaitedIndex,
     quorum: Quorum,
     lane: Lane,
@@ -171,6 +175,36 @@ impl Link {
         ))
     }
 
+    /// Returns the exchange of one heartbeat.
+    fn heartbeat(
+        &self,
+        request: &AppendEntriesRequest<TypeConfig>,
+    ) -> impl Future<Output = HeartbeatResult> + use<> {
+        let (last, leader) = (append_frame::last(request), request.vote.leader_id);
+        let (frame, _no_entries) = append_frame::encode(request);
+        let (peer, target, timeout) = (self.peer(), self.target, self.lease * 2);
+        let (quorum, validator) = (self.quorum.clone(), Arc::clone(&self.validator));
+        async move {
+            let sent = Instant::now();
+            let reply = peer.request(kind::HEARTBEAT, Priority::Control, frame.into(), timeout);
+            let reply = reply.await.map_err(|error| rpc_error(&error))?;
+            let reply = wire::decode(&reply).map_err(protocol_error)?;
+            check_acknowledged(&reply, last)?;
+            if matches!(reply, AppendReply::Conflict(_) | AppendReply::Matching(_)) {
+                quorum.acknowledged(target, leader, sent);
+            }
+            match reply {
+                AppendReply::Conflict(_) => Ok(AppendEntriesResponse::Conflict),
+                AppendReply::HigherVote(vote) => validated_vote(&validator, target, leader, vote)
+                    .map(AppendEntriesResponse::HigherVote),
+                AppendReply::Matching(_) => Ok(AppendEntriesResponse::Success),
+                // A base mismatch refers to an entry, and heartbeats carry no entries.
+                AppendReply::BaseMismatch { .. } | AppendReply::Stopped => Err(stopped()),
+                AppendReply::Rejected => Err(rejected()),
+            }
+        }
+    }
+
     /// Validates the vote in a reply to a request that was sent under the vote `sent`.
     fn validated_vote(&self, sent: LeaderId, vote: WireVote) -> Result<Vote, RPCError<TypeConfig>> {
         validated_vote(&self.validator, self.target, sent, vote)
@@ -183,48 +217,11 @@ impl RaftNetworkV2<TypeConfig> for Link {
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let last = append_frame::last(&request);
-        let (mut frame, payloads) = append_frame::encode(&request);
-        for payload in payloads {
-            frame.extend_from_slice(&payload);
-        }
-        let sent = Instant::now();
-        let reply = self
-            .peer()
-            .request(
-                kind::HEARTBEAT,
-                Priority::Control,
-                Bytes::from(frame),
-                option.hard_ttl(),
-            )
-            .await
-            .map_err(|error| rpc_error(&error))?;
-        let reply = wire::decode(&reply).map_err(protocol_error)?;
-        let leader = request.vote.leader_id;
-        check_acknowledged(&reply, last)?;
-        if matches!(reply, AppendReply::Conflict(_) | AppendReply::Matching(_)) {
-            self.quorum.acknowledged(self.target, leader, sent);
-        }
-        match reply {
-            AppendReply::Conflict(_) => Ok(AppendEntriesResponse::Conflict),
-            AppendReply::HigherVote(vote) => {
-                let vote = self.validated_vote(leader, vote)?;
-                Ok(AppendEntriesResponse::HigherVote(vote))
-            }
-            AppendReply::Matching(upto) => {
-                let upto = upto.map(Into::into);
-                Ok(if upto == last {
-                    AppendEntriesResponse::Success
-                } else {
-                    AppendEntriesResponse::PartialSuccess(upto)
-                })
-            }
-            // A base mismatch refers to an entry, and heartbeats carry no entries.
-            AppendReply::BaseMismatch { .. } | AppendReply::Stopped => Err(stopped()),
-            AppendReply::Rejected => Err(rejected()),
-        }
+        _option: RPCOption,
+    ) -> HeartbeatResult {
+        let previous = request.prev_log_id;
+        let exchange = self.heartbeat(&request);
+        self.heartbeats.send(previous, exchange).await
     }
 
     fn stream_append<'s, S>(
@@ -266,7 +263,6 @@ impl RaftNetworkV2<TypeConfig> for Link {
                 reader,
                 outstanding,
                 sender,
-                stall: self.stall,
                 target: self.target,
                 quorum: self.quorum.clone(),
                 hash_chain: Arc::clone(&self.hash_chain),
@@ -345,7 +341,6 @@ struct Pipeline {
     reader: FrameReader,
     outstanding: mpsc::UnboundedReceiver<InFlight>,
     sender: JoinHandle<()>,
-    stall: Duration,
     target: u64,
     quorum: Quorum,
     hash_chain: Arc<HashChain>,
@@ -359,7 +354,7 @@ impl Pipeline {
         &mut self,
     ) -> Option<Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>> {
         let in_flight = self.outstanding.recv().await?;
-        let timeout = self.stall + transfer_time(in_flight.bytes);
+        let timeout = APPEND_TIMEOUT + transfer_time(in_flight.bytes);
         let reply = match tokio::time::timeout(timeout, self.reader.next()).await {
             Ok(Ok(Some(reply))) => reply,
             Ok(Ok(None)) => return Some(Err(protocol_error("peer closed the append stream"))),
@@ -464,5 +459,7 @@ fn stopped() -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::from_string("Raft is not running on the peer"))
 }
 
-/// 1 MiB/s. A slower link cannot keep up with replication.
-const FLOOR_BYTES_PER_SECOND: f64 = 1_048_576.0;
+/// QUIC detects a dead peer much sooner. This only ends a stream that a live peer abandoned.
+const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
+/// 8 KiB/s. An entry that times out is sent again from its start, and so would never arrive.
+const FLOOR_BYTES_PER_SECOND: f64 = 8192.0;

@@ -16,5 +16,5 @@ mod commits;
 mod events;
 pub(crate) mod feed;
 mod log_page;
-pub(super) mod retention;
+mod retention;
 pub(super) mod setting;

@@ -326,6 +326,9 @@ impl Peers {
             .leader(peer, &message.from.into())
             .map_err(|error| error.to_string())?;
         let raft = self.raft.get().ok_or("Raft is not running on this node")?;
+        if let Ok(inner) = self.inner() {
+            inner.cluster.contact.record_transfer();
+        }
         let last = message.last_log_id.map(Into::into);
         let request = TransferLeaderRequest::new(message.from.into(), message.to, last);
         match raft.handle_transfer_leader(request).await {

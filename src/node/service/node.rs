@@ -14,6 +14,7 @@ use super::routing::{NoLeaderPolicy, RequestKey, Route};
 use super::sqlite_info::SqliteInfo;
 use crate::api::active_requests::{self, ActiveRequests};
 use crate::api::auth::{Authorizer, Credentials, Permission};
+use crate::api::consumers::Consumers;
 use crate::api::counters::{Counters, NodeCounter};
 use crate::api::health::Health;
 use crate::api::idempotency_key::{IdempotencyKey, KeyGenerator};
@@ -26,8 +27,6 @@ use crate::cluster::membership::Membership;
 use crate::peers::append_feed::AwaitedIndex;
 use crate::peers::forward::{ForwardedRequest, Operation, ReadGuarantees, ReadPurpose, SqlMode};
 use crate::peers::snapshot_receiver::SnapshotReceiver;
-use crate::service::changes::retention::Consumers;
-use crate::service::changes::setting::WebhookStart;
 use crate::store::disk_space::DiskSpace;
 use crate::store::hash_chain::HashChain;
 use crate::store::reply_cache::ReplyCache;
@@ -95,7 +94,9 @@ pub(crate) struct Inner {
     pub(crate) leader_restore: LeaderRestore,
     pub(crate) hash_chain: Arc<HashChain>,
     pub(crate) consumers: Consumers,
-    pub(crate) webhook_start: WebhookStart,
+    /// Whether an older member has prevented the leader from enabling capture for its webhook.
+    /// Writes wait for the lock, so that none of them overtakes the first attempt.
+    pub(crate) webhook_start: tokio::sync::Mutex<bool>,
 }
 
 /// What this node knows about a pending restore on the leader.

@@ -142,7 +142,7 @@ impl Inner {
         let deadline = Instant::now() + timeout;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            let lease = self.cluster.options.election_max();
+            let lease = self.cluster.options.election_timeout();
             match tokio::time::timeout(lease.min(left), &mut outcome).await {
                 Ok(Ok(Ok(response))) => return Ok(response.log_id.index),
                 // An empty entry changes nothing, so retrying is safe.
@@ -175,7 +175,7 @@ impl Inner {
         let lease = if mutants::is(Bug::LeaseNeverExpires) {
             Duration::MAX
         } else {
-            self.cluster.options.election_max()
+            self.cluster.options.election_timeout()
         };
         if mutants::is(Bug::AcknowledgedByIndex) {
             let acked = metrics.last_quorum_acked;

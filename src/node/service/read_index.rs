@@ -114,7 +114,7 @@ impl Inner {
                 .applied
                 .ok_or(LeaderError::NotLeader);
         }
-        let timeout = self.cluster.options.election_max() * 2;
+        let timeout = self.cluster.options.election_timeout() * 2;
         self.cluster
             .confirmations
             .confirm(timeout)
@@ -130,7 +130,7 @@ impl Inner {
         let route = self.route().ok_or(LeaderError::NotLeader)?;
         self.cluster.counters.count(NodeCounter::ReadIndexRequests);
         let ReadIndexKey { purpose, caller } = index_key;
-        let timeout = self.cluster.options.election_max() * 4;
+        let timeout = self.cluster.options.election_timeout() * 4;
         let forwarded = ForwardedRequest::new(Operation::ReadIndex(purpose), timeout, caller);
         match self.dispatch(route, forwarded).await? {
             OperationResult::Index(index) => Ok(position_of(&index.into())),

@@ -121,7 +121,7 @@ impl Inner {
                     caller: None,
                 };
                 let left = deadline.saturating_duration_since(Instant::now());
-                let timeout = self.cluster.options.election_max().min(left / 2);
+                let timeout = self.cluster.options.election_timeout().min(left / 2);
                 match Box::pin(self.read_index_batcher.submit(index_key, timeout)).await {
                     // The restore may be complete on the leader and not yet applied here.
                     Some(Ok(position)) => self.applied(position.index, deadline).await?,

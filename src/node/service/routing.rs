@@ -29,7 +29,8 @@ pub(crate) enum NoLeaderPolicy {
     Wait,
     /// Wait for one election. For reads, which the client can safely retry on any node.
     WaitBriefly,
-    /// Reject the request, unless leadership is merely being transferred. The request may be a
+    /// Wait while the leader may only be stalled, or is transferring its leadership, and otherwise
+    /// reject the request. The request may be a
     /// client's retry of a write that the previous leader committed just before it failed; holding
     /// it until the next election would execute it twice. A request that this node has already
     /// attempted as leader waits instead.
@@ -95,6 +96,8 @@ impl Node {
         let (mut leaderless_since, mut was_attempted_locally) = (None, false);
         // Set once an attempt may have committed.
         let mut unknown_outcome = None;
+        // The vote for the silent leader that the request is waiting for.
+        let mut awaited_vote = None;
         loop {
             let inner = self.inner();
             let inner = inner.map_err(|error| key.end(unknown_outcome.as_ref(), error))?;
@@ -102,7 +105,11 @@ impl Node {
             if left.is_zero() {
                 return Err(key.end(unknown_outcome.as_ref(), RequestError::LeaderNotFound));
             }
-            let attempted = match inner.route() {
+            let route = inner.route();
+            if awaited_vote.is_some_and(|vote| vote != LeaderView::now(&inner.cluster.raft).vote) {
+                return Err(RequestError::LeaderNotFound);
+            }
+            let attempted = match route {
                 Some(route) => {
                     was_attempted_locally |= matches!(route, Route::Local);
                     attempt(Arc::clone(inner), route, left).await
@@ -127,12 +134,15 @@ impl Node {
                 Err(_) => {}
             }
             let since = *leaderless_since.get_or_insert_with(Instant::now);
+            awaited_vote = None;
             let is_over = match policy {
                 _ if unknown_outcome.is_some() => false,
                 NoLeaderPolicy::Wait => false,
                 NoLeaderPolicy::WaitBriefly => since.elapsed() > ELECTION_WAIT,
+                NoLeaderPolicy::Reject if was_attempted_locally || inner.expects_leader() => false,
                 NoLeaderPolicy::Reject => {
-                    !was_attempted_locally && !inner.is_leadership_transferring()
+                    awaited_vote = inner.stalled_leader_vote();
+                    awaited_vote.is_none()
                 }
             };
             if is_over {
@@ -166,12 +176,22 @@ impl Inner {
 
     /// Whether there was a leader a moment ago that is not known to have failed. The next leader is
     /// then expected shortly.
-    fn is_leadership_transferring(&self) -> bool {
+    fn expects_leader(&self) -> bool {
         let handed_over = self.cluster.transfer_term.load(Ordering::Acquire);
         // This node transferred its own leadership, and the successor starts with the next term.
         let is_own =
             handed_over > 0 && LeaderView::now(&self.cluster.raft).vote.0 <= handed_over + 1;
-        is_own || self.is_recent(self.cluster.contact.since_contact())
+        let since_transfer = self.cluster.contact.since_transfer();
+        is_own
+            || since_transfer.is_some_and(|since| since < self.cluster.contact_timeout())
+            || self.is_recent(self.cluster.contact.since_contact())
+    }
+
+    /// The vote for the leader, unless it has been silent long enough for an election to begin.
+    fn stalled_leader_vote(&self) -> Option<(u64, u64)> {
+        let view = LeaderView::now(&self.cluster.raft);
+        let silence = self.cluster.contact.since_contact_with(view.leader?)?;
+        (silence < self.cluster.options.election_timeout() * 5 / 4).then_some(view.vote)
     }
 
     /// Whether a leader that has been silent for this long has not yet missed its heartbeats.
@@ -192,7 +212,7 @@ impl Inner {
         let mut led = self.cluster.leader_view.subscribe();
         let succeeded = led.wait_for(|led| led.leader.is_some_and(|now| now != leader));
         let lost = async {
-            let lease = self.cluster.options.election_max();
+            let lease = self.cluster.options.election_timeout();
             while let Some(since_contact) = self
                 .cluster
                 .contact

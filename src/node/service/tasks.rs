@@ -47,6 +47,7 @@ pub(crate) fn start(inner: &Arc<Inner>, origin: Origin, was_closed: bool) {
     tokio::spawn(expire_snapshot_spools(Arc::clone(inner)));
     tokio::spawn(watch_log(Arc::clone(inner)));
     tokio::spawn(watch_raft(Arc::clone(inner)));
+    tokio::spawn(crate::cluster::election::watch_lease(Arc::clone(cluster)));
     tokio::spawn(monitor::watch_leader(Arc::clone(cluster)));
     tokio::spawn(monitor::watch_peers(Arc::clone(cluster)));
     tokio::spawn(reap(Arc::clone(cluster)));

@@ -119,7 +119,7 @@ impl CaptureSettings {
         Proposal(self, updates)
     }
 
-    /// Makes the next commit carry an acknowledgement. A late one is harmless, so it stays proposed.
+    /// Makes the next commit carry an acknowledgement. It stays proposed until then.
     pub(crate) fn propose_acknowledgement(&self, index: u64) {
         let proposed = &mut self.0.lock().proposed;
         proposed.retain(|it| !matches!(it, CaptureUpdate::Acknowledge(_)));

@@ -65,8 +65,8 @@ pub(crate) struct WriteQueue {
     capacity: Arc<Semaphore>,
     writer_thread: Arc<WriterHandle>,
     leadership: Arc<dyn Leadership>,
-    /// The maximum election timeout.
-    election_max: Duration,
+    /// The election timeout.
+    election_timeout: Duration,
     reply_cache: Arc<ReplyCache>,
     stages: Arc<Stages>,
 }
@@ -128,7 +128,7 @@ impl WriteQueue {
     pub(crate) fn new(
         writer_thread: &Arc<WriterHandle>,
         leadership: Arc<dyn Leadership>,
-        election_max: Duration,
+        election_timeout: Duration,
         reply_cache: &Arc<ReplyCache>,
         stages: &Arc<Stages>,
     ) -> Arc<Self> {
@@ -138,7 +138,7 @@ impl WriteQueue {
             capacity: Arc::new(Semaphore::new(QUEUE_BYTES_MAX)),
             writer_thread: Arc::clone(writer_thread),
             leadership,
-            election_max,
+            election_timeout,
             reply_cache: Arc::clone(reply_cache),
             stages: Arc::clone(stages),
         })

@@ -28,14 +28,23 @@ pub struct Load {
     /// arrives, so that slow requests at the end are not omitted. In a closed loop, every
     /// connection sends at least one measured request.
     pub time: Duration,
-    /// Requests per second of an open loop; `None`: a closed loop.
-    pub rate: Option<f64>,
+    /// The arrival rate of an open loop; `None`: a closed loop.
+    pub rate: Option<Rate>,
     /// The number of rows in the table that is read and updated.
     pub table_rows: u64,
     /// The seed for choosing rows.
     pub seed: u64,
     /// The processes whose CPU time is measured.
     pub process_ids: Vec<u32>,
+}
+
+/// The requests per second of an open loop.
+#[derive(Clone, Copy, Debug)]
+pub enum Rate {
+    /// Requests arrive at equal intervals.
+    Fixed(f64),
+    /// Requests arrive independently of each other, at random times.
+    Poisson(f64),
 }
 
 /// Creates and populates the tables, opens the connections, and runs the load.
@@ -97,10 +106,10 @@ impl Sender {
         let mut measured = Measurement::new(load.workload.rows(), load.time);
         let measure_from = self.begin + load.warm_up;
         let end = measure_from + load.time;
-        let mut number = 0;
+        let mut schedule = load.rate.map(|rate| self.schedule(rate));
         let mut is_any_measured = false;
         loop {
-            let due = self.due(number);
+            let due = schedule.as_mut().and_then(Iterator::next);
             let is_late = is_any_measured && Instant::now() >= end;
             if is_late || due.is_some_and(|due| due >= end) {
                 break;
@@ -113,7 +122,6 @@ impl Sender {
             let start = due.unwrap_or_else(Instant::now);
             let response = timeout(TIMEOUT, send_stream(&mut connection, requests)).await;
             let now = Instant::now();
-            number += 1;
             let response =
                 response.unwrap_or_else(|_| Err(format!("no response within {TIMEOUT:?}").into()));
             let is_broken = response.is_err();
@@ -133,11 +141,21 @@ impl Sender {
         measured
     }
 
-    /// The scheduled time of this connection's request `number`, or `None` in a closed loop.
-    fn due(&self, number: u32) -> Option<Instant> {
-        let rate = self.load.rate?;
-        let index = self.index as f64 + f64::from(number) * self.load.connections as f64;
-        Some(self.begin + Duration::from_secs_f64(index / rate.max(1e-3)))
+    /// The scheduled times of this connection's requests. All connections compute the same
+    /// arrivals and take them in turn, so that a request rarely waits for its connection.
+    fn schedule(&self, rate: Rate) -> impl Iterator<Item = Instant> + Send + use<> {
+        let mut random = Random::new(self.load.seed).fork();
+        let arrivals = std::iter::successors(Some(self.begin), move |previous| {
+            let seconds = match rate {
+                Rate::Fixed(rate) => 1.0 / rate.max(1e-3),
+                Rate::Poisson(rate) => {
+                    let uniform = (random.bits() as f64 + 1.0) / u64::MAX as f64;
+                    uniform.ln().abs() / rate.max(1e-3)
+                }
+            };
+            Some(*previous + Duration::from_secs_f64(seconds))
+        });
+        arrivals.skip(self.index).step_by(self.load.connections)
     }
 
     /// Replaces the connection, which after a failure may be closed or in the middle of a response.

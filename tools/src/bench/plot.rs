@@ -1,4 +1,4 @@
-//! SVG charts of measurements: latency by percentile, and throughput over time.
+//! SVG charts of measurements: latency by percentile, throughput over time, and ratios.
 
 use std::fmt::Write as _;
 
@@ -42,6 +42,43 @@ pub fn svg(title: &str, measured: &[(String, &Measurement)]) -> String {
     }
     svg.push_str("</svg>\n");
     svg
+}
+
+/// Renders one horizontal bar per ratio on a logarithmic axis: to the right of 1 for a win, to the
+/// left for a loss. The chart has its own background, so it is readable on light and dark pages.
+#[must_use]
+pub fn ratios(title: &str, bars: &[(String, f64)]) -> String {
+    let logarithms = || bars.iter().map(|(_, ratio)| ratio.log2());
+    let low = logarithms().fold(0.0, f64::min);
+    let high = logarithms().fold(1.0, f64::max);
+    let x_of = |logarithm: f64| 450.0 + (logarithm - low) / (high - low) * (WIDTH - 520.0);
+    let (axis, bottom) = (x_of(0.0), 64 + 26 * bars.len());
+    let mut svg = format!(
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{WIDTH}\" height=\"{}\" \
+         font-family=\"sans-serif\" font-size=\"13\">\n\
+         <rect width=\"100%\" height=\"100%\" rx=\"6\" fill=\"white\"/>\n\
+         <text x=\"16\" y=\"26\" font-size=\"16\">{}</text>\n\
+         <text x=\"16\" y=\"46\" fill=\"#555\">Above 1x is faster, below 1x is slower. \
+         Logarithmic scale.</text>\n\
+         <path d=\"M{axis:.1} 58V{bottom}\" stroke=\"black\"/>\n",
+        bottom + 12,
+        escaped(title)
+    );
+    for (index, (name, ratio)) in bars.iter().enumerate() {
+        let (end, top) = (x_of(ratio.log2()), 64 + 26 * index);
+        let (left, right, baseline) = (end.min(axis), end.max(axis), top + 14);
+        let (colour, name) = (COLOURS[usize::from(*ratio < 1.0)], escaped(name));
+        push(
+            &mut svg,
+            format_args!(
+                "<text x=\"16\" y=\"{baseline}\">{name}</text>\n\
+                 <path d=\"M{left:.1} {top}H{right:.1}v18H{left:.1}z\" fill=\"{colour}\"/>\n\
+                 <text x=\"{:.1}\" y=\"{baseline}\">{ratio:.2}x</text>\n",
+                right + 6.0
+            ),
+        );
+    }
+    svg + "</svg>\n"
 }
 
 type Line = Vec<(f64, f64)>;

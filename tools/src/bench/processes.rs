@@ -24,8 +24,18 @@ fn time(process_id: u32) -> Duration {
 /// Resident memory in bytes; 0 for a process that has exited.
 #[must_use]
 pub fn resident_bytes(process_id: u32) -> u64 {
+    status_bytes(process_id, "VmRSS:")
+}
+
+/// Peak resident memory in bytes; 0 for a process that has exited.
+#[must_use]
+pub fn peak_resident_bytes(process_id: u32) -> u64 {
+    status_bytes(process_id, "VmHWM:")
+}
+
+fn status_bytes(process_id: u32, field: &str) -> u64 {
     let status = fs::read_to_string(format!("/proc/{process_id}/status")).unwrap_or_default();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+    let line = status.lines().find_map(|line| line.strip_prefix(field));
     let kib = line.and_then(|line| line.trim().trim_end_matches(" kB").parse::<u64>().ok());
     kib.unwrap_or(0) << 10
 }

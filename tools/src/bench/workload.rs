@@ -23,6 +23,8 @@ pub enum Workload {
     UpdateIndexed,
     /// Reads a random row by its key.
     Read(Level),
+    /// Reads every row with level `weak` and returns one sum.
+    Scan,
     /// Nine reads with level `weak` for each update.
     Mixed,
     /// Inserts one row of 64 KiB.
@@ -54,7 +56,7 @@ pub enum Level {
 
 impl Workload {
     /// All workloads with their names.
-    pub const ALL: [(Self, &'static str); 20] = [
+    pub const ALL: [(Self, &'static str); 21] = [
         (Self::Insert, "insert"),
         (Self::Batch, "batch"),
         (Self::Update, "update"),
@@ -63,6 +65,7 @@ impl Workload {
         (Self::Read(Level::Weak), "read-weak"),
         (Self::Read(Level::Linearizable), "read-linearizable"),
         (Self::Read(Level::Strong), "read-strong"),
+        (Self::Scan, "scan"),
         (Self::Mixed, "mixed"),
         (Self::Large, "large"),
         (Self::HranaInsert, "hrana-insert"),
@@ -158,6 +161,7 @@ impl Workload {
             Self::Update => (EXECUTE, update("n", row, value)),
             Self::UpdateIndexed => (EXECUTE, update("k", row, value)),
             Self::Read(level) => (level.path(), selection(row)),
+            Self::Scan => (Level::Weak.path(), format!(r#"["{SCAN}"]"#)),
             Self::Mixed if value.is_multiple_of(10) => (EXECUTE, update("n", row, value)),
             Self::Mixed => (Level::Weak.path(), selection(row)),
             Self::Large => {
@@ -211,6 +215,21 @@ fn selection(row: u64) -> String {
 }
 
 async fn prepare_rows(connection: &mut Connection, rows: u64) -> Result<(), BoxError> {
+    populate_rows(connection, rows, "'customer number ' || i").await?;
+    execute(connection, CREATE_INDEX).await
+}
+
+/// Creates and populates `bench_rows` without its index. `name` is the SQL expression for the text
+/// column of row `i`.
+///
+/// # Errors
+///
+/// Fails if a request fails.
+pub async fn populate_rows(
+    connection: &mut Connection,
+    rows: u64,
+    name: &str,
+) -> Result<(), BoxError> {
     let table = "CREATE TABLE IF NOT EXISTS bench_rows(id INTEGER PRIMARY KEY, n INTEGER, \
          k INTEGER, name TEXT)";
     execute(connection, table).await?;
@@ -224,14 +243,13 @@ async fn prepare_rows(connection: &mut Connection, rows: u64) -> Result<(), BoxE
         let sql = format!(
             "INSERT INTO bench_rows WITH RECURSIVE s(i) AS (SELECT {first} UNION ALL \
              SELECT i + 1 FROM s WHERE i < {upto}) \
-             SELECT i, i, (i * 7919) % 1000003, 'customer number ' || i FROM s",
+             SELECT i, i, (i * 7919) % 1000003, {name} FROM s",
             first = have + 1,
         );
         execute(connection, &sql).await?;
         have = upto;
     }
-    let index = "CREATE INDEX IF NOT EXISTS bench_rows_k ON bench_rows(k)";
-    execute(connection, index).await
+    Ok(())
 }
 
 async fn prepare_accounts(connection: &mut Connection, rows: u64) -> Result<(), BoxError> {
@@ -249,7 +267,12 @@ async fn prepare_accounts(connection: &mut Connection, rows: u64) -> Result<(), 
     Ok(())
 }
 
-pub(super) async fn execute(connection: &mut Connection, sql: &str) -> Result<(), BoxError> {
+/// Executes one statement with a long timeout.
+///
+/// # Errors
+///
+/// Fails if the request or the statement fails.
+pub async fn execute(connection: &mut Connection, sql: &str) -> Result<(), BoxError> {
     let body = Bytes::from(serde_json::json!([sql]).to_string());
     let path = "/db/execute?timeout=120s";
     connection.send(Request { path, body }).await.map(drop)
@@ -268,6 +291,10 @@ pub(super) async fn count(connection: &mut Connection, table: &str) -> Result<u6
     rows.ok_or_else(|| format!("expected a row count, got {parsed}").into())
 }
 
+/// Creates the index that [`Workload::UpdateIndexed`] maintains.
+pub const CREATE_INDEX: &str = "CREATE INDEX IF NOT EXISTS bench_rows_k ON bench_rows(k)";
+/// The query of [`Workload::Scan`].
+pub const SCAN: &str = "SELECT sum(n + length(name)) FROM bench_rows";
 const INSERT: &str = "INSERT INTO bench_log(name, n) VALUES(?, ?)";
 const SELECT: &str = "SELECT n, name FROM bench_rows WHERE id = ?";
 const EXECUTE: &str = "/db/execute";

@@ -495,7 +495,13 @@ impl InProcessCluster {
                 }
                 panic!("timed out waiting for {what}: {error}");
             }
-            std::thread::sleep(Duration::from_millis(1));
+            // Polling takes most of the real time of a long wait on a simulated clock.
+            let waited = WAIT_TIMEOUT - deadline.saturating_duration_since(Instant::now());
+            std::thread::sleep(Duration::from_millis(if waited.as_secs() < 1 {
+                1
+            } else {
+                20
+            }));
         }
     }
 }

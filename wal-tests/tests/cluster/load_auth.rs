@@ -65,7 +65,7 @@ fn leader_authorizes_forwarded_backup_and_load() {
         let cluster = InProcessCluster::start(3, 0, |options| {
             options.credential_store = Some(Arc::clone(&store));
             // A busy machine may not schedule a node for a while.
-            options.election = Some(Duration::from_secs(1));
+            options.election = Some(Duration::from_secs(2));
         });
         let follower = (cluster.wait_leader() + 1) % 3;
         let node = || cluster.node(follower);

@@ -24,6 +24,7 @@ mod simulation;
 mod smoke;
 mod transactions;
 mod webhook;
+mod wide_area;
 mod writers;
 
 wal_tests::intercept_libc!();

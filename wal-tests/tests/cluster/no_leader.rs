@@ -21,6 +21,8 @@ fn write_fails_fast_without_leader() {
     simulated(|| {
         let (mut cluster, leader, follower) = cluster();
         cluster.kill(leader);
+        // Until heartbeats are missed, the follower forwards writes and retries them safely itself.
+        std::thread::sleep(Duration::from_millis(200));
         let begun = Instant::now();
         let rejected = cluster.execute(follower, &["INSERT INTO t VALUES(1)"], WAIT_TIMEOUT);
         assert_eq!(rejected.unwrap_err(), RequestError::LeaderNotFound);

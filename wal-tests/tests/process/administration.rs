@@ -305,7 +305,7 @@ fn leadership_transfer_under_load_loses_nothing() {
 #[test]
 fn members_are_removed_through_any_node() {
     // A long election timeout keeps the term stable on a busy machine.
-    let mut cluster = started_with(3, &["-raft-election-timeout=1s"]);
+    let mut cluster = started_with(3, &["-raft-election-timeout=2500ms"]);
     let leader = cluster.wait_leader();
     let (stopped, last) = ((leader + 1) % 3, (leader + 2) % 3);
     cluster.kill(stopped);

@@ -217,7 +217,7 @@ fn page_upload_waits_for_last_transaction_chunk() {
         "-archive-pages-int=1s",
         "-entry-bytes=131072",
         // Longer than the pause below, so that the follower does not start an election.
-        "-raft-election-timeout=3s",
+        "-raft-election-timeout=7s",
     ];
     let mut cluster = ProcessCluster::start(2, &Formation::Join, &flags);
     let leader = cluster.wait_leader();

@@ -121,7 +121,7 @@ fn write(cluster: &mut ProcessCluster, statements: &[&str]) {
 }
 
 fn start_capturing(nodes: usize) -> ProcessCluster {
-    let flags = ["-fk", "-raft-election-timeout", "1s"];
+    let flags = ["-fk", "-raft-election-timeout", "2500ms"];
     let mut cluster = ProcessCluster::start(nodes, &Formation::Expect, &flags);
     run(&mut cluster, &["changes", "enable"]);
     cluster

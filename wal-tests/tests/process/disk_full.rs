@@ -88,7 +88,7 @@ fn wait_low_disk_space(cluster: &mut ProcessCluster, node: usize, text: &str) {
 const CREATE: &str = "CREATE TABLE t(id INTEGER PRIMARY KEY, v)";
 const ROWS_MAX: u64 = 2000;
 /// The long election timeout tolerates scheduling delays on a busy machine.
-const FLAGS: [&str; 4] = ["-log-segment", "1048576", "-raft-election-timeout", "2s"];
+const FLAGS: [&str; 4] = ["-log-segment", "1048576", "-raft-election-timeout", "5s"];
 const SMALL: u64 = 24 << 20;
 const LARGE: u64 = 512 << 20;
 const WAITS: &str = "cannot accept writes until";

@@ -26,7 +26,7 @@ const FLAGS: [&str; 8] = [
     "1048576",
     // A busy machine may not schedule a node for a while.
     "-raft-election-timeout",
-    "1s",
+    "2500ms",
 ];
 
 /// Selects the row count and the range of marks of both tables.

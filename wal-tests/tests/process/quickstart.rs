@@ -30,7 +30,7 @@ fn steps(page: &str) -> Vec<Step> {
     parse(&examples.collect::<Vec<_>>().join("\n"))
 }
 
-/// Removes the details that vary between runs: the leader, the version and column widths.
+/// Removes the details that vary between runs: the leader, the version, times and column widths.
 fn normalize(text: &str) -> Vec<String> {
     let word = |word: &str| match word {
         "leader" | "voter" => "role".to_owned(),
@@ -45,11 +45,13 @@ fn normalize(text: &str) -> Vec<String> {
     };
     let line = |line: &str| match line.split_once(" at http://") {
         Some(_) => "a node at its address".to_owned(),
-        None => line
-            .split_whitespace()
-            .map(word)
-            .collect::<Vec<_>>()
-            .join(" "),
+        None => {
+            let mut words: Vec<_> = line.split_whitespace().map(word).collect();
+            if let Some(unit @ 1..) = words.iter().position(|word| word == "ms") {
+                words.drain(unit - 1..=unit);
+            }
+            words.join(" ")
+        }
     };
     // A member may briefly be one entry behind.
     let lines = text.trim_end().lines().map(line);

@@ -209,7 +209,7 @@ fn cancelled_write_does_not_affect_its_batch() {
 
 #[test]
 fn forwarded_request_is_cancelled_on_leader() {
-    let mut cluster = node(3, &["-db-max-ro-conns=2", "-raft-election-timeout=2s"]);
+    let mut cluster = node(3, &["-db-max-ro-conns=2", "-raft-election-timeout=5s"]);
     let leader = cluster.wait_leader();
     let follower = (leader + 1) % 3;
     let (address, follower_address) = (cluster.address(leader), cluster.address(follower));

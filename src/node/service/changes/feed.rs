@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 
 use super::commits::CommitScanner;
 use super::events::CommitEvents;
-use super::retention::Registration;
 use crate::api::RequestError;
 use crate::api::auth::Permission;
 use crate::api::changes::{
     ChangeEvent, Consumer, FeedError, FeedPosition, FeedRequest, FeedStart, Gone,
 };
+use crate::api::consumers::Registration;
 use crate::peers::forward::ReadPurpose;
 use crate::service::node::{Inner, Node};
 use crate::service::read_index::ReadIndexKey;

@@ -2,52 +2,11 @@
 //!
 //! Retention never delays a write. It is limited by size, and ends when the disk is almost full.
 
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
-
-use parking_lot::Mutex;
-
 use crate::api::RequestError;
 use crate::api::changes::ChangeStatus;
 use crate::api::checks::Problem;
 use crate::service::node::{Inner, Node};
 use crate::store::disk_space::reserve;
-
-/// The feeds that clients have open on this node.
-#[derive(Default)]
-pub(crate) struct Consumers(Mutex<Vec<Weak<AtomicU64>>>);
-
-/// The index that one feed has reached. The feed counts as open until this is dropped.
-pub(super) struct Registration(Arc<AtomicU64>);
-
-impl Registration {
-    pub(super) fn advance(&self, index: u64) {
-        self.0.store(index, Ordering::Relaxed);
-    }
-}
-
-impl Consumers {
-    pub(super) fn register(&self) -> Result<Registration, RequestError> {
-        let mut open = self.0.lock();
-        open.retain(|feed| feed.strong_count() > 0);
-        if open.len() >= CONSUMERS_MAX {
-            return Err(RequestError::Busy(format!(
-                "{CONSUMERS_MAX} change feeds are already open on this node; use another node"
-            )));
-        }
-        let index = Arc::new(AtomicU64::new(u64::MAX));
-        open.push(Arc::downgrade(&index));
-        Ok(Registration(index))
-    }
-
-    fn indexes(&self) -> Vec<u64> {
-        let open = self.0.lock();
-        open.iter()
-            .filter_map(Weak::upgrade)
-            .map(|it| it.load(Ordering::Relaxed))
-            .collect()
-    }
-}
 
 impl Node {
     /// The state of change data capture on this node.
@@ -139,6 +98,3 @@ impl Inner {
         index.max(cluster.log.index_of_tail(bytes_max).saturating_sub(1))
     }
 }
-
-/// Each feed can hold a few MiB.
-const CONSUMERS_MAX: usize = 256;

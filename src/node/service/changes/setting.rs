@@ -29,10 +29,6 @@ enum Support {
     WithWebhook,
 }
 
-/// Whether an older member has prevented the leader from enabling capture for its webhook. Writes
-/// wait for the lock, so that none of them overtakes the first attempt.
-pub(crate) type WebhookStart = tokio::sync::Mutex<bool>;
-
 impl Node {
     /// Enables or disables change data capture for the cluster.
     ///
@@ -145,8 +141,8 @@ impl Inner {
             .map(drop)
     }
 
-    /// Enables capture for `-cdc-config` if that is due. The leader calls this before each write, so
-    /// that the receiver gets the first one too. An older member does not block writes.
+    /// Enables capture for `-cdc-config` if that is due. The leader calls this before each write,
+    /// so that the receiver gets the first one too. An older member does not block writes.
     pub(crate) async fn start_webhook(&self) -> Result<(), LeaderError> {
         if !self.awaits_webhook_start() {
             return Ok(());

@@ -86,9 +86,9 @@ impl Assembly {
         proposer.connect(raft.clone());
         let cluster = self.build_cluster(raft, log, &gate, watches, repairs);
         let leadership = Arc::clone(&cluster) as Arc<dyn Leadership>;
-        let election_max = self.options.election_max();
+        let election_timeout = self.options.election_timeout();
         let inner = Arc::new(Inner {
-            writes: WriteQueue::new(&writer, leadership, election_max, &reply_cache, &stages),
+            writes: WriteQueue::new(&writer, leadership, election_timeout, &reply_cache, &stages),
             cluster,
             authorizer: Arc::clone(&self.authorizer),
             writer_thread: writer,
@@ -215,7 +215,7 @@ impl Assembly {
         Confirmations::of(
             Arc::clone(&self.raft),
             self.quorum.clone(),
-            self.options.election_max() * 2,
+            self.options.election_timeout() * 2,
             Arc::clone(&self.counters),
         )
     }
@@ -309,7 +309,8 @@ impl Assembly {
                 transfers: Arc::clone(&self.snapshots.transfers),
                 counters: Arc::clone(&self.counters),
             },
-            stall: self.options.election_max() * 2,
+            heartbeat_interval: self.options.heartbeat(),
+            lease: self.options.election_timeout(),
             awaited: self.awaited.clone(),
             quorum: self.quorum.clone(),
         };

@@ -83,7 +83,7 @@ impl Inner {
             .into_iter()
             .map(|it| it.raft_id);
         let peers = members.filter(|id| *id != self.cluster.membership.raft_id());
-        let timeout = self.cluster.options.election_max();
+        let timeout = self.cluster.options.election_timeout();
         let ask = |id| send_to_peer(self, id, SessionOperation::KnownSecret, timeout, None);
         join_all(peers.map(ask))
             .await

@@ -33,7 +33,8 @@ impl WriteQueue {
                 let Some(runtime) = waiters.first().map(|waiter| waiter.runtime().clone()) else {
                     return;
                 };
-                let (leadership, timeout) = (Arc::clone(&self.leadership), self.election_max * 2);
+                let (leadership, timeout) =
+                    (Arc::clone(&self.leadership), self.election_timeout * 2);
                 runtime.spawn(async move {
                     if mutants::is(Bug::EmptyBatchUnconfirmed) {
                         return deliver(waiters, end.replies, index);

@@ -7,7 +7,7 @@ use tokio::runtime::Runtime;
 use tools::BoxError;
 use tools::bench::connection::Endpoint;
 use tools::bench::workload::Level;
-use tools::bench::{Load, Workload, baselines, processes, run};
+use tools::bench::{Load, Rate, Workload, baselines, processes, run};
 use wal_tests::cluster::{Formation, ProcessCluster};
 
 use super::table::{ECHO, PLAIN, REPLICATED_BATCH, REPLICATED_ECHO, REPLICATED_PLAIN, Table};
@@ -93,7 +93,7 @@ impl Cluster {
             connections: row.connections,
             warm_up: time.min(Duration::from_secs(2)) / 2,
             time,
-            rate,
+            rate: rate.map(Rate::Fixed),
             table_rows: self.rows,
             seed: 1,
             process_ids: std::iter::once(leader)

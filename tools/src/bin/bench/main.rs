@@ -8,6 +8,7 @@
 //! cargo run --release -p tools --bin bench -- bytes
 //! cargo run --release -p tools --bin bench -- tpcb
 //! cargo run --release -p tools --bin bench -- changes
+//! cargo run --release -p tools --bin bench -- pair --a target/release/wallaby --b rqlited
 //! ```
 //!
 //! Results depend on the machine and its load, so no thresholds are enforced. The exit code is
@@ -16,7 +17,9 @@
 mod bytes;
 mod changes;
 mod cluster;
+mod pair;
 mod postgres;
+mod server_binary;
 mod servers;
 mod table;
 mod tpcb;
@@ -29,7 +32,7 @@ use clap::{Args, Parser, Subcommand};
 use tools::BoxError;
 use tools::bench::connection::Endpoint;
 use tools::bench::measurement::median;
-use tools::bench::{Load, Measurement, Workload, baselines, plot, run};
+use tools::bench::{Load, Measurement, Rate, Workload, baselines, plot, run};
 
 /// Load generator for rqlite's HTTP API and libSQL's protocol, with baseline measurements.
 #[derive(Parser)]
@@ -63,6 +66,8 @@ enum Action {
     Tpcb(tpcb::Tpcb),
     /// Start local clusters and measure the cost of change data capture.
     Changes(changes::Changes),
+    /// Start local clusters of two server binaries and compare them.
+    Pair(pair::Pair),
     /// Run a baseline server; used internally by the other commands.
     #[command(hide = true, subcommand)]
     Serve(servers::Kind),
@@ -105,7 +110,7 @@ struct Compare {
 #[derive(Args)]
 struct LoadOptions {
     /// insert, batch, update, update-indexed, read-none, read-weak, read-linearizable, read-strong,
-    /// mixed, large, hrana-insert, hrana-read, tpcb-interactive or tpcb-batch.
+    /// scan, mixed, large, hrana-insert, hrana-read, tpcb-interactive or tpcb-batch.
     #[arg(long, default_value = "insert", value_parser = Workload::named)]
     workload: Workload,
     #[arg(long, default_value_t = 64)]
@@ -151,7 +156,7 @@ impl LoadOptions {
             connections: self.connections.max(1),
             warm_up: seconds(self.warm_up)?,
             time: seconds(self.seconds)?,
-            rate: self.rate,
+            rate: self.rate.map(Rate::Fixed),
             table_rows: self.rows,
             seed: self.seed,
             process_ids: self.processes.clone(),
@@ -183,6 +188,7 @@ fn main() -> ExitCode {
             Action::Bytes(bytes) => bytes.run(&runtime),
             Action::Tpcb(tpcb) => tpcb.run(&runtime),
             Action::Changes(changes) => changes.run(&runtime),
+            Action::Pair(pair) => pair.run(&runtime),
             Action::Serve(kind) => runtime.block_on(kind.serve()).map_err(BoxError::from),
         });
     match result {

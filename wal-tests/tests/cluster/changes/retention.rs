@@ -35,7 +35,7 @@ fn acknowledge(cluster: &InProcessCluster, index: u64) {
     cluster.wait("the acknowledged index to be replicated", |cluster| {
         let leader = cluster.wait_leader();
         cluster.join(cluster.at(leader, |node| async move {
-            node.acknowledge_changes(index).await
+            node.acknowledge_changes(index).await;
         }));
         let known = |node| {
             cluster

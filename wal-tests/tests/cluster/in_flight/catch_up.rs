@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use node::{NodeOptions, RequestKind, WriteRequest};
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT, request};
-use wal_tests::links::Rule;
+use wal_tests::links::{Path, Rule};
 use wal_tests::subprocess::simulated;
 
 use crate::in_flight::fixture::{count, long_lease, others, three_nodes};
@@ -146,6 +146,11 @@ fn interrupted_snapshot_transfer_resumes() {
                    SELECT hex(randomblob(5000)) FROM n";
         let _ = cluster.commit(leader, &[sql]);
         let leader = cluster.wait_leader();
+        // Without a delay, a transfer takes almost no simulated time.
+        cluster.links().set_path(Path {
+            delay: Duration::from_millis(2),
+            datagram_bytes_max: usize::MAX,
+        });
         cluster.start_node(slow);
         for _ in 0..2 {
             cluster.links().set_around(slow, Rule::Open);

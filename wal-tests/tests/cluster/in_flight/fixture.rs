@@ -8,12 +8,12 @@ use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 /// Sets an election timeout, and therefore a lease, long enough to execute a batch after the links
 /// are cut, even on a busy machine. A leader without a lease appends nothing.
 pub(crate) fn long_lease(options: &mut NodeOptions) {
-    options.election = Some(Duration::from_secs(1));
+    options.election = Some(Duration::from_secs(2));
 }
 
 /// For tests in which the first leader must never be replaced.
 pub(crate) fn no_elections(options: &mut NodeOptions) {
-    options.election = Some(Duration::from_secs(6));
+    options.election = Some(Duration::from_secs(15));
 }
 
 /// Starts three nodes and creates a table with one row.

@@ -23,7 +23,7 @@ pub(crate) const SEGMENT_BYTES: u64 = 262_144;
 const FLAGS: [&str; 12] = [
     // A busy machine may not run a node for a while.
     "-raft-election-timeout",
-    "1000ms",
+    "2500ms",
     "-raft-snap-wal-size",
     "65536",
     "-log-segment",

@@ -122,12 +122,12 @@ impl Leader {
 
     pub(super) fn take_commits(&self) -> Vec<Commit> {
         let released = std::mem::take(&mut self.gate.lock().unwrap().released);
-        released.into_iter().flatten().map(decode).collect()
+        released.iter().flatten().map(decode).collect()
     }
 }
 
 /// Decodes the rows in chunks that end in the middle of records.
-fn decode(spool: RowSpool) -> Commit {
+fn decode(spool: &RowSpool) -> Commit {
     const CHUNK_BYTES: usize = 1021;
     let (mut decoder, mut events) = (ChangeDecoder::default(), Vec::new());
     for offset in (0..spool.len()).step_by(CHUNK_BYTES) {

@@ -13,7 +13,7 @@ use crate::security::raw;
 
 #[test]
 fn feed_resumes_inside_a_transaction_on_any_node() {
-    let mut cluster = capturing(3, &["-raft-election-timeout", "1s"]);
+    let mut cluster = capturing(3, &["-raft-election-timeout", "2500ms"]);
     let (_, mut from) = read(&mut cluster, 1, "from=now");
     write(&mut cluster, &["INSERT INTO t(id) VALUES(1), (2), (3)"]);
     write(
@@ -77,7 +77,7 @@ impl Drop for StopOnDrop<'_> {
 
 #[test]
 fn feed_continues_a_backup_without_gap_or_overlap() {
-    let mut cluster = capturing(2, &["-raft-election-timeout", "1s"]);
+    let mut cluster = capturing(2, &["-raft-election-timeout", "2500ms"]);
     let (client, address) = (cluster.client().clone(), cluster.address(0).to_owned());
     let is_stopped = AtomicBool::new(false);
     let mut backups = Vec::new();

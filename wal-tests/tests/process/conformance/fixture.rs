@@ -344,7 +344,7 @@ fn value_of(arguments: &[String], flag: &str) -> String {
 }
 
 /// Prevents spurious elections on a busy machine, which would look like wrong responses.
-const SLOW_ELECTIONS: &str = "-raft-election-timeout 1500ms";
+const SLOW_ELECTIONS: &str = "-raft-election-timeout 4s";
 
 /// Far longer than anything should take on a busy machine.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);

@@ -23,7 +23,7 @@ const FLAGS: [&str; 10] = [
     "-raft-heartbeat-timeout",
     "200ms",
     "-raft-election-timeout",
-    "1s",
+    "2500ms",
     "-log-tail",
     "0",
     "-log-segment",

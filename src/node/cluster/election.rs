@@ -1,0 +1,47 @@
+//! Starts an election as soon as the leader's lease has expired.
+//!
+//! openraft derives three times from its election timeout: how long a vote request may take, the
+//! lease, and a further wait after the lease. The first must cover a round trip between continents,
+//! and then the sum of the other two would make every failover slow. This task replaces the further
+//! wait with a short random delay. openraft's own timer remains for everything else: the first
+//! election after a start, and an election that has failed.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use openraft::async_runtime::WatchReceiver as _;
+
+use super::Cluster;
+use crate::store::identity::random_u64;
+
+/// Runs until Raft stops.
+pub(crate) async fn watch_lease(cluster: Arc<Cluster>) {
+    let lease = cluster.options.election_timeout();
+    loop {
+        let silence = cluster.leader_silence();
+        // Requests are pre-votes, so they cannot disturb a leader that the others still follow.
+        if silence.is_some_and(|silence| (lease..lease * 2).contains(&silence))
+            && cluster.raft.trigger().elect(true).await.is_err()
+        {
+            return;
+        }
+        let left = silence.map_or(lease / 2, |silence| lease.saturating_sub(silence));
+        // The minimum lets the other followers' leases expire too.
+        let sixty_fourths = 2 + u32::try_from(random_u64().unwrap_or(0) % 8).unwrap_or(0);
+        tokio::time::sleep(left + lease * sixty_fourths / 64).await;
+    }
+}
+
+impl Cluster {
+    /// How long the leader that this node follows has been silent. `None` if this node follows no
+    /// leader, or must not start an election.
+    fn leader_silence(&self) -> Option<Duration> {
+        let metrics = self.raft.server_metrics();
+        let vote = metrics.borrow_watched().vote;
+        let is_serving =
+            !self.is_closing.load(Ordering::Acquire) && self.health.removal_reason().is_none();
+        let silence = self.contact.since_contact_with(vote.leader_id.node_id);
+        silence.filter(|_| vote.committed && is_serving)
+    }
+}

@@ -1,0 +1,128 @@
+//! One attempt to connect to a peer: name resolution, the QUIC handshake, and the hello.
+//!
+//! QUIC retransmits a lost handshake with exponential backoff, so it would notice a restarted peer
+//! late. The attempt therefore starts another handshake at short intervals, on the next address of
+//! the name, while the earlier ones continue (as in RFC 8305). A distant peer is not cut short.
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::endpoint::Inner;
+use super::error::CloseCode;
+use super::hello::{self, Hello};
+use super::{PeerIdentity, TransportError};
+
+/// A connection whose hello was accepted.
+pub(super) type Dialed = (quinn::Connection, PeerIdentity);
+
+/// Returns the addresses of `addr` that this endpoint can send to. There is at least one.
+pub(super) async fn resolve(
+    endpoint: &Inner,
+    addr: &str,
+) -> Result<VecDeque<SocketAddr>, TransportError> {
+    let failed = |reason: String| unreachable(addr, format!("the DNS lookup {reason}"));
+    let found = timeout(LOOKUP_TIMEOUT, (endpoint.resolver)(addr.to_owned()))
+        .await
+        .map_err(|_| failed(format!("timed out after {LOOKUP_TIMEOUT:?}")))?
+        .map_err(|error| failed(format!("failed: {error}")))?;
+    let usable = found.into_iter().filter(|found| endpoint.can_reach(found));
+    let usable: VecDeque<_> = usable.take(ADDRESSES_MAX).collect();
+    if usable.is_empty() {
+        return Err(failed(
+            "found no address of this node's address family".to_owned(),
+        ));
+    }
+    Ok(usable)
+}
+
+/// Returns the first connection that one of `addresses` accepts within the connect timeout.
+pub(super) async fn dial_any(
+    endpoint: &Arc<Inner>,
+    addr: &Arc<str>,
+    mut addresses: VecDeque<SocketAddr>,
+    hello: Hello,
+) -> Result<Dialed, TransportError> {
+    let (limit, mut next_at) = (endpoint.connect_timeout, Instant::now());
+    let (end, mut handshakes, mut rejection) = (next_at + limit, JoinSet::new(), None);
+    while let Some(&next) = addresses.front() {
+        tokio::select! {
+            biased;
+            Some(Ok((found, dialed))) = handshakes.join_next() => match dialed {
+                Ok(Some(dialed)) => return Ok(dialed),
+                Ok(None) => {}
+                Err(error) => {
+                    addresses.retain(|it| *it != found);
+                    (rejection, next_at) = (Some(error), Instant::now());
+                }
+            },
+            () = sleep_until(end) => break,
+            () = sleep_until(next_at) => {
+                let (endpoint, addr) = (Arc::clone(endpoint), Arc::clone(addr));
+                handshakes.spawn(async move { (next, dial(&endpoint, &addr, next, hello).await) });
+                addresses.rotate_left(1);
+                next_at = Instant::now() + HANDSHAKE_INTERVAL;
+            }
+        }
+    }
+    Err(rejection.unwrap_or_else(|| {
+        let tried: Vec<_> = addresses.iter().map(SocketAddr::to_string).collect();
+        no_handshake(addr, &tried.join(", "), limit)
+    }))
+}
+
+/// Performs one handshake and the hello. Returns `None` if the peer does not reply at all.
+async fn dial(
+    endpoint: &Inner,
+    addr: &Arc<str>,
+    found: SocketAddr,
+    hello: Hello,
+) -> Result<Option<Dialed>, TransportError> {
+    let socket = endpoint.socket();
+    let socket =
+        socket.ok_or_else(|| unreachable(addr, "this node's endpoint is closed".to_owned()))?;
+    let connecting = socket
+        .connect_with(endpoint.client_config(), found, &endpoint.name_of(addr))
+        .map_err(|error| unreachable(addr, error.to_string()))?;
+    let connection = match connecting.await {
+        Ok(connection) => connection,
+        Err(quinn::ConnectionError::TimedOut) => return Ok(None),
+        Err(error) => return Err(TransportError::connecting(addr, &error)),
+    };
+    let certified = endpoint.certified(&connection);
+    match hello::offer(&connection, addr, hello, certified).await {
+        Ok(identity) => Ok(Some((connection, identity))),
+        Err(error) => {
+            connection.close(CloseCode::Rejected.into(), error.to_string().as_bytes());
+            Err(error)
+        }
+    }
+}
+
+/// The error for a peer that has not replied to the handshake.
+pub(super) fn no_handshake(addr: &str, tried: &str, within: Duration) -> TransportError {
+    let reason =
+        format!("no reply from {tried} to the QUIC handshake within {within:?}; {UDP_ADVICE}");
+    unreachable(addr, reason)
+}
+
+pub(super) fn unreachable(addr: &str, reason: String) -> TransportError {
+    TransportError::Unreachable {
+        addr: addr.to_owned(),
+        reason,
+    }
+}
+
+/// rqlite uses TCP on the same port, so a firewall that was set up for it blocks this traffic.
+pub(super) const UDP_ADVICE: &str =
+    "check that the node is running, and that firewalls allow UDP (not only TCP) on its Raft port";
+
+const ADDRESSES_MAX: usize = 8;
+/// The delay between two handshakes that RFC 8305 recommends.
+pub(super) const HANDSHAKE_INTERVAL: Duration = Duration::from_millis(250);
+/// The system's resolver waits 5 s for an unresponsive name server before it tries the next one.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
