@@ -12,6 +12,7 @@
 //! ```
 
 use super::frame::Priority;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -21,11 +22,13 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::timeout;
 
-use super::dial::{HANDSHAKE_INTERVAL, UDP_ADVICE, dial_any, no_handshake, resolve, unreachable};
+use super::dial::{
+    Dialed, HANDSHAKE_INTERVAL, UDP_ADVICE, dial_any, no_handshake, resolve, unreachable,
+};
 use super::endpoint::Inner;
 use super::error::CloseCode;
 use super::frame::Role;
-use super::hello::Hello;
+use super::hello::{self, Hello};
 use super::limits::{DATA_REQUESTS_MAX, LONG_STREAMS_MAX};
 use super::stream::{FrameReader, FrameWriter};
 use super::trust::Side;
@@ -360,13 +363,46 @@ async fn connect(endpoint: Arc<Inner>, link: Arc<Link>, sender: watch::Sender<Ou
 /// Resolves the peer's name and connects to one of its addresses.
 async fn attempt(endpoint: &Arc<Inner>, link: &Link, hello: Hello) -> Result<Live, TransportError> {
     link.is_resolving.store(true, Ordering::Relaxed);
-    let addresses = resolve(endpoint, &link.addr).await;
+    let addresses = resolve(&endpoint.resolver, &link.addr, |it| endpoint.can_reach(it)).await;
     link.is_resolving.store(false, Ordering::Relaxed);
-    let (connection, identity) = dial_any(endpoint, &link.addr, addresses?, hello).await?;
+    let handshake = |found| {
+        let (endpoint, addr) = (Arc::clone(endpoint), Arc::clone(&link.addr));
+        async move { dial(&endpoint, &addr, found, hello).await }
+    };
+    let limit = endpoint.connect_timeout;
+    let (connection, identity) = dial_any(&link.addr, addresses?, limit, handshake).await?;
     Ok(Live {
         connection,
         identity,
         number: endpoint.dialed_count.fetch_add(1, Ordering::Relaxed),
         long_streams: Arc::new(Semaphore::new(LONG_STREAMS_MAX as usize)),
     })
+}
+
+/// Performs one handshake and the hello. Returns `None` if the peer does not reply at all.
+async fn dial(
+    endpoint: &Inner,
+    addr: &Arc<str>,
+    found: SocketAddr,
+    hello: Hello,
+) -> Result<Option<Dialed>, TransportError> {
+    let socket = endpoint.socket();
+    let socket =
+        socket.ok_or_else(|| unreachable(addr, "this node's endpoint is closed".to_owned()))?;
+    let connecting = socket
+        .connect_with(endpoint.client_config(), found, &endpoint.name_of(addr))
+        .map_err(|error| unreachable(addr, error.to_string()))?;
+    let connection = match connecting.await {
+        Ok(connection) => connection,
+        Err(quinn::ConnectionError::TimedOut) => return Ok(None),
+        Err(error) => return Err(TransportError::connecting(addr, &error)),
+    };
+    let certified = endpoint.certified(&connection);
+    match hello::offer(&connection, addr, hello, certified).await {
+        Ok(identity) => Ok(Some((connection, identity))),
+        Err(error) => {
+            connection.close(CloseCode::Rejected.into(), error.to_string().as_bytes());
+            Err(error)
+        }
+    }
 }

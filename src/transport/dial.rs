@@ -6,31 +6,29 @@
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::endpoint::Inner;
-use super::error::CloseCode;
-use super::hello::{self, Hello};
+use super::sockets::Resolver;
 use super::{PeerIdentity, TransportError};
 
 /// A connection whose hello was accepted.
 pub(super) type Dialed = (quinn::Connection, PeerIdentity);
 
-/// Returns the addresses of `addr` that this endpoint can send to. There is at least one.
+/// Returns the addresses of `addr` that satisfy `can_reach`. There is at least one.
 pub(super) async fn resolve(
-    endpoint: &Inner,
+    resolver: &Resolver,
     addr: &str,
+    can_reach: impl Fn(&SocketAddr) -> bool,
 ) -> Result<VecDeque<SocketAddr>, TransportError> {
     let failed = |reason: String| unreachable(addr, format!("the DNS lookup {reason}"));
-    let found = timeout(LOOKUP_TIMEOUT, (endpoint.resolver)(addr.to_owned()))
+    let found = timeout(LOOKUP_TIMEOUT, resolver(addr.to_owned()))
         .await
         .map_err(|_| failed(format!("timed out after {LOOKUP_TIMEOUT:?}")))?
         .map_err(|error| failed(format!("failed: {error}")))?;
-    let usable = found.into_iter().filter(|found| endpoint.can_reach(found));
+    let usable = found.into_iter().filter(can_reach);
     let usable: VecDeque<_> = usable.take(ADDRESSES_MAX).collect();
     if usable.is_empty() {
         return Err(failed(
@@ -40,14 +38,18 @@ pub(super) async fn resolve(
     Ok(usable)
 }
 
-/// Returns the first connection that one of `addresses` accepts within the connect timeout.
-pub(super) async fn dial_any(
-    endpoint: &Arc<Inner>,
-    addr: &Arc<str>,
+/// Returns the first connection that one of `addresses` accepts within `limit`. `dial` makes one
+/// handshake, and returns `None` if there is no reply.
+pub(super) async fn dial_any<F>(
+    addr: &str,
     mut addresses: VecDeque<SocketAddr>,
-    hello: Hello,
-) -> Result<Dialed, TransportError> {
-    let (limit, mut next_at) = (endpoint.connect_timeout, Instant::now());
+    limit: Duration,
+    dial: impl Fn(SocketAddr) -> F,
+) -> Result<Dialed, TransportError>
+where
+    F: Future<Output = Result<Option<Dialed>, TransportError>> + Send + 'static,
+{
+    let mut next_at = Instant::now();
     let (end, mut handshakes, mut rejection) = (next_at + limit, JoinSet::new(), None);
     while let Some(&next) = addresses.front() {
         tokio::select! {
@@ -62,8 +64,8 @@ pub(super) async fn dial_any(
             },
             () = sleep_until(end) => break,
             () = sleep_until(next_at) => {
-                let (endpoint, addr) = (Arc::clone(endpoint), Arc::clone(addr));
-                handshakes.spawn(async move { (next, dial(&endpoint, &addr, next, hello).await) });
+                let handshake = dial(next);
+                handshakes.spawn(async move { (next, handshake.await) });
                 addresses.rotate_left(1);
                 next_at = Instant::now() + HANDSHAKE_INTERVAL;
             }
@@ -73,34 +75,6 @@ pub(super) async fn dial_any(
         let tried: Vec<_> = addresses.iter().map(SocketAddr::to_string).collect();
         no_handshake(addr, &tried.join(", "), limit)
     }))
-}
-
-/// Performs one handshake and the hello. Returns `None` if the peer does not reply at all.
-async fn dial(
-    endpoint: &Inner,
-    addr: &Arc<str>,
-    found: SocketAddr,
-    hello: Hello,
-) -> Result<Option<Dialed>, TransportError> {
-    let socket = endpoint.socket();
-    let socket =
-        socket.ok_or_else(|| unreachable(addr, "this node's endpoint is closed".to_owned()))?;
-    let connecting = socket
-        .connect_with(endpoint.client_config(), found, &endpoint.name_of(addr))
-        .map_err(|error| unreachable(addr, error.to_string()))?;
-    let connection = match connecting.await {
-        Ok(connection) => connection,
-        Err(quinn::ConnectionError::TimedOut) => return Ok(None),
-        Err(error) => return Err(TransportError::connecting(addr, &error)),
-    };
-    let certified = endpoint.certified(&connection);
-    match hello::offer(&connection, addr, hello, certified).await {
-        Ok(identity) => Ok(Some((connection, identity))),
-        Err(error) => {
-            connection.close(CloseCode::Rejected.into(), error.to_string().as_bytes());
-            Err(error)
-        }
-    }
 }
 
 /// The error for a peer that has not replied to the handshake.

@@ -219,7 +219,8 @@ async fn addresses(
 
 /// rqlite's default Raft port.
 const DEFAULT_PORT: u16 = 4002;
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// The default of `resolv.conf`.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[cfg(test)]
 mod tests {

@@ -98,10 +98,9 @@ function showEnabled(isEnabled) {
 // Handles the failures that resuming cannot overcome. Returns whether this is one.
 function recover(status) {
   if (status !== 409 && status !== 410) return false;
-  if (status === 409) {
-    showEnabled(false);
-    restart("now");
-  }
+  if (status === 409) showEnabled(false);
+  // Nothing can be missing from a feed that has not started.
+  if (position === "now") return true;
   [origin, position] = ["now", "now"];
   unrendered.push({ op: "gap" });
   render();

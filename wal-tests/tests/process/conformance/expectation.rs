@@ -244,7 +244,11 @@ impl Expectation {
         for (name, value) in &response.headers {
             // Wallaby adds `Retry-After` to a 503; rqlite does not.
             let is_retry_after = response.status == 503 && name == "retry-after";
-            let known = is_retry_after || expected.iter().any(|(other, _, _)| other == name);
+            // The headers of Wallaby's extensions have their own tests.
+            let is_extension = name.starts_with("x-wallaby-");
+            let known = is_retry_after
+                || is_extension
+                || expected.iter().any(|(other, _, _)| other == name);
             if !known && !FRAMING.contains(&name.as_str()) {
                 differences.push(format!("header {name} is not expected, found {value:?}"));
             }
