@@ -54,11 +54,9 @@ impl Cluster {
         if !self.raft.is_leader() {
             return Err(StepDownError::NotLeader);
         }
-        let successor = self.successor(to.as_deref())?;
+        self.successor(to.as_deref())?;
         let cluster = Arc::clone(self);
-        let named = to.is_some();
-        let transfer =
-            tokio::spawn(async move { cluster.transfer_to(successor, named, timeout).await });
+        let transfer = tokio::spawn(async move { cluster.transfer_to(to, timeout).await });
         if !wait {
             return Ok(());
         }
@@ -149,8 +147,7 @@ impl Cluster {
 
     async fn transfer_to(
         &self,
-        to: u64,
-        named: bool,
+        name: Option<String>,
         timeout: Duration,
     ) -> Result<(), StepDownError> {
         let deadline = Instant::now() + timeout;
@@ -160,6 +157,8 @@ impl Cluster {
         let Ok(_guard) = change_lock else {
             return Err(StepDownError::ChangeInProgress);
         };
+        // That change may have replaced the member that had this name.
+        let (to, named) = (self.successor(name.as_deref())?, name.is_some());
         let behind = |lag: u64| {
             let last = self.raft.metrics().borrow_watched().last_log_index;
             let matched = self.matched().get(&to).copied().unwrap_or(0);
