@@ -5,7 +5,7 @@
 //! Here each heartbeat runs on its own, and openraft is told that the peer follows this leader
 //! whenever the reply to *any* heartbeat has just arrived.
 //!
-//! openraft uses that only to decide whether to accept proposals and to refuse votes, neither of
+//! openraft uses that only to decide whether to accept proposals and to reject votes, neither of
 //! which affects safety. Reads rely on [`Quorum`](super::quorum::Quorum), which attributes each
 //! reply to its own request.
 

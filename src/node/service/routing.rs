@@ -30,10 +30,9 @@ pub(crate) enum NoLeaderPolicy {
     /// Wait for one election. For reads, which the client can safely retry on any node.
     WaitBriefly,
     /// Wait while the leader may only be stalled, or is transferring its leadership, and otherwise
-    /// reject the request. The request may be a
-    /// client's retry of a write that the previous leader committed just before it failed; holding
-    /// it until the next election would execute it twice. A request that this node has already
-    /// attempted as leader waits instead.
+    /// reject the request. The request may be a client's retry of a write that the previous leader
+    /// committed just before it failed; holding it until the next election would execute it twice.
+    /// A request that this node has already attempted as leader waits instead.
     Reject,
 }
 
