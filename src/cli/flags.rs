@@ -154,7 +154,7 @@ pub(crate) struct ServeFlags {
         value_parser = clap::builder::OsStringValueParser::new().map(PathBuf::from))]
     pub(crate) extensions_path: Vec<PathBuf>,
     /// WAL size that triggers a checkpoint; 0 disables this trigger.
-    #[arg(long, value_name = "BYTES", default_value_t = 4 << 20)]
+    #[arg(long, value_name = "BYTES", default_value_t = 32 << 20)]
     pub(crate) raft_snap_wal_size: u64,
     /// Enforce foreign key constraints.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
@@ -219,7 +219,8 @@ pub(crate) struct ServeFlags {
     /// Maximum size of a Raft log entry. A larger transaction is replicated in chunks.
     #[arg(long, value_name = "BYTES", default_value_t = 2 << 20)]
     pub(crate) entry_bytes: usize,
-    /// Amount of a transaction kept in memory. The rest is spilled to a spool file.
+    /// Amount of a large transaction that is kept in memory until it commits. The rest is spilled
+    /// to a spool file.
     #[arg(long, value_name = "BYTES", default_value_t = 64 << 20)]
     pub(crate) spool_bytes: u64,
     /// Amount of Raft log retained before the last checkpoint. A node that lags by less catches up

@@ -2,7 +2,7 @@
 //!
 //! The database hash is updated by subtracting a page's old hash and adding its new one, so the
 //! cost of a change does not depend on the database size. The hash file is updated in place, so a
-//! checkpoint writes only the entries that changed since the previous one.
+//! checkpoint writes only the regions that changed since the previous one.
 //!
 //! The hash file, `pages.hash` (little-endian):
 //!
@@ -35,6 +35,8 @@ const VERSION: u32 = 1;
 const ENTRY_BYTES: usize = 16;
 /// The maximum number of entries read or written at once.
 const RUN_ENTRIES_MAX: usize = 65_536;
+/// Changed entries that are less than a disk block apart are saved with one write.
+const GAP_ENTRIES_MAX: usize = 4096 / ENTRY_BYTES;
 
 /// The hashes of all pages of one database.
 #[derive(Clone, Debug)]
@@ -256,15 +258,17 @@ impl PageHashes {
         let mut bytes = Vec::new();
         let mut index = 0;
         while let Some(first) = self.next_changed(index) {
-            bytes.clear();
-            index = first;
-            while index < self.hashes.len()
-                && self.is_changed(index)
-                && index - first < RUN_ENTRIES_MAX
+            index = first + 1;
+            while let Some(next) = self.next_changed(index)
+                && next - index < GAP_ENTRIES_MAX
+                && next - first < RUN_ENTRIES_MAX
             {
-                let hash = self.hashes.get(index).unwrap_or_default();
+                index = next + 1;
+            }
+            bytes.clear();
+            for entry in first..index {
+                let hash = self.hashes.get(entry).unwrap_or_default();
                 bytes.extend_from_slice(&hash.0.to_le_bytes());
-                index += 1;
             }
             file.write_all_at(&bytes, ((first + 1) * ENTRY_BYTES) as u64)?;
         }

@@ -220,8 +220,9 @@ const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 /// Most reader threads run only while slow queries occupy the others.
 pub(super) const READERS: usize = 64;
 
-/// 4 MiB: about a thousand pages, checkpointed within milliseconds.
-pub(super) const CHECKPOINT_WAL_BYTES: u64 = 4 << 20;
+/// A checkpoint has several fsyncs and writes each changed page once, so a longer WAL makes random
+/// writes cheaper. It also makes each page lookup slower, and the final step longer.
+pub(super) const CHECKPOINT_WAL_BYTES: u64 = 32 << 20;
 
 /// rqlite's defaults for the snapshot threshold and interval.
 const CHECKPOINT_ENTRIES: u64 = 8192;
