@@ -183,6 +183,9 @@ struct Abort {
     skip: Skip,
 }
 
+/// The threads that sort while the writer thread scans the table. Each has a 2 MB buffer.
+const SORTER_THREADS: u32 = 2;
+
 impl Writer {
     /// Configures `connection` for batches and installs the authorizer. Call this once per
     /// connection, on the thread that will use it.
@@ -198,6 +201,8 @@ impl Writer {
         connection.execute_batch(
             "PRAGMA synchronous=FULL; PRAGMA wal_autocheckpoint=0; PRAGMA temp_store=MEMORY;",
         )?;
+        // Only sorts that use files have worker threads, which in effect means CREATE INDEX.
+        connection.pragma_update(None, "threads", SORTER_THREADS)?;
         let mut executor = Executor::new(connection, guard, &options.foreign_keys, options.limits)?;
         executor.tracker = Tracker::new(&options.capture);
         Ok(Self {
