@@ -91,7 +91,8 @@ pub(crate) async fn handle(
         return redirect;
     }
     let serving = serve(server, &context, level, &parameters, (request, key), caller);
-    let served = run_cancellable(server, info, (kind, started), serving).await;
+    // Each layer that receives the future by value would otherwise store and copy it.
+    let served = run_cancellable(server, info, (kind, started), Box::pin(serving)).await;
     envelope.elapsed = started.elapsed();
     let served = match served {
         Ok(served) => served,
