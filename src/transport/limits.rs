@@ -15,8 +15,8 @@ pub(super) const HELLO_BYTES_MAX: u32 = 256;
 /// Maximum bytes per read from a stream.
 pub(super) const READ_BYTES_MAX: usize = 256 << 10;
 
-/// Per-stream flow control window: the bandwidth-delay product of 1 Gbit/s at 33 ms.
-pub(super) const STREAM_WINDOW_BYTES: u32 = 4 << 20;
+/// Per-stream flow control window: the bandwidth-delay product of 1 Gbit/s at 67 ms.
+pub(super) const STREAM_WINDOW_BYTES: u32 = 8 << 20;
 
 /// Maximum long-lived streams per connection: an append stream and a snapshot stream, plus earlier
 /// ones that have not closed yet.
@@ -26,7 +26,7 @@ pub(super) const LONG_STREAMS_MAX: u32 = 16;
 pub(super) const LONG_STREAMS_ACCEPTED_MAX: u32 = 2 * LONG_STREAMS_MAX;
 
 /// Per-connection flow control window. Requests are read as they arrive, so only long-lived streams
-/// can stall. 32 stalled streams hold 32 x 4 MiB = 128 MiB and leave 64 MiB, so an unread bulk
+/// can stall. 32 stalled streams hold 32 x 8 MiB = 256 MiB and leave 64 MiB, so an unread bulk
 /// stream never takes the credit that control requests need.
 pub(super) const CONNECTION_WINDOW_BYTES: u32 =
     LONG_STREAMS_ACCEPTED_MAX * STREAM_WINDOW_BYTES + (64 << 20);

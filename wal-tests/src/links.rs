@@ -305,6 +305,9 @@ fn socket() -> (Arc<tokio::net::UdpSocket>, SocketAddr) {
     socket
         .set_nonblocking(true)
         .expect("failed to set non-blocking mode");
+    // Nodes send in bursts, which the default buffer would drop.
+    rustix::net::sockopt::set_socket_recv_buffer_size(&socket, 4 << 20)
+        .expect("failed to set the buffer size");
     let socket = tokio::net::UdpSocket::from_std(socket).expect("failed to register the socket");
     (Arc::new(socket), addr)
 }

@@ -328,7 +328,7 @@ async fn send(writer: &mut FrameWriter, bytes: &[u8]) -> Result<(), SnapshotSend
 const WINDOW_DIVISOR: u64 = 8;
 const WINDOW_MIN: u64 = 512 << 10;
 /// Matches the transport's stream window.
-const WINDOW_MAX: u64 = 4 << 20;
+const WINDOW_MAX: u64 = 8 << 20;
 /// The number of frames that are read and compressed ahead of the frame being sent.
 const FRAMES_AHEAD: usize = 2;
 /// The peer may first have to read the spool of an interrupted transfer.

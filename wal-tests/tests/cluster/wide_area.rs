@@ -13,6 +13,7 @@ use wal_tests::links::{Path, Rule};
 use wal_tests::seed::{self, Random};
 use wal_tests::subprocess::simulated;
 
+use crate::in_flight::catch_up::purge_eagerly;
 use crate::in_flight::fixture::others;
 
 const INSERT: &[&str] = &["INSERT INTO t VALUES(1)"];
@@ -187,6 +188,34 @@ fn overlapping_linearizable_reads_take_one_round_trip() {
                 "{round_trip:?}"
             );
         }
+    });
+}
+
+/// The simulated link has no bandwidth limit and computing takes no time, so only the protocol's
+/// windows limit the rates.
+#[test]
+fn bulk_transfers_fill_a_long_link() {
+    const ROWS: &str = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 48) \
+                        INSERT INTO t SELECT randomblob(1000000) FROM n";
+    simulated(|| {
+        let (mut cluster, leader) = start(50, Rule::Open, purge_eagerly);
+        let rate = |megabytes: f64, begun: Instant| megabytes / begun.elapsed().as_secs_f64();
+        // The first transaction opens the congestion window.
+        let _ = cluster.commit(leader, &[ROWS]);
+        let begun = Instant::now();
+        let _ = cluster.commit(leader, &[ROWS]);
+        let transaction = rate(48.0, begun);
+        cluster.wait("the log to be purged", |cluster| {
+            let purged = cluster.status(leader).purged_index;
+            (purged > 20).then_some(()).ok_or(purged.to_string())
+        });
+        let begun = Instant::now();
+        cluster.start_node(3);
+        cluster.wait_ready();
+        cluster.wait_converged();
+        let snapshot = rate(96.0, begun);
+        println!("transaction: {transaction:.0} MB/s, snapshot: {snapshot:.0} MB/s");
+        assert!(transaction > 1.0 && snapshot > 1.0);
     });
 }
 

@@ -173,8 +173,8 @@ async fn blocked_bulk_streams_do_not_block_control_requests() {
         more.err(),
         Some(TransportError::Overloaded { .. })
     ));
-    // The window is 4 MiB per stream, so seven frames fit and the eighth blocks.
-    until(|| sent.load(Ordering::SeqCst) >= streams * 7).await;
+    // The window is 8 MiB per stream, so 15 frames fit and the 16th blocks.
+    until(|| sent.load(Ordering::SeqCst) >= streams * 15).await;
     for _ in 0..100 {
         let vote = Bytes::from_static(b"vote");
         peer.request(ECHO, Priority::Control, vote, TIMEOUT)
