@@ -95,10 +95,28 @@ pub fn encode(pages: &[(&[u8], &[u8])]) -> Vec<u8> {
 /// If the images differ in size.
 #[must_use]
 pub fn is_small(old: &[u8], new: &[u8]) -> bool {
+    is_smaller_than(old, new, SMALL_BYTES_MAX)
+}
+
+/// Returns whether a page's patch has fewer than about `bytes_max` bytes. The comparison stops as
+/// soon as that size is reached.
+///
+/// # Panics
+///
+/// If the images differ in size.
+#[must_use]
+pub fn is_smaller_than(old: &[u8], new: &[u8], bytes_max: usize) -> bool {
     assert_eq!(old.len(), new.len(), "images must have the same size");
-    let mut patches = Vec::with_capacity(SMALL_BYTES_MAX);
-    encode_page(old, new, &mut patches);
-    patches.len() < SMALL_BYTES_MAX
+    let mut bytes = 0;
+    runs(old, new).all(|run| {
+        let literal_bytes = if run.distance == 0 {
+            run.end - run.begin
+        } else {
+            0
+        };
+        bytes += RUN_OVERHEAD_BYTES + literal_bytes;
+        bytes < bytes_max
+    })
 }
 
 /// Encodes an uncompressed block.
@@ -147,7 +165,7 @@ struct Run {
 }
 
 fn encode_page(old: &[u8], new: &[u8], patches: &mut Vec<u8>) {
-    let runs = runs(old, new);
+    let runs: Vec<Run> = runs(old, new).collect();
     put(patches, runs.len());
     let mut at = 0;
     for Run {
@@ -172,57 +190,62 @@ fn encode_page(old: &[u8], new: &[u8], patches: &mut Vec<u8>) {
     }
 }
 
-/// Finds the ranges in which two versions differ. Literal runs separated by fewer than `GAP_MIN`
-/// equal bytes are merged, because each run has encoding overhead.
-fn runs(old: &[u8], new: &[u8]) -> Vec<Run> {
-    let mut runs: Vec<Run> = Vec::new();
+/// Finds the ranges in which two versions differ.
+fn runs<'a>(old: &'a [u8], new: &'a [u8]) -> impl Iterator<Item = Run> + 'a {
     let is_new = is_zeroed(old);
+    let moved_at = move |at| (!is_new).then(|| moved(old, new, at)).flatten();
     let mut at = 0;
-    while let Some(begin) = difference(old, new, at) {
-        if !is_new && let Some((distance, end)) = moved(old, new, begin) {
-            runs.push(Run {
-                begin,
-                end,
-                distance,
-            });
-            at = end;
-            continue;
+    std::iter::from_fn(move || {
+        let begin = at + equal_prefix(&old[at..], &new[at..]);
+        if begin == new.len() {
+            return None;
         }
-        at = begin + 1;
-        match runs.last_mut() {
-            Some(last) if last.distance == 0 && begin - last.end < GAP_MIN => last.end = at,
-            _ => runs.push(Run {
-                begin,
-                end: at,
-                distance: 0,
-            }),
-        }
-    }
-    runs
+        let run = moved_at(begin).unwrap_or_else(|| Run {
+            begin,
+            end: literal_end(old, new, begin, |at| moved_at(at).is_some()),
+            distance: 0,
+        });
+        at = run.end;
+        Some(run)
+    })
 }
 
-/// Returns the offset of the first differing byte at or after `from`.
-fn difference(old: &[u8], new: &[u8], from: usize) -> Option<usize> {
-    let (old, new) = (&old[from..], &new[from..]);
-    // Fast path: differing bytes are usually adjacent.
-    if old.first() != new.first() {
-        return Some(from);
+/// Returns the end of the literal run that starts at `begin`. The run continues across fewer than
+/// `GAP_MIN` equal bytes, because each run has encoding overhead.
+fn literal_end(old: &[u8], new: &[u8], begin: usize, is_move: impl Fn(usize) -> bool) -> usize {
+    let mut end = begin + 1;
+    loop {
+        if end - begin >= LONG_LITERAL_BYTES {
+            // Testing every byte of a rewritten page for a move would dominate the commit.
+            end += differing_words(&old[end..], &new[end..]);
+        }
+        let mut gap = end..new.len().min(end + GAP_MIN);
+        match gap.find(|at| old[*at] != new[*at]) {
+            Some(next) if !is_move(next) => end = next + 1,
+            _ => return end,
+        }
     }
-    let (old_words, old_rest) = old.as_chunks::<8>();
-    let (new_words, _) = new.as_chunks::<8>();
-    let mut words = old_words.iter().zip(new_words);
-    let equal = match words.position(|(old, new)| old != new) {
-        Some(word) => word * 8,
-        None => old.len() - old_rest.len(),
-    };
-    let mut rest = old[equal..].iter().zip(&new[equal..]);
-    rest.position(|(old, new)| old != new)
-        .map(|byte| from + equal + byte)
 }
 
-/// Detects a moved run at `begin` and returns its distance and end. Inserting or deleting a cell
-/// shifts the following cell pointers by two bytes (SQLite's file format, section 1.6).
-fn moved(old: &[u8], new: &[u8], begin: usize) -> Option<(isize, usize)> {
+/// Returns the length of the common prefix.
+fn equal_prefix(a: &[u8], b: &[u8]) -> usize {
+    let blocks = a.as_chunks::<COMPARE_BYTES>().0.iter().zip(b.as_chunks().0);
+    let equal = blocks.take_while(|(a, b)| a == b).count() * COMPARE_BYTES;
+    let rest = a[equal..].iter().zip(&b[equal..]);
+    equal + rest.take_while(|(a, b)| a == b).count()
+}
+
+/// Returns the length of the prefix in which every 8-byte word differs, up to its last difference.
+fn differing_words(a: &[u8], b: &[u8]) -> usize {
+    let words = a.as_chunks::<8>().0.iter().zip(b.as_chunks().0);
+    let length = words.take_while(|(a, b)| a != b).count() * 8;
+    let last = (0..length).rfind(|at| a[*at] != b[*at]);
+    last.map_or(0, |last| last + 1)
+}
+
+/// Detects a moved run at `begin`. Inserting or deleting a cell shifts the following cell
+/// pointers by two bytes (SQLite's file format, section 1.6).
+fn moved(old: &[u8], new: &[u8], begin: usize) -> Option<Run> {
     let first = new.get(begin..begin + MOVE_MIN)?;
     let window = begin.saturating_sub(MOVE_MAX)..begin + MOVE_MIN + MOVE_MAX;
     let is_free = old.get(window).is_some_and(is_zeroed);
@@ -235,16 +258,20 @@ fn moved(old: &[u8], new: &[u8], begin: usize) -> Option<(isize, usize)> {
             continue;
         };
         if old.get(from..from + MOVE_MIN) == Some(first) {
-            let pairs = old[from..].iter().zip(&new[begin..]);
-            let length = pairs.take_while(|(old, new)| old == new).count();
-            return Some((distance, begin + length));
+            let end = begin + equal_prefix(&old[from..], &new[begin..]);
+            return Some(Run {
+                begin,
+                end,
+                distance,
+            });
         }
     }
     None
 }
 
 fn is_zeroed(bytes: &[u8]) -> bool {
-    bytes.iter().fold(0, |all, byte| all | byte) == 0
+    let is_zero = |chunk: &[u8]| chunk.iter().fold(0, |all, byte| all | byte) == 0;
+    bytes.chunks(COMPARE_BYTES).all(is_zero)
 }
 
 fn apply_page(page: &mut [u8], patches: &mut &[u8]) -> Result<(), PatchError> {
@@ -341,6 +368,12 @@ const MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 const SMALL_BYTES_MAX: usize = 128;
 /// The smallest gap that separates two literal runs. Shorter gaps are cheaper to store as literals.
 const GAP_MIN: usize = 3;
+/// The typical size of a run's skip and length.
+const RUN_OVERHEAD_BYTES: usize = 3;
+/// A literal run of this length is cell content and not a few cell pointers.
+const LONG_LITERAL_BYTES: usize = 32;
+/// Equal bytes are skipped in blocks of this size, which compile to vector instructions.
+const COMPARE_BYTES: usize = 32;
 /// The minimum length of a moved run. Shorter runs cost about as much as their literal bytes.
 const MOVE_MIN: usize = 8;
 /// The candidate shifts of cell pointers in bytes, most likely first.
