@@ -6,7 +6,7 @@ use std::path::Path;
 
 use pages::PageHashes;
 use tempfile::NamedTempFile;
-use wal::{Chunk, DatabaseHash, Delta, DeltaError, PageCount, PageHash, PageNumber, PageSize};
+use wal::{DatabaseHash, Delta, DeltaError, PageCount, PageHash, PageNumber, PageSize};
 
 use crate::error::Error;
 use crate::name::Name;
@@ -114,7 +114,7 @@ impl RebuiltFile {
     pub(crate) fn apply(&mut self, key: &str, delta: &Delta) -> Result<(), Error> {
         let header = *delta.header();
         self.set_page_size(header.page_size);
-        if header.chunk == Chunk::WHOLE {
+        if !delta.is_self_contained() {
             self.flush()?;
             // Patches apply to the pages as they were before the delta, so read them all first.
             let old = |page: PageNumber, image: &mut [u8]| self.read(page, image);

@@ -104,7 +104,12 @@ impl History {
             let mut delta = DeltaWriter::new(header, Encoding::Zstd);
             let pages = (1..).zip(&self.pages);
             for (page, image) in pages.filter(|(page, _)| chunks == 1 || *page == number) {
-                delta.push(PageNumber::new(page).unwrap(), image);
+                let (old, page) = (&before[page as usize - 1], PageNumber::new(page).unwrap());
+                // The first chunk has a full image, and the second a patch.
+                match number {
+                    1 => delta.push(page, image),
+                    _ => delta.push_patches(&[(page, old, image)]),
+                }
             }
             self.index += 1;
             entries.push((position(self.index), delta.finish()));

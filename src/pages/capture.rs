@@ -1,16 +1,15 @@
 //! Capture: buffers a transaction's WAL frames outside the WAL file until the transaction may
 //! commit.
 //!
-//! SQLite's WAL writes are redirected to this buffer, which moves to a temporary spool file when it
+//! SQLite's WAL writes are redirected to this buffer, which spills to a temporary file when it
 //! grows large. SQLite reads frames back after a cache spill, and overwrites them to store a newer
 //! page image, to recompute checksums, or after rolling back a savepoint. The changes are therefore
 //! known only when SQLite syncs at commit: they are the last frame of each page, up to the first
 //! commit frame.
 
-use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::ops::Range;
+use std::path::PathBuf;
 
 use mutants::Bug;
 use wal::format::{FRAME_HEADER_BYTES, WAL_HEADER_BYTES, frame_bytes, frame_offset};
@@ -22,10 +21,12 @@ use super::page_hashes::PageHashes;
 use super::published::Published;
 use super::shim::{Shim, SpaceError};
 use super::snapshot::{DatabaseSnapshot, Source};
+use super::spooled_bytes::SpooledBytes;
 
-/// The buffer capacity kept between transactions. Any excess is freed.
-const KEPT_BYTES_MAX: usize = 4 * 1024 * 1024;
-const CHUNK_BYTES: usize = 64 * 1024;
+/// The frame headers for which capacity is kept between transactions.
+const KEPT_HEADERS_MAX: usize = 64 * 1024;
+/// The size of one read from the spool file.
+const READ_BYTES: usize = 64 * 1024;
 
 /// The pages changed by a transaction that is waiting for its commit decision.
 ///
@@ -103,6 +104,33 @@ impl Captured<'_> {
         };
         self.frames.read_page(*frame, image)
     }
+
+    /// Returns a view of the changed pages that other threads can read during the commit.
+    #[must_use]
+    pub const fn images(&self) -> CapturedImages<'_> {
+        CapturedImages {
+            frames: self.frames,
+            last: self.last,
+        }
+    }
+}
+
+/// The changed pages of a [`Captured`] transaction, without access to the connection.
+#[derive(Clone, Copy)]
+pub struct CapturedImages<'a> {
+    frames: &'a Frames,
+    last: &'a LastImages,
+}
+
+impl CapturedImages<'_> {
+    /// Calls `each` with the pages in this range of [`Captured::page_numbers`], in order.
+    pub(super) fn for_each(
+        &self,
+        indexes: Range<usize>,
+        each: impl FnMut(PageNumber, &[u8]),
+    ) -> io::Result<()> {
+        self.frames.for_each_image(self.last, indexes, each)
+    }
 }
 
 /// The pages of a transaction, each with the frame that holds its final image.
@@ -137,16 +165,14 @@ pub(super) struct Limits {
 /// The bytes that SQLite has appended to the WAL but that are not in the WAL file yet.
 pub(super) struct Frames {
     page_size: PageSize,
-    limits: Limits,
+    transaction_bytes_max: u64,
     /// The WAL offset of the first buffered byte.
     begin: u64,
     end: u64,
     /// The number of the first frame in the buffer.
     pub(super) frame_first: u32,
     headers: Vec<Header>,
-    bytes: Vec<u8>,
-    /// Replaces `bytes` once the buffer exceeds `spool_bytes_max`.
-    spool: Option<File>,
+    bytes: SpooledBytes,
     /// The cause of the last `SQLITE_FULL`, which SQLite's own message omits. Kept after the
     /// transaction ends so that it can be reported to the client.
     pub(super) full_reason: Option<FullReason>,
@@ -183,16 +209,15 @@ pub enum FullReason {
 }
 
 impl Frames {
-    pub(super) const fn new(page_size: PageSize, limits: Limits) -> Self {
+    pub(super) fn new(page_size: PageSize, limits: Limits) -> Self {
         Self {
             page_size,
-            limits,
+            transaction_bytes_max: limits.transaction_bytes_max,
             begin: 0,
             end: 0,
             frame_first: 1,
             headers: Vec::new(),
-            bytes: Vec::new(),
-            spool: None,
+            bytes: SpooledBytes::new(limits.dir, limits.spool_bytes_max),
             full_reason: None,
         }
     }
@@ -202,10 +227,8 @@ impl Frames {
         self.begin = 0;
         self.end = 0;
         self.headers.clear();
-        self.headers.shrink_to(KEPT_BYTES_MAX / size_of::<Header>());
+        self.headers.shrink_to(KEPT_HEADERS_MAX);
         self.bytes.clear();
-        self.bytes.shrink_to(KEPT_BYTES_MAX);
-        self.spool = None;
     }
 
     /// Returns whether this WAL offset is in the buffer rather than in the file.
@@ -233,22 +256,24 @@ impl Frames {
             tracing::error!(offset, self.begin, self.end, "out-of-sequence WAL write");
             return Err(ResultCode::IOERR_WRITE);
         }
-        if end - self.begin > self.limits.transaction_bytes_max {
-            let bytes_max = self.limits.transaction_bytes_max;
+        if end - self.begin > self.transaction_bytes_max {
+            let bytes_max = self.transaction_bytes_max;
             self.full_reason = Some(FullReason::TooLarge { bytes_max });
             return Err(ResultCode::FULL);
         }
         self.track_write(bytes, offset)?;
-        self.store(bytes, offset - self.begin).map_err(|error| {
-            if matches!(
-                error.kind(),
-                io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
-            ) {
-                return self.no_space("spool file", error);
-            }
-            tracing::error!(%error, "cannot write the spool file");
-            ResultCode::IOERR_WRITE
-        })?;
+        self.bytes
+            .write(bytes, offset - self.begin)
+            .map_err(|error| {
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+                ) {
+                    return self.no_space("spool file", error);
+                }
+                tracing::error!(%error, "cannot write the spool file");
+                ResultCode::IOERR_WRITE
+            })?;
         self.end = self.end.max(end);
         Ok(())
     }
@@ -294,45 +319,40 @@ impl Frames {
         u32::try_from(frame + 1).unwrap_or(u32::MAX)
     }
 
-    fn store(&mut self, bytes: &[u8], at: u64) -> io::Result<()> {
-        if let Some(spool) = &self.spool {
-            return spool.write_all_at(bytes, at);
-        }
-        let begin = usize::try_from(at).expect("the buffer is in memory");
-        let end = begin + bytes.len();
-        if end > self.limits.spool_bytes_max {
-            let spool = unlinked_file(&self.limits.dir)?;
-            spool.write_all_at(&self.bytes, 0)?;
-            self.bytes = Vec::new();
-            spool.write_all_at(bytes, at)?;
-            self.spool = Some(spool);
-            return Ok(());
-        }
-        if end > self.bytes.len() {
-            self.bytes.resize(end, 0);
-        }
-        self.bytes[begin..end].copy_from_slice(bytes);
-        Ok(())
-    }
-
     /// Reads buffered bytes at a WAL offset.
     pub(super) fn read(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
         if offset < self.begin || offset + bytes.len() as u64 > self.end {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        let at = offset - self.begin;
-        if let Some(spool) = &self.spool {
-            return spool.read_exact_at(bytes, at);
-        }
-        let begin = usize::try_from(at).expect("the buffer is in memory");
-        bytes.copy_from_slice(&self.bytes[begin..begin + bytes.len()]);
-        Ok(())
+        self.bytes.read(bytes, offset - self.begin)
     }
 
     /// Reads the page image of a buffered frame.
     pub(super) fn read_page(&self, frame: u32, image: &mut [u8]) -> io::Result<()> {
         let offset = frame_offset(frame, self.page_size) + FRAME_HEADER_BYTES as u64;
         self.read(image, offset)
+    }
+
+    /// Calls `each` with a range of the pages in `last`. Consecutive frames are read together.
+    pub(super) fn for_each_image(
+        &self,
+        last: &LastImages,
+        indexes: Range<usize>,
+        mut each: impl FnMut(PageNumber, &[u8]),
+    ) -> io::Result<()> {
+        let frame_bytes = FRAME_HEADER_BYTES + self.page_size.len();
+        let frames_per_read = READ_BYTES.div_ceil(frame_bytes);
+        let mut pages = last.pages[indexes.clone()].iter();
+        let runs = last.frames[indexes].chunk_by(|a, b| a + 1 == *b);
+        let mut buffer = Vec::new();
+        for run in runs.flat_map(|run| run.chunks(frames_per_read)) {
+            buffer.resize(run.len() * frame_bytes, 0);
+            self.read(&mut buffer, frame_offset(run[0], self.page_size))?;
+            for (frame, page) in buffer.chunks(frame_bytes).zip(&mut pages) {
+                each(*page, &frame[FRAME_HEADER_BYTES..]);
+            }
+        }
+        Ok(())
     }
 
     /// Returns the commit frame, if it has been written. Any later frames are stale leftovers from
@@ -377,14 +397,14 @@ impl Frames {
     /// Writes the buffer to the WAL file, up to and including `frame`.
     pub(super) fn write_to(&self, wal: ffi::File, frame: u32) -> Result<(), ResultCode> {
         let end = frame_offset(frame, self.page_size) + frame_bytes(self.page_size);
-        if self.spool.is_none() {
+        if let Some(bytes) = self.bytes.in_memory() {
             let count = usize::try_from(end - self.begin).expect("the buffer is in memory");
-            return wal.write(&self.bytes[..count], self.begin);
+            return wal.write(&bytes[..count], self.begin);
         }
-        let mut chunk = vec![0; CHUNK_BYTES];
+        let mut chunk = vec![0; READ_BYTES];
         let mut offset = self.begin;
         while offset < end {
-            let count = usize::try_from(end - offset).map_or(CHUNK_BYTES, |n| n.min(CHUNK_BYTES));
+            let count = usize::try_from(end - offset).map_or(READ_BYTES, |n| n.min(READ_BYTES));
             self.read(&mut chunk[..count], offset)
                 .map_err(|_| ResultCode::IOERR_READ)?;
             wal.write(&chunk[..count], offset)?;
@@ -392,20 +412,6 @@ impl Frames {
         }
         Ok(())
     }
-}
-
-/// Creates a file and unlinks it immediately, so that its space is freed after a crash.
-fn unlinked_file(dir: &Path) -> io::Result<File> {
-    let path = dir.join("capture.spool");
-    let file = OpenOptions::new()
-        .create(true)
-        .truncate(true)
-        .read(true)
-        .write(true)
-        .mode(0o600)
-        .open(&path)?;
-    std::fs::remove_file(&path)?;
-    Ok(file)
 }
 
 fn word(bytes: &[u8], offset: usize) -> u32 {

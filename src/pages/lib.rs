@@ -45,11 +45,12 @@ mod reading_processes;
 mod redo;
 mod shim;
 mod snapshot;
+mod spooled_bytes;
 mod start_lock;
 mod vfs;
 mod wal_index;
 
-pub use capture::{Captured, FullReason};
+pub use capture::{Captured, CapturedImages, FullReason};
 pub use checkpoint::{Backfill, Checkpoint};
 pub use checkpoint_record::{CheckpointRecord, FileStamp};
 pub use corruption::{CorruptPage, PageLocation, RepairState};

@@ -1,12 +1,14 @@
-//! Encoding of a captured transaction as a delta of page patches.
+//! Encoding of a captured transaction as page patches.
 
 use std::io;
+use std::ops::Range;
 
 use bytes::Bytes;
 use wal::patch::{self, PAGES_MAX};
 use wal::{DeltaHeader, DeltaWriter, Encoding, PageNumber};
 
-use super::capture::Captured;
+use super::capture::{Captured, CapturedImages};
+use super::snapshot::DatabaseSnapshot;
 
 impl Captured<'_> {
     /// Encodes the whole transaction as one delta of patches, with metadata from the layer above.
@@ -54,6 +56,46 @@ impl Captured<'_> {
         large.write(&mut writer);
         Ok(writer.finish())
     }
+}
+
+impl CapturedImages<'_> {
+    /// Adds a range of the pages to one chunk of a large transaction.
+    ///
+    /// If `base` is the database before the transaction, pages with few changes become patches.
+    /// The other pages, and those whose base version is corrupt, are stored as full images.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the spool file cannot be read.
+    pub fn write_chunk(
+        &self,
+        indexes: Range<usize>,
+        base: Option<&DatabaseSnapshot>,
+        writer: &mut DeltaWriter,
+    ) -> io::Result<()> {
+        let mut block = Block::default();
+        self.for_each(indexes, |page, new| {
+            let old = base.and_then(|base| similar_base(base, page, new));
+            // The pages of a chunk must ascend, so a full image ends the block.
+            if old.is_none() || block.0.len() == PAGES_MAX {
+                std::mem::take(&mut block).write(writer);
+            }
+            match old {
+                Some(old) => block.0.push((page, old, new.to_vec())),
+                None => writer.push(page, new),
+            }
+        })?;
+        block.write(writer);
+        Ok(())
+    }
+}
+
+/// Returns the base version of a page, if a patch is much smaller than a compressed image.
+fn similar_base(base: &DatabaseSnapshot, page: PageNumber, new: &[u8]) -> Option<Vec<u8>> {
+    let mut old = vec![0; new.len()];
+    // A new page has no base. The snapshot itself reports a corrupt page for repair.
+    base.read(page, &mut old).ok()?;
+    patch::is_smaller_than(&old, new, new.len() / 4).then_some(old)
 }
 
 /// Pages with their old and new images.

@@ -403,15 +403,12 @@ impl Shim {
                 return Err(writer.frames.no_space("WAL-index", cause));
             }
         }
-        let mut image = vec![0; page_size.len()];
         let mut hashes = Vec::with_capacity(last.pages.len());
-        for (page, frame) in last.pages.iter().zip(&last.frames) {
-            writer
-                .frames
-                .read_page(*frame, &mut image)
-                .map_err(|_| ResultCode::IOERR_READ)?;
-            hashes.push(PageHash::of(*page, &image));
-        }
+        let hash = |page, image: &[u8]| hashes.push(PageHash::of(page, image));
+        let read = writer
+            .frames
+            .for_each_image(last, 0..last.pages.len(), hash);
+        read.map_err(|_| ResultCode::IOERR_READ)?;
         Ok(hashes)
     }
 

@@ -2,12 +2,12 @@
 //!
 //! The leader encodes a delta once. The same bytes are stored in the Raft log, sent over the
 //! network and applied by every node. A batch that is too large for one log entry is split into
-//! several deltas, called chunks. All integers are little-endian. The layout of version 3:
+//! several deltas, called chunks. All integers are little-endian. The layout of version 4:
 //!
 //! | Offset | Size | Field | Meaning |
 //! |---|---|---|---|
 //! | 0 | 8 | magic | 89 57 41 4c 4c 44 0a 1a: not text, and altered by newline conversion |
-//! | 8 | 4 | version | 3, 2 or 1; checked before any of the following fields |
+//! | 8 | 4 | version | 1 to 4; checked before any of the following fields |
 //! | 12 | 4 | flags | bit 0: the base position is present; other bits are zero |
 //! | 16 | 16 | cluster | cluster id, never zero |
 //! | 32 | 8 | origin | Raft id of the node that executed the batch |
@@ -44,9 +44,10 @@
 //! | 9 | 1 | more pages | number of pages after the first; zero except in a patch block |
 //! | 10 | 2 | reserved | zero |
 //!
-//! Version 2 has no rows, and at least one page. It is written unless change data capture is
-//! enabled. Its earliest builds reject a delta with metadata or a commit time. Version 1 also has
-//! no patch blocks and no metadata. It is still read but no longer written.
+//! A delta has the lowest version that can express it, so that older nodes can read most deltas.
+//! Version 3 has no patches in a multi-chunk batch, and always has rows. Version 2 has no rows, and
+//! at least one page. Its earliest builds reject a delta with metadata or a commit time. Version 1
+//! also has no patch blocks and no metadata. It is still read but no longer written.
 //!
 //! A page number never exceeds the page count and is never the lock-byte page. A patch block:
 //!
@@ -64,8 +65,8 @@
 //! database before the delta is applied, and `hash_after` must match the result.
 //!
 //! A single-chunk batch is applied with all of its pages in memory (at most [`IMAGE_BYTES_MAX`]),
-//! so the pages may be in any order. A multi-chunk batch is streamed, so its pages must be full
-//! images in ascending order.
+//! so the pages may be in any order. A multi-chunk batch is streamed, so its pages must ascend. The
+//! same size limit applies to each of its chunks that has patches.
 //!
 //! The header checksum covers the payload checksum, which binds a payload to its header. The
 //! decoder rejects any corruption and never attempts a repair: the log and the transport have their
@@ -378,9 +379,13 @@ fn check(bytes: &[u8]) -> Result<(DeltaHeader, usize, usize), DeltaError> {
     if crc32fast::hash(content) != u32_at(head, 132) {
         return Err(Violation::PayloadChecksum.at(132));
     }
-    let has_rows = version >= VERSION_WITH_ROWS;
-    if has_rows != (rows_bytes > 0) || has_rows && Delta::peek_rows_bytes(bytes).is_none() {
+    let has_rows = rows_bytes > 0;
+    let is_allowed = version > VERSION_WITH_ROWS || has_rows == (version == VERSION_WITH_ROWS);
+    if !is_allowed || has_rows && Delta::peek_rows_bytes(bytes).is_none() {
         return Err(Violation::Rows.at(140));
+    }
+    if entries == 0 && (!has_rows || header.chunk.is_last()) {
+        return Err(Violation::NoPages.at(128));
     }
     let payload = &content[..payload_bytes as usize];
     let pages = check_table(&header, version, table, payload)?;
@@ -444,9 +449,7 @@ fn check_table(
     payload: &[u8],
 ) -> Result<usize, DeltaError> {
     let (entries, _) = table.as_chunks::<ENTRY_BYTES>();
-    if entries.is_empty() && (version < VERSION_WITH_ROWS || header.chunk.is_last()) {
-        return Err(Violation::NoPages.at(128));
-    }
+    let mut is_read_at_once = header.chunk == Chunk::WHOLE;
     let length_mismatch = Violation::PayloadLength.at(136);
     let (mut page_last, mut order_error) = (None, None);
     let (mut pages, mut rest) = (0, payload);
@@ -458,7 +461,10 @@ fn check_table(
             return Err(reject(Violation::UnknownEncoding));
         }
         if entry.stored == Stored::Patch && header.chunk != Chunk::WHOLE {
-            return Err(reject(Violation::PatchesInChunk));
+            if version < VERSION_WITH_CHUNK_PATCHES {
+                return Err(reject(Violation::PatchesInChunk));
+            }
+            is_read_at_once = true;
         }
         let (stored, remaining) = rest.split_at_checked(entry.bytes).ok_or(length_mismatch)?;
         for page in Block::parse(&entry, stored).map_err(reject)? {
@@ -482,7 +488,7 @@ fn check_table(
         }
         _ => {}
     }
-    if header.chunk == Chunk::WHOLE && pages * header.page_size.len() > IMAGE_BYTES_MAX {
+    if is_read_at_once && pages * header.page_size.len() > IMAGE_BYTES_MAX {
         return Err(Violation::TooManyPages.at(128));
     }
     Ok(pages)
@@ -544,10 +550,13 @@ fn u128_at(bytes: &[u8], offset: usize) -> u128 {
 
 /// 0x89 is not ASCII, so no text file matches. Newline conversion alters the 0x0a.
 pub(super) const MAGIC: [u8; 8] = [0x89, b'W', b'A', b'L', b'L', b'D', 0x0a, 0x1a];
-/// The maximum total size, in bytes, of the page images in a single-chunk batch.
+/// The maximum total size, in bytes, of the page images in a single-chunk batch, or in a chunk
+/// with patches.
 pub const IMAGE_BYTES_MAX: usize = 32 << 20;
 /// The latest delta format version. Older versions can still be read.
-pub const VERSION: u32 = 3;
+pub const VERSION: u32 = 4;
+/// The first version in which a multi-chunk batch may have patches.
+pub const VERSION_WITH_CHUNK_PATCHES: u32 = 4;
 pub(super) const VERSION_WITH_ROWS: u32 = 3;
 pub(super) const VERSION_WITHOUT_ROWS: u32 = 2;
 const VERSIONS: RangeInclusive<u32> = 1..=VERSION;

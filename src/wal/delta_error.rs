@@ -66,7 +66,7 @@ pub enum Violation {
     /// The rows section is invalid, or does not decompress to its stated length.
     #[error("invalid rows section")]
     Rows,
-    /// The pages of a single-chunk delta exceed
+    /// The pages of a single-chunk delta, or of a chunk with patches, exceed
     /// [`IMAGE_BYTES_MAX`](super::delta::IMAGE_BYTES_MAX).
     #[error("too many pages for a single chunk")]
     TooManyPages,
@@ -103,7 +103,7 @@ pub enum Violation {
     /// A compressed page is invalid or does not decompress to exactly one page.
     #[error("compressed page does not decompress to the page size")]
     Decompression,
-    /// A chunk of a multi-chunk batch contains patches.
+    /// A chunk of a multi-chunk batch contains patches, and its version is below 4.
     #[error("patches in a multi-chunk batch")]
     PatchesInChunk,
     /// A patch block contains only page distances.

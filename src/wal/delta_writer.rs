@@ -8,8 +8,8 @@ use zstd::bulk::Compressor;
 
 use super::delta::{
     Chunk, DeltaHeader, ENCODING_PATCH, ENCODING_RAW, ENCODING_ZSTD, ENTRY_BYTES, Encoding,
-    FLAG_BASE, HEADER_BYTES, MAGIC, VERSION_WITH_ROWS, VERSION_WITHOUT_ROWS, check_header,
-    header_checksum,
+    FLAG_BASE, HEADER_BYTES, MAGIC, VERSION_WITH_CHUNK_PATCHES, VERSION_WITH_ROWS,
+    VERSION_WITHOUT_ROWS, check_header, header_checksum,
 };
 use super::delta_rows;
 use super::leb128;
@@ -25,6 +25,7 @@ pub struct DeltaWriter {
     compressed: Vec<u8>,
     /// Page numbers in insertion order.
     pages: Vec<PageNumber>,
+    has_patches: bool,
     table: Vec<u8>,
     payload: Vec<u8>,
     metadata: Vec<u8>,
@@ -48,6 +49,7 @@ impl DeltaWriter {
             compressor: None,
             compressed: Vec::new(),
             pages: Vec::new(),
+            has_patches: false,
             table: Vec::new(),
             payload: Vec::new(),
             metadata: Vec::new(),
@@ -62,11 +64,6 @@ impl DeltaWriter {
     /// If the pages of a multi-chunk batch do not ascend, the page is the lock-byte page or exceeds
     /// the page count, or the image is not one page long. Every node would reject such a delta.
     pub fn push(&mut self, page: PageNumber, image: &[u8]) {
-        let ascends = self.pages.last() < Some(&page);
-        assert!(
-            ascends || self.header.chunk == Chunk::WHOLE,
-            "pages must ascend"
-        );
         self.register_page(page, image);
         self.push_full_page(page, image);
     }
@@ -79,15 +76,11 @@ impl DeltaWriter {
     /// # Panics
     ///
     /// If a page or either of its images is invalid as for [`Self::push`], if the pages do not
-    /// ascend, if there are none or more than [`PAGES_MAX`], or if the batch has several chunks.
+    /// ascend, or if there are none or more than [`PAGES_MAX`].
     pub fn push_patches(&mut self, pages: &[(PageNumber, &[u8], &[u8])]) {
         assert!(
             (1..=PAGES_MAX).contains(&pages.len()),
             "a patch block needs 1 to 64 pages"
-        );
-        assert!(
-            self.header.chunk == Chunk::WHOLE,
-            "patches require a single-chunk batch"
         );
         let first = pages[0].0;
         let (mut block, mut last) = (Vec::new(), first.number());
@@ -104,6 +97,7 @@ impl DeltaWriter {
             pages.iter().map(|(_, old, new)| (*old, *new)).collect();
         block.extend_from_slice(&patch::encode(&versions));
         if block.len() < pages.len() * self.header.page_size.len() {
+            self.has_patches = true;
             self.payload.extend_from_slice(&block);
             self.push_table_entry(first, block.len(), ENCODING_PATCH, pages.len());
         } else {
@@ -115,6 +109,11 @@ impl DeltaWriter {
 
     fn register_page(&mut self, page: PageNumber, image: &[u8]) {
         let size = self.header.page_size;
+        let ascends = self.pages.last() < Some(&page);
+        assert!(
+            ascends || self.header.chunk == Chunk::WHOLE,
+            "pages must ascend"
+        );
         assert!(
             self.header.page_count.contains(page),
             "page exceeds the page count"
@@ -189,7 +188,9 @@ impl DeltaWriter {
     /// pages, unless it is the last one.
     #[must_use]
     pub fn finish(self) -> Bytes {
-        let version = if self.rows.is_empty() {
+        let version = if self.has_patches && self.header.chunk != Chunk::WHOLE {
+            VERSION_WITH_CHUNK_PATCHES
+        } else if self.rows.is_empty() {
             VERSION_WITHOUT_ROWS
         } else {
             VERSION_WITH_ROWS

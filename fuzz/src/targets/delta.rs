@@ -118,7 +118,10 @@ fn assert_round_trip(delta: &Delta, old: Old) {
     assert_eq!(again.header(), delta.header());
     assert!(again.rows() == delta.rows(), "rows changed when re-encoded");
     assert!(read(&again) == pages, "pages changed when re-encoded");
-    if delta.header().chunk != Chunk::WHOLE {
+    // Only a chunk without patches may have more pages than fit into memory.
+    if pages.is_empty()
+        || pages.len() * delta.header().page_size.len() > wal::delta::IMAGE_BYTES_MAX
+    {
         return;
     }
     pages.sort_unstable_by_key(|(page, _)| *page);
@@ -207,8 +210,8 @@ pub(crate) fn samples() -> Vec<Sample> {
         }
         writer.finish()
     };
-    let patched = {
-        let mut writer = DeltaWriter::new(header(Chunk::WHOLE, 1024), Encoding::Raw);
+    let patched = |chunk| {
+        let mut writer = DeltaWriter::new(header(chunk, 1024), Encoding::Raw);
         let mut versions = Vec::new();
         for number in [2, 3, 9] {
             let page = PageNumber::new(number).expect("not zero");
@@ -223,7 +226,11 @@ pub(crate) fn samples() -> Vec<Sample> {
             versions.push((page, old, new));
         }
         // One block that is compressed, and one block of pages with small changes.
-        for block in [&versions[2..], &versions[..2]] {
+        let mut blocks = [&versions[2..], &versions[..2]];
+        if chunk != Chunk::WHOLE {
+            blocks.reverse();
+        }
+        for block in blocks {
             let block = block
                 .iter()
                 .map(|(page, old, new)| (*page, &old[..], &new[..]));
@@ -236,7 +243,8 @@ pub(crate) fn samples() -> Vec<Sample> {
     for (name, bytes) in [
         ("raw", written(header(Chunk::WHOLE, 512), Encoding::Raw)),
         ("zstd", written(header(Chunk::WHOLE, 1024), Encoding::Zstd)),
-        ("patches", patched),
+        ("patches", patched(Chunk::WHOLE)),
+        ("chunk-patches", patched(last)),
         ("last-chunk", written(header(last, 512), Encoding::Zstd)),
         ("rows", only_rows(b"a few rows")),
         ("zstd-rows", only_rows(&b"row".repeat(10_000))),

@@ -39,6 +39,8 @@ pub(crate) struct ProgressReport {
 pub(crate) struct MembersProgress {
     polled: Mutex<BTreeMap<u64, PolledProgress>>,
     health: Mutex<BTreeMap<u64, PeerHealth>>,
+    /// The latest delta version that each responding member reads.
+    delta_versions: Mutex<BTreeMap<u64, Option<u32>>>,
 }
 
 /// The outcome of polling a member for its health.
@@ -103,6 +105,12 @@ impl MembersProgress {
         let is_member = |id: u64| members.iter().any(|member| member.raft_id == id);
         self.polled.lock().retain(|id, _| is_member(*id));
         self.health.lock().retain(|id, _| is_member(*id));
+        self.delta_versions.lock().retain(|id, _| is_member(*id));
+    }
+
+    /// Returns the latest delta version that a member reads, or `None` if it is not responding.
+    pub(super) fn delta_version(&self, id: u64) -> Option<u32> {
+        self.delta_versions.lock().get(&id).copied().flatten()
     }
 
     /// Returns the outcome of the last health poll of a member.
@@ -194,7 +202,10 @@ impl Cluster {
         let committed = self.committed();
         let (id, body) = (member.raft_id, Bytes::from_static(WITH_HEALTH));
         let reply = peer.request(kind::PROGRESS, Priority::Control, body, timeout);
-        let reply = reply.await.unwrap_or_default();
+        let version = self.delta_version_of(id, &member.raft_addr, timeout);
+        let (reply, version) = tokio::join!(reply, version);
+        self.progress.delta_versions.lock().insert(id, version.ok());
+        let reply = reply.unwrap_or_default();
         if let Ok(Some((progress, health))) = wire::decode::<ProgressWithHealth>(&reply) {
             self.progress.record(id, progress, Some(health), committed);
         } else if let Ok(Some(progress)) = wire::decode(&reply) {

@@ -16,6 +16,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use tokio::runtime::Handle;
 
 use super::Cluster;
+use crate::store::gate::Admission;
 use crate::store::reservation::Reservation;
 
 /// A transaction was rejected because too few voters have the disk space to apply it.
@@ -38,10 +39,21 @@ pub(crate) struct QuorumSpace {
     pub(crate) node: Arc<OnceLock<Weak<Cluster>>>,
 }
 
+impl Admission for QuorumSpace {
+    fn reserve(&self, required: Reservation) -> Result<(), pages::SpaceError> {
+        Ok(self.deduct(required)?)
+    }
+
+    fn all_read(&self, delta_version: u32) -> bool {
+        let cluster = self.node.get().and_then(Weak::upgrade);
+        cluster.is_some_and(|cluster| cluster.all_members_read(delta_version))
+    }
+}
+
 impl QuorumSpace {
     /// Deducts the space for a transaction from the voters' estimates, or rejects the transaction.
     /// Blocks while voters are polled.
-    pub(crate) fn reserve(&self, required: Reservation) -> Result<(), QuorumSpaceError> {
+    fn deduct(&self, required: Reservation) -> Result<(), QuorumSpaceError> {
         let Some(cluster) = self.node.get().and_then(Weak::upgrade) else {
             return Ok(());
         };

@@ -21,8 +21,9 @@
 //! | 20 | request, data | `store::repair::RepairRequest` | page numbers and images |
 //! | 21 | request, control | empty | `cluster::progress::ProgressReport`, if available |
 //! | 21 | request, control | the byte 1 | `cluster::progress::ProgressWithHealth` |
+//! | 30 | request, control | empty | the latest delta version that the peer reads, a `u32` |
 //!
-//! Kinds 8, 10 and 25 are the only ones that a peer without a cluster may send or receive.
+//! Kinds 8, 10, 25 and 30 are the only ones that a peer without a cluster may send or receive.
 //!
 //! [`ForwardedReply`]: super::forward::LeaderAnswer
 //! [`ForwardedRequest`]: super::forward::LeaderCall

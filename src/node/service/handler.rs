@@ -155,6 +155,7 @@ impl Peers {
                 let adopted: AdoptReply = to_wire(admitted).and_then(adopt);
                 return Ok(wire::encode(&adopted));
             }
+            kind::DELTA_VERSION => return Ok(wire::encode(&wal::DELTA_VERSION)),
             kind::CAPTURE => return Ok(wire::encode(&self.has_webhook)),
             _ if peer.cluster.is_none() => return Err(PeerError::NoCluster),
             _ => {}
@@ -296,6 +297,11 @@ impl Peers {
             }
             if let Ok(inner) = self.inner()
                 && let Err(error) = inner.check_joining_node(joining.raft_id, addr).await
+            {
+                return JoinReply::Rejected(error.to_string());
+            }
+            if let Ok(inner) = self.inner()
+                && let Err(error) = inner.cluster.check_version(joining.raft_id, addr).await
             {
                 return JoinReply::Rejected(error.to_string());
             }

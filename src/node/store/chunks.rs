@@ -9,9 +9,9 @@
 
 use std::borrow::Cow;
 use std::fs::{self, File};
-use std::io::{self, Seek as _, SeekFrom, Write as _};
+use std::io::{self, BufReader, BufWriter, Read as _, Seek as _, SeekFrom, Write as _};
 use std::os::unix::fs::FileExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
@@ -25,6 +25,7 @@ pub(crate) struct StagedChunks {
     bytes: u64,
     chunks: Vec<ChunkLocation>,
     pages: usize,
+    has_patches: bool,
     spool: Option<File>,
 }
 
@@ -41,6 +42,7 @@ impl StagedChunks {
             bytes: 0,
             chunks: Vec::new(),
             pages: 0,
+            has_patches: false,
             spool: None,
         }
     }
@@ -58,6 +60,7 @@ impl StagedChunks {
     /// Stages the next chunk.
     pub(crate) fn push(&mut self, chunk: Delta) -> io::Result<()> {
         self.pages += chunk.len();
+        self.has_patches |= !chunk.is_self_contained();
         let bytes = chunk.bytes().len();
         if self.bytes + bytes as u64 <= self.memory_bytes_max {
             self.bytes += bytes as u64;
@@ -85,11 +88,7 @@ impl StagedChunks {
                     .as_ref()
                     .expect("a spooled chunk has a spool file");
                 let read = spool.read_exact_at(&mut encoded, *offset);
-                read.map_err(|source| pages::Error::Io {
-                    what: "read",
-                    file: self.dir.join(SPOOL_NAME),
-                    source,
-                })?;
+                read.map_err(spool_error("read", &self.dir))?;
                 Ok(Delta::decode(Bytes::from(encoded))?)
             }
         })
@@ -123,6 +122,10 @@ pub(crate) fn all_pages<'a>(
         let pages = pages.into_iter().map(|page| owned(Ok(page)));
         return Ok(Box::new(pages.collect::<Vec<_>>().into_iter()));
     }
+    if let Some(earlier) = earlier.filter(|_| has_patches(earlier, last)) {
+        let chunks = earlier.chunks().chain([Ok(last.clone())]);
+        return spooled_pages(&earlier.dir, chunks, old);
+    }
     let earlier = earlier.into_iter().flat_map(StagedChunks::chunks);
     let earlier = earlier.flat_map(|chunk| match chunk {
         Ok(chunk) => chunk.full_pages().map(owned).collect(),
@@ -132,6 +135,51 @@ pub(crate) fn all_pages<'a>(
     Ok(Box::new(
         earlier.chain(last.map(|page| page.map_err(pages::Error::from))),
     ))
+}
+
+/// Whether applying a transaction requires the previous versions of its pages.
+pub(crate) fn has_patches(earlier: Option<&StagedChunks>, last: &Delta) -> bool {
+    earlier.is_some_and(|earlier| earlier.has_patches) || !last.is_self_contained()
+}
+
+/// Applies the patches of all chunks, and keeps the resulting pages in a file until they are read.
+fn spooled_pages(
+    dir: &Path,
+    chunks: impl Iterator<Item = Result<Delta, pages::Error>>,
+    mut old: impl FnMut(PageNumber, &mut [u8]) -> Result<(), pages::Error>,
+) -> Result<AllPages<'_>, pages::Error> {
+    let mut file = nameless_file(dir, SPOOL_NAME).map_err(spool_error("create", dir))?;
+    let mut writer = BufWriter::with_capacity(BUFFER_BYTES, &file);
+    let (mut numbers, mut page_bytes) = (Vec::new(), 0);
+    for chunk in chunks {
+        for page in chunk?.pages(&mut old) {
+            let (number, image) = page?;
+            writer
+                .write_all(&image)
+                .map_err(spool_error("write", dir))?;
+            numbers.push(number);
+            page_bytes = image.len();
+        }
+    }
+    writer.flush().map_err(spool_error("write", dir))?;
+    drop(writer);
+    file.rewind().map_err(spool_error("read", dir))?;
+    let mut reader = BufReader::with_capacity(BUFFER_BYTES, file);
+    Ok(Box::new(numbers.into_iter().map(move |number| {
+        let mut image = vec![0; page_bytes];
+        reader
+            .read_exact(&mut image)
+            .map_err(spool_error("read", dir))?;
+        Ok((number, Cow::Owned(image)))
+    })))
+}
+
+fn spool_error(what: &'static str, dir: &Path) -> impl FnOnce(io::Error) -> pages::Error {
+    move |source| pages::Error::Io {
+        what,
+        file: dir.join(SPOOL_NAME),
+        source,
+    }
 }
 
 /// See [`all_pages`].
@@ -144,7 +192,7 @@ fn owned(page: Result<PageImage<'_>, DeltaError>) -> Result<PageImage<'static>, 
 }
 
 /// Creates and unlinks a file, so that it is deleted when its last descriptor closes.
-fn nameless_file(dir: &std::path::Path, name: &str) -> io::Result<File> {
+fn nameless_file(dir: &Path, name: &str) -> io::Result<File> {
     let path = dir.join(name);
     let file = File::options()
         .read(true)
@@ -156,5 +204,6 @@ fn nameless_file(dir: &std::path::Path, name: &str) -> io::Result<File> {
     Ok(file)
 }
 
+const BUFFER_BYTES: usize = 256 << 10;
 /// The name of the spool file until it is unlinked.
 const SPOOL_NAME: &str = "parts.spool";

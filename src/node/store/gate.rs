@@ -26,11 +26,17 @@ use super::traced::ProposalTimes;
 use mutants::{self, Bug};
 use pages::{self, Captured, CommitDecision, DatabaseSnapshot, Gate};
 use sql::Capture;
+use wal::delta::VERSION_WITH_CHUNK_PATCHES;
 use wal::{Chunk, ClusterId, DeltaHeader, Fence, PageSize, Position};
 
-/// Checks that the cluster has the disk space for a transaction before it is proposed. May block.
-pub(crate) type AdmissionCheck =
-    Box<dyn Fn(Reservation) -> Result<(), pages::SpaceError> + Send + Sync>;
+/// What the gate must know about the other members before it proposes a transaction.
+pub(crate) trait Admission: Send + Sync {
+    /// Checks that the cluster has the disk space for a transaction. May block.
+    fn reserve(&self, required: Reservation) -> Result<(), pages::SpaceError>;
+
+    /// Whether every member is known to read this version of the delta format.
+    fn all_read(&self, delta_version: u32) -> bool;
+}
 
 /// The combined outcome of the proposals of one batch.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -59,7 +65,7 @@ pub(crate) struct GateState {
     pub(crate) stages: Arc<Stages>,
     /// The database hashes recorded in the log.
     pub(crate) hash_chain: Arc<HashChain>,
-    admission_check: AdmissionCheck,
+    admission: Box<dyn Admission>,
     pub(crate) entry_bytes_max: usize,
     /// The row changes of the transaction that is committing.
     pub(crate) capture: Arc<Capture>,
@@ -91,7 +97,7 @@ impl GateState {
         applied_state: Arc<AppliedStateTracker>,
         proposer: Arc<Proposer>,
         hash_chain: Arc<HashChain>,
-        admission_check: AdmissionCheck,
+        admission: Box<dyn Admission>,
         entry_bytes_max: usize,
         capture: Arc<Capture>,
     ) -> Arc<Self> {
@@ -103,7 +109,7 @@ impl GateState {
             applied_state,
             proposer,
             hash_chain,
-            admission_check,
+            admission,
             entry_bytes_max,
             capture,
             pinned_snapshots: Arc::default(),
@@ -183,7 +189,7 @@ impl Gate for QuorumGate {
         self.0.settle();
         let rows = row_units(self.0.capture.pending_bytes(), page_size);
         let required = Reservation::of(pages as u64 + rows, page_size);
-        (self.0.admission_check)(required)
+        self.0.admission.reserve(required)
     }
 
     fn commit(&mut self, transaction: &Captured<'_>) -> CommitDecision {
@@ -244,14 +250,14 @@ impl GateState {
         );
         let split = Split::new(transaction, header, metadata, rows, self.entry_bytes_max);
         if split.of == 1 {
-            match split.encode(1) {
+            match split.encode_whole(transaction) {
                 Ok(chunk) => {
                     self.stages.count(Stage::Appended);
                     self.proposer.propose_whole(sequence, ticket, chunk);
                 }
                 Err(error) => self.discard_unreadable(sequence, &error),
             }
-        } else if let Some(outcome) = self.propose_chunks(&split, ticket, signals) {
+        } else if let Some(outcome) = self.propose_chunks(transaction, &split, ticket, signals) {
             return outcome;
         }
         let proposed = Instant::now();
@@ -274,29 +280,35 @@ impl GateState {
     /// decided before the last chunk is sent.
     fn propose_chunks(
         &self,
+        transaction: &Captured<'_>,
         split: &Split<'_>,
         ticket: Ticket,
         signals: &Receiver<Signal>,
     ) -> Option<ProposalOutcome> {
         let sequence = split.header.sequence;
         let chunks = self.proposer.begin(sequence, ticket);
-        for number in 1..=split.of {
-            let chunk = match split.encode(number) {
-                Ok(chunk) => chunk,
-                Err(error) => {
-                    self.discard_unreadable(sequence, &error);
-                    break;
+        let has_patches = self.admission.all_read(VERSION_WITH_CHUNK_PATCHES);
+        // Without a snapshot, the chunks merely have full page images.
+        let base = has_patches.then(|| transaction.snapshot().ok()).flatten();
+        split.with_chunks(base.as_ref(), |encoded| {
+            for chunk in encoded {
+                let chunk = match chunk {
+                    Ok(chunk) => chunk,
+                    Err(error) => {
+                        self.discard_unreadable(sequence, &error);
+                        break;
+                    }
+                };
+                self.stages.count(Stage::Appended);
+                match self.send_chunk(chunk, &chunks, transaction, signals) {
+                    ChunkSend::Sent => {}
+                    // The proposer has stopped and has already decided the outcome.
+                    ChunkSend::Closed => break,
+                    ChunkSend::Decided(outcome) => return Some(outcome),
                 }
-            };
-            self.stages.count(Stage::Appended);
-            match self.send_chunk(chunk, &chunks, split.transaction, signals) {
-                ChunkSend::Sent => {}
-                // The proposer has stopped and has already decided the outcome.
-                ChunkSend::Closed => break,
-                ChunkSend::Decided(outcome) => return Some(outcome),
             }
-        }
-        None
+            None
+        })
     }
 
     fn discard_unreadable(&self, sequence: u64, error: &io::Error) {

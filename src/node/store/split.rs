@@ -4,17 +4,22 @@
 //! the last has the same number of units, so a follower can estimate the size of the transaction
 //! from its first chunk. The last chunk has at least one page, and the metadata.
 
-use std::io;
+use std::sync::mpsc;
+use std::{io, thread};
 
 use bytes::Bytes;
 
-use pages::Captured;
+use pages::{Captured, CapturedImages, DatabaseSnapshot};
 use sql::RowSpool;
 use wal::{Chunk, DatabaseHash, DeltaHeader, DeltaWriter, Encoding, PageSize};
 
+/// Three threads compress about as fast as a gigabit link or a typical log disk accepts the chunks.
+const ENCODERS: usize = 3;
+
 /// A transaction and its division into chunks.
 pub(super) struct Split<'a> {
-    pub(super) transaction: &'a Captured<'a>,
+    images: CapturedImages<'a>,
+    pages: usize,
     /// The header for the whole transaction.
     pub(super) header: DeltaHeader,
     metadata: Vec<u8>,
@@ -44,9 +49,11 @@ impl<'a> Split<'a> {
         let one = DeltaWriter::bytes_max_for(header.page_size, 1);
         let two = DeltaWriter::bytes_max_for(header.page_size, 2);
         let units_per_chunk = entry_bytes_max.saturating_sub(one) / (two - one) + 1;
-        let of = (row_units + transaction.page_numbers().len()).div_ceil(units_per_chunk);
+        let pages = transaction.page_numbers().len();
+        let of = (row_units + pages).div_ceil(units_per_chunk);
         Self {
-            transaction,
+            images: transaction.images(),
+            pages,
             header,
             metadata,
             rows,
@@ -56,31 +63,69 @@ impl<'a> Split<'a> {
         }
     }
 
-    /// Encodes chunk `number`, counted from 1. Only a transaction with a single chunk has patches,
-    /// because a follower could not keep the previous versions of more pages in memory.
-    pub(super) fn encode(&self, number: u32) -> io::Result<Bytes> {
+    /// Encodes a transaction that has a single chunk.
+    pub(super) fn encode_whole(&self, transaction: &Captured<'_>) -> io::Result<Bytes> {
+        transaction.patches_into(self.writer(1)?)
+    }
+
+    /// Passes the encoded chunks to `consume` in order. Other threads encode them ahead of time,
+    /// because compression takes longer than executing the transaction. The chunks have patches
+    /// only if `base`, the database before the transaction, is given.
+    pub(super) fn with_chunks<T>(
+        &self,
+        base: Option<&DatabaseSnapshot>,
+        consume: impl FnOnce(&mut dyn Iterator<Item = io::Result<Bytes>>) -> T,
+    ) -> T {
+        thread::scope(|scope| {
+            let start_encoder = |first: u32| {
+                let (sender, receiver) = mpsc::sync_channel(0);
+                let encode = move || {
+                    for number in (first..=self.of).step_by(ENCODERS) {
+                        if sender.send(self.encode(number, base)).is_err() {
+                            return;
+                        }
+                    }
+                };
+                let builder = thread::Builder::new().name("encoder".to_owned());
+                builder.spawn_scoped(scope, encode).ok().map(|_| receiver)
+            };
+            let encoders: Vec<_> = (1..=self.of).take(ENCODERS).map(start_encoder).collect();
+            // This thread encodes the chunks of an encoder that could not be started.
+            let receive = |(number, encoder): (u32, &Option<mpsc::Receiver<_>>)| {
+                let received = encoder.as_ref().and_then(|encoder| encoder.recv().ok());
+                received.unwrap_or_else(|| self.encode(number, base))
+            };
+            consume(&mut (1..=self.of).zip(encoders.iter().cycle()).map(receive))
+        })
+    }
+
+    /// Encodes chunk `number`, counted from 1.
+    fn encode(&self, number: u32, base: Option<&DatabaseSnapshot>) -> io::Result<Bytes> {
+        let mut writer = self.writer(number)?;
+        let first = self.first_unit(number);
+        let index = |unit: usize| unit.saturating_sub(self.row_units).min(self.pages);
+        let indexes = index(first)..index(first + self.units_per_chunk);
+        self.images.write_chunk(indexes, base, &mut writer)?;
+        Ok(writer.finish())
+    }
+
+    /// Returns a writer that has everything for chunk `number` except its pages.
+    fn writer(&self, number: u32) -> io::Result<DeltaWriter> {
         let header = self.chunk_header(number);
         let page_bytes = header.page_size.len();
-        let first = (number as usize - 1) * self.units_per_chunk;
         let mut writer = DeltaWriter::new(header, Encoding::Zstd);
         if let Some(rows) = &self.rows {
-            let offset = first as u64 * page_bytes as u64;
+            let offset = self.first_unit(number) as u64 * page_bytes as u64;
             writer.set_rows(&rows.read(offset, self.units_per_chunk * page_bytes)?);
         }
         if header.chunk.is_last() {
             writer.set_metadata(&self.metadata);
         }
-        if self.of == 1 {
-            return self.transaction.patches_into(writer);
-        }
-        let mut image = vec![0; page_bytes];
-        let pages = self.transaction.page_numbers().iter().enumerate();
-        let end = (first + self.units_per_chunk).saturating_sub(self.row_units);
-        for (index, page) in pages.take(end).skip(first.saturating_sub(self.row_units)) {
-            self.transaction.read(index, &mut image)?;
-            writer.push(*page, &image);
-        }
-        Ok(writer.finish())
+        Ok(writer)
+    }
+
+    const fn first_unit(&self, number: u32) -> usize {
+        (number as usize - 1) * self.units_per_chunk
     }
 
     fn chunk_header(&self, number: u32) -> DeltaHeader {

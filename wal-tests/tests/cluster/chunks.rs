@@ -11,6 +11,7 @@ use wal_tests::subprocess::simulated;
 
 /// Rows per transaction, of 10 KiB each.
 const ROWS: i64 = 600;
+const COUNTERS: u64 = 200;
 /// Minimum number of 128 KiB chunks per transaction.
 const CHUNKS: u64 = 45;
 
@@ -33,6 +34,17 @@ fn start(nodes: usize, spares: usize) -> InProcessCluster {
     let leader = cluster.wait_leader();
     let _ = cluster.commit(leader, &["CREATE TABLE big(batch INTEGER, payload BLOB)"]);
     let _ = cluster.commit(leader, &["CREATE TABLE filler(payload BLOB)"]);
+    // Each counter has its own page, so the chunks of a transaction also have patches.
+    let counters = format!(
+        "CREATE TABLE counters AS \
+         WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {COUNTERS}) \
+         SELECT 1000 AS n, randomblob(3000) AS padding FROM n"
+    );
+    let trigger = format!(
+        "CREATE TRIGGER counting AFTER INSERT ON big BEGIN \
+         UPDATE counters SET n = n + 1 WHERE rowid = new.rowid % {COUNTERS} + 1; END"
+    );
+    let _ = cluster.commit(leader, &[&counters, &trigger]);
     cluster
 }
 
@@ -69,6 +81,8 @@ fn client_outcome(
 fn check(cluster: &InProcessCluster, outcomes: &[Result<SqlResponse, RequestError>]) {
     cluster.wait_ready();
     let database = cluster.assert_identical();
+    let counted = "SELECT sum(n - 1000) = (SELECT count(*) FROM big) FROM counters";
+    assert_eq!(database.query_row(counted, [], |row| row.get(0)), Ok(true));
     for (batch, outcome) in (0_i64..).zip(outcomes) {
         let count = "SELECT count(*) FROM big WHERE batch = ?";
         let rows: i64 = database
@@ -189,5 +203,33 @@ fn large_transaction_waits_for_follower_snapshot() {
         check(&cluster, &outcomes);
         cluster.start_node(lost);
         check(&cluster, &outcomes);
+    });
+}
+
+/// A member that is down may come back with an older binary, which cannot read such patches.
+#[test]
+fn bulk_update_is_logged_as_patches_while_all_members_respond() {
+    simulated(|| {
+        let mut cluster = start(3, 0);
+        let leader = cluster.wait_leader();
+        let logged_bytes = |cluster: &InProcessCluster| {
+            // Long enough for the leader to poll the members.
+            std::thread::sleep(Duration::from_secs(4));
+            let before = cluster.status(leader).log_written;
+            let _ = cluster.commit(leader, &["UPDATE counters SET n = n + 1"]);
+            cluster.status(leader).log_written - before
+        };
+        assert!(logged_bytes(&cluster) < COUNTERS * 100);
+        // The follower restarts before its next checkpoint, so it replays the patches.
+        cluster.wait_converged();
+        let follower = (leader + 1) % 3;
+        cluster.kill(follower);
+        assert!(logged_bytes(&cluster) > COUNTERS * 3000);
+        cluster.start_node(follower);
+        assert!(logged_bytes(&cluster) < COUNTERS * 100);
+        let database = cluster.assert_identical();
+        let updated = "SELECT min(n), max(n) FROM counters";
+        let updated = database.query_row(updated, [], |row| row.try_into());
+        assert_eq!(updated, Ok((1003, 1003)));
     });
 }

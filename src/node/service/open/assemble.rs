@@ -174,7 +174,7 @@ impl Assembly {
             Arc::clone(applied_state),
             Arc::clone(proposer),
             Arc::clone(&self.hash_chain),
-            Box::new(move |required| Ok(quorum_space.reserve(required)?)),
+            Box::new(quorum_space),
             self.options.entry_bytes_max,
             capture,
         )

@@ -1,6 +1,6 @@
 //! Writes replicated pages into the database: deltas from the log, and received snapshots.
 
-use super::super::chunks::{StagedChunks, all_pages, first_hash};
+use super::super::chunks::{StagedChunks, all_pages, first_hash, has_patches};
 use super::super::received_snapshot::ReceivedSnapshot;
 use super::super::repair::wait_for_repair;
 use super::{DatabaseState, WriterThread};
@@ -147,7 +147,7 @@ fn inject_delta(
     if expected != found {
         return Err(pages::Error::HashMismatch { expected, found });
     }
-    let published = (!delta.is_self_contained()).then(|| database.published());
+    let published = has_patches(earlier, delta).then(|| database.published());
     let published = published.transpose()?;
     let old = |page, image: &mut [u8]| match &published {
         Some(published) => published.read(page, image),

@@ -190,18 +190,55 @@ fn block_violations_are_reported() {
     }
 }
 
-/// Applying patches requires all pages of the delta to be in memory.
 #[test]
-fn patches_require_small_single_chunk_transaction() {
+fn patches_in_a_chunk_require_version_4() {
     let mut chunk = golden("patch.hex").to_vec();
     chunk[124..128].copy_from_slice(&2_u32.to_le_bytes());
     chunk[104..120].fill(0);
     let rejected = |reason, offset| DeltaError::Corrupt { reason, offset };
     let expected = rejected(Violation::PatchesInChunk, 172);
-    assert_eq!(Delta::decode(with_checksums_repaired(chunk)), Err(expected));
+    assert_eq!(
+        Delta::decode(with_checksums_repaired(chunk.clone())),
+        Err(expected)
+    );
 
-    let page_size = size(65536);
+    chunk[8] = 4;
+    let chunk = with_checksums_repaired(chunk);
+    let (header, pages) = golden_patch();
+    let header = first_of_two(header);
+    assert_eq!(
+        encode_patched(header, Encoding::Raw, &pages, &[true, false, false, false]),
+        chunk
+    );
+    let delta = Delta::decode(chunk).unwrap();
+    let read = delta.pages(old).map(Result::unwrap);
+    assert!(
+        read.map(|(page, image)| (page, image.into_owned()))
+            .eq(pages.clone())
+    );
+    let without_patches = encode_patched(header, Encoding::Raw, &pages, &[true; 4]);
+    assert_eq!(without_patches[8], 2, "older nodes must be able to read it");
+}
+
+fn first_of_two(header: DeltaHeader) -> DeltaHeader {
+    DeltaHeader {
+        chunk: wal::Chunk { number: 1, of: 2 },
+        hash_after: wal::DatabaseHash::default(),
+        ..header
+    }
+}
+
+/// Applying patches requires all pages of the delta to be in memory.
+#[test]
+fn delta_with_patches_is_limited_in_size() {
     let (header, _) = golden_patch();
+    assert_size_limit(header);
+    assert_size_limit(first_of_two(header));
+}
+
+fn assert_size_limit(header: DeltaHeader) {
+    let rejected = |reason, offset| DeltaError::Corrupt { reason, offset };
+    let page_size = size(65536);
     let header = DeltaHeader {
         page_size,
         page_count: PageCount(600),

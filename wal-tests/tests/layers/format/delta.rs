@@ -197,9 +197,9 @@ fn any_flipped_bit_is_rejected() {
 #[test]
 fn unknown_version_is_unsupported_not_corrupt() {
     let mut later = golden("raw.hex").to_vec();
-    later[8] = 4;
+    later[8] = 5;
     let rejected = |version| Err(DeltaError::Unsupported { version });
-    assert_eq!(Delta::decode(later.into()), rejected(4));
+    assert_eq!(Delta::decode(later.into()), rejected(5));
     let mut before = golden("raw.hex").to_vec();
     before[8] = 0;
     assert_eq!(Delta::decode(before.into()), rejected(0));
