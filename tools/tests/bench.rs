@@ -292,3 +292,26 @@ fn replicated_bytes_are_close_to_sql_size() {
         assert!(of("sent") > of("entry") / 2.0, "{row}");
     }
 }
+
+#[test]
+fn pair_command_compares_two_binaries_and_draws_a_chart() {
+    let dir = scratch::on_disk();
+    let chart = dir.path().join("chart.svg");
+    let binary = wal_tests::process::binary();
+    let (binary, chart_name) = (binary.to_str().unwrap(), chart.to_str().unwrap());
+    let workloads = "read-weak,update-all,scan-plain,rtt-read";
+    let sizes = ["--rounds", "1", "--seconds", "0.2", "--rows", "500"];
+    let files = ["pair", "--a", binary, "--b", binary, "--chart", chart_name];
+    let output = bench(&[&files[..], &sizes, &["--workloads", workloads]].concat());
+    let text = text(&output);
+    assert!(output.status.success(), "{text}");
+    assert_eq!(text.matches("x |").count(), 4, "{text}");
+    let chart = std::fs::read_to_string(chart).unwrap();
+    for name in ["weak reads", "UPDATE of every row", "20 ms round trip"] {
+        assert!(chart.contains(name), "{chart}");
+    }
+    assert!(
+        !chart.contains("plain SQLite"),
+        "a baseline is not a result"
+    );
+}
