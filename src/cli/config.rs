@@ -408,7 +408,7 @@ mod tests {
     fn flag_defaults_match_node_defaults() {
         let config = config(&["data"]).unwrap();
         assert_eq!(config.http_addr, "localhost:4001");
-        assert_eq!(config.node.checkpoint_wal_bytes, 4_194_304);
+        assert_eq!(config.node.checkpoint_wal_bytes, 32 << 20);
         let (raft_addr, http_addr) = ("localhost:4002".to_owned(), "localhost:4001".to_owned());
         let expected = NodeOptions::new("data".into(), raft_addr, http_addr);
         assert_eq!(format!("{:?}", config.node), format!("{expected:?}"));

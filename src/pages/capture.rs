@@ -52,6 +52,12 @@ impl Captured<'_> {
         DatabaseSnapshot::freeze(self.shim.main, self.source, self.hashes_before)
     }
 
+    /// Returns whether the transaction replaces the whole database, whose pages may be corrupt.
+    #[must_use]
+    pub const fn replaces_database(&self) -> bool {
+        self.shim.ignores_corruption()
+    }
+
     /// Returns the page size.
     #[must_use]
     pub const fn page_size(&self) -> PageSize {

@@ -142,6 +142,10 @@ impl Shim {
         self.ignore_corruption.set(ignore_corruption);
     }
 
+    pub(super) const fn ignores_corruption(&self) -> bool {
+        self.ignore_corruption.get()
+    }
+
     /// Returns the location to verify for a read, or `None` if its hash is unknown or verification
     /// is disabled.
     pub(super) fn location(&self, is_wal: bool, offset: u64, bytes: usize) -> Option<PageLocation> {

@@ -78,7 +78,6 @@ impl Limits {
             (Limit::SQLITE_LIMIT_EXPR_DEPTH, self.expression_depth_max),
             (Limit::SQLITE_LIMIT_FUNCTION_ARG, ARGUMENTS_MAX),
             (Limit::SQLITE_LIMIT_TRIGGER_DEPTH, TRIGGER_DEPTH_MAX),
-            (Limit::SQLITE_LIMIT_WORKER_THREADS, 0),
         ] {
             connection.set_limit(limit, value)?;
         }

@@ -201,8 +201,11 @@ impl Writer {
         connection.execute_batch(
             "PRAGMA synchronous=FULL; PRAGMA wal_autocheckpoint=0; PRAGMA temp_store=MEMORY;",
         )?;
-        // Only sorts that use files have worker threads, which in effect means CREATE INDEX.
-        connection.pragma_update(None, "threads", SORTER_THREADS)?;
+        // Only sorts that use files have worker threads, which mostly means CREATE INDEX. The
+        // collation of an extension might not be thread-safe.
+        if options.extensions.names().is_empty() {
+            connection.pragma_update(None, "threads", SORTER_THREADS)?;
+        }
         let mut executor = Executor::new(connection, guard, &options.foreign_keys, options.limits)?;
         executor.tracker = Tracker::new(&options.capture);
         Ok(Self {

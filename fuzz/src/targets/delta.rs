@@ -119,9 +119,7 @@ fn assert_round_trip(delta: &Delta, old: Old) {
     assert!(again.rows() == delta.rows(), "rows changed when re-encoded");
     assert!(read(&again) == pages, "pages changed when re-encoded");
     // Only a chunk without patches may have more pages than fit into memory.
-    if pages.is_empty()
-        || pages.len() * delta.header().page_size.len() > wal::delta::IMAGE_BYTES_MAX
-    {
+    if pages.is_empty() || pages.len() * delta.header().page_size.len() > IMAGE_BYTES_MAX {
         return;
     }
     pages.sort_unstable_by_key(|(page, _)| *page);

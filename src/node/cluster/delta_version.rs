@@ -14,26 +14,34 @@ use transport::{Priority, TransportError};
 /// A node that asks to join might be unable to read the cluster's log.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "this node runs an older version of Wallaby than all members of the cluster, and cannot read \
-     their log; upgrade this node"
+    "this node runs an older version of Wallaby than the members of the cluster, and may be \
+     unable to read their log; upgrade this node"
 )]
 pub(crate) struct NodeTooOld;
 
 impl Cluster {
     /// Whether every member has replied to its last poll that it reads this version.
     pub(crate) fn all_members_read(&self, delta_version: u32) -> bool {
+        self.other_versions()
+            .all(|version| version >= Some(delta_version))
+    }
+
+    fn other_versions(&self) -> impl Iterator<Item = Option<u32>> {
         let own_id = self.membership.raft_id();
-        let mut others = self
+        let others = self
             .known_members()
             .into_iter()
-            .map(|it| it.raft_id)
-            .filter(|id| *id != own_id);
-        others.all(|id| self.progress.delta_version(id) >= Some(delta_version))
+            .filter(move |it| it.raft_id != own_id);
+        others.map(|member| self.progress.delta_version(member.raft_id))
     }
 
     /// Rejects a joining node that cannot read what the members may already have written.
     pub(crate) async fn check_version(&self, raft_id: u64, addr: &str) -> Result<(), NodeTooOld> {
-        if !self.all_members_read(wal::DELTA_VERSION) {
+        let is_upgrading = self
+            .other_versions()
+            .flatten()
+            .any(|version| version < wal::DELTA_VERSION);
+        if is_upgrading {
             return Ok(());
         }
         match self.delta_version_of(raft_id, addr, JOIN_TIMEOUT).await {
@@ -62,5 +70,5 @@ impl Cluster {
     }
 }
 
-const VERSION_OF_OLDER_NODES: u32 = 2;
+pub(super) const VERSION_OF_OLDER_NODES: u32 = 2;
 const JOIN_TIMEOUT: Duration = Duration::from_secs(3);

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::Cluster;
+use super::delta_version::VERSION_OF_OLDER_NODES;
 use crate::api::MemberStatus;
 use crate::api::Progress;
 use crate::api::health_report::HealthReport;
@@ -202,7 +203,13 @@ impl Cluster {
         let committed = self.committed();
         let (id, body) = (member.raft_id, Bytes::from_static(WITH_HEALTH));
         let reply = peer.request(kind::PROGRESS, Priority::Control, body, timeout);
-        let version = self.delta_version_of(id, &member.raft_addr, timeout);
+        let version = async {
+            // A version without health checks would log a warning about each unknown request.
+            if self.progress.of(id).is_some() && self.progress.health(id).report.is_none() {
+                return Ok(VERSION_OF_OLDER_NODES);
+            }
+            self.delta_version_of(id, &member.raft_addr, timeout).await
+        };
         let (reply, version) = tokio::join!(reply, version);
         self.progress.delta_versions.lock().insert(id, version.ok());
         let reply = reply.unwrap_or_default();

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 
 use super::snapshot::PageImage;
-use wal::{Chunk, DatabaseHash, Delta, DeltaError, PageNumber};
+use wal::{Chunk, DatabaseHash, Delta, DeltaError, PageNumber, Stored};
 
 /// The chunks received so far, in order.
 pub(crate) struct StagedChunks {
@@ -122,19 +122,43 @@ pub(crate) fn all_pages<'a>(
         let pages = pages.into_iter().map(|page| owned(Ok(page)));
         return Ok(Box::new(pages.collect::<Vec<_>>().into_iter()));
     }
-    if let Some(earlier) = earlier.filter(|_| has_patches(earlier, last)) {
-        let chunks = earlier.chunks().chain([Ok(last.clone())]);
-        return spooled_pages(&earlier.dir, chunks, old);
-    }
-    let earlier = earlier.into_iter().flat_map(StagedChunks::chunks);
-    let earlier = earlier.flat_map(|chunk| match chunk {
-        Ok(chunk) => chunk.full_pages().map(owned).collect(),
+    let chunks = move || {
+        let earlier = earlier.into_iter().flat_map(StagedChunks::chunks);
+        earlier.chain([Ok(last.clone())])
+    };
+    let mut patched = match earlier.filter(|_| has_patches(earlier, last)) {
+        Some(earlier) => Some(PatchedPages::create(&earlier.dir, chunks(), old)?),
+        None => None,
+    };
+    Ok(Box::new(chunks().flat_map(move |chunk| match chunk {
+        Ok(chunk) => pages_of(&chunk, patched.as_mut()),
         Err(error) => vec![Err(error)],
-    });
-    let last = last.full_pages();
-    Ok(Box::new(
-        earlier.chain(last.map(|page| page.map_err(pages::Error::from))),
-    ))
+    })))
+}
+
+/// Returns the pages of the next chunk in ascending order.
+fn pages_of(
+    chunk: &Delta,
+    mut patched: Option<&mut PatchedPages<'_>>,
+) -> Vec<Result<PageImage<'static>, pages::Error>> {
+    let mut full = chunk.full_pages().map(owned);
+    let page_bytes = chunk.header().page_size.len();
+    let pages = chunk.page_numbers().zip(patch_flags(chunk));
+    let next = |(number, is_patch)| match &mut patched {
+        Some(patched) if is_patch => Some(
+            patched
+                .next(page_bytes)
+                .map(|image| (number, Cow::Owned(image))),
+        ),
+        _ => full.next(),
+    };
+    pages.filter_map(next).collect()
+}
+
+/// For each page of a chunk, whether it is stored as a patch.
+fn patch_flags(chunk: &Delta) -> impl Iterator<Item = bool> + '_ {
+    let entries = chunk.page_table();
+    entries.flat_map(|entry| std::iter::repeat_n(entry.stored == Stored::Patch, entry.pages))
 }
 
 /// Whether applying a transaction requires the previous versions of its pages.
@@ -142,36 +166,49 @@ pub(crate) fn has_patches(earlier: Option<&StagedChunks>, last: &Delta) -> bool 
     earlier.is_some_and(|earlier| earlier.has_patches) || !last.is_self_contained()
 }
 
-/// Applies the patches of all chunks, and keeps the resulting pages in a file until they are read.
-fn spooled_pages(
-    dir: &Path,
-    chunks: impl Iterator<Item = Result<Delta, pages::Error>>,
-    mut old: impl FnMut(PageNumber, &mut [u8]) -> Result<(), pages::Error>,
-) -> Result<AllPages<'_>, pages::Error> {
-    let mut file = nameless_file(dir, SPOOL_NAME).map_err(spool_error("create", dir))?;
-    let mut writer = BufWriter::with_capacity(BUFFER_BYTES, &file);
-    let (mut numbers, mut page_bytes) = (Vec::new(), 0);
-    for chunk in chunks {
-        for page in chunk?.pages(&mut old) {
-            let (number, image) = page?;
-            writer
-                .write_all(&image)
-                .map_err(spool_error("write", dir))?;
-            numbers.push(number);
-            page_bytes = image.len();
+/// The results of a transaction's patches, kept in a file until they are read in order.
+///
+/// Full images are not copied here. Together with the staged chunks, the file is then about as large
+/// as the transaction's pages, which is what the disk space reservation assumes.
+struct PatchedPages<'a> {
+    dir: &'a Path,
+    reader: BufReader<File>,
+}
+
+impl<'a> PatchedPages<'a> {
+    fn create(
+        dir: &'a Path,
+        chunks: impl Iterator<Item = Result<Delta, pages::Error>>,
+        mut old: impl FnMut(PageNumber, &mut [u8]) -> Result<(), pages::Error>,
+    ) -> Result<Self, pages::Error> {
+        let mut file = nameless_file(dir, SPOOL_NAME).map_err(spool_error("create", dir))?;
+        let mut writer = BufWriter::with_capacity(BUFFER_BYTES, &file);
+        for chunk in chunks {
+            let chunk = chunk?;
+            if chunk.is_self_contained() {
+                continue;
+            }
+            for (page, is_patch) in chunk.pages(&mut old).zip(patch_flags(&chunk)) {
+                let (_, image) = page?;
+                if is_patch {
+                    writer
+                        .write_all(&image)
+                        .map_err(spool_error("write", dir))?;
+                }
+            }
         }
+        writer.flush().map_err(spool_error("write", dir))?;
+        drop(writer);
+        file.rewind().map_err(spool_error("read", dir))?;
+        let reader = BufReader::with_capacity(BUFFER_BYTES, file);
+        Ok(Self { dir, reader })
     }
-    writer.flush().map_err(spool_error("write", dir))?;
-    drop(writer);
-    file.rewind().map_err(spool_error("read", dir))?;
-    let mut reader = BufReader::with_capacity(BUFFER_BYTES, file);
-    Ok(Box::new(numbers.into_iter().map(move |number| {
+
+    fn next(&mut self, page_bytes: usize) -> Result<Vec<u8>, pages::Error> {
         let mut image = vec![0; page_bytes];
-        reader
-            .read_exact(&mut image)
-            .map_err(spool_error("read", dir))?;
-        Ok((number, Cow::Owned(image)))
-    })))
+        let read = self.reader.read_exact(&mut image);
+        read.map(|()| image).map_err(spool_error("read", self.dir))
+    }
 }
 
 fn spool_error(what: &'static str, dir: &Path) -> impl FnOnce(io::Error) -> pages::Error {

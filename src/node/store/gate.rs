@@ -287,7 +287,9 @@ impl GateState {
     ) -> Option<ProposalOutcome> {
         let sequence = split.header.sequence;
         let chunks = self.proposer.begin(sequence, ticket);
-        let has_patches = self.admission.all_read(VERSION_WITH_CHUNK_PATCHES);
+        // A load must also succeed on a follower that cannot read its old pages.
+        let has_patches =
+            !transaction.replaces_database() && self.admission.all_read(VERSION_WITH_CHUNK_PATCHES);
         // Without a snapshot, the chunks merely have full page images.
         let base = has_patches.then(|| transaction.snapshot().ok()).flatten();
         split.with_chunks(base.as_ref(), |encoded| {
