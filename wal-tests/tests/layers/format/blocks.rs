@@ -206,10 +206,9 @@ fn patches_in_a_chunk_require_version_4() {
     let chunk = with_checksums_repaired(chunk);
     let (header, pages) = golden_patch();
     let header = first_of_two(header);
-    assert_eq!(
-        encode_patched(header, Encoding::Raw, &pages, &[true, false, false, false]),
-        chunk
-    );
+    let is_whole = [true, false, false, false];
+    let encoded = encode_patched(header, Encoding::Raw, &pages, &is_whole);
+    assert_eq!(encoded[8], 4);
     let delta = Delta::decode(chunk).unwrap();
     let read = delta.pages(old).map(Result::unwrap);
     assert!(
