@@ -474,23 +474,21 @@ fn check_pages(
 
 /// Preallocates WAL space, so that the write after the commit cannot fail on a full disk.
 fn reserve(writer: &mut WriterState, wal_bytes: u64) -> Result<(), ResultCode> {
-    use rustix::fs::{FallocateFlags, fallocate};
-    use rustix::io::Errno;
-
     if wal_bytes <= writer.reserved {
         return Ok(());
     }
     let Some(Source { wal, .. }) = &writer.source else {
         return Err(ResultCode::FULL);
     };
-    let length = (wal_bytes - writer.reserved).max(RESERVE_BYTES);
-    match fallocate(wal, FallocateFlags::KEEP_SIZE, writer.reserved, length) {
-        // Without fallocate support, running out of space after the commit aborts the process.
-        Ok(()) | Err(Errno::OPNOTSUPP) => {
-            writer.reserved += length;
+    let end = wal_bytes.max(writer.reserved + RESERVE_BYTES);
+    // If the file system cannot preallocate, running out of space after the commit aborts the
+    // process.
+    match platform::preallocate(wal, writer.reserved..end) {
+        Ok(()) => {
+            writer.reserved = end;
             Ok(())
         }
-        Err(error) => Err(writer.frames.no_space("WAL", error.into())),
+        Err(error) => Err(writer.frames.no_space("WAL", error)),
     }
 }
 

@@ -148,7 +148,7 @@ fn runtime() -> Value {
     json!({
         "GOARCH": architecture,
         "GOMAXPROCS": cpus,
-        "GOOS": std::env::consts::OS,
+        "GOOS": platform::GO_OS_NAME,
         "kubernetes_hint": std::env::var_os("KUBERNETES_SERVICE_HOST").is_some(),
         "num_cpu": cpus,
     })

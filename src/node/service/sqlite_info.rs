@@ -68,7 +68,7 @@ impl Node {
             .outcomes
             .into_iter()
             .map(|outcome| match outcome.result {
-                StatementResult::Rows(rows) => first_column(rows),
+                StatementResult::Rows(rows) => first_column(&rows),
                 StatementResult::Failed(_)
                 | StatementResult::Written { .. }
                 | StatementResult::Steps(_) => Vec::new(),
@@ -88,11 +88,8 @@ impl Node {
     }
 }
 
-fn first_column(rows: Rows) -> Vec<String> {
-    let cells = rows
-        .values
-        .into_iter()
-        .filter_map(|row| row.into_iter().next());
+fn first_column(rows: &Rows) -> Vec<String> {
+    let cells = rows.values.iter().filter_map(|row| row.into_iter().next());
     let texts = cells.map(|cell| match cell {
         Value::Integer(value) => value.to_string(),
         Value::Text(bytes) => String::from_utf8_lossy(&bytes).into_owned(),

@@ -1,7 +1,7 @@
 //! The queue of the reader pool, which reserves some threads for short queries.
 
 use std::collections::VecDeque;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::ReadCallback;
 use super::steps::StepsJob;
@@ -21,6 +21,8 @@ pub(super) struct Queue {
     pub(super) idle: usize,
     /// The number of jobs dequeued so far, which the supervisor uses to detect a stall.
     pub(super) taken: u64,
+    /// When the supervisor last added a thread.
+    pub(super) grown_at: Option<Instant>,
 }
 
 /// How long a job may run.

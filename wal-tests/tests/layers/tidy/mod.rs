@@ -27,6 +27,11 @@ fn wal_crate_does_no_io() {
 }
 
 #[test]
+fn only_the_platform_crate_depends_on_the_system() {
+    assert_none(each(rules::portable));
+}
+
+#[test]
 fn sources_are_ascii_and_within_size_limits() {
     assert_none(each(rules::sizes));
 }

@@ -11,12 +11,35 @@ const NODE_LAYERS: [&str; 5] = ["api", "store", "peers", "cluster", "service"];
 /// The largest allowed number of modules in a dependency cycle.
 const CYCLE_MODULES_MAX: usize = 4;
 
-const FILES_WITH_UNSAFE: [&str; 5] = [
+const FILES_WITH_UNSAFE: [&str; 6] = [
     "src/pages/ffi.rs",
     "src/pages/vfs.rs",
+    "src/platform/macos.rs",
     "src/sql/raw.rs",
     "src/sql/raw/callbacks.rs",
     "src/sql/raw/capture.rs",
+];
+
+/// The items of rustix that exist on Linux and macOS, and behave alike there. Compiling for macOS
+/// proves too little: `fallocate`, `fsync` and `setpriority_process` compile there, but differ.
+const PORTABLE_RUSTIX: [(&str, &[&str]); 7] = [
+    ("event", &["PollFd", "PollFlags", "Timespec", "poll"]),
+    ("fs", &["FlockOperation", "fcntl_lock", "statvfs"]),
+    ("io", &["Errno", "retry_on_intr"]),
+    ("net", &["listen"]),
+    ("param", &["page_size"]),
+    (
+        "process",
+        &[
+            "Flock",
+            "FlockType",
+            "Pid",
+            "Signal",
+            "fcntl_getlk",
+            "kill_process",
+        ],
+    ),
+    ("system", &["uname"]),
 ];
 
 const FILE_LINES_MAX: usize = 600;
@@ -124,6 +147,38 @@ pub(crate) fn wal_is_pure(source: &Source) -> Vec<String> {
     paths
         .map(|(line, found)| format!("I/O in wal crate: {path}:{line}: {}", found.join("::")))
         .collect()
+}
+
+/// Reports code of the shipped crates that depends on the operating system and is not in
+/// `wallaby-platform`.
+pub(crate) fn portable(source: &Source) -> Vec<String> {
+    let file = &source.path;
+    let is_shipped = file.starts_with("src/") || file.starts_with("tools/inspect/src/");
+    if !is_shipped || source.layer() == Some("platform") {
+        return Vec::new();
+    }
+    let mut found = Vec::new();
+    for (line, path) in source.paths() {
+        let is_portable = match path.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+            ["rustix", module, item, ..] => PORTABLE_RUSTIX
+                .iter()
+                .any(|(known, items)| *known == module && items.contains(&item)),
+            ["rustix", ..] | ["libc" | "sd_notify", _, ..] | ["target_os" | "target_vendor"] => {
+                false
+            }
+            ["std", "os", system, ..] => ["fd", "raw", "unix"].contains(&system),
+            _ => true,
+        };
+        found.extend((!is_portable).then(|| (line, path.join("::"))));
+    }
+    for directory in ["/proc", "/sys/", "/dev/shm"] {
+        let literal = format!("\"{directory}");
+        let offsets = source.raw.match_indices(&literal);
+        found.extend(offsets.map(|(offset, _)| (source.line_at(offset), directory.to_owned())));
+    }
+    let finding =
+        |(line, what)| format!("not portable: {file}:{line}: move {what} to src/platform");
+    found.into_iter().map(finding).collect()
 }
 
 pub(crate) fn sizes(source: &Source) -> Vec<String> {

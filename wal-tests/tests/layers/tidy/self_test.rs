@@ -65,6 +65,23 @@ fn detects_held_watch_borrow() {
 }
 
 #[test]
+fn detects_system_dependent_code_outside_the_platform_crate() {
+    let good = "use rustix::fs::statvfs; use std::os::unix::fs::FileExt; // /proc/locks";
+    for bad in [
+        "use rustix::fs::{fsync, statvfs};",
+        "use rustix::fs;",
+        "fn f() { libc::prctl(); }",
+        "use std::os::linux::fs::MetadataExt;",
+        "fn f() { read(\"/proc/self/stat\"); }",
+        "#[cfg(target_os = \"linux\")] fn f() {}",
+    ] {
+        assert_detects(rules::portable, "src/pages/shim.rs", bad, good);
+        assert_detects(rules::portable, "tools/inspect/src/image.rs", bad, good);
+        assert!(rules::portable(&at("src/platform/linux.rs", bad)).is_empty());
+    }
+}
+
+#[test]
 fn detects_io_in_wal_crate() {
     let good = "use std::fmt; // std::time\nlet time = page.time;";
     for bad in [

@@ -22,12 +22,15 @@ pub(crate) fn pack(
     for (from, to) in FILES {
         copy(&source(from), &root.join(to), 0o644)?;
     }
+    let chart = source("tools/packaging/helm/wallaby");
     for (from, to) in [
         (&pages.manual, "man"),
         (&pages.completions, "completions"),
         (&source("tools/packaging/container"), "container"),
+        (&chart, "helm/wallaby"),
+        (&chart.join("templates"), "helm/wallaby/templates"),
     ] {
-        for file in list_dir(from)? {
+        for file in list_dir(from)?.into_iter().filter(|path| path.is_file()) {
             let name = file.file_name().unwrap_or_default();
             copy(&file, &root.join(to).join(name), 0o644)?;
         }
@@ -42,7 +45,8 @@ pub(crate) fn pack(
 }
 
 /// Paths in the repository and their names in the tarball.
-const FILES: [(&str, &str); 3] = [
+const FILES: [(&str, &str); 4] = [
+    ("CHANGELOG.md", "CHANGELOG.md"),
     ("LICENSE-APACHE", "LICENSE-APACHE"),
     ("LICENSE-MIT", "LICENSE-MIT"),
     ("src/http/console/assets/licences.txt", "LICENCES.txt"),

@@ -1,6 +1,6 @@
 //! Builds the release binary for a CPU architecture and C library.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs};
 
@@ -26,6 +26,40 @@ impl Architecture {
             let known = ALL.map(|architecture| architecture.name).join(", ");
             format!("unsupported architecture {name:?}; expected one of: {known}").into()
         })
+    }
+
+    /// Returns a command that runs a binary of this architecture, emulated if necessary.
+    pub(crate) fn command(self, binary: &Path) -> Command {
+        if self.name == env::consts::ARCH {
+            return Command::new(binary);
+        }
+        let mut command = Command::new(format!("qemu-{}", self.name));
+        command.arg("-L").arg(self.libraries()).arg(binary);
+        command
+    }
+
+    /// Checks that this machine can run the binaries of this architecture.
+    pub(crate) fn check_emulator(self) -> Result<(), BoxError> {
+        let Self { name, debian } = self;
+        let is_installed = || {
+            let emulator = Command::new(format!("qemu-{name}"))
+                .arg("-version")
+                .output();
+            emulator.is_ok() && self.libraries().join("lib/libc.so.6").exists()
+        };
+        if name == env::consts::ARCH || is_installed() {
+            return Ok(());
+        }
+        Err(format!(
+            "cannot run {name} binaries for the smoke test; on Debian: apt-get install qemu-user \
+             libc6-{debian}-cross"
+        )
+        .into())
+    }
+
+    /// The directory in which Debian installs the C library of a foreign architecture.
+    fn libraries(self) -> PathBuf {
+        format!("/usr/{}-linux-gnu", self.name).into()
     }
 }
 

@@ -6,8 +6,8 @@
 //!   with a systemd unit, shell completions and man pages;
 //! * `SHA256SUMS`: the checksums of all packages.
 //!
-//! Packages are built for the host architecture and for any others given as arguments: `--
-//! aarch64`.
+//! Packages are built for the architectures given as arguments, as in `-- x86_64 aarch64`, or else
+//! for the host's. Every binary must pass a smoke test, under `qemu-user` if it is not native.
 //!
 //! This program is not in the `tools` package, because that would first compile the server's
 //! libraries and the test harness.
@@ -42,36 +42,27 @@ fn main() -> ExitCode {
 
 /// Builds all packages and returns their checksums.
 fn release(named: impl Iterator<Item = String>) -> Result<String, BoxError> {
-    let own = Architecture::find(env::consts::ARCH)?;
-    let mut architectures = vec![own];
-    for name in named {
-        let architecture = Architecture::find(&name)?;
-        if !architectures.contains(&architecture) {
-            architectures.push(architecture);
-        }
+    let named = named.map(|name| Architecture::find(&name));
+    let mut architectures = named.collect::<Result<Vec<_>, _>>()?;
+    if architectures.is_empty() {
+        architectures.push(Architecture::find(env::consts::ARCH)?);
     }
+    // Fail before the builds, which take a long time.
+    architectures
+        .iter()
+        .try_for_each(|it| it.check_emulator())?;
     let directory = programs::root().join("target/packages");
     files::create(&directory)?;
     // Remove packages from earlier runs.
     files::remove(&directory)?;
     files::create(&directory)?;
-    let mut pages = None;
     let mut packages = Vec::new();
     for architecture in architectures {
         let static_binary = binary::build(architecture, Linkage::Static)?;
         let linked = binary::build(architecture, Linkage::Dynamic)?;
-        let pages = match &pages {
-            Some(pages) => pages,
-            // The first architecture is the host's, so its binaries can be run.
-            None => {
-                smoke_test::check(&static_binary, &directory)?;
-                smoke_test::check(&linked, &directory)?;
-                pages.insert(GeneratedDocs::write(
-                    &static_binary,
-                    &directory.join("pages"),
-                )?)
-            }
-        };
+        smoke_test::check(architecture, &static_binary, &directory)?;
+        smoke_test::check(architecture, &linked, &directory)?;
+        let pages = &GeneratedDocs::write(architecture, &static_binary, &directory.join("pages"))?;
         packages.push(archive::pack(
             &directory,
             architecture,
@@ -96,13 +87,17 @@ struct GeneratedDocs {
 }
 
 impl GeneratedDocs {
-    fn write(binary: &Path, directory: &Path) -> Result<Self, BoxError> {
+    fn write(
+        architecture: Architecture,
+        binary: &Path,
+        directory: &Path,
+    ) -> Result<Self, BoxError> {
         let (manual, completions) = (directory.join("man"), directory.join("completions"));
         files::create(&manual)?;
         files::create(&completions)?;
-        run(Command::new(binary).arg("man-pages").arg(&manual))?;
+        run(architecture.command(binary).arg("man-pages").arg(&manual))?;
         for (shell, file) in SHELLS {
-            let text = run(Command::new(binary).args(["completions", shell]))?;
+            let text = run(architecture.command(binary).args(["completions", shell]))?;
             files::write(&completions.join(file), &text)?;
         }
         Ok(Self {

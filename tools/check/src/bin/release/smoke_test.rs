@@ -9,17 +9,23 @@ use std::{fs, thread};
 
 use check::BoxError;
 
+use super::binary::Architecture;
 use super::files::run;
 
 /// Starts a node and checks that it becomes ready and stops promptly on SIGTERM.
-pub(crate) fn check(binary: &Path, directory: &Path) -> Result<(), BoxError> {
+pub(crate) fn check(
+    architecture: Architecture,
+    binary: &Path,
+    directory: &Path,
+) -> Result<(), BoxError> {
     let failed = |error: std::io::Error| format!("cannot test {}: {error}", binary.display());
     let (notices, data) = (directory.join("notices"), directory.join("data"));
     let socket = UnixDatagram::bind(&notices).map_err(failed)?;
     socket.set_read_timeout(Some(START_MAX)).map_err(failed)?;
     let http = TcpListener::bind("127.0.0.1:0").and_then(|it| it.local_addr());
     let raft = UdpSocket::bind("127.0.0.1:0").and_then(|it| it.local_addr());
-    let mut node = Command::new(binary)
+    let mut node = architecture
+        .command(binary)
         .args(["-http-addr", &http.map_err(failed)?.to_string()])
         .args(["-raft-addr", &raft.map_err(failed)?.to_string()])
         .args(["-log-level", "error"])

@@ -1,0 +1,146 @@
+//! The system calls that differ between Linux and macOS. All other crates use only calls that
+//! behave alike on both, which the `tidy` tests enforce.
+//!
+//! Syncing needs no function here. On macOS, `fsync` leaves the data in the drive's cache and only
+//! `F_FULLFSYNC` makes it durable, which is what [`File::sync_all`] and [`File::sync_data`] call
+//! there. The `fsync` of rustix and, by default, of SQLite does not. Every durable write therefore
+//! ends with one of the two methods of the standard library.
+//!
+//! `wallaby help platforms` lists the differences that a user can observe.
+
+#[cfg(target_os = "linux")]
+mod linux;
+#[cfg(target_os = "macos")]
+mod macos;
+#[cfg(test)]
+mod tests;
+
+#[cfg(not(any(target_os = "linux", target_os = "macos")))]
+compile_error!("Wallaby supports only Linux and macOS; on Windows, build it in WSL 2");
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::ops::Range;
+use std::path::Path;
+use std::time::Duration;
+use std::{fmt, io};
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+#[cfg(target_os = "linux")]
+use linux as system;
+#[cfg(target_os = "macos")]
+use macos as system;
+
+/// The name of the operating system in Go's `GOOS`, which rqlite's clients expect.
+pub const GO_OS_NAME: &str = system::GO_OS_NAME;
+
+/// Reserves disk space for a range of a file without changing the file's size. The space before
+/// the range must already be allocated. Does nothing if the file system cannot reserve space.
+///
+/// # Errors
+///
+/// Fails if the disk is full or the device reports an error.
+pub fn preallocate(file: &File, range: Range<u64>) -> io::Result<()> {
+    system::preallocate(file, range)
+}
+
+/// A process that holds a file lock. The ID is `None` if the system does not report it.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct LockHolder(pub Option<u32>);
+
+impl fmt::Display for LockHolder {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0 {
+            Some(id) => write!(formatter, "process {id}"),
+            None => formatter.write_str("another process"),
+        }
+    }
+}
+
+/// Returns a process that holds a lock of any kind on a file, without acquiring a lock.
+///
+/// The caller must hold no record lock on the file. On macOS this function opens the file, and
+/// closing any descriptor releases all of a process's record locks on that file.
+#[must_use]
+pub fn lock_holder(path: &Path) -> Option<LockHolder> {
+    system::lock_holder(path)
+}
+
+/// Returns the IDs of the processes that hold a record lock on any of these bytes of a file. The
+/// caller's own locks are unaffected. The result is empty on macOS, which cannot list locks.
+#[must_use]
+pub fn record_lock_holders(path: &Path, bytes: Range<u64>) -> BTreeSet<u32> {
+    system::record_lock_holders(path, bytes)
+}
+
+/// Kills this process when its parent exits. The caller must check afterwards that the parent has
+/// not exited already.
+///
+/// # Errors
+///
+/// Fails if the system rejects the request.
+pub fn die_with_parent() -> io::Result<()> {
+    system::die_with_parent()
+}
+
+/// Permanently lowers the CPU priority of the calling thread, and of no other thread. A failure is
+/// ignored, because it affects only fairness.
+pub fn deprioritize_thread() {
+    system::deprioritize_thread();
+}
+
+/// Raises the soft limit on open files as far as possible, and returns the resulting limit.
+#[must_use]
+pub fn raise_open_file_limit() -> usize {
+    let limit = getrlimit(Resource::Nofile);
+    // `None` means unlimited.
+    let ceilings = [limit.maximum, system::open_files_max()];
+    let raised = Rlimit {
+        current: ceilings.into_iter().flatten().min(),
+        maximum: limit.maximum,
+    };
+    let current = match setrlimit(Resource::Nofile, raised) {
+        Ok(()) => raised.current,
+        Err(_) => limit.current,
+    };
+    current.map_or(usize::MAX, |current| {
+        usize::try_from(current).unwrap_or(usize::MAX)
+    })
+}
+
+/// The machine's memory in bytes, or the limit of the process's cgroup if that is lower.
+#[must_use]
+pub fn memory_limit_bytes() -> Option<u64> {
+    system::memory_limit_bytes()
+}
+
+/// The resident memory of this process in bytes.
+#[must_use]
+pub fn resident_bytes() -> Option<u64> {
+    system::resident_bytes()
+}
+
+/// The user and system CPU time of this process.
+#[must_use]
+pub fn cpu_time() -> Option<Duration> {
+    system::cpu_time()
+}
+
+/// A state of the server that a service manager waits for.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum ServiceState {
+    /// The server accepts connections.
+    Ready,
+    /// The server has begun to shut down.
+    Stopping,
+}
+
+/// Reports a state to systemd. Does nothing unless systemd has set `NOTIFY_SOCKET`.
+///
+/// # Errors
+///
+/// Fails if the message cannot be sent.
+pub fn notify_service_manager(state: ServiceState) -> io::Result<()> {
+    system::notify_service_manager(state)
+}

@@ -1,0 +1,62 @@
+//! The implementation for Linux. The crate root documents each function.
+
+mod locks;
+mod memory;
+
+use std::fs::{self, File};
+use std::io;
+use std::ops::Range;
+use std::time::Duration;
+
+use rustix::fs::{FallocateFlags, fallocate};
+use rustix::io::Errno;
+use rustix::process::{Signal, set_parent_process_death_signal, setpriority_process};
+use sd_notify::NotifyState;
+
+use crate::ServiceState;
+
+pub(crate) use locks::{lock_holder, record_lock_holders};
+pub(crate) use memory::{memory_limit_bytes, resident_bytes};
+
+pub(crate) const GO_OS_NAME: &str = "linux";
+
+/// The nice value of a deprioritized thread: about a tenth of the normal CPU share.
+const LOW_PRIORITY: i32 = 10;
+
+pub(crate) fn preallocate(file: &File, range: Range<u64>) -> io::Result<()> {
+    let length = range.end - range.start;
+    match fallocate(file, FallocateFlags::KEEP_SIZE, range.start, length) {
+        Ok(()) | Err(Errno::OPNOTSUPP) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+pub(crate) fn die_with_parent() -> io::Result<()> {
+    Ok(set_parent_process_death_signal(Some(Signal::KILL))?)
+}
+
+pub(crate) fn deprioritize_thread() {
+    // Contrary to POSIX, Linux keeps a nice value for each thread.
+    let _ = setpriority_process(None, LOW_PRIORITY);
+}
+
+/// Linux has no ceiling below the hard limit.
+pub(crate) const fn open_files_max() -> Option<u64> {
+    None
+}
+
+pub(crate) fn cpu_time() -> Option<Duration> {
+    let stat = fs::read_to_string("/proc/self/stat").ok()?;
+    // The name may contain spaces. utime and stime are the 12th and 13th fields after it.
+    let fields = stat.rsplit_once(") ")?.1.split(' ').skip(11).take(2);
+    let ticks: u64 = fields.filter_map(|field| field.parse::<u64>().ok()).sum();
+    let millis = ticks * 1000 / rustix::param::clock_ticks_per_second();
+    Some(Duration::from_millis(millis))
+}
+
+pub(crate) fn notify_service_manager(state: ServiceState) -> io::Result<()> {
+    sd_notify::notify(&[match state {
+        ServiceState::Ready => NotifyState::Ready,
+        ServiceState::Stopping => NotifyState::Stopping,
+    }])
+}

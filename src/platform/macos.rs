@@ -1,0 +1,137 @@
+//! The implementation for macOS. The crate root documents each function.
+
+#![allow(unsafe_code)]
+
+use std::collections::BTreeSet;
+use std::ffi::{CStr, c_int};
+use std::fs::File;
+use std::ops::Range;
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::process::parent_id;
+use std::path::Path;
+use std::time::Duration;
+use std::{io, mem, ptr, thread};
+
+use rustix::process::{Signal, getpid, kill_process};
+
+use crate::{LockHolder, ServiceState};
+
+pub(crate) const GO_OS_NAME: &str = "darwin";
+
+/// The unit of `st_blocks`.
+const BLOCK_BYTES: u64 = 512;
+const PARENT_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The `fallocate` of rustix is no substitute, because it sets the file's size on macOS.
+pub(crate) fn preallocate(file: &File, range: Range<u64>) -> io::Result<()> {
+    // F_PREALLOCATE takes no range. It adds space after the space that is already allocated.
+    let allocated_bytes = file.metadata()?.blocks() * BLOCK_BYTES;
+    let missing_bytes = range.end.saturating_sub(allocated_bytes);
+    if missing_bytes == 0 {
+        return Ok(());
+    }
+    let mut request = libc::fstore_t {
+        fst_flags: libc::F_ALLOCATEALL,
+        fst_posmode: libc::F_PEOFPOSMODE,
+        fst_offset: 0,
+        fst_length: missing_bytes.try_into().map_err(io::Error::other)?,
+        fst_bytesalloc: 0,
+    };
+    // SAFETY: the descriptor is open, and this command takes a pointer to an `fstore_t`.
+    if unsafe { libc::fcntl(file.as_raw_fd(), libc::F_PREALLOCATE, &raw mut request) } != -1 {
+        return Ok(());
+    }
+    let error = io::Error::last_os_error();
+    match error.raw_os_error() {
+        // APFS is reported to reject some valid requests with EINVAL.
+        Some(libc::ENOTSUP | libc::EINVAL) => Ok(()),
+        _ => Err(error),
+    }
+}
+
+/// F_GETLK also reports `flock` locks on macOS, with a process ID of -1.
+pub(crate) fn lock_holder(path: &Path) -> Option<LockHolder> {
+    let file = File::open(path).ok()?;
+    let mut lock = libc::flock {
+        l_start: 0,
+        l_len: 0,
+        l_pid: 0,
+        l_type: libc::F_WRLCK,
+        l_whence: libc::SEEK_SET.try_into().ok()?,
+    };
+    // SAFETY: the descriptor is open, and this command takes a pointer to a `flock`.
+    let result = unsafe { libc::fcntl(file.as_raw_fd(), libc::F_GETLK, &raw mut lock) };
+    let is_locked = result != -1 && lock.l_type != libc::F_UNLCK;
+    is_locked.then(|| LockHolder(lock.l_pid.try_into().ok()))
+}
+
+pub(crate) fn record_lock_holders(_: &Path, _: Range<u64>) -> BTreeSet<u32> {
+    BTreeSet::new()
+}
+
+/// macOS has no parent-death signal, so a thread waits until the process has a new parent.
+pub(crate) fn die_with_parent() -> io::Result<()> {
+    let parent = parent_id();
+    let watch = move || {
+        while parent_id() == parent {
+            thread::sleep(PARENT_POLL_INTERVAL);
+        }
+        kill_process(getpid(), Signal::KILL).expect("a process may signal itself");
+    };
+    let builder = thread::Builder::new().name("wallaby-parent".to_owned());
+    builder.spawn(watch).map(drop)
+}
+
+/// `setpriority` is no substitute, because it would slow down the whole process on macOS.
+pub(crate) fn deprioritize_thread() {
+    // SAFETY: the function takes no pointers and affects only the calling thread.
+    unsafe { libc::pthread_set_qos_class_self_np(libc::qos_class_t::QOS_CLASS_UTILITY, 0) };
+}
+
+/// The hard limit is usually infinite on macOS, but the kernel enforces this ceiling.
+pub(crate) fn open_files_max() -> Option<u64> {
+    sysctl(c"kern.maxfilesperproc")
+}
+
+pub(crate) fn memory_limit_bytes() -> Option<u64> {
+    sysctl(c"hw.memsize")
+}
+
+pub(crate) fn resident_bytes() -> Option<u64> {
+    // SAFETY: the structure consists of integers.
+    let mut task: libc::proc_taskinfo = unsafe { mem::zeroed() };
+    let size = c_int::try_from(size_of_val(&task)).ok()?;
+    let (process, buffer) = (getpid().as_raw_nonzero().get(), (&raw mut task).cast());
+    // SAFETY: the buffer has `size` bytes and the type that this flavor fills.
+    let filled = unsafe { libc::proc_pidinfo(process, libc::PROC_PIDTASKINFO, 0, buffer, size) };
+    (filled == size).then_some(task.pti_resident_size)
+}
+
+pub(crate) fn cpu_time() -> Option<Duration> {
+    // SAFETY: the structure consists of integers.
+    let mut time: libc::timespec = unsafe { mem::zeroed() };
+    // SAFETY: `time` is a valid out-pointer.
+    if unsafe { libc::clock_gettime(libc::CLOCK_PROCESS_CPUTIME_ID, &raw mut time) } != 0 {
+        return None;
+    }
+    let (seconds, nanos) = (time.tv_sec.try_into(), time.tv_nsec.try_into());
+    Some(Duration::new(seconds.ok()?, nanos.ok()?))
+}
+
+/// launchd has no readiness protocol.
+pub(crate) fn notify_service_manager(_: ServiceState) -> io::Result<()> {
+    Ok(())
+}
+
+/// Reads a non-negative kernel variable of 32 or 64 bits.
+fn sysctl(name: &CStr) -> Option<u64> {
+    // All Macs are little-endian, so a 32-bit value fills the low half.
+    let mut bytes = [0; 8];
+    let mut size = bytes.len();
+    let buffer = bytes.as_mut_ptr().cast();
+    // SAFETY: the name is terminated, the buffer has `size` bytes, and no new value is passed.
+    let result =
+        unsafe { libc::sysctlbyname(name.as_ptr(), buffer, &raw mut size, ptr::null_mut(), 0) };
+    (result == 0).then_some(u64::from_le_bytes(bytes))
+}
