@@ -4,9 +4,7 @@
 
 mod cli;
 
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
 fn main() -> std::process::ExitCode {
+    cli::allocator::share_with_sqlite();
     cli::run(std::env::args_os())
 }

@@ -2,6 +2,7 @@
 
 #![allow(unsafe_code)]
 
+use std::alloc::{self, Layout};
 use std::ffi::{c_int, c_void};
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -238,6 +239,83 @@ pub(super) fn checkpoint(connection: &Connection, mode: c_int) -> Result<(), Res
 pub(super) fn set_heap_limit(bytes: i64) {
     // SAFETY: the function takes no pointers and does its own locking.
     unsafe { sqlite::sqlite3_hard_heap_limit64(bytes) };
+}
+
+/// Makes SQLite allocate from Rust's global allocator, so that the process has one heap, and one
+/// place that returns free memory to the operating system. Returns `false`, and changes nothing, if
+/// SQLite has already been used. Call this before any other thread can use SQLite.
+pub fn use_global_allocator() -> bool {
+    extern "C" fn round_up(bytes: c_int) -> c_int {
+        bytes.saturating_add(7) & !7
+    }
+    extern "C" fn start(_: *mut c_void) -> c_int {
+        sqlite::SQLITE_OK
+    }
+    extern "C" fn stop(_: *mut c_void) {}
+    let methods = sqlite::sqlite3_mem_methods {
+        xMalloc: Some(allocate),
+        xFree: Some(free),
+        xRealloc: Some(reallocate),
+        xSize: Some(allocated_bytes),
+        xRoundup: Some(round_up),
+        xInit: Some(start),
+        xShutdown: Some(stop),
+        pAppData: ptr::null_mut(),
+    };
+    // SAFETY: this option takes a pointer to the methods, which SQLite copies.
+    let code = unsafe { sqlite::sqlite3_config(sqlite::SQLITE_CONFIG_MALLOC, &raw const methods) };
+    code == sqlite::SQLITE_OK
+}
+
+/// Each of SQLite's allocations follows a header with its size. SQLite needs 8-byte alignment.
+const HEADER_BYTES: usize = 8;
+
+fn block_layout(bytes: c_int) -> Layout {
+    let bytes = HEADER_BYTES + bytes.unsigned_abs() as usize;
+    Layout::from_size_align(bytes, HEADER_BYTES).expect("SQLite allocates less than 2 GiB")
+}
+
+/// Writes the header of a block, and returns the address after it.
+///
+/// # Safety
+///
+/// `block` is null, or was allocated with `block_layout(bytes)`.
+unsafe fn after_header(block: *mut u8, bytes: c_int) -> *mut c_void {
+    if block.is_null() {
+        return ptr::null_mut();
+    }
+    // SAFETY: the block is aligned, and starts with the header.
+    unsafe {
+        block.cast::<c_int>().write(bytes);
+        block.add(HEADER_BYTES).cast()
+    }
+}
+
+extern "C" fn allocate(bytes: c_int) -> *mut c_void {
+    // SAFETY: the layout includes the header, so it is not empty.
+    unsafe { after_header(alloc::alloc(block_layout(bytes)), bytes) }
+}
+
+unsafe extern "C" fn allocated_bytes(memory: *mut c_void) -> c_int {
+    // SAFETY: SQLite passes only live, non-null results of `allocate` and `reallocate`.
+    unsafe { memory.byte_sub(HEADER_BYTES).cast::<c_int>().read() }
+}
+
+unsafe extern "C" fn reallocate(memory: *mut c_void, bytes: c_int) -> *mut c_void {
+    // SAFETY: as in `allocated_bytes`. The header has the size that the block was allocated with.
+    unsafe {
+        let (block, old) = (memory.byte_sub(HEADER_BYTES), allocated_bytes(memory));
+        let block = alloc::realloc(block.cast(), block_layout(old), block_layout(bytes).size());
+        after_header(block, bytes)
+    }
+}
+
+unsafe extern "C" fn free(memory: *mut c_void) {
+    // SAFETY: as in `reallocate`.
+    unsafe {
+        let layout = block_layout(allocated_bytes(memory));
+        alloc::dealloc(memory.byte_sub(HEADER_BYTES).cast(), layout);
+    }
 }
 
 /// Returns random bytes from SQLite's generator, which is seeded by the operating system.

@@ -57,6 +57,7 @@ pub use corruption::{CorruptPage, PageLocation, RepairState};
 pub use database::{Database, DatabaseOptions, assert_version};
 pub use draft::{Flusher, RecordDraft};
 pub use error::{Error, OverlayError};
+pub use ffi::use_global_allocator;
 pub use genesis::{AutoVacuum, create, genesis_page, is_remnant};
 pub use heap::{HeapLimitExemption, limit_heap};
 pub use info::{PRAGMAS_SHOWN, library_version};

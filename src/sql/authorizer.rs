@@ -332,8 +332,7 @@ impl Guard {
         };
         if now.duration_since(started) >= after {
             IS_DEPRIORITIZED.set(true);
-            // On Linux this affects only the calling thread. A failure only affects fairness.
-            let _ = rustix::process::setpriority_process(None, SLOW_PRIORITY);
+            platform::deprioritize_thread();
         }
     }
 
@@ -493,9 +492,6 @@ fn savepoint_action(action: &Action<'_>) -> Option<SavepointAction> {
         _ => None,
     }
 }
-
-/// The nice value of a thread that runs a slow query: about a tenth of the normal CPU share.
-const SLOW_PRIORITY: i32 = 10;
 
 fn treatment(mode: Mode, action: &Action<'_>) -> Treatment {
     let value = action.second.map(|value| text(Some(value)));

@@ -39,6 +39,7 @@ mod functions;
 mod integrity;
 mod limits;
 mod load;
+mod packed_rows;
 mod parameters;
 mod patterns;
 mod pragmas;
@@ -74,7 +75,8 @@ pub use client_transaction::Savepoints;
 pub use dump::{DumpError, dump, missing_table};
 pub use extensions::{ExtensionError, Extensions};
 pub use integrity::{IntegrityError, check_integrity};
-pub use limits::Limits;
+pub use limits::{FORWARDED_RESULT_BYTES_MAX, Limits};
+pub use packed_rows::{PackedRows, RowPosition, ValueRef};
 pub use private::{JournalMode, compact, set_journal_mode};
 pub use reader::StepsError;
 pub use readers::{

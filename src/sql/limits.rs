@@ -6,6 +6,10 @@ use rusqlite::limits::Limit;
 use super::failure::Failure;
 use super::patterns;
 
+/// The limit on the rows of a session's steps that another node forwarded. It leaves a margin below
+/// the size limit of a frame.
+pub const FORWARDED_RESULT_BYTES_MAX: usize = 60 << 20;
+
 /// Resource limits for client SQL. The defaults suit a server with a few GiB of memory.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Limits {
@@ -19,7 +23,7 @@ pub struct Limits {
     pub pattern_bytes_max: i32,
     /// The maximum depth of an expression, which SQLite compiles recursively.
     pub expression_depth_max: i32,
-    /// The maximum in-memory size of the result rows of one request, in bytes.
+    /// The maximum size of the result rows of one request; see [`crate::PackedRows::bytes`].
     pub result_bytes_max: usize,
 }
 

@@ -17,6 +17,7 @@ use std::ptr::{self, NonNull};
 use rusqlite::{Connection, ffi};
 
 use super::functions::Delegate;
+use super::packed_rows::ValueRef;
 use super::values::Value;
 pub(crate) use callbacks::install;
 pub(crate) use capture::{start_capture, stop_capture};
@@ -233,14 +234,14 @@ impl Prepared {
         }
     }
 
-    /// Returns the size in bytes of a value of the current row, without copying it.
+    /// Returns the length in bytes of a text or BLOB of the current row, and 0 for other values.
     pub(crate) fn value_bytes(&self, column: usize) -> usize {
         let (statement, column) = (self.statement.as_ptr(), index_of(column));
         // SAFETY: the statement is live. Without a current row, SQLite reports NULL.
         let bytes = unsafe {
             match ffi::sqlite3_column_type(statement, column) {
                 ffi::SQLITE_TEXT | ffi::SQLITE_BLOB => ffi::sqlite3_column_bytes(statement, column),
-                _ => 8,
+                _ => 0,
             }
         };
         usize::try_from(bytes).unwrap_or(0)
@@ -248,28 +249,29 @@ impl Prepared {
 
     /// Returns a copy of a value of the current row.
     pub(crate) fn value(&self, column: usize) -> Value {
+        self.value_ref(column).into()
+    }
+
+    /// Returns a value of the current row.
+    pub(crate) fn value_ref(&self, column: usize) -> ValueRef<'_> {
         let (statement, column) = (self.statement.as_ptr(), index_of(column));
         // SAFETY: the statement is live. Without a current row, SQLite reports NULL. The pointer is
-        // read before the length, as SQLite requires, and both are valid until the next call.
+        // read before the length, as SQLite requires. Both are valid until a step or a reset, which
+        // need `&mut self`, because no method converts a value to another type.
         unsafe {
+            let bytes = |start| bytes_of(start, ffi::sqlite3_column_bytes(statement, column));
             match ffi::sqlite3_column_type(statement, column) {
-                ffi::SQLITE_INTEGER => Value::Integer(ffi::sqlite3_column_int64(statement, column)),
-                ffi::SQLITE_FLOAT => Value::Real(ffi::sqlite3_column_double(statement, column)),
+                ffi::SQLITE_INTEGER => {
+                    ValueRef::Integer(ffi::sqlite3_column_int64(statement, column))
+                }
+                ffi::SQLITE_FLOAT => ValueRef::Real(ffi::sqlite3_column_double(statement, column)),
                 ffi::SQLITE_TEXT => {
-                    let start = ffi::sqlite3_column_text(statement, column);
-                    Value::Text(bytes_of(
-                        start,
-                        ffi::sqlite3_column_bytes(statement, column),
-                    ))
+                    ValueRef::Text(bytes(ffi::sqlite3_column_text(statement, column)))
                 }
                 ffi::SQLITE_BLOB => {
-                    let start = ffi::sqlite3_column_blob(statement, column).cast();
-                    Value::Blob(bytes_of(
-                        start,
-                        ffi::sqlite3_column_bytes(statement, column),
-                    ))
+                    ValueRef::Blob(bytes(ffi::sqlite3_column_blob(statement, column).cast()))
                 }
-                _ => Value::Null,
+                _ => ValueRef::Null,
             }
         }
     }
@@ -304,14 +306,14 @@ unsafe fn text_of(text: *const c_char) -> Option<String> {
 }
 
 /// # Safety
-/// `start` is null or points to `length` readable bytes.
-unsafe fn bytes_of(start: *const u8, length: c_int) -> Vec<u8> {
+/// `start` is null or points to `length` bytes that stay readable and unchanged for `'a`.
+unsafe fn bytes_of<'a>(start: *const u8, length: c_int) -> &'a [u8] {
     let length = usize::try_from(length).unwrap_or(0);
     if start.is_null() {
-        return Vec::new();
+        return &[];
     }
     // SAFETY: guaranteed by the caller.
-    unsafe { std::slice::from_raw_parts(start, length) }.to_vec()
+    unsafe { std::slice::from_raw_parts(start, length) }
 }
 
 /// Sets the value that `last_insert_rowid()` returns.

@@ -204,6 +204,9 @@ impl Readers {
             // them.
             let may_grow = queue.idle == 0 && queue.threads < self.shared.options.threads.max(1);
             taken_before = Some(queue.taken);
+            if is_stalled && may_grow {
+                queue.grown_at = Some(Instant::now());
+            }
             drop(queue);
             if is_stalled
                 && may_grow
@@ -413,7 +416,11 @@ fn next_job(shared: &Shared) -> Option<(Job, TimeLimit)> {
         if let Some(job) = queue.take(shared.options.threads.max(1)) {
             break Some(job);
         }
-        if is_spare && queue.threads > THREADS_MIN {
+        // Idle threads take jobs in turn, so even a light load keeps them from timing out.
+        let is_settled = |grown_at: Instant| grown_at.elapsed() > IDLE_TIMEOUT;
+        if (is_spare && queue.threads > THREADS_MIN)
+            || (queue.idle > THREADS_MIN && queue.grown_at.is_some_and(is_settled))
+        {
             break None;
         }
         let waited = shared.arrived.wait_for(&mut queue, IDLE_TIMEOUT);

@@ -5,11 +5,10 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::failure::{Failure, RESULT_TOO_LARGE};
+use super::limits::FORWARDED_RESULT_BYTES_MAX;
+use super::packed_rows::{PackedRows, ValueRef};
 use super::raw::Prepared;
-use super::values::{Rows, StatementResult, Value};
-
-/// The memory overhead of a value, in addition to its content.
-const VALUE_BYTES: usize = size_of::<Value>();
+use super::values::{Rows, StatementResult};
 
 /// The total size of the large results that are being collected, and their number.
 static LONG_BYTES: AtomicUsize = AtomicUsize::new(0);
@@ -65,7 +64,7 @@ pub(crate) enum RowFormat {
     Rqlite { qualify_columns: bool },
     /// With the column types exactly as declared.
     Declared,
-    /// Like `Declared`, but the statement is suspended once its rows have this size.
+    /// Like `Declared`, but the statement is suspended once its rows have this weight.
     Paged { page_bytes: usize },
     /// Like `Declared`, but the rows are discarded.
     ColumnsOnly,
@@ -134,7 +133,7 @@ fn collect(
             .collect(),
         declared: types.iter().map(|name| !name.is_empty()).collect(),
         types,
-        values: Vec::new(),
+        values: PackedRows::default(),
     };
     while has_row && format == RowFormat::ColumnsOnly {
         has_row = prepared.step()?;
@@ -142,27 +141,26 @@ fn collect(
     let bytes_max = *bytes_left;
     let mut charge = MemoryCharge::default();
     while has_row {
-        let mut row = Vec::with_capacity(column_count);
+        rows.values.begin_row(column_count);
         for column in 0..column_count {
-            let cost = prepared.value_bytes(column) + VALUE_BYTES;
-            *bytes_left = bytes_left.checked_sub(cost).ok_or_else(too_large)?;
-            row.push(prepared.value(column));
+            // Checked first, because reading a `zeroblob` allocates it.
+            if prepared.value_bytes(column) > *bytes_left {
+                return Err(too_large(format));
+            }
+            rows.values.push(prepared.value_ref(column));
+            let left = bytes_max.checked_sub(rows.values.bytes());
+            *bytes_left = left.ok_or_else(|| too_large(format))?;
         }
-        if rows.values.is_empty() && !format.is_session() {
-            for (kind, value) in rows
-                .types
-                .iter_mut()
-                .zip(&row)
-                .filter(|(kind, _)| kind.is_empty())
-            {
-                kind.push_str(storage_class(value));
+        if rows.values.len() == 1 && !format.is_session() {
+            let kinds = rows.types.iter_mut().enumerate();
+            for (column, kind) in kinds.filter(|(_, kind)| kind.is_empty()) {
+                kind.push_str(storage_class(prepared.value_ref(column)));
             }
         }
-        rows.values.push(row);
-        charge.grow(bytes_max - *bytes_left, bytes_max)?;
+        charge.grow(rows.values.bytes(), bytes_max)?;
         // A page also ends before it would exhaust a small budget.
         if let RowFormat::Paged { page_bytes } = format
-            && bytes_max - *bytes_left >= page_bytes.min(bytes_max / 2)
+            && rows.values.weight() >= page_bytes.min(bytes_max / 2)
         {
             break;
         }
@@ -175,12 +173,19 @@ fn collect(
     Ok(rows)
 }
 
-fn too_large() -> Failure {
-    Failure::new(
-        RESULT_TOO_LARGE,
+fn too_large(format: RowFormat) -> Failure {
+    let advice = match format.is_session() {
+        true => format!(
+            ", or {} MiB in a write that a follower forwarded; select fewer rows, or use a cursor",
+            FORWARDED_RESULT_BYTES_MAX >> 20
+        ),
+        false => "; select fewer rows, or raise the limit".to_owned(),
+    };
+    let message = format!(
         "result too large: the rows of one request exceed the limit of this node, \
-         -http-max-response; select less",
-    )
+         -http-max-response{advice}"
+    );
+    Failure::new(RESULT_TOO_LARGE, message)
 }
 
 /// Returns the name of a result column. An alias (from `AS` or a view) is never qualified, because
@@ -201,13 +206,13 @@ fn declared_type(prepared: &Prepared, column: usize, format: RowFormat) -> Strin
     }
 }
 
-fn storage_class(value: &Value) -> &'static str {
+const fn storage_class(value: ValueRef<'_>) -> &'static str {
     match value {
-        Value::Blob(_) => "blob",
-        Value::Integer(_) => "integer",
-        Value::Null => "",
-        Value::Real(_) => "real",
-        Value::Text(_) => "text",
+        ValueRef::Blob(_) => "blob",
+        ValueRef::Integer(_) => "integer",
+        ValueRef::Null => "",
+        ValueRef::Real(_) => "real",
+        ValueRef::Text(_) => "text",
     }
 }
 

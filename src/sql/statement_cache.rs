@@ -8,6 +8,10 @@ use super::tokens::Keyword;
 /// The capacity of one generation. A connection caches at most twice this many statements.
 const GENERATION_STATEMENTS_MAX: usize = 256;
 
+/// The total length of the texts in one generation. A compiled statement takes up to about twenty
+/// times the length of its text.
+const GENERATION_BYTES_MAX: usize = 128 * 1024;
+
 /// Longer texts, such as bulk inserts with inline values, are unlikely to repeat.
 const TEXT_BYTES_MAX: usize = 16 * 1024;
 
@@ -16,6 +20,7 @@ const TEXT_BYTES_MAX: usize = 16 * 1024;
 #[derive(Debug, Default)]
 pub(crate) struct StatementCache {
     younger: HashMap<String, Entry>,
+    younger_bytes: usize,
     older: HashMap<String, Entry>,
 }
 
@@ -30,9 +35,9 @@ impl StatementCache {
 
     /// Removes a statement from the cache for execution.
     pub(crate) fn take(&mut self, sql: &str) -> Option<(String, Entry)> {
-        self.younger
-            .remove_entry(sql)
-            .or_else(|| self.older.remove_entry(sql))
+        let found = self.younger.remove_entry(sql);
+        self.younger_bytes -= found.as_ref().map_or(0, |_| sql.len());
+        found.or_else(|| self.older.remove_entry(sql))
     }
 
     /// Caches a statement, which must have been reset.
@@ -40,9 +45,13 @@ impl StatementCache {
         if sql.len() > TEXT_BYTES_MAX {
             return;
         }
-        if self.younger.len() >= GENERATION_STATEMENTS_MAX {
+        if self.younger.len() >= GENERATION_STATEMENTS_MAX
+            || self.younger_bytes >= GENERATION_BYTES_MAX
+        {
             self.older = std::mem::take(&mut self.younger);
+            self.younger_bytes = 0;
         }
+        self.younger_bytes += sql.len();
         self.younger.insert(sql, entry);
     }
 }

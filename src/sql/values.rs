@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::packed_rows::PackedRows;
 use super::session::progress::Progress;
 
 /// A SQLite value in one of the five storage classes.
@@ -103,7 +104,7 @@ pub struct Rows {
     /// For each column, whether its entry in `types` is a declared type.
     pub declared: Vec<bool>,
     /// The values, row by row.
-    pub values: Vec<Vec<Value>>,
+    pub values: PackedRows,
 }
 
 /// The result of one statement.
@@ -174,13 +175,22 @@ impl Reply {
     }
 
     /// Returns the notices (warnings) that a load produced.
-    pub fn notices(&self) -> impl Iterator<Item = std::borrow::Cow<'_, str>> {
+    pub fn notices(&self) -> impl Iterator<Item = String> {
         let rows = self.outcomes.iter().filter_map(|it| match &it.result {
             StatementResult::Rows(rows) if rows.columns == [NOTICE_COLUMN] => Some(&rows.values),
             _ => None,
         });
-        rows.flatten().filter_map(|row| match row.first() {
-            Some(Value::Text(text)) => Some(String::from_utf8_lossy(text)),
+        rows.flat_map(PackedRows::iter)
+            .filter_map(|row| match row.first() {
+                Some(Value::Text(text)) => Some(String::from_utf8_lossy(text).into_owned()),
+                _ => None,
+            })
+    }
+
+    /// Returns the rows of each statement that has a result set.
+    pub fn rows(&self) -> impl Iterator<Item = &PackedRows> {
+        self.outcomes.iter().filter_map(|it| match &it.result {
+            StatementResult::Rows(rows) => Some(&rows.values),
             _ => None,
         })
     }

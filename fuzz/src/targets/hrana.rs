@@ -88,7 +88,7 @@ fn check_conditions(steps: &[Step]) {
 fn check_response(api: Api, plan: &Plan) {
     let results: Vec<StepResult> = plan.steps.iter().map(echo).collect();
     let rows = results.iter().filter_map(|result| match &result.outcome {
-        StepOutcome::Executed(execution) => Some(execution.rows.concat()),
+        StepOutcome::Executed(execution) => Some(execution.rows.to_vec().concat()),
         _ => None,
     });
     let expected: Vec<Value> = rows.flatten().collect();
@@ -145,7 +145,7 @@ fn echo(step: &Step) -> StepResult {
         }),
         _ => StepOutcome::Executed(Execution {
             columns,
-            rows: arguments(step),
+            rows: arguments(step).into_iter().collect(),
             last_insert_id: Some(code.into()),
             ..Execution::default()
         }),

@@ -138,7 +138,7 @@ fn contains_canary(result: &StatementResult) -> bool {
             let mut values = rows.values.iter().flatten();
             names.any(contains)
                 || values.any(|value| match value {
-                    Value::Blob(bytes) | Value::Text(bytes) => contains(bytes),
+                    Value::Blob(bytes) | Value::Text(bytes) => contains(&bytes),
                     _ => false,
                 })
         }

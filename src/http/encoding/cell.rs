@@ -21,7 +21,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-use node::{Rows, Value};
+use node::{Rows, ValueRef};
 
 use crate::encoding::date;
 use crate::encoding::json;
@@ -62,22 +62,22 @@ impl Cells {
     }
 
     /// Appends the value of a column.
-    pub(crate) fn write(&self, out: &mut Vec<u8>, column: usize, value: &Value) {
+    pub(crate) fn write(&self, out: &mut Vec<u8>, column: usize, value: ValueRef<'_>) {
         let kind = self.kinds.get(column).copied().unwrap_or(Kind::Plain);
         match (value, kind) {
-            (Value::Null, _) => out.extend_from_slice(b"null"),
-            (Value::Integer(value), Kind::Boolean) => json::boolean(out, *value > 0),
-            (Value::Integer(value), Kind::Date) => {
-                json::string(out, &date::from_integer(*value));
+            (ValueRef::Null, _) => out.extend_from_slice(b"null"),
+            (ValueRef::Integer(value), Kind::Boolean) => json::boolean(out, value > 0),
+            (ValueRef::Integer(value), Kind::Date) => {
+                json::string(out, &date::from_integer(value));
             }
-            (Value::Integer(value), _) => json::integer(out, *value),
-            (Value::Real(value), _) => json::number(out, *value),
-            (Value::Text(text), Kind::Date) => json::string(out, &date::from_text(text)),
-            (Value::Text(bytes), _) | (Value::Blob(bytes), Kind::Textual) => {
+            (ValueRef::Integer(value), _) => json::integer(out, value),
+            (ValueRef::Real(value), _) => json::number(out, value),
+            (ValueRef::Text(text), Kind::Date) => json::string(out, &date::from_text(text)),
+            (ValueRef::Text(bytes), _) | (ValueRef::Blob(bytes), Kind::Textual) => {
                 json::text(out, bytes);
             }
-            (Value::Blob(bytes), _) if self.blob_array => array(out, bytes),
-            (Value::Blob(bytes), _) => base64(out, bytes),
+            (ValueRef::Blob(bytes), _) if self.blob_array => array(out, bytes),
+            (ValueRef::Blob(bytes), _) => base64(out, bytes),
         }
     }
 }

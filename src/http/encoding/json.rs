@@ -149,37 +149,51 @@ pub fn boolean(out: &mut Vec<u8>, value: bool) {
 /// one line. Malformed input yields unspecified output but does not panic.
 #[must_use]
 pub fn indent(compact: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(compact.len() * 2);
-    let (mut depth, mut in_string, mut escape) = (0_usize, false, false);
-    let mut just_opened = false;
-    for &byte in compact {
-        if in_string {
+    Indenter::default().indent(compact)
+}
+
+/// Like [`indent`], for JSON that arrives in chunks.
+#[derive(Debug, Default)]
+pub(crate) struct Indenter {
+    depth: usize,
+    in_string: bool,
+    escape: bool,
+    just_opened: bool,
+}
+
+impl Indenter {
+    /// Indents the next chunk.
+    pub(crate) fn indent(&mut self, compact: &[u8]) -> Vec<u8> {
+        let mut out = Vec::with_capacity(compact.len() * 2);
+        for &byte in compact {
+            if self.in_string {
+                out.push(byte);
+                self.in_string = self.escape || byte != b'"';
+                self.escape = !self.escape && byte == b'\\';
+                continue;
+            }
+            let closes = matches!(byte, b'}' | b']');
+            if self.just_opened && !closes {
+                line(&mut out, self.depth);
+            }
+            if closes {
+                self.depth = self.depth.saturating_sub(1);
+                if !self.just_opened {
+                    line(&mut out, self.depth);
+                }
+            }
+            self.just_opened = matches!(byte, b'{' | b'[');
             out.push(byte);
-            in_string = escape || byte != b'"';
-            escape = !escape && byte == b'\\';
-            continue;
-        }
-        let closes = matches!(byte, b'}' | b']');
-        if just_opened && !closes {
-            line(&mut out, depth);
-        }
-        if closes {
-            depth = depth.saturating_sub(1);
-            if !just_opened {
-                line(&mut out, depth);
+            match byte {
+                b'"' => self.in_string = true,
+                b'{' | b'[' => self.depth += 1,
+                b',' => line(&mut out, self.depth),
+                b':' => out.push(b' '),
+                _ => {}
             }
         }
-        just_opened = matches!(byte, b'{' | b'[');
-        out.push(byte);
-        match byte {
-            b'"' => in_string = true,
-            b'{' | b'[' => depth += 1,
-            b',' => line(&mut out, depth),
-            b':' => out.push(b' '),
-            _ => {}
-        }
+        out
     }
-    out
 }
 
 fn line(out: &mut Vec<u8>, depth: usize) {

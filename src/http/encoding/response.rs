@@ -18,10 +18,10 @@
 //!
 use std::time::Duration;
 
-use node::{Outcome, Reply, RequestKind, Rows, StatementResult, Value};
+use node::{Outcome, Reply, RequestKind, RowPosition, Rows, StatementResult, ValueRef};
 
 use crate::encoding::cell::Cells;
-use crate::encoding::json;
+use crate::encoding::json::{self, Indenter};
 
 /// The response format that the query parameters select.
 #[derive(Clone, Copy, Debug, Default)]
@@ -51,12 +51,9 @@ pub struct Envelope {
     pub format: Format,
 }
 
-/// A response exceeds this limit in bytes. The statements have been executed nevertheless.
+/// A response exceeds this limit in bytes, and must be rendered with [`Chunks`].
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
-#[error(
-    "the statements were executed, but the response is larger than {0} bytes; select less data or \
-     raise -http-max-response"
-)]
+#[error("the response is larger than {0} bytes")]
 pub struct ResponseTooLarge(pub usize);
 
 /// Renders a response without a size limit.
@@ -87,37 +84,38 @@ pub fn render_within(
     })
 }
 
-/// An iterator that renders a response chunk by chunk and frees each row once it is written. The
-/// full response is never held in memory. Does not support `pretty`.
+/// An iterator that renders a response chunk by chunk and frees rows once they are written. The
+/// full response is never held in memory.
 #[derive(Debug)]
 pub struct Chunks {
     reply: Reply,
     envelope: Envelope,
     position: Position,
+    indenter: Indenter,
 }
 
 impl Chunks {
     /// Creates the iterator without rendering anything.
     #[must_use]
-    pub const fn new(reply: Reply, envelope: Envelope) -> Self {
+    pub fn new(reply: Reply, envelope: Envelope) -> Self {
         Self {
             reply,
             envelope,
             position: Position::Begin,
+            indenter: Indenter::default(),
         }
     }
 
     /// Frees the rows that were written between `before` and the current position.
     fn free_written_rows(&mut self, before: Position) {
-        let (Position::Row(number, from), to) = (before, self.position) else {
+        let Position::Row(number, _) = before else {
             return;
         };
         if let StatementResult::Rows(rows) = &mut self.reply.outcomes[number].result {
-            let to = match to {
-                Position::Row(_, to) => to,
-                _ => rows.values.len(),
-            };
-            rows.values[from..to].fill(Vec::new());
+            match self.position {
+                Position::Row(_, next) => rows.values.free_before(next),
+                _ => *rows = Rows::default(),
+            }
         }
     }
 }
@@ -134,6 +132,9 @@ impl Iterator for Chunks {
             self.position = written.expect("a response cannot exceed usize::MAX bytes");
             self.free_written_rows(before);
         }
+        if self.envelope.format.pretty {
+            out = self.indenter.indent(&out);
+        }
         (!out.is_empty()).then_some(out)
     }
 }
@@ -144,8 +145,8 @@ enum Position {
     Begin,
     /// The result with this index, or the trailer after the last result.
     Result(usize),
-    /// The index of a result and of its next row.
-    Row(usize, usize),
+    /// The index of a result and the position of its next row.
+    Row(usize, RowPosition),
     End,
 }
 
@@ -180,7 +181,7 @@ impl Position {
                     if format.associative || !rows.values.is_empty() {
                         let name = if format.associative { "rows" } else { "values" };
                         fields.name(name).push(b'[');
-                        return Ok(Self::Row(number, 0));
+                        return Ok(Self::Row(number, RowPosition::default()));
                     }
                     fields.time(outcome, format);
                 } else {
@@ -196,7 +197,7 @@ impl Position {
                     unreachable!("a row position always refers to a result with rows");
                 };
                 let next = write_rows(out, rows, format, from, (chunk_bytes, bytes_max))?;
-                if next < rows.values.len() {
+                if next.index() < rows.values.len() {
                     return Ok(Self::Row(number, next));
                 }
                 out.push(b']');
@@ -294,15 +295,15 @@ fn names(rows: &Rows) -> Vec<(usize, Vec<u8>)> {
     escaped.collect()
 }
 
-/// Writes rows starting at `from` until `out` holds `chunk_bytes`. Returns the index of the next
-/// row.
+/// Writes rows starting at `from` until `out` holds `chunk_bytes`. Returns the position of the
+/// next row.
 fn write_rows(
     out: &mut Vec<u8>,
     rows: &Rows,
     format: &Format,
-    from: usize,
+    from: RowPosition,
     (chunk_bytes, bytes_max): (usize, usize),
-) -> Result<usize, ResponseTooLarge> {
+) -> Result<RowPosition, ResponseTooLarge> {
     let cells = Cells::new(rows, format.blob_array, format.raw_values);
     // Every row repeats the names, so escape them only once.
     let names = if format.associative {
@@ -310,11 +311,9 @@ fn write_rows(
     } else {
         Vec::new()
     };
-    for (number, row) in rows.values.iter().enumerate().skip(from) {
-        if number > from && out.len() >= chunk_bytes {
-            return Ok(number);
-        }
-        if number > 0 {
+    let (mut next, mut row) = (from, Vec::new());
+    while (next == from || out.len() < chunk_bytes) && rows.values.read(&mut next, &mut row) {
+        if next.index() > 1 {
             out.push(b',');
         }
         out.push(if format.associative { b'{' } else { b'[' });
@@ -335,11 +334,11 @@ fn write_rows(
                 }
                 None => position,
             };
-            cells.write(out, column, row.get(column).unwrap_or(&Value::Null));
+            cells.write(out, column, *row.get(column).unwrap_or(&ValueRef::Null));
         }
         out.push(if format.associative { b'}' } else { b']' });
     }
-    Ok(rows.values.len())
+    Ok(next)
 }
 
 /// Fails if the response has exceeded its size limit.

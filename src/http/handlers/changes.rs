@@ -9,11 +9,11 @@
 //! | `timeout` | how long to wait for the leader before the response starts |
 //!
 //! The response body reads the feed only when the connection can take more data, so a slow consumer
-//! costs one batch of events and the connection's send buffer. A failure after the headers is
-//! reported in a last message, with the position to resume from.
+//! costs a page of the log, one batch of events and the connection's send buffer. The first two are
+//! charged to the response budget. A failure after the headers is reported in a last message, with
+//! the position to resume from.
 
 use std::convert::Infallible;
-use std::slice;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use std::vec;
 
@@ -24,12 +24,12 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode};
 use serde_json::json;
 
 use node::{Change, ChangeEvent, ChangeFeed, Consumer, Credentials, FeedError, FeedPosition};
-use node::{FeedRequest, FeedStart, RequestError, blocking};
+use node::{FeedRequest, FeedStart, RequestError, Value, blocking};
 
 use crate::encoding::changes::{FeedFormat, Notice};
 use crate::server::activity::RequestContext;
 use crate::server::body::{Body, streamed};
-use crate::server::delivery::row_bytes;
+use crate::server::budget::Lease;
 use crate::server::parameters::Parameters;
 use crate::server::respond;
 use crate::server::state::Server;
@@ -39,6 +39,8 @@ use crate::telemetry::changes::section;
 const CHUNK_BYTES: usize = 256 << 10;
 /// Larger batches are encoded on a blocking thread, so that they do not delay other requests.
 const INLINE_BYTES_MAX: usize = 32 << 10;
+/// A feed that holds less than this is not charged to the response budget.
+const UNCHARGED_BYTES: usize = 256 << 10;
 /// The approximate size of an event without its values.
 const ENVELOPE_BYTES: usize = 256;
 /// The time between heartbeats if the position advances without events, and if it does not.
@@ -78,6 +80,7 @@ pub(crate) async fn feed(
         Err(error) => return error_response(StatusCode::BAD_REQUEST, &error.to_string()),
     };
     let context = RequestContext::of(&request);
+    let client = server.client_id(&request);
     let is_on = |value: &str| value != "0" && !value.eq_ignore_ascii_case("false");
     let follows = format.is_event_stream || parameters.text("follow").is_some_and(is_on);
     let opening = server.node.changes(FeedRequest {
@@ -96,6 +99,8 @@ pub(crate) async fn feed(
         feed,
         format,
         follows,
+        lease: server.responses.lease(client, context.holder()),
+        lease_bytes_max: server.options.response_bytes_max,
         context,
         pending: Vec::new().into_iter(),
         last_sent: None,
@@ -205,6 +210,8 @@ struct FeedSender {
     format: FeedFormat,
     follows: bool,
     context: RequestContext,
+    lease: Lease,
+    lease_bytes_max: usize,
     /// The events that the feed has returned and that are not encoded yet.
     pending: vec::IntoIter<ChangeEvent>,
     /// The time and the position of the last message.
@@ -237,7 +244,12 @@ impl FeedSender {
                 }
             }
         }
-        if is_small(self.pending.as_slice()) {
+        let mut bytes = 0;
+        let is_small = self.pending.as_slice().iter().all(|event| {
+            bytes += estimated_bytes(event);
+            bytes <= INLINE_BYTES_MAX
+        });
+        if is_small {
             (self.encode_pending(), Some(self))
         } else {
             blocking(move || (self.encode_pending(), Some(self))).await
@@ -267,9 +279,26 @@ impl FeedSender {
             () = self.context.evicted() => {
                 RequestError::Busy("this node has too many connections; resume later".to_owned())
             }
-            batch = self.feed.next() => return batch,
+            batch = self.feed.next() => return self.charge(batch?).await,
         };
         Err(FeedError::Request(error))
+    }
+
+    /// Charges the memory that the feed will hold if the client stops reading after this batch.
+    async fn charge(
+        &mut self,
+        batch: Option<Vec<ChangeEvent>>,
+    ) -> Result<Option<Vec<ChangeEvent>>, FeedError> {
+        let event_bytes: usize = batch.iter().flatten().map(estimated_bytes).sum();
+        let bytes = (self.feed.buffered_bytes() + event_bytes).min(self.lease_bytes_max);
+        if bytes < UNCHARGED_BYTES {
+            self.lease.release();
+        } else if self.lease.cover(bytes, UNCHARGED_BYTES).await.is_err() {
+            let reason = "too many large responses and change feeds are waiting for clients to \
+                read them; resume later, or on another node";
+            return Err(RequestError::Busy(reason.to_owned()).into());
+        }
+        Ok(batch)
     }
 
     /// Encodes one chunk of the pending events.
@@ -291,17 +320,15 @@ impl FeedSender {
     }
 }
 
-/// Whether the events take less time to encode than to hand to another thread.
-fn is_small(events: &[ChangeEvent]) -> bool {
-    let mut bytes = 0;
-    events.iter().all(|event| {
-        bytes += ENVELOPE_BYTES;
-        if let Change::Row { before, after, .. } = &event.change {
-            let rows = before.iter().chain(after);
-            bytes += rows
-                .map(|row| row_bytes(slice::from_ref(&row.values)))
-                .sum::<usize>();
-        }
-        bytes <= INLINE_BYTES_MAX
-    })
+/// Estimates the memory that an event occupies.
+fn estimated_bytes(event: &ChangeEvent) -> usize {
+    let Change::Row { before, after, .. } = &event.change else {
+        return ENVELOPE_BYTES;
+    };
+    let values = before.iter().chain(after).flat_map(|row| &row.values);
+    let bytes = values.map(|value| match value {
+        Value::Blob(bytes) | Value::Text(bytes) => size_of::<Value>() + bytes.len(),
+        Value::Integer(_) | Value::Null | Value::Real(_) => size_of::<Value>(),
+    });
+    ENVELOPE_BYTES + bytes.sum::<usize>()
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::stream;
 use http::{Response, StatusCode};
 
-use node::{Cursor, ErrorCode, StepError, StepOutcome, StepResult, blocking};
+use node::{Cursor, ErrorCode, PackedRows, StepError, StepOutcome, StepResult, blocking};
 
 use crate::hrana::api::Api;
 use crate::hrana::cursor::Entries;
@@ -16,7 +16,7 @@ use crate::hrana::plan::Layout;
 use crate::hrana::response::{self, Continuation};
 use crate::server::body::{self, Body};
 use crate::server::budget::Lease;
-use crate::server::delivery::{BUDGET_EXHAUSTED, INLINE_BYTES_MAX, row_bytes};
+use crate::server::delivery::{BUDGET_EXHAUSTED, INLINE_BYTES_MAX};
 use crate::server::respond;
 use crate::server::state::Server;
 
@@ -53,14 +53,16 @@ pub(super) async fn response(
     body_lease: &Lease,
     mut completed: Completed,
 ) -> Response<Body> {
-    let bytes = estimated_bytes(&completed.results) + completed.layout.0.len() * COLUMN_BYTES;
+    let layout_bytes = completed.layout.0.len() * COLUMN_BYTES;
+    let weight = estimate(&completed.results, PackedRows::weight) + layout_bytes;
     let mut cursor = completed.cursor.take();
-    if bytes <= INLINE_BYTES_MAX && cursor.is_none() {
+    if weight <= INLINE_BYTES_MAX && cursor.is_none() {
         return match render(completed) {
             Ok((output, _)) => respond::json(StatusCode::OK, output.into_bytes()),
             Err(error) => error::step_response(&error),
         };
     }
+    let bytes = estimate(&completed.results, PackedRows::bytes) + layout_bytes;
     let bytes_max = server.options.response_bytes_max;
     let mut lease = server.responses.lease_for_same_holder(body_lease);
     // A write has already been applied, so its response is sent even without budget.
@@ -116,7 +118,7 @@ impl Remainder {
                 return Some(chunk);
             }
             let page = self.cursor.as_mut()?.fetch().await?;
-            let bytes = estimated_bytes(&page).min(self.bytes_max);
+            let bytes = estimate(&page, PackedRows::bytes).min(self.bytes_max);
             if self.lease.cover(bytes, body::UNIT_BYTES).await.is_ok() {
                 self.entries.write(&mut self.output, page);
             } else {
@@ -131,8 +133,8 @@ fn budget_exhausted() -> StepError {
     StepError::new(ErrorCode::BUSY, BUDGET_EXHAUSTED)
 }
 
-/// Estimates the memory that the results occupy until they are sent.
-fn estimated_bytes(results: &[StepResult]) -> usize {
+/// Estimates the size of the results in bytes, with the given measure for their rows.
+fn estimate(results: &[StepResult], of_rows: fn(&PackedRows) -> usize) -> usize {
     let columns = |columns: &[node::Column]| {
         let names = columns
             .iter()
@@ -141,7 +143,7 @@ fn estimated_bytes(results: &[StepResult]) -> usize {
     };
     let bytes = results.iter().map(|result| match &result.outcome {
         StepOutcome::Described(it) => columns(&it.columns) + it.parameters.len() * COLUMN_BYTES,
-        StepOutcome::Executed(it) => columns(&it.columns) + row_bytes(&it.rows),
+        StepOutcome::Executed(it) => columns(&it.columns) + of_rows(&it.rows),
         StepOutcome::Failed(error) => error.message.len(),
         StepOutcome::Skipped => 0,
     });

@@ -3,7 +3,8 @@
 use std::mem;
 use std::time::{Duration, Instant};
 
-use http::{Request, Response, StatusCode};
+use http::header::CONTENT_TYPE;
+use http::{HeaderValue, Request, Response, StatusCode};
 
 use node::{
     Credentials, ErrorCode, Execution, Permission, RequestError, Session, SessionRequest,
@@ -39,8 +40,25 @@ struct Prepared {
     lease: Lease,
 }
 
-/// Runs a request. The error is a response too, which ends the request early.
 pub(crate) async fn handle(
+    server: &Server,
+    api: Api,
+    parameters: &Parameters,
+    caller: Option<Credentials>,
+    request: Request<Body>,
+) -> Response<Body> {
+    let (Ok(mut response) | Err(mut response)) =
+        serve(server, api, parameters, caller, request).await;
+    if api == Api::Cursor && response.status() == StatusCode::OK {
+        // The body is a sequence of JSON objects, which a JSON parser rejects.
+        let lines = HeaderValue::from_static("application/x-ndjson");
+        response.headers_mut().insert(CONTENT_TYPE, lines);
+    }
+    response
+}
+
+/// Runs a request. The error is a response too, which ends the request early.
+async fn serve(
     server: &Server,
     api: Api,
     parameters: &Parameters,

@@ -4,9 +4,9 @@
 //! never held in encoded form.
 
 use std::collections::VecDeque;
-use std::{mem, vec};
+use std::mem;
 
-use node::{Column, Value};
+use node::{Column, PackedRows, RowPosition};
 
 use crate::encoding::json;
 use crate::encoding::response::CHUNK_BYTES;
@@ -24,7 +24,8 @@ pub struct Output {
 #[derive(Debug)]
 struct Part {
     text: Vec<u8>,
-    rows: vec::IntoIter<Vec<Value>>,
+    rows: PackedRows,
+    next: RowPosition,
     format: RowFormat,
 }
 
@@ -87,11 +88,12 @@ impl Output {
     }
 
     /// Appends rows without encoding them.
-    pub(super) fn rows(&mut self, rows: Vec<Vec<Value>>, format: RowFormat) {
+    pub(super) fn rows(&mut self, rows: PackedRows, format: RowFormat) {
         if !rows.is_empty() {
             self.parts.push_back(Part {
                 text: mem::take(&mut self.text),
-                rows: rows.into_iter(),
+                rows,
+                next: RowPosition::default(),
                 format,
             });
         }
@@ -108,13 +110,12 @@ impl Output {
         let mut out = Vec::new();
         while let Some(part) = self.parts.front_mut() {
             append(&mut out, &mut part.text);
-            while out.len() < bytes_min
-                && let Some(row) = part.rows.next()
-            {
+            let mut row = Vec::new();
+            while out.len() < bytes_min && part.rows.read(&mut part.next, &mut row) {
                 match part.format {
                     RowFormat::Elements => {
                         value::write_row(&mut out, &row);
-                        out.extend((part.rows.len() > 0).then_some(b','));
+                        out.extend((part.next.index() < part.rows.len()).then_some(b','));
                     }
                     RowFormat::Entries => {
                         out.extend_from_slice(br#"{"type":"row","row":"#);
@@ -123,7 +124,8 @@ impl Output {
                     }
                 }
             }
-            if part.rows.len() > 0 {
+            if part.next.index() < part.rows.len() {
+                part.rows.free_before(part.next);
                 return out;
             }
             self.parts.pop_front();

@@ -17,7 +17,7 @@ use serde::Deserialize;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{self, Deserializer, MapAccess, Visitor};
 
-use node::Value;
+use node::{Value, ValueRef};
 
 use crate::encoding::json;
 
@@ -130,20 +130,20 @@ impl<'de> Visitor<'de> for ScalarVisitor {
 }
 
 /// Appends a row as an array of values.
-pub(super) fn write_row(out: &mut Vec<u8>, row: &[Value]) {
+pub(super) fn write_row(out: &mut Vec<u8>, row: &[ValueRef<'_>]) {
     out.push(b'[');
     for (position, value) in row.iter().enumerate() {
         if position > 0 {
             out.push(b',');
         }
-        write(out, value);
+        write(out, *value);
     }
     out.push(b']');
 }
 
-fn write(out: &mut Vec<u8>, value: &Value) {
+fn write(out: &mut Vec<u8>, value: ValueRef<'_>) {
     match value {
-        Value::Blob(bytes) => {
+        ValueRef::Blob(bytes) => {
             out.extend_from_slice(br#"{"type":"blob","base64":""#);
             let start = out.len();
             out.resize(start + bytes.len().div_ceil(3) * 4, 0);
@@ -151,22 +151,22 @@ fn write(out: &mut Vec<u8>, value: &Value) {
             out.truncate(start + written.expect("four bytes were reserved for every three"));
             out.push(b'"');
         }
-        Value::Integer(value) => {
+        ValueRef::Integer(value) => {
             out.extend_from_slice(br#"{"type":"integer","value":""#);
-            json::integer(out, *value);
+            json::integer(out, value);
             out.push(b'"');
         }
-        Value::Real(value) if !value.is_nan() => {
+        ValueRef::Real(value) if !value.is_nan() => {
             out.extend_from_slice(br#"{"type":"float","value":"#);
             if value.is_finite() {
-                json::number(out, *value);
+                json::number(out, value);
             } else {
-                out.extend_from_slice(if *value < 0.0 { b"-1e999" } else { b"1e999" });
+                out.extend_from_slice(if value < 0.0 { b"-1e999" } else { b"1e999" });
             }
         }
         // SQLite also turns NaN into NULL.
-        Value::Null | Value::Real(_) => out.extend_from_slice(br#"{"type":"null""#),
-        Value::Text(bytes) => {
+        ValueRef::Null | ValueRef::Real(_) => out.extend_from_slice(br#"{"type":"null""#),
+        ValueRef::Text(bytes) => {
             out.extend_from_slice(br#"{"type":"text","value":"#);
             json::text(out, bytes);
         }

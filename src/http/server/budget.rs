@@ -223,14 +223,19 @@ impl Lease {
         self.acquire_with_retry(amount.next_multiple_of(unit) - self.held)
             .await
     }
+
+    /// Empties the lease.
+    pub(crate) fn release(&mut self) {
+        if std::mem::take(&mut self.held) > 0 {
+            // An evicted lease has already been removed.
+            drop(self.pool.state.lock().remove(&self.client, self.id));
+        }
+    }
 }
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        if self.held > 0 {
-            // An evicted lease has already been removed.
-            drop(self.pool.state.lock().remove(&self.client, self.id));
-        }
+        self.release();
     }
 }
 

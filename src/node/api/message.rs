@@ -69,6 +69,23 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError
     } else {
         bincode::serde::decode_from_slice(bytes, CONFIG)
     };
+    complete(bytes, decoded)
+}
+
+/// Like [`decode`], for a large message with result rows. bincode counts a row of one small integer
+/// as 20 bytes, although it takes 3.
+pub(crate) fn decode_rows<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
+    if bytes.len() <= MEDIUM_BYTES {
+        return decode(bytes);
+    }
+    let config = CONFIG.with_limit::<{ MESSAGE_BYTES_MAX * 8 }>();
+    complete(bytes, bincode::serde::decode_from_slice(bytes, config))
+}
+
+fn complete<T>(
+    bytes: &[u8],
+    decoded: Result<(T, usize), bincode::error::DecodeError>,
+) -> Result<T, DecodeError> {
     match decoded {
         Ok((message, length)) if length == bytes.len() => Ok(message),
         Ok(_) => Err(DecodeError::TrailingBytes),

@@ -4,14 +4,17 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::session::{SessionOperation, SessionReply};
 use super::wire::WireLogId;
 use crate::api::auth::{Credentials, Permission};
+use crate::api::blocking::blocking;
 use crate::api::idempotency_key::IdempotencyKey;
+use crate::api::message::{self, DecodeError};
 use crate::api::{LeaderError, Level, LoadOptions, RequestError, SqlResponse, WriteSummary};
-use sql::Request;
+use sql::{PackedRows, Request};
 
 /// A request forwarded to the leader. It carries the client's credentials, because the leader
 /// authorizes it against its own credential store.
@@ -113,6 +116,34 @@ pub(crate) enum OperationResult {
     Written(Vec<Result<WriteSummary, RequestError>>),
     Session(SessionReply),
 }
+
+/// Encodes a reply. Returns `None` if it is larger than `bytes_max`.
+pub(crate) async fn encode_reply(reply: ForwardedReply, bytes_max: usize) -> Option<Vec<u8>> {
+    let row_bytes = match &reply {
+        Ok(OperationResult::Sql(served)) => served.reply.rows().map(PackedRows::bytes).sum(),
+        Ok(OperationResult::Session(SessionReply::Ran(progress))) => progress.result_bytes,
+        _ => 0,
+    };
+    let encoded = if row_bytes > bytes_max {
+        return None;
+    } else if row_bytes > INLINE_BYTES_MAX {
+        blocking(move || message::encode(&reply)).await
+    } else {
+        message::encode(&reply)
+    };
+    (encoded.len() <= bytes_max).then_some(encoded)
+}
+
+/// Decodes the result of [`encode_reply`].
+pub(crate) async fn decode_reply(bytes: Bytes) -> Result<ForwardedReply, DecodeError> {
+    if bytes.len() <= INLINE_BYTES_MAX {
+        return message::decode(&bytes);
+    }
+    blocking(move || message::decode_rows(&bytes)).await
+}
+
+/// Larger replies would stall the other tasks of a runtime worker for milliseconds.
+const INLINE_BYTES_MAX: usize = 256 << 10;
 
 impl ForwardedRequest {
     pub(crate) fn new(work: Operation, timeout: Duration, caller: Option<Credentials>) -> Self {

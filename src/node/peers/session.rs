@@ -90,10 +90,8 @@ impl SessionOperation {
         {
             segment.access.may_read &= access.may_read;
             segment.access.may_write &= access.may_write;
-            segment.result_bytes_max = segment.result_bytes_max.min(RESULT_BYTES_MAX);
+            let bytes_max = &mut segment.result_bytes_max;
+            *bytes_max = sql::FORWARDED_RESULT_BYTES_MAX.min(*bytes_max);
         }
     }
 }
-
-/// Leaves a margin below the size limit of a frame.
-const RESULT_BYTES_MAX: usize = 60 << 20;

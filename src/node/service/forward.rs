@@ -17,7 +17,7 @@ use crate::api::counters::NodeCounter;
 use crate::api::idempotency_key::IdempotencyKey;
 use crate::api::{LeaderError, RequestError, SqlResponse, WriteSummary};
 use crate::peers::forward::{
-    ForwardedReply, ForwardedRequest, Operation, OperationResult, SqlMode,
+    ForwardedReply, ForwardedRequest, Operation, OperationResult, SqlMode, decode_reply,
 };
 use crate::peers::wire::{self, kind};
 use crate::store::reply_cache::CacheLookup;
@@ -245,7 +245,7 @@ impl Inner {
             forwarding.await
         };
         let reply = reply.map_err(|error| classify_transport_error(&error, is_idempotent))?;
-        wire::decode(&reply).unwrap_or_else(|error| {
+        decode_reply(reply).await.unwrap_or_else(|error| {
             let error = if is_idempotent {
                 RequestError::Failed(error.to_string())
             } else {

@@ -254,7 +254,13 @@ impl Node {
             let request = write.request.clone();
             let work = Operation::Run { mode, request, key };
             let forwarded = ForwardedRequest::new(work, left, write.caller.clone());
-            inner.dispatch(route, forwarded).await?.into_sql_response()
+            let is_remote = matches!(route, Route::Remote { .. });
+            match inner.dispatch(route, forwarded).await {
+                Err(LeaderError::Rejected(error)) if is_remote => {
+                    Ok(Box::pin(self.read_instead(mode, write, deadline, error)).await?)
+                }
+                done => done?.into_sql_response(),
+            }
         })
         .await
     }
@@ -455,7 +461,7 @@ impl ReadRequest {
 
 impl ReadGuarantees {
     /// Rebuilds a forwarded read. Its credentials have already been checked.
-    fn read(self, request: Request, timeout: Duration) -> ReadRequest {
+    pub(super) fn read(self, request: Request, timeout: Duration) -> ReadRequest {
         ReadRequest {
             index_min: self.index_min,
             ..ReadRequest::new(request, self.level, timeout)

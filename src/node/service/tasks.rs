@@ -163,6 +163,7 @@ async fn purge(inner: Arc<Inner>) {
                 .cluster
                 .log
                 .index_of_tail(inner.cluster.options.log_tail_bytes);
+            let keep = keep.max(upto.saturating_sub(TAIL_ENTRIES_MAX));
             let upto = upto.min(keep.saturating_sub(1)).min(purge_limit(&inner));
             let upto = upto.min(inner.consumer_purge_limit());
             let purged = inner.cluster.log.purged().map_or(0, |purged| purged.index);
@@ -303,5 +304,8 @@ const CONNECT_INTERVAL: Duration = Duration::from_millis(500);
 const ACK_GRACE_PERIOD: Duration = Duration::from_secs(1);
 const SPOOL_EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 const PURGE_ENTRIES_MIN: u64 = 64;
+/// The log's index takes 64 bytes of memory per entry, and the default tail would hold millions of
+/// small entries.
+const TAIL_ENTRIES_MAX: u64 = 100_000;
 const SNAPSHOT_DELAY: Duration = Duration::from_millis(100);
 const PURGE_INTERVAL: Duration = Duration::from_secs(5);

@@ -65,8 +65,9 @@ pub struct LogOptions {
     /// Maximum bytes written and synced in one batch; a single record may exceed the limit. Keep it
     /// small so that a vote or a heartbeat reply never waits long for a sync.
     pub batch_bytes_max: usize,
-    /// Maximum bytes of recent entries cached in memory. Entries that are not yet durable stay
-    /// cached regardless.
+    /// Maximum memory for recent entries, in bytes. Entries that are not yet durable stay cached
+    /// regardless. The default equals the replication window; a node that lags by more is served
+    /// from the file.
     pub cache_bytes_max: usize,
 }
 
@@ -75,7 +76,7 @@ impl Default for LogOptions {
         Self {
             segment_bytes: 64 << 20,
             batch_bytes_max: 2 << 20,
-            cache_bytes_max: 64 << 20,
+            cache_bytes_max: 16 << 20,
         }
     }
 }

@@ -14,6 +14,10 @@ use super::format::LogMetadata;
 use super::segment::SegmentFile;
 use crate::{Entry, LeaderId, LogId, position_of};
 
+/// The approximate memory use of a cached entry in addition to its encoded size. A log of small or
+/// empty entries would otherwise take several times the limit of the cache.
+const CACHE_OVERHEAD_BYTES: usize = 2 * size_of::<Entry>() + 128;
+
 /// The on-disk location of an entry's record.
 #[derive(Clone)]
 pub(super) struct Location {
@@ -151,7 +155,7 @@ impl Table {
     /// over its limit.
     pub(super) fn flush(&mut self, sequence: u64) {
         self.flushed = sequence;
-        while self.cached_bytes > self.cache_bytes_max && !self.cached.is_empty() {
+        while self.cached_bytes + self.cached.len() * CACHE_OVERHEAD_BYTES > self.cache_bytes_max {
             let oldest = &self.rows[self.rows.len() - self.cached.len()];
             if oldest.sequence > self.flushed || oldest.location.is_none() {
                 break;

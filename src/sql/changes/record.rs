@@ -285,6 +285,12 @@ impl ChangeDecoder {
         self.input.extend_from_slice(bytes);
     }
 
+    /// The size of the input buffer.
+    #[must_use]
+    pub const fn capacity(&self) -> usize {
+        self.input.capacity()
+    }
+
     /// The number of bytes that have been pushed but not decoded.
     #[must_use]
     pub const fn len(&self) -> usize {

@@ -9,7 +9,8 @@ use rusqlite::ffi;
 use serde::{Deserialize, Serialize};
 
 use crate::failure::{Failure, MANY_STATEMENTS, NO_STATEMENT, RESULT_TOO_LARGE};
-use crate::values::{Statement, Value};
+use crate::packed_rows::PackedRows;
+use crate::values::Statement;
 
 /// One SQL statement of a request, with the condition under which it runs.
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
@@ -132,7 +133,7 @@ pub struct Execution {
     /// The result columns.
     pub columns: Vec<Column>,
     /// The values, row by row.
-    pub rows: Vec<Vec<Value>>,
+    pub rows: PackedRows,
     /// Whether the next result belongs to the same step: another page, or the error that ends it.
     pub has_more: bool,
     /// The number of rows that an INSERT, UPDATE or DELETE changed; 0 for other statements.

@@ -518,7 +518,7 @@ fn database_list_hides_file_path() {
                 assert_eq!(rows.columns[..2], ["seq", "name"], "{sql}");
                 let main = [Value::Integer(0), Value::Text(b"main".to_vec())];
                 assert_eq!(rows.values.len(), 1, "{sql}");
-                assert_eq!(rows.values[0][..2], main, "{sql}");
+                assert_eq!(rows.values.to_vec()[0][..2], main, "{sql}");
             }
         }
     }

@@ -134,7 +134,7 @@ async fn rows(node: &Node, level: Level) -> i64 {
     let request = request("SELECT count(*) FROM big", RequestKind::Query);
     let served = node.query(ReadRequest::new(request, level, TIMEOUT));
     match &served.await.unwrap().reply.outcomes[0].result {
-        StatementResult::Rows(rows) => match rows.values[0][0] {
+        StatementResult::Rows(rows) => match rows.values.to_vec()[0][0] {
             Value::Integer(count) => count,
             ref other => panic!("{other:?}"),
         },

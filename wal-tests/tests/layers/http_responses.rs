@@ -16,7 +16,7 @@ fn rows(columns: &[&str], types: &[&str], values: Vec<Vec<Value>>) -> StatementR
         columns: owned(columns),
         types: owned(types),
         declared: vec![true; types.len()],
-        values,
+        values: values.into_iter().collect(),
     })
 }
 
@@ -166,10 +166,10 @@ fn expression_blob_keeps_bytes_regardless_of_first_row() {
         columns: vec!["declared".to_owned(), "expression".to_owned()],
         types: vec!["text".to_owned(), "text".to_owned()],
         declared: vec![true, false],
-        values: vec![
+        values: node::PackedRows::from_iter([
             vec![text("a"), text("a")],
             vec![Value::Blob(vec![b'b', 0xff]), Value::Blob(vec![b'b', 0xff])],
-        ],
+        ]),
     });
     let all = plain(vec![result]);
     assert!(

@@ -329,13 +329,7 @@ fn leave_half_written_tail(replica: &TestDatabase, frames: u32) {
     }
     let of = format!("of={shm}");
     let mut dd = Command::new("dd")
-        .args([
-            &of,
-            "conv=notrunc",
-            "bs=32768",
-            "iflag=fullblock",
-            "status=none",
-        ])
+        .args([&of, "conv=notrunc", "obs=32768", "status=none"])
         .stdin(Stdio::piped())
         .spawn()
         .unwrap();

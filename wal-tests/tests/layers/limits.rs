@@ -355,7 +355,7 @@ fn result_limit_applies_while_collecting_rows() {
             "SELECT zeroblob(2000000)",
             &["-http-max-response"],
         );
-        let returning = format!("INSERT INTO t {rows} LIMIT 100000 RETURNING x");
+        let returning = format!("INSERT INTO t {rows} LIMIT 200000 RETURNING x");
         let StatementResult::Failed(error) = fixture.run(RequestKind::Execute, &returning) else {
             panic!("the RETURNING rows must exceed the limit");
         };
@@ -422,7 +422,9 @@ fn oversized_json_response_is_not_rendered() {
                 columns: vec!["n".repeat(10_000)],
                 types: vec!["text".to_owned()],
                 declared: vec![true],
-                values: vec![vec![Value::Text(b"\x01\x02".to_vec())]; 1000],
+                values: (0..1000)
+                    .map(|_| vec![Value::Text(b"\x01\x02".to_vec())])
+                    .collect(),
             }),
             elapsed: Duration::ZERO,
         }],
@@ -467,20 +469,21 @@ fn chunked_response_equals_unchunked() {
         outcomes: vec![rows(20_000), failed, rows(0), rows(1), rows(9_999)],
         error: Some("and an error".to_owned()),
     };
-    for associative in [false, true] {
+    for (associative, pretty) in [(false, false), (true, false), (true, true)] {
         let envelope = Envelope {
             kind: RequestKind::Query,
             elapsed: Duration::from_millis(7),
             raft_index: Some(8),
             format: Format {
                 associative,
+                pretty,
                 timings: true,
                 ..Format::default()
             },
         };
         let chunks: Vec<Vec<u8>> = Chunks::new(reply.clone(), envelope).collect();
         assert!(chunks.len() > 10, "{} chunks", chunks.len());
-        assert!(chunks.iter().all(|chunk| chunk.len() < 80 << 10));
+        assert!(pretty || chunks.iter().all(|chunk| chunk.len() < 80 << 10));
         assert!(
             chunks.concat() == render(&reply, &envelope),
             "chunked and unchunked output differ"

@@ -25,6 +25,7 @@ mod log;
 mod log_crash;
 mod log_model;
 mod log_suite;
+#[cfg(target_os = "linux")]
 mod network;
 mod page_check;
 mod readers;

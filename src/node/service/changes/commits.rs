@@ -47,6 +47,11 @@ impl Commit {
         commit
     }
 
+    /// The size of the chunks that have been read and not yet returned.
+    pub(super) fn buffered_bytes(&self) -> usize {
+        self.chunks.iter().map(|chunk| chunk.bytes().len()).sum()
+    }
+
     /// The index of the previous commit.
     pub(super) fn base_index(&self) -> u64 {
         self.header.base.map_or(0, |base| base.index)
@@ -146,6 +151,12 @@ impl CommitScanner {
                 self.confirm(commit_index);
             }
         }
+    }
+
+    /// The size of the entries that have been read and not yet returned.
+    pub(super) fn buffered_bytes(&self) -> usize {
+        let commits = self.commits.iter().flatten().chain(&self.candidates);
+        commits.map(Commit::buffered_bytes).sum()
     }
 
     /// Whether [`Self::next`] has a result without reading the log.

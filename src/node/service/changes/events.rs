@@ -62,6 +62,11 @@ impl CommitEvents {
         FeedPosition::at(header.cluster, self.commit.index, header.hash_after)
     }
 
+    /// The memory that the undelivered part of the commit occupies.
+    pub(super) fn buffered_bytes(&self) -> usize {
+        self.commit.buffered_bytes() + self.decoder.capacity()
+    }
+
     fn push(&mut self, chunk: &Delta) -> Result<(), FeedError> {
         let index = self.commit.index;
         let rows = chunk.rows().map_err(|error| unreadable(index, &error))?;

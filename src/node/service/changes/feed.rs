@@ -139,6 +139,13 @@ impl ChangeFeed {
         self.position
     }
 
+    /// The memory that the feed holds until it is read further.
+    #[must_use]
+    pub fn buffered_bytes(&self) -> usize {
+        let current = self.current.as_ref();
+        self.scanner.buffered_bytes() + current.map_or(0, CommitEvents::buffered_bytes)
+    }
+
     /// Returns the next events, or `None` at the end of a feed that does not follow. The result is
     /// empty if the commits that were read have no selected events, or none arrived for a second.
     /// If the future is dropped, the feed must be dropped too.

@@ -95,6 +95,13 @@ impl Inner {
             0 => bytes_max,
             _ => bytes_max.min(cluster.log.bytes().saturating_sub(missing_bytes)),
         };
-        index.max(cluster.log.index_of_tail(bytes_max).saturating_sub(1))
+        let last = cluster.log.last().map_or(0, |last| last.index);
+        let by_count = last.saturating_sub(bytes_max / ENTRY_BYTES_MIN);
+        let by_size = cluster.log.index_of_tail(bytes_max).saturating_sub(1);
+        index.max(by_count).max(by_size)
     }
 }
+
+/// Less than any delta. The empty entries of strong reads count as this size, because they take
+/// more memory in the log's index than space on disk.
+const ENTRY_BYTES_MIN: u64 = 128;

@@ -2,7 +2,8 @@
 //!
 //! The cache has two generations. Once the young generation is older than the TTL, the next insert
 //! drops the old generation and starts a new one. A reply is therefore kept for one to two TTLs
-//! under continuous writes, and nothing expires while nothing commits. No clocks need to agree.
+//! under continuous writes, and nothing expires while nothing commits, unless the cache is full. No
+//! clocks need to agree.
 
 use std::collections::HashMap;
 use std::fs;
@@ -128,7 +129,28 @@ impl TtlCache {
 
     /// Whether new keys must be rejected. Committed replies are inserted regardless.
     pub(super) fn is_full(&self) -> bool {
+        if self.bytes() <= BYTES_MAX {
+            return false;
+        }
+        // A full cache gets no inserts, so it would otherwise stay full for ever.
+        if let Err(error) = self.expire(&mut self.state.lock()) {
+            tracing::warn!(%error, "cannot delete expired replies; the next start will retry");
+        }
         self.bytes() > BYTES_MAX
+    }
+
+    /// Drops the old generation and starts a new one, if the young one is older than the TTL.
+    fn expire(&self, state: &mut Generations) -> Result<(), Error> {
+        if state.since.elapsed() <= self.ttl {
+            return Ok(());
+        }
+        let next = Generation {
+            number: state.young.number + 1,
+            ..Generation::default()
+        };
+        let young = std::mem::replace(&mut state.young, next);
+        state.since = Instant::now();
+        std::mem::replace(&mut state.old, young).remove()
     }
 
     /// The memory that the entries use.
@@ -142,16 +164,7 @@ impl TtlCache {
             return Ok(());
         }
         let mut state = self.state.lock();
-        if state.since.elapsed() > self.ttl {
-            let next = Generation {
-                number: state.young.number + 1,
-                ..Generation::default()
-            };
-            let young = std::mem::replace(&mut state.young, next);
-            let old = std::mem::replace(&mut state.old, young);
-            state.since = Instant::now();
-            old.remove()?;
-        }
+        self.expire(&mut state)?;
         let young = &mut state.young;
         let mut metadata = Vec::new();
         for cached in replies {
@@ -285,6 +298,18 @@ mod tests {
                 true
             }
             CacheLookup::Rejected(rejection) => panic!("{rejection}"),
+        }
+    }
+
+    #[test]
+    fn full_cache_expires_without_inserts() {
+        let dir = tempfile::tempdir().unwrap();
+        let ttl = Duration::from_secs(2);
+        let cache = TtlCache::open(dir.path(), "named", ttl).unwrap();
+        cache.state.lock().young.bytes = BYTES_MAX + 1;
+        for is_full in [true, false] {
+            cache.state.lock().since -= 2 * ttl;
+            assert_eq!(cache.is_full(), is_full);
         }
     }
 

@@ -313,7 +313,7 @@ impl Oracle {
                     columns,
                     types: Vec::new(),
                     declared: Vec::new(),
-                    values,
+                    values: values.into_iter().collect(),
                 })
             } else {
                 StatementResult::Written {

@@ -89,7 +89,7 @@ fn returning_is_detected_regardless_of_formatting() {
         columns: vec!["id".to_owned(), "desc".to_owned()],
         types: vec!["integer".to_owned(), "text".to_owned()],
         declared: vec![true, true],
-        values: vec![vec![Value::Integer(1), text("a")]],
+        values: sql::PackedRows::from_iter([vec![Value::Integer(1), text("a")]]),
     });
     assert_eq!(
         fixture.one("INSERT INTO foo(\"desc\") VALUES ('a') RETURNING\nid, \"desc\""),
@@ -102,7 +102,7 @@ fn returning_is_detected_regardless_of_formatting() {
             columns: vec!["desc".to_owned()],
             types: vec!["text".to_owned()],
             declared: vec![true],
-            values: Vec::new(),
+            values: sql::PackedRows::default(),
         })
     );
     assert_eq!(
@@ -179,7 +179,7 @@ fn first_row(
         ..execute(&[])
     };
     match only(&fixture.run(&[request])[0]) {
-        StatementResult::Rows(rows) => Ok(rows.values[0].clone()),
+        StatementResult::Rows(rows) => Ok(rows.values.to_vec()[0].clone()),
         StatementResult::Failed(message) => Err(message),
         other => panic!("{other:?}"),
     }

@@ -40,6 +40,10 @@ fn random_changes_match_audit_triggers() {
         counts.schemas += 1;
     }
     println!("{counts:?}");
+    wal_tests::count(
+        "Change feed: events compared with audit triggers",
+        counts.events,
+    );
     let rare = [counts.partial_failures, counts.splits, counts.rejections];
     assert!(is_random || !rare.contains(&0), "a case was not reached");
 }

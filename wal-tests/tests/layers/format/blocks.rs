@@ -221,8 +221,8 @@ fn patches_in_a_chunk_require_version_4() {
 
 fn first_of_two(header: DeltaHeader) -> DeltaHeader {
     DeltaHeader {
-        chunk: wal::Chunk { number: 1, of: 2 },
-        hash_after: wal::DatabaseHash::default(),
+        chunk: Chunk { number: 1, of: 2 },
+        hash_after: DatabaseHash::default(),
         ..header
     }
 }

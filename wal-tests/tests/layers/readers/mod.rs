@@ -109,7 +109,7 @@ fn query(texts: &[&str]) -> Request {
 
 fn single(result: StatementResult) -> Value {
     match result {
-        StatementResult::Rows(rows) => rows.values[0][0].clone(),
+        StatementResult::Rows(rows) => rows.values.to_vec()[0][0].clone(),
         other => panic!("{other:?}"),
     }
 }

@@ -1,0 +1,186 @@
+//! A node's memory is bounded while it serves large requests, and is returned afterwards.
+
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+use std::thread;
+use std::time::Duration;
+
+use serde_json::json;
+use wal_tests::client::Client;
+use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::usage::Usage;
+
+const MIB: u64 = 1 << 20;
+
+/// What an idle node may hold after reads, and after writes have also filled the log's cache.
+const AFTER_READS_BYTES_MAX: u64 = 32 * MIB;
+const AFTER_WRITES_BYTES_MAX: u64 = 64 * MIB;
+
+/// Large requests must not cause an election on a busy machine.
+const PATIENT: [&str; 2] = ["-raft-election-timeout", "5s"];
+
+fn client() -> Client {
+    Client::new(Duration::from_secs(120))
+}
+
+/// A query that returns `columns` for each `n` from 1 to `rows`.
+fn series(rows: u64, columns: &str) -> String {
+    format!(
+        "WITH RECURSIVE s(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM s WHERE n < {rows}) \
+         SELECT {columns} FROM s"
+    )
+}
+
+/// Runs a statement, and returns the response body without parsing it.
+fn post(address: &str, path: &str, sql: &str) -> String {
+    let (path, body) = (format!("{path}&timeout=120s"), json!([sql]).to_string());
+    let response = client().post(address, &path, "application/json", body.as_bytes());
+    let response = response.unwrap();
+    assert_eq!(response.status, 200, "{path}: {}", response.body);
+    response.body
+}
+
+/// Like [`post`], for a statement that must return rows. Returns the size of the response.
+fn result_bytes(address: &str, path: &str, sql: &str) -> u64 {
+    let body = post(address, path, sql);
+    let end = body[body.len().saturating_sub(300)..].replace([' ', '\n'], "");
+    assert!(end.ends_with("]]}]}"), "{path}: {end}");
+    body.len() as u64
+}
+
+fn usage(cluster: &ProcessCluster, node: usize) -> Usage {
+    Usage::of(cluster.process_id(node))
+}
+
+fn wait_until_below(cluster: &mut ProcessCluster, bytes_max: u64) {
+    let mib = cluster.wait("the nodes to release memory", |cluster| {
+        let nodes = (0..cluster.size()).map(|node| usage(cluster, node).anonymous_bytes / MIB);
+        let mib: Vec<u64> = nodes.collect();
+        match mib.iter().all(|mib| *mib < bytes_max / MIB) {
+            true => Ok(mib),
+            false => Err(format!("the nodes hold {mib:?} MiB")),
+        }
+    });
+    println!("the nodes hold {mib:?} MiB");
+}
+
+/// Returns a cluster of two nodes, and the addresses of its leader and its follower.
+fn pair() -> (ProcessCluster, [String; 2]) {
+    let mut cluster = ProcessCluster::start(2, &Formation::Join, &PATIENT);
+    let leader = cluster.wait_leader();
+    let addresses = [leader, 1 - leader].map(|node| cluster.address(node).to_owned());
+    (cluster, addresses)
+}
+
+#[test]
+fn memory_returns_after_large_results() {
+    let (mut cluster, [leader, follower]) = pair();
+    // The sort takes as much of SQLite's memory as the result takes of the server's.
+    let sorted = series(30_000, "n, printf('%.1000c', 'x')") + " ORDER BY -n";
+    thread::scope(|scope| {
+        for (address, path) in [
+            (&leader, "/db/query?level=weak"),
+            (&leader, "/db/request?pretty"),
+            (&follower, "/db/query?level=weak"),
+            (&follower, "/db/query?level=none"),
+        ] {
+            let sorted = &sorted;
+            scope.spawn(move || assert!(result_bytes(address, path, sorted) > 30_000_000));
+        }
+    });
+    for node in 0..2 {
+        assert!(usage(&cluster, node).peak_bytes > 2 * AFTER_READS_BYTES_MAX);
+    }
+    wait_until_below(&mut cluster, AFTER_READS_BYTES_MAX);
+    cluster.assert_healthy_logs();
+}
+
+#[test]
+fn memory_returns_after_large_writes_backups_and_loads() {
+    let (mut cluster, [leader, follower]) = pair();
+    let execute = |statement| drop(client().execute(&follower, &statement).expect_success());
+    execute(json!(["CREATE TABLE t(v)"]));
+    execute(json!([["INSERT INTO t VALUES(?)", "x".repeat(24 << 20)]]));
+    let rows = series(12_000, "randomblob(4000)");
+    execute(json!([format!("INSERT INTO t {rows}")]));
+    let backup = client().download(&leader, "/db/backup").unwrap();
+    assert!(backup.bytes.len() > 70_000_000, "{}", backup.status);
+    execute(json!(["DELETE FROM t"]));
+    let (path, kind) = ("/db/load?timeout=120s", "application/octet-stream");
+    let loaded = client().post(&follower, path, kind, &backup.bytes).unwrap();
+    assert_eq!(loaded.status, 200, "{}", loaded.body);
+    let count = client().query(&follower, "linearizable", "SELECT count(*) FROM t");
+    assert_eq!(count, Ok(vec![vec![json!(12_001)]]));
+    wait_until_below(&mut cluster, AFTER_WRITES_BYTES_MAX);
+    cluster.assert_healthy_logs();
+}
+
+#[test]
+fn result_limit_matches_the_size_of_the_response() {
+    const LIMIT: u64 = 16 * MIB;
+    let flags = ["-http-max-response", &LIMIT.to_string()];
+    let cluster = ProcessCluster::start(1, &Formation::Join, &flags);
+    let (address, before) = (cluster.address(0), usage(&cluster, 0).peak_bytes);
+    // Small values have the highest overhead. Each row takes 32 bytes as JSON, and 31 in memory.
+    let columns = "1, 2, 3, 4, 5, 6, 7, 8, 9, 0, 1, 2, 'abcd'";
+    let fitting = series(LIMIT / 33, columns);
+    let bytes = result_bytes(address, "/db/query?level=none", &fitting);
+    assert!(
+        (LIMIT * 95 / 100..=LIMIT + 1024).contains(&bytes),
+        "{bytes}"
+    );
+    let excessive = post(
+        address,
+        "/db/query?level=none",
+        &series(LIMIT / 29, columns),
+    );
+    assert!(excessive.len() < 1000 && excessive.contains("-http-max-response"));
+    // Indentation is added while the response is sent.
+    let indented = series(LIMIT / 33 / 3, columns);
+    assert!(result_bytes(address, "/db/query?pretty", &indented) > 3 * LIMIT);
+    let growth = usage(&cluster, 0).peak_bytes - before;
+    assert!(growth < 3 * LIMIT, "the peak grew by {} MiB", growth / MIB);
+}
+
+#[test]
+fn follower_returns_results_that_exceed_a_frame() {
+    let (cluster, [_, follower]) = pair();
+    let wide = series(700, "printf('%.100000c', 'x')");
+    for path in ["/db/query?level=weak", "/db/request?level=strong"] {
+        assert!(result_bytes(&follower, path, &wide) > 70_000_000);
+    }
+    // These rows fit into a frame, but would not with integers at their full width.
+    let narrow = series(60_000, &["1"; 100].join(", "));
+    assert!(result_bytes(&follower, "/db/query?level=weak", &narrow) > 12_000_000);
+    cluster.assert_healthy_logs();
+}
+
+#[test]
+fn stalled_feeds_share_the_response_budget() {
+    let flags = ["-http-max-response", "4194304"];
+    let mut cluster = ProcessCluster::start(1, &Formation::Join, &flags);
+    let address = cluster.address(0).to_owned();
+    let enabled = client().post(&address, "/db/changes/enable", "application/json", b"");
+    assert_eq!(enabled.unwrap().status, 200);
+    let insert = format!("INSERT INTO t {}", series(1200, "randomblob(10000)"));
+    let statements = json!(["CREATE TABLE t(v)", insert]);
+    let _ = client().execute(&address, &statements).expect_success();
+    let stall = |_| {
+        let mut feed = TcpStream::connect(&address).unwrap();
+        let request = format!("GET /db/changes?from=start HTTP/1.1\r\nHost: {address}\r\n\r\n");
+        feed.write_all(request.as_bytes()).unwrap();
+        feed.read_exact(&mut [0]).unwrap();
+        feed
+    };
+    let feeds: Vec<TcpStream> = (0..32).map(stall).collect();
+    // Each feed would hold about 5 MiB.
+    wait_until_below(&mut cluster, 96 * MIB);
+    drop(feeds);
+    // The budget is available again.
+    cluster.wait("a complete feed", |_| {
+        let feed = client().get(&address, "/db/changes?from=start").unwrap();
+        let last = feed.body.lines().last().unwrap_or_default();
+        let is_complete = feed.body.len() > 12_000_000 && last.contains(r#""op":"end""#);
+        is_complete.then_some(()).ok_or_else(|| last.to_owned())
+    });
+}
