@@ -9,12 +9,17 @@ pub(crate) enum AddressError {
     InvalidPort(String),
     #[error("{0} is not of the form host:port")]
     Malformed(String),
+    #[error("{0} has several colons; write an IPv6 address in brackets, as in [::1]:4002")]
+    Unbracketed(String),
 }
 
 /// Checks that `addr` has the form `host:port`. An IPv6 address must be in brackets.
 pub(crate) fn check_host_port(addr: &str) -> Result<(), AddressError> {
     if addr.contains("://") {
         return Err(AddressError::HasScheme(addr.to_owned()));
+    }
+    if !addr.starts_with('[') && addr.matches(':').count() > 1 {
+        return Err(AddressError::Unbracketed(addr.to_owned()));
     }
     let (host, port) = addr
         .rsplit_once(':')
@@ -28,6 +33,19 @@ pub(crate) fn check_host_port(addr: &str) -> Result<(), AddressError> {
         return Err(AddressError::Malformed(addr.to_owned()));
     }
     Ok(())
+}
+
+/// Returns `addr` with each of `ports` if it is a host without a port, and otherwise unchanged.
+pub(crate) fn with_default_ports(addr: &str, ports: &[u16]) -> Result<Vec<String>, AddressError> {
+    // A lone number is more likely a port than a host.
+    let is_name = !addr.contains([':', '/']) && addr.parse::<u64>().is_err();
+    let addrs = if is_name || addr.ends_with(']') {
+        ports.iter().map(|port| format!("{addr}:{port}")).collect()
+    } else {
+        vec![addr.to_owned()]
+    };
+    addrs.iter().try_for_each(|addr| check_host_port(addr))?;
+    Ok(addrs)
 }
 
 /// Whether an address starts with `http://` or `https://`.

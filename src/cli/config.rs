@@ -10,7 +10,7 @@ use node::NodeOptions;
 use ops::{DiscoveryOptions, MaintenanceOptions, WebhookOptions};
 use wallaby_http::QueueOptions;
 
-use crate::cli::address::{check_host_port, has_scheme};
+use crate::cli::address::{check_host_port, has_scheme, with_default_ports};
 use crate::cli::config_error::{ConfigError, ValueError, check_duration, check_range};
 use crate::cli::discovery_flags::RelatedFlags;
 use crate::cli::flags::ServeFlags;
@@ -346,16 +346,22 @@ fn join_targets(flags: &ServeFlags) -> Result<(Vec<String>, Vec<String>), Config
             Some((scheme @ ("http" | "https"), addr)) => (Some(scheme), addr.trim_end_matches('/')),
             _ => (None, target.trim_end_matches('/')),
         };
-        check_host_port(addr).map_err(|source| {
+        // A URL without a port can name a proxy or a Kubernetes service, or the node itself.
+        let ports: &[u16] = match scheme {
+            Some("https") => &[443, 4001],
+            Some(_) => &[80, 4001],
+            None => &[4002],
+        };
+        let addrs = with_default_ports(addr, ports).map_err(|source| {
             let target = target.to_owned();
             ConfigError::invalid("join", ValueError::JoinAddress { target, source })
         })?;
-        match scheme {
-            Some(scheme) => http.push(format!("{scheme}://{addr}")),
-            None => raft.push(addr.to_owned()),
-        }
-        if addr == own && flags.bootstrap_expect == 0 {
+        if addrs.contains(own) && flags.bootstrap_expect == 0 {
             return Err(ConfigError::invalid("join", ValueError::SelfJoin));
+        }
+        match scheme {
+            Some(scheme) => http.extend(addrs.iter().map(|addr| format!("{scheme}://{addr}"))),
+            None => raft.extend(addrs),
         }
     }
     let has_no_peers = raft.len() + http.len() == 0 && !flags.discovery.is_enabled();
@@ -485,7 +491,18 @@ mod tests {
         let config = config(&[targets, "data"]).unwrap();
         assert_eq!(config.node.join, ["a:4002", "c:4002"]);
         assert_eq!(config.join_http, ["http://b:4001", "https://d:4001"]);
-        assert_rejected(&["--join=a", "data"], "a is an invalid join address");
+        let portless = self::config(&["--join=a,[::1],http://b/,https://[::2]", "data"]).unwrap();
+        assert_eq!(portless.node.join, ["a:4002", "[::1]:4002"]);
+        let urls = "http://b:80 http://b:4001 https://[::2]:443 https://[::2]:4001";
+        assert_eq!(portless.join_http.join(" "), urls);
+        for target in ["4002", "a:", "http://", "http://a/b", "tcp://a", "a]:b]"] {
+            assert_rejected(
+                &[&format!("--join={target}"), "data"],
+                "invalid join address",
+            );
+        }
+        assert_rejected(&["--join=fe80::1", "data"], "in brackets");
+        assert_rejected(&["--join=localhost", "data"], "cannot join with itself");
         assert_rejected(
             &["--join=localhost:4002", "data"],
             "cannot join with itself",

@@ -5,20 +5,20 @@
 //! verified against `-http-ca-cert` or, without that flag, against the public web CAs. A node that
 //! requires client certificates cannot be queried; give its Raft address instead.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use node::Credentials;
+use node::{Credentials, NodeOptions, has_joined};
 
-/// A `-join` target could not be resolved to a Raft address.
+/// No `-join` target could be resolved to a Raft address. Holds each target with its error.
 #[derive(Debug, thiserror::Error)]
-#[error("-join: cannot get the Raft address of {target}: {source}")]
-pub(crate) struct JoinError {
-    target: String,
-    source: LookupError,
-}
+#[error(
+    "-join: cannot get the Raft address of {0}. Give the HTTP URL of a running node \
+     (http://HOST:4001), or its Raft address (HOST:4002)"
+)]
+pub(crate) struct JoinError(String);
 
 /// The reason one `/status` request failed.
 #[derive(Debug, thiserror::Error)]
@@ -27,6 +27,8 @@ enum LookupError {
     Http(#[from] Box<ureq::Error>),
     #[error(transparent)]
     Tls(#[from] Box<client::ClientError>),
+    #[error("the node advertises {0}, as this node does; set -raft-adv-addr on both")]
+    OwnAddress(String),
     #[error("unexpected response {0}")]
     UnexpectedResponse(Box<serde_json::Value>),
 }
@@ -43,37 +45,40 @@ pub(crate) struct LookupOptions {
     pub(crate) ca_file: Option<PathBuf>,
 }
 
-/// Resolves HTTP URLs to Raft addresses. Blocks, and retries each target.
+/// Resolves HTTP URLs to Raft addresses. Blocks, and retries until at least one target responds.
 ///
-/// Returns no addresses for a node that already belongs to a cluster, because that node must be
-/// able to start while the others are down.
+/// A node that has other ways to find its peers makes one attempt and never fails, because it must
+/// be able to start while the targets are down.
 pub(crate) fn raft_addresses(
     targets: &[String],
-    data_dir: &Path,
+    node: &NodeOptions,
     options: &LookupOptions,
 ) -> Result<Vec<String>, JoinError> {
-    // The log is created when the node becomes a member. The data directory alone proves nothing: a
-    // node that was stopped before it joined would bootstrap its own cluster.
-    if data_dir.join("log").exists() {
-        return Ok(Vec::new());
-    }
-    let address = |target: &String| raft_address(target, options);
-    targets.iter().map(address).collect()
-}
-
-fn raft_address(target: &str, options: &LookupOptions) -> Result<String, JoinError> {
+    let own = node.raft_adv_addr.as_ref().unwrap_or(&node.raft_addr);
+    let is_optional = || node.join.iter().any(|addr| addr != own) || has_joined(&node.data_dir);
     let mut attempt = 1;
     loop {
-        let source = match lookup(target, options) {
-            Ok(found) => return Ok(found),
-            Err(source) => source,
-        };
-        tracing::warn!(target, attempt, reason = %source, "cannot query the join target");
+        let (mut found, mut failures) = (Vec::new(), Vec::new());
+        for target in targets {
+            match lookup(target, options) {
+                // A node that is told to join only itself would bootstrap a second cluster.
+                Ok(addr) if addr == *own => {
+                    failures.push(format!("{target}: {}", LookupError::OwnAddress(addr)));
+                }
+                Ok(addr) => found.push(addr),
+                Err(error) => failures.push(format!("{target}: {error}")),
+            }
+        }
+        if !found.is_empty() || targets.is_empty() {
+            return Ok(found);
+        }
+        let reasons = failures.join("; ");
+        tracing::warn!(attempt, reasons, "cannot query the join target");
+        if is_optional() {
+            return Ok(found);
+        }
         if attempt >= options.attempts {
-            return Err(JoinError {
-                target: target.to_owned(),
-                source,
-            });
+            return Err(JoinError(reasons));
         }
         attempt += 1;
         std::thread::sleep(options.interval);

@@ -17,6 +17,11 @@ pub(crate) struct MemberFlags {
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub(crate) raft_non_voter: bool,
+    /// Start at a new address with a data directory that was copied from a crashed node. The
+    /// original must never start again.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
+        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    pub(crate) confirm_move: bool,
     /// Shut down Raft on this node when it is removed from the cluster.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
@@ -37,6 +42,7 @@ impl MemberFlags {
     /// Copies the flags into the node's options.
     pub(crate) fn apply(&self, node: &mut NodeOptions) {
         node.replica = self.raft_non_voter;
+        node.is_move_confirmed = self.confirm_move;
         node.stops_when_removed = self.raft_remove_shutdown;
         node.leaves_on_close = self.raft_cluster_remove_shutdown;
         node.reap_voters = self.raft_reap_node_timeout;

@@ -3,8 +3,6 @@
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use sd_notify::NotifyState;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout_at;
@@ -14,8 +12,10 @@ use ops::{
     Discovery, DiscoveryError, Maintenance, PeersFileError, Reporter, Webhook,
     mark_restore_pending, peers_file,
 };
+use platform::ServiceState;
 use wallaby_http::{HttpOptions, Report};
 
+use crate::cli::allocator;
 use crate::cli::config::ServeConfig;
 use crate::cli::extensions::{self, ExtensionsError};
 use crate::cli::http_config::{self, HttpFileError, LoadedHttpConfig};
@@ -82,7 +82,7 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
         tracing::warn!(flag, reason, "ignoring rqlited flag");
     }
     let mut http = config.http.load()?;
-    let available = raise_open_file_limit().saturating_sub(RESERVED_DESCRIPTORS);
+    let available = platform::raise_open_file_limit().saturating_sub(RESERVED_DESCRIPTORS);
     let connections_max = &mut http.options.connections_max;
     if *connections_max > available {
         tracing::warn!(
@@ -97,7 +97,7 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
         interval: config.join_interval,
         ca_file: config.http.ca_file.clone(),
     };
-    let joined = join::raft_addresses(&config.join_http, &config.data_dir, &lookup)?;
+    let joined = join::raft_addresses(&config.join_http, &config.node, &lookup)?;
     config.node.join.extend(joined);
     let discovery = config.discovery.take().map(Discovery::new).transpose()?;
     if let Some(discovery) = discovery.clone() {
@@ -120,6 +120,8 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
     config.node.join_as.clone_from(&http.join_as);
     config.node.credential_store = http_config::credential_store(&http.options);
     config.node.traces = http.options.otlp.is_some();
+    let what = "cannot start the thread that releases free memory";
+    allocator::release_periodically().map_err(|source| ServeError::System { what, source })?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_name("wallaby-http")
@@ -180,11 +182,11 @@ async fn serve(
             () = failed => {}
         }
         stopping.get_or_init(Instant::now);
-        notify_systemd(NotifyState::Stopping);
+        notify_systemd(ServiceState::Stopping);
     };
     // The port is bound, so dependent services can connect. Do not wait for the cluster to form:
     // three nodes that are started one after another would deadlock.
-    notify_systemd(NotifyState::Ready);
+    notify_systemd(ServiceState::Ready);
     let served = wallaby_http::serve(node.clone(), listener, options, stop).await;
     if let Some(webhook) = webhook {
         webhook.stop().await;
@@ -220,9 +222,8 @@ fn reports(discovery: Option<Discovery>, webhook: Option<&Webhook>) -> Vec<Repor
     disco.into_iter().chain(cdc).collect()
 }
 
-/// Sends an `sd_notify` message. Does nothing unless a service manager has set `NOTIFY_SOCKET`.
-fn notify_systemd(state: NotifyState<'_>) {
-    if let Err(error) = sd_notify::notify(&[state]) {
+fn notify_systemd(state: ServiceState) {
+    if let Err(error) = platform::notify_service_manager(state) {
         tracing::warn!(%error, "cannot notify systemd");
     }
 }
@@ -255,32 +256,12 @@ fn stop_signal() -> Result<impl Future<Output = ()> + Send + 'static, ServeError
     })
 }
 
-/// Raises the soft limit on open files to the hard limit, and returns the resulting limit.
-fn raise_open_file_limit() -> usize {
-    let limit = getrlimit(Resource::Nofile);
-    let raised = Rlimit {
-        current: limit.maximum,
-        maximum: limit.maximum,
-    };
-    let current = match setrlimit(Resource::Nofile, raised) {
-        Ok(()) => raised.current,
-        Err(_) => limit.current,
-    };
-    // `None` means unlimited.
-    current.map_or(usize::MAX, |current| {
-        usize::try_from(current).unwrap_or(usize::MAX)
-    })
-}
-
-/// Has the kernel kill this process when its parent exits, so that a killed demo or test leaves no
-/// nodes behind.
+/// Kills this process when its parent exits, so that a killed demo or test leaves no nodes behind.
 fn die_with(parent: u32) -> Result<(), ServeError> {
-    rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL)).map_err(
-        |error| ServeError::System {
-            what: "cannot set the parent death signal",
-            source: error.into(),
-        },
-    )?;
+    platform::die_with_parent().map_err(|source| ServeError::System {
+        what: "cannot watch the parent process",
+        source,
+    })?;
     // If the parent exited before the call above, the signal would never be sent.
     if std::os::unix::process::parent_id() != parent {
         return Err(ServeError::ParentExited(parent));

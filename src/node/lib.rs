@@ -53,6 +53,7 @@ pub use service::session::{Cursor, SessionResponse};
 pub use service::sqlite_info::SqliteInfo;
 pub use service::status::LeaderProbeError;
 pub use store::data_dir::take_data_dir;
+pub use store::member_list::has_joined;
 pub use store::scratch::Scratch;
 pub use store::snapshot::SnapshotReader;
 pub use store::stages::Stage;
@@ -70,9 +71,10 @@ pub mod files {
 
 pub use sql::{
     Change, Column, Condition, Description, ErrorCode, Execution, ExtensionError, Extensions,
-    ObjectKind, Outcome, Parameter, Reply, Request, RequestKind, ResetReason, RowImage, Rows,
-    STACK_BYTES, Statement, StatementResult, Step, StepAction, StepError, StepOutcome, StepResult,
-    StepStatus, SyntaxChecker, TableLayout, Term, Value, split_statements,
+    ObjectKind, Outcome, PackedRows, Parameter, Reply, Request, RequestKind, ResetReason, RowImage,
+    RowPosition, Rows, STACK_BYTES, Statement, StatementResult, Step, StepAction, StepError,
+    StepOutcome, StepResult, StepStatus, SyntaxChecker, TableLayout, Term, Value, ValueRef,
+    split_statements,
 };
 pub use transport::{
     CertificateOptions, ClusterKey, CommonNameClientVerifier, FileWatcher, NoServerVerification,

@@ -11,7 +11,7 @@ use crate::server::state::Server;
 pub(crate) async fn handle(server: &Server, parameters: &Parameters) -> Response<Body> {
     let mut lines = vec!["[+]node ok".to_owned()];
     let failure = if parameters.flag("noleader") {
-        None
+        server.node.is_join_overdue().then(|| NOT_JOINED.to_owned())
     } else {
         let failure = failure(server, parameters, &mut lines).await;
         if failure.is_none() {
@@ -67,3 +67,6 @@ async fn failure(
     }
     None
 }
+
+const NOT_JOINED: &str = "[+]not a member: the time allowed for joining a cluster has passed; \
+    check -join or discovery, and that the cluster has a leader";

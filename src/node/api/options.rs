@@ -75,6 +75,9 @@ pub struct NodeOptions {
     /// Whether the node joins as a non-voter (read replica). After the first join, the cluster's
     /// membership configuration decides.
     pub replica: bool,
+    /// Whether the operator has confirmed that the data directory, if it is a copy, was copied
+    /// after its node had stopped for good.
+    pub is_move_confirmed: bool,
     /// Whether the node stops Raft when it learns that it was removed from the cluster.
     pub stops_when_removed: bool,
     /// Whether the node removes itself from the cluster before it shuts down.
@@ -162,6 +165,7 @@ impl NodeOptions {
             join_attempts: JOIN_ATTEMPTS,
             join_interval: JOIN_INTERVAL,
             replica: false,
+            is_move_confirmed: false,
             stops_when_removed: false,
             leaves_on_close: false,
             reap_voters: Duration::ZERO,

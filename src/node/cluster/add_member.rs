@@ -252,7 +252,26 @@ impl MemberChanges {
         Ok(replaced)
     }
 
+    /// Returns the recorded address of the requesting member if another process replies there. The
+    /// two then run on copies of one data directory, and the recorded one remains the member.
+    pub(crate) async fn find_original(&self, request: &JoinRequest) -> Option<String> {
+        let config = membership(self.raft.get()?);
+        let known = config.get_node(&request.raft_id)?;
+        let announced = Member::from(request.member.clone());
+        if known.has_same_name_and_addrs(&announced) {
+            return None;
+        }
+        // The recorded address can also lead to the requesting node itself.
+        let found = self.greet(request.raft_id, known).await?;
+        (!found.has_same_name_and_addrs(&announced)).then(|| known.raft_addr.clone())
+    }
+
     async fn is_alive(&self, id: u64, node: &Member) -> bool {
+        self.greet(id, node).await.is_some()
+    }
+
+    /// Returns what the node with this Raft id advertises, if it replies at the address of `node`.
+    async fn greet(&self, id: u64, node: &Member) -> Option<Member> {
         let greeting = Greeting {
             raft_id: self.raft_id,
             member: Member::default().into(),
@@ -264,9 +283,8 @@ impl MemberChanges {
         let reply = peer
             .request(kind::GREETING, Priority::Control, body, GREETING_TIMEOUT)
             .await;
-        reply.is_ok_and(|reply| {
-            wire::decode::<GreetingReply>(&reply).is_ok_and(|reply| reply.raft_id == id)
-        })
+        let reply: GreetingReply = wire::decode_reply(reply).ok()?;
+        (reply.raft_id == id).then(|| reply.member.into())
     }
 
     /// Completes interrupted membership changes whenever this node is the leader: leaves a joint

@@ -94,6 +94,7 @@ impl From<MemberChangeError> for LeaderError {
             MemberChangeError::ChangeInProgress | MemberChangeError::RemovalFailed { .. } => {
                 RequestError::NotCommitted(message)
             }
+            MemberChangeError::NotMember(_) => RequestError::InvalidInput(message),
             MemberChangeError::RemovalTimeout => RequestError::TimedOut(message),
             _ => RequestError::Failed(message),
         };

@@ -25,6 +25,7 @@ use futures_util::stream::FuturesUnordered;
 use openraft::async_runtime::WatchReceiver as _;
 
 use super::Cluster;
+use super::relocation::duplicate_message;
 use crate::api::DiscoveryResult;
 use crate::peers::wire::{self, ControlError, JoinReply, JoinRequest, kind};
 use crate::store::members::{is_fully_joined, membership};
@@ -237,7 +238,18 @@ impl Cluster {
             }
             Ok(JoinReply::Removed) => self.health.mark_removed(REMOVED.to_owned()),
             Ok(JoinReply::Accepted) => self.check_role(),
+            Ok(JoinReply::Duplicate(addr)) => {
+                self.health.fail(duplicate_message(&self.options, &addr));
+            }
             _ => {}
+        }
+    }
+
+    /// Asks the leader whether another process runs as this member, and returns the error if so.
+    pub(super) async fn check_duplicate(&self) -> Option<String> {
+        match self.send_join_request(true).await {
+            Ok(JoinReply::Duplicate(addr)) => Some(duplicate_message(&self.options, &addr)),
+            _ => None,
         }
     }
 

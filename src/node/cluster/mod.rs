@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `search`, `listen`, `membership`, `raft_config` | finding or bootstrapping a cluster |
 //! | `join`, `add_member`, `join_auth` | joining, on the new node and on the leader |
+//! | `relocation` | telling a member that has moved from a copy of its data directory |
 //! | `promote_member`, `remove_member`, `reaping` | other membership changes |
 //! | `leadership_transfer` | stepping down in favor of another voter |
 //! | `error` | errors of membership changes and leadership transfer |
@@ -34,6 +35,7 @@ pub(crate) mod raft_config;
 pub(crate) mod reaping;
 pub(crate) mod rebuild_tasks;
 pub(crate) mod recover_cluster;
+pub(crate) mod relocation;
 pub(crate) mod remove_member;
 pub(crate) mod rounds;
 pub(crate) mod scrub;

@@ -8,8 +8,9 @@ use openraft::async_runtime::WatchReceiver as _;
 use super::Cluster;
 use crate::api::blocking::blocking;
 use crate::store::hash_chain::RESTART_ADVICE;
+use crate::store::member_list::MemberList;
 use crate::store::members::is_fully_joined;
-use crate::store::rebuild::{MEMBERS, finish, save, schedule};
+use crate::store::rebuild::{finish, schedule};
 
 /// Keeps the `members` file in sync with the membership, so that a node with corrupt data can still
 /// find its peers.
@@ -24,18 +25,8 @@ pub(crate) async fn persist_members(cluster: Arc<Cluster>) {
             finish(&cluster.options.data_dir);
         }
         if known.as_ref() != Some(&config) {
-            let voters: std::collections::BTreeSet<u64> = config.voter_ids().collect();
-            let mut text = String::new();
-            for (id, member) in config.nodes() {
-                let role = if voters.contains(id) {
-                    "voter"
-                } else {
-                    "learner"
-                };
-                text += &format!("member {id:x} {role} {}\n", member.raft_addr);
-            }
-            let dir = cluster.options.data_dir.clone();
-            match blocking(move || save(&dir, MEMBERS, text)).await {
+            let (dir, list) = (cluster.options.data_dir.clone(), config.clone());
+            match blocking(move || MemberList::save(&dir, &list)).await {
                 Ok(()) => known = Some(config),
                 Err(error) => {
                     // A failed directory sync can lose other new directory entries too, and the
@@ -79,6 +70,11 @@ pub(crate) async fn detect_lost_log_tail(cluster: Arc<Cluster>) {
         }
         mismatches += 1;
         if mismatches == MISMATCHES_MIN {
+            // If the member has moved, its new process acknowledged the entries. A rebuild of this
+            // leftover directory would try to replace that member.
+            if let Some(error) = cluster.check_duplicate().await {
+                return cluster.health.fail(error);
+            }
             let reason = format!(
                 "the log ends at index {last}, but this node has acknowledged index {acknowledged}"
             );

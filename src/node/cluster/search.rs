@@ -1,7 +1,7 @@
 //! Finds candidate peers through the `-join` addresses and service discovery.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::api::auth::Credentials;
 use crate::api::options::NodeOptions;
@@ -11,6 +11,7 @@ use crate::api::{Discovery, DiscoveryResult};
 pub(crate) struct ClusterSearch {
     /// How long the node searches before it fails.
     pub(crate) timeout: Duration,
+    pub(crate) started: Instant,
     /// The Raft addresses from `-join`.
     pub(crate) join: Vec<String>,
     /// The source of further addresses, if configured.
@@ -29,6 +30,7 @@ impl ClusterSearch {
     pub(crate) fn of(options: &NodeOptions) -> Self {
         Self {
             timeout: options.bootstrap_timeout,
+            started: Instant::now(),
             join: options.join.clone(),
             discovery: options.discovery.clone(),
             bootstrap_expect: options.bootstrap_expect,

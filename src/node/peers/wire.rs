@@ -231,6 +231,8 @@ pub(crate) enum JoinReply {
     Unauthorized(String),
     /// The sender is a member.
     Accepted,
+    /// Another process with the sender's Raft id is running at the given, recorded address.
+    Duplicate(String),
 }
 
 /// A request to adopt the id of the cluster that the sender is about to bootstrap.

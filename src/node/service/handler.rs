@@ -27,7 +27,7 @@ use crate::cluster::progress::{ProgressWithHealth, WITH_HEALTH};
 use crate::cluster::validation::MessageValidator;
 use crate::peers::addresses::Addresses;
 use crate::peers::append_frame;
-use crate::peers::forward::{ForwardedReply, ForwardedRequest, Operation, SqlMode};
+use crate::peers::forward::{ForwardedReply, ForwardedRequest, Operation, SqlMode, encode_reply};
 use crate::peers::snapshot_error::SnapshotReceiveError;
 use crate::peers::snapshot_frame::ReceiverFrame;
 use crate::peers::snapshot_receiver::SnapshotReceiver;
@@ -241,8 +241,8 @@ impl Peers {
             Some(inner) => inner.serve_forwarded(forwarded).await,
             None => Err(LeaderError::NotLeader),
         };
-        let reply = wire::encode(&result);
-        if reply.len() + forward_stream::OVERHEAD_BYTES <= FRAME_BYTES_MAX as usize {
+        let bytes_max = FRAME_BYTES_MAX as usize - forward_stream::OVERHEAD_BYTES;
+        if let Some(reply) = encode_reply(result, bytes_max).await {
             return reply;
         }
         let reason =
@@ -276,6 +276,11 @@ impl Peers {
     async fn handle_join(&self, joining: JoinRequest) -> JoinReply {
         if let Err(reason) = joining.member.check() {
             return JoinReply::Rejected(reason.to_string());
+        }
+        if let Some(addr) = self.member_changes.find_original(&joining).await {
+            // Only the leader's membership is current enough to stop a node.
+            let elsewhere = self.member_changes.redirect_to_leader();
+            return elsewhere.unwrap_or(JoinReply::Duplicate(addr));
         }
         self.addresses
             .record(joining.raft_id, &joining.member.raft_addr);

@@ -23,6 +23,7 @@ use crate::cluster::join_auth::JoinAuthorizer;
 use crate::cluster::listen::listen;
 use crate::cluster::membership::{BootstrapAction, Membership};
 use crate::cluster::recover_cluster::recover_from_peers_file;
+use crate::cluster::relocation;
 use crate::cluster::search::ClusterSearch;
 use crate::cluster::validation::MessageValidator;
 use crate::peers::addresses::Addresses;
@@ -128,6 +129,7 @@ async fn start(options: NodeOptions) -> Result<Arc<Shell>, Error> {
     let identity = recover_from_peers_file(&options, identity).await?;
     let member = identity.member(&options);
     let endpoint = listen(&options, &identity)?;
+    relocation::check_original_stopped(&options, identity.raft_id, &endpoint).await?;
     let (raft, health) = (Arc::new(OnceLock::new()), Arc::new(Health::default()));
     let counters = Arc::<Counters<NodeCounter>>::default();
     let (assigned, raft_id) = (identity.cluster, identity.raft_id);
@@ -255,6 +257,8 @@ impl Assembly {
             None => self.recover(cluster).await?,
         };
         self.endpoint.assign(cluster)?;
+        let last = recovered.log.last().map_or(0, |last| last.index);
+        relocation::check_up_to_date(&self.options, self.raft_id, &self.endpoint, last).await?;
         let inner = self.assemble(cluster, recovered).await?;
         if let BootstrapAction::Initialize(members) = settled {
             tracing::info!(%cluster, members = members.len(), "starting a new cluster");

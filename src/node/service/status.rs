@@ -60,6 +60,22 @@ impl Node {
         status
     }
 
+    /// Whether this node has never been a member, and no leader has contacted it in the time
+    /// allowed for joining. Such a node keeps waiting if the cluster has no leader or discovery is
+    /// unavailable.
+    #[must_use]
+    pub fn is_join_overdue(&self) -> bool {
+        let (shell, search) = (&self.shell, &self.shell.membership.search);
+        let is_outside = match shell.inner.get() {
+            None => shell.membership.cluster().is_none(),
+            Some(inner) => {
+                let config = crate::store::members::membership(&inner.cluster.raft);
+                config.nodes().next().is_none() && inner.cluster.contact.since_contact().is_none()
+            }
+        };
+        is_outside && search.started.elapsed() > search.timeout
+    }
+
     /// Returns the latency and batch size histograms as (metric name, help text, histogram).
     #[must_use]
     pub fn histograms(&self) -> Vec<(&'static str, &'static str, Histogram)> {

@@ -168,8 +168,8 @@ pub(crate) fn has_patches(earlier: Option<&StagedChunks>, last: &Delta) -> bool 
 
 /// The results of a transaction's patches, kept in a file until they are read in order.
 ///
-/// Full images are not copied here. Together with the staged chunks, the file is then about as large
-/// as the transaction's pages, which is what the disk space reservation assumes.
+/// Full images are not copied here. Together with the staged chunks, the file is then about as
+/// large as the transaction's pages, which is what the disk space reservation assumes.
 struct PatchedPages<'a> {
     dir: &'a Path,
     reader: BufReader<File>,

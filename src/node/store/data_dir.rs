@@ -39,7 +39,14 @@ pub fn take_data_dir(options: &NodeOptions) -> Result<(), Error> {
         set => set.map_err(Error::io(format!("set permissions on {}", dir.display())))?,
     }
     let name = options.name.as_deref();
-    Identity::load_or_create(dir, name, options.advertised_raft_addr()).map(drop)
+    Identity::load_or_create(dir, name, options.advertised_raft_addr())?;
+    // rqlite's recovery procedure writes `raft/peers.json` without creating the directory. The node
+    // itself does not need it, and must be able to start on a full disk.
+    let raft = dir.join("raft");
+    if let Err(error) = fs::create_dir_all(&raft) {
+        tracing::warn!(dir = %raft.display(), %error, "cannot create the directory for peers.json");
+    }
+    Ok(())
 }
 
 /// Rejects a directory that has no identity file but contains files that a node would write.

@@ -16,7 +16,7 @@
 //! | `repair`, `repair_task`, `page_history` | repairing corrupt pages |
 //! | `snapshot`, `manifest`, `spool`, `received_snapshot` | reading and receiving snapshots |
 //! | `upload`, `scratch` | uploads and temporary files |
-//! | `disk_space`, `reservation`, `memory` | disk space and memory limits |
+//! | `disk_space`, `reservation` | disk space limits |
 //! | `data_dir`, `identity`, `members` | node identity and membership |
 //! | `recovery`, `redo_start`, `replay` | crash recovery |
 //! | `reply_cache` | cached replies for idempotency keys |
@@ -44,8 +44,8 @@ pub(crate) mod hash_chain;
 pub(crate) mod identity;
 pub(crate) mod in_flight;
 pub(crate) mod manifest;
+pub(crate) mod member_list;
 pub(crate) mod members;
-pub(crate) mod memory;
 pub(crate) mod page_history;
 pub(crate) mod proposer;
 pub(crate) mod rebuild;

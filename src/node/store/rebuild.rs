@@ -15,7 +15,7 @@
 //!
 //! | File | Lines |
 //! |---|---|
-//! | `members` | per member: `member`, Raft ID (hexadecimal), `voter` or `learner`, Raft address |
+//! | `members` | see [`super::member_list`] |
 //! | `rebuild` | `to` and the new Raft ID; `quarantine` and a directory; `moving` or `moved`; |
 //! |           | per peer: `peer` and a Raft address |
 //!
@@ -31,6 +31,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use crate::api::error::Error;
 use crate::api::options::NodeOptions;
 use crate::store::identity::{Identity, random_u64, write_durably};
+use crate::store::member_list::MemberList;
 use pages::{self, StartLock};
 use raft::log::LogError;
 
@@ -57,7 +58,9 @@ pub(crate) fn begin(options: &mut NodeOptions, corruption: &Error) -> Result<(),
     let dir = &options.data_dir;
     let name = options.name.as_deref();
     let identity = Identity::load_or_create(dir, name, options.advertised_raft_addr())?;
-    let mut peers = known_peers(dir, identity.raft_id);
+    let mut known = MemberList::load(dir).addrs;
+    known.remove(&identity.raft_id);
+    let mut peers: Vec<String> = known.into_values().collect();
     let own = options.advertised_raft_addr().to_owned();
     peers.extend(options.join.iter().cloned());
     peers.sort_unstable();
@@ -242,25 +245,6 @@ impl RebuildPlan {
     }
 }
 
-/// The last known addresses of the other members. The file is only a hint, so a read error is
-/// logged and ignored.
-fn known_peers(dir: &Path, me: u64) -> Vec<String> {
-    let text = match load(dir, MEMBERS) {
-        Ok(text) => text.unwrap_or_default(),
-        Err(error) => {
-            tracing::warn!(%error, "failed to read the list of cluster members");
-            return Vec::new();
-        }
-    };
-    let addr = |line: &str| {
-        let mut words = line.strip_prefix("member ")?.split(' ');
-        let id = u64::from_str_radix(words.next()?, 16).ok()?;
-        let addr = words.nth(1)?.to_owned();
-        (id != me).then_some(addr)
-    };
-    text.lines().filter_map(addr).collect()
-}
-
 /// Atomically writes `text` and its checksum to the `members` or `rebuild` file.
 pub(crate) fn save(dir: &Path, name: &str, mut text: String) -> Result<(), Error> {
     text += &format!("{:08x}\n", crc32fast::hash(text.as_bytes()));
@@ -268,7 +252,7 @@ pub(crate) fn save(dir: &Path, name: &str, mut text: String) -> Result<(), Error
 }
 
 /// Reads and verifies a file written by [`save`]. Returns `None` if it does not exist.
-fn load(dir: &Path, name: &str) -> Result<Option<String>, Error> {
+pub(super) fn load(dir: &Path, name: &str) -> Result<Option<String>, Error> {
     let path = dir.join(name);
     let corrupt = |what: &str| Error::Corrupt {
         what: what.to_owned(),
@@ -299,8 +283,7 @@ fn load(dir: &Path, name: &str) -> Result<Option<String>, Error> {
     Ok(Some(lines))
 }
 
-pub(crate) const MEMBERS: &str = "members";
-const PLAN_FILE: &str = "rebuild";
+pub(super) const PLAN_FILE: &str = "rebuild";
 /// The durable state that a rebuild moves aside.
 const QUARANTINED_FILES: [&str; 7] = [
     "log",

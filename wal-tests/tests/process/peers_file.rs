@@ -52,7 +52,6 @@ fn peers(cluster: &ProcessCluster, nodes: &[usize]) -> String {
 
 fn write_peers_file(cluster: &ProcessCluster, node: usize, text: &str) {
     let dir = cluster.data_dir(node).join("raft");
-    std::fs::create_dir_all(&dir).unwrap();
     std::fs::write(dir.join("peers.json"), text).unwrap();
 }
 
@@ -363,7 +362,7 @@ fn invalid_file_is_rejected_without_changes() {
         assert!(last.contains("Nothing was changed"), "{last}");
         let now = std::fs::read(cluster.data_dir(0).join("identity")).unwrap();
         assert_eq!(now, identity);
-        std::fs::remove_dir_all(cluster.data_dir(0).join("raft")).unwrap();
+        std::fs::remove_file(cluster.data_dir(0).join("raft/peers.json")).unwrap();
         assert_eq!(files(cluster.data_dir(0)), names);
     }
     for node in 0..3 {
@@ -444,4 +443,19 @@ fn recovery_fails_on_empty_data_directory() {
         log.contains("this node has no data to recover from"),
         "{log}"
     );
+}
+
+#[test]
+fn raft_directory_is_added_to_an_older_data_directory() {
+    let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
+    let dir = cluster.data_dir(0).join("raft");
+    cluster.stop(0);
+    std::fs::remove_dir(&dir).unwrap();
+    cluster.start_node(0);
+    cluster.wait_ready(0);
+    assert!(dir.is_dir());
+    // A directory with only `raft/` counts as empty.
+    let mut fresh = ProcessCluster::prepare(1, &Formation::Join, &[]);
+    std::fs::create_dir_all(fresh.data_dir(0).join("raft")).unwrap();
+    fresh.start_all(&Formation::Join);
 }

@@ -32,7 +32,6 @@ use crate::store::apply::StateMachine;
 use crate::store::gate::{GateState, Origin};
 use crate::store::identity::random_u64;
 use crate::store::in_flight::InFlight;
-use crate::store::memory;
 use crate::store::proposer::Proposer;
 use crate::store::recovery::{Recovered, reconcile};
 use crate::store::repair::Repairs;
@@ -247,7 +246,7 @@ impl Assembly {
             ..Limits::default()
         };
         limit_heap(match options.heap_bytes_max {
-            0 => memory::bytes().map_or(0, |bytes| bytes / 2),
+            0 => platform::memory_limit_bytes().map_or(0, |bytes| bytes / 2),
             bytes => bytes,
         });
         let foreign_keys = &from.reply_cache.foreign_keys().enforced;

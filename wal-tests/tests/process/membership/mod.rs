@@ -1,6 +1,8 @@
 //! Cluster membership: joining, address changes, removal, reaping and read replicas.
 
 mod address_change;
+mod copies;
+mod join_urls;
 mod joining;
 mod read_replicas;
 mod reaping;

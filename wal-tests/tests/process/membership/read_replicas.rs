@@ -50,7 +50,7 @@ fn read_replica_can_be_promoted() {
         )
     };
     let rejected = promote(&cluster, "node9");
-    assert_eq!(rejected.status, 500, "{}", rejected.body);
+    assert_eq!(rejected.status, 400, "{}", rejected.body);
     assert!(
         rejected.body.contains("is not a member"),
         "{}",
