@@ -35,17 +35,19 @@ pub(crate) fn normalise(
     arguments: Vec<OsString>,
     program: &clap::Command,
 ) -> Result<Vec<OsString>, ArgumentError> {
-    let is_alone = arguments.len() == 1;
+    let is_alone = without_json(&arguments).len() == 1;
     let mut rest = arguments.into_iter().peekable();
     let Some(first) = rest.peek().and_then(|first| first.to_str()) else {
         return Ok(rest.collect());
     };
-    let asks_for_help = ["-h", "-help", "--help"].contains(&first);
+    let asks_for_help = HELP.contains(&first);
     if asks_for_help || (first == "help" && is_alone) {
         return Ok(vec!["--help".into()]);
     }
     if ["-version", "--version", "-V"].contains(&first) {
-        return Ok(vec!["version".into()]);
+        let json = rest.filter(|each| json_value(each) == Some(true));
+        let json = json.map(|_| OsString::from("--json"));
+        return Ok(std::iter::once("version".into()).chain(json).collect());
     }
     let named = program.find_subcommand(first);
     if named.is_some() {
@@ -75,7 +77,7 @@ pub(crate) fn normalise(
         if argument.to_str().is_none() {
             return Err(ArgumentError::NotUtf8(text));
         }
-        normalised.push(flag(&text, command, &mut rest)?);
+        normalised.push(flag(&text, (program, command), &mut rest)?);
     }
     if is_serve && positional.len() > 1 {
         let trailing: Vec<_> = positional[1..]
@@ -89,11 +91,44 @@ pub(crate) fn normalise(
     Ok(normalised)
 }
 
+/// Whether the arguments ask for JSON. Decides the format of errors that prevent parsing them.
+pub(crate) fn asks_for_json(arguments: &[OsString]) -> bool {
+    let flags = arguments.iter().take_while(|each| *each != "--");
+    flags.filter_map(json_value).last().unwrap_or(false)
+}
+
+/// The arguments other than `-json`.
+pub(crate) fn without_json(arguments: &[OsString]) -> Vec<OsString> {
+    let others = arguments.iter().filter(|each| json_value(each).is_none());
+    others.cloned().collect()
+}
+
+/// Moves a leading `-json` behind the command, which would otherwise be taken for a data directory.
+pub(crate) fn put_command_first(arguments: &mut [OsString], program: &clap::Command) {
+    let first = arguments.iter().position(|each| json_value(each).is_none());
+    let Some(first) = first else { return };
+    let word = &arguments[first];
+    if program.find_subcommand(word).is_some() || HELP.iter().any(|help| word == help) {
+        arguments[..=first].rotate_right(1);
+    }
+}
+
+/// The value of the argument if it is a valid `-json` flag.
+fn json_value(argument: &OsString) -> Option<bool> {
+    let flag = argument.to_str()?.strip_prefix('-')?;
+    match flag.trim_start_matches('-').strip_prefix("json")? {
+        "" => Some(true),
+        rest => client::switch(rest.strip_prefix('=')?).ok(),
+    }
+}
+
+const HELP: [&str; 3] = ["-h", "-help", "--help"];
+
 /// Converts one flag to `--name=value`, or to `--name` for a boolean flag without a value. A
 /// separate value is taken from `rest`, even if it starts with a dash.
 fn flag(
     text: &str,
-    command: &clap::Command,
+    (program, command): (&clap::Command, &clap::Command),
     rest: &mut impl Iterator<Item = OsString>,
 ) -> Result<OsString, ArgumentError> {
     let bare = text
@@ -107,7 +142,8 @@ fn flag(
     if name == "h" || name == "help" {
         return Ok("--help".into());
     }
-    let Some(known) = command.get_arguments().find(|each| has_name(each, name)) else {
+    let mut flags = command.get_arguments().chain(program.get_arguments());
+    let Some(known) = flags.find(|each| has_name(each, name)) else {
         return Err(ArgumentError::UnknownFlag {
             command: command.get_name().to_owned(),
             name: name.to_owned(),

@@ -5,6 +5,8 @@ use std::path::Path;
 
 use clap::CommandFactory as _;
 use clap_complete::Shell;
+use client::output;
+use serde_json::json;
 
 use super::flags::CommandLine;
 
@@ -16,7 +18,9 @@ use super::flags::CommandLine;
 pub(crate) fn run(shell: Shell) -> io::Result<()> {
     let mut text = Vec::new();
     clap_complete::generate(shell, &mut completion_command(), "wallaby", &mut text);
-    io::stdout().write_all(&text)
+    let script = String::from_utf8_lossy(&text);
+    let json = json!({ "shell": shell.to_string(), "script": script });
+    writeln!(io::stdout(), "{}", output::select(script.trim_end(), &json))
 }
 
 /// Writes a man page for the program and one for each of its commands.
@@ -25,7 +29,9 @@ pub(crate) fn run(shell: Shell) -> io::Result<()> {
 ///
 /// When the directory is missing or cannot be written.
 pub(crate) fn write_man_pages(directory: &Path) -> io::Result<()> {
-    clap_mangen::generate_to(CommandLine::command(), directory)
+    clap_mangen::generate_to(CommandLine::command(), directory)?;
+    output::print_json(&json!({ "directory": directory.display().to_string() }));
+    Ok(())
 }
 
 /// The command definition with the flags of `serve` also at the top level, since `serve` is the

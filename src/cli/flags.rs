@@ -34,6 +34,10 @@ pub(crate) struct CommandLine {
     /// The subcommand.
     #[command(subcommand)]
     pub(crate) command: Command,
+    /// Print results, warnings and errors as JSON.
+    #[arg(long, global = true, num_args = 0..=1, require_equals = true, default_value = "false",
+        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    pub(crate) json: bool,
 }
 
 /// A subcommand.
@@ -131,8 +135,8 @@ pub(crate) struct ServeFlags {
     /// Raft address advertised to other nodes (default: -raft-addr).
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) raft_adv_addr: Option<String>,
-    /// Comma-separated nodes to join, each as a Raft address (host:port) or as the HTTP URL of a
-    /// running node.
+    /// Comma-separated nodes to join, each as a Raft address (host:port, by default 4002) or as the
+    /// HTTP URL of a running node.
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     pub(crate) join: Vec<String>,
     /// Bootstrap a new cluster once this many nodes have found each other through -join or
@@ -223,8 +227,8 @@ pub(crate) struct ServeFlags {
     /// to a spool file.
     #[arg(long, value_name = "BYTES", default_value_t = 64 << 20)]
     pub(crate) spool_bytes: u64,
-    /// Amount of Raft log retained before the last checkpoint. A node that lags by less catches up
-    /// from the log; one that lags by more receives a snapshot.
+    /// Amount of Raft log retained before the last checkpoint, up to 100,000 entries. A node that
+    /// lags by less catches up from the log; one that lags by more receives a snapshot.
     #[arg(long, value_name = "BYTES", default_value_t = 256 << 20)]
     pub(crate) log_tail: u64,
     /// Additional Raft log retained, beyond -log-tail, for nodes that are currently catching up.

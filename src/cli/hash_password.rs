@@ -33,8 +33,7 @@ pub(crate) fn run() -> Result<(), HashError> {
     let mut bounded = stdin.lock().take(PASSWORD_BYTES_MAX);
     bounded.read_line(&mut line).map_err(HashError::Input)?;
     let hash = password::hash(line.trim_end_matches(['\r', '\n']))?;
-    // A closed stdout is not treated as an error.
-    let _ = writeln!(std::io::stdout(), "{hash}");
+    client::output::report(&hash, &serde_json::json!({ "hash": hash }));
     Ok(())
 }
 

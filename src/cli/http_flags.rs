@@ -64,8 +64,8 @@ pub(crate) struct HttpFlags {
     /// starting with the client that holds the most.
     #[arg(long, value_name = "BYTES", default_value_t = 256 << 20)]
     pub(crate) http_max_bodies: usize,
-    /// Maximum size of the rows that one request returns, and of their JSON encoding. Above it, the
-    /// statement fails.
+    /// Maximum size of the rows that one request returns. Above it, the statement fails. Text and
+    /// BLOBs count by their length, and other values as 1 to 10 bytes.
     #[arg(long, value_name = "BYTES", default_value_t = 256 << 20)]
     pub(crate) http_max_response: usize,
     /// Upper limit for the `timeout` parameter of a request. Statements are cancelled when the

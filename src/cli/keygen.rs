@@ -1,8 +1,9 @@
 //! `wallaby keygen`: generates a cluster key file.
 
-use std::io::Write;
 use std::path::Path;
 
+use client::output;
+use serde_json::json;
 use transport::{ClusterKey, TransportError};
 
 /// Writes a new key to `file`, readable only by its owner, and prints instructions.
@@ -12,13 +13,12 @@ use transport::{ClusterKey, TransportError};
 /// The file already exists (it may hold the key of a running cluster), or cannot be written.
 pub(crate) fn run(file: &Path) -> Result<(), TransportError> {
     ClusterKey::generate()?.write_new(file)?;
-    // The key is already on disk, so a failure to print is not an error.
-    let _ = writeln!(
-        std::io::stdout(),
+    let text = format!(
         "Wrote {0}. Copy it to every node and start each with -cluster-key {0}. Keep it secret: \
          anyone who has it can join the cluster and read and change all data. For -archive-key, \
          use `wallaby archive keygen`.",
         file.display()
     );
+    output::report(text, &json!({ "file": file.display().to_string() }));
     Ok(())
 }

@@ -22,7 +22,9 @@ pub(crate) enum ManualError {
 /// The page does not exist, or stdout cannot be written.
 pub(crate) fn run(name: &str) -> Result<(), ManualError> {
     let page = Page::find(name).ok_or_else(|| ManualError::NoPage(name.to_owned()))?;
-    std::io::stdout().write_all(page.text.as_bytes())?;
+    let json = serde_json::json!({ "name": page.name, "title": page.title(), "text": page.text });
+    let text = client::output::select(page.text.trim_end_matches('\n'), &json);
+    writeln!(std::io::stdout(), "{text}")?;
     Ok(())
 }
 

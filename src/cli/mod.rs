@@ -4,6 +4,7 @@
 //! was changed.
 
 mod address;
+pub(crate) mod allocator;
 mod arguments;
 mod backup_config;
 mod backup_settings;
@@ -40,6 +41,8 @@ use std::io::{IsTerminal as _, Write};
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser};
+use client::output;
+use serde_json::json;
 
 use config::ServeConfig;
 use flags::{Command, CommandLine};
@@ -48,23 +51,35 @@ use flags::{Command, CommandLine};
 pub(crate) fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     let mut arguments = arguments.into_iter();
     let program = arguments.next().unwrap_or_else(|| "wallaby".into());
-    let arguments: Vec<_> = arguments.collect();
+    let mut arguments: Vec<_> = arguments.collect();
+    let definition = CommandLine::command();
+    arguments::put_command_first(&mut arguments, &definition);
+    output::set_json(arguments::asks_for_json(&arguments));
     // `inspect` parses its own flags.
     if arguments.first().is_some_and(|first| first == "inspect") {
         return inspect(arguments);
     }
-    if let Some(hint) = usage_hint::explain(&arguments, &CommandLine::command()) {
+    if let Some(hint) = usage_hint::explain(&arguments::without_json(&arguments), &definition) {
         return usage_error(&hint);
     }
-    let normalised = match arguments::normalise(arguments, &CommandLine::command()) {
+    let normalised = match arguments::normalise(arguments, &definition) {
         Ok(normalised) => normalised,
         Err(error) => return usage_error(&error),
     };
     let backups = backup_settings::from_arguments(&normalised);
     let line = match CommandLine::try_parse_from(std::iter::once(program).chain(normalised)) {
         Ok(line) => line,
-        Err(error) => error.exit(),
+        Err(error) if !output::is_json() => error.exit(),
+        Err(error) if error.use_stderr() => {
+            let text = error.to_string();
+            return usage_error(&text.trim_start_matches("error: ").trim_end());
+        }
+        Err(help) => {
+            output::print_json(&json!({ "help": help.to_string() }));
+            return ExitCode::SUCCESS;
+        }
     };
+    output::set_json(line.json);
     match line.command {
         Command::Archive(flags) => exit_status(client::archive_admin::run(&flags)),
         Command::Backup(flags) => exit_status(client::backup::run(&flags)),
@@ -84,6 +99,9 @@ pub(crate) fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         Command::Serve(flags) => match ServeConfig::from_flags(*flags) {
             Ok(mut config) => {
                 config.node.backups = backups;
+                if line.json {
+                    config.log.format = logging::LogFormat::Json;
+                }
                 exit_status(serve::run(config))
             }
             Err(error) => usage_error(&error),
@@ -96,7 +114,12 @@ pub(crate) fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
 }
 
 /// Runs `wal-inspect`, which treats the first argument as the program name.
-fn inspect(arguments: Vec<OsString>) -> ExitCode {
+fn inspect(mut arguments: Vec<OsString>) -> ExitCode {
+    // It knows only the spelling with two dashes.
+    arguments = arguments::without_json(&arguments);
+    if output::is_json() {
+        arguments.insert(arguments.len().min(1), "--json".into());
+    }
     let stdout = std::io::stdout();
     let is_terminal = stdout.is_terminal();
     let mut out = std::io::BufWriter::new(stdout.lock());
@@ -110,12 +133,15 @@ fn exit_status<E: std::fmt::Display>(result: Result<(), E>) -> ExitCode {
         return ExitCode::SUCCESS;
     };
     // If stderr is closed, the exit status still reports the failure.
-    let _ = writeln!(logging::Stderr, "wallaby: {error}");
+    let json = json!({ "error": error.to_string() });
+    let line = output::select(format_args!("wallaby: {error}"), &json);
+    let _ = writeln!(logging::Stderr, "{line}");
     ExitCode::FAILURE
 }
 
 /// Prints a usage error, and returns exit status 2.
 fn usage_error(error: &dyn std::fmt::Display) -> ExitCode {
-    let _ = writeln!(std::io::stderr(), "wallaby: {error}\nSee `wallaby -help`.");
+    let text = format!("wallaby: {error}\nSee `wallaby -help`.");
+    output::diagnose(text, &json!({ "error": error.to_string() }));
     ExitCode::from(2)
 }

@@ -8,21 +8,22 @@ use std::io::Write;
 ///
 /// When stdout cannot be written.
 pub(crate) fn run() -> std::io::Result<()> {
-    let mut stdout = std::io::stdout().lock();
-    writeln!(stdout, "wallaby {}", env!("CARGO_PKG_VERSION"))?;
-    writeln!(
-        stdout,
-        "commit {}",
-        option_env!("WALLABY_COMMIT").unwrap_or("unknown")
-    )?;
-    writeln!(stdout, "sqlite {}", pages::library_version())?;
-    writeln!(stdout, "openraft {OPENRAFT_VERSION}")?;
+    let (version, sqlite) = (env!("CARGO_PKG_VERSION"), pages::library_version());
+    let commit = option_env!("WALLABY_COMMIT").unwrap_or("unknown");
     let (protocol, log) = (transport::PROTOCOL_VERSION, raft::log::VERSION);
     let delta = wal::DELTA_VERSION;
-    writeln!(
-        stdout,
-        "formats protocol {protocol}, log {log}, delta {delta}"
-    )
+    let text = format!(
+        "wallaby {version}\ncommit {commit}\nsqlite {sqlite}\nopenraft {OPENRAFT_VERSION}\n\
+         formats protocol {protocol}, log {log}, delta {delta}"
+    );
+    let json = serde_json::json!({
+        "version": version,
+        "commit": commit,
+        "sqlite": sqlite,
+        "openraft": OPENRAFT_VERSION,
+        "formats": { "protocol": protocol, "log": log, "delta": delta },
+    });
+    writeln!(std::io::stdout(), "{}", client::output::select(text, &json))
 }
 
 /// Must match the version pinned in Cargo.toml, because openraft does not expose it at run time.

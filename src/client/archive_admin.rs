@@ -8,9 +8,10 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use archive::{ArchiveKey, Catalog, Depth, Folder, Tag, TagKind, Timeline, Window};
+use serde_json::json;
 
 use crate::archive_flags::{TimelineFlags, with_spinner};
-use crate::output::print_line;
+use crate::output::{print_json, print_line, report};
 use crate::{ClientError, UsageError};
 
 /// The flags of `wallaby archive`.
@@ -60,9 +61,8 @@ pub fn run(flags: &ArchiveFlags) -> Result<(), ClientError> {
         Action::Select => {
             let id = source.id().ok_or(UsageError::MissingTimeline)?;
             source.open(subject)?.select(id)?;
-            print_line(format_args!(
-                "Timeline {id} is now the default for restores."
-            ));
+            let text = format!("Timeline {id} is now the default for restores.");
+            report(text, &json!({ "timeline": id.0 }));
         }
         Action::Acknowledge => {
             let catalog = source.open(subject)?;
@@ -70,14 +70,17 @@ pub fn run(flags: &ArchiveFlags) -> Result<(), ClientError> {
         }
         Action::Keygen => {
             ArchiveKey::generate(Path::new(subject))?;
-            print_line(format_args!(
+            let text = format!(
                 "Wrote {subject}. Start every node with -archive-key {subject}, and keep a copy \
                  outside the cluster: the archive cannot be restored without it."
-            ));
+            );
+            report(text, &json!({ "file": subject }));
         }
-        Action::Identity => ArchiveKey::read(Path::new(subject))?
-            .identities()
-            .for_each(print_line),
+        Action::Identity => {
+            let key = ArchiveKey::read(Path::new(subject))?;
+            let identities: Vec<_> = key.identities().collect();
+            report(identities.join("\n"), &json!({ "identities": identities }));
+        }
     }
     Ok(())
 }
@@ -92,6 +95,7 @@ fn acknowledge(catalog: &Catalog, timeline: &Timeline) -> Result<(), ClientError
     }
     // The leader's audit only lists objects, so it can see a gap start later than it does.
     let listed = Window::of_lineage(catalog, timeline, Depth::Listing)?;
+    let mut acknowledged = Vec::new();
     for (mut window, mut listed) in windows.into_iter().zip(listed) {
         listed
             .defects
@@ -107,8 +111,14 @@ fn acknowledge(catalog: &Catalog, timeline: &Timeline) -> Result<(), ClientError
                 "Acknowledged on timeline {}: {}",
                 window.timeline, defect.description
             ));
+            acknowledged.push(json!({
+                "timeline": window.timeline.0,
+                "index": defect.index,
+                "description": defect.description,
+            }));
         }
     }
+    print_json(&json!({ "acknowledged": acknowledged }));
     Ok(())
 }
 
@@ -129,9 +139,8 @@ fn snapshot(timeline: &Timeline, timeout: Duration) -> Result<(), ClientError> {
             sleep(Duration::from_millis(500));
         }
     })?;
-    print_line(format_args!(
-        "Uploaded the snapshot {}.",
-        store.key_of(name)
-    ));
+    let key = store.key_of(name);
+    let json = json!({ "snapshot": key });
+    report(format_args!("Uploaded the snapshot {key}."), &json);
     Ok(())
 }

@@ -3,8 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use archive::{ArchiveKey, Catalog, Store, Target, TimelineId, Window, timestamp};
+use archive::{ArchiveKey, Catalog, Restored, Store, Target, TimelineId, Window, timestamp};
 use indicatif::ProgressBar;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::output::print_line;
@@ -122,6 +123,44 @@ pub(crate) fn print_windows(catalog: &Catalog, windows: &[Window]) -> Result<(),
         Some(defect) => Err(ClientError::ArchiveDefect(defect.description.clone())),
         None => Ok(()),
     }
+}
+
+/// The recovery windows as JSON.
+pub(crate) fn windows_json(catalog: &Catalog, windows: &[Window]) -> Value {
+    let default = catalog.choose(None).ok().map(archive::Timeline::id);
+    let describe = |window: &Window| {
+        let spans = window.spans.iter().map(|span| {
+            let [first, last] = [span.first, span.last]
+                .map(|it| json!({ "index": it.index, "time": timestamp::text(it.time) }));
+            json!({ "first": first, "last": last })
+        });
+        let defects = window.defects.iter().map(|defect| {
+            json!({
+                "index": defect.index,
+                "description": defect.description,
+                "acknowledged": defect.is_acknowledged,
+            })
+        });
+        json!({
+            "timeline": window.timeline.0,
+            "default": default == Some(window.timeline),
+            "snapshot_index": window.snapshot,
+            "restorable": spans.collect::<Value>(),
+            "defects": defects.collect::<Value>(),
+        })
+    };
+    windows.iter().map(describe).collect()
+}
+
+/// A restored state as JSON.
+pub(crate) fn restored_json(restored: &Restored) -> Value {
+    json!({
+        "timeline": restored.timeline.0,
+        "index": restored.index,
+        "time": timestamp::text(restored.time),
+        "bytes": restored.bytes,
+        "hash": restored.hash.to_string(),
+    })
 }
 
 /// Runs a long operation, and shows its current step next to a spinner.

@@ -8,11 +8,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use indicatif::ProgressBar;
+use serde_json::{Value, json};
 use ureq::Body;
 use ureq::http::Response;
 
 use crate::address::percent_encode;
-use crate::output::print_line;
+use crate::output::report;
 use crate::switch::switch;
 use crate::{ClientError, Cluster, ClusterFlags, UsageError, transfer};
 
@@ -72,11 +73,12 @@ pub fn run(flags: &BackupFlags) -> Result<(), ClientError> {
     if file == Path::new("-") {
         return transfer::print(&cluster, &path, io::stdout());
     }
-    print_line(save(&cluster, &path, file, flags.replace)?);
+    let (summary, json) = save(&cluster, &path, file, flags.replace)?;
+    report(summary, &json);
     Ok(())
 }
 
-/// Downloads the backup at the URL path `path` to `file`, and returns a summary for the user.
+/// Downloads the backup at the URL path `path` to `file`, and returns a summary as text and JSON.
 ///
 /// # Errors
 /// See [`run`].
@@ -85,7 +87,7 @@ pub(crate) fn save(
     path: &str,
     file: &Path,
     may_replace: bool,
-) -> Result<String, ClientError> {
+) -> Result<(String, Value), ClientError> {
     if file.exists() && !may_replace {
         return Err(UsageError::FileExists(file.to_owned()).into());
     }
@@ -96,7 +98,7 @@ pub(crate) fn save(
     let bar = transfer::bar(None);
     let (to, progress) = (partial.clone(), bar.clone());
     let download = cluster.download(path, move |response| {
-        let position = describe_position(&response).unwrap_or_default();
+        let position = last_commit(&response);
         Ok((write(&to, &progress, response)?, position))
     });
     bar.finish_and_clear();
@@ -104,11 +106,17 @@ pub(crate) fn save(
         let (written, position) = response.content;
         let bytes = written.map_err(ClientError::file(&partial))?;
         fs::rename(&partial, file).map_err(ClientError::file(file))?;
-        Ok(format!(
-            "Wrote {}: backup from {}, {bytes} bytes{position}",
-            file.display(),
-            response.node
-        ))
+        let (file, node) = (file.display().to_string(), response.node);
+        let mut summary = format!("Wrote {file}: backup from {node}, {bytes} bytes");
+        let mut json = json!({ "file": file, "node": node, "bytes": bytes });
+        if let Some((index, position)) = position {
+            summary += &format!(
+                "\nRaft index {index}; for later changes, use `wallaby changes -from {position}`"
+            );
+            json["index"] = json!(index);
+            json["changes_position"] = json!(position);
+        }
+        Ok((summary, json))
     });
     if saved.is_err() {
         // Best effort: the original error is the one to report.
@@ -117,14 +125,11 @@ pub(crate) fn save(
     saved
 }
 
-/// A further line of the summary, with the last commit of the backup. `None` for an older node.
-fn describe_position(response: &Response<Body>) -> Option<String> {
+/// The Raft index and the feed position of the backup's last commit. `None` for an older node.
+fn last_commit(response: &Response<Body>) -> Option<(u64, String)> {
     let header = |name: &str| response.headers().get(name)?.to_str().ok();
-    Some(format!(
-        "\nRaft index {}; for later changes, use `wallaby changes -from {}`",
-        header("X-Wallaby-Raft-Index")?,
-        header("X-Wallaby-Changes-Position")?
-    ))
+    let index = header("X-Wallaby-Raft-Index")?.parse().ok()?;
+    Some((index, header("X-Wallaby-Changes-Position")?.to_owned()))
 }
 
 /// Writes the response body to a file and syncs it. The errors are those of `transfer::copy`.

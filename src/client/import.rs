@@ -5,9 +5,10 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use flate2::read::GzDecoder;
+use serde_json::{Value, json};
 
 use crate::address::percent_encode;
-use crate::output::print_line;
+use crate::output::{print_json, print_line};
 use crate::switch::switch;
 use crate::{ClientError, Cluster, ClusterFlags, UsageError, transfer};
 
@@ -45,7 +46,8 @@ pub fn run(flags: &ImportFlags) -> Result<(), ClientError> {
     {
         return Err(UsageError::WouldOverwrite(existing).into());
     }
-    load(&cluster, file, tables, flags.replace)
+    print_json(&load(&cluster, file, tables, flags.replace)?);
+    Ok(())
 }
 
 /// Describes what a load of these tables, or of a whole database, would overwrite.
@@ -78,13 +80,13 @@ pub(crate) fn existing(
     Ok((!names.is_empty()).then_some(description))
 }
 
-/// Uploads a file to `/db/load`, and prints the cluster's notices about it.
+/// Uploads a file to `/db/load`, prints the cluster's notices, and returns the outcome as JSON.
 pub(crate) fn load(
     cluster: &Cluster,
     file: &Path,
     tables: Option<&str>,
     replace: bool,
-) -> Result<(), ClientError> {
+) -> Result<Value, ClientError> {
     // The leader checks again, because tables may be created during the upload.
     let mut query = format!("?replace={replace}");
     if let Some(tables) = tables {
@@ -107,9 +109,8 @@ pub(crate) fn load(
     let rows = notices
         .filter_map(|result| result["values"].as_array())
         .flatten();
-    for notice in rows {
-        print_line(notice[0].as_str().unwrap_or_default());
-    }
+    let notices: Vec<_> = rows.filter_map(|row| row[0].as_str()).collect();
+    notices.iter().for_each(print_line);
     let (file, node) = (file.display(), response.node);
     let loaded = match tables {
         Some(tables) if tables.contains(',') => format!("tables {tables}"),
@@ -119,7 +120,8 @@ pub(crate) fn load(
     print_line(format!(
         "Loaded {loaded}. Browse the data at {node}/console/"
     ));
-    Ok(())
+    let tables: Option<Vec<_>> = tables.map(|it| it.split(',').map(str::trim).collect());
+    Ok(json!({ "file": file.to_string(), "node": node, "tables": tables, "notices": notices }))
 }
 
 /// Rejects a file that is not a regular file, is empty, or has changes that are only in its WAL.

@@ -3,9 +3,8 @@
 use serde_json::json;
 use ureq::http::Method;
 
-use crate::output::print_line;
+use crate::output::report;
 use crate::status::text;
-use crate::switch::switch;
 use crate::{ClientError, Cluster, ClusterFlags};
 
 /// The flags of `wallaby leader`.
@@ -14,10 +13,6 @@ pub struct LeaderFlags {
     /// Connection settings.
     #[command(flatten)]
     pub cluster: ClusterFlags,
-    /// Print JSON.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
-    pub json: bool,
     /// Action to perform (default: show the leader).
     pub action: Option<LeaderAction>,
     /// ID of the node to transfer leadership to (default: an up-to-date voter).
@@ -45,14 +40,7 @@ pub fn run(flags: &LeaderFlags) -> Result<(), ClientError> {
         cluster.send_json(Method::POST, "/leader?wait", &successor)?;
     }
     let leader = cluster.json("/leader")?;
-    if flags.json {
-        print_line(leader);
-    } else {
-        print_line(format!(
-            "{} at {}",
-            text(&leader["id"]),
-            text(&leader["api_addr"])
-        ));
-    }
+    let (name, address) = (text(&leader["id"]), text(&leader["api_addr"]));
+    report(format_args!("{name} at {address}"), &leader);
     Ok(())
 }

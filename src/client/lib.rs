@@ -16,7 +16,7 @@ mod error;
 pub mod import;
 pub mod leader;
 pub mod members;
-mod output;
+pub mod output;
 mod prompt;
 mod request;
 pub mod restore;

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use ureq::http::Method;
 
-use crate::output::print_line;
+use crate::output::report;
 use crate::prompt::confirm;
 use crate::status::{self, members, text};
 use crate::switch::switch;
@@ -15,10 +15,6 @@ pub struct MembersFlags {
     /// Connection settings.
     #[command(flatten)]
     pub cluster: ClusterFlags,
-    /// Print JSON.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
-    pub json: bool,
     /// Remove the node without asking for confirmation.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
@@ -53,16 +49,12 @@ pub fn run(flags: &MembersFlags) -> Result<(), ClientError> {
     let cluster = Cluster::new(&flags.cluster)?;
     let members = members(&cluster)?;
     let Some(action) = flags.action else {
-        if flags.json {
-            print_line(Value::from(members));
-        } else {
-            print_line(status::overview(&members));
-        }
+        report(status::overview(&members), &json!(members));
         return Ok(());
     };
     if action == MembersAction::Add {
         let backup_flags = cluster.json("/status?key=health.backup_flags")?;
-        print_line(join_instructions(&members, &backup_flags));
+        print_join_instructions(&members, &backup_flags);
         return Ok(());
     }
     let Some(name) = &flags.node else {
@@ -75,7 +67,8 @@ pub fn run(flags: &MembersFlags) -> Result<(), ClientError> {
     }
     if action == MembersAction::Promote {
         cluster.send_json(Method::POST, "/promote", &json!({ "id": name }))?;
-        print_line(format!("Promoted {name} to voter."));
+        let json = json!({ "promoted": name });
+        report(format_args!("Promoted {name} to voter."), &json);
         return Ok(());
     }
     confirm(
@@ -87,30 +80,34 @@ pub fn run(flags: &MembersFlags) -> Result<(), ClientError> {
     )?;
     let target = json!({ "id": name, "force": flags.force });
     cluster.send_json(Method::DELETE, "/remove", &target)?;
-    print_line(format!("Removed {name} from the cluster."));
+    let json = json!({ "removed": name });
+    report(format_args!("Removed {name} from the cluster."), &json);
     Ok(())
 }
 
 /// Explains how to add a node. A node joins by starting with `-join`, so no request is needed.
-fn join_instructions(members: &[Value], backup_flags: &Value) -> String {
+fn print_join_instructions(members: &[Value], backup_flags: &Value) {
     let addresses = members.iter().map(|member| text(&member["addr"]));
     let addresses: Vec<_> = addresses.filter(|address| !address.is_empty()).collect();
     let mut arguments = vec![addresses.join(",")];
     let backup_flags = backup_flags.as_array().into_iter().flatten();
-    arguments.extend(backup_flags.map(|word| shell_quote(&text(word))));
+    let backup_flags: Vec<_> = backup_flags.map(text).collect();
+    arguments.extend(backup_flags.iter().map(|word| shell_quote(word)));
     let credentials = if arguments.len() > 1 {
         "\n\nThe node also needs the object store's credentials, and a copy of each file that \
          these flags name."
     } else {
         ""
     };
-    format!(
+    let instructions = format!(
         "To add a node, run this on its machine, with its own ID and addresses:\
          \n\n  wallaby serve -node-id NAME -http-addr HOST:4001 -raft-addr HOST:4002 -join {} data\
          \n\nUse the same -cluster-key and -extensions-path as on the other nodes. For a read \
          replica, add -raft-non-voter.{credentials}",
         arguments.join(" ")
-    )
+    );
+    let json = json!({ "join": addresses, "backup_flags": backup_flags });
+    report(instructions, &json);
 }
 
 /// Quotes an argument for a POSIX shell if necessary. Archive URLs often contain `?` and `&`.

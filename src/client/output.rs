@@ -1,19 +1,67 @@
-//! Terminal output of the commands.
+//! Terminal output of the commands, as text or, with `-json`, as one JSON value per line.
+//!
+//! Results go to stdout. Notes, warnings and errors go to stderr, so that they do not mix with the
+//! data. Write errors, such as a pipe that `head` has closed, are ignored.
 
 use std::fmt::Display;
 use std::io::{self, Write as _};
+use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Prints a line on stdout. Ignores write errors, such as a pipe that `head` has closed.
+use serde_json::{Value, json};
+
+/// The format belongs to the process, like the streams that it describes.
+static IS_JSON: AtomicBool = AtomicBool::new(false);
+
+/// Selects the format of all later output.
+pub fn set_json(is_json: bool) {
+    IS_JSON.store(is_json, Ordering::Relaxed);
+}
+
+/// Whether the output is JSON.
+pub fn is_json() -> bool {
+    IS_JSON.load(Ordering::Relaxed)
+}
+
+/// Returns the form of a message that matches the selected format.
+pub fn select(text: impl Display, json: &Value) -> String {
+    if is_json() {
+        json.to_string()
+    } else {
+        text.to_string()
+    }
+}
+
+/// Prints a result in the selected format.
+pub fn report(text: impl Display, json: &Value) {
+    let _ = writeln!(io::stdout().lock(), "{}", select(text, json));
+}
+
+/// Prints a line of a result, unless the output is JSON.
 pub(crate) fn print_line(text: impl Display) {
-    let _ = writeln!(io::stdout().lock(), "{text}");
+    if !is_json() {
+        report(text, &Value::Null);
+    }
 }
 
-/// Prints a line on standard error, where it does not mix with the data on stdout.
+/// Prints a whole result, if the output is JSON.
+pub fn print_json(json: &Value) {
+    if is_json() {
+        report("", json);
+    }
+}
+
+/// Prints a message on stderr in the selected format.
+pub fn diagnose(text: impl Display, json: &Value) {
+    let _ = writeln!(io::stderr().lock(), "{}", select(text, json));
+}
+
+/// Prints a note on stderr.
 pub(crate) fn note(text: impl Display) {
-    let _ = writeln!(io::stderr().lock(), "{text}");
+    diagnose(&text, &json!({ "note": text.to_string() }));
 }
 
-/// Prints a warning on standard error.
+/// Prints a warning on stderr.
 pub(crate) fn warn(text: impl Display) {
-    note(format_args!("warning: {text}"));
+    let json = json!({ "warning": text.to_string() });
+    diagnose(format_args!("warning: {text}"), &json);
 }

@@ -4,10 +4,13 @@
 use std::path::{Path, PathBuf};
 
 use archive::{Catalog, Depth, Target, TimelineId, Window, timestamp};
+use serde_json::{Value, json};
 
-use crate::archive_flags::{RestorePointFlags, print_windows, with_spinner};
+use crate::archive_flags::{
+    RestorePointFlags, print_windows, restored_json, windows_json, with_spinner,
+};
 use crate::import;
-use crate::output::{print_line, warn};
+use crate::output::{print_json, print_line, warn};
 use crate::prompt::confirm;
 use crate::switch::switch;
 use crate::{ClientError, Cluster, ClusterFlags, UsageError};
@@ -46,6 +49,11 @@ pub struct RestoreFlags {
 /// The source is unusable, the restore is not confirmed, or the load failed. The database is
 /// unchanged unless the message says otherwise.
 pub fn run(flags: &RestoreFlags) -> Result<(), ClientError> {
+    restore(flags).map(|outcome| print_json(&outcome))
+}
+
+/// Prints the outcome as text, and returns it as JSON, as the functions below do.
+fn restore(flags: &RestoreFlags) -> Result<Value, ClientError> {
     if !flags.from.contains("://") {
         if flags.point.are_given() || flags.list || flags.to.is_some() {
             return Err(UsageError::ArchiveOnly(flags.from.clone()).into());
@@ -74,8 +82,12 @@ pub fn run(flags: &RestoreFlags) -> Result<(), ClientError> {
     let cluster = Cluster::new(&flags.cluster)?;
     let directory = flags.point.scratch_dir()?;
     let file = directory.path().join("restored.db");
-    restore_to_file(&catalog, timeline, target, &file)?;
-    load_backup(&cluster, &file, flags.tables.as_deref(), flags.yes)
+    let mut restored = restore_to_file(&catalog, timeline, target, &file)?;
+    let mut loaded = load_backup(&cluster, &file, flags.tables.as_deref(), flags.yes)?;
+    // The temporary file is about to be deleted.
+    loaded["file"] = Value::Null;
+    loaded["restored"] = restored["restored"].take();
+    Ok(loaded)
 }
 
 fn restore_to_file(
@@ -83,7 +95,7 @@ fn restore_to_file(
     timeline: Option<TimelineId>,
     target: Target,
     file: &Path,
-) -> Result<(), ClientError> {
+) -> Result<Value, ClientError> {
     let restored =
         with_spinner(|progress| archive::restore(catalog, timeline, target, file, progress))?;
     print_line(format_args!(
@@ -96,11 +108,11 @@ fn restore_to_file(
         restored.hash
     ));
     restored.warnings.iter().for_each(warn);
-    Ok(())
+    Ok(json!({ "file": file.display().to_string(), "restored": restored_json(&restored) }))
 }
 
 /// Lists one timeline, or all that have not expired. Problems are warnings here; `verify` fails.
-fn list(catalog: &Catalog, timeline: Option<TimelineId>) -> Result<(), ClientError> {
+fn list(catalog: &Catalog, timeline: Option<TimelineId>) -> Result<Value, ClientError> {
     let conflict = match catalog.choose(timeline) {
         Err(conflict @ archive::Error::Ambiguous(_)) => Some(conflict),
         chosen => chosen.map(|_| None)?,
@@ -109,9 +121,10 @@ fn list(catalog: &Catalog, timeline: Option<TimelineId>) -> Result<(), ClientErr
         .timelines()
         .filter(|it| timeline.map_or(!it.is_expired(), |id| id == it.id()));
     let windows = wanted.map(|it| Window::of(it, u64::MAX, Depth::Listing));
-    print_windows(catalog, &windows.collect::<Result<Vec<_>, _>>()?).unwrap_or_else(warn);
+    let windows = windows.collect::<Result<Vec<_>, _>>()?;
+    print_windows(catalog, &windows).unwrap_or_else(warn);
     conflict.iter().for_each(warn);
-    Ok(())
+    Ok(json!({ "timelines": windows_json(catalog, &windows) }))
 }
 
 /// Loads a backup into the cluster. Asks for confirmation first if that would overwrite data.
@@ -123,7 +136,7 @@ pub(crate) fn load_backup(
     file: &Path,
     tables: Option<&str>,
     is_confirmed: bool,
-) -> Result<(), ClientError> {
+) -> Result<Value, ClientError> {
     import::check(file)?;
     let mut replace = is_confirmed;
     let existing = || match import::existing(cluster, tables) {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::output::print_line;
+use crate::output::report;
 use crate::switch::switch;
 use crate::table::table;
 use crate::{ClientError, Cluster, ClusterFlags, changes};
@@ -16,10 +16,6 @@ pub struct StatusFlags {
     /// Connection settings.
     #[command(flatten)]
     pub cluster: ClusterFlags,
-    /// Print JSON.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
-    pub json: bool,
     /// Wait until the cluster is healthy and every node has caught up with the leader.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
@@ -52,17 +48,14 @@ pub fn run(flags: &StatusFlags) -> Result<(), ClientError> {
         thread::sleep(POLL_INTERVAL);
     };
     let health = &status.health;
-    if flags.json {
-        print_line(json!({
-            "status": health["status"],
-            "problems": health["problems"],
-            "archive": health["archive"],
-            "changes": status.changes,
-            "members": status.members,
-        }));
-    } else {
-        print_line(status.render());
-    }
+    let json = json!({
+        "status": health["status"],
+        "problems": health["problems"],
+        "archive": health["archive"],
+        "changes": status.changes,
+        "members": status.members,
+    });
+    report(status.render(), &json);
     match health["status"].as_str() {
         Some("ok") => Ok(()),
         Some(_) => Err(ClientError::Unhealthy),

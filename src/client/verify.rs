@@ -1,10 +1,13 @@
 //! `wallaby verify`: checks an archive's whole recovery window, and runs a trial restore.
 
 use archive::{Depth, Verified, Window, timestamp};
+use serde_json::json;
 
 use crate::ClientError;
-use crate::archive_flags::{RestorePointFlags, print_windows, with_spinner};
-use crate::output::{print_line, warn};
+use crate::archive_flags::{
+    RestorePointFlags, print_windows, restored_json, windows_json, with_spinner,
+};
+use crate::output::{print_json, print_line, warn};
 use crate::switch::switch;
 
 /// The flags of `wallaby verify`.
@@ -40,8 +43,12 @@ pub fn run(flags: &VerifyFlags) -> Result<(), ClientError> {
     })?;
     let window_result = print_windows(&catalog, &windows);
     let file = directory.path().join("restored.db");
-    let Verified { restored, duration } =
-        with_spinner(|progress| archive::verify(&catalog, id, target, &file, progress))?;
+    let trial = with_spinner(|progress| archive::verify(&catalog, id, target, &file, progress));
+    print_json(&json!({
+        "timelines": windows_json(&catalog, &windows),
+        "trial_restore": trial.as_ref().ok().map(|it| restored_json(&it.restored)),
+    }));
+    let Verified { restored, duration } = trial?;
     print_line(format_args!(
         "Trial restore of timeline {}, index {} (last commit {}): {} bytes in {:.1} s. The hash \
          matches, and SQLite's integrity check found no corruption.",

@@ -74,7 +74,7 @@ pub(crate) fn run(flags: &DemoFlags) -> ExitCode {
     let (dir, temporary) = match directory(flags.dir.as_deref()) {
         Ok(found) => found,
         Err(error) => {
-            screen.line(&format!("FAILED: {error}"));
+            screen.fail(&format!("FAILED: {error}"));
             return ExitCode::FAILURE;
         }
     };
@@ -96,7 +96,7 @@ pub(crate) fn run(flags: &DemoFlags) -> ExitCode {
             }
         }
         Err(error) => {
-            screen.line(&format!("FAILED while {}: {error}", screen.current()));
+            screen.fail(&format!("FAILED while {}: {error}", screen.current()));
             for (name, tail) in tails {
                 screen.line(&format!("--- last lines of {name}'s log ---\n{tail}"));
             }

@@ -1,7 +1,10 @@
 //! The demo's output: plain lines on stdout, and a progress bar on a terminal.
 
 use std::cell::Cell;
-use std::io::{IsTerminal, Write};
+use std::io::IsTerminal;
+
+use client::output;
+use serde_json::json;
 
 /// The output of the demo.
 pub(super) struct Screen {
@@ -37,8 +40,17 @@ impl Screen {
 
     /// Prints `text` and a newline.
     pub(super) fn line(&self, text: &str) {
-        // If stdout is closed, the exit status still reports the outcome.
-        let _ = writeln!(std::io::stdout(), "{text}");
+        let json = json!({ "step": self.number, "message": text.trim() });
+        output::report(text, &json);
+    }
+
+    /// Prints the error that ends the demo.
+    pub(super) fn fail(&self, text: &str) {
+        if output::is_json() {
+            output::diagnose(text, &json!({ "error": text }));
+        } else {
+            self.line(text);
+        }
     }
 
     /// Creates a progress bar for this number of batches.
@@ -72,12 +84,9 @@ impl Bar {
         }
         let quarter = |done: usize| done * 4 / self.batches.max(1);
         if quarter(before) != quarter(before + 1) {
-            let _ = writeln!(
-                std::io::stdout(),
-                "{} of {} batches",
-                before + 1,
-                self.batches
-            );
+            let (done, batches) = (before + 1, self.batches);
+            let json = json!({ "done": done, "batches": batches });
+            output::report(format_args!("{done} of {batches} batches"), &json);
         }
     }
 

@@ -15,7 +15,7 @@ use ureq::http::StatusCode;
 
 use super::{ChangesFlags, event};
 use crate::address::percent_encode;
-use crate::output::{note, warn};
+use crate::output::{is_json, note, warn};
 use crate::status::text;
 use crate::{ClientError, Cluster, ConnectionError};
 
@@ -133,7 +133,7 @@ impl Feed<'_> {
             }
             let line = read_line(&mut body, &url)?;
             let event = parse(&line, &url)?;
-            if self.flags.json {
+            if is_json() {
                 out.write_all(&line).map_err(output_error)?;
             } else if let Some(description) = event::describe(&event) {
                 writeln!(out, "{description}").map_err(output_error)?;
@@ -144,7 +144,7 @@ impl Feed<'_> {
             }
             if event["op"] == "end" {
                 out.flush().map_err(output_error)?;
-                if !self.flags.json {
+                if !is_json() {
                     note(format!("To continue, use -from {}", self.position));
                 }
                 return Ok(());

@@ -5,7 +5,7 @@ mod feed;
 
 use serde_json::{Value, json};
 
-use crate::output::print_line;
+use crate::output::{print_line, report};
 use crate::status::text;
 use crate::switch::switch;
 use crate::{ClientError, Cluster, ClusterFlags};
@@ -21,10 +21,6 @@ pub struct ChangesFlags {
         default_missing_value = "true", value_parser = switch, value_name = "BOOL",
         conflicts_with = "action")]
     pub follow: bool,
-    /// Print JSON.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
-    pub json: bool,
     /// Start after this position, or at `start` or `now` (default: now with -follow, else start).
     #[arg(long, value_name = "POSITION", conflicts_with = "action")]
     pub from: Option<String>,
@@ -62,13 +58,9 @@ pub fn run(flags: &ChangesFlags) -> Result<(), ClientError> {
     if !status["enabled"].is_boolean() {
         return Err(ClientError::NoChangeCapture(cluster.node()));
     }
-    if flags.json {
-        print_line(status);
-    } else {
-        print_line(summary(&status));
-        if flags.action == Some(ChangesAction::Status) && status["enabled"] == true {
-            print_line(details(&status, &cluster.node()));
-        }
+    report(summary(&status), &status);
+    if flags.action == Some(ChangesAction::Status) && status["enabled"] == true {
+        print_line(details(&status, &cluster.node()));
     }
     Ok(())
 }

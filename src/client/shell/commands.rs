@@ -234,8 +234,8 @@ pub(super) const COMMANDS: [Command; 27] = [
     command(".backup", "FILE", "Back up the database to a new file", |session, words| {
         require_autocommit(session, ".backup")?;
         let file = Path::new(argument(words, "FILE")?);
-        let summary = backup::save(&session.cluster, "/db/backup", file, false)?;
-        session.output.write(&(summary + "\n"))
+        let (summary, json) = backup::save(&session.cluster, "/db/backup", file, false)?;
+        session.output.write(&(crate::output::select(summary, &json) + "\n"))
     }),
     command(".bail", "on|off", "Stop a script at the first error", |session, words| {
         is_on(words).map(|is_on| session.bail = is_on)
@@ -276,7 +276,8 @@ pub(super) const COMMANDS: [Command; 27] = [
     command(".restore", "FILE", "Replace the database with a backup", |session, words| {
         require_autocommit(session, ".restore")?;
         session.is_schema_stale = true;
-        restore::load_backup(&session.cluster, Path::new(argument(words, "FILE")?), None, false)
+        let file = Path::new(argument(words, "FILE")?);
+        restore::load_backup(&session.cluster, file, None, false).map(drop)
     }),
     command(".schema", "[TABLE]", "Show the CREATE statements", |session, words| {
         schema::schema(session, words.first().copied())

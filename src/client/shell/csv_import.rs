@@ -5,7 +5,7 @@
 //! table exists, the first line is imported as data. Short rows are padded with NULL.
 
 use std::fs::File;
-use std::io::{self, Read, Write as _};
+use std::io::Read;
 use std::path::Path;
 
 use csv::{ReaderBuilder, StringRecord};
@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use super::session::Session;
 use super::syntax::{identifier, literal};
 use super::transaction::State;
+use crate::output::note;
 use crate::{ClientError, ShellError, transfer};
 
 /// The arguments of `.import`.
@@ -37,7 +38,7 @@ impl Import<'_> {
         let sent = self.send_all(session, bar.wrap_read(file));
         bar.finish_and_clear();
         // Printed on stderr, because scripts parse stdout as query results.
-        let _ = writeln!(io::stderr(), "Imported {} rows into {}", sent?, self.table);
+        note(format!("Imported {} rows into {}", sent?, self.table));
         Ok(())
     }
 

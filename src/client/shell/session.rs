@@ -1,6 +1,5 @@
 //! The state of a shell session: its connection, output settings and open transaction.
 
-use std::io::{self, Write as _};
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
@@ -12,6 +11,7 @@ use super::output::Output;
 use super::statement::{self, Kind};
 use super::transaction::{Context, State, Transaction};
 use crate::address::percent_encode;
+use crate::output::{diagnose, note};
 use crate::{ClientError, Cluster, ShellError};
 
 const SHARED_ROWID: &str = "Warning: outside a transaction, last_insert_rowid() may be 0 or belong \
@@ -92,8 +92,7 @@ impl Session {
     /// Prints a hint on stderr in an interactive session.
     pub(super) fn hint(&self, text: &str) {
         if self.is_interactive {
-            // Hints are optional, so write errors are ignored.
-            let _ = writeln!(io::stderr(), "{text}");
+            note(text);
         }
     }
 
@@ -110,13 +109,13 @@ impl Session {
         let prefix = if is_cancelled { "\n" } else { "" };
         let location = line.filter(|_| self.is_script());
         let location = location.map_or_else(String::new, |line| format!(" near line {line}"));
-        // If stderr is closed, the exit status still reports the failure.
-        let _ = writeln!(io::stderr(), "{prefix}Error{location}: {error}");
+        let json = json!({ "error": error.to_string(), "line": line });
+        diagnose(format_args!("{prefix}Error{location}: {error}"), &json);
         if self.is_script() && self.state() == State::Open {
             self.transaction.abort(&self.cluster);
         }
         if let Some(notice) = self.transaction.notice.take() {
-            let _ = writeln!(io::stderr(), "{notice}");
+            note(notice);
         }
     }
 
@@ -153,8 +152,7 @@ impl Session {
                 Err(ShellError::RowidBeforeInsert.into())
             }
             (Kind::Other, State::Autocommit) if statement::reads_last_rowid(text) => {
-                // The statement still runs if stderr is closed.
-                let _ = writeln!(io::stderr(), "{SHARED_ROWID}");
+                note(SHARED_ROWID);
                 self.send(text, kind)
             }
             _ => self.send(text, kind),

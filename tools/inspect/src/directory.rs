@@ -18,8 +18,8 @@ use super::source::Source;
 /// the file cannot be decoded.
 pub(super) struct Directory {
     pub(super) path: PathBuf,
-    /// The ID of the process that has locked the log, if `/proc/locks` lists one.
-    pub(super) lock_holder: Option<String>,
+    /// The process that has locked the log.
+    pub(super) lock_holder: Option<platform::LockHolder>,
     pub(super) identity: Option<Result<Identity, node::Error>>,
     pub(super) record: Option<Result<CheckpointRecord, pages::Error>>,
     /// A snapshot that the node would install first at startup.
@@ -72,7 +72,7 @@ impl Directory {
             .transpose()?;
         let mut directory = Self {
             path: path.to_owned(),
-            lock_holder: lock_holder(&log_dir.join(LOCK_FILE)),
+            lock_holder: platform::lock_holder(&log_dir.join(LOCK_FILE)),
             identity,
             record,
             installing,
@@ -216,20 +216,6 @@ fn read<T, E>(
         return Ok(None);
     };
     Ok(Some(decode(&source.read(0, SMALL_FILE_BYTES_MAX)?, path)))
-}
-
-/// Returns the ID of a process that holds a lock on `file`. Reads `/proc/locks`, because probing
-/// the lock directly would acquire it.
-pub(super) fn lock_holder(file: &Path) -> Option<String> {
-    use std::os::unix::fs::MetadataExt as _;
-    let inode = std::fs::metadata(file).ok()?.ino().to_string();
-    let locks = std::fs::read_to_string("/proc/locks").ok()?;
-    // 1: FLOCK  ADVISORY  WRITE 1234 08:01:131 0 EOF
-    locks.lines().find_map(|line| {
-        let fields: Vec<&str> = line.split_whitespace().collect();
-        let is_ours = fields.get(5)?.rsplit(':').next() == Some(inode.as_str());
-        is_ours.then(|| fields[4].to_owned())
-    })
 }
 
 /// The log's subdirectory in a data directory.

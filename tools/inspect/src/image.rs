@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use wal::format::FRAME_HEADER_BYTES;
 use wal::{DatabaseHash, End, PageCount, PageHash, PageNumber, PageSize, Transaction, WalHeader};
 
-use super::directory::lock_holder;
 use super::error::InspectError;
 use super::source::Source;
 use super::wal_file::WalFile;
@@ -93,9 +92,10 @@ impl Image {
         self.main.path()
     }
 
-    /// The ID of a process that holds SQLite's locks on the database, if `/proc/locks` lists one.
-    pub(super) fn lock_holder(&self) -> Option<String> {
-        lock_holder(self.path()).or_else(|| lock_holder(&with_suffix(self.path(), "-shm")))
+    /// A process that holds SQLite's locks on the database.
+    pub(super) fn lock_holder(&self) -> Option<platform::LockHolder> {
+        platform::lock_holder(self.path())
+            .or_else(|| platform::lock_holder(&with_suffix(self.path(), "-shm")))
     }
 
     /// Reads a page from the main file, ignoring the WAL.

@@ -55,15 +55,24 @@ pub fn run<A: Into<OsString> + Clone>(
     errors: &mut dyn Write,
     is_terminal: bool,
 ) -> u8 {
+    let arguments: Vec<OsString> = arguments.into_iter().map(Into::into).collect();
+    let is_json = arguments.iter().any(|argument| argument == "--json");
+    let format_as = |key: &str, text: String| {
+        if is_json {
+            format!("{}\n", serde_json::json!({ key: text.trim_end() }))
+        } else {
+            text
+        }
+    };
     let parsed = match Arguments::try_parse_from(arguments) {
         Ok(parsed) => parsed,
         Err(error) => {
             let is_help = !error.use_stderr();
             // Write errors are ignored because there is nowhere left to report them.
             if is_help {
-                drop(write!(out, "{error}"));
+                drop(write!(out, "{}", format_as("help", error.to_string())));
             } else {
-                drop(write!(errors, "{error}"));
+                drop(write!(errors, "{}", format_as("error", error.to_string())));
             }
             return if is_help { EXIT_OK } else { EXIT_ERROR };
         }
@@ -87,7 +96,8 @@ pub fn run<A: Into<OsString> + Clone>(
         Err(CommandError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => code,
         Err(error) => {
             drop(printer.finish());
-            drop(writeln!(errors, "wal-inspect: {error}"));
+            let text = format!("wal-inspect: {error}\n");
+            drop(write!(errors, "{}", format_as("error", text)));
             EXIT_ERROR
         }
     }

@@ -32,7 +32,7 @@ pub(super) fn note_if_open(printer: &mut Printer<'_>, image: &Image) -> CommandR
     match image.lock_holder() {
         None => Ok(()),
         Some(process) => printer.note(format!(
-            "{} is in use by process {process}; it is read without locks, so the WAL and the \
+            "{} is in use by {process}; it is read without locks, so the WAL and the \
              database file may be inconsistent with each other",
             image.path().display()
         )),
@@ -47,7 +47,7 @@ pub(super) fn note_if_running(
     match &directory.lock_holder {
         None => Ok(()),
         Some(process) => printer.note(format!(
-            "{} is in use by process {process}; files are read one at a time without locks, so \
+            "{} is in use by {process}; files are read one at a time without locks, so \
              the WAL, the WAL-index and the log tail may be partially written or newer than the \
              other files",
             directory.path.display()

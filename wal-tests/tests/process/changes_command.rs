@@ -289,7 +289,12 @@ fn truncated_feed_fails_and_closed_pipe_does_not() {
     let (status, lines) = program.finish();
     assert_eq!(status, Some(1));
     let stderr = program.stderr();
-    let (_, position) = stderr.trim_end().split_once("use -from ").unwrap();
+    let error: Value = serde_json::from_str(&stderr).unwrap();
+    let (_, position) = error["error"]
+        .as_str()
+        .unwrap()
+        .split_once("use -from ")
+        .unwrap();
     cluster.start_node(0);
     cluster.wait_ready(0);
     let rest = run(&mut cluster, &["changes", "-json", "-from", position]);
@@ -310,7 +315,7 @@ fn follow_resumes_after_its_node_is_killed_or_silent() {
     assert!(program.expect_line().contains("heartbeat"));
     let followed_node = |cluster: &ProcessCluster| {
         let stderr = program.stderr();
-        let line = stderr.lines().rfind(|line| line.starts_with("Following"));
+        let line = stderr.lines().rfind(|line| line.contains("Following"));
         let has_address = |node: &usize| line.unwrap().contains(cluster.address(*node));
         (0..3).find(has_address).unwrap()
     };

@@ -307,7 +307,7 @@ fn inspect_while_writing(cluster: &ProcessCluster, address: &str) {
                     "round {round} on node {}:\n{out}{errors}",
                     node + 1
                 );
-                assert!(out.contains("is in use by process"), "{out}");
+                assert!(out.contains("is in use by"), "{out}");
                 for command in ["summary", "list"] {
                     let (code, out, errors) = inspect(&[command, dir, "--json"]);
                     assert!(code < 2, "{out}{errors}");
