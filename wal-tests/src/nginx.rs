@@ -7,7 +7,7 @@ use std::process::{Child, Command};
 use crate::cluster::ProcessCluster;
 use crate::{ports, scratch};
 
-/// A running nginx with a bare `proxy_pass`, which is killed on drop.
+/// A running nginx, which is killed on drop.
 pub struct Nginx {
     process: Child,
     address: String,
@@ -15,29 +15,42 @@ pub struct Nginx {
 }
 
 impl Nginx {
-    /// Starts nginx, which sends requests to each of `upstreams` in turn.
+    /// Starts nginx with a bare `proxy_pass`, which sends requests to each of `upstreams` in turn.
     ///
     /// # Panics
     ///
     /// If nginx is not installed or does not start.
     #[must_use]
     pub fn start(cluster: &mut ProcessCluster, upstreams: &[String]) -> Self {
-        let (dir, port) = (scratch::on_disk(), ports::reserve(1)[0]);
-        let address = format!("127.0.0.1:{port}");
         // `max_fails=0` puts a restarted node back into rotation at once.
         let servers = upstreams.join(" max_fails=0; server ");
         // Without temporary files nginx reads no faster than its client.
+        Self::start_with(cluster, |address| {
+            format!(
+                "proxy_max_temp_file_size 0; upstream nodes {{ server {servers} max_fails=0; }}
+                 server {{ listen {address} sndbuf=16k;
+                   location / {{ proxy_pass http://nodes; }} }}"
+            )
+        })
+    }
+
+    /// Starts nginx with the content of the `http` block that `http` returns for a free address.
+    ///
+    /// # Panics
+    ///
+    /// If nginx is not installed or does not start.
+    #[must_use]
+    pub fn start_with(cluster: &mut ProcessCluster, http: impl FnOnce(&str) -> String) -> Self {
+        let (dir, port) = (scratch::on_disk(), ports::reserve(1)[0]);
+        let address = format!("127.0.0.1:{port}");
         let config = format!(
             "daemon off; master_process off; pid pid; error_log stderr crit; events {{}}
-             http {{ access_log off; proxy_max_temp_file_size 0; client_body_temp_path t;
-               proxy_temp_path t; fastcgi_temp_path t; uwsgi_temp_path t; scgi_temp_path t;
-               upstream nodes {{ server {servers} max_fails=0; }}
-               server {{ listen {address} sndbuf=16k;
-                 location / {{ proxy_pass http://nodes; }} }} }}"
+             http {{ access_log off; client_body_temp_path t; proxy_temp_path t;
+               fastcgi_temp_path t; uwsgi_temp_path t; scgi_temp_path t; {} }}",
+            http(&address)
         );
         std::fs::write(dir.path().join("nginx.conf"), config).expect("failed to write nginx.conf");
-        let installed = Some(Path::new("/usr/sbin/nginx")).filter(|path| path.exists());
-        let mut command = Command::new(installed.unwrap_or(Path::new("nginx")));
+        let mut command = Command::new(Self::program());
         command.arg("-p").arg(dir.path()).args(["-c", "nginx.conf"]);
         let nginx = Self {
             process: command.spawn().expect("failed to start nginx"),
@@ -48,6 +61,13 @@ impl Nginx {
             TcpStream::connect(&nginx.address).map_err(|error| error.to_string())
         });
         nginx
+    }
+
+    /// The program, which Debian installs outside the `PATH` of ordinary users.
+    #[must_use]
+    pub fn program() -> &'static str {
+        let installed = Some("/usr/sbin/nginx").filter(|path| Path::new(path).exists());
+        installed.unwrap_or("nginx")
     }
 
     /// The address that nginx listens on.

@@ -17,6 +17,11 @@
 //!   files are exempt too: they are public, and the page can then load under any name and display
 //!   the error.
 //!
+//! A reverse proxy may replace `Host` with the node's address, so that it differs from `Origin`.
+//! `Sec-Fetch-Site: same-origin`, which a page cannot forge, then shows that the request is not
+//! cross-site, and the host check applies to the name in `Origin`. Browsers send that header only
+//! over TLS and to loopback. Elsewhere, the proxy must forward `Host`.
+//!
 //! Other clients send neither `Origin` nor `Sec-Fetch-Site`. As with rqlite, curl and client
 //! libraries can use any name that resolves to the node, such as a Kubernetes service name. The
 //! remaining gap is a rebound GET to a node on a non-loopback address, because browsers add the
@@ -62,21 +67,28 @@ pub(crate) struct OriginPolicy {
 pub(crate) enum OriginError {
     /// The requested host is not allowed.
     #[error(
-        "the name in the Host header is not allowed (DNS rebinding protection); use the node's IP \
-         address or advertised name, start the node with -http-allow-host NAME, or enable \
-         authentication with -auth"
+        "the host name in the Host or Origin header is not allowed (DNS rebinding protection); use \
+         the node's IP address or advertised name, start the node with -http-allow-host NAME, or \
+         enable authentication with -auth"
     )]
     Host,
     /// The request comes from an origin that is not allowed.
     #[error("cross-origin requests are rejected; allow an origin with -http-allow-origin")]
     Origin,
+    /// `Origin` differs from `Host`, and the browser does not say whether a proxy is the cause.
+    #[error(
+        "the Origin header does not match the Host header (cross-site request protection). Behind \
+         a reverse proxy, forward the Host header with its port (nginx: proxy_set_header Host \
+         $http_host); see `wallaby help proxy`. To allow another site, set -http-allow-origin"
+    )]
+    HostMismatch,
 }
 
 impl OriginError {
     pub(crate) fn status(self) -> StatusCode {
         match self {
             Self::Host => StatusCode::MISDIRECTED_REQUEST,
-            Self::Origin => StatusCode::FORBIDDEN,
+            Self::Origin | Self::HostMismatch => StatusCode::FORBIDDEN,
         }
     }
 }
@@ -112,8 +124,8 @@ impl OriginPolicy {
         {
             return Err(OriginError::Host);
         }
-        if is_browser && self.is_cross_origin(request, is_page) {
-            return Err(OriginError::Origin);
+        if is_browser {
+            self.check_origin(request, is_page)?;
         }
         Ok(())
     }
@@ -123,41 +135,44 @@ impl OriginPolicy {
         if self.hosts.contains(ANY) {
             return true;
         }
+        // A proxy may have replaced `Host`. The name that the browser used is then in `Origin`.
+        let origin = text(request.headers(), &ORIGIN).split_once("://");
+        let is_own_page = text(request.headers(), &FETCH_SITE) == "same-origin";
+        let page_host = origin.map(|(_, host)| host).filter(|_| is_own_page);
         let authority = request.uri().authority().map(Authority::as_str);
         let headers = request.headers().get_all(HOST).iter();
         let hosts = headers.map(|host| host.to_str().unwrap_or_default());
-        authority.into_iter().chain(hosts).all(|host| {
-            let host = normalize_host(host);
-            is_private(&host) || host.parse::<IpAddr>().is_ok() || self.hosts.contains(&host)
-        })
+        authority
+            .into_iter()
+            .chain(page_host)
+            .chain(hosts)
+            .all(|host| {
+                let host = normalize_host(host);
+                is_private(&host) || host.parse::<IpAddr>().is_ok() || self.hosts.contains(&host)
+            })
     }
 
-    fn is_cross_origin<B>(&self, request: &Request<B>, is_page: bool) -> bool {
+    fn check_origin<B>(&self, request: &Request<B>, is_page: bool) -> Result<(), OriginError> {
         let headers = request.headers();
         let origins: Vec<&str> = headers
             .get_all(ORIGIN)
             .iter()
             .map(|origin| origin.to_str().unwrap_or_default())
             .collect();
-        if let [origin] = origins[..] {
-            let allowed = self.allow_origin.as_deref();
-            if allowed == Some(ANY) || allowed == Some(origin) {
-                return false;
-            }
-            // Reject a request whose `Origin` and `Sec-Fetch-Site` headers contradict each other.
-            let site = text(headers, &FETCH_SITE);
-            let is_same_site = site.is_empty() || site == "same-origin" || site == "none";
-            return !(is_same_site && is_same_origin(origin, request_authority(request)));
-        }
-        if !origins.is_empty() {
-            return true;
-        }
-        let site = text(headers, &FETCH_SITE);
-        if site == "same-origin" || site == "none" {
-            return false;
-        }
-        let is_link = request.method() == Method::GET && text(headers, &FETCH_MODE) == "navigate";
-        !(is_page && is_link)
+        let allowed = self.allow_origin.as_deref();
+        let is_page_read = is_page && request.method() == Method::GET;
+        let is_accepted = match (&origins[..], text(headers, &FETCH_SITE)) {
+            ([origin], _) if allowed == Some(ANY) || allowed == Some(*origin) => true,
+            ([origin], "" | "none") if is_same_origin(origin, request_authority(request)) => true,
+            ([origin], "same-origin") => origin.contains("://"),
+            // The console's scripts are public, and must load in order to display the error.
+            ([_], "") if is_page_read => true,
+            ([origin], "") if origin.contains("://") => return Err(OriginError::HostMismatch),
+            ([], "same-origin" | "none") => true,
+            ([], _) => is_page_read && text(headers, &FETCH_MODE) == "navigate",
+            _ => false,
+        };
+        is_accepted.then_some(()).ok_or(OriginError::Origin)
     }
 }
 
@@ -222,6 +237,7 @@ mod tests {
 
     const HOST_REJECTED: Result<(), OriginError> = Err(OriginError::Host);
     const ORIGIN_REJECTED: Result<(), OriginError> = Err(OriginError::Origin);
+    const MISMATCH: Result<(), OriginError> = Err(OriginError::HostMismatch);
 
     #[test]
     fn host_check_applies_to_browsers_and_loopback() {
@@ -263,9 +279,9 @@ mod tests {
         for (headers, expected) in [
             (&[("origin", "http://localhost:4001")][..], Ok(())),
             (&[("origin", "https://localhost:4001")], Ok(())),
-            (&[("origin", "http://localhost:3000")], ORIGIN_REJECTED),
-            (&[("origin", "http://localhost")], ORIGIN_REJECTED),
-            (&[("origin", "https://app.example")], ORIGIN_REJECTED),
+            (&[("origin", "http://localhost:3000")], MISMATCH),
+            (&[("origin", "http://localhost")], MISMATCH),
+            (&[("origin", "https://app.example")], MISMATCH),
             (&[("origin", "null")], ORIGIN_REJECTED),
             (&[("origin", "")], ORIGIN_REJECTED),
             (&[("sec-fetch-site", "same-origin")], Ok(())),

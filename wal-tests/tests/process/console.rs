@@ -1,7 +1,7 @@
 //! The web console: a single page without external resources, under a strict content security
 //! policy.
 
-mod browser;
+pub(crate) mod browser;
 
 use std::collections::BTreeSet;
 

@@ -9,7 +9,7 @@ use std::process::{Child, ChildStdin, ChildStdout, Stdio};
 use serde_json::{Value, json};
 use wal_tests::third_party::{Setup, command};
 
-pub(super) struct Browser {
+pub(crate) struct Browser {
     process: Child,
     calls: ChildStdin,
     responses: BufReader<ChildStdout>,
@@ -19,7 +19,7 @@ pub(super) struct Browser {
 }
 
 impl Browser {
-    pub(super) fn open(setup: &Setup, url: &str) -> Self {
+    pub(crate) fn open(setup: &Setup, url: &str) -> Self {
         // Chromium reads calls from descriptor 3 and writes responses to descriptor 4. `timeout`
         // kills it if it hangs.
         let plumbing = "exec timeout 120 \"$@\" 3<&0 4>&1 </dev/null >/dev/null 2>&1";
@@ -28,6 +28,9 @@ impl Browser {
             .args(["--remote-debugging-pipe", &profile])
             // Containers lack the privileges for a sandbox and have little shared memory.
             .args(["--no-sandbox", "--disable-dev-shm-usage", "--disable-gpu"])
+            // Tests of TLS and of host names have their own certificates, and no name server.
+            .arg("--ignore-certificate-errors")
+            .arg("--host-resolver-rules=MAP * 127.0.0.1")
             .args(["--no-proxy-server", "about:blank"])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -54,7 +57,7 @@ impl Browser {
     }
 
     /// Evaluates an expression on the page, and awaits the result if it is a promise.
-    pub(super) fn evaluate(&mut self, expression: &str) -> Result<Value, String> {
+    pub(crate) fn evaluate(&mut self, expression: &str) -> Result<Value, String> {
         let parameters = json!({
             "awaitPromise": true,
             "expression": expression,

@@ -1,0 +1,207 @@
+//! nginx in front of a cluster, with the manual's configuration and with a bare `proxy_pass`.
+
+use std::io::{BufRead as _, BufReader};
+use std::process::Stdio;
+
+use wal_tests::certificates::{CertificateAuthority, Files};
+use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::marked;
+use wal_tests::nginx::Nginx;
+use wal_tests::process::run;
+use wal_tests::subprocess::with_private_network;
+use wal_tests::third_party::{NO_PROXIES, Setup, command};
+
+use crate::console::browser::Browser;
+
+const NAME: &str = "db.example.com";
+
+/// Three nodes behind nginx, which runs the configuration in the manual.
+struct Deployment {
+    nginx: Nginx,
+    cluster: ProcessCluster,
+    files: Files,
+}
+
+impl Deployment {
+    fn start() -> Self {
+        let mut cluster = ProcessCluster::start(3, &Formation::Expect, &["-http-allow-host", NAME]);
+        let files = Files::new(&CertificateAuthority::new("proxy"));
+        let page = String::from_utf8(run(&["help", "proxy"]).stdout).unwrap();
+        let (_, block) = page.split_once("```nginx\n").unwrap();
+        let mut config = block.split("```").next().unwrap().to_owned();
+        for node in 0..3 {
+            config = config.replace(&format!("10.0.0.{}:4001", node + 1), cluster.address(node));
+        }
+        let nginx = Nginx::start_with(&mut cluster, |address| {
+            config
+                .replace("listen 443", &format!("listen {address}"))
+                .replace("/etc/nginx/db.crt", files.certificate.to_str().unwrap())
+                .replace("/etc/nginx/db.key", files.key.to_str().unwrap())
+        });
+        Self {
+            nginx,
+            cluster,
+            files,
+        }
+    }
+
+    /// Runs a `wallaby` command through the proxy, and returns its output.
+    #[track_caller]
+    fn wallaby(&self, words: &[&str]) -> String {
+        let url = format!("https://{}", self.nginx.address());
+        let flags = [
+            "-host",
+            &url,
+            "-ca-cert",
+            self.files.authority.to_str().unwrap(),
+        ];
+        let output = run(&[words, &flags].concat());
+        assert!(output.status.success(), "{words:?}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    /// Unlike `wallaby`, curl neither retries nor learns the addresses of the nodes.
+    fn curl(&self, path: &str, words: &[&str]) -> std::process::Command {
+        let mut curl = command(&["curl", "-sSfN", "--max-time", "60", "--cacert"]);
+        curl.arg(&self.files.authority).args(words).envs(NO_PROXIES);
+        curl.args(["-H", &format!("Host: {NAME}")]);
+        curl.arg(format!("https://{}{path}", self.nginx.address()));
+        curl
+    }
+}
+
+fn has_nginx(setup: &Setup) -> bool {
+    setup.has(&[&[Nginx::program(), "-v"], &["curl", "--version"]])
+}
+
+#[test]
+fn documented_configuration_serves_the_api() {
+    let setup = Setup::new("the reverse proxy guide");
+    if !has_nginx(&setup) {
+        return;
+    }
+    let mut proxy = Deployment::start();
+    // Larger than the limits of nginx (1 MiB) and of -http-max-body (32 MiB).
+    drop(marked::file(&setup.path(""), 7, 4200));
+    let file = format!("@{}", setup.path("7.db").display());
+    setup.run(proxy.curl("/db/load", &["--data-binary", &file]));
+    let saved = setup.path("saved.db");
+    setup.run(proxy.curl("/db/backup", &["-o", saved.to_str().unwrap()]));
+    let saved = rusqlite::Connection::open(saved).unwrap();
+    let sum = saved.query_row("SELECT sum(mark) FROM b", [], |row| row.get(0));
+    assert_eq!(sum, Ok(7 * 4200));
+
+    // The shell runs transactions over libSQL's protocol. Its requests go to each node in turn.
+    proxy.wallaby(&["shell", "CREATE TABLE t(v)"]);
+    for end in ["COMMIT;", "ROLLBACK;"] {
+        let insert = "INSERT INTO t VALUES(1);";
+        proxy.wallaby(&["shell", "BEGIN;", insert, insert, insert, end]);
+    }
+    assert!(
+        proxy
+            .wallaby(&["backup", "-tables", "t", "-"])
+            .contains("COMMIT")
+    );
+
+    let count = "q=SELECT+count(*)+FROM+t";
+    for query in ["redirect&Q", "Q&redirect=true", "level=weak&redirect&Q"] {
+        let path = format!("/db/query?{}", query.replace('Q', count));
+        for _ in 0..3 {
+            let response = setup.run(proxy.curl(&path, &[]));
+            assert!(response.contains("[[3]]"), "{path}: {response}");
+        }
+    }
+    let root = setup.run(proxy.curl("/", &["-w", "%{redirect_url}"]));
+    assert!(
+        root.ends_with(&format!("https://{}/console/", proxy.nginx.address())),
+        "{root}"
+    );
+
+    // The event must arrive while the response is still open.
+    proxy.wallaby(&["changes", "enable"]);
+    proxy.cluster.wait_all_ready();
+    let mut feed = proxy.curl("/db/changes?from=now&follow", &[]);
+    let mut feed = feed.stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(feed.stdout.take().unwrap()).lines();
+    assert!(lines.next().unwrap().unwrap().contains("heartbeat"));
+    let insert = ["-d", r#"["INSERT INTO t VALUES('streamed')"]"#];
+    setup.run(proxy.curl("/db/execute", &insert));
+    assert!(lines.any(|line| line.unwrap().contains("streamed")));
+    assert_eq!(feed.try_wait().unwrap(), None);
+    feed.kill().unwrap();
+    feed.wait().unwrap();
+
+    let follower = (proxy.cluster.wait_leader() + 1) % 3;
+    proxy.cluster.kill(follower);
+    for _ in 0..3 {
+        assert!(
+            setup
+                .run(proxy.curl("/db/execute", &insert))
+                .contains("last_insert_id")
+        );
+    }
+}
+
+/// Opens the console at `origin`, runs a statement, and waits until the page shows `expected`.
+#[track_caller]
+fn assert_console(cluster: &mut ProcessCluster, page: &mut Browser, origin: &str, expected: &str) {
+    page.evaluate(&format!("location.href = '{origin}/console/#query'"))
+        .unwrap();
+    let is_loaded = format!(
+        "location.origin == '{origin}' && document.getElementById('host').textContent != ''"
+    );
+    cluster.wait("the scripts to run", |_| {
+        (page.evaluate(&is_loaded)? == true)
+            .then_some(())
+            .ok_or(origin.to_owned())
+    });
+    page.evaluate("sql.value = 'SELECT 123456 * 2'; run.click()")
+        .unwrap();
+    cluster.wait(expected, |_| {
+        let shown = page.evaluate("document.body.innerText")?.to_string();
+        shown.contains(expected).then_some(()).ok_or(shown)
+    });
+}
+
+#[test]
+fn console_works_behind_nginx_or_names_the_fix() {
+    with_private_network(|| {
+        let setup = Setup::new("the console behind a reverse proxy");
+        if !has_nginx(&setup) || !setup.has(&[&["chromium", "--version"]]) {
+            return;
+        }
+        let Deployment {
+            nginx,
+            mut cluster,
+            files,
+        } = Deployment::start();
+        let node = cluster.address(0).to_owned();
+        let bare = Nginx::start(&mut cluster, std::slice::from_ref(&node));
+        let bare_tls = Nginx::start_with(&mut cluster, |address| {
+            format!(
+                "server {{ listen {address} ssl; ssl_certificate {}; ssl_certificate_key {};
+                   location / {{ proxy_pass http://{node}; }} }}",
+                files.certificate.display(),
+                files.key.display()
+            )
+        });
+        let mut page = Browser::open(&setup, "about:blank");
+        for (proxy, site, expected) in [
+            (&nginx, "https://db.example.com", "246912"),
+            (&bare, "http://localhost", "246912"),
+            (&bare_tls, "https://db.example.com", "246912"),
+            (
+                &bare,
+                "http://db.example.com",
+                "proxy_set_header Host $http_host",
+            ),
+            // DNS rebinding, which the replaced `Host` header does not reveal.
+            (&bare, "http://evil.example", "403"),
+            (&bare_tls, "https://evil.example", "-http-allow-host"),
+            (&nginx, "https://evil.example", "-http-allow-host"),
+        ] {
+            let origin = proxy.address().replace("127.0.0.1", site);
+            assert_console(&mut cluster, &mut page, &origin, expected);
+        }
+    });
+}
