@@ -1,0 +1,60 @@
+{{/* The flags that voters and read replicas share, as a YAML list. */}}
+{{- define "wallaby.flags" -}}
+{{- $name := include "wallaby.name" . -}}
+{{- $domain := include "wallaby.domain" . -}}
+{{- $voters := list -}}
+{{- range until (int .Values.voters.count) -}}
+{{- $voters = append $voters (printf "%s-%d.%s:4002" $name . $domain) -}}
+{{- end -}}
+- -node-id=$(POD_NAME)
+- -http-addr=0.0.0.0:4001
+- -http-adv-addr=$(POD_NAME).{{ $domain }}:4001
+- -raft-addr=0.0.0.0:4002
+- -raft-adv-addr=$(POD_NAME).{{ $domain }}:4002
+- -join={{ join "," $voters }}
+{{- /* Scheduling the other pods and provisioning their volumes can take minutes. */}}
+- -join-attempts=200
+{{- if .Values.nodeTLS.clusterKeySecretName }}
+- -cluster-key=/etc/wallaby/node/cluster.key
+{{- else }}
+- -node-cert=/etc/wallaby/node/tls.crt
+- -node-key=/etc/wallaby/node/tls.key
+- -node-ca-cert=/etc/wallaby/node/ca.crt
+- -node-verify-client
+{{- if not .Values.nodeTLS.secretName }}
+- -node-verify-server-name={{ $name }}
+{{- end }}
+{{- with .Values.nodeTLS.commonName }}
+- {{ printf "-node-verify-common-name=%s" . | quote }}
+{{- end }}
+{{- end }}
+{{- if .Values.httpTLS.secretName }}
+- -http-cert=/etc/wallaby/http/tls.crt
+- -http-key=/etc/wallaby/http/tls.key
+{{- end }}
+{{- if or .Values.auth.users .Values.auth.secretName }}
+- -auth=/etc/wallaby/auth/users.json
+- -join-as=wallaby-node
+- -join-as-password-file=/etc/wallaby/auth/join-password
+{{- end }}
+{{- end -}}
+
+{{/* The further flags of voters. Only a leader archives, so read replicas need no archive. */}}
+{{- define "wallaby.voterFlags" -}}
+- -bootstrap-expect={{ .Values.voters.count }}
+- -bootstrap-expect-timeout=10m
+{{- with include "wallaby.archive" . }}
+- {{ printf "-archive=%s" . | quote }}
+- -archive-keep={{ $.Values.archive.keep }}
+{{- if $.Values.archive.autoRestore }}
+- {{ printf "-auto-restore=%s" . | quote }}
+{{- end }}
+{{- if $.Values.archive.keySecretName }}
+- -archive-key=/etc/wallaby/archive/archive.key
+{{- end }}
+{{- else }}
+{{- if .Values.archive.url }}
+- -archive=off
+{{- end }}
+{{- end }}
+{{- end -}}

@@ -1,0 +1,72 @@
+{{/* Rejects combinations of values, with better messages than values.schema.json can give. */}}
+
+{{- with .Values.nodeTLS }}
+{{- if and .secretName .clusterKeySecretName }}
+{{- fail "nodeTLS.secretName and nodeTLS.clusterKeySecretName are alternatives; set only one" }}
+{{- end }}
+{{- if and .commonName (not .secretName) }}
+{{- fail "nodeTLS.commonName applies to your own certificates; also set nodeTLS.secretName" }}
+{{- end }}
+{{- end }}
+
+{{- if and .Values.auth.users .Values.auth.secretName }}
+{{- fail "auth.users and auth.secretName are alternatives; set only one" }}
+{{- end }}
+{{- $seen := dict }}
+{{- range .Values.auth.users }}
+{{- $user := printf "auth.users: the user %q" .username }}
+{{- if eq .username "wallaby-node" }}
+{{- fail (print $user " is reserved for the nodes; choose another name") }}
+{{- else if hasKey $seen .username }}
+{{- fail (print $user " is listed twice; merge the entries") }}
+{{- else if and (ne .username "*") (not .password) }}
+{{- fail (print $user " has no password; create one with `wallaby hash-password`") }}
+{{- end }}
+{{- $_ := set $seen .username true }}
+{{- end }}
+
+{{- with .Values.archive }}
+{{- $url := .url | default "" }}
+{{- if and $url .claimName }}
+{{- fail "archive.url and archive.claimName are alternatives; set only one" }}
+{{- else if not (regexMatch "^(|off|(s3|gs|az)://.+)$" $url) }}
+{{- fail "archive.url must start with s3://, gs:// or az://; for a volume, set archive.claimName" }}
+{{- else if regexMatch "^[a-z0-9]+://[^/]*@" $url }}
+{{- fail "archive.url must not contain credentials; use archive.credentialsSecretName" }}
+{{- else if and (or .keySecretName .credentialsSecretName) (not (or $url .claimName)) }}
+{{- fail "archive has a Secret but no destination; set archive.url or archive.claimName" }}
+{{- end }}
+{{- end }}
+
+{{- $managed := dict
+    "archive|archive-keep|archive-key|auto-restore" "use the values under `archive`"
+    "auth|join-as.*" "use the values under `auth`"
+    "http-cert|http-key" "use httpTLS.secretName"
+    "cluster-key|insecure-cluster|node-(cert|key|ca-cert|no-verify|verify-(client|common-name))"
+      "use the values under `nodeTLS`"
+    "node-id|(http|raft)(-adv)?-addr|join|bootstrap-expect|disco-.*|raft-non-voter"
+      "the chart sets the identity, addresses and role of each node"
+    "http-verify-client" "the kubelet's probes cannot present a client certificate"
+    "raft-cluster-remove-shutdown" "each restart of a pod would shrink the cluster" }}
+{{- range $role := list "voters" "readReplicas" }}
+{{- range $flag := (get $.Values $role).extraArgs }}
+{{- if not (hasPrefix "-" $flag) }}
+{{- fail (printf "%s.extraArgs: %q is not a flag; write each as -name=value" $role $flag) }}
+{{- end }}
+{{- range $names, $remedy := $managed }}
+{{- if regexMatch (printf "^--?(%s)(=|$)" $names) $flag }}
+{{- fail (printf "%s.extraArgs must not contain %s: %s" $role $flag $remedy) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* A deleted pod remains a member, so deleting voters can cost the cluster its quorum. */}}
+{{- $count := int .Values.voters.count }}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (include "wallaby.name" .) }}
+{{- if and (lt $count (int .spec.replicas)) (ne $count (int $.Values.voters.confirmScaleDownTo)) }}
+{{- fail (print "lowering voters.count from " .spec.replicas " to " $count " can cost the quorum; "
+    "first run `wallaby members remove` for each pod from " .metadata.name "-" $count " upward, "
+    "then set voters.confirmScaleDownTo=" $count) }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,104 @@
+# `wallaby help kubernetes` explains these values by task.
+
+image:
+  # The image that you built from container/Containerfile and pushed to your registry.
+  repository: wallaby
+  # Defaults to the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+  # The names of Secrets with registry credentials.
+  pullSecrets: []
+
+voters:
+  # 1, 3, 5 or 7. Three voters tolerate one failure, and five tolerate two.
+  count: 3
+  # To lower `count`, first remove the surplus members, then set this to the new count.
+  confirmScaleDownTo: 0
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+    limits: {memory: 1Gi}
+  nodeSelector: {}
+  tolerations: []
+  affinity: {}
+  # Further flags, each as one word: -fk, -log-level=debug.
+  extraArgs: []
+
+# Non-voting members behind their own Service.
+readReplicas:
+  count: 0
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+    limits: {memory: 1Gi}
+  nodeSelector: {}
+  tolerations: []
+  affinity: {}
+  extraArgs: []
+
+# The volume of each node. Kubernetes does not allow changing these after the installation.
+persistence:
+  size: 10Gi
+  # Defaults to the cluster's default StorageClass.
+  storageClass: ""
+
+# HTTPS for clients.
+httpTLS:
+  # A Secret with tls.crt and tls.key.
+  secretName: ""
+
+# Traffic between nodes is always encrypted and mutually authenticated. If neither Secret is named,
+# the chart generates a certificate for this release.
+nodeTLS:
+  # A Secret with tls.crt, tls.key and ca.crt.
+  secretName: ""
+  # With secretName: the common name that peers must have. Set it if the CA also signs
+  # certificates for other workloads, because each of those could otherwise act as a node.
+  commonName: ""
+  # Instead of certificates: a Secret with cluster.key, from `wallaby keygen`.
+  clusterKeySecretName: ""
+
+# Without users, every client that can reach the Service has full access.
+auth:
+  # Entries of the users file: {username: app, password: $argon2id$..., perms: [query, execute]}.
+  users: []
+  # Instead of `users`: a Secret with users.json and join-password.
+  secretName: ""
+
+# Continuous backup.
+archive:
+  # An s3://, gs:// or az:// URL without credentials, or "off" to stop archiving deliberately.
+  url: ""
+  # Instead of `url`: a ReadWriteMany PersistentVolumeClaim.
+  claimName: ""
+  # A Secret whose keys become environment variables, such as AWS_ACCESS_KEY_ID.
+  credentialsSecretName: ""
+  # A Secret with archive.key, from `wallaby archive keygen`, to encrypt the archive.
+  keySecretName: ""
+  # Whether a cluster with empty volumes restores the database from the archive.
+  autoRestore: true
+  # The minimum length of the recovery window.
+  keep: 30d
+
+service:
+  type: ClusterIP
+  port: 4001
+  annotations: {}
+
+podDisruptionBudget:
+  enabled: true
+
+# The DNS suffix of the Kubernetes cluster.
+clusterDomain: cluster.local
+# An existing ServiceAccount, for example one that grants access to the archive.
+serviceAccountName: ""
+podAnnotations: {}
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  # Gives the node access to its volumes and Secrets.
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []
