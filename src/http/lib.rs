@@ -10,13 +10,15 @@
 //!    standard library, because rqlite's clients were written against that output.
 //!
 //! [`hrana`] replaces the last two steps for libSQL's protocol. `telemetry` provides status,
-//! metrics and OpenTelemetry export. `console` serves the web console and the manual.
+//! metrics and OpenTelemetry export. `console` serves the web console and the manual, and
+//! `openapi` the description of the API.
 
 pub mod auth;
 mod console;
 pub mod encoding;
 pub mod handlers;
 pub mod hrana;
+mod openapi;
 pub mod server;
 mod telemetry;
 

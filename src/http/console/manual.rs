@@ -67,8 +67,10 @@ pub const MANUAL: &[Section] = &[
         title: "Guides",
         pages: &[
             embed!("cluster"),
+            embed!("kubernetes"),
             embed!("shell"),
             embed!("security"),
+            embed!("proxy"),
             embed!("monitoring"),
             embed!("backup"),
             embed!("archive"),
@@ -85,6 +87,7 @@ pub const MANUAL: &[Section] = &[
             embed!("consistency"),
             embed!("flags"),
             embed!("limits"),
+            embed!("platforms"),
             embed!("versions"),
             embed!("performance"),
             embed!("comparison"),
@@ -141,9 +144,13 @@ fn unaligned(mut event: Event<'_>) -> Event<'_> {
     event
 }
 
-/// Turns the code span `wallaby help PAGE` into a link to that page.
+/// Turns the code spans `wallaby help PAGE` and `/openapi.yaml` into links.
 fn linked(event: Event<'_>) -> Event<'_> {
     let named = match &event {
+        Event::Code(code) if &**code == "/openapi.yaml" => {
+            let link = format!("<a href=\"../..{code}\"><code>{code}</code></a>");
+            return Event::InlineHtml(CowStr::from(link));
+        }
         Event::Code(code) => code.strip_prefix("wallaby help "),
         _ => None,
     };

@@ -64,7 +64,8 @@ pub(crate) async fn handle(
         return respond::text(StatusCode::BAD_REQUEST, message);
     }
     let Some(form) = form(parameters) else {
-        return respond::text(StatusCode::INTERNAL_SERVER_ERROR, "invalid backup format");
+        let message = "`vacuum` applies only to a SQLite file; omit either `vacuum` or fmt=sql";
+        return respond::text(StatusCode::BAD_REQUEST, message);
     };
     let content_type = match form {
         BackupFormat::Sql(_) => HeaderValue::from_static("application/sql"),

@@ -139,10 +139,7 @@ pub(crate) async fn boot(
         Ok(head) => head,
         Err(error) => return respond::text(error.status(), &error.to_string()),
     };
-    if head.len() < BOOT_HEADER_BYTES {
-        return respond::text(StatusCode::SERVICE_UNAVAILABLE, "EOF");
-    }
-    let rejected = if head.starts_with(BOOT_MAGIC) {
+    let rejected = if head.len() >= BOOT_HEADER_BYTES && head.starts_with(BOOT_MAGIC) {
         let alone = server.node.check_single_node_leader();
         alone
             .map_err(|message| respond::text(StatusCode::SERVICE_UNAVAILABLE, &message.to_string()))

@@ -4,7 +4,8 @@
 //! |---|---|---|
 //! | the member is now a voter | 200 | none |
 //! | invalid body | 400 | the expected format |
-//! | the member is unknown or too far behind | 500 | the cause and the remedy |
+//! | the member is unknown | 400 | the cause |
+//! | the member is too far behind | 500 | the cause and the remedy |
 //! | there is no leader | 503 | `leader not found` |
 
 use http::{Request, Response, StatusCode};

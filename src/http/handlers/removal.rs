@@ -3,7 +3,7 @@
 //! | Case | Status | Body |
 //! |---|---|---|
 //! | removed, or no such member | 200 | none |
-//! | invalid body | 400 | none |
+//! | invalid body | 400 | the expected format |
 //! | it is the last voter, or too few others are reachable | 500 | the cause and the remedy |
 //! | there is no leader | 503 | `leader not found` |
 //!
@@ -34,7 +34,8 @@ pub(crate) async fn handle(
         Err(error) => return respond::text(error.status(), &error.to_string()),
     };
     let Some((name, force)) = target(&body) else {
-        return respond::empty(StatusCode::BAD_REQUEST);
+        let message = "the request body must name the member to remove: {\"id\":\"node3\"}";
+        return respond::text(StatusCode::BAD_REQUEST, message);
     };
     if server.node.leader().is_none() {
         return respond::plain_error(&RequestError::LeaderNotFound);

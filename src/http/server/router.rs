@@ -5,14 +5,14 @@
 //!
 //! OPTIONS on any path gets 200 with no body. An unknown path gets 404. An unauthorized request
 //! gets 401, whatever its method, with a body that gives the reason (rqlite sends none). An
-//! unsupported method gets 405 with no body.
+//! unsupported method gets 405 with an `Allow` header and no body.
 
 use std::sync::Arc;
 use std::time::Instant;
 
 use http::header::{
     ACCESS_CONTROL_ALLOW_CREDENTIALS, ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS,
-    ACCESS_CONTROL_ALLOW_ORIGIN, CONTENT_TYPE, UPGRADE, WWW_AUTHENTICATE,
+    ACCESS_CONTROL_ALLOW_ORIGIN, ALLOW, CONTENT_TYPE, UPGRADE, WWW_AUTHENTICATE,
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 
@@ -37,6 +37,7 @@ use crate::handlers::removal;
 use crate::handlers::statements;
 use crate::handlers::syntax;
 use crate::hrana;
+use crate::openapi;
 use crate::server::activity::RequestContext;
 use crate::server::body;
 use crate::server::body::Body;
@@ -144,7 +145,7 @@ async fn dispatch(server: &Arc<Server>, request: Request<Body>) -> Response<Body
     }
     if !route.methods.is_empty() && !route.methods.contains(&request.method().as_str()) {
         body::ignore(request).await;
-        return rejection(route, StatusCode::METHOD_NOT_ALLOWED);
+        return method_not_allowed(route);
     }
     if let Err(error) =
         destructive::validate(route, request.method(), &routed.path, &routed.parameters)
@@ -167,9 +168,7 @@ async fn dispatch(server: &Arc<Server>, request: Request<Body>) -> Response<Body
     if let Endpoint::Hrana(api) = route.endpoint {
         let (parameters, caller) = (&routed.parameters, routed.caller);
         let handled = hrana::handler::handle(server, api, parameters, caller, request);
-        return Box::pin(handled)
-            .await
-            .unwrap_or_else(|rejection| rejection);
+        return Box::pin(handled).await;
     }
     // Boxed so that the future of every request is not as large as that of the largest handler.
     Box::pin(dispatch_other(server, routed, request)).await
@@ -283,8 +282,7 @@ async fn dispatch_other(
         Endpoint::Console => web::console(&routed.path, request.method()),
         Endpoint::History => respond::json(StatusCode::OK, server.history.to_json()),
         Endpoint::Hrana(api) => {
-            let handled = hrana::handler::handle(server, api, parameters, caller, request).await;
-            handled.unwrap_or_else(|rejection| rejection)
+            hrana::handler::handle(server, api, parameters, caller, request).await
         }
         Endpoint::HranaVersion => respond::empty(StatusCode::OK),
         Endpoint::DownloadSnapshot => download_snapshot::handle(server).await,
@@ -293,6 +291,7 @@ async fn dispatch_other(
         Endpoint::Load => load::handle(server, parameters, caller, request).await,
         Endpoint::Metrics => metrics::handle(server).await,
         Endpoint::Nodes => nodes::handle(server, parameters).await,
+        Endpoint::OpenApi => openapi::handle(),
         Endpoint::Profile => web::profile(),
         Endpoint::Promote => promotion::handle(server, parameters, request, caller).await,
         Endpoint::Ready => readiness::handle(server, parameters).await,
@@ -325,6 +324,15 @@ fn unauthorized(route: &Route, error: &AuthError) -> Response<Body> {
         format!("{error}\n")
     };
     rejection(route, StatusCode::UNAUTHORIZED).map(|_| body::full(body))
+}
+
+/// A 405 response. RFC 9110 requires it to list the allowed methods.
+fn method_not_allowed(route: &Route) -> Response<Body> {
+    let mut response = rejection(route, StatusCode::METHOD_NOT_ALLOWED);
+    let methods = HeaderValue::try_from(route.methods.join(", "));
+    let methods = methods.expect("method names are ASCII");
+    response.headers_mut().insert(ALLOW, methods);
+    response
 }
 
 /// A response without a body. As in rqlite, some routes declare a JSON content type anyway.

@@ -40,6 +40,7 @@ pub(crate) enum Endpoint {
     Load,
     Metrics,
     Nodes,
+    OpenApi,
     Profile,
     Promote,
     Ready,
@@ -152,7 +153,7 @@ const UNIFIED: Endpoint = Endpoint::Statements(RequestKind::Unified);
 
 /// All routes, in the order in which they are tried.
 #[rustfmt::skip]
-pub const ROUTES: [Route; 35] = [
+pub const ROUTES: [Route; 36] = [
     exact("/", &[], &[], Endpoint::Root),
     prefix("/console", &["GET", "HEAD"], &[Permission::Ui], Endpoint::Console),
     prefix("/db/execute", &["POST"], &[Permission::Execute], EXECUTE).json(),
@@ -183,6 +184,7 @@ pub const ROUTES: [Route; 35] = [
     exact("/leader", &["GET", "POST"], &[Permission::LeaderOps], Endpoint::Leader).json(),
     prefix("/readyz", &["GET"], &[Permission::Ready], Endpoint::Ready),
     exact("/licenses", &["GET"], &[Permission::Status], Endpoint::Licenses),
+    exact("/openapi.yaml", &["GET"], &[], Endpoint::OpenApi),
     exact("/metrics", &["GET"], &[Permission::Status], Endpoint::Metrics),
     exact("/debug/vars", &["GET"], &[Permission::Status], Endpoint::Variables).json(),
     prefix("/debug/pprof", &[], &[Permission::Status], Endpoint::Profile),

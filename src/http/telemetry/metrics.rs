@@ -1,4 +1,4 @@
-//! `GET /metrics`: this node's metrics in the OpenMetrics text format.
+//! `GET /metrics`: this node's metrics in Prometheus's text format.
 //!
 //! Every counter of `/debug/vars` appears as `wallaby_<map>_<name>_total`. This file adds the
 //! gauges and histograms. `wallaby help monitoring` explains which metrics to alert on.
@@ -33,11 +33,30 @@ struct Build {
 pub(crate) async fn handle(server: &Server) -> Response<Body> {
     let mut metrics = String::new();
     text::encode(&mut metrics, &collect(server).await).expect("writing to a string cannot fail");
-    let mut response = Response::new(body::full(metrics));
-    let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+    let mut response = Response::new(body::full(prometheus_text(&metrics)));
+    let kind = "text/plain; version=0.0.4; charset=utf-8";
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(kind));
     response
+}
+
+/// Converts OpenMetrics, the only text that the library writes, to Prometheus's text format, which
+/// every scraper reads. In that format, a counter's HELP and TYPE lines end its name in `_total`.
+/// Otherwise a parser such as promtool's finds neither a type nor a help text for the counter.
+fn prometheus_text(open_metrics: &str) -> String {
+    let mut text = String::with_capacity(open_metrics.len());
+    let families = open_metrics.trim_end_matches("# EOF\n").split("# HELP ");
+    for (name, rest) in families.filter_map(|family| family.split_once(' ')) {
+        let counter = format!("# TYPE {name} counter\n");
+        let family = if rest.contains(&counter) {
+            let rest = rest.replacen(&counter, &format!("# TYPE {name}_total counter\n"), 1);
+            format!("# HELP {name}_total {rest}")
+        } else {
+            format!("# HELP {name} {rest}")
+        };
+        text.push_str(&family);
+    }
+    text
 }
 
 /// Reads the current value of every metric.
@@ -85,7 +104,7 @@ fn registry(server: &Server, status: &NodeStatus, machine: Vec<GaugeValue>) -> R
         help,
         server.latency.histograms(),
     );
-    if let Some(seconds) = cpu_seconds() {
+    if let Some(seconds) = platform::cpu_time().map(|time| time.as_secs_f64()) {
         let help = "Total CPU time of this process";
         registry.register("process_cpu_seconds", help, ConstCounter::new(seconds));
     }
@@ -321,25 +340,9 @@ fn machine(dir: &Path) -> Vec<GaugeValue> {
             size,
         ));
     }
-    // The second field is the resident set size in pages; see proc(5).
-    let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
-    if let Some(pages) = statm
-        .split(' ')
-        .nth(1)
-        .and_then(|it| it.parse::<f64>().ok())
-    {
-        let bytes = pages * rustix::param::page_size() as f64;
+    if let Some(bytes) = platform::resident_bytes() {
         let help = "Resident memory of this process";
-        gauges.push(("process_resident_memory_bytes", help, bytes));
+        gauges.push(("process_resident_memory_bytes", help, bytes as f64));
     }
     gauges
-}
-
-/// The user and system CPU time of this process.
-fn cpu_seconds() -> Option<f64> {
-    let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
-    // The name may contain spaces. utime and stime are the 12th and 13th fields after it.
-    let fields = stat.rsplit_once(") ")?.1.split(' ').skip(11).take(2);
-    let ticks: u64 = fields.filter_map(|field| field.parse::<u64>().ok()).sum();
-    Some(ticks as f64 / rustix::param::clock_ticks_per_second() as f64)
 }

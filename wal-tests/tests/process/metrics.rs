@@ -1,7 +1,8 @@
-//! The `/metrics` endpoint, and the published alerting rules evaluated by a real Prometheus.
+//! The `/metrics` endpoint and the published dashboard and alerting rules, checked by promtool and
+//! by a real Prometheus.
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use serde_json::{Value, json};
 use wal_tests::client::Client;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::ports;
-use wal_tests::third_party::{NO_PROXIES, Setup};
+use wal_tests::third_party::{NO_PROXIES, Setup, command};
 
 use super::disk_full::Disk;
 
@@ -45,7 +46,8 @@ fn metrics_match_counters_and_membership() {
         (equal.count() == 3).then_some(()).ok_or(metrics)
     });
     let metrics = client.get(&address, "/metrics").unwrap().body;
-    assert!(metrics.ends_with("# EOF\n"), "{metrics}");
+    let counter = "\n# TYPE wallaby_store_joins_total counter\n";
+    assert!(metrics.contains(counter), "{metrics}");
     let joins = client.json(&address, "/debug/vars").unwrap()["store"]["num_joins"].clone();
     assert_eq!(
         json!(value(&metrics, "wallaby_store_joins_total ")),
@@ -62,6 +64,76 @@ fn metrics_match_counters_and_membership() {
     assert!(value(&metrics, "wallaby_process_resident_memory_bytes ") > 1e6);
 }
 
+fn published(name: &str) -> PathBuf {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    root.join("../tools/packaging").join(name)
+}
+
+/// Returns the metrics of a leader and a follower that archive and capture changes, and of a node
+/// that has no cluster yet.
+fn metrics_of_each_role(setup: &Setup) -> Vec<String> {
+    let archive = format!("file://{}", setup.path("archive").display());
+    let flags = format!("-archive={archive} -archive-verify=1s -cdc-config=stdout");
+    let flags: Vec<&str> = flags.split(' ').collect();
+    let mut cluster = ProcessCluster::prepare(2, &Formation::Expect, &flags);
+    let scrape = |cluster: &mut ProcessCluster, node, name| {
+        cluster.wait(name, |cluster| {
+            let response = cluster.client().get(cluster.address(node), "/metrics");
+            let metrics = response.map_err(|error| error.to_string())?.body;
+            let has_sample = metrics.contains(&format!("\nwallaby_{name}"));
+            has_sample.then(|| metrics.clone()).ok_or(metrics)
+        })
+    };
+    cluster.start_node(0);
+    let mut all = vec![scrape(&mut cluster, 0, "health_problem{")];
+    cluster.start_node(1);
+    cluster.wait_all_ready();
+    let leader = cluster.wait_leader();
+    let _ = cluster
+        .client()
+        .execute_sql(cluster.address(leader), "CREATE TABLE t AS VALUES(1)")
+        .expect_success();
+    for name in ["archive_proof_duration", "archive_recovery_window_end"] {
+        all.push(scrape(&mut cluster, leader, name));
+    }
+    all.push(scrape(&mut cluster, 1 - leader, "cdc_enabled 1"));
+    all
+}
+
+#[test]
+fn promtool_accepts_metrics_and_rules() {
+    let setup = Setup::new("promtool");
+    if !setup.has(&[&["promtool", "--version"]]) {
+        return;
+    }
+    let file = setup.path("metrics.txt");
+    for metrics in metrics_of_each_role(&setup) {
+        std::fs::write(&file, metrics).unwrap();
+        let mut check = command(&["sh", "-c", "promtool check metrics < \"$0\""]);
+        check.arg(&file);
+        setup.run(check);
+    }
+    let mut check = command(&["promtool", "check", "config"]);
+    check.arg(published("prometheus/prometheus.yml"));
+    setup.run(check);
+}
+
+#[test]
+fn dashboard_and_alerts_use_existing_metrics() {
+    let metrics = metrics_of_each_role(&Setup::new("metrics")).concat();
+    let samples = metrics.lines().filter_map(|it| it.split([' ', '{']).next());
+    let samples: BTreeSet<&str> = samples.collect();
+    for file in ["grafana.json", "prometheus/alerts.yml"] {
+        let text = std::fs::read_to_string(published(file)).unwrap();
+        let words = text.split(|c: char| c != '_' && !c.is_ascii_alphanumeric());
+        let names: Vec<&str> = words.filter(|it| it.starts_with("wallaby_")).collect();
+        assert!(!names.is_empty(), "{file}");
+        for name in names {
+            assert!(samples.contains(name), "{file}: no metric {name}");
+        }
+    }
+}
+
 /// A Prometheus server that scrapes a cluster and evaluates the published rules, with shortened
 /// durations.
 struct Prometheus {
@@ -71,8 +143,7 @@ struct Prometheus {
 
 impl Prometheus {
     fn start(dir: &Path, targets: &[String]) -> Self {
-        let published = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tools/packaging/prometheus");
-        let read = |name: &str| std::fs::read_to_string(published.join(name)).unwrap();
+        let read = |name| std::fs::read_to_string(published("prometheus").join(name)).unwrap();
         let mut rules = read("alerts.yml");
         for time in ["30s", "1m", "2m", "10m"] {
             rules = rules.replace(&format!("for: {time}\n"), &format!("for: {FOR}\n"));

@@ -230,6 +230,8 @@ fn assert_metrics_match_prometheus(cluster: &mut ProcessCluster, collector: &Col
         ]);
         let kind = |line: &str| {
             let (name, kind) = line.split_once(' ').unwrap();
+            // OpenTelemetry names a counter without Prometheus's suffix.
+            let name = name.strip_suffix("_total").unwrap_or(name);
             (name.to_owned(), kinds[kind])
         };
         let expected: BTreeSet<_> = types.map(kind).collect();

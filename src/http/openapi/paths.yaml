@@ -1,0 +1,558 @@
+openapi: 3.1.0
+info:
+  title: Wallaby
+  version: 0.2.0
+  license: {name: MIT OR Apache-2.0, identifier: MIT OR Apache-2.0}
+  description: |
+    rqlite's HTTP API, libSQL's protocol (Hrana) and Wallaby's extensions. Any node accepts any
+    request. `wallaby help endpoints` has examples, and `wallaby help responses` explains retries.
+
+    The roles in `security` are the permissions that a user needs if the node runs with `-auth`.
+    A flag is on whenever it is present, whatever its value. OPTIONS returns 200 on every path.
+paths:
+  /db/execute:
+    parameters:
+      - $ref: '#/components/parameters/transaction'
+      - $ref: '#/components/parameters/timeout'
+      - $ref: '#/components/parameters/db_timeout'
+      - $ref: '#/components/parameters/redirect'
+      - $ref: '#/components/parameters/raft_index'
+      - $ref: '#/components/parameters/associative'
+      - $ref: '#/components/parameters/blob_array'
+      - $ref: '#/components/parameters/raw_values'
+      - $ref: '#/components/parameters/timings'
+      - $ref: '#/components/parameters/pretty'
+      - $ref: '#/components/parameters/X-Request-Id'
+    post:
+      operationId: execute
+      summary: Run statements that write
+      security: [basic: [execute], {}]
+      parameters:
+        - $ref: '#/components/parameters/queue'
+        - $ref: '#/components/parameters/wait'
+        - $ref: '#/components/parameters/noleader'
+        - $ref: '#/components/parameters/Idempotency-Key'
+      requestBody: {$ref: '#/components/requestBodies/StatementsOrText'}
+      responses:
+        '200': {$ref: '#/components/responses/Results'}
+        '301': {$ref: '#/components/responses/Redirect'}
+        '408': {$ref: '#/components/responses/StillQueued'}
+        '409': {$ref: '#/components/responses/OutcomeUnknown'}
+        '422': {$ref: '#/components/responses/KeyReused'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '500': {$ref: '#/components/responses/Failed'}
+        '503': {$ref: '#/components/responses/Unavailable'}
+        '504': {$ref: '#/components/responses/TimedOut'}
+  /db/query:
+    parameters:
+      - $ref: '#/components/parameters/transaction'
+      - $ref: '#/components/parameters/timeout'
+      - $ref: '#/components/parameters/db_timeout'
+      - $ref: '#/components/parameters/redirect'
+      - $ref: '#/components/parameters/raft_index'
+      - $ref: '#/components/parameters/associative'
+      - $ref: '#/components/parameters/blob_array'
+      - $ref: '#/components/parameters/raw_values'
+      - $ref: '#/components/parameters/timings'
+      - $ref: '#/components/parameters/pretty'
+      - $ref: '#/components/parameters/X-Request-Id'
+      - $ref: '#/components/parameters/qualify_columns'
+      - $ref: '#/components/parameters/level'
+      - $ref: '#/components/parameters/freshness'
+      - $ref: '#/components/parameters/freshness_strict'
+      - $ref: '#/components/parameters/linearizable_timeout'
+      - $ref: '#/components/parameters/X-Wallaby-Raft-Index'
+    get:
+      operationId: query
+      summary: Run one read-only statement
+      security: [basic: [query], {}]
+      parameters:
+        - $ref: '#/components/parameters/q'
+      responses:
+        '200': {$ref: '#/components/responses/Results'}
+        '301': {$ref: '#/components/responses/Redirect'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '500': {$ref: '#/components/responses/Failed'}
+        '503': {$ref: '#/components/responses/Unavailable'}
+        '504': {$ref: '#/components/responses/TimedOut'}
+    post:
+      operationId: queryMany
+      summary: Run read-only statements
+      security: [basic: [query], {}]
+      requestBody: {$ref: '#/components/requestBodies/StatementsOrText'}
+      responses:
+        '200': {$ref: '#/components/responses/Results'}
+        '301': {$ref: '#/components/responses/Redirect'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '500': {$ref: '#/components/responses/Failed'}
+        '503': {$ref: '#/components/responses/Unavailable'}
+        '504': {$ref: '#/components/responses/TimedOut'}
+  /db/request:
+    parameters:
+      - $ref: '#/components/parameters/transaction'
+      - $ref: '#/components/parameters/timeout'
+      - $ref: '#/components/parameters/db_timeout'
+      - $ref: '#/components/parameters/redirect'
+      - $ref: '#/components/parameters/raft_index'
+      - $ref: '#/components/parameters/associative'
+      - $ref: '#/components/parameters/blob_array'
+      - $ref: '#/components/parameters/raw_values'
+      - $ref: '#/components/parameters/timings'
+      - $ref: '#/components/parameters/pretty'
+      - $ref: '#/components/parameters/X-Request-Id'
+      - $ref: '#/components/parameters/qualify_columns'
+      - $ref: '#/components/parameters/level'
+      - $ref: '#/components/parameters/freshness'
+      - $ref: '#/components/parameters/freshness_strict'
+      - $ref: '#/components/parameters/linearizable_timeout'
+      - $ref: '#/components/parameters/X-Wallaby-Raft-Index'
+    post:
+      operationId: request
+      summary: Run reads and writes in order
+      security: [basic: [query, execute], {}]
+      parameters:
+        - $ref: '#/components/parameters/Idempotency-Key'
+      requestBody: {$ref: '#/components/requestBodies/Statements'}
+      responses:
+        '200': {$ref: '#/components/responses/Results'}
+        '301': {$ref: '#/components/responses/Redirect'}
+        '409': {$ref: '#/components/responses/OutcomeUnknown'}
+        '422': {$ref: '#/components/responses/KeyReused'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '500': {$ref: '#/components/responses/Failed'}
+        '503': {$ref: '#/components/responses/Unavailable'}
+        '504': {$ref: '#/components/responses/TimedOut'}
+  /db/sql:
+    parameters:
+      - $ref: '#/components/parameters/pretty'
+    get:
+      operationId: checkSyntax
+      summary: Check the syntax of one statement
+      security: [basic: [query], {}]
+      parameters:
+        - {name: q, in: query, required: true, schema: {type: string, minLength: 1}}
+      responses:
+        '200': {$ref: '#/components/responses/Syntax'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+    post:
+      operationId: checkSyntaxMany
+      summary: Check the syntax of statements
+      security: [basic: [query], {}]
+      requestBody: {$ref: '#/components/requestBodies/Statements'}
+      responses:
+        '200': {$ref: '#/components/responses/Syntax'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '503': {$ref: '#/components/responses/Unavailable'}
+  /v3/pipeline:
+    post:
+      operationId: pipeline
+      summary: Run requests on a libSQL stream
+      security: [bearer: [query], bearer: [execute], basic: [query], basic: [execute], {}]
+      parameters:
+        - $ref: '#/components/parameters/timeout'
+        - $ref: '#/components/parameters/X-Request-Id'
+      requestBody: {$ref: '#/components/requestBodies/Pipeline'}
+      responses:
+        '200': {$ref: '#/components/responses/Pipeline'}
+        '4XX': {$ref: '#/components/responses/HranaError'}
+        '503': {$ref: '#/components/responses/HranaError'}
+  /v2/pipeline:
+    post:
+      operationId: pipelineV2
+      summary: The same as /v3/pipeline
+      security: [bearer: [query], bearer: [execute], basic: [query], basic: [execute], {}]
+      parameters:
+        - $ref: '#/components/parameters/timeout'
+        - $ref: '#/components/parameters/X-Request-Id'
+      requestBody: {$ref: '#/components/requestBodies/Pipeline'}
+      responses:
+        '200': {$ref: '#/components/responses/Pipeline'}
+        '4XX': {$ref: '#/components/responses/HranaError'}
+        '503': {$ref: '#/components/responses/HranaError'}
+  /v3/cursor:
+    post:
+      operationId: cursor
+      summary: Run a batch on a libSQL stream, and stream its rows
+      security: [bearer: [query], bearer: [execute], basic: [query], basic: [execute], {}]
+      parameters:
+        - $ref: '#/components/parameters/timeout'
+        - $ref: '#/components/parameters/X-Request-Id'
+      requestBody: {$ref: '#/components/requestBodies/Cursor'}
+      responses:
+        '200': {$ref: '#/components/responses/Cursor'}
+        '4XX': {$ref: '#/components/responses/HranaError'}
+        '503': {$ref: '#/components/responses/HranaError'}
+  /v1/execute:
+    post:
+      operationId: executeV1
+      summary: Run one statement on a libSQL stream of its own
+      security: [bearer: [query], bearer: [execute], basic: [query], basic: [execute], {}]
+      parameters:
+        - $ref: '#/components/parameters/timeout'
+        - $ref: '#/components/parameters/X-Request-Id'
+      requestBody: {$ref: '#/components/requestBodies/Stmt'}
+      responses:
+        '200': {$ref: '#/components/responses/StmtResult'}
+        '4XX': {$ref: '#/components/responses/HranaError'}
+        '503': {$ref: '#/components/responses/HranaError'}
+  /v1/batch:
+    post:
+      operationId: batchV1
+      summary: Run one batch on a libSQL stream of its own
+      security: [bearer: [query], bearer: [execute], basic: [query], basic: [execute], {}]
+      parameters:
+        - $ref: '#/components/parameters/timeout'
+        - $ref: '#/components/parameters/X-Request-Id'
+      requestBody: {$ref: '#/components/requestBodies/Batch'}
+      responses:
+        '200': {$ref: '#/components/responses/BatchResult'}
+        '4XX': {$ref: '#/components/responses/HranaError'}
+        '503': {$ref: '#/components/responses/HranaError'}
+  /v1:
+    get:
+      operationId: supportsV1
+      summary: Probe for version 1 of libSQL's protocol
+      security: []
+      responses:
+        '200': {description: The version is supported.}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+  /v2:
+    get:
+      operationId: supportsV2
+      summary: Probe for version 2 of libSQL's protocol
+      security: []
+      responses:
+        '200': {description: The version is supported.}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+  /v3:
+    get:
+      operationId: supportsV3
+      summary: Probe for version 3 of libSQL's protocol
+      security: []
+      responses:
+        '200': {description: The version is supported.}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+  /db/backup:
+    get:
+      operationId: backup
+      summary: Download a consistent backup
+      security: [basic: [backup], {}]
+      parameters:
+        - $ref: '#/components/parameters/fmt'
+        - $ref: '#/components/parameters/tables'
+        - $ref: '#/components/parameters/vacuum'
+        - $ref: '#/components/parameters/compress'
+        - $ref: '#/components/parameters/noleader'
+        - $ref: '#/components/parameters/redirect'
+        - $ref: '#/components/parameters/timeout'
+      responses:
+        '200': {$ref: '#/components/responses/Backup'}
+        '301': {$ref: '#/components/responses/Redirect'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '500': {$ref: '#/components/responses/Failed'}
+        '503': {$ref: '#/components/responses/Unavailable'}
+        '504': {$ref: '#/components/responses/TimedOut'}
+  /db/load:
+    post:
+      operationId: load
+      summary: Load a SQLite file, which by default replaces the database, or an SQL dump
+      security: [basic: [load], {}]
+      parameters:
+        - $ref: '#/components/parameters/tables'
+        - $ref: '#/components/parameters/replace'
+        - $ref: '#/components/parameters/redirect'
+        - $ref: '#/components/parameters/timeout'
+        - $ref: '#/components/parameters/timings'
+        - $ref: '#/components/parameters/pretty'
+        - $ref: '#/components/parameters/Idempotency-Key'
+      requestBody: {$ref: '#/components/requestBodies/Upload'}
+      responses:
+        '200': {$ref: '#/components/responses/Loaded'}
+        '301': {$ref: '#/components/responses/Redirect'}
+        '409': {$ref: '#/components/responses/OutcomeUnknown'}
+        '422': {$ref: '#/components/responses/KeyReused'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '500': {$ref: '#/components/responses/Failed'}
+        '503': {$ref: '#/components/responses/Unavailable'}
+        '504': {$ref: '#/components/responses/TimedOut'}
+  /boot:
+    post:
+      operationId: boot
+      summary: Replace the database of a single-node cluster with a SQLite file
+      security: [basic: [load], {}]
+      parameters:
+        - $ref: '#/components/parameters/timeout'
+      requestBody: {$ref: '#/components/requestBodies/Upload'}
+      responses:
+        '200': {description: The database was replaced.}
+        '409': {$ref: '#/components/responses/OutcomeUnknown'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '500': {$ref: '#/components/responses/Failed'}
+        '503': {$ref: '#/components/responses/Unavailable'}
+        '504': {$ref: '#/components/responses/TimedOut'}
+  /db/changes:
+    get:
+      operationId: changes
+      summary: Stream committed row and schema changes
+      security: [basic: [changes], {}]
+      parameters:
+        - $ref: '#/components/parameters/from'
+        - $ref: '#/components/parameters/tables'
+        - $ref: '#/components/parameters/follow'
+        - $ref: '#/components/parameters/int64'
+        - $ref: '#/components/parameters/timeout'
+        - $ref: '#/components/parameters/Last-Event-ID'
+      responses:
+        '200': {$ref: '#/components/responses/Changes'}
+        '409': {$ref: '#/components/responses/CaptureOff'}
+        '410': {$ref: '#/components/responses/PositionGone'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '500': {$ref: '#/components/responses/Failed'}
+        '503': {$ref: '#/components/responses/Unavailable'}
+        '504': {$ref: '#/components/responses/TimedOut'}
+  /db/changes/enable:
+    post:
+      operationId: enableChanges
+      summary: Enable change data capture for the cluster
+      security: [basic: [changes-admin], {}]
+      parameters:
+        - $ref: '#/components/parameters/timeout'
+      responses:
+        '200': {$ref: '#/components/responses/Capture'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '500': {$ref: '#/components/responses/Failed'}
+        '503': {$ref: '#/components/responses/Unavailable'}
+        '504': {$ref: '#/components/responses/TimedOut'}
+  /db/changes/disable:
+    post:
+      operationId: disableChanges
+      summary: Disable change data capture for the cluster
+      security: [basic: [changes-admin], {}]
+      parameters:
+        - $ref: '#/components/parameters/timeout'
+      responses:
+        '200': {$ref: '#/components/responses/Capture'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '500': {$ref: '#/components/responses/Failed'}
+        '503': {$ref: '#/components/responses/Unavailable'}
+        '504': {$ref: '#/components/responses/TimedOut'}
+  /nodes:
+    get:
+      operationId: nodes
+      summary: List and probe the members
+      security: [basic: [status], {}]
+      parameters:
+        - $ref: '#/components/parameters/nonvoters'
+        - $ref: '#/components/parameters/ver'
+        - $ref: '#/components/parameters/timeout'
+        - $ref: '#/components/parameters/pretty'
+      responses:
+        '200': {$ref: '#/components/responses/Nodes'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+  /leader:
+    parameters:
+      - $ref: '#/components/parameters/timeout'
+    get:
+      operationId: leader
+      summary: Show the leader
+      security: [basic: [leader-ops], {}]
+      parameters:
+        - $ref: '#/components/parameters/pretty'
+      responses:
+        '200': {$ref: '#/components/responses/Leader'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '503': {$ref: '#/components/responses/Unavailable'}
+    post:
+      operationId: transferLeadership
+      summary: Transfer leadership; 500 if the named node, or any node, cannot take over
+      security: [basic: [leader-ops], {}]
+      parameters:
+        - $ref: '#/components/parameters/wait'
+      requestBody: {$ref: '#/components/requestBodies/Successor'}
+      responses:
+        '200': {description: The transfer has started or has completed.}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '500': {$ref: '#/components/responses/Failed'}
+        '503': {$ref: '#/components/responses/Unavailable'}
+        '504': {$ref: '#/components/responses/TimedOut'}
+  /promote:
+    post:
+      operationId: promote
+      summary: Promote a read replica to a voter; 400 if the member is unknown
+      security: [basic: [join], {}]
+      parameters:
+        - $ref: '#/components/parameters/timeout'
+      requestBody: {$ref: '#/components/requestBodies/Member'}
+      responses:
+        '200': {description: The member is a voter.}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '500': {$ref: '#/components/responses/Failed'}
+        '503': {$ref: '#/components/responses/Unavailable'}
+        '504': {$ref: '#/components/responses/TimedOut'}
+  /remove:
+    delete:
+      operationId: remove
+      summary: Remove a member; 500 if the cluster would lose its quorum
+      security: [basic: [remove], {}]
+      parameters:
+        - $ref: '#/components/parameters/timeout'
+        - $ref: '#/components/parameters/redirect'
+      requestBody: {$ref: '#/components/requestBodies/Member'}
+      responses:
+        '200': {description: The node is not a member.}
+        '301': {$ref: '#/components/responses/Redirect'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '500': {$ref: '#/components/responses/Failed'}
+        '503': {$ref: '#/components/responses/Unavailable'}
+        '504': {$ref: '#/components/responses/TimedOut'}
+  /snapshot:
+    post:
+      operationId: snapshot
+      summary: Run a checkpoint on this node, and purge the Raft log before it
+      security: [basic: [snapshot], {}]
+      parameters:
+        - $ref: '#/components/parameters/trailing_logs'
+      responses:
+        '200': {description: The log was purged.}
+        '204': {description: Nothing is new since the last snapshot.}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '500': {$ref: '#/components/responses/Failed'}
+  /reap:
+    post:
+      operationId: reap
+      summary: Run a checkpoint on this node
+      security: [basic: [snapshot], {}]
+      responses:
+        '200': {$ref: '#/components/responses/Reaped'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '500': {$ref: '#/components/responses/Failed'}
+  /statements:
+    get:
+      operationId: activeRequests
+      summary: List active requests; those of other users need the permission `statements`
+      security: [basic: [], {}]
+      parameters:
+        - $ref: '#/components/parameters/timeout'
+        - $ref: '#/components/parameters/pretty'
+      responses:
+        '200': {$ref: '#/components/responses/ActiveRequests'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+  /statements/{id}:
+    delete:
+      operationId: cancelRequest
+      summary: Cancel a request by its `id` or X-Request-Id; 404 if no active request matches
+      security: [basic: [], {}]
+      parameters:
+        - {name: id, in: path, required: true, schema: {type: string, minLength: 1}}
+        - $ref: '#/components/parameters/timeout'
+      responses:
+        '200': {description: The request was cancelled.}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+  /readyz:
+    get:
+      operationId: ready
+      summary: Check whether this node can serve requests
+      security: [basic: [ready], {}]
+      parameters:
+        - $ref: '#/components/parameters/sync'
+        - $ref: '#/components/parameters/noleader'
+        - $ref: '#/components/parameters/timeout'
+      responses:
+        '200': {$ref: '#/components/responses/Readiness'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '503': {$ref: '#/components/responses/Readiness'}
+  /status:
+    get:
+      operationId: status
+      summary: Show this node's state and settings, and the cluster's health
+      security: [basic: [status], {}]
+      parameters:
+        - $ref: '#/components/parameters/key'
+        - $ref: '#/components/parameters/pretty'
+      responses:
+        '200': {$ref: '#/components/responses/Status'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+  /metrics:
+    get:
+      operationId: metrics
+      summary: Get metrics in Prometheus's text format
+      security: [basic: [status], {}]
+      responses:
+        '200': {$ref: '#/components/responses/Text'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+  /debug/vars:
+    get:
+      operationId: variables
+      summary: Get counters in Go's expvar format
+      security: [basic: [status], {}]
+      parameters:
+        - $ref: '#/components/parameters/key'
+      responses:
+        '200': {$ref: '#/components/responses/Variables'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+  /debug/pprof:
+    get:
+      operationId: profile
+      summary: Not implemented, for any method
+      security: [basic: [status], {}]
+      responses:
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '501': {$ref: '#/components/responses/Text'}
+  /wallaby/history:
+    get:
+      operationId: history
+      summary: Get the metrics of the last 15 minutes
+      security: [basic: [status], {}]
+      responses:
+        '200': {$ref: '#/components/responses/History'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+  /wallaby/image:
+    get:
+      operationId: pages
+      summary: Download all pages of this node's database
+      security: [basic: [backup], {}]
+      responses:
+        '200': {$ref: '#/components/responses/Pages'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '500': {$ref: '#/components/responses/Failed'}
+        '503': {$ref: '#/components/responses/Unavailable'}
+        '504': {$ref: '#/components/responses/TimedOut'}
+  /licenses:
+    get:
+      operationId: licenses
+      summary: Get the licences of all linked code
+      security: [basic: [status], {}]
+      responses:
+        '200': {$ref: '#/components/responses/Text'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+  /openapi.yaml:
+    get:
+      operationId: openapi
+      summary: Get this document
+      security: []
+      responses:
+        '200': {$ref: '#/components/responses/Description'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+  /console/:
+    get:
+      operationId: console
+      summary: Open the web console; the manual is under /console/manual/
+      security: [basic: [ui], {}]
+      responses:
+        '200': {$ref: '#/components/responses/Page'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+    head:
+      operationId: consoleHeaders
+      summary: Get the headers of the web console
+      security: [basic: [ui], {}]
+      responses:
+        '200': {description: The console is available.}
+        '4XX': {description: The request was rejected.}
+  /:
+    get:
+      operationId: root
+      summary: Redirect to the console, for any method
+      security: []
+      responses:
+        '302': {description: The Location header names the console.}
+        '4XX': {$ref: '#/components/responses/Rejected'}
