@@ -1,4 +1,7 @@
 //! Replays the corpus of each target, followed by a few seconds of mutated inputs.
+//!
+//! `FUZZ_SECONDS=n` sets the time per target. `FUZZ_PART=2/3` runs every third target,
+//! starting with the second, on one thread.
 
 use std::path::Path;
 use std::sync::Mutex;
@@ -8,6 +11,7 @@ use std::time::Duration;
 
 use fuzz::campaign::run;
 use fuzz::{TARGETS, Verdict, corpus};
+use wal_tests::count;
 
 /// Two targets at a time, as CI has two cores.
 const THREADS: usize = 2;
@@ -19,16 +23,29 @@ fn every_target_survives_corpus_and_mutations() {
             .parse()
             .expect("FUZZ_SECONDS is a number of seconds")
     });
+    let (part, parts, threads) = match std::env::var("FUZZ_PART") {
+        Ok(text) => {
+            let numbers = text.split_once('/');
+            let numbers = numbers.and_then(|(a, b)| a.parse().ok().zip(b.parse().ok()));
+            let (part, parts): (usize, usize) = numbers.expect("FUZZ_PART has the form 2/3");
+            (part, parts, 1)
+        }
+        Err(_) => (1, 1, THREADS),
+    };
+    let targets: Vec<_> = TARGETS.iter().skip(part - 1).step_by(parts).collect();
     let seed = wal_tests::seed::seed();
     let next = AtomicUsize::new(0);
     let lines = Mutex::new(Vec::new());
     thread::scope(|scope| {
-        for _ in 0..THREADS {
+        for _ in 0..threads {
             scope.spawn(|| {
-                while let Some(target) = TARGETS.get(next.fetch_add(1, Ordering::Relaxed)) {
+                while let Some(target) = targets.get(next.fetch_add(1, Ordering::Relaxed)) {
                     let outcome = run(target, seed, Duration::from_secs(seconds));
                     let inputs = corpus::inputs(target).len();
                     assert!(outcome.executions >= inputs as u64, "{}", target.name);
+                    count("Fuzzing: executions", outcome.executions);
+                    let is_long = u8::from(outcome.elapsed >= Duration::from_secs(120));
+                    count("Fuzzing: targets that ran for 2 minutes or more", is_long);
                     let mut lines = lines.lock().expect("the lock is not poisoned");
                     lines.push(format!("{}: {outcome:?}", target.name));
                 }
@@ -37,7 +54,7 @@ fn every_target_survives_corpus_and_mutations() {
     });
     let lines = lines.into_inner().expect("nothing panicked");
     println!("{}", lines.join("\n"));
-    assert_eq!(lines.len(), TARGETS.len());
+    assert_eq!(lines.len(), targets.len());
 }
 
 #[test]

@@ -11,7 +11,7 @@ use std::str::FromStr;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use rustix::process::{Signal, getpid, kill_process};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, getpid, kill_process, waitid};
 
 use crate::cluster::ProcessCluster;
 use crate::faulty_cluster::control;
@@ -126,14 +126,14 @@ pub fn arm_running(cluster: &ProcessCluster, node: usize, halt: &Halt) {
 /// If the node does not reach the halt point.
 #[track_caller]
 pub fn wait(cluster: &mut ProcessCluster, node: usize, halt: &Halt) {
-    let stat = format!("/proc/{}/stat", cluster.process_id(node));
+    let process = i32::try_from(cluster.process_id(node)).ok();
+    let process = process.and_then(Pid::from_raw).expect("invalid process ID");
+    let options = WaitIdOptions::STOPPED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
     cluster.wait(&format!("a halt at {halt}"), |_| {
-        let stat = std::fs::read_to_string(&stat).map_err(|error| error.to_string())?;
-        // The process state follows the parenthesized command name.
-        let state = stat.rsplit_once(") ").map(|(_, rest)| &rest[..1]);
-        match state {
-            Some("T") => Ok(()),
-            other => Err(format!("{other:?}")),
+        match waitid(WaitId::Pid(process), options) {
+            Ok(Some(status)) if status.stopped() => Ok(()),
+            Ok(_) => Err("the node is running".to_owned()),
+            Err(error) => Err(error.to_string()),
         }
     });
     cluster.pause(node);

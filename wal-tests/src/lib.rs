@@ -6,6 +6,8 @@ pub mod certificates;
 pub mod checker;
 pub mod client;
 pub mod cluster;
+pub mod consumers;
+#[cfg(target_os = "linux")]
 pub mod control_group;
 pub mod corruption;
 pub mod counter;
@@ -15,6 +17,7 @@ pub mod files;
 pub mod halt;
 pub mod history;
 pub mod hrana;
+#[cfg(target_os = "linux")]
 pub mod in_process;
 pub mod links;
 pub mod marked;
@@ -23,14 +26,17 @@ pub mod nginx;
 pub mod orm_workload;
 pub mod partition;
 pub mod ports;
+#[cfg(target_os = "linux")]
 pub mod power_disk;
 pub mod process;
 pub mod raw;
 pub mod raw_socket;
+#[cfg(target_os = "linux")]
 pub mod recorder;
 pub mod s3;
 pub mod scratch;
 pub mod seed;
+#[cfg(target_os = "linux")]
 pub mod simulation;
 pub mod sql_workload;
 pub mod subprocess;
@@ -41,5 +47,9 @@ pub mod torn_disk;
 pub mod torture;
 pub mod trace;
 pub mod transactions;
+#[cfg(target_os = "linux")]
+pub mod usage;
 pub mod webhook;
 pub mod workload;
+
+pub use check::test::count;

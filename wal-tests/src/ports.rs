@@ -1,20 +1,19 @@
 //! Reserves loopback ports for the duration of a test process.
 //!
 //! A released ephemeral port can be assigned to any outgoing connection, which would prevent a node
-//! from binding it. Ports are therefore chosen below the ephemeral range. An abstract Unix socket
+//! from binding it. Ports are therefore chosen below the ephemeral range. A cross-process lock
 //! named after the port marks it as reserved for all test processes.
 
 use std::net::{TcpListener, UdpSocket};
 use std::ops::Range;
-use std::os::linux::net::SocketAddrExt as _;
-use std::os::unix::net::{SocketAddr, UnixListener};
+use std::os::fd::OwnedFd;
 use std::sync::Mutex;
 
 /// Above the well-known ports, and below the ephemeral ranges of Linux (32768) and IANA (49152).
 const RANGE: Range<u16> = 12_000..32_000;
 
 /// Reservations last until the process exits, because a node may restart on its port at any time.
-static TAKEN: Mutex<Vec<UnixListener>> = Mutex::new(Vec::new());
+static TAKEN: Mutex<Vec<OwnedFd>> = Mutex::new(Vec::new());
 
 /// Reserves `count` distinct ports that are free for both TCP and UDP.
 ///
@@ -40,12 +39,23 @@ fn reserve_one() -> u16 {
     panic!("no free port in {RANGE:?}");
 }
 
-/// Takes a cross-process lock named `what` until the listener is dropped. Returns `None` if the
-/// lock is held. Unlike a lock file, an abstract socket disappears with its process and does not
-/// depend on `TMPDIR`.
-pub(crate) fn take(what: &str) -> Option<UnixListener> {
+/// Takes a cross-process lock named `what` until the descriptor is dropped. Returns `None` if the
+/// lock is held. Unlike a lock file, an abstract socket disappears with its process.
+#[cfg(target_os = "linux")]
+pub(crate) fn take(what: &str) -> Option<OwnedFd> {
+    use std::os::linux::net::SocketAddrExt as _;
+    use std::os::unix::net::{SocketAddr, UnixListener};
+
     let name = SocketAddr::from_abstract_name(format!("wallaby-test-{what}"));
-    UnixListener::bind_addr(&name.expect("the socket name is too long")).ok()
+    let socket = UnixListener::bind_addr(&name.expect("the socket name is too long"));
+    socket.ok().map(OwnedFd::from)
+}
+
+/// Only Linux has abstract sockets. The path is fixed because each test has its own `TMPDIR`.
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn take(what: &str) -> Option<OwnedFd> {
+    let file = std::fs::File::create(format!("/tmp/wallaby-test-{what}.lock")).ok()?;
+    file.try_lock().ok().map(|()| file.into())
 }
 
 fn random_port() -> u16 {

@@ -5,14 +5,12 @@
 //! the test name is derived from the closure's type name.
 
 use std::any::type_name;
-use std::process::{ExitCode, Output};
-use std::{env, panic, process};
+use std::process::Output;
+use std::{env, process};
 
 use check::scratch::Scratch;
 
 use crate::scratch;
-use crate::seed::seed;
-use crate::simulation::threads;
 use crate::third_party::command;
 
 /// Runs `body` in a child process, so that it shares no global state with other tests.
@@ -76,18 +74,19 @@ pub fn isolated_output<T: FnOnce()>(body: T) -> Output {
 /// # Panics
 ///
 /// If the child process fails.
+#[cfg(target_os = "linux")]
 #[track_caller]
 pub fn simulated<T: FnOnce() + Send + 'static>(body: T) {
-    let seed = seed();
+    let seed = crate::seed::seed();
     if let Some(child) = run_in_child::<T>(&[], &[("WAL_SEED", &seed.to_string())]) {
         return child.assert_success();
     }
     // Exit on panic, or the other threads would wait for the panicked thread forever.
-    panic::set_hook(Box::new(|panic| {
+    std::panic::set_hook(Box::new(|panic| {
         println!("{panic}\n{}", std::backtrace::Backtrace::force_capture());
         process::exit(101);
     }));
-    threads::run(seed, || {
+    crate::simulation::threads::run(seed, || {
         // The log is shown if the test fails. Thread names identify the node.
         tracing_subscriber::fmt()
             .with_target(false)
@@ -96,7 +95,7 @@ pub fn simulated<T: FnOnce() + Send + 'static>(body: T) {
             .with_timer(tracing_subscriber::fmt::time::uptime())
             .init();
         body();
-        ExitCode::SUCCESS
+        process::ExitCode::SUCCESS
     })
 }
 

@@ -121,6 +121,9 @@ impl Setup {
     /// If the registry is reachable but the installation fails.
     #[track_caller]
     pub fn python(&self, requirements: &Path) -> Option<PathBuf> {
+        if !self.has_wheels(requirements) {
+            return None;
+        }
         // Bootstrapping pip takes longer than most tests, so use the system pip if it supports
         // `--python`.
         let can = "import pip; assert int(pip.__version__.split('.')[0]) >= 23";
@@ -160,6 +163,26 @@ impl Setup {
         install.arg("--requirement").arg(requirements);
         self.run(install);
         Some(python)
+    }
+
+    /// Returns whether the pinned wheels suit this machine. If not, prints why the test is skipped.
+    /// A file with native wheels has a line such as `# Native wheels: linux-x86_64 3.11 3.12`.
+    fn has_wheels(&self, requirements: &Path) -> bool {
+        let text = std::fs::read_to_string(requirements).expect("failed to read the requirements");
+        let mut lines = text.lines();
+        let Some(pinned) = lines.find_map(|line| line.strip_prefix("# Native wheels: ")) else {
+            return true;
+        };
+        let script = "import sysconfig as c; print(c.get_platform(), c.get_python_version())";
+        let own = command(&["python3", "-c", script]).output();
+        let own = own.map(|own| own.stdout).unwrap_or_default();
+        let own = String::from_utf8_lossy(&own);
+        let is_pinned = |word| pinned.split(' ').any(|it| it == word);
+        let suits = own.split_whitespace().all(is_pinned);
+        if !suits {
+            self.skip(&format!("the wheels are for {pinned}, not {}", own.trim()));
+        }
+        suits
     }
 
     /// Copies the Node.js project in `folder`, installs its dependencies, and returns the copy.

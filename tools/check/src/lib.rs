@@ -5,6 +5,7 @@
 
 pub mod programs;
 pub mod scratch;
+pub mod shards;
 pub mod test;
 
 /// The error type of the development programs, whose errors are only printed.

@@ -1,4 +1,4 @@
-//! Runs the steps of CI (`cargo check-all`) or of the nightly tier (`cargo nightly`).
+//! Runs the steps of CI (`cargo check-all`).
 //!
 //! Stops at the first step that fails. `cargo check-all lint` runs a single step.
 
@@ -13,8 +13,9 @@ type Step = (&'static str, &'static str);
 
 /// The tests are built with the injected bugs compiled in but inactive, so that the last step needs
 /// no second build.
-const STEPS: [Step; 6] = [
+const STEPS: [Step; 7] = [
     ("format", "fmt --all -- --check"),
+    (DEPENDENCIES, "deny --locked check bans licenses sources"),
     (
         "lint",
         "clippy --locked --workspace --all-targets -- -D warnings",
@@ -29,20 +30,12 @@ const STEPS: [Step; 6] = [
     ("mutants", "test-mutants --fast"),
 ];
 
-const NIGHTLY_STEPS: [Step; 2] = [
-    ("test", "test-all --nightly --with-mutants"),
-    ("mutants", "test-mutants"),
-];
+/// The step that needs cargo-deny. Its settings are in `.deny.toml`.
+const DEPENDENCIES: &str = "dependencies";
 
 fn main() -> ExitCode {
-    let (flags, wanted): (Vec<String>, Vec<String>) =
-        env::args().skip(1).partition(|word| word == "--nightly");
-    let steps: &[Step] = if flags.is_empty() {
-        &STEPS
-    } else {
-        &NIGHTLY_STEPS
-    };
-    let known: Vec<&str> = steps.iter().map(|(name, _)| *name).collect();
+    let wanted: Vec<String> = env::args().skip(1).collect();
+    let known: Vec<&str> = STEPS.iter().map(|(name, _)| *name).collect();
     if let Some(unknown) = wanted.iter().find(|name| !known.contains(&name.as_str())) {
         eprintln!(
             "check: unknown step {unknown:?}; the steps are {}",
@@ -52,7 +45,7 @@ fn main() -> ExitCode {
     }
     let start = Instant::now();
     let is_wanted = |step: &&Step| wanted.is_empty() || wanted.iter().any(|it| it == step.0);
-    if !steps.iter().filter(is_wanted).all(passes) {
+    if !STEPS.iter().filter(is_wanted).all(passes) {
         println!("== FAILED: see above");
         return ExitCode::FAILURE;
     }
@@ -62,6 +55,11 @@ fn main() -> ExitCode {
 
 /// Runs a step and prints its outcome and duration.
 fn passes(&(name, arguments): &Step) -> bool {
+    let has_deny = || programs::cargo(&["deny", "--version"]).output();
+    if name == DEPENDENCIES && !has_deny().is_ok_and(|it| it.status.success()) {
+        println!("== {name}: skipped: needs `cargo install --locked cargo-deny`");
+        return true;
+    }
     println!("== {name}: cargo {arguments}");
     let start = Instant::now();
     let status = programs::cargo(&arguments.split(' ').collect::<Vec<_>>())

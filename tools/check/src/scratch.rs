@@ -57,8 +57,14 @@ impl Scratch {
     }
 
     fn of_user() -> io::Result<Self> {
-        let user = fs::metadata("/proc/self")?.uid();
-        let temporary = env::temp_dir().canonicalize()?;
+        let user = user_id()?;
+        // The default directory of macOS is too long for the paths of Unix sockets below it.
+        let temporary = if cfg!(target_os = "macos") {
+            PathBuf::from("/tmp")
+        } else {
+            env::temp_dir()
+        };
+        let temporary = temporary.canonicalize()?;
         let name = format!("wallaby-memory-{user}");
         let memory = Some(Path::new("/dev/shm").join(&name));
         let memory = memory.filter(|it| fs::create_dir_all(it).is_ok() && has_free_space(it));
@@ -141,16 +147,26 @@ fn clear(all: &Path, age_min: Duration) {
     for run in fs::read_dir(all).into_iter().flatten().flatten() {
         let changed = run.metadata().and_then(|it| it.modified());
         let is_old = changed.is_ok_and(|it| it.elapsed().unwrap_or_default() >= age_min);
-        if is_old
-            && !Path::new("/proc")
-                .join(run.file_name())
-                .with_extension("")
-                .exists()
-        {
+        if is_old && !is_running(&run.path()) {
             // Another run may be removing the same directory.
             drop(fs::remove_dir_all(run.path()));
         }
     }
+}
+
+/// Whether the process that a run's directory is named after still exists.
+fn is_running(run: &Path) -> bool {
+    let mut probe = Command::new("sh");
+    probe.args(["-c", "kill -0 \"$0\""]);
+    let probed = probe.arg(run.file_stem().unwrap_or_default()).output();
+    probed.map_or(true, |probed| probed.status.success())
+}
+
+/// The effective user ID of this process.
+fn user_id() -> io::Result<u32> {
+    let output = Command::new("id").arg("-u").output()?;
+    let id = String::from_utf8_lossy(&output.stdout).trim().parse();
+    id.map_err(io::Error::other)
 }
 
 /// Checks the free space, because `/dev/shm` has only 64 MiB in a container by default.

@@ -14,9 +14,9 @@ for root; do
     # Retry, because a node that was still exiting may have created another file.
     for _ in 1 2 3; do
         rmdir "$root" && break
-        while read -r _ point _; do
+        cat /proc/mounts | while read -r _ point _; do
             case $point in "$root"/*) umount -l "$point" ;; esac
-        done </proc/mounts
+        done
         losetup --noheadings --output NAME,BACK-FILE | while read -r device file; do
             case $file in "$root"/*) losetup --detach "$device" ;; esac
         done

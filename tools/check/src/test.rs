@@ -34,7 +34,18 @@ pub struct TestResult {
     pub skipped: Vec<String>,
     /// The `seed ` lines of a passed test, which give its seeds and how to replay them.
     pub seeds: Vec<String>,
+    /// The output of a passed test.
+    pub output: String,
 }
+
+/// Prints how much a test has done, for the results of `cargo nightly`. Counts with the same name
+/// are summed. `name` has the form `Test: what was counted`.
+pub fn count(name: &str, value: impl std::fmt::Display) {
+    println!("{COUNT_PREFIX}{name}={value}");
+}
+
+/// The start of a line that [`count`] prints.
+pub const COUNT_PREFIX: &str = "count: ";
 
 impl Test {
     /// Lists the tests of a program, including ignored tests, except those whose names end in
@@ -48,7 +59,9 @@ impl Test {
             .command()
             .args(["--list", "--format", "terse"])
             .output();
-        let listed = listed?.stdout;
+        let path = program.path.display();
+        let listed = listed.map_err(|error| format!("cannot start {path}: {error}"))?;
+        let listed = listed.stdout;
         let listed = String::from_utf8_lossy(&listed);
         let named = listed
             .lines()
@@ -103,6 +116,7 @@ impl Test {
             failure,
             skipped: lines("skipped: "),
             seeds: lines("seed "),
+            output,
         }
     }
 

@@ -52,6 +52,7 @@ fn parse(arguments: &[String]) -> Result<(Plan, bool), BoxError> {
         clients: 12,
         transaction_clients: 0,
         transactions_min: 0,
+        has_consumers: true,
     };
     let mut lenient = false;
     let mut words = arguments.iter();

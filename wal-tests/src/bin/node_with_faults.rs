@@ -11,14 +11,15 @@
 //!   The reply is "ok". `WAL_HALT_AT` sets a halt point at startup.
 //!
 //! If `WAL_TRACE` is set, every file operation is appended to `DATA-DIRECTORY.trace`. `WAL_FAULT`
-//! makes one of those operations fail (see `wal_tests::recorder`).
+//! makes one of those operations fail (see `wal_tests::recorder`). Both need Linux.
 
+#[cfg(target_os = "linux")]
 #[path = "../interposed.rs"]
 mod interposed;
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use node::{Node, NodeOptions};
@@ -27,7 +28,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
-use wal_tests::{faulty_vfs, halt, recorder};
+use wal_tests::{faulty_vfs, halt};
 use wallaby_http::HttpOptions;
 
 fn main() -> std::process::ExitCode {
@@ -59,6 +60,7 @@ fn main() -> std::process::ExitCode {
 
 async fn serve() -> Result<(), Box<dyn std::error::Error>> {
     let (options, http_addr) = options(std::env::args().skip(1))?;
+    #[cfg(target_os = "linux")]
     record(&options.data_dir)?;
     let control = options.data_dir.with_extension("control");
     // Remove the socket of the previous process, if any.
@@ -81,7 +83,8 @@ async fn serve() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-fn record(data_dir: &Path) -> Result<(), Box<dyn std::error::Error>> {
+#[cfg(target_os = "linux")]
+fn record(data_dir: &std::path::Path) -> Result<(), Box<dyn std::error::Error>> {
     if std::env::var_os("WAL_TRACE").is_none() {
         return Ok(());
     }
@@ -92,7 +95,7 @@ fn record(data_dir: &Path) -> Result<(), Box<dyn std::error::Error>> {
         .open(trace)?;
     let fault = std::env::var("WAL_FAULT").ok();
     let fault = fault.map(|fault| fault.parse()).transpose()?;
-    recorder::watch_into(data_dir, trace, fault);
+    wal_tests::recorder::watch_into(data_dir, trace, fault);
     Ok(())
 }
 
@@ -151,9 +154,7 @@ fn options(
             "-raft-non-voter" => options.replica = value.parse()?,
             "-entry-bytes" => options.entry_bytes_max = value.parse()?,
             "-spool-bytes" => options.spool_bytes_max = value.parse()?,
-            "-die-with-parent" => rustix::process::set_parent_process_death_signal(Some(
-                rustix::process::Signal::KILL,
-            ))?,
+            "-die-with-parent" => platform::die_with_parent()?,
             _ => return Err(format!("unsupported flag {flag}").into()),
         }
     }

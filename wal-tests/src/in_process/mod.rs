@@ -18,7 +18,8 @@ use crate::scratch;
 use crate::simulation::cluster::copy;
 use crate::simulation::threads;
 
-pub use requests::{Incarnation, Pending, current, request, session_request, step};
+pub use crate::transactions::step;
+pub use requests::{Incarnation, Pending, current, request, session_request};
 
 /// An in-process cluster and the links between its nodes.
 pub struct InProcessCluster {

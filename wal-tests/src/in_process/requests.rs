@@ -4,8 +4,8 @@ use std::sync::PoisonError;
 use std::time::Duration;
 
 use node::{
-    Condition, Level, Node, ReadRequest, Request, RequestError, RequestInfo, RequestKind, Session,
-    SessionRequest, SqlResponse, Statement, Step, StepAction, WriteRequest,
+    Level, Node, ReadRequest, Request, RequestError, RequestInfo, RequestKind, Session,
+    SessionRequest, SqlResponse, Statement, Step, WriteRequest,
 };
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
@@ -149,19 +149,6 @@ impl InProcessCluster {
 #[must_use]
 pub fn current(node: &SharedNode) -> Option<Incarnation> {
     node.lock().unwrap_or_else(PoisonError::into_inner).clone()
-}
-
-/// Builds an unconditional step that returns its rows.
-#[must_use]
-pub fn step(sql: &str) -> Step {
-    Step {
-        condition: Condition::default(),
-        action: StepAction::Query,
-        statement: Statement {
-            sql: sql.to_owned(),
-            parameters: Vec::new(),
-        },
-    }
 }
 
 /// Builds an anonymous request that continues `session`.

@@ -14,7 +14,7 @@
 use std::fmt::Write as _;
 use std::io::Write as _;
 use std::net::Ipv4Addr;
-use std::os::unix::net::UnixListener;
+use std::os::fd::OwnedFd;
 use std::process::{Command, Stdio};
 
 use tappers::{Interface, Tap};
@@ -27,7 +27,7 @@ pub(super) struct Namespaces {
     subnet: u8,
     nodes: usize,
     /// Reserves the subnet against other test processes.
-    _taken: UnixListener,
+    _taken: OwnedFd,
 }
 
 impl Namespaces {
@@ -130,8 +130,8 @@ fn open_tap(name: &str) -> std::io::Result<Tap> {
     Ok(open_tap)
 }
 
-/// Reserves a subnet of the benchmarking range (RFC 2544) until the listener is dropped.
-fn reserve_subnet() -> Result<(u8, UnixListener), String> {
+/// Reserves a subnet of the benchmarking range (RFC 2544) until the descriptor is dropped.
+fn reserve_subnet() -> Result<(u8, OwnedFd), String> {
     let mut subnets = 0..=u8::MAX;
     let taken = subnets.find_map(|subnet| Some((subnet, take(&format!("subnet-{subnet}"))?)));
     taken.ok_or_else(|| "all subnets are taken".to_owned())

@@ -401,7 +401,7 @@ fn marks(response: &SqlResponse, clients: usize) -> Option<Vec<u64>> {
         return None;
     };
     let mut marks = vec![0; clients];
-    for row in &rows.values {
+    for row in rows.values.iter() {
         if let [Value::Integer(client), Value::Integer(value)] = row[..] {
             marks[usize::try_from(client).ok()?] = u64::try_from(value).ok()?;
         }

@@ -4,21 +4,27 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
+use archive::{Retention, Store};
 use node::{
-    ClusterKey, Node, NodeCounter, NodeOptions, NodeStatus, ReadRequest, RequestError,
-    SessionRequest, SessionResponse, SqlResponse, StaleSession, WriteRequest,
+    ChangeEvent, ClusterKey, Consumer, FeedError, FeedPosition, FeedRequest, FeedStart, Node,
+    NodeCounter, NodeOptions, NodeStatus, ReadRequest, RequestError, SessionRequest,
+    SessionResponse, SqlResponse, StaleSession, WriteRequest,
 };
+use ops::ArchiveOptions;
 use tokio::sync::{mpsc, oneshot};
 
 use super::disk::Disk;
 use super::events::Events;
 use super::network::Network;
 use super::threads;
+use crate::consumers::Restores;
 use crate::files::Keep;
 use crate::in_process::DatabaseSnapshot;
 
 /// A command to a node's thread. It takes the place of the HTTP interface.
 enum Command {
+    Changes(FeedPosition, oneshot::Sender<Delivery>),
+    EnableCapture(oneshot::Sender<Result<(), RequestError>>),
     Close(oneshot::Sender<()>),
     Execute(
         WriteRequest,
@@ -35,12 +41,17 @@ enum Command {
     ),
 }
 
+/// The events of a feed, and the position at its end or the error that ended it.
+pub type Delivery = (Vec<ChangeEvent>, Result<FeedPosition, FeedError>);
+
 /// A simulated cluster.
 pub struct Cluster {
     /// The network between the nodes.
     pub network: Network,
     /// The event log of the run.
     pub events: Arc<Events>,
+    /// Whether the leader archives its commits.
+    pub is_archived: bool,
     dir: PathBuf,
     slots: Vec<Mutex<Slot>>,
     incarnations: Mutex<u32>,
@@ -117,11 +128,18 @@ impl Cluster {
         Self {
             network,
             events,
+            is_archived: false,
             dir: dir.to_owned(),
             slots: (0..nodes).map(slot).collect(),
             incarnations: Mutex::default(),
             counts: Mutex::default(),
         }
+    }
+
+    /// The archive, if the cluster has one.
+    #[must_use]
+    pub fn archive(&self) -> Option<Restores> {
+        self.is_archived.then(|| Restores::new(&self.dir))
     }
 
     /// The number of nodes, running or not.
@@ -174,6 +192,8 @@ impl Cluster {
         options.log_segment_bytes = 256 << 10;
         options.log_tail_bytes = 64 << 10;
         options.log_catch_up_bytes = 256 << 10;
+        options.changes.retention_bytes = 256 << 10;
+        options.is_archived = self.is_archived;
         options.checkpoint_wal_bytes = 128 << 10;
         options.checkpoint_entries = 200;
         options.checkpoint_interval = Duration::from_secs(2);
@@ -206,11 +226,12 @@ impl Cluster {
         };
         slot.incarnation = Some(incarnation);
         let options = self.options(node, &slot);
+        let archive_url = self.archive().map(|archive| archive.url());
         let events = Arc::clone(&self.events);
         let thread = std::thread::Builder::new().name(format!("incarnation {group}"));
         let started = thread.spawn(move || {
             threads::enter(group);
-            run_node(node, options, asked, &shared, &events);
+            run_node(node, options, archive_url, asked, &shared, &events);
         });
         drop(started.expect("failed to spawn a thread"));
         lock(&self.counts).starts += 1;
@@ -379,6 +400,16 @@ impl Cluster {
         self.ask(node, Command::Snapshot).await
     }
 
+    /// Enables change data capture through a node.
+    pub async fn enable_capture(&self, node: usize) -> Option<Result<(), RequestError>> {
+        self.ask(node, Command::EnableCapture).await
+    }
+
+    /// Reads a node's change feed to its end.
+    pub async fn changes(&self, node: usize, from: FeedPosition) -> Option<Delivery> {
+        self.ask(node, |reply| Command::Changes(from, reply)).await
+    }
+
     async fn ask<T>(
         &self,
         node: usize,
@@ -401,6 +432,7 @@ impl Cluster {
 fn run_node(
     number: usize,
     options: NodeOptions,
+    archive_url: Option<String>,
     mut asked: mpsc::UnboundedReceiver<Command>,
     shared: &OnceLock<Node>,
     events: &Arc<Events>,
@@ -419,6 +451,10 @@ fn run_node(
         };
         events.record(&format!("node {} is open", number + 1));
         drop(shared.set(node.clone()));
+        let archiver = archive_url.map(|url| {
+            let store = Store::create(&url).expect("failed to create the archive");
+            ops::archive(&node, store, ARCHIVE_OPTIONS)
+        });
         let mut failure = node.failure();
         let watched = Arc::clone(events);
         tokio::spawn(async move {
@@ -430,6 +466,8 @@ fn run_node(
             let node = node.clone();
             match command {
                 Command::Close(done) => {
+                    // The archiver's last upload needs this runtime, and dropping it blocks.
+                    drop(tokio::task::spawn_blocking(move || drop(archiver)).await);
                     node.close().await;
                     // The caller may have timed out.
                     let _ = done.send(());
@@ -444,7 +482,15 @@ fn run_node(
 /// Runs a command. Send errors are ignored, because the caller may have timed out.
 async fn serve(node: Node, command: Command) {
     match command {
+        Command::Changes(from, reply) => {
+            let mut events = Vec::new();
+            let end = read_feed(&node, from, &mut events).await;
+            drop(reply.send((events, end)));
+        }
         Command::Close(_) => {}
+        Command::EnableCapture(reply) => {
+            drop(reply.send(node.set_capture(true, FEED_TIMEOUT, None).await));
+        }
         Command::Execute(write, reply) => drop(reply.send(node.execute(write).await)),
         Command::Session(request, mut reply) => {
             let response = tokio::select! {
@@ -457,6 +503,25 @@ async fn serve(node: Node, command: Command) {
         Command::Snapshot(reply) => drop(reply.send(snapshot(&node).await)),
         Command::Query(read, reply) => drop(reply.send(node.query(read).await)),
     }
+}
+
+async fn read_feed(
+    node: &Node,
+    from: FeedPosition,
+    events: &mut Vec<ChangeEvent>,
+) -> Result<FeedPosition, FeedError> {
+    let request = FeedRequest {
+        start: FeedStart::After(from),
+        tables: Vec::new(),
+        follows: false,
+        consumer: Consumer::Client(None),
+        timeout: FEED_TIMEOUT,
+    };
+    let mut feed = node.changes(request).await?;
+    while let Some(more) = feed.next().await? {
+        events.extend(more);
+    }
+    Ok(feed.position())
 }
 
 async fn snapshot(node: &Node) -> Result<DatabaseSnapshot, RequestError> {
@@ -494,3 +559,13 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// The timeout of a graceful shutdown, which includes a leadership transfer and a checkpoint.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
+const FEED_TIMEOUT: Duration = Duration::from_secs(1);
+/// Nothing expires, because the store's timestamps come from the real clock.
+const ARCHIVE_OPTIONS: ArchiveOptions = ArchiveOptions {
+    retention: Retention {
+        period: Duration::from_secs(86_400),
+        snapshot_interval: Duration::from_secs(6),
+    },
+    incremental_interval: Duration::from_secs(2),
+    verify_interval: None,
+};

@@ -191,7 +191,10 @@ fn run_seeds(options: &Options) -> bool {
         let (next, sums) = (&next, &sums);
         for job in 0..options.jobs.max(1) {
             scope.spawn(move || {
-                pin_to_cpu(job);
+                // A single job may share the machine with another one, so it keeps its choice.
+                if options.jobs > 1 {
+                    pin_to_cpu(job);
+                }
                 loop {
                     let seed = {
                         let mut next = next.lock().unwrap_or_else(PoisonError::into_inner);

@@ -13,6 +13,7 @@
 //! | `cluster` | the nodes and their lifecycle |
 //! | `clients` | the clients and the guarantees that they check |
 //! | `transactions` | clients that run interactive transactions, checked for serializability |
+//! | `consumers` | a mirror of the change feed, and restores from the archive |
 //! | `faults` | fault injection |
 //! | `trial` | one run and its verdict |
 //! | `command` | many runs, each in its own process |
@@ -27,6 +28,7 @@
 pub mod clients;
 pub mod cluster;
 pub mod command;
+pub mod consumers;
 pub mod disk;
 pub mod events;
 pub mod faults;

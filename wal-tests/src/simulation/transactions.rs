@@ -95,7 +95,7 @@ impl Transport for Direct {
 fn reply(result: StepResult) -> Reply {
     match result.outcome {
         StepOutcome::Executed(execution) => match execution.rows.iter().flatten().next() {
-            Some(Value::Text(text)) => Reply::Done(String::from_utf8_lossy(text).into_owned()),
+            Some(Value::Text(text)) => Reply::Done(String::from_utf8_lossy(&text).into_owned()),
             _ => Reply::Done(String::new()),
         },
         StepOutcome::Failed(error) if error.code == ErrorCode::OutcomeUnknown => Reply::Unknown,

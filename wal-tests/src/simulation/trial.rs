@@ -10,10 +10,12 @@ use node::{Level, ReadRequest, RequestError, RequestKind, SqlResponse, WriteRequ
 
 use super::clients::{Client, Counters, Ledger, MARKS};
 use super::cluster::{Cluster, Counts};
+use super::consumers::Consumers;
 use super::events::Events;
 use super::faults::Nemesis;
 use super::network::Network;
 use super::{threads, transactions};
+use crate::consumers::Checked;
 use crate::in_process::{DatabaseSnapshot, request};
 use crate::seed::Random;
 use crate::transactions::{TABLE, Workload};
@@ -73,12 +75,14 @@ pub struct Metrics {
     pub rolled_back: u64,
     /// COMMIT requests that were resent and then had a definite outcome.
     pub resolved: u64,
+    /// How much of the change feed and the archive was checked.
+    pub checked: Checked,
 }
 
 impl Metrics {
     /// The name and value of each metric, in a fixed order.
     #[must_use]
-    pub fn all(&self) -> [(&'static str, u64); 17] {
+    pub fn all(&self) -> [(&'static str, u64); 20] {
         [
             ("faults", self.faults),
             ("starts", self.counts.starts),
@@ -94,6 +98,9 @@ impl Metrics {
             ("transactions", self.committed),
             ("rolled back", self.rolled_back),
             ("resent commits", self.resolved),
+            ("feed events", self.checked.events),
+            ("feed restarts", self.checked.resynchronizations),
+            ("restores", self.checked.restores),
             ("datagrams", self.datagrams),
             ("lost", self.lost),
             ("waits", self.waits),
@@ -129,7 +136,9 @@ pub fn run(plan: Plan, dir: &Path) -> Verdict {
     let mut random = Random::new(plan.seed);
     let nodes = plan.nodes.unwrap_or_else(|| random.pick(&[3, 3, 3, 5]));
     let network = Network::start(nodes, random.fork());
-    let cluster = Cluster::new(nodes, dir, network, Arc::clone(&events), plan.disks_lie);
+    let mut cluster = Cluster::new(nodes, dir, network, Arc::clone(&events), plan.disks_lie);
+    // Any four consecutive seeds cover all combinations of the archive and change data capture.
+    cluster.is_archived = plan.seed % 4 < 2;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
@@ -151,8 +160,9 @@ async fn trial(plan: Plan, cluster: Arc<Cluster>, mut random: Random) -> Metrics
     let mut nemesis = Nemesis::new(Arc::clone(&cluster), random.fork(), plan.disks_lie);
     let workload = Arc::new(Workload::new(transactions::IDLE_TIMEOUT, 15));
     let mut clients = Vec::new();
-    let begun = begin(&cluster).await;
-    if begun {
+    let mut checked = Checked::default();
+    if begin(&cluster).await {
+        let consumers = Consumers::start(Arc::clone(&cluster), plan.seed).await;
         let pause_max = Duration::from_millis(random.pick(&[100, 300, 800]));
         let until = threads::elapsed() + plan.length;
         for number in 0..CLIENTS {
@@ -170,17 +180,22 @@ async fn trial(plan: Plan, cluster: Arc<Cluster>, mut random: Random) -> Metrics
             let work = transactions::work(cluster, workload, random.fork(), until);
             clients.push(tokio::spawn(work));
         }
+        let consumers = tokio::spawn(consumers.work(until));
         nemesis.run(until).await;
         for client in clients {
             client.await.expect("a client panicked");
         }
         end(&cluster, &ledger).await;
         transactions::check(&cluster, &workload, random.fork()).await;
+        if cluster.events.violations().is_empty() {
+            checked = consumers
+                .await
+                .expect("the consumer panicked")
+                .check()
+                .await;
+        }
     }
     watch.abort();
-    let terms = cluster.running().into_iter();
-    let terms = terms.filter_map(|node| cluster.status(node).map(|status| status.term));
-    let terms = terms.max().unwrap_or(0);
     let (traffic, counts) = (cluster.network.traffic(), cluster.counts());
     let counters = ledger
         .lock()
@@ -191,7 +206,7 @@ async fn trial(plan: Plan, cluster: Arc<Cluster>, mut random: Random) -> Metrics
         nodes: cluster.size(),
         seconds: threads::elapsed().as_secs_f64(),
         faults: nemesis.faults,
-        terms,
+        terms: highest_term(&cluster),
         datagrams: traffic.sent,
         lost: traffic.lost,
         waits: threads::waits(),
@@ -200,6 +215,7 @@ async fn trial(plan: Plan, cluster: Arc<Cluster>, mut random: Random) -> Metrics
         committed: summary.count(CommitStatus::Acknowledged),
         rolled_back: summary.count(CommitStatus::Rejected),
         resolved: summary.resolved,
+        checked,
     };
     cluster
         .events
@@ -207,6 +223,11 @@ async fn trial(plan: Plan, cluster: Arc<Cluster>, mut random: Random) -> Metrics
     // Dropping the cluster would close its nodes.
     std::mem::forget(cluster);
     metrics
+}
+
+fn highest_term(cluster: &Cluster) -> u64 {
+    let statuses = (0..cluster.size()).filter_map(|node| cluster.status(node));
+    statuses.map(|status| status.term).max().unwrap_or(0)
 }
 
 /// Starts the nodes and creates the tables. Returns `false` on timeout.

@@ -29,7 +29,7 @@ impl Disks {
                 &["-t", "tmpfs", "-o", &options, "wallaby-torture"],
                 dir,
             ) {
-                println!("NOTE: skipping disk-full faults: mounting a tmpfs requires root");
+                println!("skipped: disk-full faults, because mounting a tmpfs requires root");
                 return Self(Vec::new());
             }
             disks.0.push(dir.to_owned());

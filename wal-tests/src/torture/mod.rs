@@ -22,6 +22,7 @@ use std::time::{Duration, Instant};
 use crate::checker;
 use crate::client::Snapshot;
 use crate::cluster::{Formation, ProcessCluster};
+use crate::consumers::Consumers;
 use crate::history::SCHEMA;
 use crate::network::Switched;
 use crate::partition;
@@ -59,6 +60,8 @@ pub struct Plan {
     pub transaction_clients: usize,
     /// Fault injection is repeated until those clients have committed this many transactions.
     pub transactions_min: u64,
+    /// Whether the change feed and the archive are enabled and checked.
+    pub has_consumers: bool,
 }
 
 /// Runs a plan.
@@ -73,17 +76,18 @@ pub fn run(plan: &Plan) -> Report {
     let mut random = Random::new(plan.seed);
     let flags = [&FLAGS[..], &transactions::FLAGS].concat();
     let (mut cluster, network) = partition::prepare(plan.nodes, &flags, random.bits());
+    let (nodes, schedule, seed) = (plan.nodes, plan.schedule.name(), plan.seed);
     println!(
-        "{} nodes, connected by {}; {} clients; schedule {}; seed {}",
-        plan.nodes,
-        network.name(),
-        plan.clients,
-        plan.schedule.name(),
-        plan.seed
+        "{nodes} nodes, connected by {}; schedule {schedule}; seed {seed}",
+        network.name()
     );
     let disks = Disks::mount(&cluster, plan.schedule.needs_disks());
+    let mut consumers = plan.has_consumers.then(|| Consumers::prepare(&mut cluster));
     cluster.start_all(&Formation::Expect);
     create_tables(&cluster);
+    if let Some(consumers) = &mut consumers {
+        consumers.start(&mut cluster, random.fork());
+    }
     let sampler = Sampler::start(cluster.addresses());
     let clients = Clients::start(plan.clients, cluster.addresses(), &mut random);
     let transactions =
@@ -106,6 +110,7 @@ pub fn run(plan: &Plan) -> Report {
     cluster.assert_healthy_logs();
     let checking = Instant::now();
     let verdicts = run_checkers(&cluster, &snapshot, operations, &queued);
+    let checked = consumers.as_mut().map(|it| it.check(&mut cluster));
     for node in 0..cluster.size() {
         cluster.kill(node);
     }
@@ -118,6 +123,7 @@ pub fn run(plan: &Plan) -> Report {
         transactions,
         anomalies,
         totals,
+        consumers: checked,
         snapshot_bytes: snapshot.bytes.len(),
         time: begin.elapsed(),
         checking: checking.elapsed(),
@@ -170,7 +176,7 @@ const COMMITS_PER_REST: u64 = 100;
 
 /// Small limits that cause frequent checkpoints and log purges, so that a briefly absent node needs
 /// a snapshot, and that split large transactions into chunks.
-const FLAGS: [&str; 14] = [
+const FLAGS: [&str; 16] = [
     "-raft-snap-wal-size",
     "262144",
     "-log-segment",
@@ -178,6 +184,8 @@ const FLAGS: [&str; 14] = [
     "-log-tail",
     "262144",
     "-log-catch-up",
+    "4194304",
+    "-cdc-retention",
     "4194304",
     "-entry-bytes",
     "131072",

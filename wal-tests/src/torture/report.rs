@@ -10,6 +10,7 @@ use super::fault::Fault;
 use super::nemesis::InjectedFaults;
 use super::sampler::NodeTotals;
 use crate::checker::{self, append, register, set, transactions, witness};
+use crate::consumers::Checked;
 use crate::history::CommitStatus;
 use crate::network::Counts;
 use crate::transactions::Summary;
@@ -33,6 +34,8 @@ pub struct Report {
     pub anomalies: Vec<transactions::Anomaly>,
     /// The nodes' counters.
     pub totals: NodeTotals,
+    /// How much of the change feed and the archive was checked, if the plan has them.
+    pub consumers: Option<Checked>,
     /// The size of the compared snapshots in bytes.
     pub snapshot_bytes: usize,
     /// The total duration of the run.
@@ -99,6 +102,21 @@ impl Report {
         let counters = self.counters.requests.iter();
         let with_status = counters.filter(|((_, found), _)| *found == commit_status);
         with_status.map(|(_, count)| count).sum()
+    }
+
+    /// Prints the counts for `cargo nightly`.
+    pub fn count(&self, test: &str) {
+        let count = |what: &str, value: u64| crate::count(&format!("{test}: {what}"), value);
+        let acknowledged = CommitStatus::Acknowledged;
+        count("faults", self.faults.total() as u64);
+        count("acknowledged requests", self.requests(acknowledged) as u64);
+        count(
+            "committed transactions",
+            self.transactions.count(acknowledged),
+        );
+        if let Some(checked) = self.consumers {
+            checked.count(test);
+        }
     }
 
     fn requests_by_kind(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -245,6 +263,9 @@ impl fmt::Display for Report {
             "  databases: identical on all nodes, {} bytes each",
             self.snapshot_bytes
         )?;
+        if let Some(checked) = self.consumers {
+            writeln!(f, "  change feed and archive: {checked:?}")?;
+        }
         let wrong = self.violations();
         for what in wrong.iter().take(50) {
             writeln!(f, "VIOLATION: {what}")?;

@@ -7,9 +7,8 @@ use std::time::{Duration, Instant};
 use node::{Condition, Step, Term};
 
 use super::script::{Command, Generator, Move, Script};
-use super::{Reply, SendError, Transport, Workload};
+use super::{Reply, SendError, Transport, Workload, step};
 use crate::checker::transactions::{Event, Lists, Transaction};
-use crate::in_process::step;
 use crate::seed::Random;
 use crate::workload::CommitStatus;
 

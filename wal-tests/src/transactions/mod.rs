@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use node::Step;
+use node::{Condition, Statement, Step, StepAction};
 
 use crate::checker::transactions::{Anomaly, Lists, Transaction, check};
 use crate::workload::CommitStatus;
@@ -155,5 +155,18 @@ impl fmt::Display for Summary {
         writeln!(f, "errors in transactions")?;
         let mut errors = self.errors.iter();
         errors.try_for_each(|(error, count)| writeln!(f, "  {count:9}  {error}"))
+    }
+}
+
+/// Builds an unconditional step that returns its rows.
+#[must_use]
+pub fn step(sql: &str) -> Step {
+    Step {
+        condition: Condition::default(),
+        action: StepAction::Query,
+        statement: Statement {
+            sql: sql.to_owned(),
+            parameters: Vec::new(),
+        },
     }
 }

@@ -1,6 +1,8 @@
 //! Cluster tests. The nodes run in one process, on simulated time, over links that the test
 //! controls. Only `smoke` uses real processes.
 
+// The simulation replaces functions of glibc.
+#![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod changes;

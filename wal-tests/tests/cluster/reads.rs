@@ -16,7 +16,7 @@ fn cell(response: &SqlResponse) -> Cell {
     let StatementResult::Rows(rows) = &response.reply.outcomes[0].result else {
         panic!("no rows: {response:?}");
     };
-    rows.values[0][0].clone()
+    rows.values.to_vec()[0][0].clone()
 }
 
 /// Starts a cluster with a one-row table. Also returns the leader and a follower.

@@ -1,12 +1,13 @@
 //! Deterministic simulation of whole clusters, with simulated time, threads, network and disks. See
 //! `wal_tests::simulation`.
 //!
-//! `WAL_SIMULATIONS=n` runs `n` new seeds, or as many as start within `WAL_SECONDS`. A failing seed
-//! is printed with the command that replays it. For a release build with more metrics, use `cargo
-//! run --release -p tools --bin simulate`.
+//! `WAL_SIMULATIONS=n` runs `n` new seeds, with faults for `WAL_SIMULATED_SECONDS` each, on
+//! `WAL_SIMULATION_JOBS` CPUs. A failing seed is printed with the command that replays it. For a
+//! release build with more metrics, use `cargo run --release -p tools --bin simulate`.
 
 use std::process::Command;
 
+use wal_tests::count;
 use wal_tests::seed::seed;
 
 /// Runs the simulator. Returns whether it succeeded, and its standard output.
@@ -33,30 +34,50 @@ fn metric(text: &str, name: &str) -> u64 {
 #[test]
 #[ignore = "long: cargo test-all"]
 fn clusters_preserve_invariants_under_faults() {
-    let wanted = std::env::var("WAL_SIMULATIONS").ok();
-    let wanted: Option<u64> = wanted.map(|seeds| seeds.parse().unwrap());
-    let (passed, text) = match wanted {
+    let setting = |name: &str| std::env::var(name).ok();
+    let seconds = setting("WAL_SIMULATED_SECONDS").unwrap_or_else(|| "60".to_owned());
+    let (seeds, jobs) = (setting("WAL_SIMULATIONS"), setting("WAL_SIMULATION_JOBS"));
+    let mut arguments = vec!["--seconds", &seconds];
+    arguments.extend(jobs.iter().flat_map(|jobs| ["--jobs", jobs]));
+    let range = match seeds {
         Some(seeds) => {
             let first = seed();
-            let seeds = format!("{first}..{}", first + seeds - 1);
-            let within = std::env::var("WAL_SECONDS").unwrap_or_else(|_| u32::MAX.to_string());
-            simulate(&["--seeds", &seeds, "--within", &within])
+            format!("{first}..{}", first + seeds.parse::<u64>().unwrap() - 1)
         }
-        None => simulate(&["--seeds", &format!("1..{SEEDS}"), "--within", SECONDS]),
+        None => {
+            arguments.extend(["--within", SECONDS]);
+            format!("1..{SEEDS}")
+        }
     };
+    arguments.extend(["--seeds", &range]);
+    let (passed, text) = simulate(&arguments);
     assert!(passed, "see above for the failed seeds and replay commands");
     let seeds = text
         .lines()
         .filter(|line| line.contains(": passed"))
         .count() as u64;
+    let seconds_each: u64 = seconds.parse().unwrap();
+    let seconds = seeds * seconds_each;
+    count("Simulation: seeds", seeds);
+    count("Simulation: simulated seconds of faults", seconds);
+    for (name, what) in [
+        ("faults", "faults"),
+        ("acknowledged", "acknowledged writes"),
+        ("transactions", "committed transactions"),
+        ("feed events", "change events checked"),
+        ("restores", "restores from the archive checked"),
+    ] {
+        count(&format!("Simulation: {what}"), metric(&text, name));
+        assert!(metric(&text, name) > 0, "no {what}");
+    }
     assert!(
         metric(&text, "elections") > seeds,
         "no election occurred after the first"
     );
-    assert!(metric(&text, "acknowledged") > 100 * seeds);
-    assert!(metric(&text, "transactions") > 50 * seeds);
+    assert!(metric(&text, "acknowledged") * 60 > 100 * seconds);
+    assert!(metric(&text, "transactions") * 60 > 50 * seconds);
     assert!(metric(&text, "resent commits") > 0);
-    if seeds >= FULL_COVERAGE_SEEDS {
+    if seeds >= FULL_COVERAGE_SEEDS && seconds_each >= 60 {
         for what in ["installs", "truncated", "discarded", "rejected", "unknown"] {
             assert!(metric(&text, what) > 0, "no `{what}` event occurred");
         }
@@ -75,7 +96,8 @@ fn regression_seeds_pass() {
 #[test]
 #[ignore = "long: cargo test-all"]
 fn same_seed_replays_same_events() {
-    let (passed, text) = simulate(&["--seeds", "101..102", "--seconds", "5", "--twice"]);
+    // These seeds have no archive, whose objects get their timestamps from the real clock.
+    let (passed, text) = simulate(&["--seeds", "102..103", "--seconds", "5", "--twice"]);
     assert!(passed);
     let digests: Vec<&str> = text
         .lines()
@@ -113,5 +135,5 @@ const SEEDS: u64 = 8;
 const SECONDS: &str = "45";
 /// Seeds that found a bug. 846: the database was closed while an entry was being applied.
 const REGRESSION_SEEDS: [u64; 1] = [846];
-/// The number of seeds after which every kind of event is expected to have occurred.
+/// The number of one-minute seeds after which every kind of event is expected to have occurred.
 const FULL_COVERAGE_SEEDS: u64 = 20;

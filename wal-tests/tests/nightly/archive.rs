@@ -153,6 +153,10 @@ fn destroyed_cluster_restores_without_gaps() {
         longest = longest.max(lost);
         over_a_second += u32::from(lost > Duration::from_secs(1));
     }
+    wal_tests::count(
+        "Archive: clusters destroyed under load and restored",
+        rounds,
+    );
     println!("{over_a_second} of {rounds} runs lost over a second; worst loss {longest:?}");
 }
 

@@ -1,6 +1,8 @@
 //! Long-running tests: torture, power loss, large databases and third-party applications. The
 //! defaults are short samples; see `wal-tests/README.md` for full runs.
 
+// These tests use loop devices, cgroups, network namespaces and `/proc`.
+#![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod applications;
@@ -11,6 +13,10 @@ mod clouds;
 mod large;
 mod load_large;
 mod low_memory;
+mod mixed_architectures;
+#[cfg(target_os = "linux")]
+mod mixed_load;
+mod openapi;
 mod orms;
 mod power_cuts;
 mod torture;

@@ -4,7 +4,9 @@
 //!
 //! After each cut, the test kills the nodes, remounts the file systems and restarts the nodes.
 //! Every acknowledged write must be present, no write may be partial, and all nodes must be
-//! byte-identical. Some cuts occur during startup.
+//! byte-identical. Some cuts occur during startup. One client writes through interactive
+//! transactions. A consumer follows the change feed across the cuts, and both its mirror and the
+//! archive, which is on a disk that keeps its power, must equal the database.
 //!
 //! `WAL_POWER_CUTS=2000 WAL_POWER_CUTS_OF_ALL=200` raises the number of cuts from the defaults of
 //! 100 and 10. Without permission to mount file systems the tests are skipped, or fail if one of
@@ -16,15 +18,23 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
+use serde_json::json;
 use wal_tests::client::{Client, Outcome};
 use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::consumers::{Checked, Consumers};
+use wal_tests::count;
+use wal_tests::hrana::Stream;
 use wal_tests::power_disk::{Cut, PowerDisk};
 use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
+use wal_tests::workload::CommitStatus;
 
 /// Small limits, so that segment rotation, checkpoints and log purges occur between two cuts.
-const FLAGS: [&str; 8] = [
+const FLAGS: [&str; 12] = [
+    "-cdc-retention",
+    "8388608",
+    "-log-catch-up",
+    "33554432",
     "-log-segment",
     "1048576",
     "-log-tail",
@@ -36,6 +46,9 @@ const FLAGS: [&str; 8] = [
 ];
 const DISK_MIB: u64 = 256;
 const CLIENTS: u64 = 4;
+const TRANSACTION_CLIENT: u64 = 0;
+/// The number of rounds between two checks of the archive, each of which waits for an upload.
+const ROUNDS_PER_RESTORE: usize = 20;
 /// The power is cut after this time even if too few writes were acknowledged.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -53,6 +66,7 @@ struct PowerCutCluster {
     // Declared first, so that the disks are unmounted before their mount points are removed.
     disks: Vec<PowerDisk>,
     cluster: ProcessCluster,
+    consumers: Consumers,
     client: Client,
     random: Random,
     /// The highest acknowledged sequence number of each client.
@@ -67,10 +81,12 @@ struct Stats {
     cuts: usize,
     while_starting: usize,
     writes_acknowledged: u64,
+    transactions_acknowledged: u64,
     writes_checked: u64,
     unknown_committed: u64,
     unknown_lost: u64,
     bytes_compared: usize,
+    checked: Checked,
 }
 
 impl PowerCutCluster {
@@ -93,10 +109,12 @@ impl PowerCutCluster {
                 }
             }
         }
+        let consumers = Consumers::prepare(&mut cluster);
         cluster.start_all(&formation);
         let mut powered = Self {
             disks,
             cluster,
+            consumers,
             client: Client::new(Duration::from_secs(10)),
             random: Random::new(seed),
             acknowledged: (0..CLIENTS).map(|client| (client, 0)).collect(),
@@ -113,6 +131,8 @@ impl PowerCutCluster {
             let address = powered.cluster.address(leader);
             let _ = powered.client.execute_sql(address, sql).expect_success();
         }
+        let random = powered.random.fork();
+        powered.consumers.start(&mut powered.cluster, random);
         Some(powered)
     }
 
@@ -168,6 +188,9 @@ impl PowerCutCluster {
         for (client, (acknowledged, attempted)) in (0..CLIENTS).zip(results) {
             let before = self.acknowledged[&client];
             self.stats.writes_acknowledged += acknowledged.saturating_sub(before);
+            if client == TRANSACTION_CLIENT {
+                self.stats.transactions_acknowledged += acknowledged.saturating_sub(before);
+            }
             self.acknowledged.insert(client, acknowledged.max(before));
             self.attempted.insert(client, attempted);
         }
@@ -270,20 +293,41 @@ fn write(
             return (acknowledged, number - 1);
         }
         let bytes = if random.below(16) == 0 { 200_000 } else { 200 };
-        let statements: Value = serde_json::json!([
+        let statements = [
             format!("INSERT INTO t VALUES ({client}, {number}, randomblob({bytes}))"),
             format!("UPDATE total SET numbers = {number} WHERE client = {client}"),
-        ]);
-        match http.execute(address, &statements) {
-            Outcome::Completed(response) if response.error().is_none() => {
-                acknowledged = number;
-                completed.fetch_add(1, Ordering::Relaxed);
+        ];
+        let commit_status = if client == TRANSACTION_CLIENT {
+            transact(address, &statements)
+        } else {
+            match http.execute(address, &json!(statements)) {
+                Outcome::Completed(it) if it.error().is_none() => CommitStatus::Acknowledged,
+                Outcome::NotCommitted(_) => CommitStatus::Rejected,
+                Outcome::Completed(_) | Outcome::Unknown(_) => CommitStatus::Unknown,
             }
-            Outcome::NotCommitted(_) => return (acknowledged, number - 1),
-            Outcome::Completed(_) | Outcome::Unknown(_) => return (acknowledged, number),
+        };
+        match commit_status {
+            CommitStatus::Acknowledged => acknowledged = number,
+            CommitStatus::Rejected => return (acknowledged, number - 1),
+            CommitStatus::Unknown => return (acknowledged, number),
         }
+        completed.fetch_add(1, Ordering::Relaxed);
     }
     unreachable!("the sequence numbers cannot run out")
+}
+
+/// Runs an interactive transaction with one request per statement.
+fn transact(address: &str, statements: &[String; 2]) -> CommitStatus {
+    let mut stream = Stream::new();
+    for sql in ["BEGIN", &statements[0], &statements[1]] {
+        if stream.execute(address, sql).is_err() {
+            return CommitStatus::Rejected;
+        }
+    }
+    match stream.execute(address, "COMMIT") {
+        Ok(_) => CommitStatus::Acknowledged,
+        Err(_) => CommitStatus::Unknown,
+    }
 }
 
 fn run(nodes: usize, (wanted, required): (usize, bool), compared_every: usize) {
@@ -298,6 +342,9 @@ fn run(nodes: usize, (wanted, required): (usize, bool), compared_every: usize) {
         powered.power_up();
         powered.check();
         round += 1;
+        if round % ROUNDS_PER_RESTORE == 0 || powered.stats.cuts >= wanted {
+            powered.stats.checked = powered.consumers.check(&mut powered.cluster);
+        }
         if round % compared_every == 0 || powered.stats.cuts >= wanted {
             powered.compare();
             powered.delete_old_rows();
@@ -309,8 +356,21 @@ fn run(nodes: usize, (wanted, required): (usize, bool), compared_every: usize) {
         "{nodes} nodes: {} power cuts, 0 acknowledged writes lost, in {seconds:.1} s: {:?}",
         powered.stats.cuts, powered.stats
     );
+    let stats = &powered.stats;
+    count("Power cuts: cuts", stats.cuts);
+    count(
+        "Power cuts: cuts of three nodes at once",
+        if nodes > 1 { stats.cuts } else { 0 },
+    );
+    count("Power cuts: acknowledged writes", stats.writes_acknowledged);
+    count(
+        "Power cuts: committed transactions",
+        stats.transactions_acknowledged,
+    );
+    stats.checked.count("Power cuts");
     // Guard against a vacuous run without writes.
-    assert!(powered.stats.writes_acknowledged >= wanted as u64);
+    assert!(stats.writes_acknowledged >= wanted as u64);
+    assert!(stats.transactions_acknowledged > 0 && stats.checked.events > 0);
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! A short torture run: real nodes, every kind of fault, every kind of client and all checkers. For
-//! longer runs, use the `torture` binary in `tools`.
+//! A short torture run: real nodes, every kind of fault, every kind of client, the change feed, the
+//! archive and all checkers. For other schedules, use the `torture` binary in `tools`.
 //!
 //! `WAL_SECONDS=n` sets the minimum duration of fault injection, and `WAL_EVENTS=n` the minimum
 //! number of faults.
@@ -23,11 +23,13 @@ fn invariants_hold_under_all_faults() {
         events_min: setting("WAL_EVENTS", 60),
         schedule: Schedule::named("short").unwrap(),
         clients: 8,
-        transaction_clients: 0,
+        transaction_clients: 2,
         transactions_min: 0,
+        has_consumers: true,
     };
     let report = torture::run(&plan);
     println!("{report}");
+    report.count("Torture");
     assert_eq!(report.violations(), [""; 0]);
     assert_eq!(report.verdicts.registers.undecided, [0; 0]);
     assert!(report.faults.total() >= plan.events_min);
@@ -54,4 +56,6 @@ fn invariants_hold_under_all_faults() {
     assert!(report.verdicts.checked.other_reads >= 20);
     assert!(report.verdicts.registers.operations >= 50);
     assert!(report.verdicts.set_reads >= 20);
+    assert!(report.transactions.count(CommitStatus::Acknowledged) > 0);
+    assert!(report.consumers.unwrap().events >= 100, "change events");
 }

@@ -22,9 +22,11 @@ fn transactions_are_strictly_serializable() {
         clients: 1,
         transaction_clients: setting("WAL_TRANSACTION_CLIENTS", 8),
         transactions_min: setting("WAL_TRANSACTIONS", 200) as u64,
+        has_consumers: false,
     };
     let report = torture::run(&plan);
     println!("{report}");
+    report.count("Serializability");
     assert_eq!(report.violations(), [""; 0]);
     assert!(report.transactions.resolved > 0, "no COMMIT was resent");
 }

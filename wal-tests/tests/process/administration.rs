@@ -224,11 +224,8 @@ fn remove_rejects_bad_bodies_and_last_voter() {
         "{\"name\":\"a\"}",
     ] {
         let response = remove(&cluster, 0, body);
-        assert_eq!(
-            (response.status, response.body.as_str()),
-            (400, ""),
-            "{body}"
-        );
+        assert_eq!(response.status, 400, "{body}");
+        assert!(response.body.contains("must name the member"), "{body}");
     }
     let unknown = remove(&cluster, 0, "{\"id\":\"node9\"}");
     assert_eq!((unknown.status, unknown.body.as_str()), (200, ""));

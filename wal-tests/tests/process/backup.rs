@@ -101,8 +101,7 @@ fn every_backup_format_is_valid() {
     assert_eq!(count(&loaded, "big"), 100);
 
     let rejected = client.get(address, "/db/backup?fmt=sql&vacuum").unwrap();
-    let rejected = (rejected.status, rejected.body.as_str());
-    assert_eq!(rejected, (500, "invalid backup format\n"));
+    assert_eq!(rejected.status, 400, "{}", rejected.body);
     let posted = client.post(address, "/db/backup", "", b"").unwrap();
     assert_eq!(posted.status, 405);
     assert_eq!(scratch_files(cluster.data_dir(0)), Vec::<String>::new());

@@ -166,7 +166,7 @@ fn invalid_command_line_is_rejected_without_side_effects() {
             "advertised Raft address is not routable",
         ),
         (vec!["-raft-addr", "192.0.2.1:4002", data], "-cluster-key"),
-        (vec!["-join", "nowhere", data], "invalid join address"),
+        (vec!["-join", "nowhere:port", data], "invalid join address"),
     ] {
         let output = process::run(&arguments);
         let shown = String::from_utf8_lossy(&output.stderr);

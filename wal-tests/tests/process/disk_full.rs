@@ -86,6 +86,7 @@ fn wait_low_disk_space(cluster: &mut ProcessCluster, node: usize, text: &str) {
 }
 
 const CREATE: &str = "CREATE TABLE t(id INTEGER PRIMARY KEY, v)";
+const QUEUE_AND_WAIT: &str = "/db/execute?queue&wait";
 const ROWS_MAX: u64 = 2000;
 /// The long election timeout tolerates scheduling delays on a busy machine.
 const FLAGS: [&str; 4] = ["-log-segment", "1048576", "-raft-election-timeout", "5s"];
@@ -219,6 +220,39 @@ fn write_dropped_for_lack_of_space_is_never_reported_as_successful() {
     disk.resize(LARGE);
     assert_eq!(post("queue&wait", "b", &at_commit).0, 200);
     assert_eq!(rows(&cluster, 0), 1);
+}
+
+/// The torture test's full disk under its queued writes: the suspected cause of the row that was
+/// lost with seed 900752134. See `src/manual/tests.md`.
+#[test]
+fn awaited_queued_rows_survive_a_full_disk() {
+    for nodes in [1, 3] {
+        let mut cluster = ProcessCluster::prepare(nodes, &Formation::Join, &FLAGS);
+        let Some(disk) = Disk::mount(cluster.data_dir(0), LARGE) else {
+            return;
+        };
+        cluster.start_all(&Formation::Join);
+        assert_eq!(cluster.wait_leader(), 0, "the first node leads");
+        create(&cluster, 0);
+        let space = rustix::fs::statvfs(cluster.data_dir(0)).unwrap();
+        disk.resize((space.f_blocks - space.f_bfree) * space.f_frsize + (256 << 10));
+        let (client, address) = (Client::new(TIMEOUT), cluster.address(nodes - 1).to_owned());
+        let insert = serde_json::json!(["INSERT INTO t(v) VALUES('row')"]);
+        // Write until the leader has reacted, by rejecting a write or by transferring leadership.
+        let mut acknowledged = 0;
+        while acknowledged < 500 && cluster.leader() == Some(0) {
+            match client.write(&address, QUEUE_AND_WAIT, &insert) {
+                Outcome::Completed(response) if response.error().is_none() => acknowledged += 1,
+                _ => break,
+            }
+        }
+        disk.resize(LARGE);
+        assert_eq!(rows(&cluster, nodes - 1), acknowledged, "{nodes} nodes");
+        assert!(
+            acknowledged < 500,
+            "{nodes} nodes: the full disk had no effect"
+        );
+    }
 }
 
 #[test]

@@ -206,7 +206,7 @@ const CONTRADICTIONS: &[(&[&str], &str)] = &[
         &["-http-adv-addr", "https://localhost:4001"],
         "HTTP options should not include protocol (http:// or https://)",
     ),
-    (&["-join", "x"], "x is an invalid join address"),
+    (&["-join", "x:"], "x: is an invalid join address"),
     (
         &["-join", "localhost:4002"],
         "node cannot join with itself unless bootstrapping",

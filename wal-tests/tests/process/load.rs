@@ -389,11 +389,8 @@ fn boot_works_only_on_single_node() {
     let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     let invalid = (400, "invalid SQLite data\n".to_owned());
     assert_eq!(boot(&cluster, 0, &[b'x'; 100]), invalid);
-    assert_eq!(
-        boot(&cluster, 0, b"SQLite format 3"),
-        (503, "EOF\n".to_owned())
-    );
-    assert_eq!(boot(&cluster, 0, b""), (503, "EOF\n".to_owned()));
+    assert_eq!(boot(&cluster, 0, b"SQLite format 3"), invalid);
+    assert_eq!(boot(&cluster, 0, b""), invalid);
     assert_eq!(boot(&cluster, 0, &source[..5000]).0, 400);
     assert_eq!(boot(&cluster, 0, &source), (200, String::new()));
     let snapshot = cluster.assert_identical();

@@ -5,7 +5,6 @@ use std::io::{ErrorKind, Write};
 use std::os::unix::fs::{OpenOptionsExt, symlink};
 use std::path::Path;
 
-use rustix::fs::{CWD, Mode, mkfifoat};
 use serde_json::{Value, json};
 use wal_tests::cluster::{Formation, ProcessCluster};
 
@@ -36,7 +35,8 @@ fn assert_serves_without_log<T>(make: impl FnOnce(&Path) -> T) {
 
 /// Creates a FIFO and opens it for both reading and writing.
 fn pipe(path: &Path) -> File {
-    mkfifoat(CWD, path, Mode::RUSR | Mode::WUSR).unwrap();
+    let created = std::process::Command::new("mkfifo").arg(path).status();
+    assert!(created.unwrap().success());
     let mut both = OpenOptions::new();
     both.read(true).write(true);
     both.custom_flags(libc::O_NONBLOCK).open(path).unwrap()

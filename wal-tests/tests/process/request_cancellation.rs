@@ -258,15 +258,15 @@ fn oversized_response_error_names_the_flag() {
         assert_eq!(status, 200, "{error}");
         assert!(error.contains("-http-max-response"), "{error}");
     }
-    // The result is small in memory but large as JSON, which repeats the column name in every row.
+    // The limit applies to the rows, and not to JSON that repeats the column name in every row.
     let name = "n".repeat(1000);
     let wide = format!(
-        "{} LIMIT 2000",
+        "{} LIMIT 3000",
         rows.replace("x FROM c", &format!("x AS {name} FROM c"))
     );
-    let (status, error) = send("/db/query?associative", &wide);
-    assert_eq!(status, 500);
-    assert!(error.contains("-http-max-response"), "{error}");
+    let (status, body) = send("/db/query?associative", &wide);
+    assert_eq!(status, 200);
+    assert!(body.len() > 3_000_000 && body.ends_with(":3000}]}]}"));
     let Outcome::Completed(_) = cluster.client().execute_sql(address, "DELETE FROM t") else {
         panic!("the node stopped serving writes");
     };

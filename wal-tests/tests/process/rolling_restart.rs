@@ -22,6 +22,7 @@ struct Clients {
     stop: AtomicBool,
     served: AtomicUsize,
     retried: AtomicUsize,
+    large_commits: AtomicUsize,
 }
 
 /// A client thread. Returns its request count, or the errors of a request that failed twice.
@@ -55,6 +56,21 @@ impl Clients {
             Ok(number)
         })
     }
+
+    /// Waits until more requests have been served, or until a client has failed.
+    fn wait_progress(&self, cluster: &mut ProcessCluster, threads: &[&Running], is_large: bool) {
+        let counts = || [&self.served, &self.large_commits].map(|it| it.load(Ordering::Relaxed));
+        // The first large transaction may have started before the last restart.
+        let goal = [counts()[0] + 30, counts()[1] + if is_large { 2 } else { 0 }];
+        cluster.wait("requests to be served", |_| {
+            let counts = counts();
+            let has_failed = threads.iter().any(|thread| thread.is_finished());
+            let is_enough = (counts[0] >= goal[0] && counts[1] >= goal[1]) || has_failed;
+            is_enough
+                .then_some(())
+                .ok_or_else(|| format!("{counts:?} of {goal:?}"))
+        });
+    }
 }
 
 /// Returns an idempotent write, which a client can retry when the outcome is unknown.
@@ -63,6 +79,22 @@ fn write(writer: usize) -> impl Fn(&Client, &str, i64) -> Result<(), String> + S
         let insert = json!([["INSERT OR REPLACE INTO t VALUES(?, ?)", writer, number]]);
         match client.execute(address, &insert) {
             Outcome::Completed(response) if response.error().is_none() => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    }
+}
+
+/// Returns an idempotent write of 5 MB, which is replicated in three chunks. All rows get its
+/// number.
+fn write_large(clients: Arc<Clients>) -> impl Fn(&Client, &str, i64) -> Result<(), String> + Send {
+    move |client, address, number| {
+        let replace = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 50) \
+                       INSERT OR REPLACE INTO large SELECT i, ?, randomblob(100000) FROM n";
+        match client.execute(address, &json!([[replace, number]])) {
+            Outcome::Completed(response) if response.error().is_none() => {
+                clients.large_commits.fetch_add(1, Ordering::Relaxed);
+                Ok(())
+            }
             other => Err(format!("{other:?}")),
         }
     }
@@ -82,7 +114,8 @@ fn read(level: &'static str) -> impl Fn(&Client, &str, i64) -> Result<(), String
 #[test]
 fn rolling_restart_fails_no_request() {
     let rounds = std::env::var("WAL_ROUNDS").map_or(1, |rounds| rounds.parse().unwrap());
-    serve_while_restarted(&vec![process::binary(); rounds + 1]);
+    let binary = process::binary();
+    serve_while_restarted(binary, &vec![(binary, 3); rounds], false);
 }
 
 /// Upgrades from the previous version, downgrades, and upgrades again.
@@ -93,7 +126,19 @@ fn rolling_upgrade_fails_no_request() {
         return;
     };
     let (old, new) = (Path::new(&old), process::binary());
-    serve_while_restarted(&[old, new, old, new]);
+    serve_while_restarted(old, &[(new, 3), (old, 3), (new, 3)], false);
+}
+
+/// Each mix of versions replicates transactions in chunks. The downgrade comes before the last node
+/// is upgraded, because such a transaction then has a format that the old version cannot read.
+#[test]
+fn rolling_upgrade_replicates_large_transactions() {
+    let Some(old) = std::env::var_os("WAL_OLD_BINARY") else {
+        println!("skipped: set WAL_OLD_BINARY to the binary of the previous version");
+        return;
+    };
+    let (old, new) = (Path::new(&old), process::binary());
+    serve_while_restarted(old, &[(new, 2), (old, 2), (new, 3)], true);
 }
 
 /// `WAL_OLD_BINARY` must be a version without change data capture.
@@ -158,16 +203,21 @@ fn rolling_upgrade_must_precede_change_capture() {
     cluster.assert_healthy_logs();
 }
 
-/// Starts three nodes with the first binary, then does a rolling restart with each later binary
-/// while clients write and read.
-fn serve_while_restarted(programs: &[&Path]) {
+/// Starts three nodes with the binary `first`. Each round then restarts that many nodes with its
+/// binary, one at a time, while clients write and read.
+fn serve_while_restarted(first: &Path, rounds: &[(&Path, usize)], has_large_writes: bool) {
     let mut random = Random::new(seed());
     let mut cluster = ProcessCluster::prepare(3, &Formation::Expect, &[]);
-    cluster.use_binary(programs[0]);
+    cluster.use_binary(first);
     cluster.start_all(&Formation::Expect);
-    let create = "CREATE TABLE t(writer, number, PRIMARY KEY(writer, number))";
-    let created = cluster.client().execute_sql(cluster.address(0), create);
-    let _ = created.expect_success();
+    let tables = json!([
+        "CREATE TABLE t(writer, number, PRIMARY KEY(writer, number))",
+        "CREATE TABLE large(id INTEGER PRIMARY KEY, number, body)",
+    ]);
+    let _ = cluster
+        .client()
+        .execute(cluster.address(0), &tables)
+        .expect_success();
     let clients = Arc::new(Clients::default());
     let addresses = cluster.addresses();
     let writers: Vec<Running> = (0..2)
@@ -177,21 +227,17 @@ fn serve_while_restarted(programs: &[&Path]) {
         .into_iter()
         .map(|level| clients.start(&addresses, random.fork(), read(level)))
         .collect();
-    for program in &programs[1..] {
+    let large = write_large(Arc::clone(&clients));
+    let large = has_large_writes.then(|| clients.start(&addresses, random.fork(), large));
+    let threads: Vec<_> = writers.iter().chain(&readers).chain(&large).collect();
+    clients.wait_progress(&mut cluster, &threads, has_large_writes);
+    for &(program, nodes) in rounds {
         cluster.use_binary(program);
-        for node in 0..3 {
-            let goal = clients.served.load(Ordering::Relaxed) + 30;
-            cluster.wait("requests to be served", |_| {
-                let served = clients.served.load(Ordering::Relaxed);
-                let failed = writers.iter().chain(&readers).any(JoinHandle::is_finished);
-                let is_enough = served >= goal || failed;
-                is_enough
-                    .then_some(())
-                    .ok_or_else(|| format!("{served} of {goal}"))
-            });
+        for node in 0..nodes {
             assert!(cluster.stop(node).success());
             cluster.start_node(node);
             cluster.wait_ready(node);
+            clients.wait_progress(&mut cluster, &threads, has_large_writes);
         }
     }
     clients.stop.store(true, Ordering::Relaxed);
@@ -202,28 +248,41 @@ fn serve_while_restarted(programs: &[&Path]) {
         .into_iter()
         .map(|writer| writer.join().unwrap().unwrap())
         .collect();
+    let large = large.map(|writer| writer.join().unwrap().unwrap());
     let snapshot = cluster.assert_identical();
     let database = cluster.open(&snapshot);
+    let sql = "SELECT count(*) FROM large WHERE number = ?";
+    let found: i64 = database.query_row(sql, [large], |row| row.get(0)).unwrap();
+    assert_eq!(
+        found,
+        large.map_or(0, |_| 50),
+        "rows of the last large write"
+    );
     for (writer, last) in (0_i64..).zip(numbers) {
         let sql = "SELECT count(*) FROM t WHERE writer = ?";
         let found: i64 = database.query_row(sql, [writer], |row| row.get(0)).unwrap();
         assert_eq!(found, last, "rows of writer {writer}");
     }
+    let (served, retried) = (&clients.served, &clients.retried);
+    println!("{served:?} requests served, {retried:?} of them after a retry; large: {large:?}");
+    assert_no_warnings(&cluster);
+}
+
+fn assert_no_warnings(cluster: &ProcessCluster) {
     cluster.assert_healthy_logs();
     for node in 0..3 {
         let log = cluster.log_text(node);
-        let is_warning = |line: &&str| line.contains(" WARN ") || line.contains(" ERROR ");
+        // An older node warns when a newer one asks which delta version it reads.
+        let is_warning = |line: &&str| {
+            (line.contains(" WARN ") || line.contains(" ERROR "))
+                && !line.contains("unknown kind of request")
+        };
         assert_eq!(
             log.lines().find(is_warning),
             None,
             "a restart must not log warnings or errors"
         );
     }
-    println!(
-        "{} requests served, {} of them after a retry",
-        clients.served.load(Ordering::Relaxed),
-        clients.retried.load(Ordering::Relaxed)
-    );
 }
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);

@@ -72,6 +72,7 @@ fn try_all(only_fast: bool, names: &[String]) -> Result<bool, BoxError> {
     let detected: Vec<bool> = detected.into_iter().collect::<Result<_, BoxError>>()?;
     let count = detected.iter().filter(|detected| **detected).count();
     println!("{count} of {} detected", bugs.len());
+    check::test::count("Mutation testing: injected bugs that were detected", count);
     Ok(count == bugs.len())
 }
 

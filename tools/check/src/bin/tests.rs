@@ -2,19 +2,17 @@
 //!
 //! `cargo test-all kill reads::` runs the tests whose titles contain one of the given words. A
 //! title is the test program followed by the test path, as in `layers format::NAME`. By default the
-//! nightly tests are skipped. `--sample` adds short versions of them, and `--nightly` runs
-//! everything at full length for `cargo nightly`.
+//! nightly tests are skipped, and `--sample` adds short versions of them. Every run checks that
+//! each nightly test belongs to a [shard](check::shards) of `cargo nightly`.
 //!
 //! Most tests leave the CPU idle while they wait for elections, timeouts and killed nodes, so the
 //! default concurrency is twice the CPU count; `WAL_TESTS_AT_ONCE` overrides it. Tests that do not
-//! depend on wall-clock time run in the background at low priority. In a nightly run they run first
-//! instead.
+//! depend on wall-clock time run in the background at low priority.
 //!
 //! The elapsed time and CPU time of each test are written to `target/tests.tsv`.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io::{IsTerminal as _, Write as _};
-use std::os::unix::fs::MetadataExt as _;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -24,6 +22,7 @@ use std::{env, fs, thread};
 use check::BoxError;
 use check::programs;
 use check::scratch::Scratch;
+use check::shards;
 use check::test::{Test, TestResult};
 
 fn main() -> ExitCode {
@@ -34,9 +33,8 @@ fn main() -> ExitCode {
     let tier = match flags.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         [] => Tier::Regular,
         ["--sample"] => Tier::Sample,
-        ["--nightly"] => Tier::Nightly,
         _ => {
-            eprintln!("usage: cargo test-all [--sample | --nightly] [--with-mutants] [WORD ...]");
+            eprintln!("usage: cargo test-all [--sample] [--with-mutants] [WORD ...]");
             return ExitCode::from(2);
         }
     };
@@ -49,15 +47,13 @@ fn main() -> ExitCode {
     }
 }
 
-/// Selects which tests run and at what size.
+/// Selects which tests run.
 #[derive(Clone, Copy, Eq, PartialEq)]
 enum Tier {
     /// The tests that every change must pass.
     Regular,
     /// The regular tests plus short versions of the nightly tests.
     Sample,
-    /// All tests at full length.
-    Nightly,
 }
 
 /// Builds and runs the tests. Returns the results and the elapsed test time in seconds.
@@ -66,29 +62,26 @@ fn run_all(
     tier: Tier,
     with_mutants: bool,
 ) -> Result<(Vec<TestResult>, f64), BoxError> {
-    let is_root = fs::metadata("/proc/self").is_ok_and(|own| own.uid() == 0);
-    if tier == Tier::Nightly && words.is_empty() && !is_root {
-        return Err(
-            "a full nightly run requires root for the power-loss tests; to run selected tests \
-             without root, use: cargo test-all --nightly WORD"
-                .into(),
-        );
-    }
     let is_wanted = |test: &Test| {
         let title = test.title();
         if words.is_empty() {
-            let is_nightly_only = NIGHTLY_ONLY.iter().any(|name| title.starts_with(name));
-            return tier == Tier::Nightly || !is_nightly_only;
+            return !shards::is_nightly_only(test);
         }
         words.iter().any(|word| title.contains(word))
     };
     let (server, programs) = programs::build_all(with_mutants)?;
     let mut tests = Vec::new();
     for program in programs {
-        if tier != Tier::Regular || program.name != NIGHTLY_PROGRAM {
-            tests.extend(Test::list(&program)?.into_iter().filter(is_wanted));
-        }
+        tests.extend(Test::list(&program)?);
     }
+    if cfg!(target_os = "linux") {
+        shards::check(&tests)?;
+    } else {
+        println!("skipped: simulation, crash and nightly tests need Linux, as do {LINUX_ONLY:#?}");
+        tests.retain(|test| !LINUX_ONLY.iter().any(|it| test.title().starts_with(it)));
+    }
+    tests.retain(|test| tier == Tier::Sample || test.program.name != shards::NIGHTLY_PROGRAM);
+    tests.retain(is_wanted);
     if tests.is_empty() {
         return Err(format!("no test matches {words:?}").into());
     }
@@ -101,39 +94,24 @@ fn run_all(
     let root = Scratch::open();
     let root = root.map_err(|error| format!("cannot create the scratch directory: {error}"))?;
     let started = Instant::now();
-    let mut settings = vec![("WAL_BINARY", server.as_str())];
-    if tier == Tier::Nightly {
-        settings.extend(SIZES.iter().filter(|(name, _)| env::var_os(name).is_none()));
-    }
-    let timeout = if tier == Tier::Nightly {
-        NIGHTLY_TIMEOUT
-    } else {
-        TIMEOUT
-    };
+    let settings = [("WAL_BINARY", server.as_str())];
     let run = |test: &Test, number: usize| {
         // A background test may get no CPU time until all other tests have finished.
         let times = if test.program.is_background { 4 } else { 1 };
         let scratch = root.subdirectory(&number.to_string());
         let scratch = scratch.expect("cannot create the test's scratch directory");
-        test.run(&scratch, &settings, timeout * times)
+        test.run(&scratch, &settings, TIMEOUT * times)
     };
-    let ended = all(tests, tier, run);
+    let ended = all(tests, run);
     Ok((ended, started.elapsed().as_secs_f64()))
 }
 
 /// Runs the tests in parallel.
-fn all(
-    tests: Vec<Test>,
-    tier: Tier,
-    run: impl Fn(&Test, usize) -> TestResult + Sync,
-) -> Vec<TestResult> {
+fn all(tests: Vec<Test>, run: impl Fn(&Test, usize) -> TestResult + Sync) -> Vec<TestResult> {
     let count = tests.len();
     let (waiting, computing): (Vec<Test>, Vec<Test>) = tests.into_iter().partition(|test| {
         let is_among = |names: &[&str]| names.iter().any(|it| test.title().starts_with(it));
-        if is_among(&TIMED) {
-            return tier != Tier::Nightly;
-        }
-        !is_among(&CLOCKLESS) || is_among(&[SMOKE])
+        is_among(&TIMED) || !is_among(&CLOCKLESS) || is_among(&[SMOKE])
     });
     let queues = [waiting, computing].map(|tests| Mutex::new(VecDeque::from(tests)));
     let (ended, number) = (Mutex::new(Vec::new()), AtomicUsize::new(0));
@@ -152,14 +130,6 @@ fn all(
     let cpus = thread::available_parallelism().map_or(1, usize::from);
     let concurrency = env::var("WAL_TESTS_AT_ONCE").ok();
     let concurrency = concurrency.and_then(|number| number.parse().ok());
-    if tier == Tier::Nightly {
-        // At low priority next to hour-long tests, these would starve and time out.
-        thread::scope(|scope| {
-            for _ in 0..cpus {
-                scope.spawn(|| work(&queues[1], false));
-            }
-        });
-    }
     thread::scope(|scope| {
         for _ in 0..concurrency.unwrap_or(2 * cpus).max(1) {
             scope.spawn(|| work(&queues[0], false));
@@ -230,9 +200,6 @@ fn report(ended: &[TestResult], seconds: f64) -> ExitCode {
 const TIMES: &str = "target/tests.tsv";
 /// The timeout per test.
 const TIMEOUT: Duration = Duration::from_secs(600);
-const NIGHTLY_TIMEOUT: Duration = Duration::from_secs(8 * 3600);
-/// The test program that contains the nightly tests.
-const NIGHTLY_PROGRAM: &str = "nightly";
 /// Title prefixes of CPU-bound tests that use simulated time or have no threads that wait for each
 /// other. Only these may run at low priority, where a thread can stall for seconds.
 const CLOCKLESS: [&str; 6] = [
@@ -250,49 +217,22 @@ const TIMED: [&str; 2] = [
     "cluster simulation::clusters",
     "replay every_target_survives",
 ];
-/// Test sizes for a nightly run, unless the variable is already set. Each variable is documented in
-/// the test that reads it.
-const SIZES: [(&str, &str); 29] = [
-    ("FUZZ_SECONDS", "600"),
-    ("WAL_ATTEMPTS", "20"),
-    ("WAL_CAPTURED_ROWS", "1000000"),
-    ("WAL_CHANGES", "1000000"),
-    ("WAL_CHECKPOINT_KILLS", "100"),
-    ("WAL_CRASH_POINTS", "200000"),
-    ("WAL_CURSOR_MIB", "8192"),
-    ("WAL_DESTROYED", "100"),
-    ("WAL_ERROR_POINTS", "2000"),
-    ("WAL_EVENTS", "2000"),
-    ("WAL_FAULTS", "10000"),
-    ("WAL_FEED_FAULTS", "510"),
-    ("WAL_KILLS", "200"),
-    ("WAL_LARGE_MIB", "300"),
-    ("WAL_LOAD_MIB", "1024"),
-    ("WAL_ORM_KILLS", "6"),
-    ("WAL_OUTAGE_SECONDS", "3600"),
-    ("WAL_POWER_CUTS", "1000"),
-    ("WAL_POWER_CUTS_OF_ALL", "100"),
-    ("WAL_REQUESTS", "20000"),
-    ("WAL_RESTART_MIB", "1024"),
-    ("WAL_RESTORES", "1000"),
-    ("WAL_SECONDS", "3600"),
-    ("WAL_SEEDS", "2000"),
-    ("WAL_SEQUENCES", "200"),
-    ("WAL_SIMULATIONS", "2000"),
-    ("WAL_SMALL_MIB", "1024"),
-    ("WAL_TRANSACTIONS", "10000"),
-    ("WAL_TRANSACTION_CLIENTS", "32"),
-];
-/// Tests that run only nightly or when selected by name. They install clients, applications or an
-/// S3 server, which takes longer than any test. The clients for three other languages are tested in
-/// every run.
-const NIGHTLY_ONLY: [&str; 6] = [
-    "nightly applications::",
-    "nightly archive::litestream",
-    "nightly archive_faults::",
-    "nightly clouds::",
-    "nightly orms::",
-    "process clients::rust_client_works",
+/// Title prefixes of tests that compile everywhere but need Linux to run, most of them because they
+/// read `/proc`. Tests that compile only on Linux are excluded with `cfg` instead.
+const LINUX_ONLY: &[&str] = &[
+    "process auto_backup::deposed_leader",
+    "process back_pressure::stalled_follower",
+    "process backup::backup_bounds_memory",
+    "process checkpoints::wal_size::wal_is_truncated_after_blocking_reader",
+    "process greedy_clients::",
+    "process hostile::",
+    "process hrana::cursor::endless_result",
+    "process loads::tables::large_table",
+    "process logging::node_survives_full_log_disk",
+    "process memory::",
+    "process shell::transactions::prompt_shows",
+    "process systemd::",
+    "process test_cleanup::",
 ];
 /// Slow tests, which start first so that they do not prolong the end of the run.
 const SLOW: [&str; 11] = [

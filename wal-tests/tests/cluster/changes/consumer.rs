@@ -7,11 +7,11 @@ use node::{
     Node, ResetReason,
 };
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use wal_tests::consumers::Mirror;
 use wal_tests::in_process::InProcessCluster;
 use wal_tests::seed::Random;
 
 use super::fixture::feed_request;
-use super::mirror::Mirror;
 
 /// The consumer moves when its node has sent nothing for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(2);

@@ -251,6 +251,11 @@ fn mirror_equals_cluster_after_faults() {
         let _ = trial.cluster.assert_identical();
         let counts = &trial.consumer.counts;
         println!("{faults} faults: {injected:?}\n{counts:?}");
+        wal_tests::count("Change feed: faults under a mirror", faults);
+        wal_tests::count(
+            "Change feed: events checked by the mirror",
+            counts.compared_events,
+        );
         let count = |fault| injected.get(&fault).copied().unwrap_or(0);
         assert!(counts.load_resets <= count(Fault::LoadFile) + count(Fault::LoadTable));
         assert!(counts.vacuum_resets <= count(Fault::Vacuum));

@@ -3,7 +3,6 @@
 mod consumer;
 mod faults;
 mod fixture;
-mod mirror;
 mod retention;
 mod workload;
 

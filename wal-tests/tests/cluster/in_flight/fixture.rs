@@ -54,7 +54,7 @@ pub(crate) fn texts(response: &SqlResponse, statement: usize) -> Vec<String> {
         Value::Text(text) => String::from_utf8(text.clone()).unwrap(),
         other => format!("{other:?}"),
     };
-    rows.values.iter().flatten().map(text).collect()
+    rows.values.to_vec().iter().flatten().map(text).collect()
 }
 
 /// Runs a linearizable read of one column.

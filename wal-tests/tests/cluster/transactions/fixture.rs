@@ -114,7 +114,9 @@ impl Connection {
             other => panic!("not an integer: {other:?}"),
         };
         match outcome {
-            StepOutcome::Executed(done) => Ok(done.rows.iter().flatten().map(integer).collect()),
+            StepOutcome::Executed(done) => {
+                Ok(done.rows.to_vec().iter().flatten().map(integer).collect())
+            }
             StepOutcome::Failed(error) => {
                 println!("the statement failed: {error}");
                 Err(match error.code {

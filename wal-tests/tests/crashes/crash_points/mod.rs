@@ -293,6 +293,7 @@ fn crash_at_any_call_keeps_acknowledged_writes() {
         counters.points,
         begin.elapsed()
     );
+    wal_tests::count("Crash points: crashes", counters.points);
     assert!(
         counters.points >= wanted * 9 / 10,
         "too few crash points tested"
@@ -338,6 +339,7 @@ fn io_error_keeps_acknowledged_writes() {
     });
     let injected = injected.into_inner().unwrap();
     println!("{wanted} I/O errors in {calls} calls, no data loss: {injected:?}, {counters:?}");
+    wal_tests::count("Crash points: runs with an injected I/O error", wanted);
     assert!(
         counters.points > wanted,
         "too few injected errors were reached"

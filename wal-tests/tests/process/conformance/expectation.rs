@@ -242,13 +242,15 @@ impl Expectation {
             }
         }
         for (name, value) in &response.headers {
-            // Wallaby adds `Retry-After` to a 503; rqlite does not.
-            let is_retry_after = response.status == 503 && name == "retry-after";
+            // Wallaby adds `Allow` to a 405 and `Retry-After` to a 503; rqlite does not.
+            let is_added = matches!(
+                (response.status, name.as_str()),
+                (405, "allow") | (503, "retry-after")
+            );
             // The headers of Wallaby's extensions have their own tests.
             let is_extension = name.starts_with("x-wallaby-");
-            let known = is_retry_after
-                || is_extension
-                || expected.iter().any(|(other, _, _)| other == name);
+            let known =
+                is_added || is_extension || expected.iter().any(|(other, _, _)| other == name);
             if !known && !FRAMING.contains(&name.as_str()) {
                 differences.push(format!("header {name} is not expected, found {value:?}"));
             }

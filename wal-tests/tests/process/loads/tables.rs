@@ -66,12 +66,9 @@ fn restore_brings_back_a_dropped_table() {
         ])
     });
     let file = dir.path().join("restored.db");
-    let now = std::process::Command::new("date")
-        .args(["-u", "+%FT%T.%6NZ"])
-        .output();
-    let now = String::from_utf8(now.unwrap().stdout).unwrap();
+    let now = archive::timestamp::text(archive::timestamp::now());
     node.execute("DROP TABLE t");
-    let from_archive = ["restore", &url, "--at", now.trim(), "--tables", "t"];
+    let from_archive = ["restore", &url, "--at", &now, "--tables", "t"];
     node.command(&from_archive).unwrap();
     assert_eq!(node.backup("fmt=sql&tables=t"), expected);
 

@@ -15,7 +15,7 @@ const METHODS: [&str; 6] = ["GET", "POST", "PUT", "PATCH", "DELETE", "HEAD"];
 const CHALLENGE: Option<&str> = Some("Basic realm=\"rqlite\"");
 
 /// The permissions required for each path: rqlite's, plus those of Wallaby's own endpoints.
-const REQUIRED: [(&str, &[&str]); 35] = [
+const REQUIRED: [(&str, &[&str]); 36] = [
     ("/", &[]),
     ("/boot", &["load"]),
     ("/console", &["ui"]),
@@ -34,6 +34,7 @@ const REQUIRED: [(&str, &[&str]); 35] = [
     ("/licenses", &["status"]),
     ("/metrics", &["status"]),
     ("/nodes", &["status"]),
+    ("/openapi.yaml", &[]),
     ("/promote", &["join"]),
     ("/readyz", &["ready"]),
     ("/reap", &["snapshot"]),
@@ -97,7 +98,11 @@ fn check(address: &str, caller: &str, headers: &[&str], granted: &[Permission]) 
                     let body = denial(route, method, granted, is_authenticated);
                     assert_rejected(&response, (401, &body), route, &about);
                 }
-                (true, false) => assert_rejected(&response, (405, ""), route, &about),
+                (true, false) => {
+                    assert_rejected(&response, (405, ""), route, &about);
+                    let allowed = route.methods.join(", ");
+                    assert_eq!(response.header("allow"), Some(&*allowed), "{about}");
+                }
                 (true, true) => {
                     assert!(!matches!(response.status, 401 | 403 | 405 | 421), "{about}");
                 }

@@ -7,39 +7,49 @@ use rusqlite::config::DbConfig;
 use rusqlite::types::Value as Sqlite;
 use rusqlite::{Connection, MAIN_DB, params_from_iter};
 
-pub(super) struct Mirror {
+/// A copy of a database.
+pub struct Mirror {
     database: Connection,
     /// The tables that a reset has invalidated. Their rows are no longer maintained or compared.
     stale: BTreeSet<String>,
 }
 
 impl Mirror {
-    pub(super) fn new(backup: &[u8]) -> Self {
-        let mut database = Connection::open_in_memory().unwrap();
+    /// Starts from the bytes of a database file.
+    #[must_use]
+    pub fn new(backup: &[u8]) -> Self {
+        // SQLite cannot open a database in memory while its header selects WAL mode.
+        let mut file = backup.to_vec();
+        file[18..20].fill(1);
+        let mut database = Connection::open_in_memory().expect("failed to open a database");
         database
-            .deserialize_read_exact(MAIN_DB, backup, backup.len(), false)
-            .unwrap();
+            .deserialize_read_exact(MAIN_DB, &file[..], file.len(), false)
+            .expect("failed to load the backup");
         // The feed contains the effects of triggers and cascades.
         for setting in [
             DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER,
             DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY,
         ] {
-            database.set_db_config(setting, false).unwrap();
+            database
+                .set_db_config(setting, false)
+                .expect("unknown setting");
         }
         database.set_prepared_statement_cache_capacity(64);
-        database.execute_batch("BEGIN").unwrap();
+        database.execute_batch("BEGIN").expect("failed to begin");
         Self {
             database,
             stale: BTreeSet::new(),
         }
     }
 
-    pub(super) fn has_stale_tables(&self) -> bool {
+    /// Whether a reset has invalidated a table.
+    #[must_use]
+    pub fn has_stale_tables(&self) -> bool {
         !self.stale.is_empty()
     }
 
     /// Applies a change. Fails if its before-image differs from the mirror's row.
-    pub(super) fn apply(&mut self, change: &Change) -> Result<(), String> {
+    pub fn apply(&mut self, change: &Change) -> Result<(), String> {
         match change {
             Change::Row { table, .. } if self.stale.contains(&table.name) => {}
             Change::Row {
@@ -108,9 +118,10 @@ impl Mirror {
 
     /// Asserts that both databases have the same schema, rows and rowids.
     #[track_caller]
-    pub(super) fn assert_equal(&self, cluster: &Self) {
+    pub fn assert_equal(&self, cluster: &Self) {
         let compare = |sql: &str| {
-            let [ours, theirs] = [self, cluster].map(|it| it.rows(sql, &[]).unwrap());
+            let [ours, theirs] =
+                [self, cluster].map(|it| it.rows(sql, &[]).expect("invalid query"));
             for (ours, theirs) in ours.iter().zip(&theirs) {
                 assert_eq!(ours, theirs, "the mirror and the cluster differ: {sql}");
             }
@@ -143,6 +154,8 @@ fn value(value: &Value) -> Sqlite {
         Value::Integer(integer) => Sqlite::Integer(*integer),
         Value::Null => Sqlite::Null,
         Value::Real(real) => Sqlite::Real(*real),
-        Value::Text(bytes) => Sqlite::Text(String::from_utf8(bytes.clone()).unwrap()),
+        Value::Text(bytes) => {
+            Sqlite::Text(String::from_utf8(bytes.clone()).expect("invalid UTF-8"))
+        }
     }
 }

@@ -1,0 +1,339 @@
+//! The shards of the nightly tier: which tests each one runs, and at what size.
+//!
+//! A shard runs its tests one after another, and is sized to take about ten minutes on two slow
+//! cores while another shard runs beside it. Each size variable is documented in the test that
+//! reads it.
+
+use std::collections::BTreeSet;
+
+use crate::BoxError;
+use crate::test::Test;
+
+/// A part of the nightly tier that runs by itself.
+#[derive(Clone, Debug)]
+pub struct Shard {
+    /// The name on the command line and in the results file.
+    pub name: String,
+    /// The estimated duration on two slow cores, beside another shard.
+    pub minutes: u32,
+    /// Prefixes of [test titles](Test::title). The shard [`MUTANTS`] has none.
+    pub tests: &'static [&'static str],
+    /// Environment variables, as `NAME=VALUE` words.
+    pub sizes: String,
+}
+
+impl Shard {
+    /// Whether the shard runs this test.
+    #[must_use]
+    pub fn contains(&self, test: &Test) -> bool {
+        let title = test.title();
+        self.tests.iter().any(|prefix| title.starts_with(prefix))
+    }
+}
+
+/// All shards, in the order in which they start. The parts of a group are spread out, so that an
+/// interrupted run has covered every kind of test.
+#[must_use]
+pub fn all() -> Vec<Shard> {
+    let mut shards = Vec::new();
+    for group in GROUPS {
+        for part in 1..=group.parts {
+            let shard = Shard {
+                name: match group.parts {
+                    1 => group.name.to_owned(),
+                    _ => format!("{}-{part}", group.name),
+                },
+                minutes: group.minutes,
+                tests: group.tests,
+                sizes: group.sizes.replace("{part}", &part.to_string()),
+            };
+            shards.push((part, shard));
+        }
+    }
+    shards.sort_by_key(|(part, _)| *part);
+    shards.into_iter().map(|(_, shard)| shard).collect()
+}
+
+/// Checks the shards against all tests of the workspace.
+///
+/// # Errors
+///
+/// Fails if a nightly test is in no shard, or if a shard names a test that does not exist.
+pub fn check(tests: &[Test]) -> Result<(), BoxError> {
+    let (shards, mut problems) = (all(), BTreeSet::new());
+    let titles: Vec<String> = tests.iter().map(Test::title).collect();
+    for prefix in shards.iter().flat_map(|shard| shard.tests) {
+        if !titles.iter().any(|title| title.starts_with(prefix)) {
+            problems.insert(format!("no test matches `{prefix}`"));
+        }
+    }
+    let mut names = BTreeSet::new();
+    for shard in shards.iter().filter(|shard| !names.insert(&shard.name)) {
+        problems.insert(format!("two shards are named `{}`", shard.name));
+    }
+    let is_nightly = |test: &&Test| test.program.name == NIGHTLY_PROGRAM || is_nightly_only(test);
+    for test in tests.iter().filter(is_nightly) {
+        if !shards.iter().any(|shard| shard.contains(test)) {
+            problems.insert(format!(
+                "the nightly test `{}` is in no shard",
+                test.title()
+            ));
+        }
+    }
+    if problems.is_empty() {
+        return Ok(());
+    }
+    let problems = Vec::from_iter(problems).join("; ");
+    Err(format!("{problems}; update tools/check/src/shards.rs").into())
+}
+
+/// Whether CI skips the test even in its sample of the nightly tier.
+#[must_use]
+pub fn is_nightly_only(test: &Test) -> bool {
+    let title = test.title();
+    NIGHTLY_ONLY.iter().any(|name| title.starts_with(name))
+}
+
+/// The test program that contains the nightly tests.
+pub const NIGHTLY_PROGRAM: &str = "nightly";
+/// The shard that runs `cargo test-mutants`.
+pub const MUTANTS: &str = "mutants";
+
+/// Tests that run only nightly or when selected by name. They install clients, applications or an
+/// S3 server, which takes longer than any test. The clients for three other languages are tested in
+/// every run.
+const NIGHTLY_ONLY: &[&str] = &[
+    "nightly applications::",
+    "nightly archive::litestream",
+    "nightly archive_faults::",
+    "nightly clouds::",
+    "nightly mixed_architectures::",
+    "nightly mixed_load::",
+    "nightly openapi::",
+    "nightly orms::",
+    "process clients::rust_client_works",
+];
+
+/// Shards that run the same tests, each with new seeds.
+struct Group {
+    name: &'static str,
+    parts: u32,
+    minutes: u32,
+    tests: &'static [&'static str],
+    /// `{part}` stands for the number of the shard in its group.
+    sizes: &'static str,
+}
+
+const GROUPS: &[Group] = &[
+    Group {
+        name: "torture",
+        parts: 3,
+        minutes: 9,
+        tests: &["nightly torture::"],
+        sizes: "WAL_EVENTS=670 WAL_SECONDS=240",
+    },
+    Group {
+        name: "simulation",
+        parts: 10,
+        minutes: 10,
+        tests: &["cluster simulation::clusters"],
+        sizes: "WAL_SIMULATIONS=198 WAL_SIMULATED_SECONDS=5 WAL_SIMULATION_JOBS=1",
+    },
+    Group {
+        name: "power",
+        parts: 2,
+        minutes: 10,
+        tests: &["nightly power_cuts::"],
+        sizes: "WAL_POWER_CUTS=950 WAL_POWER_CUTS_OF_ALL=50",
+    },
+    Group {
+        name: "fuzz",
+        parts: 3,
+        minutes: 12,
+        tests: &["replay every_target_survives"],
+        sizes: "FUZZ_SECONDS=120 FUZZ_PART={part}/3",
+    },
+    Group {
+        name: "long-simulation",
+        parts: 1,
+        minutes: 6,
+        tests: &["cluster simulation::clusters"],
+        sizes: "WAL_SIMULATIONS=20 WAL_SIMULATED_SECONDS=60 WAL_SIMULATION_JOBS=1",
+    },
+    Group {
+        name: "transactions",
+        parts: 1,
+        minutes: 6,
+        tests: &[
+            "nightly transactions::",
+            "process transactions::differential::random_sessions",
+            "process hrana::cursor::endless_result",
+        ],
+        sizes: "WAL_TRANSACTIONS=3000 WAL_TRANSACTION_CLIENTS=32 WAL_REQUESTS=1500 \
+                WAL_CURSOR_MIB=2048",
+    },
+    Group {
+        name: "changes",
+        parts: 1,
+        minutes: 9,
+        tests: &[
+            "cluster changes::faults::mirror_equals",
+            "cluster webhook::receiver_outages",
+            "layers changes::random::",
+            "nightly changes::",
+        ],
+        sizes: "WAL_FEED_FAULTS=150 WAL_OUTAGE_SECONDS=600 WAL_CHANGES=300000 \
+                WAL_CAPTURED_ROWS=1000000",
+    },
+    Group {
+        name: "archive",
+        parts: 1,
+        minutes: 6,
+        tests: &[
+            "nightly archive::destroyed_cluster",
+            "process archive::every_state_is_restorable",
+            "process recovery::random::",
+        ],
+        sizes: "WAL_DESTROYED=15 WAL_RESTORES=200 WAL_SEQUENCES=15",
+    },
+    Group {
+        name: "object-stores",
+        parts: 1,
+        minutes: 10,
+        tests: &[
+            "nightly archive::litestream",
+            "nightly archive_faults::",
+            "nightly clouds::",
+        ],
+        sizes: "WAL_FAULTS=1000",
+    },
+    Group {
+        name: "crash-points",
+        parts: 1,
+        minutes: 5,
+        tests: &[
+            "crashes crash_points::crash_at",
+            "crashes crash_points::io_error",
+        ],
+        sizes: "WAL_CRASH_POINTS=20000 WAL_ERROR_POINTS=200",
+    },
+    Group {
+        name: "kills",
+        parts: 1,
+        minutes: 6,
+        tests: &[
+            "process kill::acknowledged_writes",
+            "process disk_faults::kill_during_checkpoint",
+            "process large_transaction::large_transaction_is_atomic",
+            "process load_cluster::load_is_atomic",
+            "process snapshot_transfer::kill::receiver_killed",
+        ],
+        sizes: "WAL_KILLS=60 WAL_CHECKPOINT_KILLS=100 WAL_ATTEMPTS=4",
+    },
+    Group {
+        name: "pages",
+        parts: 1,
+        minutes: 4,
+        tests: &[
+            "layers differential::follower_equals_leader",
+            "process checkpoints::chunks::readers_recovery",
+            "cluster chunks::large_transaction_is_atomic",
+            "cluster chunks::snapshot_installs",
+        ],
+        sizes: "WAL_SEEDS=100",
+    },
+    Group {
+        name: "large",
+        parts: 1,
+        minutes: 8,
+        tests: &[
+            "nightly large::",
+            "nightly load_large::",
+            "nightly low_memory::",
+        ],
+        sizes: "WAL_LARGE_MIB=300 WAL_RESTART_MIB=1024 WAL_LOAD_MIB=512 WAL_SMALL_MIB=1024",
+    },
+    Group {
+        name: "memory",
+        parts: 1,
+        minutes: 11,
+        tests: &["nightly mixed_load::"],
+        sizes: "WAL_MIXED_SECONDS=600",
+    },
+    Group {
+        name: "applications",
+        parts: 1,
+        minutes: 10,
+        tests: &[
+            "nightly applications::",
+            "process clients::rust_client_works",
+        ],
+        sizes: "",
+    },
+    Group {
+        name: "openapi",
+        parts: 1,
+        minutes: 4,
+        tests: &["nightly openapi::"],
+        sizes: "",
+    },
+    Group {
+        name: "orms",
+        parts: 1,
+        minutes: 10,
+        tests: &["nightly orms::"],
+        sizes: "WAL_ORM_KILLS=2",
+    },
+    Group {
+        name: "arm",
+        parts: 1,
+        minutes: 3,
+        tests: &["nightly mixed_architectures::"],
+        sizes: "",
+    },
+    Group {
+        name: MUTANTS,
+        parts: 1,
+        minutes: 4,
+        tests: &[],
+        sizes: "",
+    },
+];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::programs::Program;
+
+    fn test(title: &str) -> Test {
+        let (program, name) = title.split_once(' ').expect("a title has two words");
+        Test {
+            name: name.to_owned(),
+            program: Program {
+                name: program.to_owned(),
+                path: program.into(),
+                package: program.into(),
+                is_background: false,
+            },
+        }
+    }
+
+    /// `cargo test-all` and `cargo nightly` run the same check on the real list of tests.
+    #[test]
+    fn unassigned_and_renamed_tests_are_reported() {
+        let prefixes = GROUPS.iter().flat_map(|group| group.tests);
+        let mut tests: Vec<Test> = prefixes.chain(NIGHTLY_ONLY).map(|it| test(it)).collect();
+        tests.push(test("process regular::test"));
+        check(&tests).expect("every test is assigned");
+        tests[0] = test("nightly renamed::test");
+        let error = check(&tests).expect_err("a test was renamed").to_string();
+        assert!(
+            error.contains("`nightly renamed::test` is in no shard"),
+            "{error}"
+        );
+        assert!(
+            error.contains("no test matches `nightly torture::`"),
+            "{error}"
+        );
+    }
+}
