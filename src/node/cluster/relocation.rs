@@ -23,7 +23,7 @@ use crate::api::options::NodeOptions;
 use crate::peers::wire::{self, kind};
 use crate::store::member_list::MemberList;
 use crate::store::repair::RepairRequest;
-use pages::CheckpointRecord;
+use pages::{CheckpointRecord, StartLock};
 use transport::{Endpoint, Priority};
 
 /// Rejects a copy of a member that is running, or that was running when the copy was made. Must be
@@ -42,6 +42,8 @@ pub(crate) async fn check_original_stopped(
     if has_moved || (is_copy && options.raft_addr != advertised) {
         let original = endpoint.peer(&recorded, Some(raft_id));
         if original.connect().await.is_ok() {
+            // If the original uses this very directory, the lock's error names its process.
+            drop(StartLock::acquire(dir, Duration::ZERO)?);
             return Err(Error::Configuration(duplicate_message(options, &recorded)));
         }
     }

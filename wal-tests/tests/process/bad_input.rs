@@ -388,6 +388,6 @@ fn locked_data_directory_error_names_the_process() {
     cluster.start_node(1);
     assert!(!cluster.wait_end(1).success());
     let message = cluster.log_text(1);
-    let named = format!("process {} is using it", cluster.process_id(0));
+    let named = format!("is in use by process {},", cluster.process_id(0));
     assert!(message.contains(&named), "{message}");
 }
