@@ -462,7 +462,7 @@ mod tests {
         );
         assert_rejected(
             &["--raft-addr=::1:4002", "data"],
-            "not of the form host:port",
+            "write an IPv6 address in brackets",
         );
         assert_rejected(
             &["--http-addr=0.0.0.0:4001", "data"],

@@ -435,6 +435,7 @@ fn corruption_aborts_recovery_without_changes() {
 fn recovery_fails_on_empty_data_directory() {
     let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &[]);
     let own = peers(&cluster, &[0]);
+    std::fs::create_dir_all(cluster.data_dir(0).join("raft")).unwrap();
     write_peers_file(&cluster, 0, &own);
     cluster.start_node(0);
     assert!(!cluster.wait_end(0).success());
