@@ -1,4 +1,4 @@
-//! Runs the [shards](check::shards) of the nightly tier (`cargo nightly`), and reports on them.
+//! Runs the [shards] of the nightly tier (`cargo nightly`), and reports on them.
 
 mod record;
 mod report;
