@@ -150,11 +150,15 @@ fn rolling_upgrade_must_precede_change_capture() {
     };
     let (old, new) = (Path::new(&old), process::binary());
     let mut cluster = ProcessCluster::prepare(3, &Formation::Join, &["-join-attempts", "1"]);
-    for (node, program) in [new, old].into_iter().enumerate() {
-        cluster.use_binary(program);
+    cluster.use_binary(old);
+    for node in 0..2 {
         cluster.start_node(node);
         cluster.wait_ready(node);
     }
+    assert!(cluster.stop(0).success());
+    cluster.use_binary(new);
+    cluster.start_node(0);
+    cluster.wait_ready(0);
     let feed = cluster
         .client()
         .get(cluster.address(1), "/db/changes?from=now");
