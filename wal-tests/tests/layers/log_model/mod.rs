@@ -136,6 +136,8 @@ pub(crate) fn script(random: &mut Random, length: usize, entry_bytes_max: usize)
         let purged = model.purged.map_or(0, |purged| purged.index);
         let uncommitted = next.saturating_sub(committed + 1) as usize;
         let op = match random.below(20) {
+            // One short script in thirty would otherwise have no vote.
+            _ if ops.is_empty() => Op::Vote(vote(term)),
             0 => Op::Append(blank(term, next)),
             1 => Op::Append(membership(term, next)),
             2 => Op::Append(entry(term, next, entry_bytes_max)),
