@@ -157,7 +157,7 @@ impl Bug {
             Self::SaltIgnored => ("layers", "stale_salt_ends_restarted_wal"),
             Self::LockBytePageAccepted => ("layers", "lock_byte_page_are_rejected"),
             Self::NotShrunk => ("layers", "shrinks_with_its_leader"),
-            Self::RolledBackCaptured => ("layers", "differential::"),
+            Self::RolledBackCaptured => ("layers", "frames_of_a_rolled_back_savepoint"),
             Self::RejectedPublished => ("cluster", "discarded_by_new_leader_data"),
             Self::DiscardedHashesLeft => ("layers", "connection_is_usable_after_discard"),
             Self::FenceIgnored => ("cluster", "fence::"),

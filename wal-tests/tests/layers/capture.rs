@@ -14,7 +14,7 @@ use rusqlite::{Connection, ErrorCode};
 use wal::{Delta, PageSize};
 use wal_tests::scratch;
 use wal_tests::subprocess::isolated_output;
-use wal_tests::test_database::{TestDatabase, reader, redo};
+use wal_tests::test_database::{TestDatabase, reader, redo, run};
 
 fn create(dir: &Path, options: DatabaseOptions) -> TestDatabase {
     TestDatabase::create(dir, PageSize::DEFAULT, AutoVacuum::None, options)
@@ -130,6 +130,27 @@ fn connection_is_usable_after_discard() {
         .execute_batch("INSERT INTO t(body) VALUES (1)")
         .unwrap();
     assert_eq!(count(&node.reader()), 1);
+}
+
+/// The inserted pages push the updated ones behind the place where the commit frame will be.
+#[test]
+fn frames_of_a_rolled_back_savepoint_are_not_captured() {
+    let dir = scratch::in_memory();
+    let node = create(dir.path(), DatabaseOptions::default());
+    let rows = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 100) \
+                SELECT zeroblob(3000) AS body FROM n";
+    drop(run(&node, &format!("CREATE TABLE t AS {rows}")));
+    let sql = format!(
+        "PRAGMA cache_size = 10; BEGIN; CREATE TABLE u(body); SAVEPOINT s; \
+         INSERT INTO u {rows}; INSERT INTO u {rows}; \
+         UPDATE t SET body = printf('%.3000c', 'x'); ROLLBACK TO s; COMMIT"
+    );
+    let deltas = run(&node, &sql);
+    assert_eq!(deltas.len(), 1);
+    for page in deltas[0].full_pages() {
+        let (page, image) = page.unwrap();
+        assert!(!image.ends_with(b"xxxxxxxx"), "page {page} was rolled back");
+    }
 }
 
 #[test]
