@@ -54,7 +54,8 @@ pub fn assert_version() -> Result<(), Error> {
 /// Limits of an open database.
 #[derive(Clone, Copy, Debug)]
 pub struct DatabaseOptions {
-    /// A transaction whose frames exceed this size is buffered in a spool file instead of memory.
+    /// The memory for the frames of a transaction, of which at most 4 MiB is used. Earlier frames
+    /// are moved to a spool file.
     pub spool_bytes_max: usize,
     /// A transaction whose frames exceed this size fails with `SQLITE_FULL`.
     pub transaction_bytes_max: u64,

@@ -5,8 +5,8 @@ use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-/// A larger buffer is slower: it is allocated anew for each transaction, and its page faults cost
-/// more than writing the file.
+/// The buffer is kept between transactions, so it must be small. This size still makes each write
+/// to the file large.
 const MEMORY_BYTES_MAX: usize = 4 << 20;
 
 /// Bytes that are appended, and occasionally overwritten or read back.

@@ -7,6 +7,8 @@
 //! and also before a large transaction if too few voters have reported. A voter that does not reply
 //! does not count as having space. However, a transaction is rejected only if a voter has reported
 //! low space; otherwise it is proposed and waits for a quorum as usual.
+//!
+//! The commit gate also asks here which delta version the members read; see `delta_version.rs`.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock, Weak, mpsc};

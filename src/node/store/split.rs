@@ -13,7 +13,7 @@ use pages::{Captured, CapturedImages, DatabaseSnapshot};
 use sql::RowSpool;
 use wal::{Chunk, DatabaseHash, DeltaHeader, DeltaWriter, Encoding, PageSize};
 
-/// Three threads compress about as fast as a gigabit link or a typical log disk accepts the chunks.
+/// Independent of the CPU count, so that a simulation seed replays identically on every machine.
 const ENCODERS: usize = 3;
 
 /// A transaction and its division into chunks.

@@ -194,7 +194,7 @@ fn overlapping_linearizable_reads_take_one_round_trip() {
 /// The simulated link has no bandwidth limit and computing takes no time, so only the protocol's
 /// windows limit the rates. They also depend on `net.core.rmem_max`, which should be 4 MiB.
 #[test]
-#[ignore = "a measurement: run it with --nocapture"]
+#[ignore = "a measurement; run manually after changing a window: cargo test --workspace --test cluster long_link -- --ignored --nocapture"]
 fn measure_bulk_transfers_on_a_long_link_by_hand() {
     const ROWS: &str = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 48) \
                         INSERT INTO t SELECT randomblob(1000000) FROM n";
