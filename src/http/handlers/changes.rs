@@ -182,11 +182,13 @@ fn parse(
     Ok((start, format))
 }
 
+/// A feed only reads, so after any failure of this node the consumer can resume on another one.
 fn status(error: &FeedError) -> StatusCode {
     match error {
         FeedError::Disabled => StatusCode::CONFLICT,
         FeedError::Gone(_) => StatusCode::GONE,
-        FeedError::Request(error) => respond::status(error),
+        FeedError::Request(RequestError::NotPermitted(_)) => StatusCode::UNAUTHORIZED,
+        FeedError::Request(_) => StatusCode::SERVICE_UNAVAILABLE,
     }
 }
 
@@ -331,4 +333,17 @@ fn estimated_bytes(event: &ChangeEvent) -> usize {
         Value::Integer(_) | Value::Null | Value::Real(_) => size_of::<Value>(),
     });
     ENVELOPE_BYTES + bytes.sum::<usize>()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_failures_tell_the_consumer_to_reconnect() {
+        for cause in [RequestError::Failed, RequestError::TimedOut] {
+            let error = FeedError::Request(cause("the log is unreadable".to_owned()));
+            assert_eq!(status(&error), StatusCode::SERVICE_UNAVAILABLE);
+        }
+    }
 }

@@ -307,9 +307,7 @@ paths:
         '409': {$ref: '#/components/responses/CaptureOff'}
         '410': {$ref: '#/components/responses/PositionGone'}
         '4XX': {$ref: '#/components/responses/Rejected'}
-        '500': {$ref: '#/components/responses/Failed'}
         '503': {$ref: '#/components/responses/Unavailable'}
-        '504': {$ref: '#/components/responses/TimedOut'}
   /db/changes/enable:
     post:
       operationId: enableChanges
