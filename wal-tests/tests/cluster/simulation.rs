@@ -96,8 +96,8 @@ fn regression_seeds_pass() {
 #[test]
 #[ignore = "long: cargo test-all"]
 fn same_seed_replays_same_events() {
-    // These seeds have no archive, whose objects get their timestamps from the real clock.
-    let (passed, text) = simulate(&["--seeds", "102..103", "--seconds", "5", "--twice"]);
+    // Seed 101 has an archive and a change feed, and seed 102 has neither.
+    let (passed, text) = simulate(&["--seeds", "101..102", "--seconds", "5", "--twice"]);
     assert!(passed);
     let digests: Vec<&str> = text
         .lines()
