@@ -267,6 +267,10 @@ impl Log {
         match record {
             LogRecord::Blank(position) => add(position, (0, 0), Content::Blank),
             LogRecord::Membership(position, _) => add(position, (0, 0), Content::Membership),
+            // An empty payload does not point into the segment.
+            LogRecord::Payload(position, payload) if payload.is_empty() => {
+                add(position, (0, 0), Content::Mark);
+            }
             LogRecord::Payload(position, payload) => {
                 let begin = payload.as_ptr().addr() - beginning.as_ptr().addr();
                 let place = (begin as u64, payload.len());
@@ -470,9 +474,6 @@ pub(super) fn state_of(record: &CheckpointRecord) -> (Position, Option<Position>
 }
 
 fn content(payload: Bytes) -> Content {
-    if payload.is_empty() {
-        return Content::Mark;
-    }
     match Delta::decode(payload) {
         Ok(delta) => Content::Delta(Box::new(DeltaInfo {
             header: *delta.header(),

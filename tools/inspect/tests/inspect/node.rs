@@ -26,6 +26,24 @@ fn write(client: &Client, address: &str, sql: &str) {
     );
 }
 
+/// A cluster with an archive starts its log with an entry that has an empty payload.
+#[test]
+fn reads_log_of_archiving_node() {
+    let archive = scratch::on_disk();
+    let flag = format!("-archive=file://{}", archive.path().display());
+    let mut cluster = ProcessCluster::start(1, &Formation::Expect, &[&flag]);
+    write(cluster.client(), cluster.address(0), "CREATE TABLE t(v)");
+    cluster.stop(0);
+    let dir = text(cluster.data_dir(0));
+    for command in ["summary", "verify"] {
+        let (status, out, errors) = inspect(&[command, dir]);
+        assert_eq!(status, 0, "{out}{errors}");
+    }
+    let (_, out, _) = inspect(&["list", dir, "--json"]);
+    let entries = objects(&out, "entry");
+    assert!(entries.iter().any(|it| it["content"] == "mark"), "{out}");
+}
+
 #[test]
 fn extracts_every_state_of_running_node() {
     // Small limits force checkpoints, new segments and chunked transactions between the states.
