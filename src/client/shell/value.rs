@@ -75,10 +75,13 @@ impl<'a> Cell<'a> {
         }
     }
 
-    /// Formats the value as JSON. A BLOB becomes a string.
+    /// Formats the value as JSON. A BLOB becomes a string with one character for each byte.
     pub(super) fn json(&self) -> String {
         match self {
-            Self::Blob(bytes) => Value::from(String::from_utf8_lossy(bytes)).to_string(),
+            Self::Blob(bytes) => {
+                let text: String = bytes.iter().copied().map(char::from).collect();
+                Value::from(text).to_string()
+            }
             Self::Integer(text) => text.clone(),
             Self::Null => "null".to_owned(),
             Self::Real(value) => exact(*value),
@@ -158,7 +161,7 @@ mod tests {
             (&json!(true), "boolean", "1", "1", "1"),
             (&json!(null), "", "-", "NULL", "null"),
             (&json!("it's"), "text", "it's", "'it''s'", "\"it's\""),
-            (&blob, "blob", "A", "X'4100ff'", "\"A\\u0000\u{fffd}\""),
+            (&blob, "blob", "A", "X'4100ff'", "\"A\\u0000\u{ff}\""),
         ] {
             let cell = Cell::new(value, type_name);
             let found = (&*cell.plain("-"), cell.literal(), cell.json());
