@@ -152,6 +152,8 @@ fn classify<T>(error: ureq::Error) -> Attempt<T> {
         Attempt::NotSent(ConnectionError::Certificate(error.into()))
     } else if is_connect_error(&error) {
         Attempt::NotSent(ConnectionError::Http(error.into()))
+    } else if matches!(error, ureq::Error::Protocol(_)) {
+        Attempt::Interrupted(ConnectionError::NotHttp(error.into()))
     } else {
         Attempt::Interrupted(ConnectionError::Http(error.into()))
     }

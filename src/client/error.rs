@@ -145,6 +145,9 @@ pub enum ConnectionError {
     /// Connecting, sending or receiving failed.
     #[error(transparent)]
     Http(Box<ureq::Error>),
+    /// The response is not HTTP, as when a node with TLS rejects a plaintext request.
+    #[error("{0}; if the node uses TLS, give its address as -host https://HOST:PORT")]
+    NotHttp(Box<ureq::Error>),
     /// The thread that sent the request panicked.
     #[error("the request thread panicked")]
     Panicked,
