@@ -29,7 +29,7 @@ macro_rules! checks {
 checks! {
     /// The node has not joined a cluster, was removed from it, or has stopped serving.
     Service = "service",
-    /// The node knows no leader.
+    /// The node knows no leader, or is a leader without a quorum.
     Leader = "leader",
     /// A member does not respond.
     Unreachable = "unreachable",

@@ -84,7 +84,10 @@ impl Inner {
         let mut members = cluster.known_members();
         // The leader's backup flags win a tie.
         members.sort_by_key(|member| !member.leader);
-        if let Some(problem) = observed::leader(&members) {
+        let own_id = cluster.membership.raft_id();
+        let has_quorum =
+            observed::has_quorum(&members, |id| cluster.progress.health(id).is_unreachable);
+        if let Some(problem) = observed::leader(&members, own_id, has_quorum) {
             add(
                 &mut health,
                 Check::Leader.name(),
@@ -97,7 +100,7 @@ impl Inner {
         let mut backups = Vec::new();
         for member in &members {
             let mut peer = cluster.progress.health(member.raft_id);
-            if member.raft_id == cluster.membership.raft_id() {
+            if member.raft_id == own_id {
                 peer.report = Some(self.health_report());
             }
             let progress = cluster.progress_of(member.raft_id);
@@ -108,7 +111,7 @@ impl Inner {
             backups.push(report.backups);
             if peer.is_unreachable {
                 // The member's last report is out of date.
-                let problem = observed::unreachable(member, progress.as_ref());
+                let problem = observed::unreachable(member, progress.as_ref(), has_quorum);
                 add(
                     &mut health,
                     Check::Unreachable.name(),

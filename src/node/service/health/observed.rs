@@ -4,15 +4,26 @@ use crate::api::checks::{Check, Problem};
 use crate::api::health_report::HealthReport;
 use crate::api::{MemberStatus, Progress};
 
-/// The problem of a cluster without a leader.
-pub(super) fn leader(members: &[MemberStatus]) -> Option<Problem> {
-    if members.iter().any(|member| member.leader) {
-        return None;
-    }
+/// Whether the voters that respond to this node are a majority.
+pub(super) fn has_quorum(members: &[MemberStatus], is_unreachable: impl Fn(u64) -> bool) -> bool {
+    let voters = || members.iter().filter(|member| member.voter);
+    let reachable = voters().filter(|voter| !is_unreachable(voter.raft_id));
+    2 * reachable.count() > voters().count()
+}
+
+/// The problem of a node without a leader, or of a leader that has lost its quorum.
+pub(super) fn leader(members: &[MemberStatus], own_id: u64, has_quorum: bool) -> Option<Problem> {
+    let message = match members.iter().find(|member| member.leader) {
+        None => "The node has no leader, so it cannot accept writes.",
+        Some(leader) if leader.raft_id == own_id && !has_quorum => {
+            "The leader cannot reach a majority of the voters, so it cannot commit writes."
+        }
+        Some(_) => return None,
+    };
     let voters = members.iter().filter(|member| member.voter).count();
     let quorum = voters / 2 + 1;
     Some(Problem::critical(
-        "The node has no leader, so it cannot accept writes.",
+        message,
         format!(
             "{quorum} of the {voters} voters must run and reach each other at their Raft \
              addresses. If they are lost permanently, see: wallaby help cluster"
@@ -21,12 +32,21 @@ pub(super) fn leader(members: &[MemberStatus]) -> Option<Problem> {
 }
 
 /// The problem of a member that did not respond to the last poll.
-pub(super) fn unreachable(member: &MemberStatus, progress: Option<&Progress>) -> Problem {
+pub(super) fn unreachable(
+    member: &MemberStatus,
+    progress: Option<&Progress>,
+    has_quorum: bool,
+) -> Problem {
     let MemberStatus {
         name, raft_addr, ..
     } = member;
     let since_contact = progress.and_then(|it| it.last_contact?.elapsed().ok());
     let contact = since_contact.map(|it| format!(" (last contact {} s ago)", it.as_secs()));
+    // Removing a member needs a quorum.
+    let remedy = match has_quorum {
+        true => format!("run: wallaby members remove {name}"),
+        false => "see: wallaby help cluster".to_owned(),
+    };
     Problem::warning(
         format!(
             "{name} is unreachable at {raft_addr}{}.",
@@ -34,7 +54,7 @@ pub(super) fn unreachable(member: &MemberStatus, progress: Option<&Progress>) ->
         ),
         format!(
             "Start the node or repair its network; it catches up automatically. If it is lost \
-             permanently, run: wallaby members remove {name}"
+             permanently, {remedy}"
         ),
     )
 }
@@ -80,6 +100,22 @@ const LAG_BYTES_MAX: u64 = 64 << 20;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn leader_without_quorum_is_a_problem_and_removal_is_not_advised() {
+        let members = [1, 2, 3, 4].map(|raft_id| MemberStatus {
+            raft_id,
+            leader: raft_id == 1,
+            voter: raft_id < 4,
+            ..MemberStatus::default()
+        });
+        for (down, is_available) in [(&[][..], true), (&[3, 4], true), (&[2, 3], false)] {
+            let has_quorum = has_quorum(&members, |id| down.contains(&id));
+            assert_eq!(leader(&members, 1, has_quorum).is_none(), is_available);
+            let problem = format!("{:?}", unreachable(&members[2], None, has_quorum));
+            assert_eq!(problem.contains("members remove"), is_available);
+        }
+    }
 
     #[test]
     fn databases_are_compared_at_equal_indexes_and_small_lag_is_healthy() {
