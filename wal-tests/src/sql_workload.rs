@@ -96,8 +96,11 @@ impl Workload {
     fn change(&mut self) -> String {
         let table = self.random.pick(&TABLES);
         let n = self.random.number_below(1000);
-        let body = self.body();
-        match self.random.number_below(16) {
+        let kind = self.random.number_below(16);
+        // One row may exceed the largest page size. Many such rows would exceed the 32 MiB that
+        // fit in the single chunk into which `TestGate` encodes a transaction.
+        let body = self.body(if kind < 4 { 150_000 } else { 10_000 });
+        match kind {
             0..4 => format!("INSERT INTO {table}(n, body) VALUES ({n}, {body})"),
             4 | 5 => {
                 let rows = 1 + self.random.number_below(120);
@@ -141,8 +144,8 @@ impl Workload {
         }
     }
 
-    /// Generates an SQL value, which is occasionally larger than the largest page size.
-    fn body(&mut self) -> String {
+    /// Generates an SQL value, which occasionally has up to `large_bytes`.
+    fn body(&mut self, large_bytes: u64) -> String {
         let character = self.random.pick(&['a', 'k', 'x', '7']);
         match self.random.number_below(10) {
             0 => "NULL".into(),
@@ -151,7 +154,7 @@ impl Workload {
             3 if self.random.chance(20) => {
                 format!(
                     "printf('%.{}c', '{character}')",
-                    self.random.number_below(150_000)
+                    self.random.number_below(large_bytes)
                 )
             }
             _ => format!(
