@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::{Child, Command};
 
 use crate::cluster::ProcessCluster;
+use crate::third_party::Setup;
 use crate::{ports, scratch};
 
 /// A running nginx, which is killed on drop.
@@ -61,6 +62,12 @@ impl Nginx {
             TcpStream::connect(&nginx.address).map_err(|error| error.to_string())
         });
         nginx
+    }
+
+    /// Returns whether nginx is installed. If not, prints why the test is skipped.
+    #[must_use]
+    pub fn is_installed() -> bool {
+        Setup::new("nginx").has(&[&[Self::program(), "-v"]])
     }
 
     /// The program, which Debian installs outside the `PATH` of ordinary users.

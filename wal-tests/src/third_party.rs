@@ -19,6 +19,13 @@ pub struct CommandOutput {
     pub output: String,
 }
 
+/// Returns whether all of these programs are installed. If not, prints why the test is skipped.
+#[must_use]
+pub fn are_installed(programs: &[&'static str]) -> bool {
+    let is_installed = |program: &&'static str| Setup::new(program).has(&[&[program, "--version"]]);
+    programs.iter().all(is_installed)
+}
+
 /// A scratch directory in which a test installs its dependencies.
 pub struct Setup {
     what: &'static str,

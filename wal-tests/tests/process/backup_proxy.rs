@@ -59,6 +59,9 @@ fn truncating_relay(node: &str, limit: u64, hides_length: bool) -> String {
 /// The console and `curl` rely on HTTP framing alone.
 #[test]
 fn plain_http_client_detects_truncation_behind_nginx() {
+    if !Nginx::is_installed() {
+        return;
+    }
     let mut cluster = node_with_rows(10);
     let (node, client) = (cluster.address(0).to_owned(), cluster.client().clone());
     let (_nginx, intact) = nginx(&mut cluster, &node);
@@ -73,6 +76,9 @@ fn plain_http_client_detects_truncation_behind_nginx() {
 
 #[test]
 fn backup_through_nginx_fails_when_the_node_is_killed() {
+    if !Nginx::is_installed() {
+        return;
+    }
     let mut cluster = node_with_rows(1200);
     let node = cluster.address(0).to_owned();
     let (_nginx, proxy) = nginx(&mut cluster, &node);
@@ -101,6 +107,9 @@ fn backup_through_nginx_fails_when_the_node_is_killed() {
 /// The response has no length, as from a node of the previous version.
 #[test]
 fn truncated_backup_fails_in_every_form_and_keeps_the_older_file() {
+    if !Nginx::is_installed() {
+        return;
+    }
     let mut cluster = node_with_rows(10);
     let node = cluster.address(0).to_owned();
     let (_nginx, proxy) = nginx(&mut cluster, &truncating_relay(&node, 50_000, true));
@@ -152,6 +161,9 @@ fn truncated_backup_fails_in_every_form_and_keeps_the_older_file() {
 
 #[test]
 fn import_errors_name_the_proxy_limit_and_a_non_regular_file() {
+    if !Nginx::is_installed() {
+        return;
+    }
     let (mut cluster, dir) = (node_with_rows(1), scratch::on_disk());
     let node = cluster.address(0).to_owned();
     let (_nginx, proxy) = nginx(&mut cluster, &node);

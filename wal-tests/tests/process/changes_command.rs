@@ -14,7 +14,7 @@ use std::time::Duration;
 use rusqlite::Connection;
 use serde_json::{Value, json};
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::third_party::{NO_PROXIES, Setup, command};
+use wal_tests::third_party::{NO_PROXIES, Setup, are_installed, command};
 use wal_tests::{process, scratch};
 
 use crate::runbook::{parse, printed};
@@ -165,6 +165,9 @@ fn expect_inserts(program: &Background, ids: RangeInclusive<u64>) {
 
 #[test]
 fn guide_output_matches_the_manual() {
+    if !are_installed(&["curl"]) {
+        return;
+    }
     let blocks = GUIDE.split("```console\n").skip(1);
     let blocks: Vec<_> = blocks.map(|it| it.split("```").next().unwrap()).collect();
     let steps = parse(&blocks.join("\n"));

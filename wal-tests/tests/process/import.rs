@@ -12,6 +12,7 @@ use wal_tests::client::{Client, Response};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process::{binary, run};
 use wal_tests::scratch;
+use wal_tests::third_party::are_installed;
 
 fn load(cluster: &ProcessCluster, path: &str, body: &[u8]) -> Response {
     let kind = "application/octet-stream";
@@ -180,6 +181,9 @@ fn system_sqlite(file: &Path, sql: &str) -> String {
 
 #[test]
 fn system_sqlite_files_round_trip() {
+    if !are_installed(&["sqlite3"]) {
+        return;
+    }
     let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     let dir = scratch::on_disk();
     for (kind, setup, change, query) in KINDS {
@@ -209,6 +213,9 @@ fn system_sqlite_files_round_trip() {
 
 #[test]
 fn dump_with_virtual_tables_loads_into_empty_database() {
+    if !are_installed(&["sqlite3"]) {
+        return;
+    }
     let cluster =
         ProcessCluster::start(1, &Formation::Join, &["-max-transaction-bytes", "4194304"]);
     let dir = scratch::on_disk();

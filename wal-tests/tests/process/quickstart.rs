@@ -18,7 +18,8 @@ impl Drop for Started {
                 continue;
             };
             // The quick start has already killed one node.
-            let _ = Command::new("kill").args(["-9", process.trim()]).output();
+            let kill = format!("kill -9 {process}");
+            let _ = Command::new("sh").args(["-c", &kill]).output();
         }
     }
 }

@@ -12,6 +12,7 @@ use check::programs;
 use rustix::process::{Pid, Signal, kill_process_group};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::scratch;
+use wal_tests::third_party::are_installed;
 use wal_tests::{ports, process};
 use wallaby_http::server::routes::ROUTES;
 
@@ -49,6 +50,9 @@ fn root_package_is_the_server() {
 
 #[test]
 fn local_cluster_example_works() {
+    if !are_installed(&["curl"]) {
+        return;
+    }
     let readme = readme();
     let block = blocks(&readme, "Run a local cluster").remove(0);
     let (nodes, requests): (Vec<&str>, Vec<&str>) = commands(&block)
@@ -165,6 +169,9 @@ fn retry_until_ok(directory: &Path, request: &str) -> String {
 /// Runs every `sh` block of the manual against one node, taking the pages in alphabetical order.
 #[test]
 fn manual_examples_work() {
+    if !are_installed(&["curl", "sqlite3"]) {
+        return;
+    }
     let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     let directory = scratch::on_disk();
     let mut count = 0;

@@ -71,7 +71,7 @@ impl Deployment {
 }
 
 fn has_nginx(setup: &Setup) -> bool {
-    setup.has(&[&[Nginx::program(), "-v"], &["curl", "--version"]])
+    Nginx::is_installed() && setup.has(&[&["curl", "--version"]])
 }
 
 #[test]

@@ -1,12 +1,12 @@
 //! Runs the everyday operator commands in `wal-tests/runbook` with curl against real nodes. The
 //! README there describes the file format. `WAL_KEEP=1` keeps the data directories.
 
-use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::scratch;
+use wal_tests::third_party::are_installed;
 
 /// A command and its expected output.
 #[derive(Debug, Default, Eq, PartialEq)]
@@ -93,9 +93,7 @@ fn matches_pattern(pattern: &str, text: &str) -> bool {
 /// Runs a runbook file against a cluster of `nodes` nodes.
 #[track_caller]
 fn run(file: &str, nodes: usize) {
-    if Command::new("curl").arg("--version").output().is_err() {
-        // Write directly to stderr, because the test harness hides the output of passing tests.
-        let _ = writeln!(std::io::stderr(), "{file}: skipped: curl is not installed");
+    if !are_installed(&["curl"]) {
         return;
     }
     let path = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/runbook")).join(file);

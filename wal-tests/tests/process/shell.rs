@@ -9,6 +9,7 @@ use std::process::{Child, Command, Output, Stdio};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process::{binary, run};
 use wal_tests::scratch;
+use wal_tests::third_party::are_installed;
 
 /// Starts a program that reads its statements from a pipe.
 fn start(program: &Path, arguments: &[&str]) -> Child {
@@ -63,6 +64,9 @@ SELECT 'no semicolon'";
 
 #[test]
 fn output_matches_sqlite3_in_every_mode() {
+    if !are_installed(&["sqlite3"]) {
+        return;
+    }
     let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     let host = ["shell", "-host", cluster.address(0)];
     let modes = [

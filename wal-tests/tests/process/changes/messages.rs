@@ -187,6 +187,9 @@ fn server_sent_event(feed: &mut Feed) -> Value {
 
 #[test]
 fn event_stream_resumes_from_last_event_id_through_nginx() {
+    if !Nginx::is_installed() {
+        return;
+    }
     let mut cluster = capturing(1, &["-http-allow-origin", "https://app.example"]);
     let addresses = cluster.addresses();
     let nginx = Nginx::start(&mut cluster, &addresses);

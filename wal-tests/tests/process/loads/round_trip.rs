@@ -3,6 +3,7 @@
 use rusqlite::Connection;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::scratch;
+use wal_tests::third_party::are_installed;
 
 use super::{Node, client, sqlite3};
 
@@ -86,6 +87,9 @@ fn content(path: &str, query: &str) -> Vec<String> {
 
 #[test]
 fn dumps_and_table_loads_reproduce_the_database() {
+    if !are_installed(&["sqlite3"]) {
+        return;
+    }
     let cluster = ProcessCluster::start(1, &Formation::Join, &["-fk"]);
     let node = Node::of(&cluster, 0);
     let empty = node.backup("");

@@ -3,11 +3,15 @@
 use serde_json::json;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::scratch;
+use wal_tests::third_party::are_installed;
 
 use super::{FAMILY, Node, assert_contains, client, sqlite3};
 
 #[test]
 fn table_import_requires_replace_and_never_cascades() {
+    if !are_installed(&["sqlite3"]) {
+        return;
+    }
     let dir = scratch::on_disk();
     let complete = sqlite3(dir.path(), "complete", FAMILY);
     let old = sqlite3(dir.path(), "old", &FAMILY.replace(", (2)", ""));
@@ -106,6 +110,9 @@ fn restore_brings_back_a_dropped_table() {
 
 #[test]
 fn large_table_and_its_dump_load_in_bounded_memory() {
+    if !are_installed(&["sqlite3"]) {
+        return;
+    }
     let dir = scratch::on_disk();
     let sql =
         "CREATE TABLE t(v); INSERT INTO t SELECT randomblob(100000) FROM generate_series(1, 1400);";

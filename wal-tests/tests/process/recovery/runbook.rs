@@ -10,7 +10,7 @@ use wal_tests::client::Client;
 use wal_tests::ports;
 use wal_tests::process::{binary, run};
 use wal_tests::s3::{KEYS, Server, serve_s3};
-use wal_tests::third_party::{NO_PROXIES, Setup};
+use wal_tests::third_party::{NO_PROXIES, Setup, are_installed};
 
 use super::fixture::{assert_contains, now, printed, rows_in};
 
@@ -156,6 +156,9 @@ impl<'a> Drill<'a> {
 
 #[test]
 fn runbook_works_against_s3() {
+    if !are_installed(&["sqlite3"]) {
+        return;
+    }
     let setup = Setup::new("disaster recovery runbook");
     let Some((_server, port)) = serve_s3(&setup) else {
         return;
