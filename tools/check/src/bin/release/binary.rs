@@ -93,6 +93,8 @@ pub(crate) fn build(architecture: Architecture, linked: Linkage) -> Result<PathB
     println!("== building for {asked}");
     let status = programs::builder("cargo-zigbuild".as_ref())
         .args(["build", "--locked", "--release", "--target", &asked])
+        // Cargo asks the linker to strip debug information, and zig then strips the symbols too.
+        .env("CARGO_PROFILE_RELEASE_STRIP", "none")
         .env("WALLABY_COMMIT", commit())
         .env("RUSTFLAGS", remap_path_flags())
         .status();

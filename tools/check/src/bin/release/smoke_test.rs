@@ -12,13 +12,18 @@ use check::BoxError;
 use super::binary::Architecture;
 use super::files::run;
 
-/// Starts a node and checks that it becomes ready and stops promptly on SIGTERM.
+/// Checks that the binary has symbols, and that a node becomes ready and stops promptly on SIGTERM.
 pub(crate) fn check(
     architecture: Architecture,
     binary: &Path,
     directory: &Path,
 ) -> Result<(), BoxError> {
     let failed = |error: std::io::Error| format!("cannot test {}: {error}", binary.display());
+    let bytes = fs::read(binary).map_err(failed)?;
+    if !bytes.windows(MANGLED.len()).any(|it| it == MANGLED) {
+        let binary = binary.display();
+        return Err(format!("{binary} has no symbols, so a panic would print no backtrace").into());
+    }
     let (notices, data) = (directory.join("notices"), directory.join("data"));
     let socket = UnixDatagram::bind(&notices).map_err(failed)?;
     socket.set_read_timeout(Some(START_MAX)).map_err(failed)?;
@@ -63,5 +68,7 @@ fn watch(node: &mut Child, socket: &UnixDatagram) -> Result<(), BoxError> {
     Ok(())
 }
 
+/// A crate name with its length in front, as it occurs only in mangled symbols.
+const MANGLED: &[u8] = b"12wallaby_node";
 const START_MAX: Duration = Duration::from_secs(60);
 const STOP_MAX: Duration = Duration::from_secs(5);
