@@ -200,12 +200,15 @@ const GROUPS: &[Group] = &[
         name: "object-stores",
         parts: 1,
         minutes: 10,
-        tests: &[
-            "nightly archive::litestream",
-            "nightly archive_faults::",
-            "nightly clouds::",
-        ],
+        tests: &["nightly archive_faults::", "nightly clouds::"],
         sizes: "WAL_FAULTS=1000",
+    },
+    Group {
+        name: "litestream",
+        parts: 1,
+        minutes: 6,
+        tests: &["nightly archive::litestream"],
+        sizes: "",
     },
     Group {
         name: "crash-points",
@@ -278,10 +281,26 @@ const GROUPS: &[Group] = &[
         sizes: "",
     },
     Group {
-        name: "orms",
+        name: "javascript-orms",
         parts: 1,
-        minutes: 10,
-        tests: &["nightly orms::"],
+        minutes: 8,
+        tests: &[
+            "nightly orms::drizzle",
+            "nightly orms::kysely",
+            "nightly orms::libsql_client",
+            "nightly orms::prisma",
+        ],
+        sizes: "WAL_ORM_KILLS=2",
+    },
+    Group {
+        name: "other-orms",
+        parts: 1,
+        minutes: 8,
+        tests: &[
+            "nightly orms::gorm",
+            "nightly orms::python",
+            "nightly orms::sqlalchemy",
+        ],
         sizes: "WAL_ORM_KILLS=2",
     },
     Group {
@@ -322,7 +341,7 @@ mod tests {
     #[test]
     fn unassigned_and_renamed_tests_are_reported() {
         let prefixes = GROUPS.iter().flat_map(|group| group.tests);
-        let mut tests: Vec<Test> = prefixes.chain(NIGHTLY_ONLY).map(|it| test(it)).collect();
+        let mut tests: Vec<Test> = prefixes.map(|it| test(it)).collect();
         tests.push(test("process regular::test"));
         check(&tests).expect("every test is assigned");
         tests[0] = test("nightly renamed::test");
