@@ -321,8 +321,8 @@ impl AsyncUdpSocket for Socket {
         let now = threads::elapsed().as_nanos();
         state.digest.update(&now.to_le_bytes());
         let (from, to) = (node_at(self.addr), node_at(transmit.destination));
-        state.digest.update(format!("{from}>{to}").as_bytes());
-        state.digest.update(&transmit.contents.len().to_le_bytes());
+        let datagram = format!("{from}>{to} {}", transmit.contents.len());
+        state.digest.update(datagram.as_bytes());
         let first = state.first();
         state.send(Datagram {
             arrives: Instant::now(),
