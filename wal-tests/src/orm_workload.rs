@@ -218,8 +218,9 @@ const WORKERS: usize = 8;
 const ROUNDS: usize = 5;
 const KILL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The errors that guarantee that nothing was committed, in lower case.
-const RETRYABLE: [&str; 2] = ["sqlite_busy", "transaction_timeout"];
+/// The errors that guarantee that nothing was committed, in lower case. Drizzle reports the last
+/// one when it tries to roll back to a savepoint of a transaction that has already failed.
+const RETRYABLE: [&str; 3] = ["sqlite_busy", "transaction_timeout", "transaction_closed"];
 
 /// How the clients report a connection to a killed node, in lower case.
 const CONNECTION_LOST: [&str; 10] = [
