@@ -1,6 +1,7 @@
 //! Checkpoints and log purging on an operator's request. Both also run automatically, and affect
 //! only this node's files.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
@@ -8,6 +9,7 @@ use tokio::sync::oneshot;
 
 use super::node::{Inner, Node};
 use super::tasks::purge_limit;
+use crate::api::blocking::blocking;
 use crate::api::{CheckpointResult, RequestError};
 use crate::store::writer_thread::{CheckpointError, Job};
 
@@ -17,7 +19,10 @@ pub enum MaintenanceError {
     /// The node is not serving.
     #[error(transparent)]
     Unavailable(#[from] RequestError),
-    /// The checkpoint failed or was blocked.
+    /// Readers block the checkpoint. The text names those that are known.
+    #[error("{0}; end the reader or wait for it, and retry")]
+    Blocked(String),
+    /// The checkpoint failed.
     #[error(transparent)]
     Checkpoint(CheckpointError),
     /// The writer thread stopped before it completed the checkpoint.
@@ -63,7 +68,25 @@ impl Node {
 }
 
 impl Inner {
-    async fn checkpoint(&self) -> Result<CheckpointResult, MaintenanceError> {
+    /// Runs a checkpoint. A client that disappears after BEGIN leaves a reader that blocks it until
+    /// the transaction's age limit, so abandoned readers are rolled back if they are in the way.
+    async fn checkpoint(self: &Arc<Self>) -> Result<CheckpointResult, MaintenanceError> {
+        loop {
+            let reason = match self.request_checkpoint().await {
+                Err(MaintenanceError::Checkpoint(error @ CheckpointError::Blocked { .. })) => {
+                    error.to_string()
+                }
+                result => return result,
+            };
+            if !self.cluster.transactions.abort_abandoned_readers() {
+                let inner = Arc::clone(self);
+                let reason = blocking(move || inner.with_readers(reason)).await;
+                return Err(MaintenanceError::Blocked(reason));
+            }
+        }
+    }
+
+    async fn request_checkpoint(&self) -> Result<CheckpointResult, MaintenanceError> {
         let (done, checkpointed) = oneshot::channel();
         self.writer_thread.submit(Job::Checkpoint { done });
         match tokio::time::timeout(TIMEOUT, checkpointed).await {

@@ -328,15 +328,28 @@ impl Inner {
         status.progress = self.cluster.progress_of(status.raft_id);
     }
 
-    /// Describes what blocks checkpoints, including other processes that read the database.
+    /// Describes what blocks checkpoints. Blocks.
     pub(super) fn checkpoint_blocked(&self) -> Option<String> {
         let reason = self.cluster.watches.blocked.borrow().clone()?;
-        let readers = reading_processes(&self.cluster.options.data_dir).into_iter();
-        let readers: Vec<String> = readers.map(|pid| pid.to_string()).collect();
-        Some(if readers.is_empty() {
-            reason
-        } else {
-            format!("{reason}; read by process {}", readers.join(", "))
-        })
+        Some(self.with_readers(reason))
+    }
+
+    /// Appends the readers that an operator can end to the reason for a blocked checkpoint: other
+    /// processes, and the oldest read transaction of a client. Blocks.
+    pub(super) fn with_readers(&self, reason: String) -> String {
+        let mut parts = vec![reason];
+        let processes = reading_processes(&self.cluster.options.data_dir).into_iter();
+        let processes: Vec<String> = processes.map(|pid| pid.to_string()).collect();
+        if !processes.is_empty() {
+            parts.push(format!("read by process {}", processes.join(", ")));
+        }
+        let transactions = self.cluster.transactions.readers().into_iter();
+        if let Some(oldest) = transactions.min_by_key(|transaction| transaction.since) {
+            let id = oldest.public_id();
+            parts.push(format!(
+                "the oldest read transaction is {id} (see /statements)"
+            ));
+        }
+        parts.join("; ")
     }
 }

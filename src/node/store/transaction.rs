@@ -182,6 +182,12 @@ impl Transaction {
         self.state.lock().sql = sql.chars().take(SQL_CHARS_MAX).collect();
     }
 
+    /// The id that listings and messages show. Unlike [`Self::id`], it is not part of the handle.
+    pub(crate) fn public_id(&self) -> String {
+        let hash = xxhash_rust::xxh3::xxh3_64(&self.id.0.to_le_bytes());
+        format!("tx-{hash:016x}")
+    }
+
     /// Describes the transaction for `/statements`.
     pub(crate) fn report(&self, node: &str) -> ActiveRequestReport {
         let state = self.state.lock();
@@ -198,10 +204,7 @@ impl Transaction {
             Some(_) => ", running",
         };
         ActiveRequestReport {
-            id: format!(
-                "tx-{:016x}",
-                xxhash_rust::xxh3::xxh3_64(&self.id.0.to_le_bytes())
-            ),
+            id: self.public_id(),
             node: node.to_owned(),
             age_ms: u64::try_from(self.since.elapsed().as_millis()).unwrap_or(u64::MAX),
             client: self.owner.client.to_string(),

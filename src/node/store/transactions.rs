@@ -111,6 +111,17 @@ impl Transactions {
         idlest.inspect(|it| it.abort(timed_out(reason))).is_some()
     }
 
+    /// Rolls back the readers that have been idle for [`ABANDONED_AFTER`], because a requested
+    /// checkpoint is blocked. Returns whether there were any.
+    pub(crate) fn abort_abandoned_readers(&self) -> bool {
+        let mut readers = self.readers();
+        readers.retain(|reader| reader.idle() > Some(ABANDONED_AFTER));
+        for reader in &readers {
+            reader.abort(timed_out("it was idle and blocked a requested checkpoint"));
+        }
+        !readers.is_empty()
+    }
+
     /// Rolls back the transactions that are too old, and the readers that have let the WAL grow by
     /// more than `growth_bytes_max` to its current size of `wal_bytes`. A reader that has been idle
     /// for [`ABANDONED_AFTER`] may let the WAL grow only by a fraction of that.

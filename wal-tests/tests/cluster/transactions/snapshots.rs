@@ -1,5 +1,8 @@
 //! Snapshot transfers and checkpoints while transactions are open.
 
+use std::thread::sleep;
+use std::time::Duration;
+
 use node::ErrorCode;
 use wal_tests::subprocess::simulated;
 
@@ -115,5 +118,32 @@ fn checkpoints_run_between_back_to_back_transactions() {
             assert!(wal_bytes < limit * 6, "the WAL has {wal_bytes} bytes");
         }
         assert!(cluster.status(leader).checkpoint_index > first);
+    });
+}
+
+/// A client that loses its node after BEGIN leaves a read transaction on the leader.
+#[test]
+fn requested_checkpoint_ends_only_abandoned_readers() {
+    simulated(|| {
+        let (cluster, leader) = start(|_| {});
+        let checkpoint = || {
+            let task = cluster.at(leader, |node| async move { node.checkpoint().await });
+            cluster.join(task).map_err(|error| error.to_string())
+        };
+        let mut client = Connection::begin(&cluster, others(leader)[0], "BEGIN");
+        let _ = cluster.commit(leader, &["INSERT INTO t VALUES(1)"]);
+        wait_transactions(&cluster, leader, [0, 1, 0]);
+        for _ in 0..2 {
+            sleep(Duration::from_secs(20));
+            let error = checkpoint().unwrap_err();
+            assert!(error.contains("read transaction is tx-"), "{error}");
+            let blocked = cluster.status(leader).checkpoint_blocked.unwrap();
+            assert!(blocked.contains("read transaction is tx-"), "{blocked}");
+            assert_eq!(client.run(&cluster, leader, READ), Ok(vec![]));
+        }
+        sleep(Duration::from_secs(31));
+        assert!(checkpoint().unwrap().has_moved_wal);
+        let ended = client.run(&cluster, leader, READ);
+        assert_eq!(ended, Err(ErrorCode::TransactionTimeout));
     });
 }
