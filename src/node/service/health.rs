@@ -78,6 +78,12 @@ impl Node {
 }
 
 impl Inner {
+    /// Whether a majority of the voters responded to this node's last polls.
+    pub(super) fn reaches_majority(&self) -> bool {
+        let is_unreachable = |id| self.cluster.progress.health(id).is_unreachable;
+        observed::has_quorum(&self.cluster.known_members(), is_unreachable)
+    }
+
     fn cluster_health(&self) -> ClusterHealth {
         let cluster = &self.cluster;
         let mut health = ClusterHealth::default();
@@ -85,8 +91,7 @@ impl Inner {
         // The leader's backup flags win a tie.
         members.sort_by_key(|member| !member.leader);
         let own_id = cluster.membership.raft_id();
-        let has_quorum =
-            observed::has_quorum(&members, |id| cluster.progress.health(id).is_unreachable);
+        let has_quorum = self.reaches_majority();
         if let Some(problem) = observed::leader(&members, own_id, has_quorum) {
             add(
                 &mut health,

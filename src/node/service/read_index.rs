@@ -71,7 +71,7 @@ impl Node {
     }
 
     /// Returns a log position that covers every write acknowledged before the call.
-    async fn read_index(
+    pub(super) async fn read_index(
         &self,
         index_key: &ReadIndexKey,
         deadline: Instant,

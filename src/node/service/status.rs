@@ -28,6 +28,9 @@ pub enum LeaderProbeError {
     /// The leader did not reply. Contains [`MemberStatus::error`].
     #[error("{0}")]
     Unreachable(String),
+    /// The leader replied, but did not confirm its leadership.
+    #[error("the leader cannot reach a majority of the voters")]
+    NoQuorum,
 }
 
 impl Node {
@@ -192,7 +195,8 @@ impl Node {
         })
     }
 
-    /// Checks that the leader is reachable, over the network unless this node is the leader.
+    /// Checks that the leader is reachable, over the network unless this node is the leader, and
+    /// that it has a quorum.
     ///
     /// # Errors
     ///
@@ -201,9 +205,17 @@ impl Node {
         let inner = self.inner()?;
         let leader = inner.cluster.leader().ok_or(LeaderProbeError::NoLeader)?;
         let leader = inner.cluster.probe(leader, timeout).await;
-        leader
-            .error
-            .map_or(Ok(()), |error| Err(LeaderProbeError::Unreachable(error)))
+        if let Some(error) = leader.error {
+            return Err(LeaderProbeError::Unreachable(error));
+        }
+        if inner.reaches_majority() {
+            return Ok(());
+        }
+        // A leader in a minority keeps sending heartbeats, so its followers never lose contact.
+        // This node's polls prove nothing either way, because the leader may reach other voters.
+        let deadline = Instant::now() + timeout.min(inner.cluster.contact_timeout());
+        let confirmed = self.read_index(&READINESS, deadline).await;
+        confirmed.map(drop).map_err(|_| LeaderProbeError::NoQuorum)
     }
 
     /// Waits until this node has applied everything that was committed before the call. The commit
@@ -214,12 +226,8 @@ impl Node {
     /// `LeaderNotFound` if no leader confirms an index in time, and `TimedOut` if the index is not
     /// applied in time.
     pub async fn catch_up(&self, timeout: Duration) -> Result<(), RequestError> {
-        let index_key = ReadIndexKey {
-            purpose: ReadPurpose::Readiness,
-            caller: None,
-        };
         let deadline = Instant::now() + timeout;
-        self.catch_up_with_leader(&index_key, timeout, deadline)
+        self.catch_up_with_leader(&READINESS, timeout, deadline)
             .await
     }
 
@@ -353,3 +361,8 @@ impl Inner {
         parts.join("; ")
     }
 }
+
+const READINESS: ReadIndexKey = ReadIndexKey {
+    purpose: ReadPurpose::Readiness,
+    caller: None,
+};

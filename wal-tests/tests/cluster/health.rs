@@ -3,8 +3,8 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use node::{Check, Problem, Severity};
-use wal_tests::in_process::InProcessCluster;
+use node::{Check, Node, Problem, Severity};
+use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::links::Rule;
 use wal_tests::subprocess::simulated;
 
@@ -87,5 +87,36 @@ fn stalled_member_is_reported() {
         });
         cluster.heal();
         cluster.wait("the recovery", |_| lag().map_or(Ok(()), |it| Err(it.cause)));
+    });
+}
+
+/// A load balancer must stop using a leader, and its followers, that are cut off from the majority.
+#[test]
+fn minority_is_not_ready() {
+    simulated(|| {
+        let cluster = InProcessCluster::start(5, 0, |_| {});
+        let leader = cluster.wait_leader();
+        let minority = [leader, (leader + 1) % 5];
+        let is_ready = |node| {
+            let check = |node: Node| async move { node.check_leader_reachable(WAIT_TIMEOUT).await };
+            cluster.join(cluster.at(node, check)).is_ok()
+        };
+        assert_eq!(minority.map(is_ready), [true, true]);
+        for other in (0..5).filter(|node| !minority.contains(node)) {
+            for node in minority {
+                cluster.links().set_pair(node, other, Rule::Cut);
+            }
+        }
+        sleep(PROPAGATION * 2);
+        assert_eq!(minority.map(is_ready), [false, false]);
+        assert!(is_ready((leader + 2) % 5));
+        cluster.heal();
+        cluster.wait("the minority to be ready", |_| {
+            minority
+                .into_iter()
+                .all(is_ready)
+                .then_some(())
+                .ok_or_else(String::new)
+        });
     });
 }
