@@ -476,8 +476,9 @@ pub unsafe fn pthread_join(handle: pthread_t, result: *mut *mut c_void) -> c_int
 const SECOND: u64 = 1_000_000_000;
 /// The initial value of the monotonic clock, which is nonzero as on a real machine.
 const MONOTONIC_NANOS: u64 = 100_000 * SECOND;
-/// The initial value of the real-time clock: a day in January 2027.
-const REAL_NANOS: u64 = 1_800_000_000 * SECOND;
+/// The initial value of the real-time clock: a day in November 2023. Files keep their real
+/// modification times, so only a date in the past gives the same run on every day.
+const REAL_NANOS: u64 = 1_700_000_000 * SECOND;
 
 /// Replaces the libc functions with their simulated versions. Invoke this once, in the root module
 /// of a binary.
