@@ -9,10 +9,12 @@
 //! failure. With `--twice`, each seed runs twice and both runs must produce the same events. No new
 //! run starts after `--within` seconds. The second form runs one seed and prints its events.
 
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use check::scratch::Scratch;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 use super::threads;
@@ -153,8 +155,9 @@ fn run_single(options: &Options) -> ExitCode {
     // Choose the directory name outside the simulation. Inside, concurrent runs would choose the
     // same name, and the retries after a collision would make the runs nondeterministic.
     let dir = scratch::in_memory();
+    let path = padded_subdirectory(dir.path());
     threads::run(plan.seed, move || {
-        let verdict = trial::run(plan, dir.path());
+        let verdict = trial::run(plan, &path);
         drop(dir);
         for violation in &verdict.violations {
             println!("VIOLATION: {violation}");
@@ -170,6 +173,20 @@ fn run_single(options: &Options) -> ExitCode {
             ExitCode::FAILURE
         }
     });
+}
+
+/// Creates a subdirectory whose path has the same length in every run. Health reports contain the
+/// archive's path, so its length changes the size of datagrams, and through that the events.
+fn padded_subdirectory(parent: &Path) -> PathBuf {
+    let padding_bytes = PATH_BYTES.saturating_sub(parent.as_os_str().len());
+    assert!(
+        padding_bytes > 0,
+        "{} is too long; set TMPDIR",
+        parent.display()
+    );
+    let path = parent.join("_".repeat(padding_bytes));
+    std::fs::create_dir(&path).expect("failed to create the directory of the simulation");
+    path
 }
 
 /// The parsed output of one run.
@@ -282,9 +299,12 @@ impl Sums {
 }
 
 fn check_seed(options: &Options, seed: u64) -> RunOutput {
-    let mut run = spawn_run(options, seed);
+    let mut run = spawn_run(options, seed, None);
     if options.twice {
-        let again = spawn_run(options, seed);
+        // A replay on another machine has other directories, so the second run does too.
+        let dirs = [scratch::on_disk(), scratch::in_memory()];
+        let [disk, memory] = dirs.each_ref().map(|dir| dir.path().to_owned());
+        let again = spawn_run(options, seed, Some(&Scratch { disk, memory }));
         if again != run {
             run.is_good = false;
             let what = format!("two runs differ: {} and {}", run.digest, again.digest);
@@ -294,10 +314,13 @@ fn check_seed(options: &Options, seed: u64) -> RunOutput {
     run
 }
 
-fn spawn_run(options: &Options, seed: u64) -> RunOutput {
+fn spawn_run(options: &Options, seed: u64, scratch: Option<&Scratch>) -> RunOutput {
     let this = std::env::current_exe().expect("failed to locate the current executable");
     let mut command = Command::new(this);
     command.arg("--quiet").args(options.run_arguments(seed));
+    if let Some(scratch) = scratch {
+        scratch.give(&mut command);
+    }
     command.stdin(Stdio::null()).stderr(Stdio::inherit());
     match command.output() {
         Ok(output) => {
@@ -337,5 +360,7 @@ fn read(text: &str, is_good: bool, status: &str) -> RunOutput {
 
 /// The real-time limit of one run.
 const TIMEOUT: Duration = Duration::from_secs(900);
+/// Longer than the path of any scratch directory.
+const PATH_BYTES: usize = 160;
 const DIGEST: &str = "events: ";
 const METRIC: &str = "metric: ";
