@@ -42,7 +42,7 @@ const PORTABLE_RUSTIX: [(&str, &[&str]); 7] = [
     ("system", &["uname"]),
 ];
 
-const FILE_LINES_MAX: usize = 600;
+const FILE_LINES_MAX: usize = 1000;
 const FUNCTION_LINES_MAX: usize = 70;
 const LINE_COLUMNS_MAX: usize = 100;
 

@@ -102,8 +102,8 @@ fn detects_size_and_ascii_violations() {
     assert_detects(
         rules::sizes,
         "src/a.rs",
-        &"\n".repeat(601),
-        &"\n".repeat(600),
+        &"\n".repeat(1001),
+        &"\n".repeat(1000),
     );
     assert_detects(rules::sizes, "src/a.rs", &"x".repeat(101), &"x".repeat(100));
     assert_detects(
