@@ -123,6 +123,7 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
     let what = "cannot start the thread that releases free memory";
     allocator::release_periodically().map_err(|source| ServeError::System { what, source })?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(worker_threads())
         .enable_all()
         .thread_name("wallaby-http")
         .thread_stack_size(STACK_BYTES)
@@ -135,6 +136,13 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
     // A hung file operation must not prevent the process from exiting.
     runtime.shutdown_background();
     served
+}
+
+/// Short queries run on the workers, except on one that stays free in case the disk hangs. A small
+/// machine gets an additional worker, so that queries can still use every CPU.
+fn worker_threads() -> usize {
+    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+    cpus + usize::from(cpus <= SMALL_MACHINE_CPUS)
 }
 
 /// Opens the node, serves HTTP, and shuts both down in reverse order.
@@ -275,6 +283,9 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(4500);
 /// The additional time allowed for the final checkpoint on a slow disk. The total stays below the
 /// ten seconds after which container runtimes kill a process.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(4500);
+
+/// The fast path runs at most this many queries at once.
+const SMALL_MACHINE_CPUS: usize = 4;
 
 /// File descriptors reserved for the log, the database, its readers and peer connections.
 const RESERVED_DESCRIPTORS: usize = 512;

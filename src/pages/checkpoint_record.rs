@@ -40,6 +40,7 @@ use std::path::{Path, PathBuf};
 use mutants::Bug;
 use wal::{Checksum, DatabaseHash, PageCount, PageSize, Position, Salts};
 
+use super::disk_calls::{DiskTarget, disk_call};
 use super::error::Error;
 use super::overlay::Overlay;
 use super::page_hashes::PageHashes;
@@ -189,8 +190,7 @@ impl CheckpointRecord {
         data: Option<Position>,
         membership: &[u8],
     ) -> Result<(), Error> {
-        lock.file()
-            .sync_all()
+        lock.sync_for_checkpoint(|| lock.file().sync_all())
             .map_err(|e| Error::io("sync", lock.path(), e))?;
         Self::describe(lock, hashes, applied, data, membership)?.write(lock.dir())
     }
@@ -209,7 +209,7 @@ impl CheckpointRecord {
         data: Option<Position>,
         membership: &[u8],
     ) -> Result<Self, Error> {
-        wal.sync_all()
+        lock.sync_for_checkpoint(|| wal.sync_all())
             .map_err(|e| Error::io("sync", &lock.wal_path(), e))?;
         let record = Self {
             overlay: (!mutants::is(Bug::RecordBeforePages)).then_some(overlay),
@@ -445,7 +445,7 @@ fn replace(dir: &Path, path: &Path, bytes: &[u8]) -> io::Result<()> {
         .mode(0o600)
         .open(&temporary)?;
     file.write_all(bytes)?;
-    file.sync_all()?;
+    disk_call(DiskTarget::Checkpoint, || file.sync_all())?;
     std::fs::rename(&temporary, path)?;
     File::open(dir)?.sync_all()
 }

@@ -461,7 +461,7 @@ impl Database {
     ///
     /// Returns `Io` if the file's metadata cannot be read.
     pub fn wal_file_bytes(&self) -> Result<u64, Error> {
-        let metadata = self.with_source(|source| source.wal.metadata());
+        let metadata = self.with_source(|source| self.shim.disk_call(|| source.wal.metadata()));
         let metadata = metadata.map_err(|e| Error::io("stat", &self.lock.wal_path(), e))?;
         Ok(metadata.len())
     }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use wal::Position;
 
 use super::checkpoint_record::CheckpointRecord;
+use super::disk_calls::{DiskTarget, disk_call};
 use super::error::Error;
 use super::overlay::{DurableOverlay, Overlay};
 use super::page_hashes::PageHashes;
@@ -38,7 +39,11 @@ impl RecordDraft {
     /// # Errors
     ///
     /// Returns `Io` if a write or sync fails.
-    pub fn save(mut self) -> Result<(), Error> {
+    pub fn save(self) -> Result<(), Error> {
+        disk_call(DiskTarget::Checkpoint, || self.write())
+    }
+
+    fn write(mut self) -> Result<(), Error> {
         let (applied, data) = (self.applied, self.data);
         let (lock, hashes, membership) = (&self.lock, &mut self.hashes, &self.membership);
         match &self.overlay {
@@ -68,7 +73,7 @@ impl Flusher {
     /// Returns `Io` if the sync fails. No checkpoint record may be saved after that, because the
     /// kernel reports a writeback error only once.
     pub fn flush(&self) -> Result<(), Error> {
-        let synced = self.0.file().sync_data();
+        let synced = self.0.sync_for_checkpoint(|| self.0.file().sync_data());
         synced.map_err(|error| Error::io("sync", self.0.path(), error))
     }
 }

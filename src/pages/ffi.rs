@@ -11,6 +11,8 @@ use libsqlite3_sys as sqlite;
 use rusqlite::Connection;
 use wal::index;
 
+use super::disk_calls::{DiskTarget, disk_call};
+
 /// An extended SQLite result code other than `SQLITE_OK`.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) struct ResultCode(pub(super) c_int);
@@ -84,8 +86,10 @@ impl File {
         let mut offset = position(offset, ResultCode::IOERR_READ)?;
         for chunk in bytes.chunks_mut(TRANSFER_BYTES_MAX) {
             let length = length(chunk.len());
-            // SAFETY: the file is open (`new`), and the buffer has `length` bytes.
-            let code = unsafe { read(self.as_ptr(), chunk.as_mut_ptr().cast(), length, offset) };
+            let code = disk_call(DiskTarget::Database, || {
+                // SAFETY: the file is open (`new`), and the buffer has `length` bytes.
+                unsafe { read(self.as_ptr(), chunk.as_mut_ptr().cast(), length, offset) }
+            });
             ResultCode::check(code)?;
             offset += i64::from(length);
         }
@@ -98,8 +102,10 @@ impl File {
         let mut offset = position(offset, ResultCode::IOERR_WRITE)?;
         for chunk in bytes.chunks(TRANSFER_BYTES_MAX) {
             let length = length(chunk.len());
-            // SAFETY: the file is open (`new`), and the buffer has `length` bytes.
-            let code = unsafe { write(self.as_ptr(), chunk.as_ptr().cast(), length, offset) };
+            let code = disk_call(DiskTarget::Database, || {
+                // SAFETY: the file is open (`new`), and the buffer has `length` bytes.
+                unsafe { write(self.as_ptr(), chunk.as_ptr().cast(), length, offset) }
+            });
             ResultCode::check(code)?;
             offset += i64::from(length);
         }
@@ -110,8 +116,10 @@ impl File {
     pub(super) fn size(self) -> Result<u64, ResultCode> {
         let size = self.methods().xFileSize.ok_or(ResultCode::IOERR_READ)?;
         let mut bytes = 0;
-        // SAFETY: the file is open (`new`), and `bytes` is a valid out-pointer.
-        ResultCode::check(unsafe { size(self.as_ptr(), &raw mut bytes) })?;
+        ResultCode::check(disk_call(DiskTarget::Database, || {
+            // SAFETY: the file is open (`new`), and `bytes` is a valid out-pointer.
+            unsafe { size(self.as_ptr(), &raw mut bytes) }
+        }))?;
         u64::try_from(bytes).map_err(|_| ResultCode::IOERR_READ)
     }
 
@@ -121,8 +129,10 @@ impl File {
         let number = c_int::try_from(number).map_err(|_| ResultCode::IOERR_SHM_MAP)?;
         let bytes = length(index::REGION_BYTES);
         let mut region = ptr::null_mut::<c_void>();
-        // SAFETY: the file is an open main file (`new`), and `region` is a valid out-pointer.
-        let code = unsafe { map(self.as_ptr(), number, bytes, 1, &raw mut region) };
+        let code = disk_call(DiskTarget::Database, || {
+            // SAFETY: the file is an open main file (`new`), and `region` is a valid out-pointer.
+            unsafe { map(self.as_ptr(), number, bytes, 1, &raw mut region) }
+        });
         ResultCode::check(code)?;
         NonNull::new(region)
             .map(|region| Region(region.cast()))
@@ -137,8 +147,10 @@ impl File {
                 Lock::Exclusive => sqlite::SQLITE_SHM_LOCK,
                 Lock::ReleaseExclusive => sqlite::SQLITE_SHM_UNLOCK,
             };
-        // SAFETY: the file is an open main file (`new`), and the range is within the eight locks.
-        ResultCode::check(unsafe { method(self.as_ptr(), first.into(), count.into(), flags) })
+        ResultCode::check(disk_call(DiskTarget::Database, || {
+            // SAFETY: the file is an open main file (`new`), and the eight locks contain the range.
+            unsafe { method(self.as_ptr(), first.into(), count.into(), flags) }
+        }))
     }
 
     /// Issues a memory barrier: earlier WAL-index writes become visible before later ones.

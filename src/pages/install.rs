@@ -16,6 +16,7 @@ use std::os::unix::fs::FileExt;
 use wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize};
 
 use super::checkpoint_record::CheckpointRecord;
+use super::disk_calls::{DiskTarget, disk_call, disk_sync};
 use super::error::Error;
 use super::inject::{Change, expect_hash};
 use super::overlay;
@@ -100,9 +101,8 @@ impl Installation {
                 self.versions.copy_from_slice(versions);
                 versions.copy_from_slice(&UNREADABLE);
             }
-            self.lock
-                .file()
-                .write_all_at(&image, page.offset(page_size))
+            let (file, offset) = (self.lock.file(), page.offset(page_size));
+            disk_call(DiskTarget::Database, || file.write_all_at(&image, offset))
                 .map_err(|e| Error::io("write", self.lock.path(), e))?;
             last = Some(page);
         }
@@ -131,9 +131,9 @@ impl Installation {
             tracing::warn!("the page hashes were corrupt and have been rebuilt");
             self.hashes = found;
         }
-        self.lock
-            .file()
-            .sync_all()
+        let page_bytes = u64::from(self.hashes.page_size().bytes());
+        let bytes = u64::from(self.hashes.page_count().0) * page_bytes;
+        disk_sync(DiskTarget::Database, bytes, || self.lock.file().sync_all())
             .map_err(|e| Error::io("sync", self.lock.path(), e))?;
         Ok((self.lock, self.hashes))
     }

@@ -27,6 +27,7 @@ use wal::format::{FRAME_HEADER_BYTES, WAL_HEADER_BYTES, frame_bytes, frame_offse
 use wal::{PageHash, PageNumber, PageSize};
 
 use super::corruption::{CorruptPage, PageLocation, RepairState};
+use super::disk_calls::{DiskCalls, DiskTarget};
 use super::error::Error;
 use super::hash_table::HashTable;
 use super::page_hashes::PageHashes;
@@ -44,6 +45,7 @@ pub struct PageCheck {
     on_corruption: CorruptionCallback,
     detected: AtomicU64,
     repaired: AtomicU64,
+    disk_calls: DiskCalls,
 }
 
 /// Called once for each newly detected corrupt page. Must not block or call into the [`PageCheck`].
@@ -77,7 +79,8 @@ pub struct ScrubProgress {
 
 impl PageCheck {
     /// Creates the verifier for a fully checkpointed database, such as one about to be opened.
-    /// `hashes` describes the pages of the main file.
+    /// `hashes` describes the pages of the main file. All calls on the database's files are
+    /// recorded in the [`DiskCalls`] of the calling thread.
     #[must_use]
     pub fn new(main_path: PathBuf, hashes: &PageHashes, on_corruption: CorruptionCallback) -> Self {
         Self {
@@ -93,7 +96,13 @@ impl PageCheck {
             on_corruption,
             detected: AtomicU64::new(0),
             repaired: AtomicU64::new(0),
+            disk_calls: DiskCalls::of_this_thread(),
         }
+    }
+
+    /// Runs a call on the database's files, from any thread.
+    pub(super) fn disk_call<T>(&self, call: impl FnOnce() -> T) -> T {
+        self.disk_calls.call(DiskTarget::Database, call)
     }
 
     /// Returns the page size of the database.
@@ -288,7 +297,7 @@ impl PageCheck {
             return Ok(false);
         };
         let offset = self.offset(location);
-        match location {
+        self.disk_call(|| match location {
             PageLocation::Main(_) => files
                 .main
                 .write_all_at(image, offset)
@@ -298,7 +307,7 @@ impl PageCheck {
                 .wal
                 .write_all_at(image, offset)
                 .and_then(|()| files.wal.sync_data()),
-        }
+        })
         .map_err(|error| Error::io("repair", &self.main_path, error))?;
         self.clear_corrupt(|other| *other == location);
         Ok(true)
@@ -471,10 +480,10 @@ impl PageCheck {
     fn read(&self, location: PageLocation, image: &mut [u8]) -> io::Result<()> {
         let files = self.files.read();
         let files = files.as_ref().ok_or(io::ErrorKind::NotConnected)?;
-        match location {
+        self.disk_call(|| match location {
             PageLocation::Main(_) => files.main.read_exact_at(image, self.offset(location)),
             PageLocation::Frame { .. } => files.wal.read_exact_at(image, self.offset(location)),
-        }
+        })
     }
 
     fn offset(&self, location: PageLocation) -> u64 {

@@ -26,6 +26,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize};
 
+use super::disk_calls::{DiskTarget, disk_call};
 use super::error::Error;
 use super::hash_table::HashTable;
 
@@ -270,9 +271,10 @@ impl PageHashes {
                 let hash = self.hashes.get(entry).unwrap_or_default();
                 bytes.extend_from_slice(&hash.0.to_le_bytes());
             }
-            file.write_all_at(&bytes, ((first + 1) * ENTRY_BYTES) as u64)?;
+            let offset = ((first + 1) * ENTRY_BYTES) as u64;
+            disk_call(DiskTarget::Checkpoint, || file.write_all_at(&bytes, offset))?;
         }
-        file.sync_all()
+        disk_call(DiskTarget::Checkpoint, || file.sync_all())
     }
 
     fn next_changed(&self, from: usize) -> Option<usize> {

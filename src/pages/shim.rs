@@ -27,6 +27,7 @@ use wal::{PageHash, PageNumber, PageSize, index};
 
 use super::capture::{Captured, CommitFrame, Frames, FullReason, LastImages};
 use super::corruption::{CorruptPage, PageLocation};
+use super::disk_calls::{DiskTarget, disk_call};
 use super::ffi::{self, Lock, ResultCode};
 use super::heap::HeapLimitExemption;
 use super::overlay::DurableOverlay;
@@ -131,6 +132,15 @@ impl Shim {
     pub(super) fn enable_verification(&self, page_check: &Arc<PageCheck>) {
         // A connection has one database and thus one page check, so a repeated call is a no-op.
         let _ = self.page_check.set(Arc::clone(page_check));
+    }
+
+    /// Runs a call to the underlying VFS. A transaction's first call takes a lock, which attaches
+    /// whichever thread runs the transaction to the database's disk calls.
+    pub(super) fn disk_call<T>(&self, call: impl FnOnce() -> T) -> T {
+        match self.page_check.get() {
+            Some(page_check) => page_check.disk_call(call),
+            None => disk_call(DiskTarget::Database, call),
+        }
     }
 
     /// Takes the first corrupt page read since the previous call.
@@ -483,7 +493,8 @@ fn reserve(writer: &mut WriterState, wal_bytes: u64) -> Result<(), ResultCode> {
     let end = wal_bytes.max(writer.reserved + RESERVE_BYTES);
     // If the file system cannot preallocate, running out of space after the commit aborts the
     // process.
-    match platform::preallocate(wal, writer.reserved..end) {
+    let range = writer.reserved..end;
+    match disk_call(DiskTarget::Database, || platform::preallocate(wal, range)) {
         Ok(()) => {
             writer.reserved = end;
             Ok(())

@@ -134,7 +134,7 @@ impl DatabaseSnapshot {
             return Ok(());
         }
         let location = self.location(page);
-        let read = match location {
+        let read = self.page_check.disk_call(|| match location {
             PageLocation::Frame { frame, .. } => {
                 let offset = frame_offset(frame, self.page_size) + FRAME_HEADER_BYTES as u64;
                 self.wal.read_exact_at(image, offset)
@@ -143,7 +143,7 @@ impl DatabaseSnapshot {
                 let offset = page.offset(self.page_size);
                 self.main.read_exact_at(image, offset)
             }
-        };
+        });
         // No checkpoint or commit can write to this location, so a mismatch needs no second read.
         let found = read.is_ok().then_some(&*image);
         if let Err(corruption) = self.page_check.verify(location, found) {

@@ -5,6 +5,8 @@ use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use super::disk_calls::{DiskTarget, disk_call};
+
 /// The buffer is kept between transactions, so it must be small. This size still makes each write
 /// to the file large.
 const MEMORY_BYTES_MAX: usize = 4 << 20;
@@ -51,7 +53,7 @@ impl SpooledBytes {
         }
         let (head, rest) = bytes.split_at(self.bytes_in_file(offset, bytes.len()));
         if let Some(file) = &self.file {
-            file.write_all_at(head, offset)?;
+            disk_call(DiskTarget::Temporary, || file.write_all_at(head, offset))?;
         }
         let at = self.tail_offset(offset);
         let (existing, added) = rest.split_at(rest.len().min(self.tail.len() - at));
@@ -64,7 +66,7 @@ impl SpooledBytes {
     pub(super) fn read(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
         let (head, rest) = bytes.split_at_mut(self.bytes_in_file(offset, bytes.len()));
         if let Some(file) = &self.file {
-            file.read_exact_at(head, offset)?;
+            disk_call(DiskTarget::Temporary, || file.read_exact_at(head, offset))?;
         }
         let at = self.tail_offset(offset);
         rest.copy_from_slice(&self.tail[at..at + rest.len()]);
@@ -75,9 +77,14 @@ impl SpooledBytes {
     fn spill(&mut self) -> io::Result<()> {
         let file = match &self.file {
             Some(file) => file,
-            None => self.file.insert(unlinked_file(&self.dir)?),
+            None => {
+                let file = disk_call(DiskTarget::Temporary, || unlinked_file(&self.dir))?;
+                self.file.insert(file)
+            }
         };
-        file.write_all_at(&self.tail, self.spooled)?;
+        disk_call(DiskTarget::Temporary, || {
+            file.write_all_at(&self.tail, self.spooled)
+        })?;
         self.spooled += self.tail.len() as u64;
         self.tail.clear();
         Ok(())

@@ -24,6 +24,7 @@ use rustix::io::Errno;
 use rustix::process::{Flock, FlockType, fcntl_getlk};
 use wal::{PageNumber, PageSize};
 
+use super::disk_calls::{DiskTarget, disk_call, disk_sync};
 use super::error::Error;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -175,10 +176,17 @@ impl StartLock {
         self.dir.join(format!("{}-wal", Self::FILE_NAME))
     }
 
+    /// Runs a checkpoint's sync of the WAL or the main file. Neither has more unsynced data than
+    /// the WAL holds.
+    pub(super) fn sync_for_checkpoint<T>(&self, sync: impl FnOnce() -> T) -> T {
+        let wal = disk_call(DiskTarget::Database, || self.wal_path().metadata());
+        disk_sync(DiskTarget::Database, wal.map_or(0, |wal| wal.len()), sync)
+    }
+
     /// Syncs the data directory. The WAL's directory entry must be durable before a checkpoint
     /// record depends on it, because directory entries can reach the disk in any order.
     pub(super) fn sync_names(&self) -> Result<(), Error> {
-        let synced = File::open(&self.dir).and_then(|dir| dir.sync_all());
+        let synced = disk_call(DiskTarget::Directory, || File::open(&self.dir)?.sync_all());
         synced.map_err(|error| Error::io("sync", &self.dir, error))
     }
 

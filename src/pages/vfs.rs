@@ -324,8 +324,10 @@ unsafe extern "C" fn read(
         }
     }
     match real.methods().xRead {
-        // SAFETY: SQLite's arguments are forwarded unchanged to the underlying file.
-        Some(read) => unsafe { read(real.as_ptr(), bytes, count, offset) },
+        Some(read) => shim.disk_call(|| {
+            // SAFETY: SQLite's arguments are forwarded unchanged to the underlying file.
+            unsafe { read(real.as_ptr(), bytes, count, offset) }
+        }),
         None => sqlite::SQLITE_IOERR_READ,
     }
 }
@@ -358,8 +360,10 @@ unsafe extern "C" fn truncate(file: *mut sqlite::sqlite3_file, size: i64) -> c_i
         Kind::Wal => shim.wal_truncated(bytes),
     }
     match real.methods().xTruncate {
-        // SAFETY: SQLite's arguments are forwarded unchanged to the underlying file.
-        Some(truncate) => unsafe { truncate(real.as_ptr(), size) },
+        Some(truncate) => shim.disk_call(|| {
+            // SAFETY: SQLite's arguments are forwarded unchanged to the underlying file.
+            unsafe { truncate(real.as_ptr(), size) }
+        }),
         None => sqlite::SQLITE_IOERR_TRUNCATE,
     }
 }
@@ -393,13 +397,15 @@ unsafe extern "C" fn file_size(file: *mut sqlite::sqlite3_file, size: *mut i64) 
 /// delete the WAL on close.
 unsafe extern "C" fn lock(file: *mut sqlite::sqlite3_file, level: c_int) -> c_int {
     // SAFETY: SQLite passes an open file of this VFS.
-    let (kind, _, real) = unsafe { parts(file) };
+    let (kind, shim, real) = unsafe { parts(file) };
     if kind == Kind::Main && level > sqlite::SQLITE_LOCK_SHARED {
         return sqlite::SQLITE_BUSY;
     }
     match real.methods().xLock {
-        // SAFETY: SQLite's arguments are forwarded unchanged to the underlying file.
-        Some(lock) => unsafe { lock(real.as_ptr(), level) },
+        Some(lock) => shim.disk_call(|| {
+            // SAFETY: SQLite's arguments are forwarded unchanged to the underlying file.
+            unsafe { lock(real.as_ptr(), level) }
+        }),
         None => sqlite::SQLITE_IOERR_LOCK,
     }
 }
@@ -433,10 +439,12 @@ unsafe extern "C" fn file_control(
     argument: *mut c_void,
 ) -> c_int {
     // SAFETY: SQLite passes an open file of this VFS.
-    let (_, _, real) = unsafe { parts(file) };
+    let (_, shim, real) = unsafe { parts(file) };
     match real.methods().xFileControl {
-        // SAFETY: SQLite's arguments are forwarded unchanged to the underlying file.
-        Some(control) => unsafe { control(real.as_ptr(), operation, argument) },
+        Some(control) => shim.disk_call(|| {
+            // SAFETY: SQLite's arguments are forwarded unchanged to the underlying file.
+            unsafe { control(real.as_ptr(), operation, argument) }
+        }),
         None => sqlite::SQLITE_NOTFOUND,
     }
 }
@@ -474,10 +482,12 @@ unsafe extern "C" fn shm_map(
     address: *mut *mut c_void,
 ) -> c_int {
     // SAFETY: SQLite passes an open file of this VFS.
-    let (_, _, real) = unsafe { parts(file) };
+    let (_, shim, real) = unsafe { parts(file) };
     match real.methods().xShmMap {
-        // SAFETY: SQLite's arguments are forwarded unchanged to the underlying file.
-        Some(map) => unsafe { map(real.as_ptr(), region, bytes, extend, address) },
+        Some(map) => shim.disk_call(|| {
+            // SAFETY: SQLite's arguments are forwarded unchanged to the underlying file.
+            unsafe { map(real.as_ptr(), region, bytes, extend, address) }
+        }),
         None => sqlite::SQLITE_IOERR_SHMMAP,
     }
 }
@@ -512,8 +522,10 @@ unsafe extern "C" fn shm_lock(
         return sqlite::SQLITE_OK;
     }
     match real.methods().xShmLock {
-        // SAFETY: the range is SQLite's or a subrange of it, applied to the underlying file.
-        Some(lock) => unsafe { lock(real.as_ptr(), first, count, flags) },
+        Some(lock) => shim.disk_call(|| {
+            // SAFETY: the range is SQLite's or a subrange of it, applied to the underlying file.
+            unsafe { lock(real.as_ptr(), first, count, flags) }
+        }),
         None => sqlite::SQLITE_IOERR_SHMLOCK,
     }
 }

@@ -2,12 +2,14 @@
 
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::client::{Client, Snapshot};
 use crate::ports;
 use crate::process::{self, Process, ProcessOptions, Signal};
 use crate::scratch;
+use crate::stalling_disk::StallingDisk;
 
 /// How a cluster is bootstrapped.
 #[derive(Clone, Debug)]
@@ -39,6 +41,7 @@ struct Node {
     /// The node's network namespace, or `None` for the test's namespace.
     namespace: Option<String>,
     process: Option<Process>,
+    disk: Option<Arc<StallingDisk>>,
     paused: bool,
 }
 
@@ -95,6 +98,7 @@ impl ProcessCluster {
                 arguments,
                 namespace: None,
                 process: None,
+                disk: None,
                 paused: false,
             }
         };
@@ -133,6 +137,26 @@ impl ProcessCluster {
         self.binary = Some(binary.to_owned());
     }
 
+    /// Gives each node a disk that can be stalled, from its next start. Returns `false` if this
+    /// system cannot do that.
+    pub fn use_stalling_disks(&mut self) -> bool {
+        self.nodes.iter_mut().all(|node| {
+            node.disk = StallingDisk::start().map(Arc::new);
+            node.disk.is_some()
+        })
+    }
+
+    /// The disk of a node.
+    ///
+    /// # Panics
+    ///
+    /// Unless [`Self::use_stalling_disks`] has succeeded.
+    #[must_use]
+    pub fn disk(&self, node: usize) -> &StallingDisk {
+        let disk = self.nodes[node].disk.as_ref();
+        disk.expect("the node's disk cannot be stalled")
+    }
+
     /// Sets [`ProcessOptions::sandbox_dir`] for subsequent node starts.
     pub fn set_sandbox_dir(&mut self, dir: &Path) {
         self.options.sandbox_dir = Some(dir.to_owned());
@@ -155,6 +179,7 @@ impl ProcessCluster {
             &node.log_file,
             &ProcessOptions {
                 namespace: node.namespace.clone(),
+                disk: node.disk.clone(),
                 ..self.options.clone()
             },
         ));

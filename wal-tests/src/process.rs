@@ -3,11 +3,13 @@
 use std::fs::OpenOptions;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use check::programs;
 pub use rustix::process::Signal;
+
+use crate::stalling_disk::StallingDisk;
 
 /// A node process, which is killed on drop.
 pub struct Process {
@@ -23,6 +25,8 @@ pub struct ProcessOptions {
     pub environment: Vec<(String, String)>,
     /// The `ip netns` name of the network namespace.
     pub namespace: Option<String>,
+    /// The disk through which the process accesses files.
+    pub disk: Option<Arc<StallingDisk>>,
 }
 
 impl Process {
@@ -67,7 +71,7 @@ impl Process {
                 .env("TMPDIR", dir.join("tmp"))
                 .env_remove("SQLITE_TMPDIR");
         }
-        let child = command
+        command
             .envs(options.environment.iter().cloned())
             .arg("serve")
             .args(["-die-with-parent", &std::process::id().to_string()])
@@ -75,9 +79,12 @@ impl Process {
             .env_remove("RUST_LOG")
             .stdin(Stdio::null())
             .stdout(Stdio::null())
-            .stderr(log)
-            .spawn()
-            .unwrap_or_else(|error| panic!("starting {}: {error}", binary.display()));
+            .stderr(log);
+        let child = match &options.disk {
+            Some(disk) => disk.spawn(command),
+            None => command.spawn(),
+        };
+        let child = child.unwrap_or_else(|error| panic!("starting {}: {error}", binary.display()));
         Self { child }
     }
 

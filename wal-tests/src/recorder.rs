@@ -380,7 +380,8 @@ pub fn rename(from: &Path, to: &Path, call: impl FnOnce() -> SyscallResult) -> S
 /// Records `unlink` and `rmdir`.
 pub fn remove(path: &Path, call: impl FnOnce() -> SyscallResult) -> SyscallResult {
     let found = is_active().then(|| watched(path)).flatten();
-    let Some((watched, path)) = found else {
+    // The probe for a frozen file system runs on a timer, and never removes anything.
+    let Some((watched, path)) = found.filter(|_| !path.ends_with("freeze.probe")) else {
         return call();
     };
     let mut state = watched.lock();

@@ -42,6 +42,9 @@ async fn failure(
     if let Some(reason) = status.out_of_service {
         return Some(format!("[+]db not ok: ({reason})"));
     }
+    if let Some(reason) = status.disk_hung {
+        return Some(format!("[+]db not ok: ({reason})"));
+    }
     if let Some(reason) = status.removed {
         return Some(format!("[+]not a member: {reason}"));
     }

@@ -15,7 +15,7 @@ use crate::telemetry::counters::HttpCounter;
 use crate::telemetry::history::History;
 use crate::telemetry::latency::RequestLatency;
 use crate::telemetry::otlp::RequestTracer;
-use node::{Count, Counters, Node, NodeStatus, blocking};
+use node::{Count, Counters, Node, NodeStatus};
 
 /// The state that every handler can access.
 pub(crate) struct Server {
@@ -67,10 +67,10 @@ impl Server {
         format!("{}://{http_addr}", self.scheme())
     }
 
-    /// Returns the node's status. Runs on a blocking thread, because it accesses the disk.
+    /// Returns the node's status, promptly even if the disk hangs.
     pub(crate) async fn status(&self) -> NodeStatus {
-        let node = self.node.clone();
-        blocking(move || node.status()).await
+        self.node.measure_disk().await;
+        self.node.status()
     }
 
     /// Returns all counters of the HTTP server and the node.

@@ -3,7 +3,6 @@
 //! Every counter of `/debug/vars` appears as `wallaby_<map>_<name>_total`. This file adds the
 //! gauges and histograms. `wallaby help monitoring` explains which metrics to alert on.
 
-use std::path::Path;
 use std::time::UNIX_EPOCH;
 
 use http::header::CONTENT_TYPE;
@@ -14,7 +13,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 
-use node::{ArchiveVerification, MemberStatus, NodeStatus, TransactionStats, blocking};
+use node::{ArchiveVerification, MemberStatus, NodeStatus, TransactionStats};
 
 use crate::server::body::{self, Body};
 use crate::server::state::Server;
@@ -62,15 +61,13 @@ fn prometheus_text(open_metrics: &str) -> String {
 /// Reads the current value of every metric.
 pub(crate) async fn collect(server: &Server) -> Registry {
     let status = server.status().await;
-    let dir = status.data_dir.clone();
-    let machine = blocking(move || machine(Path::new(&dir))).await;
-    registry(server, &status, machine)
+    registry(server, &status)
 }
 
 /// A gauge's name, help text and value.
 type GaugeValue = (&'static str, &'static str, f64);
 
-fn registry(server: &Server, status: &NodeStatus, machine: Vec<GaugeValue>) -> Registry {
+fn registry(server: &Server, status: &NodeStatus) -> Registry {
     let mut registry = Registry::with_prefix("wallaby");
     for count in server.counts(status) {
         let name = count.name.to_ascii_lowercase();
@@ -91,7 +88,7 @@ fn registry(server: &Server, status: &NodeStatus, machine: Vec<GaugeValue>) -> R
         queued,
     );
     let others = transactions(&server.node.transaction_stats());
-    let others = others.into_iter().chain(machine).chain([queue]);
+    let others = others.into_iter().chain(machine(status)).chain([queue]);
     for (name, help, value) in gauges(status).into_iter().chain(others) {
         registry.register(name, help, ConstGauge::new(value));
     }
@@ -326,12 +323,11 @@ fn members(registry: &mut Registry, status: &NodeStatus) {
     registry.register("member_equal", help, equal);
 }
 
-/// Reads disk space and memory use. Blocks if the disk hangs.
-fn machine(dir: &Path) -> Vec<GaugeValue> {
+/// Disk space and memory use.
+fn machine(status: &NodeStatus) -> Vec<GaugeValue> {
     let mut gauges = Vec::new();
-    if let Ok(disk) = rustix::fs::statvfs(dir) {
-        let free = (disk.f_bavail * disk.f_frsize) as f64;
-        let size = (disk.f_blocks * disk.f_frsize) as f64;
+    if let Some((free, size)) = status.disk_usage.free_and_total_bytes {
+        let (free, size) = (free as f64, size as f64);
         let help = "Free space on the data directory's file system";
         gauges.push(("disk_free_bytes", help, free));
         gauges.push((

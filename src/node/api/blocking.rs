@@ -3,6 +3,8 @@
 use std::future::pending;
 use std::panic::resume_unwind;
 
+use tokio::runtime::{Handle, RuntimeFlavor};
+
 /// Runs disk I/O or a long computation on the blocking thread pool and returns its result. A panic
 /// in `work` propagates to the caller.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
@@ -13,5 +15,14 @@ pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
             // The runtime is shutting down and will drop the calling task too.
             Err(_) => pending().await,
         },
+    }
+}
+
+/// Runs rare disk I/O from code that cannot await, such as a destructor. If the calling thread is
+/// an async worker, another thread takes over its other tasks.
+pub(crate) fn blocking_in_place<T>(work: impl FnOnce() -> T) -> T {
+    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
+        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
+        _ => work(),
     }
 }

@@ -41,6 +41,8 @@ checks! {
     Corruption = "corruption",
     /// The disk is almost full.
     DiskSpace = "disk_space",
+    /// An operation on the data directory does not return.
+    DiskHung = "disk_hung",
     /// Checkpoints are blocked.
     Checkpoint = "checkpoint",
     /// A voter's `-archive` is missing or differs from the cluster's.

@@ -3,6 +3,7 @@
 
 use tokio::sync::watch;
 
+use super::disk_health::DiskHealth;
 use super::reported::Reported;
 
 /// The node's service state, shared by every component that can fail.
@@ -11,6 +12,8 @@ pub(crate) struct Health {
     removal_reason: watch::Sender<Option<String>>,
     /// Problems that leave the node in service.
     pub(crate) reported: Reported,
+    /// Whether the disk responds. A hung disk takes the node out of service only temporarily.
+    pub(crate) disk: DiskHealth,
 }
 
 impl Default for Health {
@@ -19,6 +22,7 @@ impl Default for Health {
             failure: watch::Sender::new(None),
             removal_reason: watch::Sender::new(None),
             reported: Reported::default(),
+            disk: DiskHealth::default(),
         }
     }
 }

@@ -11,6 +11,7 @@ pub(crate) mod changes;
 pub(crate) mod checks;
 pub(crate) mod consumers;
 pub(crate) mod counters;
+pub(crate) mod disk_health;
 pub(crate) mod error;
 pub(crate) mod health;
 pub(crate) mod health_report;
@@ -19,6 +20,7 @@ pub(crate) mod message;
 pub(crate) mod options;
 pub(crate) mod reported;
 pub(crate) mod requests;
+pub(crate) mod sampled;
 pub(crate) mod session;
 pub(crate) mod status;
 

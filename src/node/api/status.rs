@@ -173,7 +173,7 @@ pub struct NodeStatus {
     pub membership_index: u64,
     /// The database's main file.
     pub database_path: String,
-    /// The size of the data directory, at most one second old.
+    /// The size of the data directory, as of the last `Node::measure_disk`.
     pub disk_usage: DiskUsage,
     /// Database hash, 32 hex digits.
     pub database_hash: String,
@@ -198,6 +198,8 @@ pub struct NodeStatus {
     pub progress: Option<Progress>,
     /// Describes the lack of disk space, if any.
     pub low_disk_space: Option<String>,
+    /// Describes the operation on the data directory that does not return, if there is one.
+    pub disk_hung: Option<String>,
     /// What the node waits for before it starts.
     pub start_blocked: Option<String>,
     /// Why the node stopped serving, if it did.
@@ -288,6 +290,8 @@ pub struct DiskUsage {
     pub database_bytes: u64,
     /// When the main file or the WAL was last written; `None` before there is one.
     pub modified: Option<SystemTime>,
+    /// The free and the total bytes of the file system, if they are known.
+    pub free_and_total_bytes: Option<(u64, u64)>,
 }
 
 /// The result of a manual checkpoint.

@@ -40,7 +40,10 @@ impl Cluster {
 
     /// Reserves the disk space to store and apply `entries`. Returns `false` if there is not
     /// enough.
-    pub(crate) fn reserve_disk_space(&self, entries: &[Entry]) -> bool {
+    pub(crate) async fn reserve_disk_space(&self, entries: &[Entry]) -> bool {
+        if !entries.is_empty() {
+            self.disk_space.refresh().await;
+        }
         let applied = self.applied_state.positions().index();
         self.disk_space
             .try_reserve(entries, applied, self.database_bytes())

@@ -73,6 +73,13 @@ pub(crate) enum StepDownError {
     ChangeInProgress,
     #[error("the target node is too far behind to become leader")]
     TooFarBehind,
+    #[error("the target node's disk is not responding; choose another node")]
+    TargetStalled,
+    #[error(
+        "the leader's disk is hung, and the other voters with a working disk are not a majority; \
+         start or repair them"
+    )]
+    NoHealthySuccessor,
     #[error("timed out waiting for the target node to catch up")]
     CatchUpTimeout,
     #[error("no other node took over; this node was re-elected")]

@@ -10,6 +10,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use raft::LeaderId;
+
 /// The arrival times of messages from the leader.
 #[derive(Debug, Default)]
 pub(crate) struct LeaderContact(Mutex<ContactState>);
@@ -17,7 +19,7 @@ pub(crate) struct LeaderContact(Mutex<ContactState>);
 #[derive(Debug, Default)]
 struct ContactState {
     /// The arrival time and sender of the last message from a node that claims to be the leader.
-    arrived: Option<(Instant, u64)>,
+    arrived: Option<(Instant, LeaderId)>,
     /// When the leader last announced a leadership transfer.
     transfer: Option<Instant>,
     /// The arrival time of the last accepted message.
@@ -52,15 +54,20 @@ impl LeaderContact {
 
     /// Records the arrival of a message from a node that claims to be the leader. Called before the
     /// message is processed, because processing waits for the disk.
-    pub(crate) fn record_contact(&self, at: Instant, from: u64) {
+    pub(crate) fn record_contact(&self, at: Instant, from: LeaderId) {
         self.0.lock().arrived = Some((at, from));
+    }
+
+    /// Returns the sender of the last message, whether or not Raft has processed it.
+    pub(crate) fn last_sender(&self) -> Option<LeaderId> {
+        self.0.lock().arrived.map(|(_, from)| from)
     }
 
     /// Returns the time since the last message from `leader` arrived, or `None` if no message has
     /// arrived or the last one came from another node.
     pub(crate) fn since_contact_with(&self, leader: u64) -> Option<Duration> {
         let (at, from) = self.0.lock().arrived?;
-        (from == leader).then(|| at.elapsed())
+        (from.node_id == leader).then(|| at.elapsed())
     }
 
     /// Returns the time since the last accepted message from a leader, if there was one.

@@ -3,7 +3,7 @@
 //! Once a transfer has started, Raft accepts no more proposals in that term, even if the transfer
 //! fails. The leader therefore starts it only when no proposal is in flight and the successor has
 //! the whole log, so that the successor wins in one round of voting. Meanwhile, writes wait in the
-//! routing layer.
+//! routing layer. A leader whose disk is stalled resigns instead; see `resignation`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,6 +15,7 @@ use openraft::async_runtime::WatchReceiver as _;
 
 use super::Cluster;
 use super::error::StepDownError;
+use super::resignation::{next_leader, resign};
 use crate::store::members::membership;
 use crate::store::transaction::lost;
 
@@ -83,7 +84,7 @@ impl Cluster {
     }
 
     /// Returns the Raft id of the named voter, or of the best successor: responsive voters first,
-    /// then by the longest matching log.
+    /// then those whose disk responds, then by the longest matching log.
     fn successor(&self, to: Option<&str>) -> Result<u64, StepDownError> {
         let me = self.membership.raft_id();
         let config = membership(&self.raft);
@@ -104,7 +105,8 @@ impl Cluster {
             .filter(|voter| *voter != me)
             .max_by_key(|voter| {
                 let at = matched.get(voter).copied().unwrap_or(0);
-                (self.is_responsive(*voter), at)
+                let is_stalled = self.progress.is_disk_stalled(*voter);
+                (self.is_responsive(*voter), !is_stalled, at)
             });
         best.ok_or(StepDownError::NoSuccessor)
     }
@@ -146,10 +148,36 @@ impl Cluster {
     }
 
     async fn transfer_to(
-        &self,
+        self: &Arc<Self>,
         name: Option<String>,
         timeout: Duration,
     ) -> Result<(), StepDownError> {
+        let disk = &self.health.disk;
+        let transferred = match disk.is_stalled() {
+            true => resign(self).await,
+            false => match self.transfer(name.as_deref(), timeout).await {
+                // The in-flight proposal is waiting for this node's disk.
+                Err(StepDownError::CatchUpTimeout) if disk.is_stalled() => resign(self).await,
+                transferred => transferred,
+            },
+        };
+        match transferred? {
+            leader if leader == self.membership.raft_id() => Err(StepDownError::Reelected),
+            // A different node won. Route the request to it, so that it transfers leadership in
+            // turn.
+            leader if name.is_some_and(|name| name != self.name_of(leader)) => {
+                Err(StepDownError::NotLeader)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the Raft id of the next leader, which may not be the intended one.
+    async fn transfer(
+        self: &Arc<Self>,
+        name: Option<&str>,
+        timeout: Duration,
+    ) -> Result<u64, StepDownError> {
         let deadline = Instant::now() + timeout;
         // Wait for any membership change to finish.
         let change_lock =
@@ -158,7 +186,15 @@ impl Cluster {
             return Err(StepDownError::ChangeInProgress);
         };
         // That change may have replaced the member that had this name.
-        let (to, named) = (self.successor(name.as_deref())?, name.is_some());
+        let to = self.successor(name)?;
+        if self.progress.is_disk_stalled(to) {
+            // The report may be out of date.
+            self.poll_all_progress(self.options.election_timeout())
+                .await;
+            if self.progress.is_disk_stalled(to) {
+                return Err(StepDownError::TargetStalled);
+            }
+        }
         let behind = |lag: u64| {
             let last = self.raft.metrics().borrow_watched().last_log_index;
             let matched = self.matched().get(&to).copied().unwrap_or(0);
@@ -192,26 +228,15 @@ impl Cluster {
         tracing::info!(successor = self.name_of(to), "transferring leadership");
         let triggered = self.raft.trigger().transfer_leader(to).await;
         triggered.map_err(Box::new)?;
-        let me = self.membership.raft_id();
-        let mut metrics = self.raft.metrics();
-        let settled = metrics.wait_until(|metrics| {
-            let leader = metrics.current_leader;
-            leader.is_some_and(|leader| leader != me || metrics.vote.leader_id.term > term)
-        });
         // If the successor does not respond, allow enough time for a normal election.
-        let timeout = deadline
-            .saturating_duration_since(Instant::now())
-            .max(self.contact_timeout());
-        match tokio::time::timeout(timeout, settled).await {
-            Ok(Ok(metrics)) if metrics.current_leader == Some(me) => Err(StepDownError::Reelected),
-            // A different node won. Route the request to it, so that it transfers leadership in
-            // turn.
-            Ok(Ok(metrics)) if named && metrics.current_leader != Some(to) => {
-                Err(StepDownError::NotLeader)
+        let deadline = deadline.max(Instant::now() + self.contact_timeout());
+        while Instant::now() < deadline {
+            if let Some(leader) = next_leader(self, term) {
+                return Ok(leader);
             }
-            Ok(Ok(_)) => Ok(()),
-            _ => Err(StepDownError::ElectionTimeout),
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
+        Err(StepDownError::ElectionTimeout)
     }
 }
 

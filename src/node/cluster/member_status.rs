@@ -6,6 +6,7 @@ use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver as _;
 
 use super::Cluster;
+use super::resignation::known_leader;
 use crate::api::{MemberRole, MemberStatus};
 use crate::peers::wire::{self, Greeting, GreetingReply, kind};
 use raft::{Member, Role};
@@ -29,7 +30,7 @@ impl Cluster {
     fn live_leader(&self) -> Option<u64> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let leader = metrics.current_leader?;
+        let leader = known_leader(self, &metrics)?;
         let since_contact = if leader == metrics.id {
             let config = metrics.membership_config.membership();
             let followed = self
@@ -37,6 +38,8 @@ impl Cluster {
                 .last_acknowledged(metrics.vote.leader_id, config);
             // No acknowledgement yet means that this node has only just been elected.
             Some(followed.map_or(Duration::ZERO, |followed| followed.elapsed()))
+        } else if self.health.disk.is_stalled() {
+            self.contact.since_contact_with(leader)
         } else {
             self.contact.since_contact()
         };

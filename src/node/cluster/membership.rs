@@ -19,6 +19,7 @@ use tokio::sync::watch;
 use super::recover_cluster::recovered_from;
 use super::search::ClusterSearch;
 use crate::api::DiscoveryResult;
+use crate::api::blocking::blocking_in_place;
 use crate::api::error::Error;
 use crate::api::health::Health;
 use crate::peers::wire::{
@@ -170,7 +171,7 @@ impl Membership {
                     is_bootstrapper,
                     ..identity.clone()
                 };
-                adopted.save(&self.dir)?;
+                blocking_in_place(|| adopted.save(&self.dir))?;
                 *identity = adopted;
                 drop(identity);
                 tracing::info!(%cluster, "cluster id assigned");

@@ -7,6 +7,7 @@
 //! | `relocation` | telling a member that has moved from a copy of its data directory |
 //! | `promote_member`, `remove_member`, `reaping` | other membership changes |
 //! | `leadership_transfer` | stepping down in favor of another voter |
+//! | `resignation` | giving up leadership while the disk hangs |
 //! | `error` | errors of membership changes and leadership transfer |
 //! | `recover_cluster`, `rebuild_tasks` | recovery from the loss of quorum or of local data |
 //! | `validation` | validation of incoming Raft messages |
@@ -37,6 +38,7 @@ pub(crate) mod rebuild_tasks;
 pub(crate) mod recover_cluster;
 pub(crate) mod relocation;
 pub(crate) mod remove_member;
+pub(crate) mod resignation;
 pub(crate) mod rounds;
 pub(crate) mod scrub;
 pub(crate) mod search;
@@ -120,7 +122,7 @@ impl Cluster {
     ///
     /// Raft must report the node as leader, an entry of the current term must be applied (and with
     /// it all earlier entries), and the database must exist. Returns `None` during shutdown or
-    /// leadership transfer, and after a failure.
+    /// leadership transfer, and after a failure or a resignation.
     pub(crate) fn leading(&self) -> Option<LeaderId> {
         if self.is_closing.load(Ordering::Acquire) {
             return None;
@@ -133,7 +135,9 @@ impl Cluster {
         let reached = self.applied_state.positions();
         let applied = reached.applied?;
         let caught_up = (applied.term, applied.node) == (leader.term, leader.node_id);
-        if self.transfer_term.load(Ordering::Acquire) == leader.term {
+        if self.transfer_term.load(Ordering::Acquire) == leader.term
+            || self.health.disk.has_resigned(leader.term)
+        {
             return None;
         }
         (leads && caught_up && reached.data.is_some() && self.health.failure().is_none())
@@ -156,6 +160,7 @@ impl Leadership for Cluster {
         let metrics = metrics.borrow_watched();
         metrics.state.is_leader()
             && metrics.vote.leader_id == leader
+            && !self.health.disk.has_resigned(leader.term)
             && self.health.failure().is_none()
     }
 

@@ -31,6 +31,8 @@ pub(crate) struct ProgressReport {
     hash: u128,
     /// Whether the node's disk is almost full.
     is_low_on_disk: bool,
+    /// Whether a call to the node's disk is overdue.
+    is_disk_stalled: bool,
     /// The disk space that the node has available for transactions.
     offered: FreeSpace,
 }
@@ -129,6 +131,19 @@ impl MembersProgress {
             .is_some_and(|polled| !polled.progress.is_low_on_disk)
     }
 
+    /// Returns whether a member last reported a stalled disk.
+    pub(super) fn is_disk_stalled(&self, id: u64) -> bool {
+        self.of(id)
+            .is_some_and(|polled| polled.progress.is_disk_stalled)
+    }
+
+    /// Returns whether another member replied to the last poll, and its disk responded.
+    pub(super) fn can_lead(&self, id: u64) -> bool {
+        self.of(id).is_some_and(|polled| {
+            polled.unreachable_since.is_none() && !polled.progress.is_disk_stalled
+        })
+    }
+
     /// Returns whether no member has reported an almost full disk.
     pub(crate) fn all_have_disk_space(&self) -> bool {
         let polled = self.polled.lock();
@@ -180,6 +195,7 @@ impl Cluster {
             data: db_stats.data_index,
             hash: db_stats.hash,
             is_low_on_disk: self.disk_space.low_space_warning().is_some(),
+            is_disk_stalled: self.health.disk.is_stalled(),
             offered: self.offered(),
         }
     }

@@ -69,6 +69,7 @@ impl QuorumSpace {
             cluster.progress.spend(required);
             return Ok(());
         }
+        cluster.disk_space.measure();
         let voters = Voters::known(&cluster, required);
         if !voters.has_quorum() && (voters.is_short() || !is_small) {
             let (done, polled) = mpsc::channel();

@@ -22,7 +22,8 @@ pub(crate) async fn persist_members(cluster: Arc<Cluster>) {
         let config = metrics.borrow_and_update().membership_config.clone();
         let config = config.membership().clone();
         if is_fully_joined(&config, cluster.membership.raft_id()) {
-            finish(&cluster.options.data_dir);
+            let dir = cluster.options.data_dir.clone();
+            blocking(move || finish(&dir)).await;
         }
         if known.as_ref() != Some(&config) {
             let (dir, list) = (cluster.options.data_dir.clone(), config.clone());

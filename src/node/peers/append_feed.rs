@@ -16,6 +16,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
 use super::append_frame;
 use crate::api::counters::{Counters, NodeCounter};
+use crate::api::health::Health;
 use raft::{LeaderId, LogId, TypeConfig};
 use transport::FrameWriter;
 
@@ -51,10 +52,11 @@ pub(crate) struct AppendFeed {
     pub(crate) sent: mpsc::UnboundedSender<InFlight>,
     pub(crate) counters: Arc<Counters<NodeCounter>>,
     pub(crate) awaited: AwaitedIndex,
+    pub(crate) health: Arc<Health>,
 }
 
 impl AppendFeed {
-    /// Sends the requests from `input` until either side closes the stream.
+    /// Sends the requests from `input` until either side closes the stream, or the leader resigns.
     pub(crate) async fn run<S>(mut self, input: S)
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
@@ -87,6 +89,7 @@ impl AppendFeed {
                 _permits: [slot, byte_permits],
             };
             if self.sent.send(in_flight).is_err()
+                || self.health.disk.has_resigned(request.vote.leader_id.term)
                 || self.writer.send(&head, &payloads).await.is_err()
             {
                 return;

@@ -3,6 +3,9 @@
 //! Traffic to each peer uses three lanes, so that a heartbeat never queues behind data. Heartbeats,
 //! votes and leadership transfers are short control requests. Appends share one pipelined stream
 //! with flow control. Snapshots use a separate bulk stream.
+//!
+//! A node whose disk hangs requests no votes, and a leader that has resigned sends no heartbeats or
+//! entries. Both are enforced here, because Raft's core may itself be waiting for the disk.
 
 use std::fmt;
 use std::pin::Pin;
@@ -33,6 +36,7 @@ use super::wire::{
     self, AppendReply, TransferMessage, TransferReply, VoteMessage, VoteReply, VoteResult,
     WireVote, kind,
 };
+use crate::api::health::Health;
 use crate::store::apply::SnapshotData;
 use crate::store::hash_chain::{HashChain, HashConflict};
 use raft::{LeaderId, LogId, Member, Snapshot, TypeConfig, Vote, position_of};
@@ -65,6 +69,7 @@ pub(crate) struct Network {
     pub(crate) awaited: AwaitedIndex,
     /// The latest acknowledgement from each peer.
     pub(crate) quorum: Quorum,
+    pub(crate) health: Arc<Health>,
 }
 
 impl Network {
@@ -81,6 +86,7 @@ impl Network {
             heartbeats: Heartbeats::new(self.heartbeat_interval, self.lease),
             awaited: self.awaited.clone(),
             quorum: self.quorum.clone(),
+            health: Arc::clone(&self.health),
             lane,
         }
     }
@@ -120,6 +126,7 @@ pub(crate) struct Link {
     heartbeats: Heartbeats,
     awaited: AwaitedIndex,
     quorum: Quorum,
+    health: Arc<Health>,
     lane: Lane,
 }
 
@@ -153,6 +160,9 @@ impl Link {
         request: VoteRequest<TypeConfig>,
         option: &RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        if self.health.disk.hung().is_some() {
+            return Err(disk_hung());
+        }
         let sent = request.vote.leader_id;
         let message = VoteMessage {
             vote: request.vote.into(),
@@ -219,6 +229,9 @@ impl RaftNetworkV2<TypeConfig> for Link {
         request: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
     ) -> HeartbeatResult {
+        if self.health.disk.has_resigned(request.vote.leader_id.term) {
+            return Err(disk_hung());
+        }
         let previous = request.prev_log_id;
         let exchange = self.heartbeat(&request);
         self.heartbeats.send(previous, exchange).await
@@ -245,7 +258,10 @@ impl RaftNetworkV2<TypeConfig> for Link {
             // openraft yields the first request only after its backoff. Waiting for it prevents a
             // tight reconnect loop when the peer rejects connections.
             let mut input = input.peekable();
-            let _ = Pin::new(&mut input).peek().await;
+            let first = Pin::new(&mut input).peek().await;
+            if first.is_some_and(|it| self.health.disk.has_resigned(it.vote.leader_id.term)) {
+                return Err(disk_hung());
+            }
             let opened = self
                 .peer()
                 .open_stream(kind::APPEND, Priority::Data, Bytes::new())
@@ -257,6 +273,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
                 sent,
                 counters: Arc::clone(&self.snapshots.counters),
                 awaited: self.awaited.clone(),
+                health: Arc::clone(&self.health),
             };
             let sender = tokio::spawn(feed.run(input));
             let pipeline = Pipeline {
@@ -453,6 +470,10 @@ fn validated_vote(
 fn rejected() -> RPCError<TypeConfig> {
     let what = "peer rejected the message; see the peer's log for the reason";
     RPCError::Unreachable(Unreachable::from_string(what))
+}
+
+fn disk_hung() -> RPCError<TypeConfig> {
+    RPCError::Unreachable(Unreachable::from_string("this node's disk is hung"))
 }
 
 fn stopped() -> RPCError<TypeConfig> {

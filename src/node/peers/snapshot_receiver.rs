@@ -167,7 +167,7 @@ impl SnapshotReceiver {
                 SenderFrame::CachedReplies(chunk) => {
                     acknowledged += chunk.len() as u64 + 1;
                     let reply_cache = Arc::clone(reply_cache);
-                    blocking(move || reply_cache.import_chunk(&chunk)).await?;
+                    blocking(move || reply_cache.import_chunk(&chunk)).await;
                     send(
                         *replies.lock().await,
                         &ReceiverFrame::Acknowledged(acknowledged),

@@ -45,7 +45,7 @@ impl Node {
             }
             shell.endpoint.close().await;
             let runtime = shell.runtime.lock().take();
-            if let Some(runtime) = runtime {
+            if let Some((runtime, _disk_watch)) = runtime {
                 // Running tasks hold the socket, and reopening the node needs its port. Tasks stop
                 // at their next await; only file I/O can take longer.
                 let left = deadline.saturating_duration_since(Instant::now());

@@ -4,29 +4,31 @@
 
 use std::fs::{self, Metadata};
 use std::path::Path;
-use std::time::{Duration, Instant};
-
-use parking_lot::Mutex;
+use std::time::Duration;
 
 use crate::api::DiskUsage;
-use pages::StartLock;
+use pages::{StartLock, reading_processes};
 
-/// Caches the last measurement.
-#[derive(Debug, Default)]
-pub(crate) struct DiskUsageCache(Mutex<Option<(Instant, DiskUsage)>>);
+/// What a status report needs from the disk.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct DiskSample {
+    pub(super) usage: DiskUsage,
+    /// The other processes that read the database. Empty unless checkpoints are blocked.
+    pub(super) readers: Vec<u32>,
+}
 
-impl DiskUsageCache {
-    /// Returns a measurement that is at most [`CACHE_TTL`] old.
-    pub(crate) fn measure(&self, dir: &Path) -> DiskUsage {
-        let mut last = self.0.lock();
-        if let Some((at, usage)) = *last
-            && at.elapsed() < CACHE_TTL
-        {
-            return usage;
+impl DiskSample {
+    /// Measuring a few dozen files takes under a millisecond, but is not worth doing for every
+    /// request.
+    pub(super) const AGE_MAX: Duration = Duration::from_secs(1);
+
+    /// Blocks.
+    pub(super) fn of(dir: &Path, is_checkpoint_blocked: bool) -> Self {
+        let readers = is_checkpoint_blocked.then(|| reading_processes(dir));
+        Self {
+            usage: DiskUsage::of(dir),
+            readers: readers.into_iter().flatten().collect(),
         }
-        let usage = DiskUsage::of(dir);
-        *last = Some((Instant::now(), usage));
-        usage
     }
 }
 
@@ -42,6 +44,10 @@ impl DiskUsage {
             dir_bytes: bytes_in(dir, DEPTH_MAX),
             database_bytes: main.as_ref().map_or(0, Metadata::len),
             modified: main.iter().chain(&wal).filter_map(modified).max(),
+            free_and_total_bytes: rustix::fs::statvfs(dir).ok().map(|disk| {
+                let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
+                (bytes(disk.f_bavail), bytes(disk.f_blocks))
+            }),
         }
     }
 }
@@ -60,7 +66,5 @@ fn bytes_in(dir: &Path, depth: u32) -> u64 {
     sizes.sum()
 }
 
-/// Measuring a few dozen files takes under a millisecond, but is not worth doing for every request.
-const CACHE_TTL: Duration = Duration::from_secs(1);
 /// The log and the spools are one level down. The limit avoids walking unrelated directory trees.
 const DEPTH_MAX: u32 = 2;

@@ -185,7 +185,7 @@ impl Peers {
             }
             kind::HEARTBEAT => Ok(wire::encode(&self.heartbeat(peer, &body).await?)),
             kind::FORWARD => Ok(self.serve_forwarded(wire::decode(&body)?).await),
-            kind::PROGRESS => Ok(self.progress(&body)),
+            kind::PROGRESS => Ok(self.progress(&body).await),
             kind::FOREIGN_KEYS => {
                 let inner = self.node.get().and_then(Weak::upgrade);
                 let is_set =
@@ -221,8 +221,11 @@ impl Peers {
     }
 
     /// This node's progress, with its health if the peer's version asks for it.
-    fn progress(&self, body: &[u8]) -> Vec<u8> {
+    async fn progress(&self, body: &[u8]) -> Vec<u8> {
         let inner = self.node.get().and_then(Weak::upgrade);
+        if let Some(inner) = &inner {
+            inner.cluster.disk_space.refresh().await;
+        }
         if body != WITH_HEALTH {
             return wire::encode(&inner.map(|inner| inner.cluster.progress_report()));
         }
@@ -316,6 +319,13 @@ impl Peers {
 
     async fn vote(&self, kind: u8, message: VoteMessage) -> VoteReply {
         let raft = self.raft.get()?;
+        // A pre-vote would promise a vote that this node cannot store.
+        if self
+            .inner()
+            .is_ok_and(|it| it.cluster.health.disk.is_log_hung())
+        {
+            return None;
+        }
         let mut request: VoteRequest<TypeConfig> =
             VoteRequest::new(message.vote.into(), message.last_log_id.map(Into::into));
         request.leadership_transfer = message.leadership_transfer;
@@ -339,6 +349,9 @@ impl Peers {
         let raft = self.raft.get().ok_or("Raft is not running on this node")?;
         if let Ok(inner) = self.inner() {
             inner.cluster.contact.record_transfer();
+            if let Some(reason) = inner.cluster.health.disk.describe() {
+                return Err(reason);
+            }
         }
         let last = message.last_log_id.map(Into::into);
         let request = TransferLeaderRequest::new(message.from.into(), message.to, last);
@@ -351,7 +364,7 @@ impl Peers {
 
     /// Decodes and validates an append or heartbeat frame. Returns the reply to send instead if the
     /// request must not reach openraft.
-    fn validate_append(
+    async fn validate_append(
         &self,
         peer: &PeerIdentity,
         frame: &Bytes,
@@ -368,8 +381,17 @@ impl Peers {
                 base: log_id_of(base).into(),
             });
         }
-        let node = self.node.get().and_then(Weak::upgrade);
-        if node.is_some_and(|node| !node.cluster.reserve_disk_space(&request.entries)) {
+        let Some(node) = self.node.get().and_then(Weak::upgrade) else {
+            return Ok(request);
+        };
+        let cluster = &node.cluster;
+        // Raft could not reply, and the leader's repeated requests would pile up in its queue.
+        if cluster.health.disk.is_log_hung() {
+            let leader = request.vote.leader_id;
+            cluster.contact.record_contact(Instant::now(), leader);
+            return Err(AppendReply::Rejected);
+        }
+        if !cluster.reserve_disk_space(&request.entries).await {
             return Err(AppendReply::Rejected);
         }
         Ok(request)
@@ -379,7 +401,7 @@ impl Peers {
         let Some(raft) = self.raft.get() else {
             return Ok(AppendReply::Stopped);
         };
-        let request = match self.validate_append(peer, body) {
+        let request = match self.validate_append(peer, body).await {
             Ok(request) => request,
             Err(reply) => return Ok(reply),
         };
@@ -417,7 +439,7 @@ impl LeaderMessage {
             inner
                 .cluster
                 .contact
-                .record_contact(at, request.vote.leader_id.node_id);
+                .record_contact(at, request.vote.leader_id);
         }
         Self {
             at,
@@ -467,7 +489,7 @@ async fn append(
         move |state| async move {
             let (mut frames, note, arriving, rejecting) = state;
             let frame = frames.next().await.ok().flatten()?;
-            match arriving.validate_append(&peer, &frame) {
+            match arriving.validate_append(&peer, &frame).await {
                 Ok(request) => {
                     // If the receiver is gone, no more replies are sent.
                     let _ = note.send(LeaderMessage::now(&request, &arriving.node));

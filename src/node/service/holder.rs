@@ -12,8 +12,10 @@ use tokio::sync::oneshot;
 
 use super::node::Inner;
 use crate::api::active_requests;
+use crate::api::disk_health::DiskHealth;
 use crate::api::session::{TransactionHandle, TransactionId, TransactionOwner};
 use crate::api::{LeaderError, RequestError};
+use crate::cluster::resignation::is_acting_leader;
 use crate::peers::session::{Continuation, SessionOperation, SessionReply};
 use crate::store::disk_space;
 use crate::store::reply_cache::CacheLookup;
@@ -42,6 +44,7 @@ pub(super) async fn expire_transactions(inner: Arc<Inner>) {
         };
         // Temporary files must not fill the disk of the Raft log. A transaction that uses no space
         // continues on a full disk, because it may be deleting rows.
+        cluster.disk_space.refresh().await;
         let free = cluster.disk_space.data_free_bytes();
         let used = std::mem::replace(&mut free_before, free).saturating_sub(free);
         if free < disk_space::reserve(&cluster.options)
@@ -49,7 +52,7 @@ pub(super) async fn expire_transactions(inner: Arc<Inner>) {
             && holder.idle().is_none()
         {
             holder.abort(lost("its temporary files were filling the leader's disk"));
-        } else if !cluster.raft.is_leader() {
+        } else if !is_acting_leader(cluster) {
             holder.abort(lost("the leader changed"));
         }
     }
@@ -202,7 +205,7 @@ impl Inner {
             let finished = async {
                 tokio::select! {
                     result = &mut result => result.ok(),
-                    () = transaction.aborted.notified() => None,
+                    () = aborted(&transaction, handle, &self.cluster.health.disk) => None,
                 }
             };
             match tokio::time::timeout(wait, finished).await {
@@ -312,6 +315,16 @@ impl Inner {
                 SessionReply::Failed(lost("the leader changed"))
             },
         )
+    }
+}
+
+/// Waits until a transaction is aborted, or until its writer is lost to a hung disk.
+async fn aborted(transaction: &Transaction, handle: TransactionHandle, disk: &DiskHealth) {
+    tokio::select! {
+        () = transaction.aborted.notified() => {}
+        () = disk.wait_resigned(), if handle.reader.is_none() => {
+            transaction.abort(lost("the leader's disk is hung"));
+        }
     }
 }
 

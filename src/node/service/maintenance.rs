@@ -9,7 +9,6 @@ use tokio::sync::oneshot;
 
 use super::node::{Inner, Node};
 use super::tasks::purge_limit;
-use crate::api::blocking::blocking;
 use crate::api::{CheckpointResult, RequestError};
 use crate::store::writer_thread::{CheckpointError, Job};
 
@@ -79,9 +78,8 @@ impl Inner {
                 result => return result,
             };
             if !self.cluster.transactions.abort_abandoned_readers() {
-                let inner = Arc::clone(self);
-                let reason = blocking(move || inner.with_readers(reason)).await;
-                return Err(MaintenanceError::Blocked(reason));
+                self.sample_disk().await;
+                return Err(MaintenanceError::Blocked(self.with_readers(reason)));
             }
         }
     }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, watch};
 
 use super::backup_flags::BackupFlag;
-use super::disk_usage::DiskUsageCache;
+use super::disk_usage::DiskSample;
 use super::forward_stream::WriteForwarder;
 use super::read_index::ReadIndexBatcher;
 use super::routing::{NoLeaderPolicy, RequestKey, Route};
@@ -19,15 +19,18 @@ use crate::api::counters::{Counters, NodeCounter};
 use crate::api::health::Health;
 use crate::api::idempotency_key::{IdempotencyKey, KeyGenerator};
 use crate::api::options::NodeOptions;
+use crate::api::sampled::Sampled;
 use crate::api::{
     Freshness, LeaderError, Level, ReadRequest, RequestError, SqlResponse, WriteRequest,
 };
 use crate::cluster::Cluster;
 use crate::cluster::membership::Membership;
+use crate::cluster::resignation::is_acting_leader;
 use crate::peers::append_feed::AwaitedIndex;
 use crate::peers::forward::{ForwardedRequest, Operation, ReadGuarantees, ReadPurpose, SqlMode};
 use crate::peers::snapshot_receiver::SnapshotReceiver;
 use crate::store::disk_space::DiskSpace;
+use crate::store::disk_watch::DiskWatch;
 use crate::store::hash_chain::HashChain;
 use crate::store::reply_cache::ReplyCache;
 use crate::store::snapshot::SnapshotRegistry;
@@ -55,8 +58,8 @@ pub(crate) struct Shell {
     pub(crate) disk_space: Arc<DiskSpace>,
     pub(crate) active_requests: Arc<ActiveRequests>,
     pub(crate) inner: OnceLock<Arc<Inner>>,
-    /// Runs Raft and QUIC, isolated from the load of HTTP clients.
-    pub(crate) runtime: parking_lot::Mutex<Option<tokio::runtime::Runtime>>,
+    /// Runs Raft and QUIC, isolated from the load of HTTP clients. The watch stops with it.
+    pub(crate) runtime: parking_lot::Mutex<Option<(tokio::runtime::Runtime, DiskWatch)>>,
 }
 
 /// The state of a node that belongs to a cluster.
@@ -79,7 +82,7 @@ pub(crate) struct Inner {
     /// The read indexes that followers are waiting for while this node is the leader.
     pub(crate) awaited: AwaitedIndex,
     pub(crate) backup_flags: [BackupFlag; 2],
-    pub(crate) disk_usage: DiskUsageCache,
+    pub(crate) disk_sample: Sampled<DiskSample>,
     pub(crate) sqlite_info: OnceLock<SqliteInfo>,
     /// The durations of freezes and checkpoints.
     pub(crate) pinned_snapshots: Arc<SnapshotRegistry>,
@@ -128,7 +131,8 @@ impl Node {
             if read.level == Level::None {
                 return self.inner()?.read_local(read).await;
             }
-            if read.level == Level::Linearizable {
+            // A node whose disk hangs cannot catch up, so the leader serves the read.
+            if read.level == Level::Linearizable && self.shell.health.disk.hung().is_none() {
                 return self.read_linearizable(read, ReadPurpose::Query).await;
             }
             self.routed(SqlMode::Query(read.terms()), read.into()).await
@@ -143,7 +147,10 @@ impl Node {
     pub fn request(&self, read: ReadRequest) -> BoxFuture<'_, Result<SqlResponse, RequestError>> {
         Box::pin(async move {
             let mode = SqlMode::Request(read.terms());
-            if matches!(read.level, Level::Strong | Level::Weak) {
+            let is_hung = self.shell.health.disk.hung().is_some();
+            if matches!(read.level, Level::Strong | Level::Weak)
+                || (read.level == Level::Linearizable && is_hung)
+            {
                 return self.routed(mode, read.into()).await;
             }
             let inner = self.inner()?;
@@ -375,7 +382,7 @@ impl Inner {
 
     /// Whether the local database may exceed the staleness bound. The leader's never does.
     fn is_stale(&self, limit: Freshness) -> bool {
-        if limit.max.is_zero() || self.cluster.raft.is_leader() {
+        if limit.max.is_zero() || is_acting_leader(&self.cluster) {
             return false;
         }
         let within = |age: Option<Duration>| age.is_some_and(|age| age <= limit.max);
@@ -398,7 +405,12 @@ impl Inner {
             let _cancel_on_drop = cancel_token.drop_guard();
             active_requests::set_running_locally(&cancel_token);
             let readers = self.readers()?;
-            let read = match readers.try_fast_path(request, &cancel_token) {
+            let disk = &self.cluster.health.disk;
+            let inline = match disk.inline_read() {
+                Some(_inline) => readers.try_fast_path(request, &cancel_token),
+                None => Err(request),
+            };
+            let read = match inline {
                 Ok(read) => read,
                 Err(request) => {
                     let (sender, reply) = tokio::sync::oneshot::channel();
@@ -406,7 +418,7 @@ impl Inner {
                     readers
                         .submit_verified(request, cancel_token, done)
                         .map_err(|full| RequestError::Overloaded(full.to_string()))?;
-                    await_reader(deadline, reply).await?
+                    disk.unless_hung(await_reader(deadline, reply)).await??
                 }
             };
             match read {
@@ -440,7 +452,8 @@ impl Inner {
         self.readers()?
             .classify(request.clone(), cancel_token, done)
             .map_err(|full| RequestError::Overloaded(full.to_string()))?;
-        await_reader(deadline, receiver).await
+        let disk = &self.cluster.health.disk;
+        disk.unless_hung(await_reader(deadline, receiver)).await?
     }
 
     pub(super) fn readers(&self) -> Result<&Readers, RequestError> {

@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 
 use super::handler::{Peers, Shared};
 use super::node::{Inner, Node, Shell};
@@ -33,6 +34,7 @@ use crate::peers::snapshot_receiver::SnapshotReceiver;
 use crate::store::Raft;
 use crate::store::data_dir::take_data_dir;
 use crate::store::disk_space::{BlockedOperation, DiskSpace};
+use crate::store::disk_watch::DiskWatch;
 use crate::store::hash_chain::HashChain;
 use crate::store::identity::Identity;
 use crate::store::rebuild;
@@ -95,20 +97,28 @@ impl Node {
     }
 
     async fn open_once(options: NodeOptions) -> Result<Self, Error> {
+        let health = Arc::new(Health::default());
+        let disk_calls = health.disk.calls.clone();
         let runtime = tokio::runtime::Builder::new_multi_thread()
+            .on_thread_start(move || disk_calls.attach_thread())
             .worker_threads(RAFT_THREADS)
             .thread_name("raft")
             .thread_stack_size(STACK_BYTES)
             .enable_all()
             .build()
             .map_err(Error::io("start the Raft runtime"))?;
-        let shell = runtime.spawn(start(options)).await;
-        match shell
-            .map_err(|error| Error::Raft(error.to_string()))
-            .flatten()
-        {
-            Ok(shell) => {
-                *shell.runtime.lock() = Some(runtime);
+        let runtimes = [Handle::current(), runtime.handle().clone()];
+        let disk_watch = DiskWatch::start(&options, Arc::clone(&health), runtimes);
+        let started = async {
+            let disk_watch = disk_watch.map_err(Error::io("start the disk watch thread"))?;
+            let shell = runtime.spawn(start(options, health)).await;
+            let shell = shell.map_err(|error| Error::Raft(error.to_string()))??;
+            Ok::<_, Error>((shell, disk_watch))
+        };
+        let started = started.await;
+        match started {
+            Ok((shell, disk_watch)) => {
+                *shell.runtime.lock() = Some((runtime, disk_watch));
                 Ok(Self { shell })
             }
             Err(error) => {
@@ -122,7 +132,7 @@ impl Node {
 }
 
 /// Runs on the Raft runtime, so that all tasks it spawns run there too.
-async fn start(options: NodeOptions) -> Result<Arc<Shell>, Error> {
+async fn start(options: NodeOptions, health: Arc<Health>) -> Result<Arc<Shell>, Error> {
     let name = options.name.as_deref();
     let identity =
         Identity::load_or_create(&options.data_dir, name, options.advertised_raft_addr())?;
@@ -130,7 +140,7 @@ async fn start(options: NodeOptions) -> Result<Arc<Shell>, Error> {
     let member = identity.member(&options);
     let endpoint = listen(&options, &identity)?;
     relocation::check_original_stopped(&options, identity.raft_id, &endpoint).await?;
-    let (raft, health) = (Arc::new(OnceLock::new()), Arc::new(Health::default()));
+    let raft = Arc::new(OnceLock::new());
     let counters = Arc::<Counters<NodeCounter>>::default();
     let (assigned, raft_id) = (identity.cluster, identity.raft_id);
     let membership = Membership::new(
@@ -299,6 +309,7 @@ impl Assembly {
     }
 }
 
-const RAFT_THREADS: usize = 2;
+/// Two for Raft and QUIC. Forwarded queries may use both, and a hung disk would then block them.
+const RAFT_THREADS: usize = 3;
 /// Tasks stop at their next await. Only file I/O can take longer, and is not awaited beyond this.
 const TASK_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);

@@ -153,7 +153,8 @@ impl Inner {
             deadline.into(),
             self.cluster.applied_state.wait_applied(index),
         );
-        waited.await.map_err(|_| {
+        let waited = self.cluster.health.disk.unless_hung(waited).await?;
+        waited.map_err(|_| {
             let reached = self.cluster.applied_state.positions().index();
             RequestError::TimedOut(format!(
                 "this node has applied the log up to index {reached}, but not yet {index}; \

@@ -13,6 +13,7 @@ use crate::api::RequestError;
 use crate::api::active_requests;
 use crate::api::idempotency_key::{IdempotencyKey, KeyGenerator};
 use crate::cluster::monitor::LeaderView;
+use crate::cluster::resignation::known_leader;
 
 /// Where a request must be executed.
 pub(crate) enum Route {
@@ -159,7 +160,7 @@ impl Inner {
     pub(crate) fn route(&self) -> Option<Route> {
         let metrics = self.cluster.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let leader = metrics.current_leader?;
+        let leader = known_leader(&self.cluster, &metrics)?;
         if leader == metrics.id {
             return Some(Route::Local);
         }
@@ -178,10 +179,11 @@ impl Inner {
     fn expects_leader(&self) -> bool {
         let handed_over = self.cluster.transfer_term.load(Ordering::Acquire);
         // This node transferred its own leadership, and the successor starts with the next term.
-        let is_own =
-            handed_over > 0 && LeaderView::now(&self.cluster.raft).vote.0 <= handed_over + 1;
+        let term = LeaderView::now(&self.cluster.raft).vote.0;
+        let is_own = handed_over > 0 && term <= handed_over + 1;
         let since_transfer = self.cluster.contact.since_transfer();
         is_own
+            || self.cluster.health.disk.has_resigned(term)
             || since_transfer.is_some_and(|since| since < self.cluster.contact_timeout())
             || self.is_recent(self.cluster.contact.since_contact())
     }
@@ -209,7 +211,10 @@ impl Inner {
         work: impl Future<Output = T>,
     ) -> Option<T> {
         let mut led = self.cluster.leader_view.subscribe();
-        let succeeded = led.wait_for(|led| led.leader.is_some_and(|now| now != leader));
+        // While Raft waits for the disk, its view is older than the route; see `known_leader`.
+        let term = self.cluster.contact.last_sender().map_or(0, |it| it.term);
+        let succeeded =
+            led.wait_for(|led| led.vote.0 >= term && led.leader.is_some_and(|now| now != leader));
         let lost = async {
             let lease = self.cluster.options.election_timeout();
             while let Some(since_contact) = self

@@ -5,14 +5,16 @@ use std::time::{Duration, Instant};
 
 use prometheus_client::metrics::histogram::Histogram;
 
+use super::disk_usage::DiskSample;
 use super::node::{Inner, Node};
 use super::read_index::ReadIndexKey;
 use crate::api::{MemberRole, MemberStatus, NodeStatus, RequestError};
+use crate::cluster::resignation::is_acting_leader;
 use crate::peers::forward::ReadPurpose;
 use crate::store::snapshot::SnapshotReader;
 use crate::store::traced::TracedStage;
 use openraft::async_runtime::WatchReceiver as _;
-use pages::{StartLock, reading_processes};
+use pages::StartLock;
 use sql::Readers;
 use transport::BoxFuture;
 
@@ -34,7 +36,15 @@ pub enum LeaderProbeError {
 }
 
 impl Node {
-    /// Returns the status of this node.
+    /// Updates the parts of [`Self::status`] that are read from the disk, unless they are recent.
+    /// Returns promptly even if the disk hangs.
+    pub async fn measure_disk(&self) {
+        if let Some(inner) = self.shell.inner.get() {
+            inner.sample_disk().await;
+        }
+    }
+
+    /// Returns the status of this node. Reads memory only.
     #[must_use]
     pub fn status(&self) -> NodeStatus {
         let shell = &self.shell;
@@ -49,6 +59,7 @@ impl Node {
             out_of_service: shell.health.failure(),
             removed: shell.health.removal_reason(),
             low_disk_space: shell.disk_space.low_space_warning(),
+            disk_hung: shell.health.disk.describe(),
             start_blocked: shell.disk_space.start_blocked(),
             database_path: database_path(&shell.options.data_dir),
             ..NodeStatus::default()
@@ -259,7 +270,7 @@ fn database_path(dir: &std::path::Path) -> String {
 
 impl Inner {
     fn fill(&self, status: &mut NodeStatus) {
-        // Cloned, because holding the borrow blocks Raft and the code below accesses files.
+        // Cloned, because holding the borrow blocks Raft.
         let metrics = self.cluster.raft.metrics().borrow_watched().clone();
         let (state, db_stats) = (
             self.cluster.applied_state.state(),
@@ -270,7 +281,9 @@ impl Inner {
             .membership
             .cluster()
             .map_or_else(String::new, |id| id.to_string());
-        status.state = format!("{:?}", metrics.state);
+        if !metrics.state.is_leader() || is_acting_leader(&self.cluster) {
+            status.state = format!("{:?}", metrics.state);
+        }
         status.term = metrics.current_term;
         status.last_log_index = metrics.last_log_index.unwrap_or(0);
         status.committed_index = metrics.local_committed.map_or(0, |id| id.index);
@@ -285,7 +298,7 @@ impl Inner {
         status.checkpoint_term = recorded.map_or(0, |applied| applied.term);
         let membership = metrics.membership_config.log_id();
         status.membership_index = membership.as_ref().map_or(0, |id| id.index);
-        status.disk_usage = self.disk_usage.measure(&self.cluster.options.data_dir);
+        status.disk_usage = self.disk_sample.get().usage;
         status.database_hash = format!("{:032x}", db_stats.hash);
         status.page_count = db_stats.page_count;
         status.page_size = db_stats.page_size;
@@ -302,6 +315,7 @@ impl Inner {
             &status.out_of_service,
             &status.removed,
             &status.start_blocked,
+            &status.disk_hung,
         ];
         status.ready = state.fence.last_data.is_some() && blockers.iter().all(|it| it.is_none());
         let readers = self.cluster.watches.readers.get();
@@ -336,17 +350,31 @@ impl Inner {
         status.progress = self.cluster.progress_of(status.raft_id);
     }
 
-    /// Describes what blocks checkpoints. Blocks.
+    /// Reads what status reports need from the disk, unless the last sample is recent enough.
+    pub(super) async fn sample_disk(&self) {
+        let dir = self.cluster.options.data_dir.clone();
+        let is_blocked = self.cluster.watches.blocked.borrow().is_some();
+        // The last sample may predate the reader that now blocks checkpoints.
+        let age_max = if is_blocked {
+            Duration::ZERO
+        } else {
+            DiskSample::AGE_MAX
+        };
+        let measure = move || DiskSample::of(&dir, is_blocked);
+        self.disk_sample.refresh(age_max, measure).await;
+    }
+
+    /// Describes what blocks checkpoints, as of the last sample.
     pub(super) fn checkpoint_blocked(&self) -> Option<String> {
         let reason = self.cluster.watches.blocked.borrow().clone()?;
         Some(self.with_readers(reason))
     }
 
     /// Appends the readers that an operator can end to the reason for a blocked checkpoint: other
-    /// processes, and the oldest read transaction of a client. Blocks.
+    /// processes, and the oldest read transaction of a client.
     pub(super) fn with_readers(&self, reason: String) -> String {
         let mut parts = vec![reason];
-        let processes = reading_processes(&self.cluster.options.data_dir).into_iter();
+        let processes = self.disk_sample.get().readers.into_iter();
         let processes: Vec<String> = processes.map(|pid| pid.to_string()).collect();
         if !processes.is_empty() {
             parts.push(format!("read by process {}", processes.join(", ")));

@@ -14,6 +14,7 @@ use crate::cluster::monitor;
 use crate::cluster::progress;
 use crate::cluster::reaping::reap;
 use crate::cluster::rebuild_tasks;
+use crate::cluster::resignation;
 use crate::cluster::scrub;
 use crate::peers::snapshot_receiver::SPOOL_RETENTION;
 use crate::store::gate::Origin;
@@ -53,7 +54,10 @@ pub(crate) fn start(inner: &Arc<Inner>, origin: Origin, was_closed: bool) {
     tokio::spawn(reap(Arc::clone(cluster)));
     tokio::spawn(progress::poll_members(Arc::clone(cluster)));
     tokio::spawn(health::monitor(Arc::clone(inner)));
-    tokio::spawn(disk_monitor::run(Arc::clone(cluster)));
+    tokio::spawn(futures_util::future::join(
+        disk_monitor::run(Arc::clone(cluster)),
+        resignation::run(Arc::clone(cluster)),
+    ));
     tokio::spawn(stop_raft_on_failure(Arc::clone(inner)));
     tokio::spawn(keep_connections(Arc::clone(inner)));
 }

@@ -162,8 +162,7 @@ impl StateMachine {
         if verdict == FenceDecision::Accept {
             // The hash and the cached replies must be recorded before the next batch can start.
             self.hash_chain.record(position, after);
-            let kept = self.reply_cache.insert_from_delta(position.index, &delta);
-            kept.map_err(io::Error::other)?;
+            self.reply_cache.insert_from_delta(position.index, &delta);
         }
         // A leftover chunk of an earlier, discarded proposal from this node does not affect the
         // current proposal. Any delta that changes the database does: it invalidates the proposal's
@@ -311,7 +310,6 @@ impl StateMachine {
         let chunks = self.chunks.as_mut();
         let chunks =
             chunks.ok_or_else(|| io::Error::other("received a chunk without the first chunk"))?;
-        // This only writes to the OS page cache, so it blocks no longer than a copy of the chunk.
         chunks.push(delta)
     }
 

@@ -16,6 +16,8 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 
 use super::snapshot::PageImage;
+use crate::api::blocking::blocking_in_place;
+use pages::{DiskTarget, disk_call};
 use wal::{Chunk, DatabaseHash, Delta, DeltaError, PageNumber, Stored};
 
 /// The chunks received so far, in order.
@@ -67,12 +69,16 @@ impl StagedChunks {
             self.chunks.push(ChunkLocation::Memory(chunk));
             return Ok(());
         }
-        if self.spool.is_none() {
-            self.spool = Some(nameless_file(&self.dir, SPOOL_NAME)?);
-        }
-        let spool = self.spool.as_mut().expect("opened above");
-        let offset = spool.seek(SeekFrom::End(0))?;
-        spool.write_all(chunk.bytes())?;
+        let write = || -> io::Result<u64> {
+            if self.spool.is_none() {
+                self.spool = Some(nameless_file(&self.dir, SPOOL_NAME)?);
+            }
+            let spool = self.spool.as_mut().expect("opened above");
+            let offset = spool.seek(SeekFrom::End(0))?;
+            spool.write_all(chunk.bytes())?;
+            Ok(offset)
+        };
+        let offset = blocking_in_place(|| disk_call(DiskTarget::Temporary, write))?;
         self.chunks.push(ChunkLocation::Spool { offset, bytes });
         Ok(())
     }
@@ -87,7 +93,9 @@ impl StagedChunks {
                     .spool
                     .as_ref()
                     .expect("a spooled chunk has a spool file");
-                let read = spool.read_exact_at(&mut encoded, *offset);
+                let read = disk_call(DiskTarget::Temporary, || {
+                    spool.read_exact_at(&mut encoded, *offset)
+                });
                 read.map_err(spool_error("read", &self.dir))?;
                 Ok(Delta::decode(Bytes::from(encoded))?)
             }
@@ -181,7 +189,8 @@ impl<'a> PatchedPages<'a> {
         chunks: impl Iterator<Item = Result<Delta, pages::Error>>,
         mut old: impl FnMut(PageNumber, &mut [u8]) -> Result<(), pages::Error>,
     ) -> Result<Self, pages::Error> {
-        let mut file = nameless_file(dir, SPOOL_NAME).map_err(spool_error("create", dir))?;
+        let file = disk_call(DiskTarget::Temporary, || nameless_file(dir, SPOOL_NAME));
+        let mut file = file.map_err(spool_error("create", dir))?;
         let mut writer = BufWriter::with_capacity(BUFFER_BYTES, &file);
         for chunk in chunks {
             let chunk = chunk?;
@@ -191,13 +200,12 @@ impl<'a> PatchedPages<'a> {
             for (page, is_patch) in chunk.pages(&mut old).zip(patch_flags(&chunk)) {
                 let (_, image) = page?;
                 if is_patch {
-                    writer
-                        .write_all(&image)
+                    disk_call(DiskTarget::Temporary, || writer.write_all(&image))
                         .map_err(spool_error("write", dir))?;
                 }
             }
         }
-        writer.flush().map_err(spool_error("write", dir))?;
+        disk_call(DiskTarget::Temporary, || writer.flush()).map_err(spool_error("write", dir))?;
         drop(writer);
         file.rewind().map_err(spool_error("read", dir))?;
         let reader = BufReader::with_capacity(BUFFER_BYTES, file);
@@ -206,7 +214,7 @@ impl<'a> PatchedPages<'a> {
 
     fn next(&mut self, page_bytes: usize) -> Result<Vec<u8>, pages::Error> {
         let mut image = vec![0; page_bytes];
-        let read = self.reader.read_exact(&mut image);
+        let read = disk_call(DiskTarget::Temporary, || self.reader.read_exact(&mut image));
         read.map(|()| image).map_err(spool_error("read", self.dir))
     }
 }

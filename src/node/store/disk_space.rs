@@ -9,15 +9,17 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 
 use crate::api::error::Error;
 use crate::api::options::NodeOptions;
+use crate::api::sampled::Sampled;
 use crate::store::reservation::{FreeSpace, Reservation, Reservations};
 use crate::store::scratch::free_bytes;
-use pages::StartLock;
+use pages::{DiskTarget, StartLock, disk_call};
 use raft::Entry;
 use wal::{PageCount, PageSize};
 
@@ -34,6 +36,17 @@ pub(crate) struct DiskSpace {
     /// The operations that are waiting for space, each with a description.
     blocked: Mutex<BTreeMap<BlockedOperation, String>>,
     reservations: Mutex<Reservations>,
+    /// Async code uses the last measurement, because a hung disk would block its thread.
+    measured: Sampled<Measurement>,
+}
+
+/// The free space on the disks and the size of the main file, in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+struct Measurement {
+    data_free: u64,
+    /// `None` if the log is on the same file system as the data directory.
+    log_free: Option<u64>,
+    main: u64,
 }
 
 /// An operation that can wait for disk space.
@@ -53,13 +66,45 @@ impl DiskSpace {
         let (data_dir, log_dir) = (options.data_dir.clone(), options.data_dir.join("log"));
         // A log directory that does not exist yet will be created on the same file system.
         let is_separate = disk(&log_dir).is_some_and(|log| Some(log) != disk(&data_dir));
-        Self {
+        let space = Self {
             log_dir: is_separate.then_some(log_dir),
             data_dir,
             advertised_bytes_max: options.transaction_bytes_max.saturating_mul(5),
             low_space_warning: Mutex::default(),
             blocked: Mutex::default(),
             reservations: Mutex::default(),
+            measured: Sampled::default(),
+        };
+        space.measure();
+        space
+    }
+
+    /// Measures the disks. Blocks.
+    pub(crate) fn measure(&self) {
+        self.measured.measure(|| self.read_disks());
+    }
+
+    /// Measures the disks on a blocking thread, unless that cannot change a decision. The last
+    /// measurement remains if the disk hangs.
+    pub(crate) async fn refresh(self: &Arc<Self>) {
+        let is_ample = self.data_free_bytes().min(self.log_free_bytes()) > AMPLE_BYTES;
+        let age_max = if is_ample {
+            AMPLE_AGE_MAX
+        } else {
+            Duration::ZERO
+        };
+        let space = Arc::clone(self);
+        let measure = move || space.read_disks();
+        self.measured.refresh(age_max, measure).await;
+    }
+
+    fn read_disks(&self) -> Measurement {
+        let main = self.data_dir.join(StartLock::FILE_NAME);
+        let main = disk_call(DiskTarget::Directory, || main.metadata());
+        Measurement {
+            data_free: free(&self.data_dir),
+            log_free: self.log_dir.as_deref().map(free),
+            main: main.map_or(0, |found| found.len()),
         }
     }
 
@@ -153,7 +198,14 @@ impl DiskSpace {
     /// Checks the disks and returns whether one of them is almost full. Blocks.
     pub(crate) fn poll(&self, reserve: u64) -> bool {
         let dirs = [self.data_dir.clone(), self.data_dir.join("log")];
-        if let Some((dir, left)) = least_free(&dirs) {
+        self.measure();
+        // A frozen file system blocks even an attempt to change it, which an idle node would not
+        // notice otherwise. The file never exists.
+        let probe = self.data_dir.join(PROBE_NAME);
+        drop(disk_call(DiskTarget::Directory, || {
+            std::fs::remove_file(probe)
+        }));
+        if let Some((dir, left)) = disk_call(DiskTarget::Directory, || least_free(&dirs)) {
             self.update_low_space_warning(&dir, left, reserve);
         }
         self.low_space_warning.lock().is_some()
@@ -162,42 +214,46 @@ impl DiskSpace {
     /// The space available to transactions, excluding the growth of the main file at the next
     /// checkpoint.
     fn available(&self, database_bytes: u64) -> FreeSpace {
-        let left = |dir: &Path| free(dir).saturating_sub(HEADROOM_BYTES);
+        let (measured, growth) = (self.measured.get(), self.growth(database_bytes));
+        let left = |free: u64| free.saturating_sub(HEADROOM_BYTES);
         FreeSpace {
-            data: left(&self.data_dir).saturating_sub(self.growth(database_bytes)),
-            log: self.log_dir.as_deref().map(left),
+            data: left(measured.data_free).saturating_sub(growth),
+            log: measured.log_free.map(left),
         }
     }
 
     /// Bytes by which the main file is smaller than the database.
     fn growth(&self, database_bytes: u64) -> u64 {
-        let main = self.data_dir.join(StartLock::FILE_NAME).metadata();
-        database_bytes.saturating_sub(main.map_or(0, |found| found.len()))
+        database_bytes.saturating_sub(self.measured.get().main)
     }
 
-    /// Whether there is enough space for the main file to grow to `page_count` pages.
+    /// Whether there is enough space for the main file to grow to `page_count` pages. Blocks.
     pub(crate) fn can_grow_to(&self, page_count: PageCount, page_size: PageSize) -> bool {
+        self.measure();
         let growth = self.growth(u64::from(page_count.0) * u64::from(page_size.bytes()));
-        growth == 0 || growth <= free(&self.data_dir)
+        growth == 0 || growth <= self.data_free_bytes()
     }
 
     /// The free bytes on the disk of the log.
     pub(crate) fn log_free_bytes(&self) -> u64 {
-        free(self.log_dir.as_ref().unwrap_or(&self.data_dir))
+        let measured = self.measured.get();
+        measured.log_free.unwrap_or(measured.data_free)
     }
 
     /// The free bytes on the disk of the data directory.
     pub(crate) fn data_free_bytes(&self) -> u64 {
-        free(&self.data_dir)
+        self.measured.get().data_free
     }
 
     /// Waits until there is enough space to apply a committed transaction.
-    pub(crate) async fn wait_to_apply(&self, reservation: Reservation) {
+    pub(crate) async fn wait_to_apply(self: &Arc<Self>, reservation: Reservation) {
         // Each page is written twice: to the WAL, and then to the main file.
         let bytes = 2 * reservation.log;
-        while free(&self.data_dir) < bytes {
+        self.refresh().await;
+        while self.data_free_bytes() < bytes {
             self.set_blocked(BlockedOperation::Apply, Some(bytes));
             tokio::time::sleep(POLL_INTERVAL).await;
+            self.refresh().await;
         }
         self.set_blocked(BlockedOperation::Apply, None);
     }
@@ -272,6 +328,10 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const HEADROOM_BYTES: u64 = 4 << 20;
 /// Less than the headroom, so that a node that has filled its disk can still restart.
 const START_BYTES: u64 = 1 << 20;
+/// With this much free space, a measurement is used for [`AMPLE_AGE_MAX`].
+const AMPLE_BYTES: u64 = 256 << 20;
+const AMPLE_AGE_MAX: Duration = Duration::from_millis(10);
+const PROBE_NAME: &str = "freeze.probe";
 const START_INTERVAL: Duration = Duration::from_secs(1);
 
 #[cfg(test)]

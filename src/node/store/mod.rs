@@ -17,6 +17,7 @@
 //! | `snapshot`, `manifest`, `spool`, `received_snapshot` | reading and receiving snapshots |
 //! | `upload`, `scratch` | uploads and temporary files |
 //! | `disk_space`, `reservation` | disk space limits |
+//! | `disk_watch`, `watched_files` | detecting a hung disk |
 //! | `data_dir`, `identity`, `members` | node identity and membership |
 //! | `recovery`, `redo_start`, `replay` | crash recovery |
 //! | `reply_cache` | cached replies for idempotency keys |
@@ -37,6 +38,7 @@ pub(crate) mod chunks;
 pub(crate) mod commit_clock;
 pub(crate) mod data_dir;
 pub(crate) mod disk_space;
+pub(crate) mod disk_watch;
 mod foreign_keys;
 pub(crate) mod gate;
 pub(crate) mod group_commit;
@@ -67,6 +69,7 @@ pub(crate) mod transaction;
 pub(crate) mod transactions;
 pub(crate) mod upload;
 pub(crate) mod waiters;
+mod watched_files;
 pub(crate) mod watches;
 pub(crate) mod write;
 pub(crate) mod writer_thread;

@@ -28,6 +28,7 @@ use std::fs;
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use crate::api::blocking::blocking_in_place;
 use crate::api::error::Error;
 use crate::api::options::NodeOptions;
 use crate::store::identity::{Identity, random_u64, write_durably};
@@ -134,7 +135,7 @@ pub(crate) fn resume(options: &mut NodeOptions) -> Result<(), Error> {
 /// Schedules a rebuild for the next start.
 pub(crate) fn schedule(dir: &Path, reason: &str) -> Result<(), Error> {
     let reason = reason.replace(|c: char| c.is_control(), " ");
-    save(dir, PLAN_FILE, format!("wanted {reason}\n"))
+    blocking_in_place(|| save(dir, PLAN_FILE, format!("wanted {reason}\n")))
 }
 
 /// Removes the plan once the node is a member again. A newly scheduled rebuild is kept.

@@ -20,6 +20,7 @@ use super::redo_start::RedoStart;
 use super::replay::Replay;
 use super::reply_cache::ReplyCache;
 use super::spool::Spool;
+use super::watched_files::Watched;
 use crate::api::blocking::blocking;
 use crate::api::error::{Error, REBUILD};
 use crate::api::options::NodeOptions;
@@ -56,7 +57,7 @@ fn open_log(options: &NodeOptions, identity: LogIdentity) -> Result<Log, Error> 
         segment_bytes: options.log_segment_bytes,
         ..LogOptions::default()
     };
-    Ok(Log::open(files, identity, sizes)?)
+    Ok(Log::open(Watched::files(files), identity, sizes)?)
 }
 
 /// Returns the spool of an interrupted snapshot installation, unless the checkpoint record already

@@ -89,7 +89,7 @@ impl Replay<'_> {
             .state
             .change(|state| state.fence.evaluate(delta.header(), position));
         if verdict == FenceDecision::Accept {
-            self.reply_cache.insert_from_delta(position.index, &delta)?;
+            self.reply_cache.insert_from_delta(position.index, &delta);
         }
         match verdict {
             FenceDecision::Reject => self.chunks = None,

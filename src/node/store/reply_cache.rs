@@ -105,7 +105,7 @@ impl ReplyCache {
             {
                 if stored.is_none() {
                     let metadata = capture_metadata(&[update]);
-                    cache.insert(index, &MetadataReader(&metadata).collect::<Vec<_>>())?;
+                    cache.insert(index, &MetadataReader(&metadata).collect::<Vec<_>>());
                 }
                 capture_settings.apply(update, index);
             }
@@ -171,10 +171,10 @@ impl ReplyCache {
 
     /// Stores the secret that the leader has sent. A node lacks it if it applied the secret's entry
     /// before it was upgraded.
-    pub(crate) fn import_session_secret(&self, secret: SessionSecret) -> Result<(), Error> {
+    pub(crate) fn import_session_secret(&self, secret: SessionSecret) {
         let mut metadata = Vec::new();
         put(&mut metadata, SESSION_SECRET, Some(&secret));
-        self.insert(NO_ENTRY, &metadata, None)
+        self.insert(NO_ENTRY, &metadata, None);
     }
 
     /// Whether optional replies should be omitted, to leave capacity for those of forwarded writes.
@@ -248,7 +248,7 @@ impl ReplyCache {
     }
 
     /// Stores the metadata and timestamp of the committed delta at `index`.
-    pub(crate) fn insert_from_delta(&self, index: u64, delta: &Delta) -> Result<(), Error> {
+    pub(crate) fn insert_from_delta(&self, index: u64, delta: &Delta) {
         self.clock.observe(delta.header().time);
         // A node lacks the setting if it received it before it was upgraded, and has let it expire.
         if let Some(base) = delta.header().base
@@ -259,36 +259,36 @@ impl ReplyCache {
                 base.index,
                 &capture_metadata(&[CaptureUpdate::Enable]),
                 None,
-            )?;
+            );
         }
-        self.insert(index, delta.metadata(), Some(delta.header().time))
+        self.insert(index, delta.metadata(), Some(delta.header().time));
     }
 
     /// Stores the cached replies and settings in `metadata` under log index `index`.
-    fn insert(&self, index: u64, metadata: &[u8], time: Option<CommitTime>) -> Result<(), Error> {
+    fn insert(&self, index: u64, metadata: &[u8], time: Option<CommitTime>) {
         if metadata.is_empty() {
-            return Ok(());
+            return;
         }
         let (mut named, mut generated) = (Vec::new(), Vec::new());
         for cached in MetadataReader(metadata) {
             if let Some(update) = CaptureUpdate::decode(cached.key.id, cached.key.content) {
                 match cached.key.id {
-                    capture_settings::WEBHOOK => self.webhook.insert(index, &[cached])?,
-                    _ => self.settings.insert(index, &[cached])?,
+                    capture_settings::WEBHOOK => self.webhook.insert(index, &[cached]),
+                    _ => self.settings.insert(index, &[cached]),
                 }
                 self.capture_settings.apply(update, index);
                 continue;
             }
             match cached.key {
                 IdempotencyKey { id, content } if id == FOREIGN_KEYS => {
-                    self.settings.insert(index, &[cached])?;
+                    self.settings.insert(index, &[cached]);
                     self.foreign_keys.apply(is_on(content), index, time);
                 }
                 IdempotencyKey {
                     id: ORIGIN | RESTORE,
                     ..
                 }
-                | SESSION_SECRET => self.settings.insert(index, &[cached])?,
+                | SESSION_SECRET => self.settings.insert(index, &[cached]),
                 IdempotencyKey { id, content } if id == TIME => {
                     self.clock.observe(CommitTime(content));
                     generated.push(cached);
@@ -297,13 +297,13 @@ impl ReplyCache {
                 _ => named.push(cached),
             }
         }
-        self.named.insert(index, &named)?;
-        self.generated.insert(index, &generated)
+        self.named.insert(index, &named);
+        self.generated.insert(index, &generated);
     }
 
     /// Makes all cached entries durable. Blocks.
     pub(crate) fn sync(&self) -> Result<(), Error> {
-        self.store_commit_time()?;
+        self.store_commit_time();
         self.named.sync()?;
         self.settings.sync()?;
         self.webhook.sync()?;
@@ -312,7 +312,7 @@ impl ReplyCache {
 
     /// Exports the whole cache for a snapshot, in chunks that each fit into a frame. Blocks.
     pub(crate) fn export_chunks(&self) -> Result<Vec<Bytes>, Error> {
-        self.store_commit_time()?;
+        self.store_commit_time();
         let mut chunks = self.named.export_chunks()?;
         chunks.extend(self.settings.export_chunks()?);
         chunks.extend(self.webhook.export_chunks()?);
@@ -322,28 +322,22 @@ impl ReplyCache {
 
     /// Stores the last commit timestamp, which the next start needs if the log has no later commit.
     /// It may expire as soon as a later commit exists.
-    fn store_commit_time(&self) -> Result<(), Error> {
+    fn store_commit_time(&self) {
         let time = self.clock.last().0;
         if self.generated.latest(TIME).unwrap_or(0) == time {
-            return Ok(());
+            return;
         }
         let (id, content) = (TIME, time);
         let mut metadata = Vec::new();
         put(&mut metadata, IdempotencyKey { id, content }, Some(&[]));
         // Bypasses the clock, which may have advanced in the meantime.
         self.generated
-            .insert(NO_ENTRY, &MetadataReader(&metadata).collect::<Vec<_>>())
+            .insert(NO_ENTRY, &MetadataReader(&metadata).collect::<Vec<_>>());
     }
 
-    /// Imports a chunk that a peer produced with [`Self::export_chunks`]. Blocks.
-    pub(crate) fn import_chunk(&self, chunk: &[u8]) -> Result<(), Error> {
-        let mut result = Ok(());
-        journal::read(chunk, |index, metadata| {
-            if result.is_ok() {
-                result = self.insert(index, metadata, None);
-            }
-        });
-        result
+    /// Imports a chunk that a peer produced with [`Self::export_chunks`].
+    pub(crate) fn import_chunk(&self, chunk: &[u8]) {
+        journal::read(chunk, |index, metadata| self.insert(index, metadata, None));
     }
 
     fn cache(&self, key: IdempotencyKey) -> &TtlCache {

@@ -9,7 +9,9 @@ use std::path::{Path, PathBuf};
 
 use super::identity::random_u64;
 use crate::api::RequestError;
+use crate::api::blocking::blocking_in_place;
 use crate::api::error::Error;
+use pages::{DiskTarget, disk_call};
 
 /// The path of a temporary file. Dropping it deletes the file and its SQLite journal, WAL and
 /// shared-memory files.
@@ -74,12 +76,14 @@ impl From<SpaceError> for RequestError {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        for suffix in ["", "-journal", "-wal", "-shm"] {
-            let mut path = self.path.clone().into_os_string();
-            path.push(suffix);
-            // Most of these files do not exist.
-            drop(fs::remove_file(path));
-        }
+        blocking_in_place(|| {
+            for suffix in ["", "-journal", "-wal", "-shm"] {
+                let mut path = self.path.clone().into_os_string();
+                path.push(suffix);
+                // Most of these files do not exist.
+                drop(fs::remove_file(path));
+            }
+        });
     }
 }
 
@@ -108,7 +112,8 @@ pub(crate) fn check_space_with_reserve(
 
 /// Free bytes on the file system of `dir`.
 pub(crate) fn free_bytes(dir: &Path) -> Result<u64, SpaceError> {
-    let disk = rustix::fs::statvfs(dir).map_err(|errno| SpaceError::Stat {
+    let disk = disk_call(DiskTarget::Directory, || rustix::fs::statvfs(dir));
+    let disk = disk.map_err(|errno| SpaceError::Stat {
         dir: dir.to_owned(),
         source: errno.into(),
     })?;

@@ -40,6 +40,7 @@ use super::manifest::{Manifest, ManifestError};
 use super::scratch::is_scratch_file;
 use super::snapshot::PageImage;
 use crate::api::error::{Error, REBUILD};
+use pages::{DiskTarget, disk_call, disk_sync};
 use wal::{PageHash, PageNumber, PageSize};
 
 /// The location and hash of a spooled page.
@@ -180,9 +181,10 @@ impl IncomingPages {
         record.extend_from_slice(&page.number().to_le_bytes());
         record.extend_from_slice(&checksum(page, offset, image).to_le_bytes());
         record.extend_from_slice(image);
-        self.file
-            .write_all_at(&record, offset)
-            .map_err(Error::io(format!("write {}", self.path.display())))?;
+        disk_call(DiskTarget::Temporary, || {
+            self.file.write_all_at(&record, offset)
+        })
+        .map_err(Error::io(format!("write {}", self.path.display())))?;
         let hash = PageHash::of(page, image).0.to_le_bytes();
         self.slots.insert(page, Slot { ordinal, hash });
         Ok(())
@@ -207,9 +209,15 @@ impl IncomingPages {
 
     /// Syncs the pages without marking the snapshot as complete. Blocks.
     pub(crate) fn sync(&self) -> Result<(), Error> {
-        self.file
-            .sync_data()
-            .map_err(Error::io(format!("sync {}", self.path.display())))
+        disk_sync(DiskTarget::Temporary, self.file_bytes(), || {
+            self.file.sync_data()
+        })
+        .map_err(Error::io(format!("sync {}", self.path.display())))
+    }
+
+    /// The approximate size of the file.
+    fn file_bytes(&self) -> u64 {
+        self.slots.len() as u64 * u64::from(self.page_size.bytes())
     }
 
     /// Appends the manifest, syncs the file and renames it to `installing`. Blocks.
@@ -232,7 +240,8 @@ impl IncomingPages {
             fs::rename(&self.path, &installing)?;
             File::open(dir)?.sync_all()
         };
-        finalize().map_err(Error::io(format!("finalize {}", self.path.display())))?;
+        disk_sync(DiskTarget::Temporary, self.file_bytes(), finalize)
+            .map_err(Error::io(format!("finalize {}", self.path.display())))?;
         Ok(Spool {
             pages: Self {
                 path: installing,
@@ -275,9 +284,10 @@ impl IncomingPages {
             file: self.path.clone(),
             source,
         };
-        self.file
-            .read_exact_at(&mut record, offset)
-            .map_err(failed)?;
+        disk_call(DiskTarget::Temporary, || {
+            self.file.read_exact_at(&mut record, offset)
+        })
+        .map_err(failed)?;
         let (found, crc) = parse_head(&record);
         let image = record.split_off(RECORD_HEAD_BYTES);
         if found != Some(page) || checksum(page, offset, &image) != crc {

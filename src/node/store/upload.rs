@@ -12,7 +12,7 @@ use flate2::read::MultiGzDecoder;
 use super::disk_space::reserve;
 use super::scratch::{Scratch, check_space_with_reserve};
 use crate::api::RequestError;
-use crate::api::blocking::blocking;
+use crate::api::blocking::{blocking, blocking_in_place};
 use crate::api::options::NodeOptions;
 use sql::MAGIC;
 
@@ -30,8 +30,9 @@ pub enum Content {
 /// Data that is being uploaded or has been uploaded. It uses disk space until it is dropped.
 #[derive(Debug)]
 pub struct Upload {
-    scratch: Scratch,
+    /// Closed first, so that the disk frees the space when the name is removed.
     file: File,
+    scratch: Scratch,
     dir: PathBuf,
     bytes: u64,
     /// CRC-32 of the bytes written so far.
@@ -171,7 +172,7 @@ impl Upload {
 
     fn head(&self, length: usize) -> io::Result<Vec<u8>> {
         let mut head = vec![0; length];
-        let count = self.file.read_at(&mut head, 0)?;
+        let count = blocking_in_place(|| self.file.read_at(&mut head, 0))?;
         head.truncate(count);
         Ok(head)
     }

@@ -28,6 +28,7 @@ use super::waiters::{Waiter, Waiters, deliver, respond};
 use super::writer_thread::{BatchSource, Begin, Job, Load, LoadKind, RunBatch, WriterHandle};
 use crate::api::LeaderError;
 use crate::api::active_requests;
+use crate::api::health::Health;
 use crate::api::idempotency_key::IdempotencyKey;
 use crate::api::{RequestError, SqlResponse};
 use raft::LeaderId;
@@ -42,6 +43,14 @@ struct QueuedWrite {
     cancel_token: CancelToken,
     /// One for each request.
     waiters: Vec<Waiter>,
+}
+
+/// Why the wait for a write's result ended without one.
+#[derive(Clone, Copy)]
+enum NoResult {
+    TimedOut,
+    /// This node gave up leadership because its disk hangs.
+    Resigned,
 }
 
 /// The write path's view of this node's leadership.
@@ -69,6 +78,7 @@ pub(crate) struct WriteQueue {
     election_timeout: Duration,
     reply_cache: Arc<ReplyCache>,
     stages: Arc<Stages>,
+    health: Arc<Health>,
 }
 
 #[derive(Default)]
@@ -131,6 +141,7 @@ impl WriteQueue {
         election_timeout: Duration,
         reply_cache: &Arc<ReplyCache>,
         stages: &Arc<Stages>,
+        health: &Arc<Health>,
     ) -> Arc<Self> {
         Arc::new(Self {
             state: Mutex::default(),
@@ -141,6 +152,7 @@ impl WriteQueue {
             election_timeout,
             reply_cache: Arc::clone(reply_cache),
             stages: Arc::clone(stages),
+            health: Arc::clone(health),
         })
     }
 
@@ -204,9 +216,9 @@ impl WriteQueue {
         let count = receivers.len();
         let mut written = Vec::with_capacity(count);
         for mut receiver in receivers {
-            let mut result = tokio::time::timeout_at(deadline, &mut receiver).await;
-            if result.is_err() && cancel_token.is_uncancellable() {
-                result = tokio::time::timeout_at(deadline + COMMIT_GRACE_PERIOD, receiver).await;
+            let mut result = self.wait(deadline, &mut receiver).await;
+            if matches!(result, Err(NoResult::TimedOut)) && cancel_token.is_uncancellable() {
+                result = self.wait(deadline + COMMIT_GRACE_PERIOD, receiver).await;
             }
             let one = match result {
                 Ok(Ok(written)) => written.map(|written| (written.reply, written.raft_index)),
@@ -214,22 +226,54 @@ impl WriteQueue {
                 Ok(Err(_)) if cancel_token.cancel() => Err(LeaderError::NotLeader),
                 Ok(Err(_)) => Err(unknown("the node stopped while the write was in progress")),
                 // The writes are cancelled together, so none of the others will run.
-                Err(_) if cancel_token.cancel() => {
-                    let reason = format!("the request did not finish within {timeout:?}");
-                    return Err(not_committed(reason));
-                }
-                Err(_) => {
-                    let reason = format!("no reply from a quorum within {timeout:?}");
+                Err(cause) if cancel_token.cancel() => return Err(self.cancelled(cause, timeout)),
+                Err(cause) => {
                     // The remaining writes share the token. Their results may now say that they
                     // were skipped because of this timeout, which the client must not take as
                     // final.
-                    written.resize(count, Err(unknown(reason)));
+                    written.resize(count, Err(self.undecided(cause, timeout)));
                     break;
                 }
             };
             written.push(one);
         }
         Ok(written)
+    }
+
+    /// Waits for a result until the deadline, or until this node resigns.
+    async fn wait<T>(
+        &self,
+        deadline: tokio::time::Instant,
+        result: impl Future<Output = T>,
+    ) -> Result<T, NoResult> {
+        tokio::select! {
+            biased;
+            result = tokio::time::timeout_at(deadline, result) => {
+                result.map_err(|_| NoResult::TimedOut)
+            }
+            () = self.health.disk.wait_resigned() => Err(NoResult::Resigned),
+        }
+    }
+
+    /// The error for a write that has no result and was cancelled in time.
+    fn cancelled(&self, cause: NoResult, timeout: Duration) -> LeaderError {
+        let late = format!("the request did not finish within {timeout:?}");
+        match (cause, self.health.disk.describe()) {
+            (NoResult::Resigned, _) => LeaderError::NotLeader,
+            (NoResult::TimedOut, Some(hung)) => not_committed(format!("on the leader, {hung}")),
+            (NoResult::TimedOut, None) => not_committed(late),
+        }
+    }
+
+    /// The error for a write that has no result and may still commit.
+    fn undecided(&self, cause: NoResult, timeout: Duration) -> LeaderError {
+        match (cause, self.health.disk.describe()) {
+            (NoResult::Resigned, _) => unknown("the leader stepped down because its disk is hung"),
+            (NoResult::TimedOut, Some(hung)) => unknown(format!("on the leader, {hung}")),
+            (NoResult::TimedOut, None) => {
+                unknown(format!("no reply from a quorum within {timeout:?}"))
+            }
+        }
     }
 
     fn reserve(&self, bytes: usize) -> Result<OwnedSemaphorePermit, RequestError> {
@@ -449,20 +493,17 @@ impl WriteQueue {
                 }
             }
         });
-        match tokio::time::timeout(timeout, result).await {
+        let deadline = tokio::time::Instant::now() + timeout;
+        match self.wait(deadline, result).await {
             Ok(Ok(written)) => written.map(|written| (written.reply, written.raft_index)),
             Ok(Err(_)) => {
                 let reason = "the node stopped while the write was in progress";
                 Err(unknown(reason))
             }
-            Err(_) if cancel_token.is_some_and(|cancel_token| cancel_token.cancel()) => {
-                let reason = format!("the request did not finish within {timeout:?}");
-                Err(not_committed(reason))
+            Err(cause) if cancel_token.is_some_and(|cancel_token| cancel_token.cancel()) => {
+                Err(self.cancelled(cause, timeout))
             }
-            Err(_) => {
-                let reason = format!("no reply from a quorum within {timeout:?}");
-                Err(unknown(reason))
-            }
+            Err(cause) => Err(self.undecided(cause, timeout)),
         }
     }
 }

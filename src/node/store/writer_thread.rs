@@ -171,6 +171,7 @@ impl WriterHandle {
             .name("writer".to_owned())
             .stack_size(STACK_BYTES)
             .spawn(move || {
+                context.health.disk.calls.attach_thread();
                 let (state, checkpoint) = (DatabaseState::Closed(None), CheckpointState::default());
                 let mut thread = WriterThread {
                     context,

@@ -8,6 +8,7 @@ use std::path::Path;
 use rusqlite::ffi;
 
 use crate::failure::{Failure, NO_SPACE};
+use pages::{DiskTarget, disk_call};
 
 /// The limits on the captured changes of one transaction.
 #[derive(Clone, Copy, Debug)]
@@ -61,7 +62,9 @@ impl RowSpool {
         let capped = |length: u64| usize::try_from(length).unwrap_or(usize::MAX);
         let mut found = vec![0; capped(self.file_bytes.saturating_sub(offset)).min(bytes)];
         if let Some(file) = &self.file {
-            file.read_exact_at(&mut found, offset)?;
+            disk_call(DiskTarget::Temporary, || {
+                file.read_exact_at(&mut found, offset)
+            })?;
         }
         let tail = self
             .tail
@@ -92,7 +95,8 @@ impl RowSpool {
         if self.tail.len() <= limits.memory_bytes_max {
             return Ok(());
         }
-        self.spill(dir, limits.disk_reserve_bytes).map_err(|error| {
+        let spill = || self.spill(dir, limits.disk_reserve_bytes);
+        disk_call(DiskTarget::Temporary, spill).map_err(|error| {
             let message = format!(
                 "cannot store the captured row changes of this transaction: {error}; free disk \
                  space, or split it into smaller transactions"

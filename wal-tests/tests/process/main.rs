@@ -36,6 +36,7 @@ mod helm;
 mod hostile;
 mod hrana;
 mod http_server;
+mod hung_disk;
 mod idempotency;
 mod import;
 mod json_output;

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::api::blocking::blocking;
 use crate::api::checks::{Check, Problem};
 use crate::api::health_report::{ArchiveSummary, HealthReport};
 use crate::api::{ArchiveStatus, MemberRole};
@@ -21,8 +20,8 @@ pub(crate) async fn monitor(inner: Arc<Inner>) {
         blocked_samples = if is_blocked { blocked_samples + 1 } else { 0 };
         let mut blocker = None;
         if blocked_samples > BLOCKED_SAMPLES_MAX {
-            let inner = Arc::clone(&inner);
-            blocker = blocking(move || inner.checkpoint_blocked()).await;
+            inner.sample_disk().await;
+            blocker = inner.checkpoint_blocked();
         }
         reported.set(Check::Checkpoint, blocker.as_deref().map(checkpoint));
 

@@ -10,6 +10,7 @@ use super::Assembly;
 use crate::api::blocking::blocking;
 use crate::api::error::Error;
 use crate::api::idempotency_key::KeyGenerator;
+use crate::api::sampled::Sampled;
 use crate::cluster::Cluster;
 use crate::cluster::leader_contact::LeaderContact;
 use crate::cluster::progress::MembersProgress;
@@ -21,7 +22,6 @@ use crate::peers::network::ReplyValidator;
 use crate::peers::snapshot_sender::SnapshotSender;
 use crate::service::backup::BACKUPS_MAX;
 use crate::service::backup_flags::BackupFlag;
-use crate::service::disk_usage::DiskUsageCache;
 use crate::service::forward_stream::WriteForwarder;
 use crate::service::node::Inner;
 use crate::service::read_index::ReadIndexBatcher;
@@ -87,7 +87,14 @@ impl Assembly {
         let leadership = Arc::clone(&cluster) as Arc<dyn Leadership>;
         let election_timeout = self.options.election_timeout();
         let inner = Arc::new(Inner {
-            writes: WriteQueue::new(&writer, leadership, election_timeout, &reply_cache, &stages),
+            writes: WriteQueue::new(
+                &writer,
+                leadership,
+                election_timeout,
+                &reply_cache,
+                &stages,
+                &self.health,
+            ),
             cluster,
             authorizer: Arc::clone(&self.authorizer),
             writer_thread: writer,
@@ -100,7 +107,7 @@ impl Assembly {
             transaction_forwarder: WriteForwarder::default(),
             awaited: self.awaited.clone(),
             backup_flags: BackupFlag::load(&self.options.data_dir),
-            disk_usage: DiskUsageCache::default(),
+            disk_sample: Sampled::default(),
             sqlite_info: OnceLock::new(),
             pinned_snapshots,
             snapshots: Arc::clone(&self.snapshots),
@@ -312,6 +319,7 @@ impl Assembly {
             lease: self.options.election_timeout(),
             awaited: self.awaited.clone(),
             quorum: self.quorum.clone(),
+            health: Arc::clone(&self.health),
         };
         let config = Arc::new(raft_config(&self.options)?);
         let raft = Raft::new(self.raft_id, config, network, log, machine).await;

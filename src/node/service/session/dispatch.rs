@@ -74,7 +74,10 @@ impl Runner {
         let _cancel_on_drop = cancel_token.drop_guard();
         active_requests::set_running_locally(&cancel_token);
         let readers = inner.readers()?;
-        if let Some(progress) = readers.try_steps(&self.segment, &cancel_token) {
+        let disk = &inner.cluster.health.disk;
+        if let Some(_inline) = disk.inline_read()
+            && let Some(progress) = readers.try_steps(&self.segment, &cancel_token)
+        {
             return Ok((SessionReply::Ran(progress), None));
         }
         for _ in 0..REPAIRS_MAX {
@@ -83,7 +86,7 @@ impl Runner {
             readers
                 .submit_steps(self.segment.clone(), None, cancel_token.clone(), done)
                 .map_err(|full| RequestError::Overloaded(full.to_string()))?;
-            match await_reader(deadline, read).await? {
+            match disk.unless_hung(await_reader(deadline, read)).await?? {
                 Ok((progress, held)) => {
                     let handle = held.map(|held| self.hold(inner, held)).transpose()?;
                     return Ok((SessionReply::Ran(progress), handle));

@@ -48,8 +48,7 @@ impl Node {
             return Err(RequestError::Failed(message.to_owned()));
         };
         if inner.reply_cache.session_secret().is_none() {
-            // After a failure, the next request asks the leader again.
-            let _ = inner.reply_cache.import_session_secret(secret);
+            inner.reply_cache.import_session_secret(secret);
         }
         Ok(secret)
     }

@@ -19,6 +19,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 
 use crate::api::error::Error;
+use pages::{DiskTarget, disk_call};
 
 /// A journal that is open for appending.
 pub(super) struct Journal {
@@ -45,9 +46,13 @@ impl Journal {
         &self.path
     }
 
-    pub(super) fn push(&mut self, index: u64, metadata: &[u8]) -> Result<(), Error> {
+    /// Appends whole frames. After a failure, the same frames may be appended again.
+    pub(super) fn append(&mut self, frames: &[u8]) -> Result<(), Error> {
         self.is_synced = false;
-        let written = self.file.write_all(&frame(index, metadata));
+        let written = self.file.metadata().and_then(|before| {
+            // If this fails too, the next start reports the partial frame.
+            (self.file.write_all(frames)).inspect_err(|_| drop(self.file.set_len(before.len())))
+        });
         written.map_err(Error::io(format!("write {}", self.path.display())))
     }
 
@@ -60,9 +65,9 @@ impl Journal {
             .path
             .parent()
             .map_or(Ok(()), |dir| File::open(dir)?.sync_all());
-        let synced = dir.and_then(|()| self.file.sync_data());
+        let synced = dir.and_then(|()| disk_call(DiskTarget::Checkpoint, || self.file.sync_data()));
         synced.map_err(Error::io(format!("sync {}", self.path.display())))?;
-        self.push(SYNC_MARKER, &[])?;
+        self.append(&frame(SYNC_MARKER, &[]))?;
         self.is_synced = true;
         Ok(())
     }
@@ -127,7 +132,8 @@ fn first(bytes: &[u8]) -> Option<(u64, &[u8], &[u8])> {
     is_whole.then_some((u64::from_le_bytes(*index), metadata, remaining))
 }
 
-fn frame(index: u64, metadata: &[u8]) -> Vec<u8> {
+/// Encodes a frame.
+pub(super) fn frame(index: u64, metadata: &[u8]) -> Vec<u8> {
     let length = u32::try_from(metadata.len()).expect("metadata is smaller than a log entry");
     let mut bytes = Vec::with_capacity(HEAD_BYTES + metadata.len());
     bytes.extend_from_slice(&MAGIC);
@@ -162,11 +168,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("journal");
         let mut journal = Journal::open(path.clone()).unwrap();
-        journal.push(5, b"five").unwrap();
-        journal.push(6, b"six").unwrap();
+        journal.append(&frame(5, b"five")).unwrap();
+        journal.append(&frame(6, b"six")).unwrap();
         journal.sync().unwrap();
         let synced_bytes = fs::read(&path).unwrap().len();
-        journal.push(7, b"seven").unwrap();
+        journal.append(&frame(7, b"seven")).unwrap();
         let bytes = fs::read(&path).unwrap();
         let all = vec![
             (5, b"five".to_vec()),

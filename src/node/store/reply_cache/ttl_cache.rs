@@ -4,8 +4,12 @@
 //! drops the old generation and starts a new one. A reply is therefore kept for one to two TTLs
 //! under continuous writes, and nothing expires while nothing commits, unless the cache is full. No
 //! clocks need to agree.
+//!
+//! Only [`TtlCache::sync`] writes to the journals. Until then the Raft log has the replies, so
+//! inserts and lookups never wait for the disk.
 
-use std::collections::HashMap;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, HashMap};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -17,12 +21,15 @@ use super::journal::{self, Journal};
 use super::{CachedReply, MetadataReader};
 use crate::api::error::Error;
 use crate::api::idempotency_key::IdempotencyKey;
+use pages::{DiskTarget, disk_call};
 
 pub(super) struct TtlCache {
     dir: PathBuf,
     name: &'static str,
     ttl: Duration,
     state: Mutex<Generations>,
+    /// The journals by generation number. Locked before `state`, and during disk I/O.
+    journals: Mutex<BTreeMap<u64, Journal>>,
 }
 
 struct Generations {
@@ -34,8 +41,8 @@ struct Generations {
 #[derive(Default)]
 struct Generation {
     number: u64,
-    /// Created on the first insert.
-    journal: Option<Journal>,
+    /// The frames that are not in the journal yet.
+    unwritten: Vec<u8>,
     entries: HashMap<u128, CacheEntry>,
     bytes: usize,
 }
@@ -59,7 +66,7 @@ pub(super) enum Found {
 
 impl TtlCache {
     pub(super) fn open(dir: &Path, name: &'static str, ttl: Duration) -> Result<Self, Error> {
-        let mut generations = Vec::new();
+        let (mut generations, mut journals) = (Vec::new(), BTreeMap::new());
         for number in numbers(dir, name)? {
             let path = path(dir, name, number);
             let mut generation = Generation {
@@ -78,12 +85,12 @@ impl TtlCache {
                     advice: ADVICE,
                 });
             }
-            generation.journal = Some(Journal::open(path)?);
+            journals.insert(number, Journal::open(path)?);
             generations.push(generation);
         }
         let young = generations.pop().unwrap_or_default();
         let old = generations.pop().unwrap_or_default();
-        let cache = Self {
+        Ok(Self {
             dir: dir.to_owned(),
             name,
             ttl,
@@ -92,10 +99,8 @@ impl TtlCache {
                 old,
                 since: Instant::now(),
             }),
-        };
-        // Remove expired generations that a crash left behind.
-        generations.iter().try_for_each(Generation::remove)?;
-        Ok(cache)
+            journals: Mutex::new(journals),
+        })
     }
 
     pub(super) fn find(&self, key: IdempotencyKey) -> Found {
@@ -133,24 +138,21 @@ impl TtlCache {
             return false;
         }
         // A full cache gets no inserts, so it would otherwise stay full for ever.
-        if let Err(error) = self.expire(&mut self.state.lock()) {
-            tracing::warn!(%error, "cannot delete expired replies; the next start will retry");
-        }
+        self.expire(&mut self.state.lock());
         self.bytes() > BYTES_MAX
     }
 
     /// Drops the old generation and starts a new one, if the young one is older than the TTL.
-    fn expire(&self, state: &mut Generations) -> Result<(), Error> {
+    fn expire(&self, state: &mut Generations) {
         if state.since.elapsed() <= self.ttl {
-            return Ok(());
+            return;
         }
         let next = Generation {
             number: state.young.number + 1,
             ..Generation::default()
         };
-        let young = std::mem::replace(&mut state.young, next);
+        state.old = std::mem::replace(&mut state.young, next);
         state.since = Instant::now();
-        std::mem::replace(&mut state.old, young).remove()
     }
 
     /// The memory that the entries use.
@@ -159,52 +161,74 @@ impl TtlCache {
         state.young.bytes + state.old.bytes
     }
 
-    pub(super) fn insert(&self, index: u64, replies: &[CachedReply<'_>]) -> Result<(), Error> {
+    pub(super) fn insert(&self, index: u64, replies: &[CachedReply<'_>]) {
         if replies.is_empty() {
-            return Ok(());
+            return;
         }
         let mut state = self.state.lock();
-        self.expire(&mut state)?;
+        self.expire(&mut state);
         let young = &mut state.young;
         let mut metadata = Vec::new();
         for cached in replies {
             metadata.extend_from_slice(cached.bytes);
             young.put(index, *cached);
         }
-        if young.journal.is_none() {
-            let path = path(&self.dir, self.name, young.number);
-            young.journal = Some(Journal::open(path)?);
-        }
-        let journal = young.journal.as_mut();
-        journal.expect("opened above").push(index, &metadata)
+        young.unwritten.extend(journal::frame(index, &metadata));
     }
 
+    /// Makes all inserts durable, and deletes the journals of expired generations. Blocks.
     pub(super) fn sync(&self) -> Result<(), Error> {
-        let mut state = self.state.lock();
-        let Generations { young, old, .. } = &mut *state;
-        let journals = [old, young]
-            .into_iter()
-            .filter_map(|it| it.journal.as_mut());
-        journals.into_iter().try_for_each(Journal::sync)
-    }
-
-    /// Returns the content of the journals in chunks.
-    pub(super) fn export_chunks(&self) -> Result<Vec<Bytes>, Error> {
-        let state = self.state.lock();
-        let generations = [&state.old, &state.young].into_iter();
-        let journals = generations.filter_map(|it| it.journal.as_ref());
-        let paths: Vec<_> = journals.map(|it| it.path().to_owned()).collect();
-        drop(state);
-        let mut chunks = Vec::new();
-        for path in paths {
-            match fs::read(&path) {
-                Ok(bytes) => chunks.extend(journal::chunks(bytes.into(), CHUNK_BYTES)),
-                // The generation has just expired.
-                Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-                Err(error) => return Err(Error::io(format!("read {}", path.display()))(error)),
+        let mut journals = self.journals.lock();
+        let unwritten = self.unwritten();
+        for (&number, frames) in unwritten.iter().filter(|(_, frames)| !frames.is_empty()) {
+            disk_call(DiskTarget::Checkpoint, || match journals.entry(number) {
+                Entry::Occupied(open) => open.into_mut().append(frames),
+                Entry::Vacant(missing) => {
+                    let journal = Journal::open(path(&self.dir, self.name, number))?;
+                    missing.insert(journal).append(frames)
+                }
+            })?;
+            let Generations { young, old, .. } = &mut *self.state.lock();
+            if let Some(written) = [young, old].into_iter().find(|it| it.number == number) {
+                written.unwritten = written.unwritten.split_off(frames.len());
             }
         }
+        let live = journals.iter_mut();
+        for (_, journal) in live.filter(|(number, _)| unwritten.contains_key(*number)) {
+            disk_call(DiskTarget::Checkpoint, || journal.sync())?;
+        }
+        let numbers = journals.keys().copied();
+        let expired: Vec<_> = numbers.filter(|it| !unwritten.contains_key(it)).collect();
+        for journal in expired.iter().filter_map(|number| journals.remove(number)) {
+            let context = format!("remove {}", journal.path().display());
+            let remove = move || fs::remove_file(journal.path());
+            disk_call(DiskTarget::Checkpoint, remove).map_err(Error::io(context))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the frames of both generations in chunks. Blocks.
+    pub(super) fn export_chunks(&self) -> Result<Vec<Bytes>, Error> {
+        let journals = self.journals.lock();
+        let mut chunks = Vec::new();
+        for (number, unwritten) in self.unwritten() {
+            if let Some(path) = journals.get(&number).map(Journal::path) {
+                let written = disk_call(DiskTarget::Checkpoint, || fs::read(path));
+                let written = written.map_err(Error::io(format!("read {}", path.display())))?;
+                chunks.extend(journal::chunks(written.into(), CHUNK_BYTES));
+            }
+            chunks.extend(journal::chunks(unwritten.into(), CHUNK_BYTES));
+        }
         Ok(chunks)
+    }
+
+    /// Copies the unwritten frames of each generation, by its number.
+    fn unwritten(&self) -> BTreeMap<u64, Vec<u8>> {
+        let state = self.state.lock();
+        let mut unwritten = BTreeMap::from([(state.old.number, state.old.unwritten.clone())]);
+        // Before the first expiry, the empty old generation has the number of the young one.
+        unwritten.insert(state.young.number, state.young.unwritten.clone());
+        unwritten
     }
 }
 
@@ -219,15 +243,6 @@ impl Generation {
         if self.entries.insert(cached.key.id, entry).is_none() {
             self.bytes += bytes;
         }
-    }
-
-    /// Deletes the generation's journal.
-    fn remove(&self) -> Result<(), Error> {
-        let Some(journal) = &self.journal else {
-            return Ok(());
-        };
-        let path = journal.path();
-        fs::remove_file(path).map_err(Error::io(format!("remove {}", path.display())))
     }
 }
 
@@ -287,7 +302,7 @@ mod tests {
     fn insert(reply_cache: &ReplyCache, name: u32) {
         let metadata = batch_metadata(&[Some(key(name))], &[], &[reply(name.into())]);
         assert!(metadata.len() <= 40, "{} bytes in the log", metadata.len());
-        reply_cache.insert(name.into(), &metadata, None).unwrap();
+        reply_cache.insert(name.into(), &metadata, None);
     }
 
     fn is_done(reply_cache: &ReplyCache, name: u32) -> bool {
@@ -333,7 +348,7 @@ mod tests {
         };
         assert!(metadata(&request).is_empty(), "it was rolled back");
         request.transaction = false;
-        reply_cache.insert(9, &metadata(&request), None).unwrap();
+        reply_cache.insert(9, &metadata(&request), None);
         let lookup = reply_cache.lookup(key(1));
         assert!(matches!(
             lookup,
@@ -350,7 +365,7 @@ mod tests {
         reply_cache.sync().unwrap();
         let copied = ReplyCache::open(there.path(), false).unwrap();
         for chunk in reply_cache.export_chunks().unwrap() {
-            copied.import_chunk(&chunk).unwrap();
+            copied.import_chunk(&chunk);
         }
         assert_eq!(copied.clock().last(), tomorrow);
         drop(reply_cache);
@@ -375,7 +390,7 @@ mod tests {
         let copy = tempfile::tempdir().unwrap();
         let copied = ReplyCache::open(copy.path(), false).unwrap();
         for chunk in reply_cache.export_chunks().unwrap() {
-            copied.import_chunk(&chunk).unwrap();
+            copied.import_chunk(&chunk);
         }
         assert!(is_done(&copied, 2_000_000_000));
         drop(reply_cache);
@@ -386,6 +401,7 @@ mod tests {
             insert(&reply_cache, age);
         }
         assert!(is_done(&reply_cache, 1) && is_done(&reply_cache, 2));
+        reply_cache.sync().unwrap();
         let files = fs::read_dir(dir.path().join(DIRECTORY)).unwrap();
         assert_eq!(files.count(), 2);
     }

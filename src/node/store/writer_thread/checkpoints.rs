@@ -75,7 +75,10 @@ impl WriterThread {
     /// reports a failed page write only once, so the next fsync would succeed without that page.
     fn step(&mut self) {
         let started = Instant::now();
+        let wal_bytes = self.context.watch_senders.db_stats.borrow().wal_bytes;
+        *self.context.health.disk.checkpoint_step.lock() = Some((started, wal_bytes));
         let result = self.try_step();
+        *self.context.health.disk.checkpoint_step.lock() = None;
         self.context
             .gate_state
             .pinned_snapshots
@@ -236,6 +239,8 @@ impl WriterThread {
         let encoded = encode_membership(state.materialized_membership());
         let mut at = open.database.backfilled()?;
         if open.database.recorded_frames()? < at.wal_frames && !at.complete {
+            // Recovery does not replay the entries that a record covers.
+            self.context.reply_cache.sync()?;
             open.database
                 .draft_overlay(materialized, data, &encoded)?
                 .save()?;

@@ -6,7 +6,7 @@ use super::super::repair::wait_for_repair;
 use super::{DatabaseState, WriterThread};
 use crate::api::counters::NodeCounter;
 use crate::api::error::Error;
-use pages::{Change, Database, Installation, StartLock};
+use pages::{Change, Database, DiskTarget, Installation, StartLock, disk_call};
 use raft::codec::encode_membership;
 use wal::{DatabaseHash, Delta, Fence, PageNumber, Position};
 
@@ -59,7 +59,10 @@ impl WriterThread {
         };
         let membership = encode_membership(&self.materialized_membership());
         let lock = self.take_lock()?;
-        let hashes = pages::create(&lock, &image, position, Some(position), &membership)?;
+        // The checkpoint record of the new database covers the entry's settings.
+        self.context.reply_cache.sync()?;
+        let create = || pages::create(&lock, &image, position, Some(position), &membership);
+        let hashes = disk_call(DiskTarget::Database, create)?;
         if hashes.sum() != delta.header().hash_after {
             let (expected, found) = (delta.header().hash_after, hashes.sum());
             return Err(pages::Error::HashMismatch { expected, found }.into());

@@ -16,7 +16,7 @@ use crate::api::counters::{Counters, NodeCounter};
 use crate::api::error::Error;
 use crate::api::health::Health;
 use crate::store::watches::DurableCheckpoint;
-use pages::{Flusher, RecordDraft};
+use pages::{DiskTarget, Flusher, RecordDraft, disk_call};
 
 /// A checkpoint record to save, and the actions to take once it is durable.
 pub(super) struct Save {
@@ -129,6 +129,7 @@ struct RecorderThread {
 
 impl RecorderThread {
     fn run(self, queue: &mpsc::Receiver<Work>) {
+        self.health.disk.calls.attach_thread();
         for work in queue {
             match work {
                 Work::Flush(flusher) => {
@@ -181,7 +182,7 @@ impl RecorderThread {
         draft.save()?;
         if let Some(spool) = spool {
             tracing::debug!("the checkpoint record covers the received snapshot");
-            std::fs::remove_file(&spool)
+            disk_call(DiskTarget::Temporary, || std::fs::remove_file(&spool))
                 .map_err(Error::io(format!("remove {}", spool.display())))?;
         }
         Ok(())

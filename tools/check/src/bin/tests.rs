@@ -235,10 +235,11 @@ const LINUX_ONLY: &[&str] = &[
     "process test_cleanup::",
 ];
 /// Slow tests, which start first so that they do not prolong the end of the run.
-const SLOW: [&str; 11] = [
+const SLOW: [&str; 12] = [
     "recovery::runbook",
     "recovery::random",
     "hanging_store_is_reported",
+    "hung_disk::leader_is_replaced",
     "rust_client_works",
     "receiver_killed_at_any_step",
     "hostile::hostile_inputs",

@@ -1,0 +1,158 @@
+//! Whether this node's disk responds, and whether the node has given up leadership because it does
+//! not.
+//!
+//! A disk is *stalled* while one call has not returned for about a second, and *hung* after several
+//! seconds. A stall only stops the node from relying on its disk where it has a choice. A hung disk
+//! makes it a failed node until the call returns.
+//!
+//! A disk whose calls keep returning is never hung. But a checkpoint blocks the writer for a dozen
+//! syncs, so a very slow disk can still stop all writes. The writer is then *late*, and a leader
+//! gives up leadership as it does for a hung disk.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, watch};
+
+use super::requests::RequestError;
+use pages::{DiskCalls, DiskTarget};
+
+/// The state of this node's disk. `store::disk_watch` keeps it current.
+#[derive(Default)]
+pub(crate) struct DiskHealth {
+    /// The calls to the disk that the node's threads are in.
+    pub(crate) calls: DiskCalls,
+    is_stalled: AtomicBool,
+    verdict: watch::Sender<Verdict>,
+    /// When the writer began its current checkpoint step, and the size of the WAL in bytes.
+    pub(crate) checkpoint_step: Mutex<Option<(Instant, u64)>>,
+    /// The term in which this node has stopped acting as the leader, or 0.
+    resigned_term: AtomicU64,
+    resignation: Notify,
+    inline_reads: AtomicUsize,
+}
+
+/// What has been waiting for the disk for too long.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub(crate) struct Verdict {
+    /// What the hung call works on, if there is one. The log takes precedence.
+    pub(crate) hung: Option<DiskTarget>,
+    pub(crate) is_writer_late: bool,
+}
+
+/// Counts a query that runs on a worker thread of an async runtime.
+pub(crate) struct InlineRead<'a>(&'a AtomicUsize);
+
+impl DiskHealth {
+    /// Records the result of a look at the pending calls.
+    pub(crate) fn set(&self, is_stalled: bool, verdict: Verdict) {
+        let is_stalled = is_stalled || verdict.is_writer_late;
+        self.is_stalled.store(is_stalled, Ordering::Release);
+        self.verdict
+            .send_if_modified(|known| std::mem::replace(known, verdict) != verdict);
+    }
+
+    /// Whether the disk is stalled or hung, or the writer is late.
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.is_stalled.load(Ordering::Acquire)
+    }
+
+    /// What the hung call works on, if there is one. The log takes precedence.
+    pub(crate) fn hung(&self) -> Option<DiskTarget> {
+        self.is_stalled()
+            .then(|| self.verdict.borrow().hung)
+            .flatten()
+    }
+
+    /// Whether the node can store neither entries nor votes.
+    pub(crate) fn is_log_hung(&self) -> bool {
+        self.hung() == Some(DiskTarget::Log)
+    }
+
+    /// Describes the hung call, if there is one.
+    pub(crate) fn describe(&self) -> Option<String> {
+        let target = self.hung()?;
+        Some(format!(
+            "the disk is hung: an operation on {target} does not return"
+        ))
+    }
+
+    /// Waits until the disk is hung or the writer is late.
+    pub(crate) async fn wait_stuck(&self) {
+        let is_stuck = |verdict: &Verdict| *verdict != Verdict::default();
+        // The sender is a field of `self`, so the channel cannot close.
+        drop(self.verdict.subscribe().wait_for(is_stuck).await);
+    }
+
+    /// Awaits `work`, which needs the disk and has no effect. A short wait is allowed even on a
+    /// hung disk, because the work may not need the file that hangs.
+    ///
+    /// # Errors
+    ///
+    /// `NotReady` if the disk is hung.
+    pub(crate) async fn unless_hung<T>(
+        &self,
+        work: impl Future<Output = T>,
+    ) -> Result<T, RequestError> {
+        let hung = async {
+            loop {
+                self.wait_stuck().await;
+                tokio::time::sleep(HUNG_WAIT).await;
+                if let Some(reason) = self.describe() {
+                    return format!("{reason}; send the request to another node");
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            done = work => Ok(done),
+            reason = hung => Err(RequestError::NotReady(reason)),
+        }
+    }
+
+    /// Permits a query on the calling worker thread. Returns `None` if that could leave the runtime
+    /// without a worker, because any query may meet a hung disk.
+    pub(crate) fn inline_read(&self) -> Option<InlineRead<'_>> {
+        // A program that chooses a single thread has no worker to keep free.
+        let workers = Handle::current().metrics().num_workers().max(2);
+        let others = self.inline_reads.fetch_add(1, Ordering::AcqRel);
+        let counted = InlineRead(&self.inline_reads);
+        (others + 1 < workers && !self.is_stalled()).then_some(counted)
+    }
+
+    /// Whether a query runs on a worker thread.
+    pub(crate) fn has_inline_reads(&self) -> bool {
+        self.inline_reads.load(Ordering::Acquire) > 0
+    }
+
+    /// Stops this node from acting as the leader of `term`, and ends the waits for its writer.
+    pub(crate) fn resign(&self, term: u64) {
+        self.resigned_term.store(term, Ordering::Release);
+        self.resignation.notify_waiters();
+    }
+
+    /// Undoes [`Self::resign`].
+    pub(crate) fn resume(&self) {
+        self.resigned_term.store(0, Ordering::Release);
+    }
+
+    /// Whether this node was the leader of `term`, and has stopped acting as one.
+    pub(crate) fn has_resigned(&self, term: u64) -> bool {
+        term > 0 && self.resigned_term.load(Ordering::Acquire) == term
+    }
+
+    /// Waits for the next call of [`Self::resign`].
+    pub(crate) async fn wait_resigned(&self) {
+        self.resignation.notified().await;
+    }
+}
+
+impl Drop for InlineRead<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+const HUNG_WAIT: Duration = Duration::from_secs(1);

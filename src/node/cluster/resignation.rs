@@ -1,0 +1,124 @@
+//! Gives up leadership while this node's disk hangs.
+//!
+//! A leadership transfer cannot be used. It waits for the in-flight proposal, which waits for the
+//! disk, and it needs Raft's core, which blocks whenever it saves a vote. Instead the leader
+//! *resigns*: it sends no more heartbeats or entries in its term. To the other nodes that is a
+//! network partition, so their leases expire and they hold an ordinary election. Nothing is written
+//! or acknowledged for it, and no lease is shortened, so it cannot affect safety.
+//!
+//! The leader resigns only if the voters with a working disk are a majority without it, because it
+//! cannot store a vote. If they elect no successor, it resumes, so that it can still serve reads.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use openraft::RaftMetrics;
+use openraft::async_runtime::WatchReceiver as _;
+
+use super::Cluster;
+use super::error::StepDownError;
+use crate::store::members::membership;
+use raft::TypeConfig;
+
+/// Resigns whenever this node leads with a hung disk or a late writer. Never returns.
+pub(crate) async fn run(cluster: Arc<Cluster>) {
+    loop {
+        cluster.health.disk.wait_stuck().await;
+        let pause = match resign(&cluster).await {
+            Err(StepDownError::ElectionTimeout) => election_wait(&cluster),
+            _ => RETRY_INTERVAL,
+        };
+        tokio::time::sleep(pause).await;
+    }
+}
+
+/// Resigns because the disk is stalled, and returns the Raft ID of the next leader. Must not be
+/// cancelled.
+///
+/// # Errors
+///
+/// `NotLeader` if this node does not lead or its disk has recovered, `NoHealthySuccessor`, or
+/// `ElectionTimeout`. The node then remains what it was.
+pub(super) async fn resign(cluster: &Arc<Cluster>) -> Result<u64, StepDownError> {
+    let disk = &cluster.health.disk;
+    let term = {
+        let metrics = cluster.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let term = metrics.vote.leader_id.term;
+        metrics.state.is_leader().then_some(term)
+    };
+    let term = term.ok_or(StepDownError::NotLeader)?;
+    if !disk.has_resigned(term) {
+        cluster.poll_all_progress(POLL_TIMEOUT).await;
+        if !disk.is_stalled() {
+            return Err(StepDownError::NotLeader);
+        }
+        if !has_healthy_majority(cluster) {
+            return Err(StepDownError::NoHealthySuccessor);
+        }
+        tracing::warn!(term, "giving up leadership because the disk hangs");
+    }
+    let deadline = Instant::now() + election_wait(cluster);
+    while Instant::now() < deadline {
+        // Repeated, because a request may have been queued just after the last time.
+        disk.resign(term);
+        if let Some(leader) = next_leader(cluster, term) {
+            return Ok(leader);
+        }
+        tokio::time::sleep(ELECTION_POLL_INTERVAL).await;
+    }
+    tracing::warn!(term, "no other node has taken over; resuming leadership");
+    disk.resume();
+    Err(StepDownError::ElectionTimeout)
+}
+
+/// The leader that has replaced this node's leadership in `term`, if there is one.
+pub(super) fn next_leader(cluster: &Cluster, term: u64) -> Option<u64> {
+    let metrics = cluster.raft.metrics();
+    let metrics = metrics.borrow_watched();
+    let is_next = |leader: &u64| *leader != metrics.id || metrics.vote.leader_id.term > term;
+    known_leader(cluster, &metrics).filter(is_next)
+}
+
+/// The node to which requests are sent. Raft cannot follow a new leader before it has saved the
+/// vote, so a node with a stalled disk goes by the messages that arrive.
+pub(crate) fn known_leader(cluster: &Cluster, metrics: &RaftMetrics<TypeConfig>) -> Option<u64> {
+    let (disk, voted) = (&cluster.health.disk, metrics.vote.leader_id);
+    let has_resigned = metrics.current_leader == Some(metrics.id) && disk.has_resigned(voted.term);
+    if (has_resigned || disk.is_stalled())
+        && let Some(sender) = cluster.contact.last_sender()
+        && sender.term > voted.term
+    {
+        return Some(sender.node_id);
+    }
+    metrics.current_leader.filter(|_| !has_resigned)
+}
+
+/// Whether this node is the leader and has not resigned.
+pub(crate) fn is_acting_leader(cluster: &Cluster) -> bool {
+    let metrics = cluster.raft.metrics();
+    let metrics = metrics.borrow_watched();
+    let term = metrics.vote.leader_id.term;
+    metrics.state.is_leader() && !cluster.health.disk.has_resigned(term)
+}
+
+/// Whether the other voters that have just reported a working disk are a majority of each set.
+fn has_healthy_majority(cluster: &Cluster) -> bool {
+    let is_majority = |voters: &BTreeSet<u64>| {
+        let healthy = voters.iter().filter(|id| cluster.progress.can_lead(**id));
+        2 * healthy.count() > voters.len()
+    };
+    let config = membership(&cluster.raft);
+    config.get_joint_config().iter().all(is_majority)
+}
+
+/// Allows for the lease and several rounds of voting.
+fn election_wait(cluster: &Cluster) -> Duration {
+    ELECTION_WAIT_MIN.max(cluster.options.election_timeout() * 8)
+}
+
+const ELECTION_WAIT_MIN: Duration = Duration::from_secs(5);
+const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const POLL_TIMEOUT: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);

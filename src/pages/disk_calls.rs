@@ -1,0 +1,170 @@
+//! Records which threads are inside a call to the disk, so that another thread can notice a call
+//! that does not return.
+//!
+//! Each thread has a counter that changes whenever a call begins or ends. Recording a call reads no
+//! clock and takes no lock. Only time inside a call counts, so a long statement never looks like a
+//! hung disk, and neither does a slow disk whose calls keep returning. Calls may be nested, and an
+//! inner call counts as progress of the outer one.
+
+use std::cell::RefCell;
+use std::fmt;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
+
+/// What a call to the disk works on.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub enum DiskTarget {
+    /// The Raft log.
+    Log = 1,
+    /// The main file, the WAL or the WAL-index.
+    Database,
+    /// The files that a checkpoint saves.
+    Checkpoint,
+    /// A spool or another temporary file.
+    Temporary,
+    /// The data directory itself.
+    Directory,
+}
+
+/// The threads that work on one data directory. Clones share the same state.
+#[derive(Clone, Debug, Default)]
+pub struct DiskCalls(Arc<Mutex<Threads>>);
+
+/// A call that had not returned when [`DiskCalls::pending`] ran. Equal values are the same call.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub struct PendingCall {
+    /// What the call works on.
+    pub target: DiskTarget,
+    /// The most that the call may have to write back, in bytes. 0 unless it syncs a large file.
+    pub bytes: u64,
+    thread: u64,
+    progress: u64,
+}
+
+#[derive(Debug, Default)]
+struct Threads {
+    slots: Vec<(u64, Weak<Slot>)>,
+    last_number: u64,
+}
+
+/// The state of one thread, which only that thread changes.
+#[derive(Debug, Default)]
+struct Slot {
+    /// The progress counter above [`TARGET_BITS`], and below it the target or 0 outside a call.
+    state: AtomicU64,
+    bytes: AtomicU64,
+}
+
+thread_local! {
+    static ATTACHED: RefCell<Option<(DiskCalls, Arc<Slot>)>> = const { RefCell::new(None) };
+}
+
+impl DiskCalls {
+    /// The set that the calling thread is attached to, or else a new one.
+    #[must_use]
+    pub fn of_this_thread() -> Self {
+        let attached = ATTACHED.with_borrow(|it| it.as_ref().map(|(calls, _)| calls.clone()));
+        attached.unwrap_or_default()
+    }
+
+    /// Records the calling thread's later calls in this set.
+    pub fn attach_thread(&self) {
+        // This fails only while the thread exits.
+        let _ = ATTACHED.try_with(|attached| {
+            let mut attached = attached.borrow_mut();
+            let current = attached.as_ref().map(|(calls, _)| &calls.0);
+            if current.is_some_and(|current| Arc::ptr_eq(current, &self.0)) {
+                return;
+            }
+            let (slot, mut threads) = (Arc::<Slot>::default(), self.0.lock());
+            threads.last_number += 1;
+            let number = threads.last_number;
+            threads.slots.retain(|(_, slot)| slot.strong_count() > 0);
+            threads.slots.push((number, Arc::downgrade(&slot)));
+            *attached = Some((self.clone(), slot));
+        });
+    }
+
+    /// Like [`disk_call`], for a thread that may not be attached yet.
+    pub fn call<T>(&self, target: DiskTarget, call: impl FnOnce() -> T) -> T {
+        self.attach_thread();
+        disk_call(target, call)
+    }
+
+    /// The calls that have not returned.
+    #[must_use]
+    pub fn pending(&self) -> Vec<PendingCall> {
+        let threads = self.0.lock();
+        let pending = threads.slots.iter().filter_map(|(thread, slot)| {
+            let slot = slot.upgrade()?;
+            let state = slot.state.load(Ordering::Relaxed);
+            let mut targets = DiskTarget::ALL.into_iter();
+            Some(PendingCall {
+                target: targets.find(|target| *target as u64 == state & TARGET_MASK)?,
+                bytes: slot.bytes.load(Ordering::Relaxed),
+                thread: *thread,
+                progress: state >> TARGET_BITS,
+            })
+        });
+        pending.collect()
+    }
+}
+
+/// Runs `call`, which must wait for nothing but the disk, and must not compute for long. On a
+/// thread that is attached to no [`DiskCalls`], nothing is recorded.
+pub fn disk_call<T>(target: DiskTarget, call: impl FnOnce() -> T) -> T {
+    let outer = with_slot(|slot| slot.enter(target as u64));
+    let result = call();
+    with_slot(|slot| slot.enter(outer.unwrap_or(0)));
+    result
+}
+
+/// Like [`disk_call`], for a sync that may have to write back up to `bytes`.
+pub fn disk_sync<T>(target: DiskTarget, bytes: u64, sync: impl FnOnce() -> T) -> T {
+    with_slot(|slot| slot.bytes.store(bytes, Ordering::Relaxed));
+    let result = disk_call(target, sync);
+    with_slot(|slot| slot.bytes.store(0, Ordering::Relaxed));
+    result
+}
+
+fn with_slot<T>(work: impl FnOnce(&Slot) -> T) -> Option<T> {
+    let done = ATTACHED.try_with(|it| it.borrow().as_ref().map(|(_, slot)| work(slot)));
+    done.ok().flatten()
+}
+
+impl Slot {
+    /// Records progress and the new target. Returns the previous target.
+    fn enter(&self, target: u64) -> u64 {
+        let state = self.state.load(Ordering::Relaxed);
+        let progress = (state | TARGET_MASK).wrapping_add(1);
+        self.state.store(progress | target, Ordering::Relaxed);
+        state & TARGET_MASK
+    }
+}
+
+impl DiskTarget {
+    const ALL: [Self; 5] = [
+        Self::Log,
+        Self::Database,
+        Self::Checkpoint,
+        Self::Temporary,
+        Self::Directory,
+    ];
+}
+
+impl fmt::Display for DiskTarget {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Log => "the Raft log",
+            Self::Database => "the database file",
+            Self::Checkpoint => "the files of a checkpoint",
+            Self::Temporary => "a temporary file",
+            Self::Directory => "the data directory",
+        })
+    }
+}
+
+const TARGET_BITS: u32 = 8;
+const TARGET_MASK: u64 = (1 << TARGET_BITS) - 1;

@@ -1,0 +1,84 @@
+//! Makes the file operations of an unmodified process hang or slow down.
+//!
+//! The process runs under a seccomp filter that hands its file system calls to a thread of the
+//! test. That thread lets each call continue, at once or later. Unlike libc interposition, this
+//! also covers raw system calls, and it needs no privileges. It does not cover memory-mapped files.
+
+#[cfg(target_os = "linux")]
+mod seccomp;
+
+use std::io;
+use std::path::PathBuf;
+use std::process::{Child, Command};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::time::Duration;
+
+/// A class of system calls.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Calls {
+    /// All of the others.
+    All,
+    /// Opening, inspecting, renaming and removing files, and `statfs`.
+    Metadata,
+    /// Positional reads.
+    Reads,
+    /// `fsync` and `fdatasync`.
+    Syncs,
+    /// Writing, resizing and preallocating.
+    Writes,
+}
+
+/// Which calls wait, and for how long.
+#[derive(Clone, Debug)]
+pub struct Stall {
+    /// The affected calls.
+    pub calls: Calls,
+    /// The affected file, or the directory of the affected files.
+    pub path: PathBuf,
+    /// The delay of each call. `None` holds the calls until the stall is removed.
+    pub delay: Option<Duration>,
+}
+
+/// Starts processes whose file operations can be stalled. Dropping it kills them.
+#[derive(Debug)]
+pub struct StallingDisk {
+    state: Arc<Mutex<State>>,
+    commands: mpsc::Sender<Spawn>,
+}
+
+type State = Option<Stall>;
+type Spawn = (Command, mpsc::Sender<io::Result<Child>>);
+
+impl StallingDisk {
+    /// Returns `None` if the system has no seccomp notifications.
+    #[must_use]
+    pub fn start() -> Option<Self> {
+        let (state, (commands, queue)) = (Arc::default(), mpsc::channel());
+        #[cfg(target_os = "linux")]
+        let is_started = seccomp::start(Arc::clone(&state), queue).is_some();
+        #[cfg(not(target_os = "linux"))]
+        let is_started = Some(queue).is_none();
+        is_started.then_some(Self { state, commands })
+    }
+
+    /// Starts a process.
+    ///
+    /// # Errors
+    ///
+    /// As [`Command::spawn`].
+    pub fn spawn(&self, command: Command) -> io::Result<Child> {
+        let (spawned, child) = mpsc::channel();
+        // If the thread has exited, the channel of the reply closes.
+        drop(self.commands.send((command, spawned)));
+        child.recv().map_err(io::Error::other)?
+    }
+
+    /// Sets the stall. `None` also releases the calls that are waiting.
+    pub fn set(&self, stall: Option<Stall>) {
+        *lock(&self.state) = stall;
+    }
+}
+
+fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
+    state.lock().unwrap_or_else(PoisonError::into_inner)
+}
