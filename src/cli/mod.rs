@@ -22,6 +22,7 @@ mod http_config;
 mod http_flags;
 mod join;
 mod keygen;
+mod log_output;
 mod logging;
 mod manual;
 mod member_flags;
@@ -130,12 +131,14 @@ fn inspect(mut arguments: Vec<OsString>) -> ExitCode {
 /// Converts a command's result to an exit status, and prints any error.
 fn exit_status<E: std::fmt::Display>(result: Result<(), E>) -> ExitCode {
     let Err(error) = result else {
+        log_output::flush();
         return ExitCode::SUCCESS;
     };
     // If stderr is closed, the exit status still reports the failure.
     let json = json!({ "error": error.to_string() });
     let line = output::select(format_args!("wallaby: {error}"), &json);
-    let _ = writeln!(logging::Stderr, "{line}");
+    let _ = log_output::Stderr.write_all(format!("{line}\n").as_bytes());
+    log_output::flush();
     ExitCode::FAILURE
 }
 

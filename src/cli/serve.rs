@@ -20,6 +20,7 @@ use crate::cli::config::ServeConfig;
 use crate::cli::extensions::{self, ExtensionsError};
 use crate::cli::http_config::{self, HttpFileError, LoadedHttpConfig};
 use crate::cli::join::{self, JoinError, LookupOptions};
+use crate::cli::log_output;
 use crate::cli::logging;
 use crate::cli::rqlited_flags::IgnoredFlag;
 use crate::cli::stores::Stores;
@@ -182,12 +183,14 @@ async fn serve(
     let maintenance = Maintenance::start(&node, config.maintenance);
     let background = stores.start(&node);
     let (signalled, failed) = (stop_signal()?, out_of_service(&node));
+    let log_monitor = log_output::monitor(node.clone());
     let stopped_at = Arc::new(OnceLock::new());
     let stopping = Arc::clone(&stopped_at);
     let stop = async move {
         tokio::select! {
             () = signalled => {}
             () = failed => {}
+            () = log_monitor => {}
         }
         stopping.get_or_init(Instant::now);
         notify_systemd(ServiceState::Stopping);
@@ -220,14 +223,15 @@ async fn serve(
     Ok(())
 }
 
-/// The sections of `/status` for the optional components.
+/// The sections of `/status` for the components outside the node.
 fn reports(discovery: Option<Discovery>, webhook: Option<&Webhook>) -> Vec<Report> {
     let disco = discovery.map(|discovery| Report::new("disco", move || discovery.status()));
     let cdc = webhook.map(|webhook| {
         let (status, counts) = (webhook.stats(), webhook.stats());
         Report::new("cdc", move || status.status()).with_counts(move || counts.counts())
     });
-    disco.into_iter().chain(cdc).collect()
+    let optional = disco.into_iter().chain(cdc);
+    optional.chain([log_output::report()]).collect()
 }
 
 fn notify_systemd(state: ServiceState) {

@@ -63,6 +63,8 @@ checks! {
     AutoRestore = "auto_restore",
     /// `-auto-backup` fails or hangs.
     AutoBackup = "auto_backup",
+    /// Log lines are being dropped.
+    LogOutput = "log_output",
     /// The wall clock is wrong.
     Clock = "clock",
     /// Foreign key enforcement contradicts `-fk`.

@@ -306,3 +306,39 @@ fn long_statement_and_slow_disk_are_not_hung() {
     let log = cluster.log_text(0);
     assert!(!log.contains("disk_hung"), "{log}");
 }
+
+#[test]
+fn hung_log_output_drops_and_counts_lines() {
+    let Some(mut cluster) = start(1, &["-log-slow", "1ns"]) else {
+        return;
+    };
+    cluster.disk(0).set(Some(Stall {
+        calls: Calls::Writes,
+        path: cluster.log_file(0).to_owned(),
+        delay: None,
+    }));
+    let dropped = |cluster: &ProcessCluster| status(cluster, 0)["log"]["dropped_lines"].as_u64();
+    let sql = format!("SELECT '{}'", "x".repeat(2000));
+    cluster.wait("dropped lines", |cluster| {
+        for _ in 0..200 {
+            cluster.client().query(cluster.address(0), "none", &sql)?;
+        }
+        (dropped(cluster) > Some(0))
+            .then_some(())
+            .ok_or(String::new())
+    });
+    insert_eventually(&mut cluster, 0, "written");
+    wait_failing(&mut cluster, 0, 0, "log_output");
+    cluster.wait_ready(0);
+    cluster.disk(0).set(None);
+    cluster.wait_log(0, "log lines were dropped");
+    let metrics = cluster.client().get(cluster.address(0), "/metrics");
+    assert!(
+        metrics
+            .unwrap()
+            .body
+            .contains("wallaby_log_dropped_lines_total")
+    );
+    assert!(cluster.stop(0).success());
+    assert!(cluster.log_text(0).ends_with("stopped\n"));
+}
