@@ -15,6 +15,7 @@
 //! acknowledged rows.
 
 pub mod append;
+pub mod liveness;
 pub mod order;
 pub mod register;
 #[cfg(test)]

@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::disk::Disk;
 use super::events::Events;
 use super::network::Network;
-use super::threads;
+use super::threads::{self, DiskSpeed};
 use crate::consumers::Restores;
 use crate::files::Keep;
 use crate::in_process::DatabaseSnapshot;
@@ -315,14 +315,33 @@ impl Cluster {
         }
     }
 
-    /// Sets whether a node's disk is slow.
-    pub fn slow_disk(&self, node: usize, is_slow: bool) {
+    /// Sets the speed of a node's disk.
+    pub fn set_disk_speed(&self, node: usize, speed: DiskSpeed) {
         if let Some(incarnation) = self.incarnation(node) {
-            threads::slow_down(incarnation.group, is_slow);
-            let what = if is_slow { "slow" } else { "fast" };
+            threads::set_disk_speed(incarnation.group, speed);
             self.events
-                .record(&format!("the disk of node {} is {what}", node + 1));
+                .record(&format!("the disk of node {}: {speed:?}", node + 1));
         }
+    }
+
+    /// Whether a node has no fault, if given twice, or else the link from one node to another.
+    #[must_use]
+    pub fn is_healthy(&self, from: usize, to: usize) -> bool {
+        if from != to {
+            return self.network.is_good(from, to);
+        }
+        self.incarnation(from).is_some_and(|it| {
+            let speed = threads::disk_speed(it.group);
+            !it.is_paused && matches!(speed, DiskSpeed::Fast | DiskSpeed::Slow)
+        })
+    }
+
+    /// Whether a node responds, and finds no problem in the cluster.
+    #[must_use]
+    pub fn reports_ok(&self, node: usize) -> bool {
+        let incarnation = self.incarnation(node).filter(|it| !it.is_paused);
+        let health = incarnation.and_then(|it| it.node.get().map(Node::health));
+        health.is_some_and(|health| health.severity().is_none())
     }
 
     /// Returns whether a node has aborted.

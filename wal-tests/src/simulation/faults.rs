@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::cluster::Cluster;
 use super::network::Link;
-use super::threads;
+use super::threads::{self, DiskSpeed};
 use crate::files::Keep;
 use crate::seed::Random;
 
@@ -32,11 +32,13 @@ enum Fault {
     OneWay,
     Pause,
     SlowDisk,
+    StallDisk,
+    StallDisks,
     Idle,
     Stop,
 }
 
-const FAULTS: [Fault; 17] = [
+const FAULTS: [Fault; 20] = [
     Fault::CrashAll,
     Fault::CrashOne,
     Fault::CrashOne,
@@ -52,6 +54,9 @@ const FAULTS: [Fault; 17] = [
     Fault::OneWay,
     Fault::Pause,
     Fault::SlowDisk,
+    Fault::StallDisk,
+    Fault::StallDisk,
+    Fault::StallDisks,
     Fault::Idle,
     Fault::Stop,
 ];
@@ -86,7 +91,7 @@ impl Nemesis {
             self.cluster
                 .events
                 .record(&format!("fault {fault:?} of node {}", node + 1));
-            self.inject(fault, node).await;
+            self.inject(fault, node, until).await;
             self.reap_aborted();
             if self.random.chance(70) {
                 self.heal();
@@ -108,7 +113,7 @@ impl Nemesis {
         tokio::time::sleep(Duration::from_millis(ms)).await;
     }
 
-    async fn inject(&mut self, fault: Fault, node: usize) {
+    async fn inject(&mut self, fault: Fault, node: usize, until: Duration) {
         let network = self.cluster.network.clone();
         let other = (node + 1 + self.random.below(self.cluster.size() - 1)) % self.cluster.size();
         match fault {
@@ -161,10 +166,8 @@ impl Nemesis {
                 self.wait(50, 3000).await;
                 self.cluster.resume(node);
             }
-            Fault::SlowDisk => {
-                self.cluster.slow_disk(node, true);
-                self.wait(500, 5000).await;
-                self.cluster.slow_disk(node, false);
+            Fault::SlowDisk | Fault::StallDisk | Fault::StallDisks => {
+                self.slow_disks(fault, node, until).await;
             }
             Fault::Idle => self.wait(500, 4000).await,
             Fault::Stop => {
@@ -173,6 +176,32 @@ impl Nemesis {
                 }
                 self.wait(1, 2000).await;
             }
+        }
+    }
+
+    /// Slows down or hangs the disk of a node, or those of a majority. Some stalls outlast the
+    /// limit of the liveness checker.
+    async fn slow_disks(&mut self, fault: Fault, first: usize, until: Duration) {
+        use DiskSpeed::{Crawls, Fast, Hangs, Slow, SyncsHang, WritesHang};
+        let size = self.cluster.size();
+        let stall = self.random.pick(&[Crawls, Hangs, SyncsHang, WritesHang]);
+        let length = self
+            .random
+            .pick(&[(500, 6000), (6000, 12_000), (19_000, 25_000)]);
+        let (speed, count, (least_ms, most_ms)) = match fault {
+            Fault::StallDisk => (stall, 1, length),
+            Fault::StallDisks => (stall, size / 2 + 1, length),
+            _ => (Slow, 1, (500, 5000)),
+        };
+        let nodes = (0..count).map(|step| (first + step) % size);
+        for node in nodes.clone() {
+            self.cluster.set_disk_speed(node, speed);
+        }
+        // A stall has little effect once the clients have stopped.
+        let left = until.saturating_sub(threads::elapsed()) + Duration::from_secs(2);
+        drop(tokio::time::timeout(left, self.wait(least_ms, most_ms)).await);
+        for node in nodes {
+            self.cluster.set_disk_speed(node, Fast);
         }
     }
 

@@ -153,6 +153,12 @@ impl Network {
         }
     }
 
+    /// Whether the link from one node to another has no fault.
+    #[must_use]
+    pub fn is_good(&self, from: usize, to: usize) -> bool {
+        self.0.lock().links[from][to] == Link::GOOD
+    }
+
     fn nodes(&self) -> usize {
         self.0.lock().links.len()
     }

@@ -355,6 +355,14 @@ pub unsafe fn fdatasync(fd: c_int) -> c_int {
     0
 }
 
+/// Waits while the disk hangs.
+pub unsafe fn pwrite64(fd: c_int, bytes: *const c_void, count: size_t, offset: i64) -> ssize_t {
+    threads::write();
+    type Real = unsafe extern "C" fn(c_int, *const c_void, size_t, i64) -> ssize_t;
+    // SAFETY: the caller's arguments are forwarded unchanged.
+    unsafe { real!(c"pwrite64" as Real)(fd, bytes, count, offset) }
+}
+
 /// Hides `/dev/urandom`, so that SQLite seeds its generator from the simulated time and process ID.
 pub unsafe fn open(path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
     // SAFETY: the caller passes a valid pointer.
@@ -510,6 +518,7 @@ macro_rules! intercept_libc {
                     argument: *mut c_void,
                 ) -> c_int;
                 fn pthread_join(handle: pthread_t, result: *mut *mut c_void) -> c_int;
+                fn pwrite64(fd: c_int, bytes: *const c_void, count: size_t, offset: i64) -> ssize_t;
                 fn sched_yield() -> c_int;
                 fn syscall(
                     number: c_long, a: c_long, b: c_long, c: c_long, d: c_long, e: c_long,

@@ -20,7 +20,7 @@
 //! waiting thread holds. Such a run hangs until a watchdog ends it.
 
 use std::cell::{Cell, UnsafeCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::c_int;
 use std::process::ExitCode;
 use std::ptr;
@@ -81,8 +81,8 @@ struct World {
     waits: u64,
     paused: BTreeSet<u32>,
     aborted: Vec<u32>,
-    /// Groups whose disks are slow.
-    slow: BTreeSet<u32>,
+    /// The speed of each group's disk, if it was ever set.
+    disks: BTreeMap<u32, DiskSpeed>,
 }
 
 struct WorldCell(UnsafeCell<Option<World>>);
@@ -146,7 +146,7 @@ fn begin(seed: u64) {
             waits: 0,
             paused: BTreeSet::new(),
             aborted: Vec::new(),
-            slow: BTreeSet::new(),
+            disks: BTreeMap::new(),
         });
     }
     system::prepare();
@@ -400,15 +400,30 @@ pub(super) fn fill(bytes: &mut [u8]) {
 /// longer, and on a slow disk all do.
 pub(super) fn sync() {
     let me = current().expect("only simulated threads sync here");
+    wait_while(|speed| matches!(speed, DiskSpeed::SyncsHang | DiskSpeed::Hangs));
     let until = world(|world| {
+        let speed = world.disks.get(&me.group.get()).copied();
         let micros = match world.random.number_below(100) {
-            _ if world.slow.contains(&me.group.get()) => 5_000 + world.random.number_below(50_000),
+            _ if speed == Some(DiskSpeed::Slow) => 5_000 + world.random.number_below(50_000),
+            _ if speed == Some(DiskSpeed::Crawls) => world.random.number_below(4_000_000),
             0 => 2_000 + world.random.number_below(20_000),
             _ => 50 + world.random.number_below(500),
         };
         world.now + micros * 1000
     });
     wait(WaitOn::Clock, until);
+}
+
+/// Waits until the calling thread's disk accepts a write.
+pub(super) fn write() {
+    wait_while(|speed| matches!(speed, DiskSpeed::WritesHang | DiskSpeed::Hangs));
+}
+
+fn wait_while(hangs: fn(DiskSpeed) -> bool) {
+    let Some(me) = current() else { return };
+    while world(|world| world.disks.get(&me.group.get()).copied()).is_some_and(hangs) {
+        wait(WaitOn::Clock, now() + 50_000_000);
+    }
 }
 
 /// Terminates the calling thread's group, like a process abort. Returns only in group 0.
@@ -462,15 +477,33 @@ pub fn resume(group: u32) {
     world(|world| world.paused.remove(&group));
 }
 
-/// Sets whether the group's disk is slow.
-pub fn slow_down(group: u32, is_slow: bool) {
-    world(|world| {
-        if is_slow {
-            world.slow.insert(group);
-        } else {
-            world.slow.remove(&group);
-        }
-    });
+/// How a disk responds.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub enum DiskSpeed {
+    /// Most syncs take less than a millisecond.
+    #[default]
+    Fast,
+    /// Syncs take tens of milliseconds.
+    Slow,
+    /// Syncs take up to four seconds.
+    Crawls,
+    /// Syncs do not return.
+    SyncsHang,
+    /// Positional writes do not return, except those to the Raft log.
+    WritesHang,
+    /// Neither do.
+    Hangs,
+}
+
+/// Sets the speed of the group's disk.
+pub fn set_disk_speed(group: u32, speed: DiskSpeed) {
+    world(|world| world.disks.insert(group, speed));
+}
+
+/// The speed of the group's disk.
+#[must_use]
+pub fn disk_speed(group: u32) -> DiskSpeed {
+    world(|world| world.disks.get(&group).copied().unwrap_or_default())
 }
 
 /// Returns whether the group has aborted.

@@ -15,6 +15,7 @@ use super::events::Events;
 use super::faults::Nemesis;
 use super::network::Network;
 use super::{threads, transactions};
+use crate::checker::liveness::{Liveness, Observation};
 use crate::consumers::Checked;
 use crate::in_process::{DatabaseSnapshot, request};
 use crate::seed::Random;
@@ -57,6 +58,8 @@ pub struct Metrics {
     pub seconds: f64,
     /// Faults injected.
     pub faults: u64,
+    /// Periods in which no write succeeded for 15 s, so that the health reports were checked.
+    pub outages: u64,
     /// The highest Raft term.
     pub terms: u64,
     /// Datagrams scheduled for delivery.
@@ -82,9 +85,10 @@ pub struct Metrics {
 impl Metrics {
     /// The name and value of each metric, in a fixed order.
     #[must_use]
-    pub fn all(&self) -> [(&'static str, u64); 20] {
+    pub fn all(&self) -> [(&'static str, u64); 21] {
         [
             ("faults", self.faults),
+            ("outages", self.outages),
             ("starts", self.counts.starts),
             ("elections", self.terms),
             ("installs", self.counts.installs),
@@ -160,7 +164,7 @@ async fn trial(plan: Plan, cluster: Arc<Cluster>, mut random: Random) -> Metrics
     let mut nemesis = Nemesis::new(Arc::clone(&cluster), random.fork(), plan.disks_lie);
     let workload = Arc::new(Workload::new(transactions::IDLE_TIMEOUT, 15));
     let mut clients = Vec::new();
-    let mut checked = Checked::default();
+    let (mut checked, mut outages) = (Checked::default(), 0);
     if begin(&cluster).await {
         let consumers = Consumers::start(Arc::clone(&cluster), plan.seed).await;
         let pause_max = Duration::from_millis(random.pick(&[100, 300, 800]));
@@ -181,7 +185,7 @@ async fn trial(plan: Plan, cluster: Arc<Cluster>, mut random: Random) -> Metrics
             clients.push(tokio::spawn(work));
         }
         let consumers = tokio::spawn(consumers.work(until));
-        nemesis.run(until).await;
+        ((), outages) = tokio::join!(nemesis.run(until), check_liveness(&cluster, &ledger, until));
         for client in clients {
             client.await.expect("a client panicked");
         }
@@ -206,6 +210,7 @@ async fn trial(plan: Plan, cluster: Arc<Cluster>, mut random: Random) -> Metrics
         nodes: cluster.size(),
         seconds: threads::elapsed().as_secs_f64(),
         faults: nemesis.faults,
+        outages,
         terms: highest_term(&cluster),
         datagrams: traffic.sent,
         lost: traffic.lost,
@@ -223,6 +228,29 @@ async fn trial(plan: Plan, cluster: Arc<Cluster>, mut random: Random) -> Metrics
     // Dropping the cluster would close its nodes.
     std::mem::forget(cluster);
     metrics
+}
+
+/// Checks liveness until the clients stop. Returns the number of outages.
+async fn check_liveness(cluster: &Cluster, ledger: &Mutex<Ledger>, until: Duration) -> u64 {
+    let mut liveness = Liveness::default();
+    while threads::elapsed() < until {
+        let counters = ledger
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .counters;
+        let violation = liveness.observe(&Observation {
+            now: threads::elapsed(),
+            nodes: cluster.size(),
+            writes: counters.acknowledged,
+            is_healthy: &|from, to| cluster.is_healthy(from, to),
+            reports_ok: &|node| cluster.reports_ok(node),
+        });
+        if let Some(what) = violation {
+            cluster.events.violation(&what);
+        }
+        tokio::time::sleep(WATCH_INTERVAL).await;
+    }
+    liveness.outages
 }
 
 fn highest_term(cluster: &Cluster) -> u64 {

@@ -28,6 +28,8 @@ struct Shared {
     stop: AtomicBool,
     next_id: AtomicU64,
     acknowledged: AtomicUsize,
+    /// The acknowledged writes, without queued ones.
+    writes: AtomicU64,
     addresses: Vec<String>,
     /// The incarnation counter of each node.
     starts: Arc<Vec<AtomicU32>>,
@@ -60,6 +62,7 @@ impl Clients {
             stop: AtomicBool::new(false),
             next_id: AtomicU64::new(1),
             acknowledged: AtomicUsize::new(0),
+            writes: AtomicU64::new(0),
             addresses,
             starts: Arc::new(starts),
             record: Mutex::default(),
@@ -84,6 +87,11 @@ impl Clients {
     /// Requests acknowledged so far.
     pub(super) fn acknowledged(&self) -> usize {
         self.shared.acknowledged.load(Ordering::Relaxed)
+    }
+
+    /// Writes acknowledged so far.
+    pub(super) fn writes(&self) -> u64 {
+        self.shared.writes.load(Ordering::Relaxed)
     }
 
     /// Waits until `goal` requests are acknowledged in total.
@@ -198,6 +206,9 @@ impl Worker {
             operation.start = u32::MAX - u32::try_from(id % 0x4000_0000).unwrap_or(0);
         }
         let commit_status = operation.commit_status;
+        if operation.is_acknowledged() && matches!(access, Access::Write { .. }) {
+            self.shared.writes.fetch_add(1, Ordering::Relaxed);
+        }
         let mut record = self.shared.record.lock().expect("a client panicked");
         record.counters.count(kind, commit_status, failure);
         let is_read = matches!(access, Access::Read(_));

@@ -49,6 +49,14 @@ pub enum Fault {
     ClientsLossy,
     /// Fills a node's disk temporarily.
     DiskFull,
+    /// Hangs one class of a node's file operations, or all of them.
+    DiskHung,
+    /// Hangs file operations of the leader.
+    DiskHungLeader,
+    /// Hangs the file operations of all nodes at once.
+    DiskHungAll,
+    /// Delays each sync of a node by up to three seconds.
+    DiskSlow,
     /// Restarts a node with an empty data directory.
     Wipe,
     /// Flips a bit in the database file of a running node.
@@ -65,7 +73,7 @@ pub enum Fault {
 
 impl Fault {
     /// All variants.
-    pub const ALL: [Self; 29] = [
+    pub const ALL: [Self; 33] = [
         Self::Kill,
         Self::KillAll,
         Self::KillLeader,
@@ -89,6 +97,10 @@ impl Fault {
         Self::ClientsCut,
         Self::ClientsLossy,
         Self::DiskFull,
+        Self::DiskHung,
+        Self::DiskHungLeader,
+        Self::DiskHungAll,
+        Self::DiskSlow,
         Self::Wipe,
         Self::FlipDatabase,
         Self::FlipLog,
@@ -120,7 +132,7 @@ impl Fault {
     /// Returns whether the fault takes all nodes down at once.
     #[must_use]
     pub fn affects_all(self) -> bool {
-        matches!(self, Self::KillAll | Self::StopAll)
+        matches!(self, Self::KillAll | Self::StopAll | Self::DiskHungAll)
     }
 
     /// Returns whether a node loses data, which the other nodes must then have.
@@ -129,6 +141,15 @@ impl Fault {
         matches!(
             self,
             Self::Wipe | Self::FlipDatabase | Self::FlipLog | Self::Replace
+        )
+    }
+
+    /// Returns whether the fault makes file operations wait.
+    #[must_use]
+    pub fn stalls_disk(self) -> bool {
+        matches!(
+            self,
+            Self::DiskHung | Self::DiskHungLeader | Self::DiskHungAll | Self::DiskSlow
         )
     }
 
@@ -168,7 +189,7 @@ impl Fault {
     pub fn targets_leader(self) -> bool {
         matches!(
             self,
-            Self::KillLeader | Self::PauseLeader | Self::IsolateLeader
+            Self::KillLeader | Self::PauseLeader | Self::IsolateLeader | Self::DiskHungLeader
         )
     }
 }

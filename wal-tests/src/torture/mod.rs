@@ -82,6 +82,10 @@ pub fn run(plan: &Plan) -> Report {
         network.name()
     );
     let disks = Disks::mount(&cluster, plan.schedule.needs_disks());
+    let can_stall = plan.schedule.stalls_disks() && cluster.use_stalling_disks();
+    if plan.schedule.stalls_disks() && !can_stall {
+        println!("skipped: hung and slow disks, because seccomp notifications are unavailable");
+    }
     let mut consumers = plan.has_consumers.then(|| Consumers::prepare(&mut cluster));
     cluster.start_all(&Formation::Expect);
     create_tables(&cluster);
@@ -93,6 +97,7 @@ pub fn run(plan: &Plan) -> Report {
     let transactions =
         TransactionClients::start(plan.transaction_clients, &cluster.addresses(), &mut random);
     let mut nemesis = Nemesis::new(plan, cluster, network, disks, &clients, random.fork());
+    nemesis.can_stall = can_stall;
     nemesis.run();
     // A transaction visits several nodes, so few commit during a fault. Alternate faults and rests.
     while transactions.committed() < plan.transactions_min {

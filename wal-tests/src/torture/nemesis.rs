@@ -16,11 +16,13 @@ use super::Plan;
 use super::clients::Clients;
 use super::disks::{self, Disks};
 use super::fault::Fault;
+use crate::checker::liveness::{Liveness, Observation};
 use crate::client::Client;
 use crate::cluster::ProcessCluster;
 use crate::links::Rule;
 use crate::network::{LinkConditions, Network};
 use crate::seed::Random;
+use crate::stalling_disk::{Calls, Stall};
 
 /// A record of the injected faults.
 #[derive(Clone, Debug, Default)]
@@ -29,6 +31,10 @@ pub struct InjectedFaults {
     pub events: BTreeMap<Fault, usize>,
     /// Descriptions of the processes that exited unexpectedly.
     pub unexpected_ends: Vec<String>,
+    /// What the liveness checker has found.
+    pub liveness_violations: Vec<String>,
+    /// Periods in which no write succeeded for 15 s, so that the health reports were checked.
+    pub outages: u64,
 }
 
 impl InjectedFaults {
@@ -55,6 +61,10 @@ pub(super) struct Nemesis<'a> {
     was_full: Vec<bool>,
     links: Vec<LinkFault>,
     injected: InjectedFaults,
+    /// Whether the nodes have disks that can be stalled.
+    pub(super) can_stall: bool,
+    liveness: Liveness,
+    began: Instant,
 }
 
 /// The state of a node.
@@ -70,6 +80,8 @@ enum State {
     Paused(Instant),
     /// The disk is full until the given time, and the node may exit.
     Full(Instant),
+    /// The disk hangs or is slow until the given time.
+    Stalled(Instant),
 }
 
 /// An active network fault.
@@ -104,6 +116,9 @@ impl<'a> Nemesis<'a> {
             client: Client::new(Duration::from_secs(2)),
             links: Vec::new(),
             injected: InjectedFaults::default(),
+            can_stall: false,
+            liveness: Liveness::default(),
+            began: Instant::now(),
         }
     }
 
@@ -197,6 +212,7 @@ impl<'a> Nemesis<'a> {
         let limit = self.plan.schedule.out_max(nodes);
         let possible = (!fault.needs_switch() || self.network.switched().is_some())
             && (fault != Fault::DiskFull || self.disks.exist())
+            && (!fault.stalls_disk() || self.can_stall)
             && (!fault.affects_all() || out == 0)
             && (!fault.loses_data() || (out == 0 && self.links.is_empty()))
             && (!fault.makes_unavailable() || fault.affects_all() || (is_up && out < limit))
@@ -277,11 +293,59 @@ impl<'a> Nemesis<'a> {
                 let address = self.cluster.address(node);
                 self.client.post(address, "/snapshot", "", b"").is_ok()
             }
-            _ => false,
+            _ => fault.stalls_disk() && self.stall(fault, node),
         };
         if done {
             self.count(fault);
         }
+    }
+
+    fn stall(&mut self, fault: Fault, node: usize) -> bool {
+        use Calls::{All, Metadata, Reads, Syncs, Writes};
+        let until = Instant::now() + self.plan.schedule.stall_length(&mut self.random);
+        let delay = Duration::from_millis(self.random.pick(&[30, 300, 3000]));
+        let (calls, delay, nodes) = match fault {
+            Fault::DiskSlow => (Syncs, Some(delay), node..node + 1),
+            Fault::DiskHungAll => (self.random.pick(&[All, Syncs]), None, 0..self.states.len()),
+            _ => (
+                self.random.pick(&[All, Metadata, Reads, Syncs, Writes]),
+                None,
+                node..node + 1,
+            ),
+        };
+        for node in nodes {
+            let path = self.cluster.data_dir(node).to_owned();
+            self.cluster
+                .disk(node)
+                .set(Some(Stall { calls, path, delay }));
+            self.states[node] = State::Stalled(until);
+        }
+        true
+    }
+
+    fn check_liveness(&mut self) {
+        let nodes = self.states.len();
+        let is_healthy = |from: usize, to: usize| {
+            let mut links = self.links.iter().flat_map(|fault| &fault.link_conditions);
+            // The clients are endpoint `nodes`. A node that they cannot reach is of no use to them.
+            let link = (from, if from == to { nodes } else { to });
+            matches!(self.states[from], State::Up | State::Starting)
+                && !links.any(|(from, to, _)| (*from, *to) == link)
+        };
+        let reports_ok = |node: usize| {
+            let (address, path) = (self.cluster.address(node), "/status?key=health.status");
+            self.cluster.serving(node) && self.client.json(address, path).is_ok_and(|it| it == "ok")
+        };
+        let violation = self.liveness.observe(&Observation {
+            now: self.began.elapsed(),
+            nodes,
+            writes: self.clients.writes(),
+            is_healthy: &is_healthy,
+            reports_ok: &reports_ok,
+        });
+        let violation = violation.map(|what| format!("{what}; {:?}", self.states));
+        self.injected.liveness_violations.extend(violation);
+        self.injected.outages = self.liveness.outages;
     }
 
     fn count(&mut self, fault: Fault) {
@@ -461,6 +525,10 @@ impl<'a> Nemesis<'a> {
                     self.cluster.resume(node);
                     self.states[node] = State::Starting;
                 }
+                State::Stalled(until) if until <= now => {
+                    self.cluster.disk(node).set(None);
+                    self.states[node] = State::Starting;
+                }
                 State::Full(until) if until <= now => {
                     self.disks.enlarge(node);
                     if self.cluster.has_ended(node) {
@@ -475,8 +543,10 @@ impl<'a> Nemesis<'a> {
         }
     }
 
-    /// Detects nodes that have recovered, and restarts nodes that exited on their own.
+    /// Checks liveness, detects nodes that have recovered, and restarts nodes that exited on their
+    /// own.
     fn poll_nodes(&mut self) {
+        self.check_liveness();
         for node in 0..self.states.len() {
             let state = self.states[node];
             let ends_by_itself = matches!(state, State::Up | State::Starting);

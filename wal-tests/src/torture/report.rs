@@ -91,6 +91,8 @@ impl Report {
         wrong.extend(anomalies.map(|it| format!("transactions: {it:?}")));
         let malformed = self.counters.malformed.iter();
         wrong.extend(malformed.map(|what| format!("response: {what}")));
+        let stopped = self.faults.liveness_violations.iter();
+        wrong.extend(stopped.map(|what| format!("liveness: {what}")));
         let ended = self.faults.unexpected_ends.iter();
         wrong.extend(ended.map(|what| format!("process: {what}")));
         wrong
@@ -109,6 +111,7 @@ impl Report {
         let count = |what: &str, value: u64| crate::count(&format!("{test}: {what}"), value);
         let acknowledged = CommitStatus::Acknowledged;
         count("faults", self.faults.total() as u64);
+        count("outages with health checked", self.faults.outages);
         count("acknowledged requests", self.requests(acknowledged) as u64);
         count(
             "committed transactions",

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use super::fault::Fault::{
-    self, Bridge, ClientsCut, ClientsLossy, Corrupt, Deaf, DiskFull, Duplicate, Flap, FlipDatabase,
-    FlipLog, Halves, Isolate, IsolateLeader, Kill, KillAll, KillLeader, Lossy, Mute, Narrow, Pause,
-    PauseLeader, Reorder, Replace, Slow, Snapshot, Stop, StopAll, Transfer, Wipe,
+    self, Bridge, ClientsCut, ClientsLossy, Corrupt, Deaf, DiskFull, DiskHung, DiskHungAll,
+    DiskHungLeader, DiskSlow, Duplicate, Flap, FlipDatabase, FlipLog, Halves, Isolate,
+    IsolateLeader, Kill, KillAll, KillLeader, Lossy, Mute, Narrow, Pause, PauseLeader, Reorder,
+    Replace, Slow, Snapshot, Stop, StopAll, Transfer, Wipe,
 };
 use crate::seed::Random;
 
@@ -59,6 +60,12 @@ impl Schedule {
         self.faults.contains(&DiskFull)
     }
 
+    /// Returns whether the nodes need disks that can be stalled.
+    #[must_use]
+    pub fn stalls_disks(&self) -> bool {
+        self.faults.iter().any(|fault| fault.stalls_disk())
+    }
+
     /// The maximum number of unavailable nodes in a cluster of `nodes` nodes.
     #[must_use]
     pub fn out_max(&self, nodes: usize) -> usize {
@@ -76,6 +83,17 @@ impl Schedule {
     pub(super) fn length(&self, random: &mut Random) -> Duration {
         between(self.length, random)
     }
+
+    /// The duration of a disk stall. Some outlast the limit of the liveness checker.
+    pub(super) fn stall_length(&self, random: &mut Random) -> Duration {
+        let seconds = |least, most| (Duration::from_secs(least), Duration::from_secs(most));
+        let range = match random.below(if self.name == "stalls" { 3 } else { 8 }) {
+            0 => seconds(19, 23),
+            1 => seconds(6, 10),
+            _ => self.length,
+        };
+        between(range, random)
+    }
 }
 
 fn between((least, most): (Duration, Duration), random: &mut Random) -> Duration {
@@ -85,7 +103,7 @@ fn between((least, most): (Duration, Duration), random: &mut Random) -> Duration
 
 /// The name and faults of each schedule. `short` and `failovers` have more frequent, shorter
 /// faults. `blackout` allows the loss of quorum.
-const TABLE: [(&str, &[Fault]); 10] = [
+const TABLE: [(&str, &[Fault]); 11] = [
     ("all", &Fault::ALL),
     ("short", &Fault::ALL),
     (
@@ -136,6 +154,18 @@ const TABLE: [(&str, &[Fault]); 10] = [
             Snapshot,
             KillLeader,
             KillAll,
+        ],
+    ),
+    (
+        "stalls",
+        &[
+            DiskHung,
+            DiskHungLeader,
+            DiskHungLeader,
+            DiskHungAll,
+            DiskSlow,
+            Snapshot,
+            Transfer,
         ],
     ),
     (

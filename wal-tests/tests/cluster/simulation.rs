@@ -6,7 +6,9 @@
 //! release build with more metrics, use `cargo run --release -p tools --bin simulate`.
 
 use std::process::Command;
+use std::time::Duration;
 
+use wal_tests::checker::liveness::{Liveness, Observation};
 use wal_tests::count;
 use wal_tests::seed::seed;
 
@@ -128,6 +130,28 @@ fn lost_syncs_are_detected() {
     let failed = (202..210).map(run).find(|(passed, _)| !passed);
     let (_, text) = failed.expect("the loss of acknowledged writes was not detected");
     assert!(text.contains("to replay: cargo run --release -p tools --bin simulate -- --seed"));
+}
+
+/// Self-test: each rule of the liveness checker must be able to fail.
+#[test]
+fn stopped_writes_are_detected() {
+    let first_violation = |healthy_nodes: usize, is_ok: bool, writes_per_second: u64| {
+        let mut liveness = Liveness::default();
+        (0..60).find_map(|second| {
+            let violation = liveness.observe(&Observation {
+                now: Duration::from_secs(second),
+                nodes: 3,
+                writes: second * writes_per_second,
+                is_healthy: &|from, to| from.max(to) < healthy_nodes,
+                reports_ok: &|_| is_ok,
+            });
+            violation.map(|_| second)
+        })
+    };
+    assert_eq!(first_violation(2, false, 0), Some(15));
+    assert_eq!(first_violation(1, true, 0), Some(19));
+    assert_eq!(first_violation(1, false, 0), None);
+    assert_eq!(first_violation(3, true, 1), None);
 }
 
 /// Default number of seeds. No new seed starts after `SECONDS`.

@@ -59,3 +59,24 @@ fn invariants_hold_under_all_faults() {
     assert!(report.transactions.count(CommitStatus::Acknowledged) > 0);
     assert!(report.consumers.unwrap().events >= 100, "change events");
 }
+
+/// Only hung and slow disks, so that the other nodes stay healthy for long enough to check liveness.
+#[test]
+fn writes_continue_while_disks_stall() {
+    let plan = Plan {
+        seed: seed(),
+        nodes: 3,
+        time: Duration::from_secs(setting("WAL_STALL_SECONDS", 45) as u64),
+        events_min: 10,
+        schedule: Schedule::named("stalls").unwrap(),
+        clients: 4,
+        transaction_clients: 1,
+        transactions_min: 0,
+        has_consumers: false,
+    };
+    let report = torture::run(&plan);
+    println!("{report}");
+    report.count("Torture with stalled disks");
+    assert_eq!(report.violations(), [""; 0]);
+    assert!(report.requests(CommitStatus::Acknowledged) >= 50);
+}
