@@ -155,8 +155,8 @@ impl LoadedHttpConfig {
     /// Returns a warning if the HTTP API lacks encryption or authentication.
     pub(crate) fn security_warning(&self) -> Option<&'static str> {
         let users = self.options.users.as_deref();
-        let allows_anonymous_writes = users
-            .is_none_or(|users| users.permits_cached(None, &[Permission::Execute]) == Some(true));
+        let allows_anonymous_writes =
+            users.is_none_or(|users| users.permits(None, &[Permission::Execute]));
         let tls = self.options.tls.as_deref();
         let is_mutual = tls.is_some_and(Tls::verifies_clients);
         match (tls.is_some(), allows_anonymous_writes && !is_mutual) {

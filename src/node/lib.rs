@@ -17,6 +17,7 @@ mod service;
 mod store;
 
 pub use api::active_requests::{ActiveRequest, ActiveRequestReport, ActiveRequests, RequestInfo};
+pub use api::auth::PasswordCheck;
 pub use api::blocking::blocking;
 pub use api::bounded_queue::BoundedQueue;
 pub use api::changes::{
@@ -24,11 +25,13 @@ pub use api::changes::{
     FeedStart, Gone, InvalidPosition,
 };
 pub use api::checks::{Check, Problem, Severity};
+pub use api::client::Client;
 pub use api::counters::{Count, Counted, Counters, NodeCounter};
 pub use api::health_report::{
     ArchiveSummary, BackupSetting, BackupSettings, ClusterHealth, Finding,
 };
 pub use api::idempotency_key::IdempotencyKey;
+pub use api::logins::{LoginError, address_group};
 pub use api::reported::Watchdog;
 pub use api::session::{
     Session, SessionRequest, StaleSession, TransactionLimits, TransactionStats,

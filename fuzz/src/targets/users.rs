@@ -44,18 +44,11 @@ pub fn users(data: &[u8]) -> Verdict {
     }
     for caller in callers {
         for (permission, name) in Permission::ALL {
-            let granted = users.permits_cached(caller.as_ref(), &[permission]);
-            if granted == Some(true) {
-                assert!(
-                    is_permitted(entries, caller.as_ref(), name),
-                    "{caller:?}: {name}"
-                );
-            } else if granted == Some(false) {
-                assert!(
-                    !is_permitted(entries, caller.as_ref(), name),
-                    "{caller:?}: {name}"
-                );
-            }
+            assert_eq!(
+                users.permits(caller.as_ref(), &[permission]),
+                is_permitted(entries, caller.as_ref(), name),
+                "{caller:?}: {name}"
+            );
         }
     }
     Verdict::Accepted

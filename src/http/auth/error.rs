@@ -1,8 +1,6 @@
 //! The reasons for a 401 response.
 
-use node::{Credentials, Permission};
-
-use crate::auth::users::Users;
+use node::{Client, Permission};
 
 /// Why a request is not authorized. Both cases have the status 401, as in rqlite.
 #[derive(Debug, Eq, PartialEq, thiserror::Error)]
@@ -16,21 +14,13 @@ pub(crate) enum AuthError {
 }
 
 impl AuthError {
-    /// Explains why `caller` was denied the `required` permissions.
-    ///
-    /// Call this after the permission check, which caches a correct password. No password hash is
-    /// computed here.
-    pub(crate) fn explain(
-        users: Option<&Users>,
-        caller: Option<&Credentials>,
-        required: &[Permission],
-    ) -> Self {
-        let missing = users
-            .zip(caller)
-            .and_then(|(users, caller)| users.missing_permissions(caller, required));
-        match missing {
+    /// Explains why `client` was denied the `required` permissions.
+    pub(crate) fn explain(client: &Client, required: &[Permission]) -> Self {
+        let mut missing = required.to_vec();
+        missing.retain(|permission| !client.permits(&[*permission]));
+        match client.user() {
             // The list is empty if the users file was reloaded after the check.
-            Some(missing) if !missing.is_empty() => Self::MissingPermissions(missing),
+            Some(_) if !missing.is_empty() => Self::MissingPermissions(missing),
             _ => Self::Unauthenticated,
         }
     }

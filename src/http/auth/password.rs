@@ -1,5 +1,7 @@
 //! Password hashes: argon2id in PHC text form, `$argon2id$v=19$m=...,t=...,p=...$salt$hash`.
 
+use std::time::Duration;
+
 use argon2::password_hash::{self, PasswordHash, PasswordHasher, PasswordVerifier, SaltString};
 use argon2::{Algorithm, Argon2, Params};
 
@@ -53,11 +55,13 @@ pub fn hash(password: &str) -> Result<String, PasswordError> {
 }
 
 /// A validated argon2id hash that is cheap enough to verify during a request.
-#[derive(Clone)]
+#[derive(Eq, PartialEq)]
 pub(crate) struct Hash {
     text: String,
-    /// The cost of one verification: memory in KiB times the number of passes.
-    pub(crate) cost: u64,
+    /// The memory that one verification needs.
+    pub(crate) bytes: u64,
+    /// A generous estimate of the time that one verification takes.
+    pub(crate) time: Duration,
 }
 
 impl Hash {
@@ -83,7 +87,8 @@ impl Hash {
         }
         Ok(Some(Self {
             text: password.to_owned(),
-            cost: u64::from(kib) * u64::from(passes),
+            bytes: u64::from(kib) << 10,
+            time: PASS_TIME_PER_KIB * kib * passes,
         }))
     }
 
@@ -95,6 +100,7 @@ impl Hash {
     }
 }
 
+const PASS_TIME_PER_KIB: Duration = Duration::from_micros(4);
 const SALT_BYTES: usize = 16;
 const MEMORY_KIB_MAX: u32 = 256 << 10;
 const PASSES_MAX: u32 = 16;

@@ -17,9 +17,8 @@
 //!
 //! Passwords are compared by their HMAC under a random per-process key, so the comparison takes
 //! constant time and no plaintext is retained. Once a password has matched its argon2id hash, its
-//! HMAC is cached, and only the first request pays for the hash. If the file contains any hash,
-//! every failed login computes one, whether or not the user exists. Response times therefore do not
-//! reveal which usernames exist.
+//! HMAC is cached for as long as the file has that hash. Only the first request pays for the hash,
+//! and from then on a wrong password needs none either.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -27,13 +26,14 @@ use std::io::Read as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 use ring::hmac;
 use serde::Deserialize;
 use serde_json::error::Category;
 
-use node::{CredentialStore, Credentials, FileWatcher, Permission};
+use node::{CredentialStore, Credentials, FileWatcher, PasswordCheck, Permission};
 
 use crate::auth::password::{Hash, PasswordError};
 
@@ -138,9 +138,8 @@ pub struct Users {
 struct Table {
     users: HashMap<String, User>,
     anonymous: Permissions,
-    /// The most expensive hash in the file. Verified in place of the user's own hash when there is
-    /// none, to equalize timing.
-    decoy: Option<Hash>,
+    /// The estimated time of the most expensive hash in the file.
+    hash_time_max: Duration,
     /// The number of plaintext passwords.
     plain: usize,
 }
@@ -156,7 +155,7 @@ enum Secret {
     Hashed {
         hash: Hash,
         /// The HMAC of the password, cached after the first successful verification.
-        verified: OnceLock<[u8; TAG_BYTES]>,
+        verified: Arc<OnceLock<[u8; TAG_BYTES]>>,
     },
 }
 
@@ -216,7 +215,8 @@ impl Users {
         let entries = read(&self.path);
         let table = entries.and_then(|entries| Table::new(&self.path, &entries, &self.key));
         match table {
-            Ok(table) => {
+            Ok(mut table) => {
+                table.keep_verified(&self.table());
                 tracing::info!(users = table.users.len(), "reloaded the users file");
                 let mut current = self.table.write();
                 *current = Arc::new(table);
@@ -227,87 +227,47 @@ impl Users {
         }
     }
 
-    /// Whether the credentials are known to be valid. Never computes a password hash, so a hashed
-    /// password counts only after its first verification.
-    pub(crate) fn is_authenticated(&self, caller: &Credentials) -> bool {
-        let table = self.table();
-        let user = table.users.get(&caller.username);
-        user.is_some_and(|user| user.has_verified_password(&self.key, &caller.password))
-    }
-
-    /// Returns the `required` permissions that the user lacks, or `None` if the credentials are
-    /// not known to be valid (see [`Self::is_authenticated`]).
-    pub(crate) fn missing_permissions(
-        &self,
-        caller: &Credentials,
-        required: &[Permission],
-    ) -> Option<Vec<Permission>> {
-        let table = self.table();
-        let user = table.users.get(&caller.username)?;
-        let is_missing = |permission: &Permission| {
-            let required = Permissions::of(&[*permission]).without(table.anonymous);
-            !required.without(user.permissions).is_empty()
-        };
-        user.has_verified_password(&self.key, &caller.password)
-            .then(|| required.iter().copied().filter(is_missing).collect())
-    }
-
     fn table(&self) -> Arc<Table> {
         let table = self.table.read();
         Arc::clone(&table)
     }
-
-    fn tag(&self, password: &str) -> [u8; TAG_BYTES] {
-        tag(&self.key, password)
-    }
 }
 
 impl CredentialStore for Users {
-    fn permits_cached(
-        &self,
-        caller: Option<&Credentials>,
-        permissions: &[Permission],
-    ) -> Option<bool> {
-        let table = self.table();
+    fn permits(&self, caller: Option<&Credentials>, permissions: &[Permission]) -> bool {
+        let table = self.table.read();
         let required = Permissions::of(permissions).without(table.anonymous);
-        if required.is_empty() {
-            return Some(true);
-        }
-        let Some(caller) = caller else {
-            return Some(false);
+        let is_granted = |caller: &Credentials| {
+            table.users.get(&caller.username).is_some_and(|user| {
+                required.without(user.permissions).is_empty()
+                    && user.check(&self.key, &caller.password) == PasswordCheck::Correct
+            })
         };
-        match table.users.get(&caller.username) {
-            Some(user) if user.has_verified_password(&self.key, &caller.password) => {
-                Some(required.without(user.permissions).is_empty())
-            }
-            // The file has no hashes, so an immediate rejection reveals nothing.
-            _ if table.decoy.is_none() => Some(false),
-            _ => None,
+        required.is_empty() || caller.is_some_and(is_granted)
+    }
+
+    fn check(&self, caller: &Credentials) -> PasswordCheck {
+        match self.table.read().users.get(&caller.username) {
+            Some(user) => user.check(&self.key, &caller.password),
+            None => PasswordCheck::Wrong,
         }
     }
 
-    fn permits(&self, caller: Option<&Credentials>, permissions: &[Permission]) -> bool {
-        if let Some(known) = self.permits_cached(caller, permissions) {
-            return known;
-        }
-        let (table, Some(caller)) = (self.table(), caller) else {
-            return false;
-        };
-        let user = table.users.get(&caller.username);
-        if let Some(user) = user
+    fn verify(&self, caller: &Credentials) -> bool {
+        let table = self.table();
+        if let Some(user) = table.users.get(&caller.username)
             && let Secret::Hashed { hash, verified } = &user.secret
+            && verified.get().is_none()
+            && hash.verifies(&caller.password)
         {
-            if hash.verifies(&caller.password) {
-                // Fails harmlessly if a concurrent request has cached the same password.
-                let _ = verified.set(self.tag(&caller.password));
-                let required = Permissions::of(permissions).without(table.anonymous);
-                return required.without(user.permissions).is_empty();
-            }
-        } else if let Some(decoy) = &table.decoy {
-            // The result is irrelevant; this only equalizes the response time.
-            let _ = decoy.verifies(&caller.password);
+            // Fails harmlessly if a concurrent request has cached the same password.
+            let _ = verified.set(tag(&self.key, &caller.password));
         }
-        false
+        self.check(caller) == PasswordCheck::Correct
+    }
+
+    fn hash_time_max(&self) -> Duration {
+        self.table.read().hash_time_max
     }
 }
 
@@ -321,22 +281,43 @@ impl fmt::Debug for Users {
 }
 
 impl User {
-    /// Whether `password` matches the plaintext or cached password. Never computes a hash.
-    fn has_verified_password(&self, key: &hmac::Key, password: &str) -> bool {
+    /// Compares `password` with the plaintext or cached password. Never computes a hash.
+    fn check(&self, key: &hmac::Key, password: &str) -> PasswordCheck {
         let tag = match &self.secret {
-            Secret::Plain(tag) => Some(tag),
-            Secret::Hashed { verified, .. } => verified.get(),
+            Secret::Plain(tag) => tag,
+            Secret::Hashed { hash, verified } => match verified.get() {
+                Some(tag) => tag,
+                None => return PasswordCheck::NeedsHash { bytes: hash.bytes },
+            },
         };
-        tag.is_some_and(|tag| hmac::verify(key, password.as_bytes(), tag).is_ok())
+        match hmac::verify(key, password.as_bytes(), tag) {
+            Ok(()) => PasswordCheck::Correct,
+            Err(_) => PasswordCheck::Wrong,
+        }
     }
 }
 
 impl Table {
+    /// Shares the cached passwords of the users whose hash is the same in `previous`.
+    fn keep_verified(&mut self, previous: &Self) {
+        for (username, user) in &mut self.users {
+            if let Secret::Hashed { hash, verified } = &mut user.secret
+                && let Some(Secret::Hashed {
+                    hash: previous_hash,
+                    verified: cached,
+                }) = previous.users.get(username).map(|user| &user.secret)
+                && hash == previous_hash
+            {
+                *verified = Arc::clone(cached);
+            }
+        }
+    }
+
     fn new(file: &Path, entries: &[Entry], key: &hmac::Key) -> Result<Self, UsersError> {
         let mut table = Self {
             users: HashMap::new(),
             anonymous: Permissions::default(),
-            decoy: None,
+            hash_time_max: Duration::ZERO,
             plain: 0,
         };
         for (position, entry) in (1..).zip(entries) {
@@ -361,14 +342,8 @@ impl Table {
             let hash = Hash::parse(password);
             let hash = hash.map_err(|error| failed(EntryError::InvalidHash(error)))?;
             let secret = if let Some(hash) = hash {
-                if table
-                    .decoy
-                    .as_ref()
-                    .is_none_or(|decoy| decoy.cost < hash.cost)
-                {
-                    table.decoy = Some(hash.clone());
-                }
-                let verified = OnceLock::new();
+                table.hash_time_max = table.hash_time_max.max(hash.time);
+                let verified = Arc::default();
                 Secret::Hashed { hash, verified }
             } else {
                 table.plain += 1;
@@ -517,38 +492,6 @@ mod tests {
         users
     }
 
-    fn cached_decision(users: &Users, username: &str, password: &str) -> Option<bool> {
-        let caller = Credentials {
-            username: username.to_owned(),
-            password: password.to_owned(),
-        };
-        users.permits_cached(Some(&caller), &[Permission::Query])
-    }
-
-    #[test]
-    fn timing_does_not_reveal_usernames() {
-        let hash = cheap_hash();
-        let plain = r#"{"username":"bob","password":"plain","perms":["query"]}"#;
-        let mixed = users(
-            "mixed",
-            &format!(r#"[{{"username":"ann","password":"{hash}","perms":["query"]}},{plain}]"#),
-        );
-        // If the file has hashes, every failed login needs a hash verification.
-        for (username, password) in [("ann", "wrong"), ("bob", "wrong"), ("unknown", "wrong")] {
-            assert_eq!(
-                cached_decision(&mixed, username, password),
-                None,
-                "{username}"
-            );
-        }
-        assert_eq!(cached_decision(&mixed, "bob", "plain"), Some(true));
-        // Without hashes, every failed login is rejected immediately.
-        let plain = users("plain", &format!("[{plain}]"));
-        for username in ["bob", "unknown"] {
-            assert_eq!(cached_decision(&plain, username, "wrong"), Some(false));
-        }
-    }
-
     #[test]
     fn verified_password_is_cached() {
         let hash = cheap_hash();
@@ -558,17 +501,15 @@ mod tests {
             username: "ann".to_owned(),
             password: password.to_owned(),
         };
-        assert_eq!(cached_decision(&users, "ann", "secret"), None);
-        assert!(!users.permits(Some(&caller("Secret")), &[Permission::Query]));
-        assert_eq!(cached_decision(&users, "ann", "secret"), None);
+        let needs_hash = PasswordCheck::NeedsHash { bytes: 8 << 10 };
+        assert!(!users.verify(&caller("Secret")));
+        assert_eq!(users.check(&caller("secret")), needs_hash);
+        assert!(!users.permits(Some(&caller("secret")), &[Permission::Query]));
+        assert!(users.verify(&caller("secret")));
         assert!(users.permits(Some(&caller("secret")), &[Permission::Query]));
-        assert_eq!(cached_decision(&users, "ann", "secret"), Some(true));
-        assert_eq!(cached_decision(&users, "ann", "Secret"), None);
-        assert_eq!(cached_decision(&users, "ann", &hash), None);
+        assert_eq!(users.check(&caller("Secret")), PasswordCheck::Wrong);
+        assert_eq!(users.check(&caller(&hash)), PasswordCheck::Wrong);
         let execute = [Permission::Query, Permission::Execute];
-        assert_eq!(
-            users.permits_cached(Some(&caller("secret")), &execute),
-            Some(false)
-        );
+        assert!(!users.permits(Some(&caller("secret")), &execute));
     }
 }

@@ -7,13 +7,12 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Request, Response, StatusCode};
 
 use node::{
-    Credentials, ErrorCode, Execution, Permission, RequestError, Session, SessionRequest,
+    Client, ErrorCode, Execution, Permission, RequestError, Session, SessionRequest,
     SessionResponse, StepError, StepOutcome, StepResult, blocking,
 };
 
 use crate::handlers::active_requests;
 use crate::handlers::statements::INLINE_BODY_BYTES_MAX;
-use crate::hrana::access;
 use crate::hrana::api::Api;
 use crate::hrana::baton::{BatonKey, Stream};
 use crate::hrana::cursor::Entries;
@@ -44,11 +43,11 @@ pub(crate) async fn handle(
     server: &Server,
     api: Api,
     parameters: &Parameters,
-    caller: Option<Credentials>,
+    client: &Client,
     request: Request<Body>,
 ) -> Response<Body> {
     let (Ok(mut response) | Err(mut response)) =
-        serve(server, api, parameters, caller, request).await;
+        serve(server, api, parameters, client, request).await;
     if api == Api::Cursor && response.status() == StatusCode::OK {
         // The body is a sequence of JSON objects, which a JSON parser rejects.
         let lines = HeaderValue::from_static("application/x-ndjson");
@@ -62,7 +61,7 @@ async fn serve(
     server: &Server,
     api: Api,
     parameters: &Parameters,
-    caller: Option<Credentials>,
+    client: &Client,
     request: Request<Body>,
 ) -> Result<Response<Body>, Response<Body>> {
     let started = Instant::now();
@@ -75,18 +74,17 @@ async fn serve(
             .libsql_timeout
             .min(server.options.timeout_max),
     };
-    let caller = caller.as_ref();
-    let prepared = prepare(server, api, caller, timeout, request).await?;
+    let prepared = prepare(server, api, client, timeout, request).await?;
     let statements = prepared.plan.statements();
     let (steps, mut stream) = (prepared.plan.steps, prepared.stream);
     let was_autocommit = stream.session.is_autocommit();
-    let may_write = server.node.permits(caller, &[Permission::Execute]).await;
+    let may_write = client.permits(&[Permission::Execute]);
     let (mut results, mut cursor) = (Vec::new(), None);
     if let Some(first) = steps.first() {
         let summary = (first.statement.sql.as_str(), statements);
         let request = SessionRequest {
             session: mem::take(&mut stream.session),
-            info: active_requests::describe(summary, caller, &context, name),
+            info: active_requests::describe(summary, client.caller(), &context, name),
             steps,
             timeout,
             is_streamed: api == Api::Cursor,
@@ -115,7 +113,7 @@ async fn serve(
 async fn prepare(
     server: &Server,
     api: Api,
-    caller: Option<&Credentials>,
+    client: &Client,
     timeout: Duration,
     request: Request<Body>,
 ) -> Result<Prepared, Response<Body>> {
@@ -131,7 +129,8 @@ async fn prepare(
     if pipeline.baton.is_some() || !closes_stream {
         match server.node.session_secret(timeout).await {
             Ok(secret) => {
-                let owner = access::baton_owner(server, caller).await;
+                // All anonymous clients share the empty name.
+                let owner = client.user().unwrap_or_default();
                 key = Some(BatonKey::new(&secret, owner));
             }
             Err(cause) => return Err(unavailable(api, pipeline, &cause)),

@@ -15,7 +15,7 @@
 //! largest lease is evicted, and among equals the one that has been evictable the longest.
 
 use std::collections::HashMap;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -34,13 +34,9 @@ pub(crate) enum ClientId {
 }
 
 impl ClientId {
-    /// Identifies a client by address. IPv6 addresses are grouped by /64, because one host may own
-    /// the whole prefix.
+    /// Identifies a client by address.
     pub(crate) fn at(address: IpAddr) -> Self {
-        Self::Address(match address.to_canonical() {
-            IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
-            address => address,
-        })
+        Self::Address(node::address_group(address))
     }
 }
 

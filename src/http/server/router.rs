@@ -1,5 +1,6 @@
-//! The entry point of every request. Checks the origin, query parameters, path, permissions and
-//! method, in that order, then calls the handler and adds the common response headers.
+//! The entry point of every request. Checks the password, origin, query parameters, path,
+//! permissions and method, in that order, then calls the handler and adds the common response
+//! headers.
 //!
 //! [`crate::server::routes`] defines the methods and permissions of each path.
 //!
@@ -7,16 +8,17 @@
 //! gets 401, whatever its method, with a body that gives the reason (rqlite sends none). An
 //! unsupported method gets 405 with an `Allow` header and no body.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Instant;
 
 use http::header::{
     ACCESS_CONTROL_ALLOW_CREDENTIALS, ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS,
-    ACCESS_CONTROL_ALLOW_ORIGIN, ALLOW, CONTENT_TYPE, UPGRADE, WWW_AUTHENTICATE,
+    ACCESS_CONTROL_ALLOW_ORIGIN, ALLOW, CONTENT_TYPE, RETRY_AFTER, UPGRADE, WWW_AUTHENTICATE,
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 
-use node::{Credentials, ErrorCode, RequestError, StepError};
+use node::{Client, ErrorCode, LoginError, RequestError, StepError};
 
 use crate::auth::basic;
 use crate::auth::bearer;
@@ -131,18 +133,38 @@ fn add_common_headers(headers: &mut HeaderMap, server: &Server, path: &str) {
 }
 
 async fn dispatch(server: &Arc<Server>, request: Request<Body>) -> Response<Body> {
-    let routed = match route_request(server, &request) {
+    let path = parameters::unescape(request.uri().path(), false);
+    let route = path.as_ref().ok().and_then(|path| routes::find(path));
+    let credentials = if route.is_some_and(Route::is_hrana) {
+        bearer::credentials(request.headers())
+    } else {
+        basic::credentials(request.headers())
+    };
+    let context = RequestContext::of(&request);
+    let login = pin!(server.node.log_in(credentials, context.address()));
+    let Some(client) = context.unless_evicted(login).await else {
+        return respond::text(StatusCode::SERVICE_UNAVAILABLE, respond::EVICTED);
+    };
+    let routed = match route_request(server, &request, (path, route), &client) {
         Ok(routed) => routed,
         Err(error) => {
             body::ignore(request).await;
             return error.response();
         }
     };
-    let (route, caller) = (routed.route, routed.caller.as_ref());
-    if let Err(response) = authorize(server, route, caller).await {
+    let route = routed.route;
+    if !route.permits(&client) {
         body::ignore(request).await;
-        return response;
+        // An eviction only ends the delay early.
+        let _ = Box::pin(context.unless_evicted(client.delay_rejection())).await;
+        return denial(route, &client);
     }
+    client.scope(pin!(serve(server, routed, request))).await
+}
+
+/// Serves a request that is authorized.
+async fn serve(server: &Arc<Server>, routed: Routed, request: Request<Body>) -> Response<Body> {
+    let route = routed.route;
     if !route.methods.is_empty() && !route.methods.contains(&request.method().as_str()) {
         body::ignore(request).await;
         return method_not_allowed(route);
@@ -163,31 +185,30 @@ async fn dispatch(server: &Arc<Server>, request: Request<Body>) -> Response<Body
         body::ignore(request).await
     };
     if let Endpoint::Statements(kind) = route.endpoint {
-        return statements::handle(server, kind, routed.parameters, routed.caller, request).await;
+        let caller = routed.client.caller().cloned();
+        return statements::handle(server, kind, routed.parameters, caller, request).await;
     }
     if let Endpoint::Hrana(api) = route.endpoint {
-        let (parameters, caller) = (&routed.parameters, routed.caller);
-        let handled = hrana::handler::handle(server, api, parameters, caller, request);
+        let (parameters, client) = (&routed.parameters, &routed.client);
+        let handled = hrana::handler::handle(server, api, parameters, client, request);
         return Box::pin(handled).await;
     }
     // Boxed so that the future of every request is not as large as that of the largest handler.
     Box::pin(dispatch_other(server, routed, request)).await
 }
 
-/// Checks the permissions of a route. The error is the response that rejects the request.
-async fn authorize(
-    server: &Server,
-    route: &Route,
-    caller: Option<&Credentials>,
-) -> Result<(), Response<Body>> {
-    if route.is_hrana() {
-        return hrana::access::authorize(server, caller).await;
+/// The response to a client that may not use a route.
+fn denial(route: &Route, client: &Client) -> Response<Body> {
+    match client.login_error() {
+        Some(error @ LoginError::Overloaded) => {
+            let mut response = respond::text(StatusCode::TOO_MANY_REQUESTS, &error.to_string());
+            let seconds = HeaderValue::from_static("1");
+            response.headers_mut().insert(RETRY_AFTER, seconds);
+            response
+        }
+        _ if route.is_hrana() => hrana::access::unauthorized(client),
+        _ => unauthorized(route, &AuthError::explain(client, route.permissions)),
     }
-    if server.node.permits(caller, route.permissions).await {
-        return Ok(());
-    }
-    let error = AuthError::explain(server.options.users.as_deref(), caller, route.permissions);
-    Err(unauthorized(route, &error))
 }
 
 /// A request that matched a route.
@@ -195,7 +216,7 @@ struct Routed {
     path: String,
     route: &'static Route,
     parameters: Parameters,
-    caller: Option<Credentials>,
+    client: Client,
 }
 
 /// Why a request is not dispatched to a handler.
@@ -230,20 +251,15 @@ impl Unrouted {
     }
 }
 
-/// Checks the origin and URL of a request and finds its route.
-fn route_request(server: &Server, request: &Request<Body>) -> Result<Routed, Unrouted> {
-    let path = parameters::unescape(request.uri().path(), false);
-    let route = path.as_ref().ok().and_then(|path| routes::find(path));
+/// Checks the origin and URL of a request, given its decoded path and the route of that path.
+fn route_request(
+    server: &Server,
+    request: &Request<Body>,
+    (path, route): (Result<String, ParameterError>, Option<&'static Route>),
+    client: &Client,
+) -> Result<Routed, Unrouted> {
     let is_page = route.is_some_and(Route::is_page);
-    let caller = if route.is_some_and(Route::is_hrana) {
-        bearer::credentials(request.headers())
-    } else {
-        basic::credentials(request.headers())
-    };
-    let is_user = || {
-        let users = server.options.users.as_ref().zip(caller.as_ref());
-        users.is_some_and(|(users, caller)| users.is_authenticated(caller))
-    };
+    let is_user = || client.user().is_some();
     server.origins.check(request, is_page, is_user)?;
     if request.method() == Method::OPTIONS {
         return Err(Unrouted::Preflight);
@@ -262,7 +278,7 @@ fn route_request(server: &Server, request: &Request<Body>) -> Result<Routed, Unr
         path,
         route,
         parameters,
-        caller,
+        client: client.clone(),
     })
 }
 
@@ -272,7 +288,7 @@ async fn dispatch_other(
     routed: Routed,
     request: Request<Body>,
 ) -> Response<Body> {
-    let (parameters, caller) = (&routed.parameters, routed.caller);
+    let (parameters, caller) = (&routed.parameters, routed.client.caller().cloned());
     match routed.route.endpoint {
         Endpoint::Backup => {
             backup::handle(server, parameters, request.uri(), request.version(), caller).await
@@ -282,7 +298,7 @@ async fn dispatch_other(
         Endpoint::Console => web::console(&routed.path, request.method()),
         Endpoint::History => respond::json(StatusCode::OK, server.history.to_json()),
         Endpoint::Hrana(api) => {
-            hrana::handler::handle(server, api, parameters, caller, request).await
+            hrana::handler::handle(server, api, parameters, &routed.client, request).await
         }
         Endpoint::HranaVersion => respond::empty(StatusCode::OK),
         Endpoint::DownloadSnapshot => download_snapshot::handle(server).await,

@@ -4,7 +4,7 @@
 //! As in rqlite, a prefix route matches any path that starts with it: `/db/execute/x` is handled as
 //! `/db/execute`.
 
-use node::{Permission, RequestKind};
+use node::{Client, Permission, RequestKind};
 
 use crate::hrana::api::Api;
 
@@ -113,6 +113,14 @@ impl Route {
     #[must_use]
     pub const fn is_hrana(&self) -> bool {
         matches!(self.endpoint, Endpoint::Hrana(_))
+    }
+
+    /// Whether `client` has the permissions for this route now.
+    pub(crate) fn permits(&self, client: &Client) -> bool {
+        if self.is_hrana() {
+            return self.permissions.iter().any(|it| client.permits(&[*it]));
+        }
+        client.permits(self.permissions)
     }
 
     /// Whether the route is a page that users open through a link.

@@ -4,7 +4,6 @@ use std::time::SystemTime;
 
 use http::Request;
 
-use crate::auth::bearer;
 use crate::auth::origin::OriginPolicy;
 use crate::handlers::queue::{Queue, QueueStatus};
 use crate::server::activity::RequestContext;
@@ -15,7 +14,7 @@ use crate::telemetry::counters::HttpCounter;
 use crate::telemetry::history::History;
 use crate::telemetry::latency::RequestLatency;
 use crate::telemetry::otlp::RequestTracer;
-use node::{Count, Counters, Node, NodeStatus};
+use node::{Client, Count, Counters, Node, NodeStatus};
 
 /// The state that every handler can access.
 pub(crate) struct Server {
@@ -44,11 +43,8 @@ impl Server {
     /// The client to which a request's leases are charged: its user if authenticated, otherwise its
     /// address.
     pub(crate) fn client_id(&self, request: &Request<Body>) -> ClientId {
-        if let Some(users) = &self.options.users
-            && let Some(caller) = bearer::credentials(request.headers())
-            && users.is_authenticated(&caller)
-        {
-            return ClientId::User(caller.username);
+        if let Some(user) = Client::current().as_ref().and_then(Client::user) {
+            return ClientId::User(user.to_owned());
         }
         ClientId::at(RequestContext::of(request).address())
     }

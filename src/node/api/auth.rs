@@ -4,13 +4,17 @@
 //! its own credential store. A permission revoked on the leader therefore takes effect even if a
 //! follower still grants it.
 
-use crate::api::blocking::blocking;
 use std::fmt;
+use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+
+use super::client::{Client, Login};
+use super::logins::Logins;
+use super::options::NodeOptions;
 use sql::Access;
-use tokio::sync::Semaphore;
 
 /// The username and password of a request.
 #[derive(Clone, Deserialize, Eq, Hash, PartialEq, Serialize)]
@@ -94,74 +98,96 @@ impl Permission {
     }
 }
 
+/// What a credential store knows about a password without computing a hash.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum PasswordCheck {
+    /// It is the user's password.
+    Correct,
+    /// The user does not exist, or has another password.
+    Wrong,
+    /// Only [`CredentialStore::verify`] can tell.
+    NeedsHash {
+        /// The memory that the hash needs.
+        bytes: u64,
+    },
+}
+
 /// Authenticates users and checks their permissions. A node without a credential store allows every
 /// request.
 pub trait CredentialStore: fmt::Debug + Send + Sync {
-    /// Whether the caller has all of `permissions`, if that can be decided without hashing a
-    /// password. Returns `None` if [`Self::permits`] is needed. A `caller` of `None` is anonymous.
-    fn permits_cached(
-        &self,
-        caller: Option<&Credentials>,
-        permissions: &[Permission],
-    ) -> Option<bool>;
-
-    /// Whether the caller has all of `permissions`. May use the time and memory of a password hash.
+    /// Whether the caller has all of `permissions`. Never computes a hash: a caller is anonymous
+    /// unless [`Self::check`] finds the password correct.
     fn permits(&self, caller: Option<&Credentials>, permissions: &[Permission]) -> bool;
+
+    /// Checks a password without computing a hash.
+    fn check(&self, caller: &Credentials) -> PasswordCheck;
+
+    /// Whether the password is correct, in which case [`Self::check`] knows it from now on. May use
+    /// the time and memory of a password hash.
+    fn verify(&self, caller: &Credentials) -> bool {
+        self.check(caller) == PasswordCheck::Correct
+    }
+
+    /// A generous estimate of the time that the slowest [`Self::verify`] takes.
+    fn hash_time_max(&self) -> Duration {
+        Duration::ZERO
+    }
 }
 
-/// Queries the credential store and limits concurrent password checks, so that requests with wrong
-/// passwords cannot exhaust CPU and memory.
+/// Logs clients in, and checks their permissions.
 #[derive(Debug)]
 pub(crate) struct Authorizer {
-    credential_store: Option<Arc<dyn CredentialStore>>,
-    checks: Semaphore,
+    /// `None` without a credential store.
+    pub(super) logins: Option<Arc<Logins>>,
 }
 
 impl Authorizer {
-    pub(crate) fn new(credential_store: Option<Arc<dyn CredentialStore>>) -> Self {
+    pub(crate) fn new(options: &NodeOptions) -> Self {
+        let logins = |store| Logins::new(store, options.password_check_bytes_max);
         Self {
-            credential_store,
-            checks: Semaphore::new(CHECKS_MAX),
+            logins: options.credential_store.clone().map(logins),
         }
     }
 
     /// Whether authentication is enabled.
     pub(crate) fn has_credential_store(&self) -> bool {
-        self.credential_store.is_some()
+        self.logins.is_some()
+    }
+
+    fn store(&self) -> Option<&dyn CredentialStore> {
+        self.logins.as_deref().map(Logins::store)
+    }
+
+    /// Checks the credentials of a client. This is the only way in which a password is verified, so
+    /// it must precede [`Self::permits`].
+    pub(crate) async fn log_in(
+        self: &Arc<Self>,
+        credentials: Option<Credentials>,
+        address: Option<IpAddr>,
+    ) -> Client {
+        let error = match (&self.logins, &credentials) {
+            (Some(logins), Some(caller)) => logins.authenticate(caller, address).await.err(),
+            _ => None,
+        };
+        Client::new(Login {
+            authorizer: Arc::clone(self),
+            address,
+            credentials,
+            error,
+        })
     }
 
     /// Whether the caller may read and write in a session on this node.
-    pub(crate) async fn access(&self, caller: Option<&Credentials>) -> Access {
+    pub(crate) fn access(&self, caller: Option<&Credentials>) -> Access {
         Access {
-            may_read: self.permits(caller, &[Permission::Query]).await,
-            may_write: self.permits(caller, &[Permission::Execute]).await,
+            may_read: self.permits(caller, &[Permission::Query]),
+            may_write: self.permits(caller, &[Permission::Execute]),
         }
     }
 
-    /// Whether the caller has all of `permissions` on this node. Password checks queue for a
-    /// blocking thread; cached credentials bypass that queue.
-    pub(crate) async fn permits(
-        &self,
-        caller: Option<&Credentials>,
-        permissions: &'static [Permission],
-    ) -> bool {
-        let Some(credential_store) = &self.credential_store else {
-            return true;
-        };
-        if let Some(known) = credential_store.permits_cached(caller, permissions) {
-            return known;
-        }
-        let Ok(_permit) = self.checks.acquire().await else {
-            return false;
-        };
-        // Another request may have verified the same password in the meantime.
-        if let Some(known) = credential_store.permits_cached(caller, permissions) {
-            return known;
-        }
-        let (credential_store, caller) = (Arc::clone(credential_store), caller.cloned());
-        blocking(move || credential_store.permits(caller.as_ref(), permissions)).await
+    /// Whether a caller who has logged in has all of `permissions` on this node.
+    pub(crate) fn permits(&self, caller: Option<&Credentials>, permissions: &[Permission]) -> bool {
+        self.store()
+            .is_none_or(|store| store.permits(caller, permissions))
     }
 }
-
-/// The maximum number of concurrent password checks. Each uses a core and tens of MiB.
-const CHECKS_MAX: usize = 2;

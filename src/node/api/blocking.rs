@@ -7,6 +7,9 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 
 /// Runs disk I/O or a long computation on the blocking thread pool and returns its result. A panic
 /// in `work` propagates to the caller.
+///
+/// `work` continues if this future is dropped, as when a client disconnects. A permit, lease or
+/// lock that covers it must therefore be moved into `work`.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     match tokio::task::spawn_blocking(work).await {
         Ok(done) => done,

@@ -115,6 +115,9 @@ pub struct NodeOptions {
     pub extensions: Extensions,
     /// Authorizes requests, including forwarded ones. `None` allows every request.
     pub credential_store: Option<Arc<dyn CredentialStore>>,
+    /// The memory that concurrent password checks may use, as their hashes declare it. A hash that
+    /// needs more runs alone.
+    pub password_check_bytes_max: u64,
     /// The credentials with which this node joins or bootstraps a cluster that requires
     /// authentication.
     pub join_as: Option<Credentials>,
@@ -184,6 +187,7 @@ impl NodeOptions {
             log_segment_bytes: LogOptions::default().segment_bytes,
             extensions: Extensions::default(),
             credential_store: None,
+            password_check_bytes_max: 40 << 20,
             join_as: None,
             result_bytes_max: Limits::default().result_bytes_max,
             scrub_rate: SCRUB_RATE,

@@ -5,6 +5,7 @@
 //!
 //! A greeting that only asks for a node's identity needs no permission.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -61,17 +62,12 @@ impl JoinAuthorizer {
         caller: Option<&Credentials>,
         one_of: &'static [Permission],
     ) -> Result<(), JoinAuthError> {
-        for permission in one_of {
-            let permission = std::slice::from_ref(permission);
-            if self.authorizer.permits(caller, permission).await {
-                return Ok(());
-            }
+        let address = raft_addr.parse().ok().map(|it: SocketAddr| it.ip());
+        let client = self.authorizer.log_in(caller.cloned(), address).await;
+        if one_of.iter().any(|it| client.permits(&[*it])) {
+            return Ok(());
         }
-        let is_non_voter_only = !one_of.contains(&Permission::JoinReadOnly)
-            && self
-                .authorizer
-                .permits(caller, &[Permission::JoinReadOnly])
-                .await;
+        let is_non_voter_only = client.permits(&[Permission::JoinReadOnly]);
         let names: Vec<&str> = one_of.iter().map(|&permission| permission.name()).collect();
         let required = names.join(" or ");
         let error = match caller.map(|caller| caller.username.clone()) {

@@ -2,6 +2,7 @@
 //!
 //! Every client operation that only the leader can perform is forwarded with these types.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,6 +12,7 @@ use super::session::{SessionOperation, SessionReply};
 use super::wire::WireLogId;
 use crate::api::auth::{Credentials, Permission};
 use crate::api::blocking::blocking;
+use crate::api::client::Client;
 use crate::api::idempotency_key::IdempotencyKey;
 use crate::api::message::{self, DecodeError};
 use crate::api::{LeaderError, Level, LoadOptions, RequestError, SqlResponse, WriteSummary};
@@ -23,6 +25,8 @@ pub(crate) struct ForwardedRequest {
     pub(crate) work: Operation,
     timeout_ms: u64,
     pub(crate) caller: Option<Credentials>,
+    /// The client's address, unless the request is the node's own or is shared by several clients.
+    pub(crate) address: Option<IpAddr>,
 }
 
 /// The leader's reply to a [`ForwardedRequest`].
@@ -147,8 +151,10 @@ const INLINE_BYTES_MAX: usize = 256 << 10;
 
 impl ForwardedRequest {
     pub(crate) fn new(work: Operation, timeout: Duration, caller: Option<Credentials>) -> Self {
+        let client = Client::current();
         Self {
             work,
+            address: client.as_ref().and_then(Client::address),
             timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
             caller,
         }

@@ -81,8 +81,8 @@ impl Inner {
         query: ActiveRequestsQuery,
     ) -> Vec<ActiveRequestReport> {
         let ActiveRequestsQuery { caller, cancel } = query;
-        let permissions = &[Permission::Statements];
-        let sees_all = self.authorizer.permits(caller.as_ref(), permissions).await;
+        let client = self.authorizer.log_in(caller.clone(), None).await;
+        let sees_all = client.permits(&[Permission::Statements]);
         // Requests with the same username and password belong to the same user.
         let is_own = |info: &RequestInfo| info.caller.is_some() && info.caller == caller;
         let name = &self.cluster.membership.member.name;

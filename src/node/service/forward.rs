@@ -4,6 +4,7 @@
 //! forwarded requests enter through [`Inner::serve_forwarded`], which authorizes them against the
 //! leader's own credential store.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,8 +14,10 @@ use super::node::{Inner, Node};
 use super::routing::{NoLeaderPolicy, RequestKey, Route};
 use crate::api::active_requests;
 use crate::api::auth::Credentials;
+use crate::api::client::Client;
 use crate::api::counters::NodeCounter;
 use crate::api::idempotency_key::IdempotencyKey;
+use crate::api::logins::LoginError;
 use crate::api::{LeaderError, RequestError, SqlResponse, WriteSummary};
 use crate::peers::forward::{
     ForwardedReply, ForwardedRequest, Operation, OperationResult, SqlMode, decode_reply,
@@ -273,24 +276,28 @@ impl Inner {
         self: &Arc<Self>,
         mut forwarded: ForwardedRequest,
     ) -> ForwardedReply {
-        self.admit(&forwarded).await?;
+        let client = self.admit(&mut forwarded).await?;
         if let Operation::Session(work) = &mut forwarded.work {
-            work.restrict(self.authorizer.access(forwarded.caller.as_ref()).await);
+            work.restrict(self.authorizer.access(client.caller()));
         }
         let timeout = forwarded.timeout();
-        self.lead(forwarded.work, timeout).await
+        client.scope(pin!(self.lead(forwarded.work, timeout))).await
     }
 
-    /// Checks the caller's permissions against this node's credential store.
-    pub(crate) async fn admit(&self, forwarded: &ForwardedRequest) -> Result<(), LeaderError> {
+    /// Takes the caller's credentials, and checks them against this node's credential store.
+    pub(crate) async fn admit(
+        &self,
+        forwarded: &mut ForwardedRequest,
+    ) -> Result<Client, LeaderError> {
         let (permissions, what) = forwarded.work.permissions();
-        let caller = forwarded.caller.as_ref();
-        if permissions.is_empty() || self.authorizer.permits(caller, permissions).await {
-            return Ok(());
-        }
-        Err(LeaderError::Rejected(RequestError::NotPermitted(
-            what.to_owned(),
-        )))
+        let (caller, address) = (forwarded.caller.take(), forwarded.address);
+        let client = self.authorizer.log_in(caller, address).await;
+        let error = match client.login_error() {
+            Some(error @ LoginError::Overloaded) => RequestError::Busy(error.to_string()),
+            _ if client.permits(permissions) => return Ok(client),
+            _ => RequestError::NotPermitted(what.to_owned()),
+        };
+        Err(error.into())
     }
 
     /// Performs `work` if this node is the leader. A membership change continues even if the

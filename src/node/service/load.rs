@@ -285,13 +285,14 @@ impl Inner {
     /// Serves a forwarded load. The outer error means that the stream failed, so no reply is sent.
     pub(crate) async fn receive_load(
         self: Arc<Self>,
-        forwarded: ForwardedRequest,
+        mut forwarded: ForwardedRequest,
         frames: FrameReader,
     ) -> Result<ForwardedReply, PeerError> {
         let timeout = forwarded.timeout();
-        if let Err(rejected) = self.admit(&forwarded).await {
-            return Ok(Err(rejected));
-        }
+        let client = match self.admit(&mut forwarded).await {
+            Ok(client) => client,
+            Err(rejected) => return Ok(Err(rejected)),
+        };
         let (bytes, options, key) = match forwarded.work {
             Operation::Load { bytes, tables, key } => {
                 let replace = None;
@@ -311,7 +312,8 @@ impl Inner {
             Ok(upload) => Arc::new(upload),
             Err(error) => return Ok(Err(LeaderError::Rejected(error))),
         };
-        let served = self.load_as_leader(&upload, &options, key, timeout).await;
+        let loading = self.load_as_leader(&upload, &options, key, timeout);
+        let served = client.scope(loading).await;
         Ok(served.map(OperationResult::Sql))
     }
 

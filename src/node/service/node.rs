@@ -1,5 +1,6 @@
 //! The [`Node`] handle, its shared state, and the entry points for SQL requests.
 
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -13,7 +14,8 @@ use super::read_index::ReadIndexBatcher;
 use super::routing::{NoLeaderPolicy, RequestKey, Route};
 use super::sqlite_info::SqliteInfo;
 use crate::api::active_requests::{self, ActiveRequests};
-use crate::api::auth::{Authorizer, Credentials, Permission};
+use crate::api::auth::{Authorizer, Credentials};
+use crate::api::client::Client;
 use crate::api::consumers::Consumers;
 use crate::api::counters::{Counters, NodeCounter};
 use crate::api::health::Health;
@@ -196,14 +198,12 @@ impl Node {
         &self.shell.options
     }
 
-    /// Whether the caller has all of `permissions` on this node.
-    pub async fn permits(
-        &self,
-        caller: Option<&Credentials>,
-        permissions: &'static [Permission],
-    ) -> bool {
+    /// Checks the credentials of a client that connected from `address`. The node's other methods
+    /// treat a hashed password as wrong until this has verified it. A wrong password takes at least
+    /// 100 ms, unless it repeats the previous one.
+    pub async fn log_in(&self, credentials: Option<Credentials>, address: IpAddr) -> Client {
         let authorizer = &self.shell.authorizer;
-        authorizer.permits(caller, permissions).await
+        authorizer.log_in(credentials, Some(address)).await
     }
 
     /// Whether authentication is enabled.

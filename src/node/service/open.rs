@@ -157,7 +157,7 @@ async fn start(options: NodeOptions, health: Arc<Health>) -> Result<Arc<Shell>, 
     let validator = MessageValidator::new(raft_id, &raft, &cluster);
     let quorum = Quorum::default();
     let member_changes = MemberChanges::new(&raft, &quorum, &endpoint, raft_id, &counters);
-    let authorizer = Arc::new(Authorizer::new(options.credential_store.clone()));
+    let authorizer = Arc::new(Authorizer::new(&options));
     let snapshots = SnapshotReceiver::new(options.data_dir.clone(), Arc::clone(&counters));
     let snapshots = Arc::new(snapshots);
     endpoint.serve(Arc::new(Shared(Arc::new(Peers {

@@ -111,7 +111,7 @@ impl Node {
                 timeout,
                 is_streamed,
             } = request;
-            let access = self.shell.authorizer.access(info.caller.as_ref()).await;
+            let access = self.shell.authorizer.access(info.caller.as_ref());
             let mut runner = Runner {
                 node: self.clone(),
                 owner: TransactionOwner {

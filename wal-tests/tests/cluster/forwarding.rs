@@ -4,7 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use node::{CredentialStore, Credentials, Level, Permission, RequestError, RequestKind, Value};
+use node::{
+    CredentialStore, Credentials, Level, PasswordCheck, Permission, RequestError, RequestKind,
+    Value,
+};
 use wal_tests::in_process::{InProcessCluster, request};
 use wal_tests::subprocess::simulated;
 
@@ -15,8 +18,11 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 struct WritersOnly;
 
 impl CredentialStore for WritersOnly {
-    fn permits_cached(&self, caller: Option<&Credentials>, all: &[Permission]) -> Option<bool> {
-        Some(self.permits(caller, all))
+    fn check(&self, caller: &Credentials) -> PasswordCheck {
+        match self.permits(Some(caller), &[Permission::Execute]) {
+            true => PasswordCheck::Correct,
+            false => PasswordCheck::Wrong,
+        }
     }
 
     fn permits(&self, caller: Option<&Credentials>, all: &[Permission]) -> bool {

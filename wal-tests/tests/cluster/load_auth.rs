@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use node::{
-    BackupFormat, BackupRequest, CredentialStore, Credentials, Node, Permission, RequestError,
-    SqlResponse,
+    BackupFormat, BackupRequest, CredentialStore, Credentials, Node, PasswordCheck, Permission,
+    RequestError, SqlResponse,
 };
 use wal_tests::in_process::InProcessCluster;
 use wal_tests::subprocess::simulated;
@@ -23,8 +23,8 @@ impl CredentialStore for ToggleStore {
         !permissions.iter().any(is_guarded) || (is_known && self.0.load(Ordering::Relaxed))
     }
 
-    fn permits_cached(&self, _: Option<&Credentials>, _: &[Permission]) -> Option<bool> {
-        None
+    fn check(&self, _: &Credentials) -> PasswordCheck {
+        PasswordCheck::Correct
     }
 }
 

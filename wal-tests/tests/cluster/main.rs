@@ -16,6 +16,7 @@ mod hostile_peers;
 mod idempotency;
 mod in_flight;
 mod load_auth;
+mod logins;
 mod members;
 mod no_leader;
 mod partition;

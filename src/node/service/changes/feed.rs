@@ -104,9 +104,7 @@ impl Node {
         };
         let authorizer = &self.inner()?.authorizer;
         if purpose == ReadPurpose::Changes
-            && !authorizer
-                .permits(caller.as_ref(), &[Permission::Changes])
-                .await
+            && !authorizer.permits(caller.as_ref(), &[Permission::Changes])
         {
             return Err(RequestError::NotPermitted("changes".to_owned()));
         }

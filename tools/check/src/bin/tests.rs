@@ -230,6 +230,7 @@ const LINUX_ONLY: &[&str] = &[
     "process loads::tables::large_table",
     "process logging::node_survives_full_log_disk",
     "process memory::",
+    "process security::logins::",
     "process shell::transactions::prompt_shows",
     "process systemd::",
     "process test_cleanup::",

@@ -4,6 +4,7 @@ mod browsers;
 mod forwarding;
 mod join;
 mod limits;
+mod logins;
 mod node_tls;
 mod permissions;
 pub(crate) mod raw;

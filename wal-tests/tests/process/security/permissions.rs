@@ -77,16 +77,43 @@ fn route_permissions_match_rqlite() {
 
 /// Requests every route with every method, and checks the responses against `granted`.
 fn check(address: &str, caller: &str, headers: &[&str], granted: &[Permission]) {
+    check_routes((&ROUTES, &METHODS), address, caller, headers, granted);
+}
+
+/// Failed logins are slow, so this sends one for each route, and all of them at once.
+fn check_bad_logins(address: &str, granted: &[Permission], header: impl Fn(&Route) -> String) {
+    std::thread::scope(|scope| {
+        for route in ROUTES {
+            let header = header(&route);
+            scope.spawn(move || {
+                let requests = (&[route][..], &METHODS[..1]);
+                check_routes(requests, address, "a bad login", &[&header], granted);
+            });
+        }
+    });
+}
+
+fn unknown_user(route: &Route) -> String {
+    basic(&format!("unknown{}", route.path), "almighty-secret")
+}
+
+fn check_routes(
+    (routes, methods): (&[Route], &[&str]),
+    address: &str,
+    caller: &str,
+    headers: &[&str],
+    granted: &[Permission],
+) {
     // For a valid user, `caller` is the username.
     let is_authenticated = headers.iter().any(|header| **header == as_user(caller));
-    for route in &ROUTES {
+    for route in routes {
         let has = |needed: &Permission| granted.contains(needed);
         let is_granted = if route.is_hrana() {
             route.permissions.iter().any(has)
         } else {
             route.permissions.iter().all(has)
         };
-        for method in METHODS {
+        for &method in methods {
             let line = format!("{method} {}", route.path);
             let response = send(address, &line, headers);
             let is_served = route.methods.is_empty() || route.methods.contains(&method);
@@ -182,10 +209,11 @@ fn users_reach_only_permitted_routes() {
     let cluster = node(&file, &as_user("almighty"));
     let address = cluster.address(0);
     check(address, "a caller without credentials", &[], &[]);
-    let wrong = basic("almighty", "wrong");
-    check(address, "a wrong password", &[&wrong], &[]);
-    let unknown = basic("unknown", "almighty-secret");
-    check(address, "an unknown user", &[&unknown], &[]);
+    check_bad_logins(address, &[], |route| {
+        let name = route.permissions.first().map(|it| only(it.name()));
+        basic(&name.unwrap_or_else(|| "almighty".to_owned()), "wrong")
+    });
+    check_bad_logins(address, &[], unknown_user);
     check(address, "nobody", &[&as_user("nobody")], &[]);
     for &(permission, name) in &Permission::ALL {
         let name = only(name);
@@ -240,7 +268,7 @@ fn wildcard_permissions_need_no_credentials() {
         replace(&mut cluster, name);
         let caller = format!("* with {name}");
         check(&address, &caller, &[], &[permission]);
-        check(&address, &caller, &[&basic("unknown", "x")], &[permission]);
+        check_bad_logins(&address, &[permission], unknown_user);
     }
     // A user has the permissions of `*` in addition to their own.
     replace(&mut cluster, "query");
