@@ -4,9 +4,10 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use rusqlite::Connection;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
+use rusqlite::{Connection, ffi};
 
+use super::cancellation::CancelToken;
 use super::dump::{self, DumpError};
 use super::extensions::Extensions;
 use super::failure::Failure;
@@ -23,9 +24,9 @@ use pages::Error;
 ///
 /// # Errors
 ///
-/// `ScriptFailed` if a statement fails or times out, `EmptyScript` if the script creates nothing,
-/// `ForeignKeys` if it enforces and violates foreign keys, `Internal` if the file cannot be
-/// created.
+/// `ScriptFailed` if a statement fails, times out or is cancelled, `EmptyScript` if the script
+/// creates nothing, `ForeignKeys` if it enforces and violates foreign keys, `Internal` if the file
+/// cannot be created.
 pub fn build(
     script: &Script,
     into: &Path,
@@ -33,9 +34,16 @@ pub fn build(
     foreign_keys: bool,
     extensions: &Extensions,
     timeout: Duration,
+    cancel_token: &CancelToken,
 ) -> Result<Vec<String>, ValidationError> {
-    let connection = begin(into, (page_bytes, bytes_max), extensions, timeout)?;
+    let (started, cancel_token) = (Instant::now(), cancel_token.clone());
+    let is_over = move || cancel_token.is_cancelled() || started.elapsed() >= timeout;
+    let connection = begin(into, (page_bytes, bytes_max), extensions, is_over.clone())?;
     let summary = script.run(&connection, foreign_keys, |statement| {
+        // A short statement never reaches the progress handler.
+        if is_over() {
+            return Err(Failure::new(ffi::SQLITE_INTERRUPT, "interrupted"));
+        }
         each_row(&connection, &statement.sql, |_| Ok(())).map_err(|failure: Failure| {
             let sql: String = statement
                 .sql
@@ -77,11 +85,12 @@ pub(super) fn convert_to_utf8(
     let length = std::fs::metadata(from).map(|found| found.len());
     let length =
         length.map_err(|source| ValidationError::Internal(Error::io("read", from, source)))?;
+    let started = Instant::now();
     let connection = begin(
         into,
         (page_bytes, length * GROWTH_FACTOR_MAX),
         extensions,
-        timeout,
+        move || started.elapsed() >= timeout,
     )?;
     let mut runner = Runner {
         connection: &connection,
@@ -129,7 +138,7 @@ fn begin(
     into: &Path,
     (page_bytes, bytes_max): (u32, u64),
     extensions: &Extensions,
-    timeout: Duration,
+    is_over: impl Fn() -> bool + Send + 'static,
 ) -> Result<Connection, ValidationError> {
     let begin = || {
         let mut connection = Connection::open(into)?;
@@ -142,9 +151,7 @@ fn begin(
         connection.query_row(&set, (), |_| Ok(()))?;
         connection.execute_batch("PRAGMA journal_mode=MEMORY; PRAGMA synchronous=OFF;")?;
         connection.execute_batch("PRAGMA foreign_keys=OFF")?;
-        let deadline = Instant::now() + timeout;
-        let has_timed_out = move || Instant::now() >= deadline;
-        connection.progress_handler(PROGRESS_INSTRUCTIONS, Some(has_timed_out))?;
+        connection.progress_handler(PROGRESS_INSTRUCTIONS, Some(is_over))?;
         connection.authorizer(Some(authorize))?;
         Ok(connection)
     };

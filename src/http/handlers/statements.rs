@@ -40,7 +40,7 @@ pub(crate) const RAFT_INDEX: HeaderName = HeaderName::from_static("x-wallaby-raf
 
 /// Larger bodies are parsed on a blocking thread, because they would stall the other requests on
 /// this runtime worker for milliseconds.
-pub(crate) const INLINE_BODY_BYTES_MAX: usize = 256 * 1024;
+const INLINE_BODY_BYTES_MAX: usize = 256 * 1024;
 
 pub(crate) async fn handle(
     server: &Arc<Server>,
@@ -212,10 +212,13 @@ async fn statements(
     let is_execution = kind == RequestKind::Execute;
     let variant = [plain, is_execution, parameters.flag("transaction")].map(u8::from);
     let key = name.map(|name| IdempotencyKey::new(caller, name.as_bytes(), &[&variant, &body]));
+    let body_bytes = body.len();
     if plain {
         return Ok((request::plain_statement(&body), key, lease));
     }
-    match parse_body(body).await {
+    let parse = move || (request::parse_statements(&body), lease);
+    let (parsed, lease) = offload(body_bytes, parse).await;
+    match parsed {
         Ok(statements) => Ok((statements, key, lease)),
         // An empty queued request with `wait` is a flush.
         Err(ParseError::NoStatements) if is_queued && parameters.flag("wait") => {
@@ -239,11 +242,17 @@ fn level(server: &Server, parameters: &Parameters) -> Level {
     }
 }
 
-async fn parse_body(body: Vec<u8>) -> Result<Vec<Statement>, ParseError> {
-    if body.len() <= INLINE_BODY_BYTES_MAX {
-        return request::parse_statements(&body);
+/// Runs `work` on a blocking thread if it processes enough bytes to stall this runtime worker.
+/// `work` must own the lease of those bytes; see [`blocking`].
+pub(crate) async fn offload<T: Send + 'static>(
+    bytes: usize,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> T {
+    if bytes <= INLINE_BODY_BYTES_MAX {
+        work()
+    } else {
+        blocking(work).await
     }
-    blocking(move || request::parse_statements(&body)).await
 }
 
 async fn serve(

@@ -74,7 +74,8 @@ pub(super) async fn response(
             }
         }
     }
-    let (output, entries) = match blocking(move || render(completed)).await {
+    let (rendered, lease) = blocking(move || (render(completed), lease)).await;
+    let (output, entries) = match rendered {
         Ok(rendered) => rendered,
         Err(error) => return error::step_response(&error),
     };

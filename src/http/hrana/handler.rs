@@ -8,11 +8,11 @@ use http::{HeaderValue, Request, Response, StatusCode};
 
 use node::{
     Client, ErrorCode, Execution, Permission, RequestError, Session, SessionRequest,
-    SessionResponse, StepError, StepOutcome, StepResult, blocking,
+    SessionResponse, StepError, StepOutcome, StepResult,
 };
 
 use crate::handlers::active_requests;
-use crate::handlers::statements::INLINE_BODY_BYTES_MAX;
+use crate::handlers::statements::offload;
 use crate::hrana::api::Api;
 use crate::hrana::baton::{BatonKey, Stream};
 use crate::hrana::cursor::Entries;
@@ -119,9 +119,9 @@ async fn prepare(
 ) -> Result<Prepared, Response<Body>> {
     let bytes_max = server.options.body_bytes_max;
     let body = body::read(server, request, bytes_max).await;
-    let (body, mut lease) = body.map_err(|error| body_error(&error))?;
+    let (body, lease) = body.map_err(|error| body_error(&error))?;
     let body_bytes = body.len();
-    let parsed = offload(body_bytes, move || Pipeline::parse(api, &body)).await;
+    let (parsed, lease) = offload(body_bytes, move || (Pipeline::parse(api, &body), lease)).await;
     let pipeline = parsed.map_err(|error| error.response())?;
     let closes_stream = pipeline.closes_stream();
     let mut key = None;
@@ -144,9 +144,9 @@ async fn prepare(
             None => Stream::default(),
         };
         let plan = Plan::new(pipeline, &mut stream, bytes_max)?;
-        Ok::<_, ProtocolError>((plan, stream, key))
+        Ok::<_, ProtocolError>((plan, stream, key, lease))
     });
-    let (plan, stream, key) = planned.await.map_err(|error| error.response())?;
+    let (plan, stream, key, mut lease) = planned.await.map_err(|error| error.response())?;
     if plan.expanded_bytes > body::FREE_BYTES {
         // The budget may be as small as one body.
         let bytes = (body_bytes + plan.expanded_bytes).min(bytes_max);
@@ -205,15 +205,6 @@ fn executions(results: &[StepResult]) -> impl Iterator<Item = &Execution> {
         StepOutcome::Executed(execution) => Some(execution),
         _ => None,
     })
-}
-
-/// Runs `work` on a blocking thread if it processes enough bytes to stall this runtime worker.
-async fn offload<T: Send + 'static>(bytes: usize, work: impl FnOnce() -> T + Send + 'static) -> T {
-    if bytes <= INLINE_BODY_BYTES_MAX {
-        work()
-    } else {
-        blocking(work).await
-    }
 }
 
 /// With `-libsql-redirect`, the leader's URL while the session holds the write lock.

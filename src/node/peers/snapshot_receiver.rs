@@ -99,7 +99,9 @@ impl SnapshotReceiver {
         let suspect_pages = Arc::clone(&self.suspect_pages).lock_owned().await;
         tracing::debug!("snapshot transfer requested by peer");
         let dir = self.dir.clone();
-        let kept = blocking(move || IncomingPages::resume(&dir)).await?;
+        let (kept, suspect_pages) =
+            blocking(move || (IncomingPages::resume(&dir), suspect_pages)).await;
+        let kept = kept?;
         let base = writer_thread.pin_snapshot().await;
         let count = kept.as_ref().map_or(0, IncomingPages::len);
         let count = u32::try_from(count).expect("page numbers are 32 bits");
@@ -120,15 +122,15 @@ impl SnapshotReceiver {
         if kept.as_ref().is_some_and(|kept| kept.len() > 0) {
             self.counters.count(NodeCounter::TransfersResumed);
         }
-        let pages = match kept {
-            Some(kept) => kept,
+        let (pages, suspect_pages) = match kept {
+            Some(kept) => (Ok(kept), suspect_pages),
             None => {
                 let dir = self.dir.clone();
-                blocking(move || IncomingPages::create(&dir, size)).await?
+                blocking(move || (IncomingPages::create(&dir, size), suspect_pages)).await
             }
         };
         let state = Arc::new(Mutex::new(ReceiveState {
-            pages,
+            pages: pages?,
             base: base.filter(|base| base.page_size() == size),
             manifest,
             suspect_pages,

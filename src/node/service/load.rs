@@ -36,7 +36,7 @@ use crate::store::upload::{Content, Upload, failed};
 use crate::store::write::served;
 use crate::store::writer_thread::LoadKind;
 use raft::LeaderId;
-use sql::{Reply, RequestKind, StatementResult, Value};
+use sql::{CancelToken, Reply, RequestKind, StatementResult, Value};
 use transport::BoxFuture;
 use transport::{FrameReader, FrameWriter, Priority};
 
@@ -206,7 +206,7 @@ impl Inner {
     /// Performs a load with the permit from [`Self::acquire_load_permit`].
     pub(super) async fn load_with_permit(
         self: &Arc<Self>,
-        (leader, _permit): (LeaderId, OwnedSemaphorePermit),
+        (leader, permit): (LeaderId, OwnedSemaphorePermit),
         upload: &Arc<Upload>,
         options: &LoadOptions,
         key: Option<IdempotencyKey>,
@@ -214,6 +214,8 @@ impl Inner {
     ) -> Result<SqlResponse, LeaderError> {
         self.apply_flags().await?;
         let total_timeout = timeout + extra_timeout(upload.bytes());
+        let cancel_token = CancelToken::default();
+        let _cancel_on_drop = cancel_token.drop_guard();
         let preparation = Preparation {
             upload: Arc::clone(upload),
             options: options.clone(),
@@ -224,8 +226,9 @@ impl Inner {
             reserve_bytes: reserve(&self.cluster.options),
             extensions: self.cluster.options.extensions.clone(),
             time_max: total_timeout,
+            cancel_token,
         };
-        let (load, notices) = blocking(move || preparation.run()).await?;
+        let (load, notices) = blocking(move || preparation.run(permit)).await?;
         let is_database = matches!(load.kind, LoadKind::Database { .. });
         let written = self.writes.write_alone(leader, load, key, total_timeout);
         let (mut reply, raft_index) = written.await?;

@@ -10,6 +10,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::OwnedSemaphorePermit;
+
 use crate::api::{LoadOptions, RequestError};
 use crate::store::scratch::{Scratch, check_space, free_bytes};
 use crate::store::upload::{Content, Upload, failed};
@@ -34,11 +36,16 @@ pub(super) struct Preparation {
     pub(super) reserve_bytes: u64,
     pub(super) extensions: Extensions,
     pub(super) time_max: Duration,
+    /// Interrupts the SQL of the upload, here and on the writer.
+    pub(super) cancel_token: CancelToken,
 }
 
 impl Preparation {
     /// Returns the job for the writer thread, and warnings about the loaded data. Blocks.
-    pub(super) fn run(self) -> Result<(Load, Vec<String>), RequestError> {
+    pub(super) fn run(
+        self,
+        permit: OwnedSemaphorePermit,
+    ) -> Result<(Load, Vec<String>), RequestError> {
         let dir = self.upload.dir();
         let scratch = || Scratch::name(dir).map_err(|error| failed(&error));
         let LoadOptions { tables, replace } = &self.options;
@@ -49,8 +56,8 @@ impl Preparation {
         let source = if is_script {
             let script = Script::scan(self.upload.path()).map_err(validation_error)?;
             if !may_replace && tables.is_empty() && !script.writes_schema {
-                let kind = LoadKind::Import(Import::Script(script), CancelToken::default());
-                return Ok((self.into_load(kind, files), notices));
+                let kind = LoadKind::Import(Import::Script(script), self.cancel_token.clone());
+                return Ok((self.into_load(kind, files, permit), notices));
             }
             if only_if_empty && !self.is_empty {
                 return Err(RequestError::InvalidInput(WRITES_SCHEMA.to_owned()));
@@ -67,6 +74,7 @@ impl Preparation {
                 self.foreign_keys,
                 extensions,
                 self.time_max,
+                &self.cancel_token,
             );
             notices = result.map_err(validation_error)?;
             files.push(built);
@@ -99,17 +107,18 @@ impl Preparation {
             let tables = Tables::select(&fit.path, tables, may_replace, &self.extensions);
             LoadKind::Import(
                 Import::Tables(tables.map_err(validation_error)?),
-                CancelToken::default(),
+                self.cancel_token.clone(),
             )
         };
         notices.extend(fit.notices);
-        Ok((self.into_load(kind, files), notices))
+        Ok((self.into_load(kind, files, permit), notices))
     }
 
-    fn into_load(self, kind: LoadKind, files: Vec<Scratch>) -> Load {
+    fn into_load(self, kind: LoadKind, files: Vec<Scratch>, permit: OwnedSemaphorePermit) -> Load {
         Load {
             kind,
             _files: (self.upload, files),
+            _permit: permit,
         }
     }
 }

@@ -168,6 +168,7 @@ fn dump_round_trips_all_table_kinds() {
             true,
             &extensions,
             Duration::from_secs(60),
+            &sql::CancelToken::default(),
         );
         made.unwrap_or_else(|error| panic!("{error}\n{script}"));
         let restored = content(&after);

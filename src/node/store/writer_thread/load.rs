@@ -3,6 +3,8 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use tokio::sync::OwnedSemaphorePermit;
+
 use super::super::gate::BatchOutcome;
 use super::super::proposer::Ticket;
 use super::super::repair::wait_for_repair;
@@ -20,6 +22,8 @@ pub(crate) struct Load {
     pub(crate) kind: LoadKind,
     /// The files that it reads. They are deleted when it is dropped.
     pub(crate) _files: (Arc<Upload>, Vec<Scratch>),
+    /// Keeps other loads out until this one has ended, even if its client has disconnected.
+    pub(crate) _permit: OwnedSemaphorePermit,
 }
 
 /// How a load changes the database.

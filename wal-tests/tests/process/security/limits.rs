@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::raw_socket::post_bytes;
 
 use crate::security::raw::{connect, post, send};
 
@@ -131,6 +132,36 @@ fn stalled_body_is_evicted_from_budget() {
         rejected.contains("too many request bodies at a time; send the request again later"),
         "{rejected}"
     );
+    cluster.assert_healthy_logs();
+}
+
+#[test]
+fn abandoned_loads_do_not_pile_up() {
+    let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
+    let address = cluster.address(0).to_owned();
+    let endless = "CREATE TABLE t AS WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n FROM c) \
+                   SELECT count(*) FROM c;";
+    let request = post_bytes(&address, "/db/load?replace&timeout=1h", endless);
+    let wait_files = |cluster: &mut ProcessCluster, expected: usize| {
+        cluster.wait("the files of the load", |cluster| {
+            let files = std::fs::read_dir(cluster.data_dir(0)).unwrap().flatten();
+            let names = files.map(|file| file.file_name().into_string().unwrap());
+            let count = names.filter(|name| name.starts_with("scratch-")).count();
+            (count == expected).then_some(()).ok_or(count.to_string())
+        });
+    };
+    let mut stream = connect(&address);
+    stream.write_all(&request).unwrap();
+    // The upload, and the database that is being built from it.
+    wait_files(&mut cluster, 2);
+    drop(stream);
+    wait_files(&mut cluster, 0);
+    cluster.wait("the next load to be accepted", |_| {
+        let response = post(&address, "/db/load", &[], "CREATE TABLE u(v);");
+        (response.status == 200)
+            .then_some(())
+            .ok_or(response.text())
+    });
     cluster.assert_healthy_logs();
 }
 
