@@ -12,21 +12,20 @@
 //!   be an IP address, a name that an attacker cannot register (a single label, or a name in a
 //!   private-use domain), the name in `-http-addr` or `-http-adv-addr`, or a name in
 //!   `-http-allow-host`. This check applies to requests with either header above, which only
-//!   browsers set, and to all requests if the node listens on loopback only. Authenticated users
-//!   are exempt, because a browser does not send their password to another host. The console's
-//!   files are exempt too: they are public, and the page can then load under any name and display
-//!   the error.
+//!   browsers set, to all requests if the node listens on loopback only, and to the reads described
+//!   below. Authenticated users are exempt, because a browser does not send their password to
+//!   another host. The console's files are exempt too: they are public, and the page can then load
+//!   under any name and display the error.
 //!
 //! A reverse proxy may replace `Host` with the node's address, so that it differs from `Origin`.
 //! `Sec-Fetch-Site: same-origin`, which a page cannot forge, then shows that the request is not
 //! cross-site, and the host check applies to the name in `Origin`. Browsers send that header only
 //! over TLS and to loopback. Elsewhere, the proxy must forward `Host`.
 //!
-//! Other clients send neither `Origin` nor `Sec-Fetch-Site`. As with rqlite, curl and client
-//! libraries can use any name that resolves to the node, such as a Kubernetes service name. The
-//! remaining gap is a rebound GET to a node on a non-loopback address, because browsers add the
-//! headers to such requests only over TLS. Such a node needs authentication or TLS anyway, and logs
-//! a warning at startup.
+//! Other clients send neither `Origin` nor `Sec-Fetch-Site`, but neither does a browser in a GET
+//! request of a rebound page over plain HTTP, and the page controls the other headers. The host
+//! check therefore applies to every such request that would get data without a login. For their
+//! other requests, curl and client libraries can use any name that resolves to the node.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -108,19 +107,21 @@ impl OriginPolicy {
     }
 
     /// Applies the host check and the origin check. `is_page` is true if the route is a page that
-    /// links may open. `is_user` returns whether the client is authenticated.
+    /// links may open. `is_user` is true if the client is authenticated. `is_open_read` returns
+    /// whether this is a GET request over plain HTTP that gets data without a login.
     pub(crate) fn check<B>(
         &self,
         request: &Request<B>,
         is_page: bool,
-        is_user: impl FnOnce() -> bool,
+        is_user: bool,
+        is_open_read: impl FnOnce() -> bool,
     ) -> Result<(), OriginError> {
         let headers = request.headers();
         let is_browser = headers.contains_key(ORIGIN) || headers.contains_key(FETCH_SITE);
         if !is_page
-            && (is_browser || self.is_loopback)
+            && !is_user
+            && (is_browser || self.is_loopback || is_open_read())
             && !self.is_allowed_host(request)
-            && !is_user()
         {
             return Err(OriginError::Host);
         }
@@ -232,7 +233,7 @@ mod tests {
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
-        origins.check(&request.body(()).unwrap(), false, || false)
+        origins.check(&request.body(()).unwrap(), false, false, || false)
     }
 
     const HOST_REJECTED: Result<(), OriginError> = Err(OriginError::Host);
@@ -313,7 +314,7 @@ mod tests {
                 .body(())
                 .unwrap()
         };
-        let check = |method, is_page| origins.check(&request(method), is_page, || false);
+        let check = |method, is_page| origins.check(&request(method), is_page, false, || false);
         assert_eq!(check("GET", true), Ok(()));
         assert_eq!(check("GET", false), ORIGIN_REJECTED);
         assert_eq!(check("POST", true), ORIGIN_REJECTED);
@@ -324,8 +325,11 @@ mod tests {
         let origins = OriginPolicy::new([], None, true);
         let request = Request::builder().uri("/console/main.js");
         let request = request.header("host", "db.example").body(()).unwrap();
-        assert_eq!(origins.check(&request, false, || false), HOST_REJECTED);
-        assert_eq!(origins.check(&request, false, || true), Ok(()));
-        assert_eq!(origins.check(&request, true, || false), Ok(()));
+        assert_eq!(
+            origins.check(&request, false, false, || false),
+            HOST_REJECTED
+        );
+        assert_eq!(origins.check(&request, false, true, || true), Ok(()));
+        assert_eq!(origins.check(&request, true, false, || true), Ok(()));
     }
 }

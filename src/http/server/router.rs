@@ -259,8 +259,15 @@ fn route_request(
     client: &Client,
 ) -> Result<Routed, Unrouted> {
     let is_page = route.is_some_and(Route::is_page);
-    let is_user = || client.user().is_some();
-    server.origins.check(request, is_page, is_user)?;
+    let is_open_read = || {
+        request.method() == Method::GET
+            && server.options.tls.is_none()
+            && route.is_some_and(|route| route.reveals_data() && route.permits(client))
+    };
+    let is_user = client.user().is_some();
+    server
+        .origins
+        .check(request, is_page, is_user, is_open_read)?;
     if request.method() == Method::OPTIONS {
         return Err(Unrouted::Preflight);
     }

@@ -128,6 +128,14 @@ impl Route {
         matches!(self.endpoint, Endpoint::Console | Endpoint::Root)
     }
 
+    /// Whether a response can have more than fixed text, readiness and counters.
+    pub(crate) fn reveals_data(&self) -> bool {
+        !matches!(
+            self.endpoint,
+            Endpoint::HranaVersion | Endpoint::Metrics | Endpoint::OpenApi | Endpoint::Ready
+        )
+    }
+
     /// Whether the handler reads the request body.
     pub(crate) fn reads_body(&self) -> bool {
         matches!(

@@ -88,7 +88,7 @@ fn loopback_listener_rejects_unknown_host() {
 }
 
 #[test]
-fn public_listener_checks_host_for_browsers_only() {
+fn public_listener_checks_host_for_browsers_and_reads() {
     let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &[]);
     let address = cluster.address(0).to_owned();
     let port = address.rsplit_once(':').unwrap().1.to_owned();
@@ -102,11 +102,23 @@ fn public_listener_checks_host_for_browsers_only() {
     let known = format!("Host: db.example:{port}");
     let read = "GET /db/query?q=SELECT+1";
     let mark = "Sec-Fetch-Site: same-origin";
-    assert_eq!(send(&address, read, &[service]).status, 200);
-    assert_eq!(
-        send(&address, read, &[service, "Sec-Fetch-Mode: cors"]).status,
-        200
-    );
+    // Over plain HTTP, the GET request of a rebound page looks like any other.
+    for path in [
+        "/db/backup",
+        "/wallaby/image",
+        "/db/query?q=SELECT+1",
+        "/statements",
+        "/status",
+    ] {
+        let line = format!("GET {path}");
+        assert_eq!(send(&address, &line, &[service]).status, 421, "{path}");
+        assert_eq!(send(&address, &line, &[&known]).status, 200, "{path}");
+    }
+    for line in ["GET /readyz", "GET /metrics", "GET /v2"] {
+        assert_eq!(send(&address, line, &[service]).status, 200, "{line}");
+    }
+    let headers = [TEXT, service, "Sec-Fetch-Mode: cors"];
+    assert_eq!(execute(&address, &headers, "CREATE TABLE t(v)").status, 200);
     assert_eq!(send(&address, read, &[service, mark]).status, 421);
     assert_eq!(send(&address, read, &[&known, mark]).status, 200);
     cluster.wait_log(0, "HTTP is neither encrypted nor authenticated");

@@ -9,7 +9,7 @@
 - -node-id=$(POD_NAME)
 - -http-addr=0.0.0.0:4001
 - -http-adv-addr=$(POD_NAME).{{ $domain }}:4001
-- -http-allow-host={{ $name }}.{{ .Release.Namespace }}.svc,{{ $name }}-read.{{ .Release.Namespace }}.svc
+- -http-allow-host={{ $name }}.{{ .Release.Namespace }}.svc,{{ $name }}-read.{{ .Release.Namespace }}.svc,{{ $name }}.{{ .Release.Namespace }},{{ $name }}-read.{{ .Release.Namespace }}
 - -raft-addr=0.0.0.0:4002
 - -raft-adv-addr=$(POD_NAME).{{ $domain }}:4002
 - -join={{ join "," $voters }}
