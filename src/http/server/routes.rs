@@ -120,6 +120,10 @@ impl Route {
         if self.is_hrana() {
             return self.permissions.iter().any(|it| client.permits(&[*it]));
         }
+        if self.endpoint == Endpoint::ActiveRequests {
+            // Only a user has requests of their own to list.
+            return client.user().is_some() || client.permits(&[Permission::Statements]);
+        }
         client.permits(self.permissions)
     }
 

@@ -126,12 +126,11 @@ fn unprivileged_user_sees_only_own_statements() {
     let found = wait_listed(&mut cluster, 0, &admin, "of-ann");
     assert_eq!(found["user"], "ann");
     assert_eq!(listed(&address, &ann).len(), 1);
-    for other_client in [bob.as_str(), "Accept: */*"] {
-        assert_eq!(listed(&address, other_client).len(), 0);
-        assert_eq!(
-            send(&address, "DELETE /statements/of-ann", &[other_client]).status,
-            404
-        );
+    assert_eq!(listed(&address, &bob).len(), 0);
+    assert_eq!(send(&address, "GET /statements", &[]).status, 401);
+    for (other_client, status) in [(bob.as_str(), 404), ("Accept: */*", 401)] {
+        let response = send(&address, "DELETE /statements/of-ann", &[other_client]);
+        assert_eq!(response.status, status);
     }
     assert_eq!(
         send(&address, "DELETE /statements/of-ann", &[&ann]).status,

@@ -110,6 +110,8 @@ fn check_routes(
         let has = |needed: &Permission| granted.contains(needed);
         let is_granted = if route.is_hrana() {
             route.permissions.iter().any(has)
+        } else if route.path == "/statements" {
+            is_authenticated || has(&Permission::Statements)
         } else {
             route.permissions.iter().all(has)
         };
