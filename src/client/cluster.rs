@@ -166,10 +166,18 @@ impl Cluster {
     /// Those of [`Self::json`], and [`ClientError::OutcomeUnknown`]. A failed statement is reported
     /// in the returned JSON instead.
     pub fn request(&self, query: &str, statements: &Value) -> Result<Value, ClientError> {
+        self.post_statements(&format!("/db/request?{query}"), statements)
+    }
+
+    /// Like [`Self::request`], for any endpoint that runs statements.
+    pub(crate) fn post_statements(
+        &self,
+        path: &str,
+        statements: &Value,
+    ) -> Result<Value, ClientError> {
         let body = statements.to_string();
         let has_vacuum = body.to_ascii_lowercase().contains("vacuum");
-        let path = format!("/db/request?{query}");
-        let mut request = Request::new(Method::POST, &path, Content::Json(body.into()))?;
+        let mut request = Request::new(Method::POST, path, Content::Json(body.into()))?;
         if !has_vacuum {
             request = request.with_idempotency_key();
         }
@@ -229,7 +237,10 @@ impl Cluster {
             for _ in 0..count {
                 let url = self.node();
                 let attempt = self.connection.attempt(&url, request, read.clone());
-                if !matches!(attempt, Ok(Attempt::Success(_))) {
+                if !matches!(
+                    attempt,
+                    Ok(Attempt::Success(_) | Attempt::Rejected(StatusCode::UNAUTHORIZED, _))
+                ) {
                     // Also rotate after Ctrl-C, because the node may have been hanging.
                     self.nodes.borrow_mut().rotate_left(1);
                 }

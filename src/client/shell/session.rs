@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use serde_json::{Value, json};
+use ureq::http::StatusCode;
 
 use super::error_location;
 use super::format::Format;
@@ -249,11 +250,29 @@ impl Session {
         match (self.state(), self.foreign_keys) {
             (State::Aborted, _) => Err(ShellError::TransactionAborted.into()),
             (State::Open, _) => self.run_in_transaction(Kind::Other, &statements),
-            (State::Autocommit, None) => self.cluster.request(query, &statements.into()),
+            (State::Autocommit, None) => self.autocommit(query, statements),
             (State::Autocommit, Some(is_on)) => {
                 statements.insert(0, json!(format!("PRAGMA request_foreign_keys={is_on}")));
-                without_first_result(self.cluster.request(query, &statements.into())?)
+                without_first_result(self.autocommit(query, statements)?)
             }
+        }
+    }
+
+    /// Sends statements to `/db/request`. That endpoint needs both `query` and `execute`, so a user
+    /// who is denied gets a second attempt at the endpoint for this kind of statement.
+    fn autocommit(&self, query: &str, statements: Vec<Value>) -> Result<Value, ClientError> {
+        let is_read = |it: &Value| it.as_str().is_some_and(statement::is_read);
+        let endpoint = match statements.iter().all(is_read) {
+            true => "query",
+            false => "execute",
+        };
+        let statements = statements.into();
+        match self.cluster.request(query, &statements) {
+            Err(ClientError::Rejected { status, .. }) if status == StatusCode::UNAUTHORIZED => {
+                let path = format!("/db/{endpoint}?{query}");
+                self.cluster.post_statements(&path, &statements)
+            }
+            response => response,
         }
     }
 
@@ -301,8 +320,8 @@ impl Session {
     /// Returns whether foreign keys are enforced after `pragma`. The leader evaluates it in a
     /// read-only request, which does not change the cluster's setting.
     fn evaluate_foreign_keys(&self, pragma: &str) -> Result<bool, ClientError> {
-        let statements = json!([pragma, "PRAGMA foreign_keys"]);
-        let response = self.cluster.request("level=weak", &statements)?;
+        let statements = vec![json!(pragma), json!("PRAGMA foreign_keys")];
+        let response = self.autocommit("level=weak", statements)?;
         let results = &response["results"];
         let mut parts = [&response, &results[0], &results[1]].into_iter();
         match parts.find_map(|item| item["error"].as_str()) {

@@ -67,6 +67,12 @@ pub(super) fn kind(statement: &str) -> Kind {
     }
 }
 
+/// Returns whether a statement begins like one that only reads.
+pub(super) fn is_read(statement: &str) -> bool {
+    let first = tokens(statement).find(|token| *token != SEMICOLON);
+    first.is_some_and(|it| is_any_of(it, &["EXPLAIN", "PRAGMA", "SELECT", "VALUES", "WITH"]))
+}
+
 /// Returns whether a statement may create, rename or drop a table or a column.
 pub(super) fn changes_schema(statement: &str) -> bool {
     let first = tokens(statement).next();

@@ -11,6 +11,8 @@ use wal_tests::process::{binary, run};
 use wal_tests::scratch;
 use wal_tests::third_party::are_installed;
 
+use crate::security::users::{UsersFile, harness_user, user};
+
 /// Starts a program that reads its statements from a pipe.
 fn start(program: &Path, arguments: &[&str]) -> Child {
     let mut command = Command::new(program);
@@ -151,4 +153,25 @@ fn errors_are_reported_and_transactions_roll_back() {
         "{}",
         error(&rejected)
     );
+}
+
+#[test]
+fn user_needs_only_the_permission_for_the_statement() {
+    let (reader, writer) = (user("reader", &["query"]), user("writer", &["execute"]));
+    let file = UsersFile::new(&serde_json::json!([harness_user(), reader, writer]));
+    let cluster = ProcessCluster::start(1, &Formation::Join, &["-auth", file.text()]);
+    let flags = |user| ["shell", "-host", cluster.address(0), "-user", user];
+    let (reader, writer) = (flags("reader:reader-secret"), flags("writer:writer-secret"));
+    printed(
+        binary(),
+        &writer,
+        "CREATE TABLE t(v); INSERT INTO t VALUES(7);",
+    );
+    let script = ".mode list\n.headers off\nSELECT v FROM t;\n.tables\nPRAGMA foreign_keys=ON;\n\
+                  BEGIN; SELECT v + 1 FROM t; COMMIT; WITH c AS (SELECT 9) SELECT * FROM c;";
+    assert_eq!(printed(binary(), &reader, script), ["7", "t", "8", "9"]);
+    let output = run(&[&reader[..], &["DELETE FROM t"]].concat());
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(error.contains("lacks the `execute` permission"), "{error}");
+    assert!(!output.status.success());
 }
