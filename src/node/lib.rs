@@ -25,7 +25,7 @@ pub use api::changes::{
     FeedStart, Gone, InvalidPosition,
 };
 pub use api::checks::{Check, Problem, Severity};
-pub use api::client::Client;
+pub use api::client::{Client, Revoked};
 pub use api::counters::{Count, Counted, Counters, NodeCounter};
 pub use api::health_report::{
     ArchiveSummary, BackupSetting, BackupSettings, ClusterHealth, Finding,

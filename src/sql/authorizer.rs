@@ -21,6 +21,7 @@ use super::counters::{Changes, SessionChanges};
 use super::denial::Denial;
 use super::functions;
 use super::pragmas::{self, Flags, ForeignKeysPragma, Treatment};
+use super::run_time::RunTime;
 
 /// The privileges with which the connection currently runs statements.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -124,6 +125,7 @@ pub(crate) struct Guard {
     shutdown: Arc<AtomicBool>,
     /// The token of the running request, or `None` if it cannot be cancelled.
     cancel_token: Mutex<Option<CancelToken>>,
+    pub(crate) run_time: Mutex<RunTime>,
     /// The running time after which a statement lowers the priority of its thread.
     deprioritize_after: Mutex<Option<Duration>>,
     /// The time at which statements are preempted: interrupted, to be rerun later.
@@ -154,6 +156,7 @@ impl Guard {
             expired: AtomicBool::new(false),
             shutdown,
             cancel_token: Mutex::new(None),
+            run_time: Mutex::default(),
             deprioritize_after: Mutex::new(None),
             preempt_at: Mutex::new(None),
             was_preempted: AtomicBool::new(false),
@@ -191,16 +194,18 @@ impl Guard {
     pub(crate) fn set_cancel_token(&self, cancel_token: Option<&CancelToken>) {
         if let Some(cancel_token) = cancel_token {
             cancel_token.mark_started();
+            self.run_time.lock().start(cancel_token.time_limit());
+        } else {
+            self.run_time.lock().stop();
         }
         *self.cancel_token.lock() = cancel_token.cloned();
     }
 
-    /// Returns whether the running request was cancelled.
+    /// Returns whether the running request was cancelled, or has exceeded its time limit.
     pub(crate) fn is_cancelled(&self) -> bool {
-        self.cancel_token
-            .lock()
-            .as_ref()
-            .is_some_and(CancelToken::is_cancelled)
+        self.cancel_token.lock().as_ref().is_some_and(|token| {
+            token.is_cancelled() || (token.time_limit().is_some() && self.run_time.lock().is_over())
+        })
     }
 
     /// Starts the timeout for one text, and clears any earlier denial.

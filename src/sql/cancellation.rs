@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::time::Duration;
 
 /// The cancellation token of a request. Clones share their state.
 #[derive(Clone, Debug, Default)]
@@ -18,6 +19,7 @@ struct Shared {
     state: AtomicU8,
     /// Used only for status reporting.
     has_started: AtomicBool,
+    time_limit: Option<Duration>,
 }
 
 /// A guard that cancels a request when dropped.
@@ -36,6 +38,21 @@ pub(crate) enum Transition {
 }
 
 impl CancelToken {
+    /// Creates a token for requests that are each interrupted, and fail as a whole, once their
+    /// statements have run for `time_limit`.
+    #[must_use]
+    pub fn with_time_limit(time_limit: Option<Duration>) -> Self {
+        let shared = Arc::new(Shared {
+            time_limit,
+            ..Shared::default()
+        });
+        Self { shared }
+    }
+
+    pub(crate) fn time_limit(&self) -> Option<Duration> {
+        self.shared.time_limit
+    }
+
     /// Cancels the request. Returns `true` if it was still cancellable, in which case none of it
     /// will be committed.
     pub fn cancel(&self) -> bool {

@@ -12,6 +12,7 @@
 //! |---|---|
 //! | `pragmas`, `settings` | permitted pragmas and their scope |
 //! | `authorizer`, `denial`, `limits`, `functions`, `patterns` | access control and limits |
+//! | `run_time` | the time limit of a user |
 //! | `writer`, `client_transaction`, `cancellation` | write batches |
 //! | `readers`, `reader`, `fast_path` | queries |
 //! | `session` | conditional steps, session state and interactive transactions |
@@ -49,6 +50,7 @@ mod reader;
 mod readers;
 mod rebuild;
 mod result_rows;
+mod run_time;
 mod schema;
 mod script;
 mod session;

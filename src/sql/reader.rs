@@ -83,7 +83,10 @@ impl Reader {
         time_slice: Option<Duration>,
     ) -> Option<Result<Reply, CorruptPage>> {
         match self.supervise(cancel_token, time_slice, |reader| reader.run(request)) {
-            Ok((reply, was_preempted)) => (!was_preempted).then_some(Ok(reply)),
+            Ok((reply, was_preempted)) => match self.executor.time_limit_failure() {
+                Some(failure) => Some(Ok(failure.into())),
+                None => (!was_preempted).then_some(Ok(reply)),
+            },
             Err(corruption) => Some(Err(corruption)),
         }
     }
@@ -104,6 +107,7 @@ impl Reader {
         let (progress, _) = self
             .supervise(cancel_token, time_slice, run)
             .map_err(StepsError::Corrupt)?;
+        let progress = self.executor.time_limit_failure().map_or(progress, Err);
         progress.map_err(|failure| StepsError::Failed(failure.into()))
     }
 

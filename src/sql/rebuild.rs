@@ -12,6 +12,7 @@ use super::dump::{self, DumpError};
 use super::extensions::Extensions;
 use super::failure::Failure;
 use super::pragmas::{self, Treatment};
+use super::run_time::time_limit_exceeded;
 use super::schema::{each_row, strings};
 use super::script::Script;
 use super::validate::ValidationError;
@@ -36,6 +37,8 @@ pub fn build(
     timeout: Duration,
     cancel_token: &CancelToken,
 ) -> Result<Vec<String>, ValidationError> {
+    let limit = cancel_token.time_limit().filter(|limit| *limit < timeout);
+    let timeout = limit.unwrap_or(timeout);
     let (started, cancel_token) = (Instant::now(), cancel_token.clone());
     let is_over = move || cancel_token.is_cancelled() || started.elapsed() >= timeout;
     let connection = begin(into, (page_bytes, bytes_max), extensions, is_over.clone())?;
@@ -55,7 +58,10 @@ pub fn build(
         })?;
         Ok(!connection.is_autocommit())
     });
-    let mut summary = summary.map_err(|failure| ValidationError::ScriptFailed(failure.message))?;
+    let mut summary = summary.map_err(|failure| {
+        let exceeded = limit.filter(|_| is_over()).map(time_limit_exceeded);
+        ValidationError::ScriptFailed(exceeded.unwrap_or(failure).message)
+    })?;
     if strings(&connection, "PRAGMA page_count", &[])? == ["0"] {
         return Err(ValidationError::EmptyScript);
     }

@@ -145,7 +145,12 @@ impl Executor {
         self.guard.preempt_at(time)
     }
 
-    /// Returns whether the current request was cancelled.
+    /// The error of the latest request that had a token, if its time limit has stopped it.
+    pub(crate) fn time_limit_failure(&self) -> Option<Failure> {
+        self.guard.run_time.lock().failure()
+    }
+
+    /// Returns whether the current request was cancelled, or has exceeded its time limit.
     pub(crate) fn is_cancelled(&self) -> bool {
         self.guard.is_cancelled()
     }

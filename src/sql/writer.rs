@@ -446,14 +446,16 @@ impl Writer {
             let transition = cancel_token.map(CancelToken::make_uncancellable);
             uncancellable
                 .extend(cancel_token.filter(|_| transition == Some(Transition::Uncancellable)));
-            let skip = match result {
+            let exceeded = cancel_token.and_then(|_| self.executor.time_limit_failure());
+            let skip = match (result, exceeded) {
                 _ if transition == Some(Transition::Cancelled) => Skip::Request(cancelled_reply()),
-                Ok(reply) => {
+                (_, Some(failure)) => Skip::Request(failure.into()),
+                (Ok(reply), None) => {
                     replies.push(reply);
                     has_run = true;
                     continue;
                 }
-                Err(skip) => skip,
+                (Err(skip), None) => skip,
             };
             let abort = Abort {
                 request: number,
@@ -498,6 +500,16 @@ impl Writer {
         let failure = explain_full(connection, failure);
         self.ran_out_of_space = failure.code == NO_SPACE;
         Attempt::Failed(failure)
+    }
+}
+
+/// The reply to a request that has failed as a whole.
+impl From<Failure> for Reply {
+    fn from(failure: Failure) -> Self {
+        Self {
+            outcomes: Vec::new(),
+            error: Some(failure.message),
+        }
     }
 }
 

@@ -12,6 +12,7 @@
 //! | `username` | the name; `*` matches all clients, including those without credentials |
 //! | `password` | an argon2id hash (`wallaby hash-password`), or plaintext as in rqlite |
 //! | `perms` | names of [`Permission`], `all`, or `join-read-replica` for `join-read-only` |
+//! | `time_limit` | how long the statements of a request may run; defaults to that of `*` |
 //!
 //! Other fields are ignored. If two entries have the same name, the later one wins.
 //!
@@ -31,11 +32,12 @@ use std::time::Duration;
 use parking_lot::{Mutex, RwLock};
 use ring::hmac;
 use serde::Deserialize;
-use serde_json::error::Category;
+use serde_json::{Value, error::Category};
 
 use node::{CredentialStore, Credentials, FileWatcher, PasswordCheck, Permission};
 
 use crate::auth::password::{Hash, PasswordError};
+use crate::encoding::duration;
 
 /// Why a users file cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -101,6 +103,9 @@ pub enum EntryError {
     /// The password starts like an Argon2 hash but is not a usable one.
     #[error("{0}; create one with `wallaby hash-password`")]
     InvalidHash(PasswordError),
+    /// `time_limit` is not a duration.
+    #[error("`time_limit` must be a duration with a unit, such as \"5s\", or \"0s\" for no limit")]
+    InvalidTimeLimit,
     /// `-join-as` names a user whose password is stored only as a hash.
     #[error(
         "joining needs the plaintext password, but the entry has a hash; pass the password with \
@@ -138,6 +143,8 @@ pub struct Users {
 struct Table {
     users: HashMap<String, User>,
     anonymous: Permissions,
+    /// The time limit of the clients that have none of their own.
+    time_limit: Option<Duration>,
     /// The estimated time of the most expensive hash in the file.
     hash_time_max: Duration,
     /// The number of plaintext passwords.
@@ -147,6 +154,8 @@ struct Table {
 struct User {
     secret: Secret,
     permissions: Permissions,
+    /// Zero means no limit.
+    time_limit: Option<Duration>,
 }
 
 enum Secret {
@@ -172,6 +181,8 @@ struct Entry {
     password: Option<String>,
     #[serde(default)]
     perms: Option<Vec<String>>,
+    #[serde(default)]
+    time_limit: Option<Box<Value>>,
 }
 
 impl Users {
@@ -269,6 +280,12 @@ impl CredentialStore for Users {
     fn hash_time_max(&self) -> Duration {
         self.table.read().hash_time_max
     }
+
+    fn time_limit(&self, username: Option<&str>) -> Option<Duration> {
+        let table = self.table.read();
+        let own = username.and_then(|username| table.users.get(username)?.time_limit);
+        own.or(table.time_limit).filter(|limit| !limit.is_zero())
+    }
 }
 
 /// Omits all secrets.
@@ -317,6 +334,7 @@ impl Table {
         let mut table = Self {
             users: HashMap::new(),
             anonymous: Permissions::default(),
+            time_limit: None,
             hash_time_max: Duration::ZERO,
             plain: 0,
         };
@@ -328,7 +346,10 @@ impl Table {
                 reason,
             };
             let permissions = permissions(file, position, entry);
+            let time_limit = entry.time_limit.as_deref().map(parse_time_limit);
+            let time_limit = time_limit.transpose().map_err(failed)?;
             if entry.username == WILDCARD_USER {
+                table.time_limit = time_limit;
                 table.anonymous = permissions;
                 continue;
             }
@@ -352,6 +373,7 @@ impl Table {
             let user = User {
                 secret,
                 permissions,
+                time_limit,
             };
             if table.users.insert(entry.username.clone(), user).is_some() {
                 let username = &entry.username;
@@ -420,6 +442,12 @@ fn permissions(file: &Path, position: usize, entry: &Entry) -> Permissions {
         };
     }
     granted
+}
+
+fn parse_time_limit(value: &Value) -> Result<Duration, EntryError> {
+    let text = value.as_str().filter(|text| !text.starts_with('-'));
+    text.and_then(duration::parse)
+        .ok_or(EntryError::InvalidTimeLimit)
 }
 
 /// Reads and parses the file, enforcing the limits on its size and number of users.

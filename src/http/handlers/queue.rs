@@ -7,7 +7,8 @@
 //! * With `transaction`, a batch runs as one transaction. If a statement fails, the batch is rolled
 //!   back and each request is rerun in its own transaction. A valid request therefore never fails
 //!   because of another request in the queue.
-//! * A batch holds requests of a single user, whose credentials are forwarded with it.
+//! * A batch holds requests of a single user, whose credentials are forwarded with it. They are
+//!   dropped once that user has lost the `execute` permission.
 //! * A request that is not known to be committed is retried until the node stops. Each request has
 //!   an idempotency key, supplied by the client or generated here, so it is applied at most once. A
 //!   request with a VACUUM has no key and is not retried if its outcome is unknown.
@@ -22,7 +23,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use node::{Credentials, IdempotencyKey, Node, Request, RequestError, RequestKind, WriteSummary};
+use node::{
+    Client, IdempotencyKey, Node, Permission, Request, RequestError, RequestKind, WriteSummary,
+};
 
 /// The configuration of the write queue.
 #[derive(Clone, Copy, Debug)]
@@ -102,7 +105,7 @@ struct Queued {
     request: Request,
     key: Option<IdempotencyKey>,
     bytes: usize,
-    caller: Option<Credentials>,
+    client: Client,
     sequence_number: u64,
     done: Option<oneshot::Sender<QueueOutcome>>,
     _permits: [OwnedSemaphorePermit; 2],
@@ -139,7 +142,7 @@ impl Queue {
     pub(crate) async fn push(
         &self,
         (request, key): (Request, Option<IdempotencyKey>),
-        caller: Option<Credentials>,
+        client: Client,
         done: Option<oneshot::Sender<QueueOutcome>>,
         enqueue_timeout: Duration,
     ) -> Result<u64, QueueFull> {
@@ -160,7 +163,7 @@ impl Queue {
             request,
             key,
             bytes,
-            caller,
+            client,
             sequence_number,
             done,
             _permits: capacity,
@@ -251,7 +254,7 @@ impl Worker {
             };
             let Some(queued) = queued else { break };
             bytes += queued.bytes;
-            if queued.caller != batch[0].caller || bytes > BATCH_BYTES_MAX {
+            if queued.client.caller() != batch[0].client.caller() || bytes > BATCH_BYTES_MAX {
                 *next = Some(queued);
                 break;
             }
@@ -273,8 +276,8 @@ impl Worker {
         };
         let key = self.node.generate_key(&combined);
         let outcome = loop {
-            let (sent, caller) = (vec![(combined.clone(), key)], batch[0].caller.clone());
-            let sent = self.node.execute_all(sent, ATTEMPT_TIMEOUT, caller).await;
+            let sent = vec![(combined.clone(), key)];
+            let sent = self.execute(sent, &batch[0].client).await;
             let missing = || Ok(WriteSummary::default());
             match sent.and_then(|mut outcomes| outcomes.pop().unwrap_or_else(missing)) {
                 Err(RequestError::Unknown(_)) if key.is_some() => sleep(RETRY_DELAY).await,
@@ -318,13 +321,13 @@ impl Worker {
                 }
                 continue;
             }
-            let (caller, number) = (first.caller.clone(), first.sequence_number);
+            let (client, number) = (first.client.clone(), first.sequence_number);
             // A flush completes only after the writes before it, including their retries.
             let writes = waiting.iter().take(run_length);
             let writes = writes.take_while(|it| !it.request.statements.is_empty());
             let sent: Vec<_> = waiting.drain(..writes.count()).collect();
             let start = Instant::now();
-            let outcomes = self.attempt(&sent, caller).await;
+            let outcomes = self.attempt(&sent, &client).await;
             let mut retries = Vec::new();
             for (queued, outcome) in sent.into_iter().zip(outcomes) {
                 match outcome {
@@ -371,18 +374,31 @@ impl Worker {
     async fn attempt(
         &self,
         sent: &[Queued],
-        caller: Option<Credentials>,
+        client: &Client,
     ) -> Vec<Result<WriteSummary, RequestError>> {
         let requests = sent.iter().map(|it| (it.request.clone(), it.key)).collect();
-        let result = self
-            .node
-            .execute_all(requests, ATTEMPT_TIMEOUT, caller)
-            .await;
+        let result = self.execute(requests, client).await;
         // An error means that the whole batch was rejected, or that its outcome is unknown.
         let mut outcomes = result.unwrap_or_else(|error| vec![Err(error); sent.len()]);
         let missing = || RequestError::Unknown("the leader reported no outcome".to_owned());
         outcomes.resize_with(sent.len(), || Err(missing()));
         outcomes
+    }
+
+    /// Runs requests under the current permissions and the time limit of their client.
+    async fn execute(
+        &self,
+        requests: Vec<(Request, Option<IdempotencyKey>)>,
+        client: &Client,
+    ) -> Result<Vec<Result<WriteSummary, RequestError>>, RequestError> {
+        let permissions = &[Permission::Execute];
+        if !client.permits(permissions) {
+            return Err(RequestError::NotPermitted("Execute".to_owned()));
+        }
+        let caller = client.caller().cloned();
+        let executing = self.node.execute_all(requests, ATTEMPT_TIMEOUT, caller);
+        let executed = client.serve(permissions, executing).await;
+        executed.unwrap_or_else(|revoked| Err(RequestError::Unknown(revoked.to_string())))
     }
 
     /// Counts, logs and reports the outcome of a request. SQL is never logged, and statement

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use node::{Credentials, IdempotencyKey, Request, RequestError};
+use node::{Client, IdempotencyKey, Request, RequestError};
 
 use crate::encoding::duration;
 use crate::encoding::json;
@@ -51,7 +51,7 @@ pub(crate) async fn handle(
     server: &Server,
     parameters: &Parameters,
     (mut request, key): (Request, Option<IdempotencyKey>),
-    caller: Option<Credentials>,
+    client: Client,
     mut envelope: Envelope,
 ) -> Response<Body> {
     let started = Instant::now();
@@ -78,7 +78,7 @@ pub(crate) async fn handle(
     request.statement_timeout.get_or_insert(queue_timeout);
     let pushed = server
         .queue
-        .push((request, key), caller, done, queue_timeout)
+        .push((request, key), client, done, queue_timeout)
         .await;
     let sequence_number = match pushed {
         Ok(sequence_number) => sequence_number,

@@ -14,7 +14,7 @@ use http::{
 
 use node::blocking;
 use node::{
-    Credentials, IdempotencyKey, Level, ReadRequest, Request, RequestError, RequestInfo,
+    Client, Credentials, IdempotencyKey, Level, ReadRequest, Request, RequestError, RequestInfo,
     RequestKind, SqlResponse, Statement, WriteRequest,
 };
 
@@ -46,10 +46,10 @@ pub(crate) async fn handle(
     server: &Arc<Server>,
     kind: RequestKind,
     mut parameters: Parameters,
-    caller: Option<Credentials>,
+    client: Client,
     http_request: HttpRequest<Body>,
 ) -> Response<Body> {
-    let started = Instant::now();
+    let (started, caller) = (Instant::now(), client.caller().cloned());
     match raft_index_header(http_request.headers()) {
         Ok(index) => parameters.index_min = parameters.index_min.max(index),
         Err(error) => {
@@ -76,7 +76,7 @@ pub(crate) async fn handle(
     };
     if is_queued(kind, &parameters) {
         envelope.elapsed = started.elapsed();
-        return queued::handle(server, &parameters, (request, key), caller, envelope).await;
+        return queued::handle(server, &parameters, (request, key), client, envelope).await;
     }
     let first = request.statements.first().map_or("", |first| &first.sql);
     let summary = (first, request.statements.len());

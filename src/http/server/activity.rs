@@ -30,9 +30,12 @@ use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use node::Client;
+
 use crate::server::body::{Body, BoxError};
 use crate::server::budget::Holder;
 use crate::server::options::HttpOptions;
+use crate::server::routes::{Endpoint, Route};
 use crate::telemetry::otlp::TracedRequest;
 
 /// Becomes `Some` at shutdown, with the deadline for active requests.
@@ -47,6 +50,8 @@ pub(crate) enum ConnectionTimeout {
     Write,
     #[error("idle timeout")]
     Idle,
+    #[error("the user has lost the permission for the response that was being sent")]
+    Revoked,
 }
 
 /// The state of one connection, shared by its stream, its requests and its timeout check.
@@ -74,6 +79,16 @@ struct ActivityState {
     is_h2: bool,
     /// A lower bound on the write timeout, which a change feed raises.
     write_timeout_min: Duration,
+    downloads: Vec<Download>,
+}
+
+/// A streamed response, which ends with its connection if the client loses the permission for it.
+#[derive(Debug)]
+struct Download {
+    /// The `is_evictable` flag of the request, whose address identifies the request.
+    request: Arc<AtomicBool>,
+    client: Client,
+    route: &'static Route,
 }
 
 impl Activity {
@@ -91,6 +106,7 @@ impl Activity {
             blocked_since: None,
             is_h2: false,
             write_timeout_min: Duration::ZERO,
+            downloads: Vec::new(),
         };
         Arc::new(Self {
             address,
@@ -123,7 +139,14 @@ impl Activity {
         let idle_since = is_idle.then_some(state.idle_since);
         let is_stalled = state.is_h2 && state.responding > 0 && state.responding == state.requests;
         let stalled_since = is_stalled.then_some(state.progressed_at);
-        if exceeds(state.head_since, options.header_timeout) {
+        let is_unread = exceeds(state.blocked_since.or(stalled_since), REVOKED_FEED_TIMEOUT);
+        // A feed that is being read ends by itself, with a message.
+        let is_revoked = |it: &Download| {
+            (is_unread || it.route.endpoint != Endpoint::Changes) && !it.route.permits(&it.client)
+        };
+        if state.downloads.iter().any(is_revoked) {
+            Some(ConnectionTimeout::Revoked)
+        } else if exceeds(state.head_since, options.header_timeout) {
             Some(ConnectionTimeout::Header)
         } else if exceeds(state.blocked_since, write_timeout)
             || exceeds(stalled_since, write_timeout)
@@ -268,6 +291,15 @@ impl RequestContext {
         self.activity.state.lock().write_timeout_min = SLOW_READER_WRITE_TIMEOUT;
     }
 
+    /// Closes the connection if `client` may no longer use `route` before the response is sent.
+    pub(crate) fn send_while_permitted(&self, client: Client, route: &'static Route) {
+        self.activity.state.lock().downloads.push(Download {
+            request: Arc::clone(&self.is_evictable),
+            client,
+            route,
+        });
+    }
+
     /// Completes when the server starts to shut down.
     pub(crate) async fn shutdown_started(&self) {
         self.activity.shutdown_deadline().await;
@@ -348,6 +380,10 @@ impl Drop for RequestGuard {
         self.context.activity.update(|state| {
             state.evictable -= usize::from(was_evictable);
             state.requests -= 1;
+            let request = &self.context.is_evictable;
+            state
+                .downloads
+                .retain(|it| !Arc::ptr_eq(&it.request, request));
             state.responding -= usize::from(self.is_responding);
             state.idle_since = if self.is_responding {
                 // The final bytes are written right after this, which updates `idle_since` again.
@@ -468,6 +504,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for TrackedStream<S> {
 /// The kernel reports a socket as writable only after much of its buffer has been sent, which can
 /// be thousands of events. The timeout is finite so that an abandoned feed is closed eventually.
 const SLOW_READER_WRITE_TIMEOUT: Duration = Duration::from_secs(60 * 60);
+
+/// Longer than a feed that is being read needs to notice that its permission was revoked.
+const REVOKED_FEED_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The upper bound on the write timeout of an evicted connection.
 const EVICTED_WRITE_TIMEOUT: Duration = Duration::from_secs(30);

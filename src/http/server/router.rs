@@ -17,6 +17,7 @@ use http::header::{
     ACCESS_CONTROL_ALLOW_ORIGIN, ALLOW, CONTENT_TYPE, RETRY_AFTER, UPGRADE, WWW_AUTHENTICATE,
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode};
+use http_body::Body as _;
 
 use node::{Client, ErrorCode, LoginError, RequestError, StepError};
 
@@ -60,7 +61,7 @@ const VERSION: HeaderName = HeaderName::from_static("x-rqlite-version");
 /// Handles one request. Always returns by the shutdown deadline.
 pub(crate) async fn handle(server: &Arc<Server>, mut request: Request<Body>) -> Response<Body> {
     let is_get = request.method() == Method::GET;
-    let is_read_only = is_get || request.uri().path().starts_with("/db/query");
+    let is_read_only = is_read_only(&request);
     let mut context = RequestContext::of(&request);
     let (uri, started) = (request.uri().clone(), Instant::now());
     if let Some(traced) = &server.traced {
@@ -159,7 +160,32 @@ async fn dispatch(server: &Arc<Server>, request: Request<Body>) -> Response<Body
         let _ = Box::pin(context.unless_evicted(client.delay_rejection())).await;
         return denial(route, &client);
     }
-    client.scope(pin!(serve(server, routed, request))).await
+    let is_read_only = is_read_only(&request);
+    // The node ends the steps of a libSQL request itself, according to what they do.
+    let permissions = if route.is_hrana() {
+        &[]
+    } else {
+        route.permissions
+    };
+    match client
+        .serve(permissions, pin!(serve(server, routed, request)))
+        .await
+    {
+        Ok(response) => {
+            if server.node.has_credential_store() && response.size_hint().exact().is_none() {
+                context.send_while_permitted(client, route);
+            }
+            response
+        }
+        Err(revoked) if is_read_only => {
+            respond::text(StatusCode::UNAUTHORIZED, &revoked.to_string())
+        }
+        Err(revoked) => respond::plain_error(&RequestError::Unknown(revoked.to_string())),
+    }
+}
+
+fn is_read_only(request: &Request<Body>) -> bool {
+    request.method() == Method::GET || request.uri().path().starts_with("/db/query")
 }
 
 /// Serves a request that is authorized.
@@ -185,8 +211,7 @@ async fn serve(server: &Arc<Server>, routed: Routed, request: Request<Body>) -> 
         body::ignore(request).await
     };
     if let Endpoint::Statements(kind) = route.endpoint {
-        let caller = routed.client.caller().cloned();
-        return statements::handle(server, kind, routed.parameters, caller, request).await;
+        return statements::handle(server, kind, routed.parameters, routed.client, request).await;
     }
     if let Endpoint::Hrana(api) = route.endpoint {
         let (parameters, client) = (&routed.parameters, &routed.client);
@@ -327,7 +352,7 @@ async fn dispatch_other(
         Endpoint::Snapshot => maintenance::snapshot(server, parameters).await,
         Endpoint::Sql => syntax::handle(server, parameters, request).await,
         Endpoint::Statements(kind) => {
-            statements::handle(server, kind, routed.parameters, caller, request).await
+            statements::handle(server, kind, routed.parameters, routed.client, request).await
         }
         Endpoint::Status => status::handle(server, parameters).await,
         Endpoint::ActiveRequests => {

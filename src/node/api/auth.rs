@@ -132,6 +132,12 @@ pub trait CredentialStore: fmt::Debug + Send + Sync {
     fn hash_time_max(&self) -> Duration {
         Duration::ZERO
     }
+
+    /// How long the statements of one request of this user may run. `None` as the username stands
+    /// for anonymous clients.
+    fn time_limit(&self, _username: Option<&str>) -> Option<Duration> {
+        None
+    }
 }
 
 /// Logs clients in, and checks their permissions.
@@ -154,7 +160,7 @@ impl Authorizer {
         self.logins.is_some()
     }
 
-    fn store(&self) -> Option<&dyn CredentialStore> {
+    pub(super) fn store(&self) -> Option<&dyn CredentialStore> {
         self.logins.as_deref().map(Logins::store)
     }
 
@@ -174,6 +180,7 @@ impl Authorizer {
             address,
             credentials,
             error,
+            forwarded_time_limit: None,
         })
     }
 

@@ -2,9 +2,11 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::auth::{Authorizer, Credentials, Permission};
 use super::logins::LoginError;
+use sql::CancelToken;
 
 tokio::task_local! {
     static CURRENT: Client;
@@ -21,6 +23,8 @@ pub(super) struct Login {
     pub(super) address: Option<IpAddr>,
     pub(super) credentials: Option<Credentials>,
     pub(super) error: Option<LoginError>,
+    /// The time limit on the node that forwarded the request.
+    pub(super) forwarded_time_limit: Option<Duration>,
 }
 
 impl Client {
@@ -68,6 +72,18 @@ impl Client {
         self.0.authorizer.permits(self.caller(), permissions)
     }
 
+    /// How long the statements of one request may run.
+    pub(crate) fn time_limit(&self) -> Option<Duration> {
+        let store = self.0.authorizer.store();
+        let own = store.and_then(|store| store.time_limit(self.user()));
+        own.into_iter().chain(self.0.forwarded_time_limit).min()
+    }
+
+    /// Also applies the time limit of the node that forwarded the request.
+    pub(crate) fn limit_time(&mut self, limit: Option<Duration>) {
+        Arc::make_mut(&mut self.0).forwarded_time_limit = limit;
+    }
+
     /// Waits until a failed login may be reported to the client.
     pub async fn delay_rejection(&self) {
         let login = &*self.0;
@@ -80,8 +96,43 @@ impl Client {
         }
     }
 
-    /// Runs `work` with this client as the [current](Self::current) one.
-    pub fn scope<F: Future>(&self, work: F) -> impl Future<Output = F::Output> {
-        CURRENT.scope(self.clone(), work)
+    /// Runs `work` with this client as the [current](Self::current) one, so that the client's time
+    /// limit applies. Pass a large future as a pinned reference.
+    ///
+    /// # Errors
+    ///
+    /// The client has lost one of `permissions` meanwhile. Dropping `work` cancels its statements,
+    /// but a write may already have committed.
+    pub async fn serve<T>(
+        &self,
+        permissions: &[Permission],
+        work: impl Future<Output = T>,
+    ) -> Result<T, Revoked> {
+        let can_be_revoked = self.0.authorizer.has_credential_store() && !permissions.is_empty();
+        let revoked = async {
+            loop {
+                tokio::time::sleep(PERMISSION_CHECK_INTERVAL).await;
+                if !self.permits(permissions) {
+                    return Revoked;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            done = CURRENT.scope(self.clone(), work) => Ok(done),
+            revoked = revoked, if can_be_revoked => Err(revoked),
+        }
     }
 }
+
+/// Work was cancelled because its client may no longer do it.
+#[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
+#[error("the request was cancelled because its user has lost the permission for it")]
+pub struct Revoked;
+
+/// Creates the token for statements of the current client, with that client's time limit.
+pub(crate) fn cancel_token() -> CancelToken {
+    CancelToken::with_time_limit(CURRENT.try_with(Client::time_limit).ok().flatten())
+}
+
+const PERMISSION_CHECK_INTERVAL: Duration = Duration::from_millis(500);

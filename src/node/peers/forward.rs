@@ -27,6 +27,8 @@ pub(crate) struct ForwardedRequest {
     pub(crate) caller: Option<Credentials>,
     /// The client's address, unless the request is the node's own or is shared by several clients.
     pub(crate) address: Option<IpAddr>,
+    /// The client's time limit on the forwarding node.
+    pub(crate) time_limit: Option<Duration>,
 }
 
 /// The leader's reply to a [`ForwardedRequest`].
@@ -155,6 +157,7 @@ impl ForwardedRequest {
         Self {
             work,
             address: client.as_ref().and_then(Client::address),
+            time_limit: client.as_ref().and_then(Client::time_limit),
             timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
             caller,
         }
@@ -189,6 +192,9 @@ impl Operation {
             Self::Promote { .. } => (&[Join], "promote"),
             Self::Capture(CaptureChange::StartWebhook) => (&[], "changes"),
             Self::Capture(_) => (&[Permission::ChangesAdmin], "changes"),
+            Self::Session(work) if matches!(**work, SessionOperation::Batch { .. }) => {
+                (&[Execute], "Execute")
+            }
             // Each statement is authorized separately.
             Self::Session(_) => (&[], "session"),
         }

@@ -281,7 +281,14 @@ impl Inner {
             work.restrict(self.authorizer.access(client.caller()));
         }
         let timeout = forwarded.timeout();
-        client.scope(pin!(self.lead(forwarded.work, timeout))).await
+        let (permissions, what) = forwarded.work.permissions();
+        let is_idempotent = forwarded.work.is_idempotent();
+        let leading = pin!(self.lead(forwarded.work, timeout));
+        match client.serve(permissions, leading).await {
+            Ok(reply) => reply,
+            Err(_) if is_idempotent => Err(RequestError::NotPermitted(what.to_owned()).into()),
+            Err(revoked) => Err(RequestError::Unknown(revoked.to_string()).into()),
+        }
     }
 
     /// Takes the caller's credentials, and checks them against this node's credential store.
@@ -291,7 +298,8 @@ impl Inner {
     ) -> Result<Client, LeaderError> {
         let (permissions, what) = forwarded.work.permissions();
         let (caller, address) = (forwarded.caller.take(), forwarded.address);
-        let client = self.authorizer.log_in(caller, address).await;
+        let mut client = self.authorizer.log_in(caller, address).await;
+        client.limit_time(forwarded.time_limit);
         let error = match client.login_error() {
             Some(error @ LoginError::Overloaded) => RequestError::Busy(error.to_string()),
             _ if client.permits(permissions) => return Ok(client),

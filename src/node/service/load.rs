@@ -23,8 +23,9 @@ use super::peer_error::PeerError;
 use super::preparation::{Preparation, single_statement};
 use super::routing::{NoLeaderPolicy, RequestKey, Route};
 use crate::api::LeaderError;
-use crate::api::auth::Credentials;
+use crate::api::auth::{Credentials, Permission};
 use crate::api::blocking::blocking;
+use crate::api::client;
 use crate::api::idempotency_key::IdempotencyKey;
 use crate::api::{LoadOptions, RequestError, SqlResponse};
 use crate::peers::forward::{ForwardedReply, ForwardedRequest, Operation, OperationResult};
@@ -36,7 +37,7 @@ use crate::store::upload::{Content, Upload, failed};
 use crate::store::write::served;
 use crate::store::writer_thread::LoadKind;
 use raft::LeaderId;
-use sql::{CancelToken, Reply, RequestKind, StatementResult, Value};
+use sql::{Reply, RequestKind, StatementResult, Value};
 use transport::BoxFuture;
 use transport::{FrameReader, FrameWriter, Priority};
 
@@ -214,7 +215,7 @@ impl Inner {
     ) -> Result<SqlResponse, LeaderError> {
         self.apply_flags().await?;
         let total_timeout = timeout + extra_timeout(upload.bytes());
-        let cancel_token = CancelToken::default();
+        let cancel_token = client::cancel_token();
         let _cancel_on_drop = cancel_token.drop_guard();
         let preparation = Preparation {
             upload: Arc::clone(upload),
@@ -316,7 +317,8 @@ impl Inner {
             Err(error) => return Ok(Err(LeaderError::Rejected(error))),
         };
         let loading = self.load_as_leader(&upload, &options, key, timeout);
-        let served = client.scope(loading).await;
+        let served = client.serve(&[Permission::Load], Box::pin(loading)).await;
+        let served = served.unwrap_or_else(|it| Err(RequestError::Unknown(it.to_string()).into()));
         Ok(served.map(OperationResult::Sql))
     }
 

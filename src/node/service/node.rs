@@ -15,7 +15,7 @@ use super::routing::{NoLeaderPolicy, RequestKey, Route};
 use super::sqlite_info::SqliteInfo;
 use crate::api::active_requests::{self, ActiveRequests};
 use crate::api::auth::{Authorizer, Credentials};
-use crate::api::client::Client;
+use crate::api::client::{self, Client};
 use crate::api::consumers::Consumers;
 use crate::api::counters::{Counters, NodeCounter};
 use crate::api::health::Health;
@@ -401,7 +401,7 @@ impl Inner {
     ) -> Result<Reply, RequestError> {
         let mut request = request;
         for _ in 0..REPAIRS_MAX {
-            let cancel_token = CancelToken::default();
+            let cancel_token = client::cancel_token();
             let _cancel_on_drop = cancel_token.drop_guard();
             active_requests::set_running_locally(&cancel_token);
             let readers = self.readers()?;

@@ -126,6 +126,10 @@ impl Node {
                 Err(LeaderError::Rejected(error @ RequestError::ReplyNotCached(_))) => {
                     return Err(error);
                 }
+                // No later attempt could learn the outcome either.
+                Err(LeaderError::Rejected(error @ RequestError::NotPermitted(_))) => {
+                    return Err(key.end(unknown_outcome.as_ref(), error));
+                }
                 // After an unknown outcome, a rejection does not prove that the write did not
                 // commit.
                 Err(LeaderError::Rejected(error)) if unknown_outcome.is_none() => {

@@ -14,6 +14,7 @@ use std::time::Duration;
 use super::node::Node;
 use crate::api::RequestError;
 use crate::api::active_requests::ActiveRequest;
+use crate::api::client::Client;
 use crate::api::session::{
     Session, SessionRequest, StaleSession, TransactionHandle, TransactionOwner, TransactionState,
     TransactionStats,
@@ -73,6 +74,7 @@ impl Drop for Cursor {
 struct Runner {
     node: Node,
     owner: TransactionOwner,
+    client: Client,
     timeout: Duration,
     /// The remaining steps.
     segment: Segment,
@@ -111,6 +113,10 @@ impl Node {
                 timeout,
                 is_streamed,
             } = request;
+            let client = match Client::current() {
+                Some(client) => client,
+                None => Box::pin(self.log_in(info.caller.clone(), info.client)).await,
+            };
             let access = self.shell.authorizer.access(info.caller.as_ref());
             let mut runner = Runner {
                 node: self.clone(),
@@ -118,6 +124,7 @@ impl Node {
                     client: info.client,
                     caller: info.caller.clone(),
                 },
+                client,
                 timeout,
                 segment: Segment {
                     steps,

@@ -19,6 +19,8 @@ use tokio::sync::{Notify, OwnedMutexGuard, oneshot};
 use super::transactions::Transactions;
 use crate::api::LeaderError;
 use crate::api::active_requests::ActiveRequestReport;
+use crate::api::auth::Permission;
+use crate::api::client::{self, Client};
 use crate::api::idempotency_key::IdempotencyKey;
 use crate::api::message;
 use crate::api::session::{TransactionId, TransactionOwner};
@@ -29,6 +31,8 @@ use wal::Position;
 pub(crate) struct Transaction {
     pub(crate) id: TransactionId,
     pub(crate) owner: TransactionOwner,
+    /// The owner as this node has authenticated it.
+    pub(crate) client: Option<Client>,
     pub(crate) since: Instant,
     /// The number of segments that have run. It is locked while one runs.
     pub(crate) sequence: Arc<tokio::sync::Mutex<u64>>,
@@ -89,6 +93,7 @@ impl Transaction {
         Self {
             id,
             owner,
+            client: Client::current(),
             since,
             sequence: Arc::default(),
             aborted: Notify::new(),
@@ -113,6 +118,16 @@ impl Transaction {
             Location::Ended(ending) => Some(ending.clone()),
             _ => None,
         })
+    }
+
+    /// Whether the owner still has the permission for a transaction of this kind.
+    pub(crate) fn is_permitted(&self) -> bool {
+        let permission = self.with_location(|location| match location {
+            Location::Reader(ReadTransaction { base: None, .. }) => Permission::Query,
+            _ => Permission::Execute,
+        });
+        let client = self.client.as_ref();
+        client.is_none_or(|client| client.permits(&[permission]))
     }
 
     /// How long the transaction has run no segment, or `None` if one is running.
@@ -227,7 +242,7 @@ pub(crate) struct SegmentGuard {
 
 impl SegmentGuard {
     pub(crate) fn new(transaction: &Arc<Transaction>, sequence: OwnedMutexGuard<u64>) -> Self {
-        let cancel_token = CancelToken::default();
+        let cancel_token = client::cancel_token();
         let mut state = transaction.state.lock();
         if matches!(state.location, Location::Ended(_)) {
             cancel_token.cancel();
@@ -306,6 +321,12 @@ pub(crate) fn cancelled() -> StepError {
         ErrorCode::CANCELLED,
         "the transaction was cancelled and rolled back",
     )
+}
+
+/// The error for a transaction whose owner may no longer continue it.
+pub(crate) fn revoked() -> StepError {
+    let message = "the transaction was rolled back because its user has lost the permission for it";
+    StepError::new(ErrorCode::DENIED, message)
 }
 
 /// The error for a transaction that has exceeded a time limit.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::transaction::{Ending, Location, Transaction, timed_out};
+use super::transaction::{Ending, Location, Transaction, revoked, timed_out};
 use crate::api::counters::{Counters, NodeCounter};
 use crate::api::session::{TransactionId, TransactionLimits, TransactionOwner};
 use sql::ErrorCode;
@@ -122,9 +122,10 @@ impl Transactions {
         !readers.is_empty()
     }
 
-    /// Rolls back the transactions that are too old, and the readers that have let the WAL grow by
-    /// more than `growth_bytes_max` to its current size of `wal_bytes`. A reader that has been idle
-    /// for [`ABANDONED_AFTER`] may let the WAL grow only by a fraction of that.
+    /// Rolls back the transactions that are too old or no longer permitted, and the readers that
+    /// have let the WAL grow by more than `growth_bytes_max` to its current size of `wal_bytes`. A
+    /// reader that has been idle for [`ABANDONED_AFTER`] may let the WAL grow only by a fraction of
+    /// that.
     pub(crate) fn expire(&self, wal_bytes: u64, growth_bytes_max: u64) {
         let age_max = self.limits.age_max;
         let growth = |location: &mut Location| match location {
@@ -136,7 +137,9 @@ impl Transactions {
                 true => growth_bytes_max / ABANDONED_GROWTH_DIVISOR,
                 false => growth_bytes_max,
             };
-            if transaction.since.elapsed() > age_max {
+            if !transaction.is_permitted() {
+                transaction.abort(revoked());
+            } else if transaction.since.elapsed() > age_max {
                 let reason =
                     format!("it was open for more than {age_max:?} (-transaction-timeout)");
                 transaction.abort(timed_out(&reason));

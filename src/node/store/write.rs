@@ -28,6 +28,7 @@ use super::waiters::{Waiter, Waiters, deliver, respond};
 use super::writer_thread::{BatchSource, Begin, Job, Load, LoadKind, RunBatch, WriterHandle};
 use crate::api::LeaderError;
 use crate::api::active_requests;
+use crate::api::client;
 use crate::api::health::Health;
 use crate::api::idempotency_key::IdempotencyKey;
 use crate::api::{RequestError, SqlResponse};
@@ -197,7 +198,7 @@ impl WriteQueue {
         let (requests, keys): (Vec<_>, Vec<_>) = keyed.into_iter().unzip();
         let bytes = requests.iter().map(Write::weight).sum::<usize>();
         let permit = Arc::new(self.reserve(bytes)?);
-        let cancel_token = CancelToken::default();
+        let cancel_token = client::cancel_token();
         // If the client disconnects, this future is dropped and the guard cancels the writes.
         let _cancel_on_drop = cancel_token.drop_guard();
         active_requests::set_running_locally(&cancel_token);

@@ -31,6 +31,7 @@ impl Executor {
         let closed = || Failure::new(ffi::SQLITE_ABORT, "the cursor has been closed");
         let mut prepared = self.suspended.take().ok_or_else(closed)?;
         let started = Instant::now();
+        self.guard.run_time.lock().continue_previous();
         self.guard.start(None);
         self.guard.set_running(Mode::Read);
         self.counters.publish(connection);

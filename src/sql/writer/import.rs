@@ -63,6 +63,7 @@ impl Writer {
             let applied = self.apply_checked(connection, import);
             self.executor.set_cancel_token(None);
             self.executor.guard.set_mode(Mode::Server);
+            let applied = self.executor.time_limit_failure().map_or(applied, Err);
             match applied.map_err(|failure| explain_full(connection, failure)) {
                 Ok(_) if cancel_token.make_uncancellable() == Transition::Cancelled => {
                     self.abandon(connection, cancelled())

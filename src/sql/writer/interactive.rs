@@ -11,6 +11,7 @@ use super::{Attempt, SqlCommit, Writer};
 use crate::cancellation::CancelToken;
 use crate::client_transaction::Savepoints;
 use crate::failure::Failure;
+use crate::run_time::RunTime;
 use crate::session::control::BeginMode;
 use crate::session::progress::{Progress, SessionState};
 use crate::session::run::{ConnectionKind, Run};
@@ -36,6 +37,7 @@ impl Writer {
         let executor = &mut self.executor;
         executor.begin_write(connection)?;
         executor.transaction.is_exclusive = true;
+        *executor.guard.run_time.lock() = RunTime::default();
         executor.guard.has_written.store(false, Ordering::Relaxed);
         if let Some((savepoints, state)) = resumed {
             executor.adopt_transaction(connection, savepoints, state)?;
@@ -48,7 +50,8 @@ impl Writer {
     ///
     /// # Errors
     ///
-    /// The transaction cannot continue, for example because the disk is full.
+    /// The transaction cannot continue, for example because the disk is full, or because all its
+    /// segments together have exceeded the time limit.
     pub fn run_interactive(
         &mut self,
         connection: &Connection,
@@ -56,6 +59,7 @@ impl Writer {
         cancel_token: &CancelToken,
     ) -> Result<Progress, StepError> {
         self.executor.set_cancel_token(Some(cancel_token));
+        self.executor.guard.run_time.lock().continue_previous();
         let mut run = Run::new(
             &mut self.executor,
             connection,
@@ -64,7 +68,7 @@ impl Writer {
         );
         let result = run.steps(usize::MAX).map(|()| run.into_progress());
         self.executor.set_cancel_token(None);
-        Ok(result?)
+        Ok(self.executor.time_limit_failure().map_or(result, Err)?)
     }
 
     /// Returns the levels of the transaction if a reader could take it over: it is deferred, and

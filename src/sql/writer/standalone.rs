@@ -2,6 +2,7 @@
 
 use std::slice;
 use std::sync::atomic::Ordering;
+use std::time::Instant;
 
 use rusqlite::{Connection, ffi};
 
@@ -9,7 +10,8 @@ use super::{
     Batch, BatchResult, SqlCommit, Write, Writer, cancelled_reply, reject_request, scope_of,
     with_files,
 };
-use crate::cancellation::Transition;
+use crate::cancellation::{CancelToken, Transition};
+use crate::run_time::time_limit_exceeded;
 use crate::tokens;
 use crate::values::{Reply, Request, Statement};
 
@@ -39,11 +41,14 @@ impl Writer {
                 sql_commit: SqlCommit::Done,
             };
         }
-        let mut is_first = true;
+        let (mut is_first, started) = (true, Instant::now());
+        let limit = cancel_token.and_then(CancelToken::time_limit);
         let has_vacuum = |statement: &Statement| tokens::has_vacuum(&statement.sql);
         let both_lack_it = |a: &Statement, b: &Statement| !has_vacuum(a) && !has_vacuum(b);
+        let exceeded = || limit.filter(|limit| started.elapsed() >= *limit);
         for statements in request.statements.chunk_by(both_lack_it) {
-            if batch.is_cancelled(0) {
+            if batch.is_cancelled(0) || exceeded().is_some() {
+                reply.error = exceeded().map(|limit| time_limit_exceeded(limit).message);
                 break;
             }
             // A later statement could mistake a table of the database for a temporary one.
@@ -128,7 +133,8 @@ impl Writer {
         self.executor.settings.persist_foreign_keys();
         self.foreign_keys_requested = self.executor.settings.foreign_keys_pending;
         let end_result = self.executor.end_request(connection, &mut reply.outcomes);
-        reply.error = end_result.err().map(|failure| failure.message);
+        let end_failure = self.executor.time_limit_failure().or(end_result.err());
+        reply.error = end_failure.map(|failure| failure.message);
         let is_rejected = failure.is_some_and(|it| it.code == ffi::SQLITE_IOERR_FSYNC);
         (reply, is_rejected)
     }

@@ -102,15 +102,20 @@ impl Node {
             Consumer::Client(caller) => (ReadPurpose::Changes, caller.clone()),
             Consumer::Webhook => (ReadPurpose::Readiness, None),
         };
-        let authorizer = &self.inner()?.authorizer;
-        if purpose == ReadPurpose::Changes
-            && !authorizer.permits(caller.as_ref(), &[Permission::Changes])
-        {
-            return Err(RequestError::NotPermitted("changes".to_owned()));
-        }
+        check_permission(self.inner()?, consumer)?;
         let key = ReadIndexKey { purpose, caller };
         self.catch_up_with_leader(&key, timeout, Instant::now() + timeout)
             .await
+    }
+}
+
+/// Checks the consumer's permission on this node.
+fn check_permission(inner: &Inner, consumer: &Consumer) -> Result<(), RequestError> {
+    let is_denied = matches!(consumer, Consumer::Client(caller)
+        if !inner.authorizer.permits(caller.as_ref(), &[Permission::Changes]));
+    match is_denied {
+        true => Err(RequestError::NotPermitted("changes".to_owned())),
+        false => Ok(()),
     }
 }
 
@@ -163,6 +168,7 @@ impl ChangeFeed {
             let inner = Arc::clone(self.node.inner()?);
             self.confirm().await?;
             self.wait_for_commit(&inner).await?;
+            check_permission(&inner, &self.request.consumer)?;
             let mut events = Vec::new();
             self.failure = self.read(&inner, &mut events).await.err();
             if let Some(registration) = &self.registration {

@@ -1,5 +1,6 @@
 //! Sends the next segment of a session to the connection that must run it.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -9,6 +10,8 @@ use tokio::sync::oneshot;
 use super::Runner;
 use super::remote::{send, send_to_member};
 use crate::api::active_requests;
+use crate::api::auth::Permission;
+use crate::api::client;
 use crate::api::session::{TransactionHandle, TransactionId, TransactionState};
 use crate::api::{RequestError, WriteRequest};
 use crate::peers::forward::ReadPurpose;
@@ -18,8 +21,8 @@ use crate::service::read_index::ReadIndexKey;
 use crate::service::routing::{NoLeaderPolicy, RequestKey, Route};
 use crate::store::transaction::{Location, ReadTransaction, lost};
 use sql::{
-    CancelToken, ErrorCode, Execution, HeldReader, Plan, Progress, Request, RequestKind,
-    StatementResult, StepError, StepOutcome, StepResult, StepsError, Stop,
+    ErrorCode, Execution, HeldReader, Plan, Progress, Request, RequestKind, StatementResult,
+    StepError, StepOutcome, StepResult, StepsError, Stop,
 };
 
 /// The reply to a segment, with the handle of the connection that the session may now hold.
@@ -32,22 +35,34 @@ impl Runner {
             TransactionState::Open(handle) => Some(handle),
             TransactionState::Autocommit | TransactionState::Aborted(_) => self.cursor,
         };
-        // Rare paths are boxed, to keep the future of every request small.
-        if let Some(handle) = held {
-            self.may_commit = handle.reader.is_none() && self.segment.may_commit();
-            return Box::pin(self.resume(handle, deadline)).await;
-        }
-        let plan = self.segment.plan(self.stop);
-        self.may_commit = match plan {
-            Plan::Read => false,
-            Plan::Interactive => self.segment.may_commit(),
-            Plan::Batch | Plan::Vacuum => true,
+        let plan = match held {
+            Some(handle) if handle.reader.is_some() => Plan::Read,
+            Some(_) => Plan::Interactive,
+            None => self.segment.plan(self.stop),
         };
-        match plan {
-            Plan::Read => self.read(deadline).await,
-            Plan::Batch => self.write(deadline).await,
-            Plan::Interactive => Box::pin(self.begin(deadline)).await,
-            Plan::Vacuum => Box::pin(self.vacuum()).await,
+        let (permission, may_commit) = match plan {
+            Plan::Read => (Permission::Query, false),
+            Plan::Interactive => (Permission::Execute, self.segment.may_commit()),
+            Plan::Batch | Plan::Vacuum => (Permission::Execute, true),
+        };
+        self.may_commit = may_commit;
+        // Rare paths are boxed, to keep the future of every request small.
+        let work = pin!(async {
+            match (held, plan) {
+                (Some(handle), _) => Box::pin(self.resume(handle, deadline)).await,
+                (None, Plan::Read) => self.read(deadline).await,
+                (None, Plan::Batch) => self.write(deadline).await,
+                (None, Plan::Interactive) => Box::pin(self.begin(deadline)).await,
+                (None, Plan::Vacuum) => Box::pin(self.vacuum()).await,
+            }
+        });
+        match self.client.serve(&[permission], work).await {
+            Ok(dispatched) => dispatched,
+            Err(revoked) if may_commit => Err(RequestError::Unknown(revoked.to_string())),
+            Err(revoked) => {
+                let error = StepError::new(ErrorCode::DENIED, revoked.to_string());
+                Ok((SessionReply::Failed(error), None))
+            }
         }
     }
 
@@ -70,7 +85,7 @@ impl Runner {
         }
         let inner = self.node.inner()?;
         inner.check_readable()?;
-        let cancel_token = CancelToken::default();
+        let cancel_token = client::cancel_token();
         let _cancel_on_drop = cancel_token.drop_guard();
         active_requests::set_running_locally(&cancel_token);
         let readers = inner.readers()?;

@@ -9,4 +9,5 @@ mod node_tls;
 mod permissions;
 pub(crate) mod raw;
 mod tls;
+mod user_limits;
 pub(crate) mod users;

@@ -163,6 +163,10 @@ fn invalid_users_file_prevents_startup() {
             "entry 2 (user \"\"): the username must not be empty",
         ),
         (
+            r#"[{"username": "*", "time_limit": 5}]"#,
+            "`time_limit` must be a duration with a unit",
+        ),
+        (
             r#"[{"username": "a:b", "password": "hunter2"}]"#,
             "the username must not be empty or contain a colon",
         ),
