@@ -17,6 +17,7 @@ mod service;
 mod store;
 
 pub use api::active_requests::{ActiveRequest, ActiveRequestReport, ActiveRequests, RequestInfo};
+pub use api::audit::{AUDIT_TARGET, AuditEvent, AuditKind};
 pub use api::auth::PasswordCheck;
 pub use api::blocking::blocking;
 pub use api::bounded_queue::BoundedQueue;

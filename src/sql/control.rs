@@ -3,11 +3,12 @@
 use std::ffi::CStr;
 use std::sync::Arc;
 
-use rusqlite::Connection;
+use rusqlite::{Connection, ffi};
 
 use super::authorizer::{Guard, Mode};
 use super::failure::Failure;
 use super::raw::Prepared;
+use super::schema_log::SchemaLog;
 use pages::HeapLimitExemption;
 
 /// Prepared transaction control statements. SQLite recompiles them after some schema changes and
@@ -23,6 +24,8 @@ pub(crate) struct Control {
     release: Prepared,
     rollback_to: Prepared,
     read_schema: Prepared,
+    /// Follows the transactions and savepoints below.
+    pub(crate) schema_log: SchemaLog,
 }
 
 impl Control {
@@ -46,6 +49,7 @@ impl Control {
             release: prepare(c"RELEASE wallaby")?,
             rollback_to: prepare(c"ROLLBACK TO wallaby")?,
             read_schema: prepare(c"SELECT 0 FROM sqlite_schema LIMIT 0")?,
+            schema_log: SchemaLog::default(),
         })
     }
 
@@ -57,7 +61,11 @@ impl Control {
 
     /// Begins the transaction of a batch.
     pub(crate) fn begin_immediate(&mut self) -> Result<(), Failure> {
-        run(&self.guard, &mut self.begin_immediate)
+        run(&self.guard, &mut self.begin_immediate)?;
+        // SQLite may have rolled back the previous transaction by itself.
+        self.schema_log.roll_back();
+        self.schema_log.open();
+        Ok(())
     }
 
     /// Begins a read transaction.
@@ -67,7 +75,12 @@ impl Control {
 
     /// Commits. On the write connection, this blocks until Raft has decided the outcome.
     pub(crate) fn commit(&mut self) -> Result<(), Failure> {
-        run(&self.guard, &mut self.commit)
+        let result = run(&self.guard, &mut self.commit);
+        // A transaction that the commit gate gave up on may still be committed by the next leader.
+        if !matches!(&result, Err(failure) if failure.code != ffi::SQLITE_IOERR_FSYNC) {
+            self.schema_log.commit();
+        }
+        result
     }
 
     /// Rewrites `user_version` with its current value, so that the open transaction has a page to
@@ -82,29 +95,30 @@ impl Control {
     /// Rolls back the whole transaction.
     pub(crate) fn rollback(&mut self) -> Result<(), Failure> {
         let _exempt = HeapLimitExemption::new();
+        self.schema_log.roll_back();
         run(&self.guard, &mut self.rollback)
     }
 
     /// Opens a savepoint. Savepoints nest, and the methods below act on the innermost one.
     pub(crate) fn open_savepoint(&mut self) -> Result<(), Failure> {
-        run(&self.guard, &mut self.savepoint)
+        run(&self.guard, &mut self.savepoint).inspect(|()| self.schema_log.open())
     }
 
     /// Releases the innermost savepoint and keeps its changes.
     pub(crate) fn release_savepoint(&mut self) -> Result<(), Failure> {
-        run(&self.guard, &mut self.release)
+        run(&self.guard, &mut self.release).inspect(|()| self.schema_log.release())
     }
 
     /// Rolls back to the innermost savepoint, which stays open.
     pub(crate) fn rollback_to_savepoint(&mut self) -> Result<(), Failure> {
-        run(&self.guard, &mut self.rollback_to)
+        run(&self.guard, &mut self.rollback_to).inspect(|()| self.schema_log.roll_back_level())
     }
 
     /// Rolls back to the innermost savepoint and releases it.
     pub(crate) fn undo_savepoint(&mut self) -> Result<(), Failure> {
         let _exempt = HeapLimitExemption::new();
-        run(&self.guard, &mut self.rollback_to)?;
-        run(&self.guard, &mut self.release)
+        self.rollback_to_savepoint()?;
+        self.release_savepoint()
     }
 }
 

@@ -16,7 +16,7 @@
 //! | `writer`, `client_transaction`, `cancellation` | write batches |
 //! | `readers`, `reader`, `fast_path` | queries |
 //! | `session` | conditional steps, session state and interactive transactions |
-//! | `changes` | capturing row and schema changes |
+//! | `changes`, `schema_log` | capturing row and schema changes |
 //! | `statement`, `raw`, `values`, `result_rows` | statement execution and results |
 //! | `tokens`, `syntax` | the SQL lexer and syntax checks |
 //! | `load`, `validate`, `integrity`, `dump`, `rebuild`, `private` | whole databases |
@@ -52,6 +52,7 @@ mod rebuild;
 mod result_rows;
 mod run_time;
 mod schema;
+mod schema_log;
 mod script;
 mod session;
 mod settings;
@@ -86,6 +87,7 @@ pub use readers::{
     STACK_BYTES, StepsRead,
 };
 pub use rebuild::build;
+pub use schema_log::{SchemaChange, SchemaChanges};
 pub use script::Script;
 pub use session::control::Boundary;
 pub use session::progress::{Progress, SessionState, Stop};

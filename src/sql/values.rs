@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::packed_rows::PackedRows;
 use super::session::progress::Progress;
+use super::tokens::Tokens;
 
 /// A SQLite value in one of the five storage classes.
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
@@ -75,6 +76,17 @@ pub struct Request {
 }
 
 impl Request {
+    /// Whether the request may create, alter or drop an object.
+    #[must_use]
+    pub fn may_change_schema(&self) -> bool {
+        let mut tokens = self.statements.iter().flat_map(|it| Tokens::new(&it.sql));
+        tokens.any(|token| {
+            ["ALTER", "CREATE", "DROP"]
+                .iter()
+                .any(|it| token.is_word(it))
+        })
+    }
+
     /// Returns the approximate memory use of the request in bytes.
     #[must_use]
     pub fn weight(&self) -> usize {

@@ -39,6 +39,7 @@ use super::failure::{Failure, NO_SPACE, explain_full};
 use super::functions;
 use super::limits::Limits;
 use super::result_rows::RowFormat;
+use super::schema_log::SchemaChanges;
 use super::statement::{Executor, Scope};
 use super::statement_cache::StatementCache;
 use super::temporary::{use_files, use_memory, with_files};
@@ -221,6 +222,12 @@ impl Writer {
     #[must_use]
     pub const fn ran_out_of_space(&self) -> bool {
         self.ran_out_of_space
+    }
+
+    /// Takes the schema changes that have reached COMMIT since the previous call. The caller knows
+    /// whether the commit gate accepted them. No transaction may be open.
+    pub fn take_schema_changes(&mut self) -> SchemaChanges {
+        self.executor.control.schema_log.take()
     }
 
     /// Whether a request contains an assignment to `PRAGMA foreign_keys`.
@@ -427,6 +434,7 @@ impl Writer {
             }
             let cancel_token = batch.cancel_token(number);
             self.executor.set_cancel_token(cancel_token);
+            self.executor.control.schema_log.request = number;
             let overrun = started + self.batch_time_max * OVERRUN_FACTOR;
             self.executor.preempt_at(has_run.then_some(overrun));
             let result = match (skips.requests.get(&number), request) {

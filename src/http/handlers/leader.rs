@@ -17,6 +17,7 @@ use node::{Credentials, RequestError};
 
 use crate::encoding::json;
 use crate::handlers::nodes;
+use crate::server::audit;
 use crate::server::body;
 use crate::server::body::Body;
 use crate::server::parameters::Parameters;
@@ -52,10 +53,15 @@ pub(crate) async fn handle(
         return respond::plain_error(&RequestError::LeaderNotFound);
     }
     let (wait, timeout) = (parameters.flag("wait"), parameters.timeout);
-    match server.node.step_down(to, wait, timeout, caller).await {
+    let response = match server
+        .node
+        .step_down(to.clone(), wait, timeout, caller)
+        .await
+    {
         Ok(()) => respond::json(StatusCode::OK, Vec::new()),
         Err(error) => respond::plain_error(&error),
-    }
+    };
+    audit::with_member(response, to)
 }
 
 async fn show(server: &Server, parameters: &Parameters) -> Response<Body> {

@@ -13,6 +13,7 @@ use node::{Content, Credentials, IdempotencyKey, LoadOptions, RequestError, Requ
 use crate::encoding::response::{self, Envelope, Format};
 use crate::handlers::idempotency_key;
 use crate::server::activity::RequestContext;
+use crate::server::audit;
 use crate::server::body::{self, BodyError, ProgressTimer};
 use crate::server::body::{Body, BodyStream};
 use crate::server::budget::Lease;
@@ -86,7 +87,10 @@ pub(crate) async fn handle(
     let served = loading.await;
     envelope.elapsed = started.elapsed();
     match served {
-        Ok(served) => plain_text_json(response::render(&served.reply, &envelope)),
+        Ok(served) => {
+            let response = plain_text_json(response::render(&served.reply, &envelope));
+            audit::with_commit(response, served.raft_index)
+        }
         Err(error) => respond::error(&error, &envelope),
     }
 }
@@ -166,7 +170,7 @@ pub(crate) async fn boot(
         caller,
     );
     match loading.await {
-        Ok(_) => respond::empty(StatusCode::OK),
+        Ok(served) => audit::with_commit(respond::empty(StatusCode::OK), served.raft_index),
         Err(error) => respond::plain_error(&error),
     }
 }

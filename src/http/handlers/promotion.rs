@@ -14,6 +14,7 @@ use node::Credentials;
 
 use crate::handlers::leader::BODY_BYTES_MAX;
 use crate::handlers::removal;
+use crate::server::audit;
 use crate::server::body::{self, Body};
 use crate::server::parameters::Parameters;
 use crate::server::respond;
@@ -33,9 +34,12 @@ pub(crate) async fn handle(
         let message = "the request body must name the member to promote: {\"id\":\"node4\"}";
         return respond::text(StatusCode::BAD_REQUEST, message);
     };
-    let promoted = server.node.promote_member(name, parameters.timeout, caller);
-    match promoted.await {
+    let promoted = server
+        .node
+        .promote_member(name.clone(), parameters.timeout, caller);
+    let response = match promoted.await {
         Ok(()) => respond::empty(StatusCode::OK),
         Err(error) => respond::plain_error(&error),
-    }
+    };
+    audit::with_member(response, Some(name))
 }

@@ -111,6 +111,16 @@ struct Queued {
     _permits: [OwnedSemaphorePermit; 2],
 }
 
+impl Queued {
+    /// Whether the request can be sent on behalf of the client of `first`. Only the audit log needs
+    /// the address.
+    fn can_join(&self, first: &Self) -> bool {
+        self.client.caller() == first.client.caller()
+            && (self.client.address() == first.client.address()
+                || !self.request.may_change_schema())
+    }
+}
+
 impl Queue {
     /// Creates a queue and starts its worker task.
     pub(crate) fn start(node: Node, options: QueueOptions) -> Self {
@@ -254,7 +264,7 @@ impl Worker {
             };
             let Some(queued) = queued else { break };
             bytes += queued.bytes;
-            if queued.client.caller() != batch[0].client.caller() || bytes > BATCH_BYTES_MAX {
+            if !queued.can_join(&batch[0]) || bytes > BATCH_BYTES_MAX {
                 *next = Some(queued);
                 break;
             }
@@ -324,7 +334,8 @@ impl Worker {
             let (client, number) = (first.client.clone(), first.sequence_number);
             // A flush completes only after the writes before it, including their retries.
             let writes = waiting.iter().take(run_length);
-            let writes = writes.take_while(|it| !it.request.statements.is_empty());
+            let writes =
+                writes.take_while(|it| !it.request.statements.is_empty() && it.can_join(first));
             let sent: Vec<_> = waiting.drain(..writes.count()).collect();
             let start = Instant::now();
             let outcomes = self.attempt(&sent, &client).await;

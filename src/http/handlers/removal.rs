@@ -15,6 +15,7 @@ use serde_json::Value;
 use node::{Credentials, RequestError};
 
 use crate::handlers::leader::BODY_BYTES_MAX;
+use crate::server::audit;
 use crate::server::body;
 use crate::server::body::Body;
 use crate::server::parameters::Parameters;
@@ -47,11 +48,12 @@ pub(crate) async fn handle(
     }
     let removed = server
         .node
-        .remove_member(name, force, parameters.timeout, caller);
-    match removed.await {
+        .remove_member(name.clone(), force, parameters.timeout, caller);
+    let response = match removed.await {
         Ok(()) => respond::empty(StatusCode::OK),
         Err(error) => respond::plain_error(&error),
-    }
+    };
+    audit::with_member(response, Some(name))
 }
 
 /// Parses the member name and the `force` flag. Returns `None` for an invalid body.

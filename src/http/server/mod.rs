@@ -1,6 +1,7 @@
 //! The HTTP server: listener, connections, TLS, routing and request limits.
 
 pub(crate) mod activity;
+pub(crate) mod audit;
 pub(crate) mod body;
 pub(crate) mod budget;
 pub(crate) mod connection;

@@ -42,6 +42,7 @@ use crate::handlers::syntax;
 use crate::hrana;
 use crate::openapi;
 use crate::server::activity::RequestContext;
+use crate::server::audit::AuditedRequest;
 use crate::server::body;
 use crate::server::body::Body;
 use crate::server::destructive;
@@ -153,12 +154,20 @@ async fn dispatch(server: &Arc<Server>, request: Request<Body>) -> Response<Body
             return error.response();
         }
     };
-    let route = routed.route;
+    let (route, target) = (routed.route, (request.method(), routed.path.as_str()));
+    let audited = AuditedRequest::begin(&client, route, target, &routed.parameters);
+    let finish = |response: Response<Body>| {
+        if let Some(audited) = audited {
+            audited.finish(&response);
+        }
+        response
+    };
     if !route.permits(&client) {
+        let response = finish(denial(route, &client));
         body::ignore(request).await;
         // An eviction only ends the delay early.
         let _ = Box::pin(context.unless_evicted(client.delay_rejection())).await;
-        return denial(route, &client);
+        return response;
     }
     let is_read_only = is_read_only(&request);
     // The node ends the steps of a libSQL request itself, according to what they do.
@@ -167,10 +176,8 @@ async fn dispatch(server: &Arc<Server>, request: Request<Body>) -> Response<Body
     } else {
         route.permissions
     };
-    match client
-        .serve(permissions, pin!(serve(server, routed, request)))
-        .await
-    {
+    let serving = pin!(serve(server, routed, request));
+    finish(match client.serve(permissions, serving).await {
         Ok(response) => {
             if server.node.has_credential_store() && response.size_hint().exact().is_none() {
                 context.send_while_permitted(client, route);
@@ -181,7 +188,7 @@ async fn dispatch(server: &Arc<Server>, request: Request<Body>) -> Response<Body
             respond::text(StatusCode::UNAUTHORIZED, &revoked.to_string())
         }
         Err(revoked) => respond::plain_error(&RequestError::Unknown(revoked.to_string())),
-    }
+    })
 }
 
 fn is_read_only(request: &Request<Body>) -> bool {

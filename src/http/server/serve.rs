@@ -31,6 +31,9 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// and a client that finds the backlog full retries only after seconds.
 const LISTEN_BACKLOG: i32 = 4096;
 
+/// How often suppressed audit events are reported.
+const AUDIT_FLUSH_INTERVAL: Duration = Duration::from_secs(5);
+
 /// How often the users file and the certificate files are checked for changes.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -70,11 +73,8 @@ async fn serve_until(
     let bound = listener.local_addr()?;
     // Calling `listen` again on a listening socket only changes the backlog.
     rustix::net::listen(&listener, LISTEN_BACKLOG)?;
-    let hosts = options.allow_hosts.iter().map(String::as_str);
-    let hosts = hosts.chain([node.http_addr()]);
-    let allow_origin = options.allow_origin.as_deref();
     let server = Arc::new(Server {
-        origins: OriginPolicy::new(hosts, allow_origin, bound.ip().is_loopback()),
+        origins: origin_policy(&node, &options, bound.ip().is_loopback()),
         responses: Budget::new(
             options.response_bytes_max.saturating_mul(2),
             RESPONSE_EVICTION_DELAY,
@@ -100,9 +100,11 @@ async fn serve_until(
     let exporter = Exporter::start(&server);
     let serving = Connections::new(Arc::clone(&server));
     let mut connections = JoinSet::new();
+    let mut audit_ticks = interval(AUDIT_FLUSH_INTERVAL);
     loop {
         tokio::select! {
             () = &mut stop => break,
+            _ = audit_ticks.tick() => server.node.flush_audit_log(),
             Some(_) = connections.join_next(), if !connections.is_empty() => {}
             accepted = listener.accept() => {
                 match accepted {
@@ -134,7 +136,14 @@ async fn serve_until(
     }
     tokio::join!(server.queue.close(started + timeout), exporter.finish());
     unblocking.abort();
+    server.node.flush_audit_log();
     Ok(())
+}
+
+fn origin_policy(node: &Node, options: &HttpOptions, is_loopback: bool) -> OriginPolicy {
+    let hosts = options.allow_hosts.iter().map(String::as_str);
+    let hosts = hosts.chain([node.http_addr()]);
+    OriginPolicy::new(hosts, options.allow_origin.as_deref(), is_loopback)
 }
 
 /// During shutdown, rolls back transactions that keep queued writes waiting. Those writes have been

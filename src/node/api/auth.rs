@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::audit::AuditLog;
 use super::client::{Client, Login};
 use super::logins::Logins;
 use super::options::NodeOptions;
@@ -145,13 +146,16 @@ pub trait CredentialStore: fmt::Debug + Send + Sync {
 pub(crate) struct Authorizer {
     /// `None` without a credential store.
     pub(super) logins: Option<Arc<Logins>>,
+    pub(crate) audit: Arc<AuditLog>,
 }
 
 impl Authorizer {
-    pub(crate) fn new(options: &NodeOptions) -> Self {
-        let logins = |store| Logins::new(store, options.password_check_bytes_max);
+    pub(crate) fn new(options: &NodeOptions, audit: AuditLog) -> Self {
+        let audit = Arc::new(audit);
+        let logins = |store| Logins::new(store, &audit, options.password_check_bytes_max);
         Self {
             logins: options.credential_store.clone().map(logins),
+            audit,
         }
     }
 

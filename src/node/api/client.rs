@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::audit::AuditEvent;
 use super::auth::{Authorizer, Credentials, Permission};
 use super::logins::LoginError;
 use sql::CancelToken;
@@ -82,6 +83,12 @@ impl Client {
     /// Also applies the time limit of the node that forwarded the request.
     pub(crate) fn limit_time(&mut self, limit: Option<Duration>) {
         Arc::make_mut(&mut self.0).forwarded_time_limit = limit;
+    }
+
+    /// Writes to the audit log what this client did.
+    pub fn audit(&self, event: AuditEvent<'_>) {
+        let audit = &self.0.authorizer.audit;
+        audit.record(self.user(), self.address(), event);
     }
 
     /// Waits until a failed login may be reported to the client.

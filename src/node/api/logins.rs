@@ -23,6 +23,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use super::audit::{AuditEvent, AuditKind, AuditLog};
 use super::auth::{CredentialStore, Credentials, PasswordCheck};
 use super::blocking::blocking;
 
@@ -51,6 +52,7 @@ pub fn address_group(address: IpAddr) -> IpAddr {
 #[derive(Debug)]
 pub(crate) struct Logins {
     store: Arc<dyn CredentialStore>,
+    audit: Arc<AuditLog>,
     hasher: RandomState,
     /// The memory of running hashes, in KiB.
     memory: Arc<Semaphore>,
@@ -97,6 +99,7 @@ struct Attempt {
     lane: Key,
     /// Identifies the lane together with the password.
     id: Key,
+    address: Option<IpAddr>,
 }
 
 /// The right to check a password in a lane. Dropping it passes it to the next waiter.
@@ -108,10 +111,15 @@ struct Turn {
 
 impl Logins {
     /// Running hashes declare at most `bytes_max` together, but a larger one still runs alone.
-    pub(crate) fn new(store: Arc<dyn CredentialStore>, bytes_max: u64) -> Arc<Self> {
+    pub(crate) fn new(
+        store: Arc<dyn CredentialStore>,
+        audit: &Arc<AuditLog>,
+        bytes_max: u64,
+    ) -> Arc<Self> {
         let memory_kib = kib(bytes_max).clamp(1, MEMORY_KIB_MAX);
         Arc::new(Self {
             store,
+            audit: Arc::clone(audit),
             hasher: RandomState::new(),
             memory: Arc::new(Semaphore::new(memory_kib as usize)),
             memory_kib,
@@ -135,7 +143,7 @@ impl Logins {
     ) -> Result<(), LoginError> {
         let lane = self.lane(&caller.username, address);
         let id = Key(self.hasher.hash_one((lane, &caller.password)));
-        let attempt = Attempt { lane, id };
+        let attempt = Attempt { lane, id, address };
         if let Some(known) = self.known_outcome(attempt, caller) {
             return known;
         }
@@ -191,7 +199,20 @@ impl Logins {
         }
         let (id, at) = lane?.last_failure?;
         let is_repeated = !is_correct && id == attempt.id && at.elapsed() < REPEAT_WINDOW;
-        is_repeated.then_some(Err(LoginError::Rejected))
+        drop(state);
+        is_repeated.then(|| Err(self.reject(attempt, caller)))
+    }
+
+    fn reject(&self, attempt: Attempt, caller: &Credentials) -> LoginError {
+        let event = AuditEvent {
+            kind: AuditKind::FailedLogin,
+            action: "log in",
+            outcome: "wrong username or password",
+            raft_index: None,
+        };
+        self.audit
+            .record(Some(&caller.username), attempt.address, event);
+        LoginError::Rejected
     }
 
     async fn check(
@@ -275,7 +296,8 @@ impl Turn {
             lane.failures = lane.failures().saturating_add(1);
             lane.last_failure = Some((attempt.id, Instant::now()));
         }
-        Err(LoginError::Rejected)
+        drop(state);
+        Err(self.logins.reject(attempt, caller))
     }
 }
 

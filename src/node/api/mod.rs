@@ -3,6 +3,7 @@
 //! This module must not start tasks or depend on how the other modules are implemented.
 
 pub(crate) mod active_requests;
+pub(crate) mod audit;
 pub(crate) mod auth;
 pub(crate) mod blocking;
 pub(crate) mod bootstrap;

@@ -206,6 +206,12 @@ impl Node {
         authorizer.log_in(credentials, Some(address)).await
     }
 
+    /// Reports the audit events that have exceeded their budgets, and renews those. Call this every
+    /// few seconds, and before the process exits.
+    pub fn flush_audit_log(&self) {
+        self.shell.authorizer.audit.flush();
+    }
+
     /// Whether authentication is enabled.
     #[must_use]
     pub fn has_credential_store(&self) -> bool {

@@ -11,6 +11,7 @@ use tokio::runtime::Handle;
 use super::handler::{Peers, Shared};
 use super::node::{Inner, Node, Shell};
 use crate::api::active_requests::ActiveRequests;
+use crate::api::audit::AuditLog;
 use crate::api::auth::Authorizer;
 use crate::api::blocking::blocking;
 use crate::api::counters::{Counters, NodeCounter};
@@ -157,7 +158,7 @@ async fn start(options: NodeOptions, health: Arc<Health>) -> Result<Arc<Shell>, 
     let validator = MessageValidator::new(raft_id, &raft, &cluster);
     let quorum = Quorum::default();
     let member_changes = MemberChanges::new(&raft, &quorum, &endpoint, raft_id, &counters);
-    let authorizer = Arc::new(Authorizer::new(&options));
+    let authorizer = Arc::new(Authorizer::new(&options, audit_log(&handler_node)));
     let snapshots = SnapshotReceiver::new(options.data_dir.clone(), Arc::clone(&counters));
     let snapshots = Arc::new(snapshots);
     endpoint.serve(Arc::new(Shared(Arc::new(Peers {
@@ -197,6 +198,15 @@ async fn start(options: NodeOptions, health: Arc<Health>) -> Result<Arc<Shell>, 
     let shell = assembly.shell();
     assembly.launch(&shell, assigned).await?;
     Ok(shell)
+}
+
+/// Creates the audit log. `node` is set later, when startup is complete.
+fn audit_log(node: &Arc<OnceLock<Weak<Inner>>>) -> AuditLog {
+    let node = Arc::clone(node);
+    AuditLog::new(move || {
+        let inner = node.get().and_then(Weak::upgrade);
+        inner.map_or(0, |inner| inner.cluster.applied_state.positions().index())
+    })
 }
 
 impl Assembly {

@@ -8,6 +8,7 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use crate::api::LeaderError;
 use crate::api::RequestError;
+use crate::api::client::Client;
 use crate::api::idempotency_key::IdempotencyKey;
 use mutants::{self, Bug};
 use sql::{CancelToken, Reply};
@@ -24,6 +25,7 @@ pub(crate) struct Waiter {
     /// `None` if the request cannot be cancelled.
     cancel_token: Option<CancelToken>,
     key: Option<IdempotencyKey>,
+    client: Option<Client>,
     _permit: Option<Arc<OwnedSemaphorePermit>>,
     /// The runtime on which the client awaits the result.
     runtime: Handle,
@@ -41,6 +43,7 @@ impl Waiter {
             done,
             cancel_token,
             key,
+            client: Client::current(),
             _permit: permit,
             runtime: Handle::current(),
         };
@@ -79,6 +82,11 @@ impl Waiters {
     /// The idempotency keys of the requests.
     pub(crate) fn keys(&self) -> Vec<Option<IdempotencyKey>> {
         self.with(|waiters| waiters.iter().map(|waiter| waiter.key).collect())
+    }
+
+    /// The clients of the requests.
+    pub(crate) fn clients(&self) -> Vec<Option<Client>> {
+        self.with(|waiters| waiters.iter().map(|waiter| waiter.client.clone()).collect())
     }
 
     /// Removes the waiter at offset `number`.

@@ -5,6 +5,7 @@
 //! blocked in xSync, so a caller that needs the thread must first decide the in-flight proposal.
 //! While an interactive transaction is open, most jobs are postponed; see [`interactive`].
 
+mod audit;
 mod batches;
 mod checkpoint_error;
 mod checkpoints;

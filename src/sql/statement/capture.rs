@@ -1,4 +1,4 @@
-//! The executor's calls to change capture.
+//! The executor's calls to change capture and to the schema log.
 
 use rusqlite::Connection;
 
@@ -6,6 +6,7 @@ use super::{Executor, Scope, SubStatement};
 use crate::authorizer::Mode;
 use crate::failure::Failure;
 use crate::raw::Prepared;
+use crate::schema::strings;
 use crate::tokens::Keyword;
 use crate::values::{Statement, StatementResult};
 
@@ -43,8 +44,39 @@ impl Executor {
         committed
     }
 
-    /// Runs one statement of a text, and records the changes that the preupdate hook misses.
+    /// Runs one statement of a text, and records it if it changes the main schema.
     pub(super) fn run_tracked(
+        &mut self,
+        connection: &Connection,
+        prepared: &mut Prepared,
+        single: SubStatement,
+        text: (&Statement, Scope),
+        bytes_left: &mut usize,
+    ) -> Result<StatementResult, Failure> {
+        if connection.is_autocommit() {
+            // SQLite may have rolled back by itself.
+            self.control.schema_log.roll_back();
+        }
+        if !matches!(single.keyword, Keyword::Define | Keyword::DefineVirtual) {
+            return self.run_captured(connection, prepared, single, text, bytes_left);
+        }
+        let before = self.schema_version(connection);
+        let result = self.run_captured(connection, prepared, single, text, bytes_left)?;
+        if before.is_none() || self.schema_version(connection) != before {
+            self.control.schema_log.record(&prepared.sql());
+        }
+        Ok(result)
+    }
+
+    /// SQLite's schema cookie, or `None` if it cannot be read.
+    fn schema_version(&self, connection: &Connection) -> Option<String> {
+        self.guard.set_mode(Mode::Server);
+        let rows = strings(connection, "PRAGMA main.schema_version", &[]);
+        rows.ok()?.pop()
+    }
+
+    /// Runs one statement of a text, and records the changes that the preupdate hook misses.
+    fn run_captured(
         &mut self,
         connection: &Connection,
         prepared: &mut Prepared,

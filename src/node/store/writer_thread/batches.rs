@@ -6,7 +6,7 @@ use super::super::gate::BatchOutcome;
 use super::super::proposer::Ticket;
 use super::super::repair::wait_for_repair;
 use super::super::reply_cache::batch_metadata;
-use super::{BatchResult, DatabaseState, WriterThread};
+use super::{BatchResult, DatabaseState, WriterThread, audit};
 use crate::api::RequestError;
 use pages::CorruptPage;
 use sql::{CancelToken, Reply, SqlCommit, Write};
@@ -74,7 +74,8 @@ impl WriterThread {
         self.context.gate_state.open(ticket.clone());
         let connection = open.database.connection();
         let cancel_tokens = &cancel_tokens[..cancel_tokens.len().min(requests.len())];
-        let keys = ticket.waiters.keys();
+        // The waiters may be gone by the end of the batch.
+        let (keys, clients) = (ticket.waiters.keys(), ticket.waiters.clients());
         let is_set = Cell::new(false);
         let annotate = |replies: &[Reply], foreign_keys| {
             let mut metadata = batch_metadata(&keys, requests, replies);
@@ -109,6 +110,7 @@ impl WriterThread {
         {
             end.sql_commit = writer.touch(connection);
         }
+        let changes = writer.take_schema_changes();
         let corruption = open.database.take_corruption();
         let end = BatchResult {
             replies: end.replies,
@@ -118,6 +120,7 @@ impl WriterThread {
             is_stepwise,
             rejection,
         };
+        audit::schema_changes(&changes, &clients, &end.batch_outcome);
         Some((end, corruption))
     }
 }

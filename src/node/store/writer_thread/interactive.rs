@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use super::{BatchSource, DatabaseState, Job, WriterThread};
+use super::{BatchSource, DatabaseState, Job, WriterThread, audit};
 use crate::api::counters::NodeCounter;
 use crate::store::in_flight::Discard;
 use crate::store::proposer::Ticket;
@@ -238,7 +238,9 @@ impl WriterThread {
         self.context.reply_cache.add_capture_settings(&mut metadata);
         gate_state.annotate(metadata);
         let committed = open.writer.commit_interactive(open.database.connection());
-        match (committed, gate_state.close().discarded) {
+        let (outcome, client) = (gate_state.close(), holder.transaction.client.clone());
+        audit::schema_changes(&open.writer.take_schema_changes(), &[client], &outcome);
+        match (committed, outcome.discarded) {
             (_, Some(Discard::Unknown(_))) => Ending::Unknown,
             (_, Some(Discard::NotCommitted(_))) => Ending::Aborted(lost(LEADER_CHANGED)),
             (Ok(SqlCommit::Done), None) => Ending::Committed,

@@ -12,8 +12,9 @@ use super::super::reply_cache::{CacheLookup, batch_metadata};
 use super::super::scratch::Scratch;
 use super::super::upload::Upload;
 use super::batches::{REPAIR_ATTEMPTS_MAX, nothing_proposed};
-use super::{BatchResult, DatabaseState, WriterThread};
+use super::{BatchResult, DatabaseState, WriterThread, audit};
 use crate::api::RequestError;
+use crate::api::audit::AuditKind;
 use pages::CorruptPage;
 use sql::{CancelToken, Import, Reply, SqlCommit};
 
@@ -32,6 +33,17 @@ pub(crate) enum LoadKind {
     Database { path: PathBuf, only_if_empty: bool },
     /// SQL or tables are added, unless the load is cancelled first.
     Import(Import, CancelToken),
+}
+
+impl LoadKind {
+    /// Describes the load for the audit log.
+    const fn action(&self) -> &'static str {
+        match self {
+            Self::Database { .. } => "replace the database",
+            Self::Import(Import::Script(_), _) => "run an SQL script",
+            Self::Import(Import::Tables(_), _) => "load tables",
+        }
+    }
 }
 
 impl WriterThread {
@@ -77,6 +89,7 @@ impl WriterThread {
         };
         let _ = open.database.take_corruption();
         let (gate_state, keys) = (&self.context.gate_state, ticket.waiters.keys());
+        let client = ticket.waiters.clients().pop().flatten();
         gate_state.open(ticket.clone());
         let annotate = |replies: &[Reply]| {
             let mut metadata = batch_metadata(&keys, &[], replies);
@@ -112,6 +125,9 @@ impl WriterThread {
             }
         };
         let mut end = batch_result(end.replies, end.sql_commit, gate_state.close());
+        let outcome = &end.batch_outcome;
+        audit::record(client.as_ref(), AuditKind::Load, kind.action(), outcome);
+        audit::schema_changes(&open.writer.take_schema_changes(), &[client], outcome);
         if matches!(kind, LoadKind::Import(..)) && open.writer.ran_out_of_space() {
             let error = end.replies.first().and_then(|reply| reply.error.clone());
             end.rejection = error.map(RequestError::Busy);

@@ -12,7 +12,7 @@ use wal_tests::process::{binary, run};
 use wal_tests::s3::{KEYS, Server, serve_s3};
 use wal_tests::third_party::{NO_PROXIES, Setup, are_installed};
 
-use super::fixture::{assert_contains, now, printed, rows_in};
+use super::fixture::{assert_contains, printed, rows_in};
 
 struct Drill<'a> {
     setup: &'a Setup,
@@ -109,7 +109,13 @@ impl<'a> Drill<'a> {
         assert_eq!(found, title);
         for block in text.split("```bash\n").skip(1) {
             for line in block.split("```").next().unwrap().lines() {
-                self.sh(line);
+                match line.strip_prefix("INDEX=") {
+                    Some(value) => {
+                        let index = self.sh(&format!("echo {value}")).trim().to_owned();
+                        self.variables.insert("INDEX", index);
+                    }
+                    None => drop(self.sh(line)),
+                }
             }
         }
         self.rows += 1;
@@ -169,11 +175,14 @@ fn runbook_works_against_s3() {
     );
     drill.follow("Before an incident");
 
-    drill.variables.insert("TIME", now());
     drill.sql("localhost:4001", "DROP TABLE IF EXISTS orders");
     drill.sql(
         "localhost:4001",
         "CREATE TABLE IF NOT EXISTS later AS SELECT 7 AS v",
+    );
+    drill.sh(
+        "until rm -f check.db* && wallaby restore \"$ARCHIVE\" check.db && \
+              sqlite3 check.db 'SELECT v FROM later'; do sleep 0.5; done",
     );
     drill.follow("A table was dropped");
     assert_eq!(rows_in(&setup.path("before.db"), "orders"), [1]);

@@ -1,5 +1,6 @@
 //! Authentication, authorization, TLS and request limits, tested with raw requests to real nodes.
 
+mod audit;
 mod browsers;
 mod forwarding;
 mod join;

@@ -1,0 +1,53 @@
+//! Writes the schema changes and loads that the writer thread has committed to the audit log.
+
+use crate::api::audit::{AuditEvent, AuditKind};
+use crate::api::client::Client;
+use crate::store::gate::BatchOutcome;
+use crate::store::in_flight::Discard;
+use sql::SchemaChanges;
+
+/// Logs the changes of a batch, unless it is known that it did not commit. `clients` has one entry
+/// for each request.
+pub(super) fn schema_changes(
+    changes: &SchemaChanges,
+    clients: &[Option<Client>],
+    outcome: &BatchOutcome,
+) {
+    let client = |request: usize| clients.get(request).and_then(Option::as_ref);
+    for change in &changes.recorded {
+        let kind = match change.is_destructive {
+            true => AuditKind::Destruction,
+            false => AuditKind::Definition,
+        };
+        record(client(change.request), kind, &change.summary, outcome);
+    }
+    if let (count @ 1.., Some(last)) = (changes.omitted, changes.recorded.last()) {
+        let action = format!("{count} more changes of this commit were suppressed");
+        record(
+            client(last.request),
+            AuditKind::Destruction,
+            &action,
+            outcome,
+        );
+    }
+}
+
+/// Logs one action of a batch, unless it is known that the batch did not commit. The node's own
+/// writes have no client, and are not logged.
+pub(super) fn record(client: Option<&Client>, kind: AuditKind, action: &str, batch: &BatchOutcome) {
+    let outcome = match (batch.committed, &batch.discarded) {
+        (Some(_), None) => "committed",
+        // The next leader may commit the entry, but cannot know who sent it.
+        (Some(_), Some(_)) | (None, Some(Discard::Unknown(_))) => "unknown",
+        (None, Some(Discard::NotCommitted(_)) | None) => return,
+    };
+    let raft_index = batch.committed.map(|position| position.index);
+    if let Some(client) = client {
+        client.audit(AuditEvent {
+            kind,
+            action,
+            outcome,
+            raft_index,
+        });
+    }
+}
