@@ -18,7 +18,7 @@ mod store;
 
 pub use api::active_requests::{ActiveRequest, ActiveRequestReport, ActiveRequests, RequestInfo};
 pub use api::audit::{AUDIT_TARGET, AuditEvent, AuditKind};
-pub use api::auth::PasswordCheck;
+pub use api::auth::{PasswordCheck, address_group};
 pub use api::blocking::blocking;
 pub use api::bounded_queue::BoundedQueue;
 pub use api::changes::{
@@ -32,7 +32,7 @@ pub use api::health_report::{
     ArchiveSummary, BackupSetting, BackupSettings, ClusterHealth, Finding,
 };
 pub use api::idempotency_key::IdempotencyKey;
-pub use api::logins::{LoginError, address_group};
+pub use api::logins::LoginError;
 pub use api::reported::Watchdog;
 pub use api::session::{
     Session, SessionRequest, StaleSession, TransactionLimits, TransactionStats,

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::logins::address_group;
+use super::auth::address_group;
 
 /// The `tracing` target of every line.
 pub const AUDIT_TARGET: &str = "audit";

@@ -5,17 +5,10 @@
 //! follower still grants it.
 
 use std::fmt;
-use std::net::IpAddr;
-use std::sync::Arc;
+use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-
-use super::audit::AuditLog;
-use super::client::{Client, Login};
-use super::logins::Logins;
-use super::options::NodeOptions;
-use sql::Access;
 
 /// The username and password of a request.
 #[derive(Clone, Deserialize, Eq, Hash, PartialEq, Serialize)]
@@ -141,64 +134,12 @@ pub trait CredentialStore: fmt::Debug + Send + Sync {
     }
 }
 
-/// Logs clients in, and checks their permissions.
-#[derive(Debug)]
-pub(crate) struct Authorizer {
-    /// `None` without a credential store.
-    pub(super) logins: Option<Arc<Logins>>,
-    pub(crate) audit: Arc<AuditLog>,
-}
-
-impl Authorizer {
-    pub(crate) fn new(options: &NodeOptions, audit: AuditLog) -> Self {
-        let audit = Arc::new(audit);
-        let logins = |store| Logins::new(store, &audit, options.password_check_bytes_max);
-        Self {
-            logins: options.credential_store.clone().map(logins),
-            audit,
-        }
-    }
-
-    /// Whether authentication is enabled.
-    pub(crate) fn has_credential_store(&self) -> bool {
-        self.logins.is_some()
-    }
-
-    pub(super) fn store(&self) -> Option<&dyn CredentialStore> {
-        self.logins.as_deref().map(Logins::store)
-    }
-
-    /// Checks the credentials of a client. This is the only way in which a password is verified, so
-    /// it must precede [`Self::permits`].
-    pub(crate) async fn log_in(
-        self: &Arc<Self>,
-        credentials: Option<Credentials>,
-        address: Option<IpAddr>,
-    ) -> Client {
-        let error = match (&self.logins, &credentials) {
-            (Some(logins), Some(caller)) => logins.authenticate(caller, address).await.err(),
-            _ => None,
-        };
-        Client::new(Login {
-            authorizer: Arc::clone(self),
-            address,
-            credentials,
-            error,
-            forwarded_time_limit: None,
-        })
-    }
-
-    /// Whether the caller may read and write in a session on this node.
-    pub(crate) fn access(&self, caller: Option<&Credentials>) -> Access {
-        Access {
-            may_read: self.permits(caller, &[Permission::Query]),
-            may_write: self.permits(caller, &[Permission::Execute]),
-        }
-    }
-
-    /// Whether a caller who has logged in has all of `permissions` on this node.
-    pub(crate) fn permits(&self, caller: Option<&Credentials>, permissions: &[Permission]) -> bool {
-        self.store()
-            .is_none_or(|store| store.permits(caller, permissions))
+/// The address under which a client is limited. IPv6 addresses are grouped by /64, because one host
+/// may own the whole prefix.
+#[must_use]
+pub fn address_group(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+        address => address,
     }
 }

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::audit::AuditEvent;
-use super::auth::{Authorizer, Credentials, Permission};
+use super::auth::{Credentials, Permission};
+use super::authorizer::Authorizer;
 use super::logins::LoginError;
 use sql::CancelToken;
 

@@ -15,7 +15,7 @@
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::hash::{BuildHasher as _, RandomState};
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::audit::{AuditEvent, AuditKind, AuditLog};
-use super::auth::{CredentialStore, Credentials, PasswordCheck};
+use super::auth::{CredentialStore, Credentials, PasswordCheck, address_group};
 use super::blocking::blocking;
 
 /// Why credentials were not accepted.
@@ -36,16 +36,6 @@ pub enum LoginError {
     /// The password was not checked.
     #[error("too many logins are waiting for a password check; send the request again later")]
     Overloaded,
-}
-
-/// The address under which a client is limited. IPv6 addresses are grouped by /64, because one host
-/// may own the whole prefix.
-#[must_use]
-pub fn address_group(address: IpAddr) -> IpAddr {
-    match address.to_canonical() {
-        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
-        address => address,
-    }
 }
 
 /// The logins of one node.

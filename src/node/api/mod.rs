@@ -5,6 +5,7 @@
 pub(crate) mod active_requests;
 pub(crate) mod audit;
 pub(crate) mod auth;
+pub(crate) mod authorizer;
 pub(crate) mod blocking;
 pub(crate) mod bootstrap;
 pub(crate) mod bounded_queue;

@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::api::auth::{Authorizer, Credentials, Permission};
+use crate::api::auth::{Credentials, Permission};
+use crate::api::authorizer::Authorizer;
 
 /// Why a node is not authorized to join. `required` names the permissions that would allow it.
 #[derive(Debug, thiserror::Error)]

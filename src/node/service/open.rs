@@ -12,7 +12,7 @@ use super::handler::{Peers, Shared};
 use super::node::{Inner, Node, Shell};
 use crate::api::active_requests::ActiveRequests;
 use crate::api::audit::AuditLog;
-use crate::api::auth::Authorizer;
+use crate::api::authorizer::Authorizer;
 use crate::api::blocking::blocking;
 use crate::api::counters::{Counters, NodeCounter};
 use crate::api::error::Error;
