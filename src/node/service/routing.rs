@@ -33,7 +33,7 @@ pub(crate) enum NoLeaderPolicy {
     /// Wait while the leader may only be stalled, or is transferring its leadership, and otherwise
     /// reject the request. The request may be a client's retry of a write that the previous leader
     /// committed just before it failed; holding it until the next election would execute it twice.
-    /// A request that this node has already attempted as leader waits instead.
+    /// A request that the previous leader had already accepted waits instead.
     Reject,
 }
 
@@ -93,7 +93,7 @@ impl Node {
     where
         F: Future<Output = Result<T, LeaderError>>,
     {
-        let (mut leaderless_since, mut was_attempted_locally) = (None, false);
+        let (mut leaderless_since, mut was_accepted) = (None, false);
         // Set once an attempt may have committed.
         let mut unknown_outcome = None;
         // The vote for the silent leader that the request is waiting for.
@@ -111,7 +111,7 @@ impl Node {
             }
             let attempted = match route {
                 Some(route) => {
-                    was_attempted_locally |= matches!(route, Route::Local);
+                    was_accepted |= matches!(route, Route::Local);
                     attempt(Arc::clone(inner), route, left).await
                 }
                 None => Err(LeaderError::NotLeader),
@@ -137,13 +137,16 @@ impl Node {
                 }
                 Err(_) => {}
             }
+            // A leader whose disk hangs returns the requests that it has held when it resigns.
+            let took = left.saturating_sub(deadline.saturating_duration_since(Instant::now()));
+            was_accepted |= took > inner.cluster.options.election_timeout();
             let since = *leaderless_since.get_or_insert_with(Instant::now);
             awaited_vote = None;
             let is_over = match policy {
                 _ if unknown_outcome.is_some() => false,
                 NoLeaderPolicy::Wait => false,
                 NoLeaderPolicy::WaitBriefly => since.elapsed() > ELECTION_WAIT,
-                NoLeaderPolicy::Reject if was_attempted_locally || inner.expects_leader() => false,
+                NoLeaderPolicy::Reject if was_accepted || inner.expects_leader() => false,
                 NoLeaderPolicy::Reject => {
                     awaited_vote = inner.stalled_leader_vote();
                     awaited_vote.is_none()

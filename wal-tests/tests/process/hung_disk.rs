@@ -201,6 +201,27 @@ fn leader_is_replaced_when_other_operations_hang() {
 }
 
 #[test]
+fn forwarded_writes_that_wait_for_a_hung_leader_run_once_on_its_successor() {
+    let Some(mut cluster) = start(3, &[]) else {
+        return;
+    };
+    let leader = cluster.wait_leader();
+    let (follower, values) = ((leader + 1) % 3, ["in flight", "queued", "queued too"]);
+    hang(&cluster, leader, Calls::Syncs, "log");
+    std::thread::scope(|scope| {
+        for value in values {
+            let cluster = &cluster;
+            scope.spawn(move || insert(cluster, follower, value).expect_success());
+            std::thread::sleep(Duration::from_millis(200));
+        }
+    });
+    assert_recovers(&mut cluster, leader);
+    for value in values {
+        assert_eq!(count(&mut cluster, follower, "strong", value), 1, "{value}");
+    }
+}
+
+#[test]
 fn leader_stays_without_a_healthy_successor() {
     let Some(mut cluster) = start(3, &[]) else {
         return;
