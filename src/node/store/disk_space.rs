@@ -87,12 +87,9 @@ impl DiskSpace {
     /// Measures the disks on a blocking thread, unless that cannot change a decision. The last
     /// measurement remains if the disk hangs.
     pub(crate) async fn refresh(self: &Arc<Self>) {
-        let is_ample = self.data_free_bytes().min(self.log_free_bytes()) > AMPLE_BYTES;
-        let age_max = if is_ample {
-            AMPLE_AGE_MAX
-        } else {
-            Duration::ZERO
-        };
+        let free = self.data_free_bytes().min(self.log_free_bytes());
+        let tier = AGES_MAX.iter().find(|(bytes, _)| free > *bytes);
+        let age_max = tier.map_or(Duration::ZERO, |(_, age_max)| *age_max);
         let space = Arc::clone(self);
         let measure = move || space.read_disks();
         self.measured.refresh(age_max, measure).await;
@@ -328,9 +325,12 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const HEADROOM_BYTES: u64 = 4 << 20;
 /// Less than the headroom, so that a node that has filled its disk can still restart.
 const START_BYTES: u64 = 1 << 20;
-/// With this much free space, a measurement is used for [`AMPLE_AGE_MAX`].
-const AMPLE_BYTES: u64 = 256 << 20;
-const AMPLE_AGE_MAX: Duration = Duration::from_millis(10);
+/// How long a measurement is used, by the free bytes that it exceeds. With ample space the periodic
+/// poll suffices, and a write never waits for another thread.
+const AGES_MAX: [(u64, Duration); 2] = [
+    (2 << 30, Duration::from_millis(250)),
+    (256 << 20, Duration::from_millis(10)),
+];
 const PROBE_NAME: &str = "freeze.probe";
 const START_INTERVAL: Duration = Duration::from_secs(1);
 
