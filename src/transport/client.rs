@@ -328,6 +328,7 @@ async fn connect(endpoint: Arc<Inner>, link: Arc<Link>, sender: watch::Sender<Ou
             cluster: endpoint.cluster(),
             node: endpoint.node,
             expected: link.expected,
+            role: *endpoint.role.lock(),
         };
         let mut outcome = attempt(&endpoint, &link, hello).await;
         let mut state = link.state.lock();

@@ -17,6 +17,8 @@ use wal::ClusterId;
 use super::certificate::{self, ANY_NODE};
 use super::client::{Link, Peer};
 use super::error::CloseCode;
+use super::hello::DialerRole;
+use super::misdirected::MisdirectedDial;
 use super::pki::CertificateOptions;
 use super::rejection_log::RejectionLog;
 use super::reload::{CertificateReloader, Expiry};
@@ -160,6 +162,17 @@ impl Endpoint {
         self.inner.cluster()
     }
 
+    /// Sets the role that this node states when it dials a peer.
+    pub fn set_role(&self, role: DialerRole) {
+        *self.inner.role.lock() = role;
+    }
+
+    /// The last attempt of a voter to reach another node at this address.
+    #[must_use]
+    pub fn last_misdirected_dial(&self) -> Option<MisdirectedDial> {
+        *self.inner.misdirected.lock()
+    }
+
     /// The bound address, including the selected port.
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
@@ -190,6 +203,8 @@ pub(super) struct Inner {
     pub(super) node: u64,
     pub(super) connect_timeout: Duration,
     pub(super) resolver: Resolver,
+    pub(super) role: Mutex<DialerRole>,
+    pub(super) misdirected: Mutex<Option<MisdirectedDial>>,
     client_config: RwLock<quinn::ClientConfig>,
     /// The current certificate verifiers, if they can be reloaded.
     trust: RwLock<Option<Arc<Trust>>>,
@@ -255,6 +270,8 @@ impl Inner {
             node: options.node,
             connect_timeout: options.connect_timeout,
             resolver: sockets.resolver(),
+            role: Mutex::default(),
+            misdirected: Mutex::default(),
             client_config: RwLock::new(client_config),
             trust: RwLock::new(trust.map(Arc::new)),
             transport,

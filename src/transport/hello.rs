@@ -10,7 +10,8 @@
 //! |---|---|---|---|
 //! | 0 | 8 | magic | 0x89 `wallby` 0x0a |
 //! | 8 | 4 | version | 1 |
-//! | 12 | 4 | flags | zero |
+//! | 12 | 1 | role | see [`DialerRole`] |
+//! | 13 | 3 | reserved | zero |
 //! | 16 | 16 | cluster | the dialer's cluster id; zero: not assigned to one yet |
 //! | 32 | 8 | node | the dialer's Raft id, not zero |
 //! | 40 | 8 | expected | the Raft id that the dialer wants to reach; zero: any node |
@@ -47,6 +48,21 @@ pub struct Hello {
     pub node: u64,
     /// The Raft id that the dialer wants to reach; `None`: any node.
     pub expected: Option<u64>,
+    /// The dialer's role in its cluster.
+    pub role: DialerRole,
+}
+
+/// A dialer's role in its cluster. It only informs a node that was dialed in place of another, and
+/// grants nothing.
+#[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
+pub enum DialerRole {
+    /// A non-voter, or a node that is not a member.
+    #[default]
+    Other = 0,
+    /// A voter that does not lead.
+    Voter = 1,
+    /// The leader.
+    Leader = 2,
 }
 
 impl Hello {
@@ -56,6 +72,7 @@ impl Hello {
         let mut bytes = [0; HELLO_BYTES];
         bytes[..8].copy_from_slice(&MAGIC);
         bytes[8..12].copy_from_slice(&VERSION.to_le_bytes());
+        bytes[12] = self.role as u8;
         bytes[16..32].copy_from_slice(&cluster_number(self.cluster).to_le_bytes());
         bytes[32..40].copy_from_slice(&self.node.to_le_bytes());
         bytes[40..].copy_from_slice(&self.expected.unwrap_or(0).to_le_bytes());
@@ -75,8 +92,14 @@ impl Hello {
             cluster: cluster_at_16(bytes),
             node: number_at(bytes, 32),
             expected: Some(number_at(bytes, 40)).filter(|node| *node != 0),
+            role: match bytes[12] {
+                0 => DialerRole::Other,
+                1 => DialerRole::Voter,
+                2 => DialerRole::Leader,
+                _ => return Err(HelloVerdict::Malformed),
+            },
         };
-        if bytes[12..16] != [0; 4] || hello.node == 0 {
+        if bytes[13..16] != [0; 3] || hello.node == 0 {
             return Err(HelloVerdict::Malformed);
         }
         Ok(hello)
@@ -247,6 +270,7 @@ pub(super) async fn offer(
         cluster: reply.cluster,
         node: reply.node,
         expected: None,
+        role: DialerRole::Other,
     };
     let verdict = match mirrored.validate(certified, hello.node, hello.cluster) {
         HelloVerdict::Accepted if hello.expected.is_some_and(|node| node != reply.node) => {

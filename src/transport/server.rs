@@ -16,6 +16,7 @@ use super::hello::{self, HelloReply, HelloVerdict};
 use super::limits::{
     CONNECTIONS_ACCEPTED_MAX, CONNECTIONS_BEFORE_RETRY, LINGER, LONG_STREAMS_ACCEPTED_MAX,
 };
+use super::misdirected::MisdirectedDial;
 use super::stream::{FrameReader, FrameWriter};
 use super::trust::Side;
 use super::{PeerIdentity, TransportError};
@@ -131,6 +132,12 @@ impl Session {
             };
             verdict == HelloVerdict::Accepted
         });
+        if let (Ok(hello), HelloVerdict::ClusterMismatch | HelloVerdict::NodeMismatch) =
+            (&hello, verdict)
+            && let Some(dial) = MisdirectedDial::of(hello, node, hello::canonical(connection))
+        {
+            *self.endpoint.misdirected.lock() = Some(dial);
+        }
         let reply = HelloReply {
             verdict,
             cluster,

@@ -101,6 +101,7 @@ pub(crate) fn samples() -> Vec<Sample> {
             cluster: None,
             node: 7,
             expected: Some(8),
+            role: transport::DialerRole::Voter,
         }
         .encode()
         .to_vec(),

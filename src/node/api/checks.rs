@@ -37,6 +37,8 @@ checks! {
     ReplicationLag = "replication_lag",
     /// A member's database differs from the leader's at the same index.
     Divergence = "divergence",
+    /// Another running cluster has a member at the node's address.
+    SplitBrain = "split_brain",
     /// Database pages are corrupt and not repaired yet.
     Corruption = "corruption",
     /// The disk is almost full.

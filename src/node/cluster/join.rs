@@ -26,6 +26,7 @@ use openraft::async_runtime::WatchReceiver as _;
 
 use super::Cluster;
 use super::relocation::duplicate_message;
+use super::split_brain;
 use crate::api::DiscoveryResult;
 use crate::peers::wire::{self, ControlError, JoinReply, JoinRequest, kind};
 use crate::store::members::{is_fully_joined, membership};
@@ -90,6 +91,7 @@ pub(crate) async fn maintain_membership(cluster: Arc<Cluster>) {
     // A membership from a previous run is checked with the leader before any join request.
     let mut first = true;
     while cluster.health.failure().is_none() && cluster.health.removal_reason().is_none() {
+        split_brain::check(&cluster);
         let state = cluster.membership_state();
         attempts.may_join &= !cluster.membership.was_admitted();
         if state == MembershipState::Settled && cluster.has_leader_contact() {

@@ -18,6 +18,7 @@ use tokio::sync::watch;
 
 use super::recover_cluster::recovered_from;
 use super::search::ClusterSearch;
+use super::split_brain::{listen_for_old_peers, replacement_message};
 use crate::api::DiscoveryResult;
 use crate::api::blocking::blocking_in_place;
 use crate::api::error::Error;
@@ -204,7 +205,14 @@ impl Membership {
             }
             let cluster = match cluster {
                 Some(cluster) => cluster,
-                None => self.generate_cluster_id()?,
+                None => {
+                    let dial = listen_for_old_peers(endpoint, self.search.awaits_restore).await;
+                    if let Some(dial) = dial {
+                        self.adopt(dial.cluster.0)?;
+                        return Err(Error::Configuration(replacement_message(&dial)));
+                    }
+                    self.generate_cluster_id()?
+                }
             };
             return Ok((cluster, self.single_node()));
         }

@@ -5,6 +5,7 @@
 //! | `search`, `listen`, `membership`, `raft_config` | finding or bootstrapping a cluster |
 //! | `join`, `add_member`, `join_auth` | joining, on the new node and on the leader |
 //! | `relocation` | telling a member that has moved from a copy of its data directory |
+//! | `split_brain` | keeping a node that has lost its data from starting a second cluster |
 //! | `promote_member`, `remove_member`, `reaping` | other membership changes |
 //! | `leadership_transfer` | stepping down in favor of another voter |
 //! | `resignation` | giving up leadership while the disk hangs |
@@ -42,6 +43,7 @@ pub(crate) mod resignation;
 pub(crate) mod rounds;
 pub(crate) mod scrub;
 pub(crate) mod search;
+mod split_brain;
 pub(crate) mod validation;
 
 use std::sync::Arc;

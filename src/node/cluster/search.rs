@@ -23,6 +23,8 @@ pub(crate) struct ClusterSearch {
     pub(crate) interval: Duration,
     /// The credentials to join with, for peers that have authentication enabled.
     pub(crate) caller: Option<Credentials>,
+    /// Whether a new cluster would start with a restored database.
+    pub(crate) awaits_restore: bool,
 }
 
 impl ClusterSearch {
@@ -37,6 +39,7 @@ impl ClusterSearch {
             attempts: options.join_attempts,
             interval: options.join_interval,
             caller: options.join_as.clone(),
+            awaits_restore: options.awaits_restore,
         }
     }
 

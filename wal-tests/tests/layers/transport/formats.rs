@@ -182,10 +182,11 @@ fn hello_and_reply_match_golden_bytes() {
         cluster: Some(ClusterId(0x0102)),
         node: 3,
         expected: Some(4),
+        role: transport::DialerRole::Leader,
     };
     let mut golden = b"\x89wallby\n".to_vec();
     golden.extend_from_slice(&[1, 0, 0, 0]); // version
-    golden.extend_from_slice(&[0; 4]); // flags
+    golden.extend_from_slice(&[2, 0, 0, 0]); // role, reserved
     golden.extend_from_slice(&[2, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]); // cluster
     golden.extend_from_slice(&[3, 0, 0, 0, 0, 0, 0, 0]); // node
     golden.extend_from_slice(&[4, 0, 0, 0, 0, 0, 0, 0]); // expected
@@ -211,6 +212,7 @@ fn malformed_hello_and_future_version_are_detected() {
         cluster: None,
         node: u64::MAX,
         expected: None,
+        role: transport::DialerRole::Other,
     };
     let reply = HelloReply {
         verdict: HelloVerdict::Accepted,
@@ -265,6 +267,7 @@ fn hello_validates_certificate_cluster_and_node() {
         cluster: ours,
         node: alice,
         expected: Some(bob),
+        role: transport::DialerRole::Voter,
     };
     let validate = |certified, node, cluster| hello.validate(certified, node, cluster);
     assert_eq!(validate(None, bob, ours), HelloVerdict::Accepted);

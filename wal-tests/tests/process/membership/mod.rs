@@ -7,6 +7,7 @@ mod joining;
 mod read_replicas;
 mod reaping;
 mod removal;
+mod wiped;
 
 use std::time::Duration;
 

@@ -1,0 +1,89 @@
+//! The first node, which has no `-join`, loses its data while its cluster keeps running.
+
+use std::fs;
+
+use serde_json::json;
+use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::scratch;
+
+use crate::membership::{add, raft_addr, wait_roles, write};
+
+const ALL: [(&str, &str); 3] = [("node1", "voter"), ("node2", "voter"), ("node3", "voter")];
+
+/// A cluster with one row, whose first node is stopped and has no data.
+fn without_first_node(flags: &[&str]) -> ProcessCluster {
+    let mut cluster = ProcessCluster::start(3, &Formation::Join, flags);
+    wait_roles(&mut cluster, &[0, 1, 2], &ALL);
+    write(&cluster, cluster.address(0), "CREATE TABLE t AS VALUES(1)");
+    cluster.kill(0);
+    fs::remove_dir_all(cluster.data_dir(0)).unwrap();
+    cluster.wait_leader();
+    cluster
+}
+
+fn wait_first_node(cluster: &mut ProcessCluster, path: &str, status: u16, text: &str) {
+    cluster.wait(&format!("{path} to return {text:?}"), |cluster| {
+        let response = cluster.client().get(cluster.address(0), path);
+        let response = response.map_err(|error| error.to_string())?;
+        let is_expected = response.status == status && response.body.contains(text);
+        is_expected.then_some(()).ok_or(response.body)
+    });
+}
+
+fn assert_exits_until_it_joins(flags: &[&str]) {
+    let mut cluster = without_first_node(flags);
+    // A supervisor restarts the node with the same flags.
+    for _ in 0..2 {
+        cluster.start_node(0);
+        assert_eq!(cluster.wait_end(0).code(), Some(1));
+        let log = cluster.log_text(0);
+        let last = log.lines().last().unwrap();
+        assert!(last.contains("start the node with -join 127."), "{log}");
+        assert_eq!(log.matches("starting a new cluster").count(), 1, "{log}");
+    }
+    let peer = raft_addr(&mut cluster, 1);
+    add(&mut cluster, 0, &["-join", &peer]);
+    cluster.start_node(0);
+    cluster.wait_ready(0);
+    wait_roles(&mut cluster, &[0, 1, 2], &ALL);
+    let _ = cluster.assert_identical();
+    let client = cluster.client();
+    let rows = client.query(cluster.address(0), "none", "SELECT * FROM t");
+    assert_eq!(rows.unwrap(), [[json!(1)]]);
+}
+
+#[test]
+fn wiped_node_does_not_bootstrap_beside_its_cluster() {
+    assert_exits_until_it_joins(&[]);
+}
+
+#[test]
+fn wiped_node_does_not_restore_beside_its_cluster() {
+    let dir = scratch::on_disk();
+    let url = format!("file://{}/archive", dir.path().display());
+    assert_exits_until_it_joins(&["-archive", &url, "-auto-restore", &url]);
+}
+
+#[test]
+fn second_cluster_stops_serving_when_the_old_leader_reaches_it() {
+    let mut cluster = without_first_node(&[]);
+    // A former leader may still believe that it leads, so the follower returns first.
+    let leader = cluster.wait_leader();
+    let follower = 3 - leader;
+    cluster.pause(leader);
+    cluster.pause(follower);
+    cluster.start_node(0);
+    cluster.wait_ready(0);
+
+    cluster.resume(follower);
+    wait_first_node(&mut cluster, "/status?key=health", 200, "split_brain");
+    write(&cluster, cluster.address(0), "CREATE TABLE other(v)");
+
+    cluster.resume(leader);
+    wait_first_node(&mut cluster, "/readyz", 503, "belongs to another cluster");
+    let client = cluster.client();
+    let body = br#"["INSERT INTO other VALUES(1)"]"#;
+    let response = client.post(cluster.address(0), "/db/execute", "application/json", body);
+    assert_eq!(response.unwrap().status, 503);
+    cluster.wait_ready(follower);
+}
