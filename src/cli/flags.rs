@@ -184,7 +184,7 @@ pub(crate) struct ServeFlags {
     /// memory.
     #[arg(long, value_name = "BYTES", default_value_t = 0)]
     pub(crate) db_max_heap: u64,
-    /// How long to wait at startup for another process to close the database.
+    /// How long to wait at startup for another process to end its transaction.
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration)]
     pub(crate) db_open_wait: Duration,
     /// Maximum size of an HTTP request body.

@@ -97,9 +97,10 @@ pub enum Error {
         /// How the WAL differs from the overlay.
         reason: OverlayError,
     },
-    /// Another process has the database open.
+    /// Another process is using the database.
     #[error(
-        "{} is in use by {}, waited {waited:?}: stop that process and start again",
+        "{} is in use by {}, waited {waited:?}: stop that process or end its transaction, and \
+         start again",
         file.display(),
         process(*pid)
     )]

@@ -33,6 +33,7 @@ mod ffi;
 mod genesis;
 mod hash_table;
 mod heap;
+mod idle_readers;
 mod info;
 mod inject;
 mod install;

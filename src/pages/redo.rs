@@ -251,6 +251,7 @@ impl Redo {
         }
         self.lock.remove_wal()?;
         let (wal, overlay) = self.write_wal()?;
+        self.lock.publish_wal()?;
         let over = (&wal, overlay);
         let record = CheckpointRecord::save_with_overlay(
             &self.lock,

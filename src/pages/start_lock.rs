@@ -2,7 +2,8 @@
 //!
 //! The lock covers every byte that SQLite locks (PENDING, RESERVED, SHARED; see "file locking
 //! constants" in `os.h`). Acquiring it proves that no other process has the database open, and
-//! holding it keeps them out.
+//! holding it keeps them out. If processes have it open and are idle, the locks of [`IdleReaders`]
+//! take its place.
 //!
 //! Closing any descriptor of a file releases all of the process's POSIX record locks on that file,
 //! including SQLite's. Everything outside SQLite (redo, snapshots, syncs) therefore shares one
@@ -19,6 +20,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use platform::{RangeLock, lock_range};
 use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::io::Errno;
 use rustix::process::{Flock, FlockType, fcntl_getlk};
@@ -26,6 +28,7 @@ use wal::{PageNumber, PageSize};
 
 use super::disk_calls::{DiskTarget, disk_call, disk_sync};
 use super::error::Error;
+use super::idle_readers::{IdleReaders, SHARED};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -42,6 +45,7 @@ pub struct StartLock {
 #[derive(Debug)]
 pub(super) struct MainFile {
     file: Option<File>,
+    idle_readers: Option<IdleReaders>,
     real_path: PathBuf,
 }
 
@@ -78,6 +82,7 @@ impl MainFile {
         drop(open);
         let main_file = Self {
             file: Some(file),
+            idle_readers: None,
             real_path,
         };
         if is_new {
@@ -100,7 +105,7 @@ impl Deref for MainFile {
 impl Drop for MainFile {
     fn drop(&mut self) {
         let mut open = OPEN.lock();
-        drop(self.file.take());
+        drop((self.file.take(), self.idle_readers.take()));
         open.remove(&self.real_path);
     }
 }
@@ -113,11 +118,12 @@ impl StartLock {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::InUse`] if another process still has the file open after `wait`, or
-    /// immediately if this process has it open. Returns `Io` if opening or locking fails.
+    /// Returns [`Error::InUse`] if another node or a transaction still uses the file after
+    /// `wait`, or immediately if this process has it open. Returns `Io` if opening or locking
+    /// fails.
     pub fn acquire(dir: &Path, wait: Duration) -> Result<Self, Error> {
         let path = dir.join(Self::FILE_NAME);
-        let file = MainFile::open(&path)?;
+        let mut file = MainFile::open(&path)?;
         let begin = Instant::now();
         let mut has_warned = false;
         loop {
@@ -127,6 +133,12 @@ impl StartLock {
                 Err(error) => return Err(Error::io("lock", &path, error.into())),
             }
             let pid = holder(&file);
+            let locked = IdleReaders::lock_out(&file, &beside(dir, "-wal"), &beside(dir, "-shm"));
+            file.idle_readers = locked.map_err(|error| Error::io("lock", &path, error))?;
+            if file.idle_readers.is_some() {
+                tracing::info!(pid, "another process has the database open, and is idle");
+                break;
+            }
             if begin.elapsed() >= wait {
                 return Err(Error::InUse {
                     file: path,
@@ -135,7 +147,10 @@ impl StartLock {
                 });
             }
             if !has_warned {
-                tracing::warn!(pid, "waiting for another process to close the database");
+                tracing::warn!(
+                    pid,
+                    "waiting for another process that is using the database"
+                );
                 has_warned = true;
             }
             thread::sleep(POLL_INTERVAL);
@@ -173,7 +188,7 @@ impl StartLock {
     }
 
     pub(super) fn wal_path(&self) -> PathBuf {
-        self.dir.join(format!("{}-wal", Self::FILE_NAME))
+        beside(&self.dir, "-wal")
     }
 
     /// Runs a checkpoint's sync of the WAL or the main file. Neither has more unsynced data than
@@ -190,10 +205,17 @@ impl StartLock {
         synced.map_err(|error| Error::io("sync", &self.dir, error))
     }
 
-    /// Deletes the WAL and the WAL-index. The lock must still be held.
+    /// Deletes the WAL and the WAL-index, or empties them if idle readers have them open. The lock
+    /// must still be held.
     pub(super) fn remove_wal(&self) -> Result<(), Error> {
+        if let Some(readers) = &self.file.idle_readers {
+            let path = self.wal_path();
+            return readers
+                .empty_wal(&path)
+                .map_err(|error| Error::io("empty", &path, error));
+        }
         for suffix in ["-wal", "-shm"] {
-            let path = self.dir.join(format!("{}{suffix}", Self::FILE_NAME));
+            let path = beside(&self.dir, suffix);
             match std::fs::remove_file(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
                     return Err(Error::io("remove", &path, error));
@@ -202,6 +224,14 @@ impl StartLock {
             }
         }
         Ok(())
+    }
+
+    /// Makes idle readers use a WAL that was written under the lock. After a crash, they would
+    /// otherwise read a partly updated main file, and delete that WAL.
+    pub(super) fn publish_wal(&self) -> Result<(), Error> {
+        let readers = self.file.idle_readers.as_ref();
+        let published = readers.map_or(Ok(()), IdleReaders::invalidate_index);
+        published.map_err(|error| Error::io("write", &beside(&self.dir, "-shm"), error))
     }
 
     /// Overwrites a page of the main file and syncs it. The lock must still be held.
@@ -216,12 +246,21 @@ impl StartLock {
             .map_err(|error| Error::io("repair", &self.path, error))
     }
 
-    /// Releases the lock. No SQLite connection in this process may hold a lock on the main file
-    /// yet, because that lock would be released too.
+    /// Reduces the lock to SQLite's SHARED lock, which the write connection takes over. Without it,
+    /// a process that closes the database at this moment would delete the WAL.
     pub(super) fn release(&self) -> Result<(), Error> {
-        fcntl_lock(&**self.file, FlockOperation::NonBlockingUnlock)
-            .map_err(|error| Error::io("unlock", &self.path, error.into()))
+        let readers = self.file.idle_readers.as_ref();
+        lock_range(&self.file, SHARED, RangeLock::Shared)
+            .and_then(|_| lock_range(&self.file, 0..SHARED.start, RangeLock::Unlocked))
+            .and_then(|_| lock_range(&self.file, SHARED.end..SHARED.end, RangeLock::Unlocked))
+            .and_then(|_| readers.map_or(Ok(()), IdleReaders::release))
+            .map_err(|error| Error::io("unlock", &self.path, error))
     }
+}
+
+/// The path of the WAL or the WAL-index.
+fn beside(dir: &Path, suffix: &str) -> PathBuf {
+    dir.join(format!("{}{suffix}", StartLock::FILE_NAME))
 }
 
 /// Returns the id of the process that holds a conflicting lock.

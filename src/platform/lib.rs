@@ -12,6 +12,7 @@
 mod linux;
 #[cfg(target_os = "macos")]
 mod macos;
+mod range_lock;
 #[cfg(test)]
 mod tests;
 
@@ -31,6 +32,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use linux as system;
 #[cfg(target_os = "macos")]
 use macos as system;
+
+pub use range_lock::{RangeLock, lock_range};
 
 /// The name of the operating system in Go's `GOOS`, which rqlite's clients expect.
 pub const GO_OS_NAME: &str = system::GO_OS_NAME;

@@ -39,6 +39,7 @@ pub mod seed;
 #[cfg(target_os = "linux")]
 pub mod simulation;
 pub mod sql_workload;
+pub mod sqlite_shell;
 pub mod stalling_disk;
 pub mod subprocess;
 pub mod tap;

@@ -18,6 +18,7 @@ mod format;
 mod http_encoding;
 mod http_requests;
 mod http_responses;
+mod idle_readers;
 mod inject;
 mod integrity;
 mod limits;

@@ -1,9 +1,7 @@
 //! Startup: the empty database, the start lock, the checkpoint record, and redo.
 
-use std::io::Write;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use pages::{
@@ -92,37 +90,6 @@ fn genesis_page_matches_sqlite() {
             );
         }
     }
-}
-
-#[test]
-fn start_lock_waits_for_and_names_other_process() {
-    let dir = scratch::in_memory();
-    let mut node = create(dir.path());
-    save(&mut node, 2);
-    let path = node.path().to_owned();
-    drop(node);
-    let Ok(mut other) = Command::new("sqlite3")
-        .arg(&path)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()
-    else {
-        return;
-    };
-    let input = other.stdin.as_mut().unwrap();
-    input
-        .write_all(b"SELECT count(*) FROM sqlite_schema;\n")
-        .unwrap();
-    // Output from the shell proves that it has opened the database.
-    let mut result = [0; 2];
-    std::io::Read::read_exact(other.stdout.as_mut().unwrap(), &mut result).unwrap();
-    let Err(Error::InUse { pid, .. }) = StartLock::acquire(dir.path(), Duration::ZERO) else {
-        panic!("the start lock was acquired while the database was in use");
-    };
-    assert_eq!(pid, Some(other.id()));
-    drop(other.stdin.take());
-    StartLock::acquire(dir.path(), Duration::from_secs(60)).unwrap();
-    other.wait().unwrap();
 }
 
 #[test]

@@ -11,10 +11,11 @@ const NODE_LAYERS: [&str; 5] = ["api", "store", "peers", "cluster", "service"];
 /// The largest allowed number of modules in a dependency cycle.
 const CYCLE_MODULES_MAX: usize = 4;
 
-const FILES_WITH_UNSAFE: [&str; 6] = [
+const FILES_WITH_UNSAFE: [&str; 7] = [
     "src/pages/ffi.rs",
     "src/pages/vfs.rs",
     "src/platform/macos.rs",
+    "src/platform/range_lock.rs",
     "src/sql/raw.rs",
     "src/sql/raw/callbacks.rs",
     "src/sql/raw/capture.rs",

@@ -1,4 +1,5 @@
-//! Recovery after the `sqlite3` shell opened the database while the node was down.
+//! Recovery after the `sqlite3` shell opened the database while the node was down, or while it
+//! keeps the database open.
 //!
 //! On close, SQLite checkpoints and deletes the WAL, so the files no longer match the checkpoint
 //! record.
@@ -8,6 +9,7 @@ use std::time::{Duration, Instant};
 use rusqlite::Connection;
 use serde_json::json;
 use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::sqlite_shell::SqliteShell;
 
 use super::writes::{ROWS, create, large_transaction, number, write};
 
@@ -61,5 +63,34 @@ fn node_recovers_after_external_open_mid_checkpoint() {
     open_externally(&cluster);
     assert!(!is_over, "the checkpoint finished before the kill");
     check(&mut cluster, ROWS, 0);
+    cluster.assert_healthy_logs();
+}
+
+#[test]
+fn node_restarts_beside_an_idle_reader() {
+    let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
+    create(&cluster);
+    let Some(mut shell) = SqliteShell::open(&cluster.data_dir(0).join("db.sqlite")) else {
+        return;
+    };
+    let count = "SELECT count(*) FROM small; PRAGMA integrity_check";
+    for round in 0..4 {
+        write(&cluster, "INSERT INTO small VALUES(NULL)");
+        assert_eq!(shell.run(count), format!("{} ok", 2 * round + 1));
+        write(&cluster, "INSERT INTO small VALUES(NULL)");
+        if round % 2 == 0 {
+            cluster.kill(0);
+        } else {
+            assert!(cluster.stop(0).success());
+        }
+        cluster.start_node(0);
+        cluster.wait_all_ready();
+        assert_eq!(shell.run(count), format!("{} ok", 2 * round + 2));
+    }
+    drop(shell);
+    write(&cluster, "INSERT INTO small VALUES(NULL)");
+    cluster.kill(0);
+    open_externally(&cluster);
+    check(&mut cluster, 0, 9);
     cluster.assert_healthy_logs();
 }
