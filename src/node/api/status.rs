@@ -143,7 +143,7 @@ pub struct NodeStatus {
     pub name: String,
     /// Cluster id, 32 hex digits; empty while unassigned.
     pub cluster_id: String,
-    /// `Leader`, `Follower`, `Candidate`, `Learner` or `Shutdown`.
+    /// `Leader`, `Follower`, `Candidate` or `Shutdown`. A non-voter is a follower.
     pub state: String,
     /// The leader's Raft id, name, Raft address and HTTP address, if known.
     pub leader: Option<MemberStatus>,

@@ -13,6 +13,7 @@ use crate::cluster::resignation::is_acting_leader;
 use crate::peers::forward::ReadPurpose;
 use crate::store::snapshot::SnapshotReader;
 use crate::store::traced::TracedStage;
+use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver as _;
 use pages::StartLock;
 use sql::Readers;
@@ -281,9 +282,12 @@ impl Inner {
             .membership
             .cluster()
             .map_or_else(String::new, |id| id.to_string());
-        if !metrics.state.is_leader() || is_acting_leader(&self.cluster) {
-            status.state = format!("{:?}", metrics.state);
-        }
+        status.state = match metrics.state {
+            // In rqlite, the state does not depend on whether the node votes.
+            ServerState::Learner => "Follower".to_owned(),
+            ServerState::Leader if !is_acting_leader(&self.cluster) => "Follower".to_owned(),
+            state => format!("{state:?}"),
+        };
         status.term = metrics.current_term;
         status.last_log_index = metrics.last_log_index.unwrap_or(0);
         status.committed_index = metrics.local_committed.map_or(0, |id| id.index);

@@ -25,6 +25,7 @@ fn read_replica_serves_reads_and_never_votes() {
     assert_eq!(voters.as_object().unwrap().len(), 2, "{voters}");
     assert_eq!(status(&cluster, 2, "wallaby.role"), "replica");
     assert_eq!(status(&cluster, 2, "store.raft.voter"), false);
+    assert_eq!(status(&cluster, 2, "store.raft.state"), "Follower");
     let nodes = status(&cluster, 0, "store.nodes");
     let of_replica = |node: &&serde_json::Value| node["id"] == "node3";
     let of_replica = nodes.as_array().unwrap().iter().find(of_replica).unwrap();
