@@ -38,10 +38,6 @@ pub(crate) struct ServeConfig {
     pub(crate) join_http: Vec<String>,
     /// Peer discovery, the alternative to `-join`.
     pub(crate) discovery: Option<DiscoveryOptions>,
-    /// The number of attempts to resolve each of `join_http`.
-    pub(crate) join_attempts: u32,
-    /// The timeout of each attempt, and the pause between attempts.
-    pub(crate) join_interval: Duration,
     /// The archive, automatic backups and automatic restore.
     pub(crate) stores: StoreConfig,
     /// The receiver of row changes.
@@ -124,8 +120,6 @@ impl ServeConfig {
             http,
             queue,
             join_http,
-            join_attempts: flags.timing.join_attempts,
-            join_interval: flags.timing.join_interval,
             stores: flags.stores.config(&flags.join, flags.bootstrap_expect)?,
             extensions: flags.extensions_path,
             log,
@@ -371,8 +365,7 @@ fn join_targets(flags: &ServeFlags) -> Result<(Vec<String>, Vec<String>), Config
         ));
     }
     if flags.bootstrap_expect > 0 && !http.is_empty() {
-        // Bootstrapping nodes cannot query each other over HTTP, because the HTTP server starts
-        // later.
+        // A URL is resolved only until one responds, but a bootstrap needs all addresses.
         return Err(ConfigError::Conflict(
             "with -bootstrap-expect, -join takes Raft addresses only",
         ));

@@ -5,20 +5,23 @@
 //! verified against `-http-ca-cert` or, without that flag, against the public web CAs. A node that
 //! requires client certificates cannot be queried; give its Raft address instead.
 
+use std::fmt;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use node::{Credentials, NodeOptions, has_joined};
+use node::{Credentials, Discovery, DiscoveryResult, NodeOptions, blocking, has_joined};
 
 /// No `-join` target could be resolved to a Raft address. Holds each target with its error.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 #[error(
     "-join: cannot get the Raft address of {0}. Give the HTTP URL of a running node \
      (http://HOST:4001), or its Raft address (HOST:4002)"
 )]
-pub(crate) struct JoinError(String);
+struct JoinError(String);
 
 /// The reason one `/status` request failed.
 #[derive(Debug, thiserror::Error)]
@@ -33,60 +36,133 @@ enum LookupError {
     UnexpectedResponse(Box<serde_json::Value>),
 }
 
-/// Credentials and retry settings for resolving targets.
-pub(crate) struct LookupOptions {
+/// The URLs in `-join`, and how to query them.
+struct Targets {
+    urls: Vec<String>,
+    /// This node's advertised Raft address.
+    own: String,
     /// The credentials of the `-join-as` user.
-    pub(crate) credentials: Option<Credentials>,
-    /// The number of attempts per target.
-    pub(crate) attempts: u32,
-    /// The timeout of each attempt, and the pause between attempts.
-    pub(crate) interval: Duration,
+    credentials: Option<Credentials>,
+    /// The timeout of each request, and the pause between attempts.
+    interval: Duration,
     /// The file with the trusted CA certificates.
-    pub(crate) ca_file: Option<PathBuf>,
+    ca_file: Option<PathBuf>,
 }
 
-/// Resolves HTTP URLs to Raft addresses. Blocks, and retries until at least one target responds.
+/// Resolves the URLs while the node searches for its cluster, and already serves HTTP.
+struct UrlDiscovery {
+    targets: Arc<Targets>,
+    last: Mutex<Option<Attempt>>,
+}
+
+#[derive(Clone)]
+struct Attempt {
+    ended: Instant,
+    found: Result<Vec<String>, JoinError>,
+}
+
+/// Adds the nodes at `urls` to the peers of a node whose `join_as` is set. `ca_file` has the
+/// trusted CA certificates.
 ///
-/// A node that has other ways to find its peers makes one attempt and never fails, because it must
-/// be able to start while the targets are down.
-pub(crate) fn raft_addresses(
-    targets: &[String],
-    node: &NodeOptions,
-    options: &LookupOptions,
-) -> Result<Vec<String>, JoinError> {
-    let own = node.raft_adv_addr.as_ref().unwrap_or(&node.raft_addr);
-    let is_optional = || node.join.iter().any(|addr| addr != own) || has_joined(&node.data_dir);
-    let mut attempt = 1;
-    loop {
+/// A node that has been a member makes one attempt now, which blocks. It needs the addresses only
+/// to check that they belong to its cluster, and must be able to start while the targets are down.
+pub(crate) fn add_urls(node: &mut NodeOptions, urls: &[String], ca_file: Option<PathBuf>) {
+    if urls.is_empty() {
+        return;
+    }
+    let targets = Targets {
+        urls: urls.to_vec(),
+        own: node
+            .raft_adv_addr
+            .as_ref()
+            .unwrap_or(&node.raft_addr)
+            .clone(),
+        credentials: node.join_as.clone(),
+        interval: node.join_interval,
+        ca_file,
+    };
+    if has_joined(&node.data_dir) {
+        node.join.extend(targets.resolve().unwrap_or_default());
+    } else {
+        node.discovery = Some(Arc::new(UrlDiscovery {
+            targets: Arc::new(targets),
+            last: Mutex::default(),
+        }));
+    }
+}
+
+impl Targets {
+    /// Queries all URLs concurrently. Blocks, and succeeds if at least one responds.
+    fn resolve(&self) -> Result<Vec<String>, JoinError> {
         let (mut found, mut failures) = (Vec::new(), Vec::new());
-        for target in targets {
-            match lookup(target, options) {
-                // A node that is told to join only itself would bootstrap a second cluster.
-                Ok(addr) if addr == *own => {
-                    failures.push(format!("{target}: {}", LookupError::OwnAddress(addr)));
+        std::thread::scope(|scope| {
+            let lookups = self
+                .urls
+                .iter()
+                .map(|url| (url, scope.spawn(|| lookup(url, self))));
+            for (url, thread) in Vec::from_iter(lookups) {
+                match thread.join().expect("a lookup does not panic") {
+                    // A node that is told to join only itself would bootstrap a second cluster.
+                    Ok(addr) if addr == self.own => {
+                        failures.push(format!("{url}: {}", LookupError::OwnAddress(addr)));
+                    }
+                    Ok(addr) => found.push(addr),
+                    Err(error) => failures.push(format!("{url}: {error}")),
                 }
-                Ok(addr) => found.push(addr),
-                Err(error) => failures.push(format!("{target}: {error}")),
             }
-        }
-        if !found.is_empty() || targets.is_empty() {
+        });
+        if !found.is_empty() {
             return Ok(found);
         }
         let reasons = failures.join("; ");
-        tracing::warn!(attempt, reasons, "cannot query the join target");
-        if is_optional() {
-            return Ok(found);
-        }
-        if attempt >= options.attempts {
-            return Err(JoinError(reasons));
-        }
-        attempt += 1;
-        std::thread::sleep(options.interval);
+        tracing::warn!(reasons, "cannot query the join target");
+        Err(JoinError(reasons))
+    }
+}
+
+impl UrlDiscovery {
+    fn last(&self) -> Option<Attempt> {
+        self.last
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
+    }
+}
+
+impl Discovery for UrlDiscovery {
+    fn discover(&self, _: bool) -> Pin<Box<dyn Future<Output = DiscoveryResult> + Send + '_>> {
+        Box::pin(async {
+            let interval = self.targets.interval;
+            let found = match self.last() {
+                Some(last) if last.found.is_ok() || last.ended.elapsed() < interval => last.found,
+                _ => {
+                    let targets = Arc::clone(&self.targets);
+                    let found = blocking(move || targets.resolve()).await;
+                    *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Some(Attempt {
+                        ended: Instant::now(),
+                        found: found.clone(),
+                    });
+                    found
+                }
+            };
+            DiscoveryResult::Nodes(found.unwrap_or_default())
+        })
+    }
+
+    fn failure(&self) -> Option<String> {
+        Some(self.last()?.found.err()?.to_string())
+    }
+}
+
+/// Omits the credentials.
+impl fmt::Debug for UrlDiscovery {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.targets.urls.fmt(formatter)
     }
 }
 
 /// Reads the target's Raft address from its `/status` endpoint.
-fn lookup(target: &str, options: &LookupOptions) -> Result<String, LookupError> {
+fn lookup(target: &str, options: &Targets) -> Result<String, LookupError> {
     let tls = client::tls_config(options.ca_file.as_deref());
     let config = ureq::Agent::config_builder()
         .timeout_global(Some(options.interval))

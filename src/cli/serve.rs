@@ -19,7 +19,7 @@ use crate::cli::allocator;
 use crate::cli::config::ServeConfig;
 use crate::cli::extensions::{self, ExtensionsError};
 use crate::cli::http_config::{self, HttpFileError, LoadedHttpConfig};
-use crate::cli::join::{self, JoinError, LookupOptions};
+use crate::cli::join;
 use crate::cli::log_output;
 use crate::cli::logging;
 use crate::cli::rqlited_flags::IgnoredFlag;
@@ -40,9 +40,6 @@ pub(crate) enum ServeError {
     /// A file named by an HTTP flag is unusable.
     #[error(transparent)]
     Http(#[from] HttpFileError),
-    /// A `-join` target cannot be resolved.
-    #[error(transparent)]
-    Join(#[from] JoinError),
     /// The HTTP address cannot be bound.
     #[error("cannot listen for HTTP on {addr}: {source}")]
     Listen {
@@ -92,14 +89,12 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
         );
         *connections_max = available.max(1);
     }
-    let lookup = LookupOptions {
-        credentials: http.join_as.clone(),
-        attempts: config.join_attempts,
-        interval: config.join_interval,
-        ca_file: config.http.ca_file.clone(),
-    };
-    let joined = join::raft_addresses(&config.join_http, &config.node, &lookup)?;
-    config.node.join.extend(joined);
+    config.node.join_as.clone_from(&http.join_as);
+    join::add_urls(
+        &mut config.node,
+        &config.join_http,
+        config.http.ca_file.clone(),
+    );
     let discovery = config.discovery.take().map(Discovery::new).transpose()?;
     if let Some(discovery) = discovery.clone() {
         config.node.discovery = Some(Arc::new(discovery));
@@ -118,7 +113,6 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
         noted.map_err(|source| ServeError::System { what, source })?;
     }
     config.node.extensions = extensions::open(&config.extensions, &config.data_dir)?;
-    config.node.join_as.clone_from(&http.join_as);
     config.node.credential_store = http_config::credential_store(&http.options);
     config.node.traces = http.options.otlp.is_some();
     let what = "cannot start the thread that releases free memory";

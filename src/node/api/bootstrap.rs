@@ -16,6 +16,11 @@ pub trait Discovery: fmt::Debug + Send + Sync {
         &self,
         may_bootstrap: bool,
     ) -> Pin<Box<dyn Future<Output = DiscoveryResult> + Send + '_>>;
+
+    /// Why the last lookup found no nodes, for the error of a node that gives up.
+    fn failure(&self) -> Option<String> {
+        None
+    }
 }
 
 /// The result of [`Discovery::discover`].

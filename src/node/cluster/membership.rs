@@ -268,6 +268,13 @@ impl Membership {
 
     /// Returns the error for a search that has timed out.
     fn search_timeout_error(&self, targets: &[String]) -> Error {
+        if let Some(failure) = self
+            .search
+            .discovery_failure()
+            .filter(|_| targets.is_empty())
+        {
+            return Error::Configuration(failure);
+        }
         let (subject, flags) = if self.search.bootstrap_expect > 0 {
             ("too few nodes", "-bootstrap-expect-timeout")
         } else {

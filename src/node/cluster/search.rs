@@ -54,6 +54,11 @@ impl ClusterSearch {
         self.bootstrap_expect <= 1 && !others && self.discovery.is_none()
     }
 
+    /// Why service discovery has found no nodes, if it gives a reason.
+    pub(crate) fn discovery_failure(&self) -> Option<String> {
+        self.discovery.as_ref()?.failure()
+    }
+
     /// Runs one discovery lookup, and adds the `-join` addresses to any nodes found.
     pub(crate) async fn look(&self, may_bootstrap: bool) -> DiscoveryResult {
         match &self.discovery {

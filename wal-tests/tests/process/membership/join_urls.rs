@@ -111,3 +111,24 @@ fn node_that_cannot_join_fails_the_liveness_probe() {
     cluster.wait_ready(2);
     wait_probe(&mut cluster, 2, 200);
 }
+
+#[test]
+fn node_serves_http_while_it_retries_a_url() {
+    let mut cluster = ProcessCluster::prepare(2, &Formation::Join, &[]);
+    let targets = format!("http://nonsense,http://{}", cluster.address(0));
+    set(&mut cluster, 1, "-join", &targets);
+    add(
+        &mut cluster,
+        1,
+        &["-join-attempts=100", "-join-interval=1s"],
+    );
+    cluster.start_node(1);
+    cluster.wait_log(1, "cannot query the join target");
+    for (path, status) in [("/readyz?noleader", 200), ("/readyz", 503)] {
+        let response = cluster.client().get(cluster.address(1), path).unwrap();
+        assert_eq!(response.status, status, "{path}: {}", response.body);
+    }
+    cluster.start_node(0);
+    cluster.wait_ready(1);
+    assert_eq!(members(cluster.address(0)).unwrap().len(), 2);
+}
