@@ -31,6 +31,8 @@ pub enum Mode {
     Up,
     /// Does the same after a delay, unless the sender has closed the connection by then.
     Slow(Duration),
+    /// Responds with 413 to a body of more than this many bytes, and is otherwise up.
+    Limited(usize),
     /// Responds with 500.
     Failing,
     /// Does not listen.
@@ -199,6 +201,8 @@ async fn respond(
     }
     if matches!(mode, Mode::Failing | Mode::Down) {
         *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
+    } else if matches!(mode, Mode::Limited(bytes_max) if body.len() > bytes_max) {
+        *response.status_mut() = StatusCode::PAYLOAD_TOO_LARGE;
     } else {
         // Invalid JSON is recorded as null, which fails the test in `messages`.
         let body = serde_json::from_slice(&body).unwrap_or_default();

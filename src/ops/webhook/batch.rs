@@ -10,10 +10,12 @@
 
 use std::io::{self, Write as _};
 use std::mem;
+use std::ops::Range;
 use std::path::PathBuf;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
 use tokio::time::Instant;
 
 use node::{Change, ChangeEvent, RowImage, TableLayout, Value};
@@ -24,23 +26,36 @@ use super::config::WebhookOptions;
 /// A batch under construction.
 #[derive(Default)]
 pub(super) struct Batch {
+    /// The JSON before the first message.
+    envelope: Vec<u8>,
     spool: Spool,
-    /// The JSON after the spooled part.
+    /// The messages' JSON after the spooled part.
     json: Vec<u8>,
     /// The message that has been started and not finished.
     open: Option<OpenMessage>,
-    /// The number of messages, including an open one.
-    pub(super) messages: usize,
+    /// The messages, including an open one.
+    pub(super) messages: Vec<Message>,
     /// The number of row events.
     pub(super) events: u64,
     /// Whether the batch has a change from the log, rather than only a notice of lost changes.
     pub(super) has_changes: bool,
-    /// The index of the last message.
-    pub(super) last_index: u64,
     /// The commit time of the first change, in Unix microseconds.
     pub(super) first_time_us: Option<u64>,
     /// When the first message was added.
     pub(super) started: Option<Instant>,
+}
+
+/// A message's index, and its location in the batch's JSON.
+pub(super) struct Message {
+    pub(super) index: u64,
+    range: Range<u64>,
+}
+
+/// The messages of a complete batch that the receiver has not accepted yet.
+pub(super) struct Unsent {
+    /// The body with all messages of the batch.
+    whole: Body,
+    messages: Vec<Message>,
 }
 
 #[derive(Default)]
@@ -99,21 +114,20 @@ impl Encoder<'_> {
     /// Returns the open message, and starts one if there is none.
     fn message<'b>(&self, batch: &'b mut Batch, index: u64, time_us: u64) -> &'b mut OpenMessage {
         if batch.open.is_none() {
-            let out = &mut batch.json;
-            if batch.messages == 0 {
-                self.envelope(out);
+            if batch.messages.is_empty() {
+                self.envelope(&mut batch.envelope);
                 batch.started = Some(Instant::now());
             } else {
-                out.push(b',');
+                batch.json.push(b',');
             }
+            let range = batch.bytes()..batch.bytes();
+            batch.messages.push(Message { index, range });
             let time_ms = time_us / 1000;
             write!(
-                out,
+                batch.json,
                 r#"{{"index":{index},"commit_timestamp":{time_ms},"events":["#
             )
             .expect(INFALLIBLE);
-            batch.messages += 1;
-            batch.last_index = index;
         }
         batch.open.get_or_insert_default()
     }
@@ -177,8 +191,7 @@ impl Batch {
 
     /// Whether the batch must be sent as soon as it is complete.
     pub(super) fn is_full(&self, options: &WebhookOptions) -> bool {
-        let is_large = !self.spool.is_empty() || self.json.len() >= BUFFER_BYTES;
-        is_large || self.messages >= options.batch_messages_max
+        self.bytes() >= BUFFER_BYTES as u64 || self.messages.len() >= options.batch_messages_max
     }
 
     /// Whether [`Self::spill`] is needed to keep memory bounded.
@@ -193,13 +206,21 @@ impl Batch {
         Ok(())
     }
 
-    /// Ends the JSON, and moves it out of the batch.
-    pub(super) fn take_body(&mut self) -> Body {
-        self.json.extend_from_slice(b"]}");
-        Body {
-            spool: mem::take(&mut self.spool),
-            tail: mem::take(&mut self.json).into(),
-        }
+    /// Ends a batch that has no open message.
+    pub(super) fn finish(self) -> Unsent {
+        let whole = Body {
+            range: 0..self.bytes(),
+            envelope: self.envelope.into(),
+            spool: self.spool,
+            tail: Bytes::from(self.json),
+        };
+        let messages = self.messages;
+        Unsent { whole, messages }
+    }
+
+    /// The size of the messages.
+    fn bytes(&self) -> u64 {
+        self.spool.bytes() + self.json.len() as u64
     }
 
     fn finish_message(&mut self) {
@@ -211,6 +232,36 @@ impl Batch {
             write!(self.json, r#","reset":"{reason}""#).expect(INFALLIBLE);
         }
         self.json.push(b'}');
+        let end = self.bytes();
+        if let Some(last) = self.messages.last_mut() {
+            last.range.end = end;
+        }
+    }
+}
+
+impl Unsent {
+    /// The index of the last message, or `None` if all were accepted.
+    pub(super) fn last_index(&self) -> Option<u64> {
+        self.messages.last().map(|message| message.index)
+    }
+
+    /// The next body, and its messages. It exceeds `bytes_max` only if it has a single message.
+    pub(super) fn next_body(&self, bytes_max: u64) -> Option<(Body, &[Message])> {
+        let start = self.messages.first()?.range.start;
+        let up_to = |last: &Message| Body {
+            range: start..last.range.end,
+            ..self.whole.clone()
+        };
+        let fitting = self
+            .messages
+            .partition_point(|it| up_to(it).bytes() <= bytes_max);
+        let messages = &self.messages[..fitting.max(1)];
+        Some((up_to(messages.last()?), messages))
+    }
+
+    /// Removes the first `count` messages.
+    pub(super) fn accept(&mut self, count: usize) {
+        self.messages.drain(..count);
     }
 }
 

@@ -7,6 +7,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 use std::{io, mem};
 
+use http::StatusCode;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -15,7 +16,7 @@ use node::{
     Problem,
 };
 
-use super::batch::{Batch, Encoder};
+use super::batch::{Batch, Encoder, Message, Unsent};
 use super::body::Body;
 use super::progress::{Counter, RECEIVER_REMEDY, Shared, now_us};
 use super::sink::{SendError, Sink};
@@ -40,6 +41,8 @@ struct Delivery<'a> {
     read_index: u64,
     /// The loss that `batch` starts with: the index of its message, and the reason.
     unreported_loss: Option<(u64, &'static str)>,
+    /// The size of the last body of several messages that was rejected as too large, and when.
+    too_large: Option<(u64, Instant)>,
 }
 
 /// Delivers the changes after `index` until the future is dropped.
@@ -54,6 +57,7 @@ pub(super) async fn deliver(shared: &Shared, index: u64) -> Infallible {
         batch: Batch::default(),
         read_index: index,
         unreported_loss: None,
+        too_large: None,
     };
     loop {
         let Err(error) = delivery.follow().await;
@@ -123,7 +127,7 @@ impl Delivery<'_> {
             }
         }
         self.read_index = self.read_index.max(index);
-        if self.batch.messages == 0 {
+        if self.batch.messages.is_empty() {
             shared.recover();
             let mut progress = shared.progress.lock();
             progress.delivered_index = self.read_index;
@@ -135,37 +139,64 @@ impl Delivery<'_> {
     /// Sends the batch, and starts the next one.
     async fn flush(&mut self) {
         let shared = self.shared;
-        let mut batch = mem::take(&mut self.batch);
+        let batch = mem::take(&mut self.batch);
         shared
             .counters
-            .add(Counter::Messages, batch.messages as u64);
+            .add(Counter::Messages, batch.messages.len() as u64);
         shared.counters.add(Counter::Events, batch.events);
         {
             let mut progress = shared.progress.lock();
             progress.blocked_since.get_or_insert_with(Instant::now);
             progress.reached_time_us = batch.first_time_us;
         }
-        let Err(error) = self.send(batch.take_body()).await else {
-            self.unreported_loss = None;
+        let (has_changes, mut unsent) = (batch.has_changes, batch.finish());
+        let Err(error) = self.send_all(&mut unsent).await else {
             shared.recover();
-            let mut progress = shared.progress.lock();
-            (progress.delivered_index, progress.sent_index) = (self.read_index, batch.last_index);
+            shared.progress.lock().delivered_index = self.read_index;
             return;
         };
-        if batch.has_changes {
+        if let Some(index) = unsent.last_index().filter(|_| has_changes) {
             let cause = format!(
-                "The webhook dropped changes up to index {} after transmit_max_retries: {error}.",
-                batch.last_index
+                "The webhook dropped changes up to index {index} after transmit_max_retries: \
+                 {error}."
             );
             shared.lose(Counter::Dropped, cause);
-            self.unreported_loss = Some((batch.last_index, "dropped"));
+            self.unreported_loss = Some((index, "dropped"));
         }
         self.start_with_loss();
         sleep(shared.options.backoff_min).await;
     }
 
-    /// Sends a body until the receiver accepts it, or the attempts are used up.
-    async fn send(&mut self, body: Body) -> Result<(), SendError> {
+    /// Sends a batch in one request or, if the receiver finds that too large, in several.
+    async fn send_all(&mut self, unsent: &mut Unsent) -> Result<(), SendError> {
+        loop {
+            let too_large = self
+                .too_large
+                .filter(|(_, at)| at.elapsed() < TOO_LARGE_TTL);
+            let bytes_max = too_large.map_or(u64::MAX, |(bytes, _)| bytes / 2);
+            let Some((body, messages)) = unsent.next_body(bytes_max) else {
+                return Ok(());
+            };
+            let (bytes, count) = (body.bytes(), messages.len());
+            match self.send(body, messages).await {
+                Err(SendError::Status(StatusCode::PAYLOAD_TOO_LARGE)) if count > 1 => {
+                    self.too_large = Some((bytes, Instant::now()));
+                    continue;
+                }
+                sent => sent?,
+            }
+            // The notice of a loss is the first message of its batch.
+            self.unreported_loss = None;
+            let index = messages[count - 1].index;
+            unsent.accept(count);
+            let mut progress = self.shared.progress.lock();
+            (progress.delivered_index, progress.sent_index) = (index, index);
+            (progress.blocked_since, progress.failure) = (Some(Instant::now()), None);
+        }
+    }
+
+    /// Sends a body until the receiver accepts it, the attempts are used up, or it must be split.
+    async fn send(&mut self, body: Body, messages: &[Message]) -> Result<(), SendError> {
         let (shared, options) = (self.shared, &self.shared.options);
         let (mut attempts, mut backoff) = (0, options.backoff_min);
         loop {
@@ -173,15 +204,28 @@ impl Delivery<'_> {
             while !shared.node.is_leader() {
                 sleep(RETRY_INTERVAL).await;
             }
-            shared.counters.add(Counter::Bytes, body.bytes());
+            let bytes = body.bytes();
+            shared.counters.add(Counter::Bytes, bytes);
             let Err(error) = self.sink.send(options, body.clone()).await else {
                 shared.counters.count(Counter::Delivered);
                 return Ok(());
             };
             shared.counters.count(Counter::Failed);
             let sink = options.sink_name();
-            let cause = format!("Webhook requests to {sink} are failing: {error}.");
-            shared.fail(Problem::warning(cause, RECEIVER_REMEDY));
+            shared.fail(match (&error, messages) {
+                (SendError::Status(StatusCode::PAYLOAD_TOO_LARGE), [Message { index, .. }]) => {
+                    let cause = format!(
+                        "The webhook's receiver {sink} rejects the commit at index {index} as too \
+                         large (status 413). The request has {bytes} bytes, and cannot be split."
+                    );
+                    Problem::critical(cause, TOO_LARGE_REMEDY)
+                }
+                (SendError::Status(StatusCode::PAYLOAD_TOO_LARGE), _) => return Err(error),
+                _ => Problem::warning(
+                    format!("Webhook requests of {bytes} bytes to {sink} are failing: {error}."),
+                    RECEIVER_REMEDY,
+                ),
+            });
             attempts += 1;
             if options.attempts_max == Some(attempts) {
                 return Err(error);
@@ -279,4 +323,9 @@ async fn read_ahead(mut feed: ChangeFeed, chunks: mpsc::Sender<Chunk>) -> Infall
 }
 
 pub(super) const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
+/// A rejection for size may be temporary, and small requests limit the throughput.
+const TOO_LARGE_TTL: Duration = Duration::from_secs(600);
+const TOO_LARGE_REMEDY: &str = "Raise the limit on the request body in the receiver or its proxy. \
+    Alternatively set row_ids_only or table_filter in -cdc-config, or transmit_max_retries to drop \
+    the message.";
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -164,3 +164,42 @@ fn lag_behind_a_slow_receiver_is_reported() {
         assert_eq!(problem(&cluster, 0), None);
     });
 }
+
+#[test]
+fn oversized_batches_are_split_and_an_oversized_commit_is_named() {
+    simulated(|| {
+        // Each ordinary message has 27 KB.
+        let receiver = Receiver::start(Mode::Limited(100_000), None);
+        let cluster = InProcessCluster::start(1, 0, tune);
+        (1..=12).for_each(|id| insert(&cluster, id));
+        // This one is spooled, together with the messages before it in its batch.
+        cluster.commit(0, &["INSERT INTO t VALUES(13, randomblob(1800000))"]);
+        (14..=20).for_each(|id| insert(&cluster, id));
+        start_webhook(&cluster, 0, &receiver);
+        sleep(Duration::from_secs(5));
+        assert_eq!(receiver.rowids(), Vec::from_iter(1..=12));
+        let reported = problem(&cluster, 0).unwrap();
+        assert_eq!(reported.severity, Severity::Critical);
+
+        receiver.set(Mode::Limited(2_500_000));
+        sleep(Duration::from_secs(5));
+        assert_eq!(receiver.rowids(), Vec::from_iter(1..=20));
+        assert_eq!(problem(&cluster, 0), None);
+        let requests = receiver.requests();
+        let counts = requests
+            .iter()
+            .map(|(_, body)| body["payload"].as_array().unwrap().len());
+        assert_eq!(counts.sum::<usize>(), 20, "a message was repeated");
+        let sizes = requests
+            .iter()
+            .map(|(head, _)| head.headers["content-length"].to_str());
+        let largest = sizes
+            .map(|it| it.unwrap().parse::<u64>().unwrap())
+            .max()
+            .unwrap();
+        let index = &receiver.messages()[12]["index"];
+        for part in [format!("index {index} "), format!("{largest} bytes")] {
+            assert!(reported.cause.contains(&part), "{part}: {reported:?}");
+        }
+    });
+}
