@@ -59,6 +59,17 @@ pub enum Error {
     /// The object with this key does not exist.
     #[error("{0} is missing")]
     Missing(String),
+    /// The archive or backup belongs to a cluster with another name.
+    #[error(
+        "the data belongs to the cluster named {recorded}, not to {}",
+        own.as_deref().unwrap_or("one without a name")
+    )]
+    OtherCluster {
+        /// The name that the archive or backup records.
+        recorded: String,
+        /// The name that was expected.
+        own: Option<String>,
+    },
     /// The archive does not contain the requested state.
     #[error("{0}")]
     OutOfReach(String),

@@ -12,10 +12,10 @@
 //!
 //! Numbers have 16 hexadecimal digits. Page files use Litestream's format and layout, so on S3
 //! their folders are `0000` and `0009`. The folder `timelines/` also holds the [`Catalog`]: a
-//! [`Record`] for each timeline, and [`Tag`]s.
+//! [`Record`] for each timeline, [`Tag`]s, and optionally a [`ClusterName`].
 //!
 //! Invariants:
-//! * Objects are never overwritten.
+//! * Objects are never overwritten, except the cluster name by an operator.
 //! * The key of a log object depends only on its predecessor, and the object is created
 //!   conditionally. Of two writers that extend a timeline, exactly one succeeds, without a lease.
 //! * A writer stores an anchor or page file only for an index up to which the timeline's log equals
@@ -28,6 +28,7 @@ mod address;
 mod backup_store;
 mod batch;
 mod catalog;
+mod cluster_name;
 mod encryption;
 mod error;
 mod http;
@@ -60,6 +61,7 @@ pub use address::redact;
 pub use backup_store::{BackupAddress, BackupStore, StoredBackup};
 pub use batch::{BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, Batch};
 pub use catalog::Catalog;
+pub use cluster_name::{ClusterName, InvalidClusterName};
 pub use encryption::ArchiveKey;
 pub use error::Error;
 pub use name::{Folder, Name, TimelineId};

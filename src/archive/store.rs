@@ -329,6 +329,12 @@ impl Store {
             .ok_or_else(|| Error::Exists(self.display(path)))
     }
 
+    /// Creates or overwrites an object without encrypting it.
+    pub(crate) fn replace_at(&self, path: &Path, bytes: Vec<u8>) -> Result<(), Error> {
+        let put = self.client.objects.put(path, bytes.into());
+        self.request(path, put).map(drop)
+    }
+
     pub(crate) fn remove_at(&self, paths: Vec<Path>) -> Result<(), Error> {
         let paths = stream::iter(paths).map(Ok).boxed();
         let removed = self.client.objects.delete_stream(paths).map(optional);

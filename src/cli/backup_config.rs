@@ -70,6 +70,7 @@ pub(crate) fn backup(path: &Path) -> Result<AutoBackupOptions, ConfigError> {
         return Err(reject(BackupConfigError::IntervalTooShort));
     }
     Ok(AutoBackupOptions {
+        cluster_name: None,
         address: file.address().map_err(reject)?,
         interval,
         is_compressed: !file.is_on("no_compress"),

@@ -11,10 +11,21 @@ pub(crate) const OFF: &str = "off";
 /// Extracts the settings from arguments of the form `--name=value`. Unlike the parsed flags, the
 /// arguments have no defaults filled in and keep the operator's spelling.
 pub(crate) fn from_arguments(arguments: &[OsString]) -> BackupSettings {
-    BackupSettings {
+    let mut settings = BackupSettings {
         archive: setting(arguments, "archive", redact),
         auto_backup: setting(arguments, "auto-backup", str::to_owned),
+    };
+    let mut names = arguments
+        .iter()
+        .filter_map(|it| it.to_str()?.strip_prefix("--cluster-name="));
+    // The name applies to both, and must appear only once in their combined arguments.
+    if let Some(name) = names.next_back()
+        && let (BackupSetting::On { arguments, .. }, _) | (_, BackupSetting::On { arguments, .. }) =
+            (&mut settings.archive, &mut settings.auto_backup)
+    {
+        arguments.extend(["-cluster-name".to_owned(), name.to_owned()]);
     }
+    settings
 }
 
 fn setting(arguments: &[OsString], flag: &str, publish: fn(&str) -> String) -> BackupSetting {

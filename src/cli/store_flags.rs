@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use archive::{Retention, redact};
+use archive::{ClusterName, Retention, redact};
 use ops::{ArchiveOptions, AutoBackupOptions};
 
 use crate::cli::backup_config::{self, RestoreFrom};
@@ -52,6 +52,13 @@ pub(crate) struct StoreFlags {
     /// the archive is not encrypted.
     #[arg(long, value_name = "FILE")]
     auto_restore_key: Option<String>,
+    /// Name of the cluster whose archive or backup -auto-restore copies (default: -cluster-name).
+    #[arg(long, value_name = "NAME")]
+    auto_restore_name: Option<ClusterName>,
+    /// Name that the archive and automatic backups record. A cluster with another name, or none,
+    /// can neither write to them nor restore from them. Must be the same on every voter.
+    #[arg(long, value_name = "NAME")]
+    cluster_name: Option<ClusterName>,
 }
 
 /// The validated storage flags.
@@ -64,6 +71,7 @@ pub(crate) struct StoreConfig {
     pub(crate) backup: Option<AutoBackupOptions>,
     pub(crate) restore: Option<RestoreFrom>,
     pub(crate) restore_key: Option<PathBuf>,
+    pub(crate) restore_name: Option<ClusterName>,
 }
 
 impl StoreFlags {
@@ -92,6 +100,15 @@ impl StoreFlags {
             let rule = "auto-restoring cannot be used when joining a cluster";
             return Err(ConfigError::Conflict(rule));
         }
+        let restore_name = self
+            .auto_restore_name
+            .as_ref()
+            .or(self.cluster_name.as_ref());
+        if restore.is_some() && is_own_archive && restore_name != self.cluster_name.as_ref() {
+            let rule =
+                "a copy made with -auto-restore-name needs another -archive than the original";
+            return Err(ConfigError::Conflict(rule));
+        }
         if self.archive_keep.is_zero() {
             let rule =
                 "-archive-keep must be positive; to keep everything, use a value such as 9999d";
@@ -101,6 +118,7 @@ impl StoreFlags {
         Ok(StoreConfig {
             archive: archive.cloned(),
             archive_options: ArchiveOptions {
+                cluster_name: self.cluster_name.clone(),
                 retention: Retention {
                     period: self.archive_keep,
                     snapshot_interval: self.archive_copy_int,
@@ -112,10 +130,15 @@ impl StoreFlags {
             archive_rate: self.archive_rate,
             backup: backup
                 .map(|path| backup_config::backup(path.as_ref()))
-                .transpose()?,
+                .transpose()?
+                .map(|options| AutoBackupOptions {
+                    cluster_name: self.cluster_name.clone(),
+                    ..options
+                }),
             restore: restore
                 .map(|from| backup_config::restore(from))
                 .transpose()?,
+            restore_name: restore_name.cloned(),
             restore_key: match &self.auto_restore_key {
                 None => self.archive_key.clone(),
                 Some(file) => Some(file).filter(is_given).map(PathBuf::from),

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use archive::{self, ArchiveKey, BackupStore, Store};
+use archive::{self, ArchiveKey, BackupStore, ClusterName, Store};
 use node::Node;
 use ops::{self, ArchiveOptions, AutoBackupOptions, BackgroundThread, RestoreSource};
 use pages::StartLock;
@@ -16,6 +16,7 @@ pub(crate) struct Stores {
     archive: Option<(Store, ArchiveOptions)>,
     backup: Option<(BackupStore, AutoBackupOptions)>,
     restore: Option<RestoreSource>,
+    restore_name: Option<ClusterName>,
 }
 
 impl Stores {
@@ -43,6 +44,7 @@ impl Stores {
             archive: archive.map(|store| (store, config.archive_options)),
             backup: backup.transpose()?,
             restore: restore.flatten(),
+            restore_name: config.restore_name,
         })
     }
 
@@ -59,7 +61,9 @@ impl Stores {
         let backup = self
             .backup
             .map(|(backup_store, options)| ops::back_up(node, backup_store, options));
-        let restore = self.restore.map(|from| ops::restore(node, from));
+        let restore = self
+            .restore
+            .map(|from| ops::restore(node, from, self.restore_name));
         let started = archive.into_iter().flatten();
         started.chain(backup).chain(restore).collect()
     }

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use archive::{ArchiveKey, Catalog, Depth, Folder, Tag, TagKind, Timeline, Window};
+use archive::{ArchiveKey, Catalog, Depth, Folder, Store, Tag, TagKind, Timeline, Window};
 use serde_json::json;
 
 use crate::archive_flags::{TimelineFlags, with_spinner};
@@ -39,6 +39,8 @@ pub enum Action {
     Select,
     /// Accept the gaps and corrupt objects that exist now, so that checks no longer fail on them.
     Acknowledge,
+    /// Give the archive to the cluster with --cluster-name.
+    Rename,
     /// Write a new key for -archive-key, which is an age identity file.
     Keygen,
     /// Print a key file as age identities, to decrypt with the `age` program.
@@ -67,6 +69,15 @@ pub fn run(flags: &ArchiveFlags) -> Result<(), ClientError> {
         Action::Acknowledge => {
             let catalog = source.open(subject)?;
             acknowledge(&catalog, catalog.choose(source.id())?)?;
+        }
+        Action::Rename => {
+            let name = source
+                .cluster_name
+                .as_ref()
+                .ok_or(UsageError::MissingClusterName)?;
+            name.assign(&Store::open(subject)?)?;
+            let text = format!("Only a cluster with -cluster-name {name} can now use the archive.");
+            report(text, &json!({ "cluster_name": name.to_string() }));
         }
         Action::Keygen => {
             ArchiveKey::generate(Path::new(subject))?;

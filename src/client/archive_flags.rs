@@ -3,7 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use archive::{ArchiveKey, Catalog, Restored, Store, Target, TimelineId, Window, timestamp};
+use archive::{
+    ArchiveKey, Catalog, ClusterName, Restored, Store, Target, TimelineId, Window, timestamp,
+};
 use indicatif::ProgressBar;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -20,6 +22,9 @@ pub struct TimelineFlags {
     /// The key file of an encrypted archive.
     #[arg(long, value_name = "FILE")]
     pub archive_key: Option<PathBuf>,
+    /// The -cluster-name that the archive must have or, for `wallaby archive rename`, receives.
+    #[arg(long, value_name = "NAME")]
+    pub cluster_name: Option<ClusterName>,
 }
 
 impl TimelineFlags {
@@ -28,6 +33,9 @@ impl TimelineFlags {
         let store = Store::open(url)?.with_key(key.transpose()?).cached();
         with_spinner(|progress| {
             progress("reading the archive's timelines");
+            if let Some(name) = &self.cluster_name {
+                ClusterName::check(ClusterName::of(&store)?.as_ref(), Some(name))?;
+            }
             Ok(Catalog::load(&store)?)
         })
     }
@@ -61,8 +69,10 @@ impl RestorePointFlags {
         let TimelineFlags {
             timeline,
             archive_key,
+            cluster_name,
         } = &self.source;
-        self.at.is_some() || self.index.is_some() || timeline.is_some() || archive_key.is_some()
+        let has_source = timeline.is_some() || archive_key.is_some() || cluster_name.is_some();
+        self.at.is_some() || self.index.is_some() || has_source
     }
 
     pub(crate) fn target(&self) -> Result<Target, ClientError> {

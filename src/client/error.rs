@@ -161,8 +161,8 @@ pub enum ConnectionError {
 pub enum UsageError {
     /// Arguments that apply only to an archive were given with this backup file.
     #[error(
-        "{0} is a backup file; -at, -index, -timeline, -archive-key, -list and an output file \
-         require an archive URL"
+        "{0} is a backup file; -at, -index, -timeline, -archive-key, -cluster-name, -list and an \
+         output file require an archive URL"
     )]
     ArchiveOnly(String),
     /// The file to load is empty.
@@ -180,6 +180,12 @@ pub enum UsageError {
     /// `--at` is malformed.
     #[error("invalid time {0:?}; use 2026-12-20T14:32 for UTC, or 2026-12-20T14:32+01:00")]
     InvalidTime(String),
+    /// `archive rename` has no name.
+    #[error("give the new name with --cluster-name NAME")]
+    MissingClusterName,
+    /// An archive is to be restored into a cluster with another name.
+    #[error("{0}; to restore it into this cluster anyway, give that name with --cluster-name")]
+    OtherCluster(archive::Error),
     /// `members remove` or `members promote` has no node ID.
     #[error("missing node ID after the action; `wallaby members` lists the IDs")]
     MissingNode,

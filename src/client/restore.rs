@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use archive::{Catalog, Depth, Target, TimelineId, Window, timestamp};
+use archive::{Catalog, ClusterName, Depth, Store, Target, TimelineId, Window, timestamp};
 use serde_json::{Value, json};
 
 use crate::archive_flags::{
@@ -68,7 +68,7 @@ fn restore(flags: &RestoreFlags) -> Result<Value, ClientError> {
     let catalog = flags.point.source.open(&flags.from)?;
     let timeline = flags.point.source.id();
     if flags.list {
-        return list(&catalog, timeline);
+        return list(&flags.from, &catalog, timeline);
     }
     let target = flags.point.target()?;
     if let Some(to) = &flags.to {
@@ -80,6 +80,9 @@ fn restore(flags: &RestoreFlags) -> Result<Value, ClientError> {
         return restore_to_file(&catalog, timeline, target, file);
     }
     let cluster = Cluster::new(&flags.cluster)?;
+    if flags.point.source.cluster_name.is_none() {
+        check_name(&flags.from, &cluster)?;
+    }
     let directory = flags.point.scratch_dir()?;
     let file = directory.path().join("restored.db");
     let mut restored = restore_to_file(&catalog, timeline, target, &file)?;
@@ -88,6 +91,23 @@ fn restore(flags: &RestoreFlags) -> Result<Value, ClientError> {
     loaded["file"] = Value::Null;
     loaded["restored"] = restored["restored"].take();
     Ok(loaded)
+}
+
+/// Rejects the archive of a cluster with another name than the live one.
+fn check_name(url: &str, cluster: &Cluster) -> Result<(), ClientError> {
+    let Some(recorded) = ClusterName::of(&Store::open(url)?)? else {
+        return Ok(());
+    };
+    let flags = match cluster.json("/status?key=health.backup_flags") {
+        // The user may have the permission to load, and not to read the status.
+        Err(error) if error.is_error_response() => Value::Null,
+        flags => flags?,
+    };
+    let words = flags.as_array().into_iter().flatten();
+    let own = words.skip_while(|word| *word != "-cluster-name").nth(1);
+    let own = own.and_then(|name| name.as_str()?.parse().ok());
+    ClusterName::check(Some(&recorded), own.as_ref()).map_err(UsageError::OtherCluster)?;
+    Ok(())
 }
 
 fn restore_to_file(
@@ -112,7 +132,7 @@ fn restore_to_file(
 }
 
 /// Lists one timeline, or all that have not expired. Problems are warnings here; `verify` fails.
-fn list(catalog: &Catalog, timeline: Option<TimelineId>) -> Result<Value, ClientError> {
+fn list(url: &str, catalog: &Catalog, timeline: Option<TimelineId>) -> Result<Value, ClientError> {
     let conflict = match catalog.choose(timeline) {
         Err(conflict @ archive::Error::Ambiguous(_)) => Some(conflict),
         chosen => chosen.map(|_| None)?,
@@ -122,9 +142,17 @@ fn list(catalog: &Catalog, timeline: Option<TimelineId>) -> Result<Value, Client
         .filter(|it| timeline.map_or(!it.is_expired(), |id| id == it.id()));
     let windows = wanted.map(|it| Window::of(it, u64::MAX, Depth::Listing));
     let windows = windows.collect::<Result<Vec<_>, _>>()?;
+    let name = ClusterName::of(&Store::open(url)?).unwrap_or_else(|error| {
+        warn(error);
+        None
+    });
+    let name = name.map(|name| name.to_string());
+    if let Some(name) = &name {
+        print_line(format_args!("cluster name {name}"));
+    }
     print_windows(catalog, &windows).unwrap_or_else(warn);
     conflict.iter().for_each(warn);
-    Ok(json!({ "timelines": windows_json(catalog, &windows) }))
+    Ok(json!({ "cluster_name": name, "timelines": windows_json(catalog, &windows) }))
 }
 
 /// Loads a backup into the cluster. Asks for confirmation first if that would overwrite data.

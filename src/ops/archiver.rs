@@ -20,16 +20,18 @@ mod writer;
 use std::sync::Arc;
 use std::time::Duration;
 
-use archive::{Retention, State, Store, TimelineId};
+use archive::{ClusterName, Retention, State, Store, TimelineId};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use super::background::BackgroundThread;
 use node::{Node, RequestError, SnapshotReader};
 
-/// The archiver's schedule.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+/// The archiver's settings.
+#[derive(Clone, Debug, Eq, PartialEq)]
 pub struct ArchiveOptions {
+    /// The name that the archive must have, unless it has none yet.
+    pub cluster_name: Option<ClusterName>,
     /// How often snapshots are taken, and how long they are kept.
     pub retention: Retention,
     /// How often changed pages are uploaded, which bounds the log that a restore replays.
@@ -105,6 +107,19 @@ struct Progress {
 impl Context {
     fn is_active(&self) -> bool {
         self.node.is_leader() && self.node.check_restored().is_ok()
+    }
+
+    /// Fails if the archive belongs to another cluster. Returns whether it has a name.
+    fn check_name(&self) -> Result<bool, archive::Error> {
+        let recorded = ClusterName::of(&self.store)?;
+        ClusterName::check(recorded.as_ref(), self.options.cluster_name.as_ref())?;
+        Ok(recorded.is_some())
+    }
+
+    /// Records this cluster's name in the archive, if it has one.
+    fn claim_name(&self) -> Result<(), archive::Error> {
+        let name = self.options.cluster_name.as_ref();
+        name.map_or(Ok(()), |name| name.claim(&self.store))
     }
 
     fn barrier(&self) -> Result<(), RequestError> {

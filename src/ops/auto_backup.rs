@@ -4,12 +4,12 @@
 //! A backup of other data is never destroyed (see `ownership`). Between backups every node probes
 //! the store, so that a failure is reported long before a backup is due.
 
-mod ownership;
+pub(crate) mod ownership;
 
 use std::io::{self, Write};
 use std::time::{Duration, Instant, SystemTime};
 
-use archive::{BackupAddress, BackupStore, StoredBackup};
+use archive::{BackupAddress, BackupStore, ClusterName, StoredBackup};
 use tokio::runtime::Handle;
 
 use super::background::{BackgroundThread, StopSignal};
@@ -23,6 +23,8 @@ use ownership::{Decision, Label};
 pub struct AutoBackupOptions {
     /// The destination.
     pub address: BackupAddress,
+    /// The name that an existing backup must have to be replaced, unless it has none.
+    pub cluster_name: Option<ClusterName>,
     /// The time between backups.
     pub interval: Duration,
     /// Whether to compress backups with gzip.
@@ -128,6 +130,7 @@ impl Task {
             index,
             cluster: cluster.to_string(),
             superseded: Vec::new(),
+            name: self.options.cluster_name.clone(),
         };
         let decision = match stored.as_ref().map(|it| label.decide(it, started_empty)) {
             // A restored volume whose log index has caught up still holds different data.
@@ -179,7 +182,8 @@ impl Task {
         let watchdog = self.watchdog();
         let stored = self.backup_store.head(prefix)?;
         let previous = stored.as_ref().and_then(Label::of);
-        let is_stored = !takes_over && previous.as_ref().is_some_and(|it| it.hash == label.hash);
+        let is_same = |it: &Label| it.hash == label.hash && it.name == label.name;
+        let is_stored = !takes_over && previous.as_ref().is_some_and(is_same);
         if self.last_hash.as_ref() == Some(&label.hash)
             && (is_stored || self.options.is_timestamped)
         {

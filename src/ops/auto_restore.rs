@@ -5,9 +5,10 @@ use std::io::{self, Read};
 use std::path::Path;
 use std::time::Duration;
 
-use archive::{BackupStore, Catalog, Store, Tag, TagKind, Target};
+use archive::{BackupStore, Catalog, ClusterName, Store, Tag, TagKind, Target};
 use tokio::runtime::Handle;
 
+use super::auto_backup::ownership::Label;
 use super::background::{BackgroundThread, StopSignal};
 use node::{Check, Content, Node, Problem, RequestError, StatementResult, Watchdog};
 
@@ -49,9 +50,9 @@ pub fn mark_pending(dir: &Path) -> io::Result<()> {
 }
 
 /// Restores the database once this node leads, unless another leader does so first. Retries until
-/// it succeeds. Requires a Tokio runtime.
+/// it succeeds. A source that records a cluster name must have `name`. Requires a Tokio runtime.
 #[must_use]
-pub fn restore(node: &Node, source: RestoreSource) -> BackgroundThread {
+pub fn restore(node: &Node, source: RestoreSource, name: Option<ClusterName>) -> BackgroundThread {
     let pending = Problem::warning(
         "the node serves no data until the leader has completed -auto-restore",
         "Wait for the restore, or cancel it by restarting the nodes without -auto-restore.",
@@ -60,6 +61,7 @@ pub fn restore(node: &Node, source: RestoreSource) -> BackgroundThread {
     let task = Task {
         node: node.clone(),
         source,
+        name,
         runtime: Handle::current(),
     };
     BackgroundThread::start("auto-restore", move |stop_signal| task.run(stop_signal))
@@ -68,6 +70,7 @@ pub fn restore(node: &Node, source: RestoreSource) -> BackgroundThread {
 struct Task {
     node: Node,
     source: RestoreSource,
+    name: Option<ClusterName>,
     runtime: Handle,
 }
 
@@ -88,7 +91,11 @@ impl Task {
                 self.node.mark_restored();
                 return;
             };
-            let problem = Problem::critical(format!("-auto-restore failed: {error}"), REMEDY);
+            let remedy = match error {
+                AutoRestoreError::Archive(archive::Error::OtherCluster { .. }) => NAME_REMEDY,
+                _ => REMEDY,
+            };
+            let problem = Problem::critical(format!("-auto-restore failed: {error}"), remedy);
             self.node.report(Check::AutoRestore, Some(problem));
             pause = RETRY_DELAY;
         }
@@ -105,6 +112,7 @@ impl Task {
             HANG_TIMEOUT,
             Problem::critical(cause, REMEDY),
         );
+        ClusterName::check(self.recorded_name()?.as_ref(), self.name.as_ref())?;
         match &self.source {
             RestoreSource::File(path) => self.load(File::open(path)?, watchdog)?,
             RestoreSource::BackupStore(backup_store) => self.load(backup_store.get()?, watchdog)?,
@@ -128,6 +136,19 @@ impl Task {
         }
         tracing::info!("the database is restored");
         Ok(())
+    }
+
+    /// The cluster name that the source records.
+    fn recorded_name(&self) -> Result<Option<ClusterName>, archive::Error> {
+        match &self.source {
+            RestoreSource::File(_) => Ok(None),
+            RestoreSource::BackupStore(store) => {
+                Ok(store.head("")?.and_then(|stored| Label::of(&stored)?.name))
+            }
+            RestoreSource::Archive(store) | RestoreSource::OwnArchive(store) => {
+                ClusterName::of(store)
+            }
+        }
     }
 
     /// Restores the default timeline into a file that is deleted when it is closed.
@@ -202,5 +223,8 @@ const SCRATCH: &str = "scratch-auto-restore";
 const REMEDY: &str = "Fix the source or the access to it; the leader keeps retrying. \
                       Alternatively, load another state with `wallaby restore`, or \
                       restart without -auto-restore.";
+const NAME_REMEDY: &str = "To recover that cluster, restart with its -cluster-name. To make a copy \
+                           of it, set -auto-restore-name to that name, and use another -archive \
+                           and -auto-backup than the original.";
 /// The file that marks a data directory as awaiting a restore.
 pub const PENDING: &str = "auto-restore.pending";

@@ -82,6 +82,11 @@ impl Writer<'_> {
                 let timeline = self.session.as_ref().map(|it| it.store.timeline());
                 timeline.map_or(self.previous, Previous::Detached)
             }
+            Err(ArchiveError::Store(archive::Error::OtherCluster { .. })) => {
+                // Without progress, the audit leaves the archive alone too.
+                (self.session, *self.context.progress.lock()) = (None, None);
+                return false;
+            }
             _ => return false,
         };
         self.session = None;
@@ -93,7 +98,11 @@ impl Writer<'_> {
         let (session, catalog) = match (&mut self.session, &mut self.catalog) {
             (Some(session), Some(catalog)) => (session, catalog),
             (session, catalog) => {
+                let is_named = context.check_name()?;
                 let catalog = catalog.insert(Catalog::load(&context.store)?);
+                if !is_named && catalog.is_empty() {
+                    context.claim_name()?;
+                }
                 let (attached, first_state) = attach(context, catalog, self.previous)?;
                 let session = session.insert(attached);
                 (self.probed_at, self.pages.is_orphaned) = (None, true);
@@ -111,9 +120,14 @@ impl Writer<'_> {
             .incremental_interval
             .min(LEADER_PROBE_INTERVAL);
         if self.probed_at.is_none_or(|at| at.elapsed() >= interval) {
+            let is_named = context.check_name()?;
             probe(catalog, session)?;
-            self.probed_at = Some(Instant::now());
             let problem = timeline_problem(catalog, catalog.choose(Some(id))?);
+            // An archive with data is named only by the cluster whose data a restore would return.
+            if !is_named && problem.is_none() {
+                context.claim_name()?;
+            }
+            self.probed_at = Some(Instant::now());
             context.node.report(Check::ArchiveTimeline, problem);
         }
         let timeline = catalog.choose(Some(id))?;
@@ -155,6 +169,7 @@ impl Writer<'_> {
         {
             return Ok(());
         }
+        self.context.check_name()?;
         let catalog = match &mut self.catalog {
             Some(catalog) => catalog.refresh().map(|()| catalog)?,
             none => none.insert(Catalog::load(store)?),
@@ -178,6 +193,7 @@ impl Writer<'_> {
         }
         let remedy = match error {
             Some(ArchiveError::Store(archive::Error::Key { .. })) => KEY_REMEDY,
+            Some(ArchiveError::Store(archive::Error::OtherCluster { .. })) => NAME_REMEDY,
             Some(ArchiveError::Node(_) | ArchiveError::Staging(_)) => NODE_REMEDY,
             _ => STORE_REMEDY,
         };
@@ -189,7 +205,7 @@ impl Writer<'_> {
             if is_leader {
                 Problem::critical(format!("archiving to {url} fails: {failure}"), remedy)
             } else {
-                Problem::warning(format!("this node cannot read {url}: {failure}"), remedy)
+                Problem::warning(format!("this node cannot use {url}: {failure}"), remedy)
             }
         });
         node.report(Check::Archive, problem);
@@ -261,4 +277,7 @@ const STORE_REMEDY: &str = "Check the archive URL, the credentials, the bucket's
                             the network. Archiving resumes automatically.";
 const KEY_REMEDY: &str = "Start the node with the archive's -archive-key. Turning encryption on or \
                           off requires a new -archive URL.";
+const NAME_REMEDY: &str = "Give each cluster its own -archive URL. If the archive is this \
+                           cluster's, correct -cluster-name, or run `wallaby archive rename URL \
+                           --cluster-name NAME`.";
 const NODE_REMEDY: &str = "Check the cluster's quorum and this node's disk space.";

@@ -1,19 +1,21 @@
 //! Decides whether a cluster may replace the backup at the configured path.
 //!
 //! A label is a list of words: the database hash, the log index, the id of the cluster that wrote
-//! the backup, and the ids of the clusters that it superseded, newest first.
+//! the backup, and the ids of the clusters that it superseded, newest first. A cluster with a
+//! name appends `name=NAME`.
 
 use std::fmt;
 
-use archive::StoredBackup;
+use archive::{ClusterName, StoredBackup};
 
 /// The database state that a backup contains, and the cluster that wrote it.
 #[derive(Debug)]
-pub(super) struct Label {
+pub(crate) struct Label {
     pub(super) hash: String,
     pub(super) index: u64,
     pub(super) cluster: String,
     pub(super) superseded: Vec<String>,
+    pub(crate) name: Option<ClusterName>,
 }
 
 /// What to do about the backup at the configured path.
@@ -29,19 +31,25 @@ pub(super) enum Decision {
 
 impl Label {
     /// The label of a stored backup, if it has a valid one.
-    pub(super) fn of(stored: &StoredBackup) -> Option<Self> {
-        let mut words = stored.label.as_ref()?.split(' ').map(str::to_owned);
+    pub(crate) fn of(stored: &StoredBackup) -> Option<Self> {
+        let label = stored.label.as_deref()?;
+        let (words, name) = label.split_once(" name=").unwrap_or((label, ""));
+        let mut words = words.split(' ').map(str::to_owned);
         Some(Self {
             hash: words.next()?,
             index: words.next()?.parse().ok()?,
             cluster: words.next()?,
             superseded: words.collect(),
+            name: name.parse().ok(),
         })
     }
 
     /// Decides for the live database that this label describes.
     pub(super) fn decide(&self, stored: &StoredBackup, started_empty: bool) -> Decision {
         match Self::of(stored) {
+            Some(other) if other.name.is_some() && other.name != self.name => {
+                Decision::Conflict("belongs to a cluster with another -cluster-name")
+            }
             Some(other) if other.cluster == self.cluster && other.index > self.index => {
                 Decision::Conflict("is newer than this database, which may be a restored volume")
             }
@@ -71,7 +79,10 @@ impl fmt::Display for Label {
         write!(out, "{} {} {}", self.hash, self.index, self.cluster)?;
         self.superseded
             .iter()
-            .try_for_each(|id| write!(out, " {id}"))
+            .try_for_each(|id| write!(out, " {id}"))?;
+        self.name
+            .iter()
+            .try_for_each(|name| write!(out, " name={name}"))
     }
 }
 

@@ -581,6 +581,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 const FEED_TIMEOUT: Duration = Duration::from_secs(1);
 /// Nothing expires, because the store's timestamps come from the real clock.
 const ARCHIVE_OPTIONS: ArchiveOptions = ArchiveOptions {
+    cluster_name: None,
     retention: Retention {
         period: Duration::from_secs(86_400),
         snapshot_interval: Duration::from_secs(6),

@@ -256,3 +256,35 @@ fn store_failure_is_reported_before_the_first_backup_without_secrets() {
         assert!(!text.contains("SECRET"), "{text}");
     }
 }
+
+#[test]
+fn copy_with_another_name_leaves_the_backup_intact() {
+    let scratch = scratch::on_disk();
+    let dir = scratch.path();
+    let production = &mut start(dir, false);
+    back_up(production, dir, "db", 1);
+    production
+        .arguments(0)
+        .insert(0, "-cluster-name=production".to_owned());
+    restart(production, |_| {});
+    wait_idle(production);
+
+    let file = dir.join("config.json").display().to_string();
+    let flags = [
+        "-auto-backup",
+        &file,
+        "-auto-restore",
+        &file,
+        "-cluster-name=staging",
+    ];
+    let staging = &mut ProcessCluster::prepare(1, &Formation::Join, &flags);
+    staging.start_node(0);
+    wait_health(staging, "belongs to the cluster named production");
+    staging
+        .arguments(0)
+        .insert(0, "-auto-restore-name=production".to_owned());
+    restart(staging, |_| {});
+    back_up(staging, dir, "cluster-", 2);
+    wait_health(staging, "another -cluster-name");
+    assert_eq!(values(dir, "db"), [1]);
+}

@@ -11,7 +11,7 @@ use wal_tests::process::{binary, run};
 use wal_tests::scratch;
 
 /// A command line that succeeds, and a JSON pointer into its last result. They run in this order.
-const EXAMPLES: [(&str, &str); 32] = [
+const EXAMPLES: [(&str, &str); 33] = [
     ("version", "/formats/protocol"),
     ("serve -version", "/sqlite"),
     ("help cluster", "/title"),
@@ -44,6 +44,7 @@ const EXAMPLES: [(&str, &str); 32] = [
     ),
     ("restore ARCHIVE r.db", "/restored/index"),
     ("restore -yes ARCHIVE", "/restored/index"),
+    ("archive rename -cluster-name shop ARCHIVE", "/cluster_name"),
     ("members", "/1/id"),
     ("members add", "/join/0"),
     ("members promote node2", "/promoted"),

@@ -5,6 +5,7 @@ mod clock;
 mod defects;
 mod fixture;
 mod formats;
+mod names;
 mod random;
 mod runbook;
 mod store_failures;
