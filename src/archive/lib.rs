@@ -70,7 +70,7 @@ pub use page_set::PageSet;
 pub use restore::{Restored, check_leftovers, restore};
 pub use retention::{Retention, expire};
 pub use state::State;
-pub use store::Store;
+pub use store::{RequestCounts, Store};
 pub use tag::{Tag, TagKind};
 pub use target::Target;
 pub use timeline::{Branch, Reason, Record, Timeline};

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{self, BufReader, Read, Write as _};
 use std::ops::{Deref, Range};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::SystemTime;
 
 use bytes::Bytes;
@@ -45,6 +46,18 @@ pub(crate) struct Client {
     pub(crate) backend: Backend,
     prefix: Path,
     url: String,
+    listings: AtomicU64,
+    other_requests: AtomicU64,
+}
+
+/// The operations that the handles of an archive have started. Stores bill a listing like an
+/// upload, and far above a read. Retries and further pages of a listing are not counted.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct RequestCounts {
+    /// Listings.
+    pub listings: u64,
+    /// All other requests.
+    pub others: u64,
 }
 
 impl Store {
@@ -68,6 +81,8 @@ impl Store {
                 backend,
                 prefix,
                 url,
+                listings: AtomicU64::new(0),
+                other_requests: AtomicU64::new(0),
             }),
             timeline: TimelineId::FIRST,
             key: None,
@@ -147,6 +162,15 @@ impl Store {
         &self.client.url
     }
 
+    /// The requests since the archive was opened.
+    #[must_use]
+    pub fn request_counts(&self) -> RequestCounts {
+        RequestCounts {
+            listings: self.client.listings.load(Ordering::Relaxed),
+            others: self.client.other_requests.load(Ordering::Relaxed),
+        }
+    }
+
     /// The last error of a multipart upload that is still retrying.
     #[must_use]
     pub fn upload_failure(&self) -> Option<String> {
@@ -185,7 +209,7 @@ impl Store {
             std::future::ready(Ok(!is_sorted || beyond <= LIST_PAGE_KEYS))
         });
         let names = names.try_filter(|name| std::future::ready(starts.contains(&name.start())));
-        let mut names: Vec<Name> = self.request(&path, names.try_collect())?;
+        let mut names: Vec<Name> = self.listing(&path, names.try_collect())?;
         names.sort_unstable_by_key(|name| (name.start(), *name));
         Ok(names)
     }
@@ -290,7 +314,7 @@ impl Store {
     /// The names of the files and folders in the catalog.
     pub(crate) fn list_catalog(&self) -> Result<Vec<String>, Error> {
         let path = self.client.prefix.clone().join(CATALOG);
-        let listed = self.request(&path, self.client.objects.list_with_delimiter(Some(&path)))?;
+        let listed = self.listing(&path, self.client.objects.list_with_delimiter(Some(&path)))?;
         let files = listed.objects.iter().map(|object| &object.location);
         let names = files
             .chain(&listed.common_prefixes)
@@ -300,7 +324,7 @@ impl Store {
 
     /// Downloads an object without decrypting it.
     pub(crate) fn get_at(&self, path: &Path) -> Result<Bytes, Error> {
-        self.request(path, self.fetch(path)?.bytes())
+        self.wait(path, self.fetch(path)?.bytes())
     }
 
     /// Creates an object without encrypting it, or fails with `Exists`.
@@ -354,6 +378,24 @@ impl Store {
 
     /// Waits for a request and attributes its failure to `path`.
     pub(crate) fn request<T>(
+        &self,
+        path: &Path,
+        request: impl Future<Output = object_store::Result<T>>,
+    ) -> Result<T, Error> {
+        self.client.other_requests.fetch_add(1, Ordering::Relaxed);
+        self.wait(path, request)
+    }
+
+    fn listing<T>(
+        &self,
+        path: &Path,
+        request: impl Future<Output = object_store::Result<T>>,
+    ) -> Result<T, Error> {
+        self.client.listings.fetch_add(1, Ordering::Relaxed);
+        self.wait(path, request)
+    }
+
+    fn wait<T>(
         &self,
         path: &Path,
         request: impl Future<Output = object_store::Result<T>>,

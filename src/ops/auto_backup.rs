@@ -13,6 +13,7 @@ use archive::{BackupAddress, BackupStore, ClusterName, StoredBackup};
 use tokio::runtime::Handle;
 
 use super::background::{BackgroundThread, StopSignal};
+use super::idle_backoff::IdleBackoff;
 use node::{
     BackupFormat, BackupRequest, Check, Node, NodeCounter, Problem, RequestError, Watchdog,
 };
@@ -81,12 +82,19 @@ impl Task {
         let mut due = Instant::now() + interval;
         // A successful probe does not show that a failed upload would now succeed.
         let mut failed_upload = None;
-        loop {
+        let mut probes = IdleBackoff::new(PROBE_INTERVAL, IDLE_PROBE_INTERVAL);
+        let (mut pause, mut was_leader) = (Duration::ZERO, false);
+        while stop_signal.wait(pause) {
             let is_leader = self.node.is_leader() && self.node.check_restored().is_ok();
             if !is_leader {
                 (self.last_hash, failed_upload) = (None, None);
             }
             let is_due = Instant::now() >= due;
+            let has_new_role = std::mem::replace(&mut was_leader, is_leader) != is_leader;
+            pause = POLL_INTERVAL.min(interval);
+            if !probes.is_due(&self.node) && !is_due && !has_new_role {
+                continue;
+            }
             let uploads = is_leader && is_due;
             let result = self
                 .round(is_leader, uploads)
@@ -103,13 +111,8 @@ impl Task {
                 due = Instant::now() + retry.unwrap_or(interval);
             }
             let problem = result.map_or_else(Some, |conflict| failed_upload.clone().or(conflict));
+            probes.finish(problem.is_none());
             self.node.report(Check::AutoBackup, problem);
-            if !stop_signal.wait(
-                due.saturating_duration_since(Instant::now())
-                    .min(PROBE_INTERVAL),
-            ) {
-                return;
-            }
         }
     }
 
@@ -295,5 +298,7 @@ const STORE_REMEDY: &str = "Check that the store is reachable and has space, and
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Together with the store client's retries, this reports a failure within 10 seconds.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+const IDLE_PROBE_INTERVAL: Duration = Duration::from_secs(300);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 const HANG_TIMEOUT: Duration = Duration::from_secs(45);

@@ -7,6 +7,7 @@ mod auto_restore;
 mod background;
 mod discovery;
 pub mod env_vars;
+mod idle_backoff;
 mod maintenance;
 pub mod peers_file;
 mod webhook;

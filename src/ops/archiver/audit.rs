@@ -12,6 +12,7 @@ use archive::{
 
 use super::{ArchiveError, Context, Progress};
 use crate::background::StopSignal;
+use crate::idle_backoff::IdleBackoff;
 use node::{ArchiveVerification, Check, NodeCounter, Problem};
 
 pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
@@ -19,6 +20,8 @@ pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
     let verify_retry = options.verify_interval.map(|it| it.min(VERIFY_RETRY));
     let mut verify_at = verify_retry.map(|delay| Instant::now() + delay);
     let (mut audit, mut audit_at) = (Audit::default(), Instant::now());
+    let interval = options.incremental_interval.min(AUDIT_INTERVAL);
+    let mut audits = IdleBackoff::new(interval, AUDIT_IDLE_INTERVAL);
     let (mut seen, mut has_verify_failed) = (None, false);
     while stop_signal.wait(POLL_INTERVAL) {
         let Some(progress) = *context.progress.lock() else {
@@ -33,16 +36,16 @@ pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
         let current = (progress.timeline, progress.snapshot, progress.acknowledged);
         let earlier = seen.replace(current);
         let started = Instant::now();
-        if earlier != Some(current) || started >= audit_at {
+        if (audits.is_due(node) && started >= audit_at) || earlier != Some(current) {
             let result = audit.run(context, &progress);
-            let interval = options.incremental_interval.min(AUDIT_INTERVAL);
-            let interval = interval.max(audit.listing_duration * AUDIT_IDLE_FACTOR);
-            audit_at = Instant::now()
-                + if result.is_ok() {
-                    interval
-                } else {
-                    AUDIT_RETRY
-                };
+            let pause = if let Ok(problem) = &result {
+                audits.finish(problem.is_none());
+                audit.listing_duration * AUDIT_IDLE_FACTOR
+            } else {
+                audits.reset();
+                AUDIT_RETRY
+            };
+            audit_at = Instant::now() + pause;
             let problem = result.unwrap_or_else(|error| {
                 let cause = format!("checking or expiring the recovery window failed: {error}");
                 Some(Problem::warning(
@@ -241,6 +244,8 @@ fn verify(context: &Context, id: TimelineId) -> Result<(u64, Duration), ArchiveE
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const AUDIT_INTERVAL: Duration = Duration::from_secs(60);
+/// A listing costs one request per thousand log objects, and a busy month has millions.
+const AUDIT_IDLE_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 const AUDIT_RETRY: Duration = Duration::from_secs(10);
 /// A large archive is audited less often, so that listing it takes at most 1 % of the time.
 const AUDIT_IDLE_FACTOR: u32 = 100;

@@ -1,7 +1,7 @@
 //! The archiver's main loop. A leader writes its timeline and watches for other writers. A follower
 //! tracks the end of the archive, and retains its log from there in case it becomes the leader.
 
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use archive::{Catalog, TagKind, Timeline};
 
@@ -10,17 +10,23 @@ use super::page_upload::{PageUploads, Source};
 use super::session::Session;
 use super::{ArchiveError, Context, Progress, history};
 use crate::background::StopSignal;
+use crate::idle_backoff::IdleBackoff;
 use node::{Check, NodeCounter, Problem, Watchdog};
 
 pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
     let url = context.store.url();
     let cause = format!("archiving to {url} has made no progress for {HANG_TIMEOUT:?}");
     let hang = Problem::critical(cause, STORE_REMEDY);
+    let interval = context.options.incremental_interval;
     let mut writer = Writer {
         context,
         watchdog: context.node.watchdog(Check::Archive, HANG_TIMEOUT, hang),
         catalog: None,
-        probed_at: None,
+        leader_probes: IdleBackoff::new(
+            interval.min(LEADER_PROBE_INTERVAL),
+            interval.min(LEADER_IDLE_INTERVAL),
+        ),
+        follower_probes: IdleBackoff::new(FOLLOWER_PROBE_INTERVAL, FOLLOWER_IDLE_INTERVAL),
         session: None,
         previous: Previous::None,
         pages: PageUploads::default(),
@@ -55,8 +61,8 @@ struct Writer<'a> {
     context: &'a Context,
     watchdog: Watchdog,
     catalog: Option<Catalog>,
-    /// When the catalog was last refreshed.
-    probed_at: Option<Instant>,
+    leader_probes: IdleBackoff,
+    follower_probes: IdleBackoff,
     session: Option<Session>,
     previous: Previous,
     pages: PageUploads,
@@ -105,7 +111,9 @@ impl Writer<'_> {
                 }
                 let (attached, first_state) = attach(context, catalog, self.previous)?;
                 let session = session.insert(attached);
-                (self.probed_at, self.pages.is_orphaned) = (None, true);
+                self.pages.is_orphaned = true;
+                self.leader_probes.reset();
+                self.follower_probes.reset();
                 if let Some(snapshot) = first_state {
                     self.pages
                         .start(context, session, Source::Frozen(snapshot), true)?;
@@ -115,11 +123,7 @@ impl Writer<'_> {
         };
         session.append(context, None, &self.watchdog)?;
         let id = session.store.timeline();
-        let interval = context
-            .options
-            .incremental_interval
-            .min(LEADER_PROBE_INTERVAL);
-        if self.probed_at.is_none_or(|at| at.elapsed() >= interval) {
+        if self.leader_probes.is_due(&context.node) {
             let is_named = context.check_name()?;
             probe(catalog, session)?;
             let problem = timeline_problem(catalog, catalog.choose(Some(id))?);
@@ -127,7 +131,7 @@ impl Writer<'_> {
             if !is_named && problem.is_none() {
                 context.claim_name()?;
             }
-            self.probed_at = Some(Instant::now());
+            self.leader_probes.finish(problem.is_none());
             context.node.report(Check::ArchiveTimeline, problem);
         }
         let timeline = catalog.choose(Some(id))?;
@@ -163,10 +167,7 @@ impl Writer<'_> {
         *progress.lock() = None;
         node.report(Check::ArchiveTimeline, None);
         node.update_archive_status(|status| (status.timeline, status.complete_at) = (None, None));
-        if self
-            .probed_at
-            .is_some_and(|at| at.elapsed() < FOLLOWER_PROBE_INTERVAL)
-        {
+        if !self.follower_probes.is_due(node) {
             return Ok(());
         }
         self.context.check_name()?;
@@ -174,7 +175,7 @@ impl Writer<'_> {
             Some(catalog) => catalog.refresh().map(|()| catalog)?,
             none => none.insert(Catalog::load(store)?),
         };
-        self.probed_at = Some(Instant::now());
+        self.follower_probes.finish(true);
         let heads = catalog.timelines().filter_map(|it| it.head?.state);
         let own = heads.filter(|state| history::can_continue(self.context, state).unwrap_or(false));
         if let Some(index) = own.map(|state| state.index).max() {
@@ -272,6 +273,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Together with the client's retries, a failure becomes visible within ten seconds.
 const LEADER_PROBE_INTERVAL: Duration = Duration::from_secs(4);
 const FOLLOWER_PROBE_INTERVAL: Duration = Duration::from_secs(10);
+/// The longest that an idle leader takes to notice another writer, or `wallaby archive`'s requests.
+const LEADER_IDLE_INTERVAL: Duration = Duration::from_secs(120);
+const FOLLOWER_IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 const HANG_TIMEOUT: Duration = Duration::from_secs(40);
 const STORE_REMEDY: &str = "Check the archive URL, the credentials, the bucket's permissions and \
                             the network. Archiving resumes automatically.";

@@ -5,6 +5,7 @@
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
+mod archive_cost;
 mod changes;
 mod chaos;
 mod chunks;
