@@ -22,6 +22,11 @@ pub(crate) struct MemberFlags {
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub(crate) confirm_move: bool,
+    /// Join again if this node was removed and is restarted with -join. With false, a removed node
+    /// stays out until its data directory is emptied.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "true",
+        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    pub(crate) rejoin: bool,
     /// Shut down Raft on this node when it is removed from the cluster.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
@@ -43,6 +48,7 @@ impl MemberFlags {
     pub(crate) fn apply(&self, node: &mut NodeOptions) {
         node.replica = self.raft_non_voter;
         node.is_move_confirmed = self.confirm_move;
+        node.rejoins = self.rejoin;
         node.stops_when_removed = self.raft_remove_shutdown;
         node.leaves_on_close = self.raft_cluster_remove_shutdown;
         node.reap_voters = self.raft_reap_node_timeout;

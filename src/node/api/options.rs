@@ -78,6 +78,8 @@ pub struct NodeOptions {
     /// Whether the operator has confirmed that the data directory, if it is a copy, was copied
     /// after its node had stopped for good.
     pub is_move_confirmed: bool,
+    /// Whether a removed node joins again when it is restarted with its data and with `join`.
+    pub rejoins: bool,
     /// Whether the node stops Raft when it learns that it was removed from the cluster.
     pub stops_when_removed: bool,
     /// Whether the node removes itself from the cluster before it shuts down.
@@ -169,6 +171,7 @@ impl NodeOptions {
             join_interval: JOIN_INTERVAL,
             replica: false,
             is_move_confirmed: false,
+            rejoins: true,
             stops_when_removed: false,
             leaves_on_close: false,
             reap_voters: Duration::ZERO,

@@ -102,7 +102,7 @@ pub(crate) async fn maintain_membership(cluster: Arc<Cluster>) {
         let should_join = match state {
             MembershipState::Absent { is_empty: true } => attempts.may_join,
             MembershipState::Absent { is_empty: false } => {
-                attempts.may_join && (attempts.was_removed || !first)
+                attempts.may_join && (attempts.was_removed || (!first && cluster.options.rejoins))
             }
             MembershipState::Unsettled | MembershipState::Settled => {
                 attempts.may_join && attempts.was_removed
@@ -228,6 +228,9 @@ impl Cluster {
     /// Asks the leader whether this node is still a member, and reports its current address.
     async fn check_membership(&self, attempts: &mut Attempts) {
         match self.send_join_request(true).await {
+            Ok(JoinReply::Removed) if !self.options.rejoins => {
+                self.health.mark_removed(REMOVED_FOR_GOOD.to_owned());
+            }
             // Rejoin only if the removal preceded this start. Any contact with a leader since the
             // start means that the node was removed afterwards.
             Ok(JoinReply::Removed)
@@ -390,6 +393,8 @@ impl Cluster {
 const LEADERLESS_BEFORE_WARNING: u32 = 3;
 const REMOVED: &str = "removed from the cluster; restart the node with -join to rejoin, or with \
      an empty data directory";
+const REMOVED_FOR_GOOD: &str = "removed from the cluster; because of -rejoin=false, the node joins \
+     again only with an empty data directory";
 /// Longer than the leader waits for the joining node to catch up before it replies.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
