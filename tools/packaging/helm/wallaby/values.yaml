@@ -9,17 +9,26 @@ image:
   # The names of Secrets with registry credentials.
   pullSecrets: []
 
+# The name that the archive records, so that no other release can write to it or restore from it.
+# Defaults to NAMESPACE/RELEASE. Set it to recover a release under another name or namespace.
+clusterName: ""
+
 voters:
   # 1, 3, 5 or 7. Three voters tolerate one failure, and five tolerate two.
   count: 3
   # To lower `count`, first remove the surplus members, then set this to the new count.
   confirmScaleDownTo: 0
+  # Allows an upgrade while a voter is not ready, although that can interrupt the service.
+  allowUnsafeUpgrade: false
   resources:
     requests: {cpu: 100m, memory: 256Mi}
     limits: {memory: 1Gi}
   nodeSelector: {}
   tolerations: []
   affinity: {}
+  # Voters prefer different machines and zones. With `required`, a voter stays pending instead of
+  # sharing a value of the node label `topologyKey` with another.
+  antiAffinity: {required: false, topologyKey: kubernetes.io/hostname}
   # Further flags, each as one word: -fk, -log-level=debug.
   extraArgs: []
 
@@ -32,6 +41,7 @@ readReplicas:
   nodeSelector: {}
   tolerations: []
   affinity: {}
+  antiAffinity: {required: false, topologyKey: kubernetes.io/hostname}
   extraArgs: []
 
 # The volume of each node. Kubernetes does not allow changing these after the installation.
@@ -86,11 +96,24 @@ service:
 podDisruptionBudget:
   enabled: true
 
+# Has the Prometheus Operator scrape /metrics on every pod.
+serviceMonitor:
+  enabled: false
+  # The labels by which your Prometheus selects ServiceMonitors.
+  labels: {}
+  interval: 15s
+  # With users: a Secret with the username and password of one who has the permission `status`.
+  basicAuthSecretName: ""
+  # With httpTLS: the endpoint's tlsConfig, such as `ca`. The chart supplies `serverName`.
+  tlsConfig: {}
+
 # The DNS suffix of the Kubernetes cluster.
 clusterDomain: cluster.local
 # An existing ServiceAccount, for example one that grants access to the archive.
 serviceAccountName: ""
+priorityClassName: ""
 podAnnotations: {}
+podLabels: {}
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 10001

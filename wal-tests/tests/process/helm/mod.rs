@@ -3,6 +3,7 @@
 //! These tests are skipped without `helm`. Those that run pods also require root.
 
 mod pods;
+mod upgrade;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -285,6 +286,9 @@ fn invalid_values_are_rejected_by_name() {
         (users(json!([user("wallaby-node")])), "is reserved"),
         (users(json!([{"username": "a", "perms": []}])), "\"a\" has no password"),
         (users(json!([{"username": "*", "perms": ["read"]}])), "perms"),
+        (json!({"clusterName": "a b"}), "clusterName"),
+        (json!({"podLabels": {"app.kubernetes.io/component": "a"}}), "which the chart sets"),
+        (json!({"auth": {"users": [user("a")]}, "serviceMonitor": {"enabled": true}}), "basicAuth"),
         (flag("debug"), "is not a flag"),
         (flag("--http-verify-client"), "cannot present a client certificate"),
         (flag("-archive=s3://bucket"), "use the values under `archive`"),
@@ -306,6 +310,89 @@ fn values_in_the_guide_render() {
     }
     let manifests = json!(render(&setup, &values)).to_string();
     assert!(manifests.contains("-auto-restore=s3://"), "{manifests}");
+    assert!(
+        manifests.contains("-cluster-name=shop/wallaby"),
+        "{manifests}"
+    );
+}
+
+#[test]
+fn placement_and_monitoring_values_select_the_right_objects() {
+    const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
+    let Some(setup) = setup() else { return };
+    let own = json!({"topologyKey": "rack", "labelSelector": {"matchLabels": {"app": "other"}}});
+    let values = json!({
+        "voters": {
+            "antiAffinity": {"required": true},
+            "affinity": {"podAntiAffinity": {REQUIRED: [own]}},
+        },
+        "readReplicas": {"count": 1},
+        "priorityClassName": "high",
+        "podLabels": {"team": "shop"},
+        "httpTLS": {"secretName": "https"},
+        "serviceMonitor": {"enabled": true, "labels": {"release": "prometheus"}},
+    });
+    let objects = render(&setup, &values);
+    let of_kind = |kind: &'static str| objects.iter().filter(move |it| it["kind"] == kind);
+    for set in of_kind("StatefulSet") {
+        let (pod, is_voter) = (&set["spec"]["template"], set["metadata"]["name"] == VOTERS);
+        assert_eq!(pod["metadata"]["labels"]["team"], "shop");
+        assert_eq!(pod["spec"]["priorityClassName"], "high");
+        let selector = &set["spec"]["selector"];
+        let added = json!({"topologyKey": "kubernetes.io/hostname", "labelSelector": selector});
+        let terms = &pod["spec"]["affinity"]["podAntiAffinity"][REQUIRED];
+        assert_eq!(*terms, json!(is_voter.then_some([&own, &added])));
+    }
+    let monitor = of_kind("ServiceMonitor").next().unwrap();
+    assert_eq!(monitor["metadata"]["labels"]["release"], "prometheus");
+    let wanted = monitor["spec"]["selector"]["matchLabels"]
+        .as_object()
+        .unwrap();
+    let services = of_kind("Service").filter(|it| {
+        wanted
+            .iter()
+            .all(|(key, value)| it["metadata"]["labels"][key] == *value)
+    });
+    let [service] = services.collect::<Vec<_>>()[..] else {
+        panic!("the monitor must select one Service");
+    };
+    assert_eq!(service["spec"]["publishNotReadyAddresses"], true);
+    let job = monitor["spec"]["jobLabel"].as_str().unwrap();
+    assert_eq!(service["metadata"]["labels"][job], "wallaby");
+    let endpoint = &monitor["spec"]["endpoints"][0];
+    assert_eq!(endpoint["port"], service["spec"]["ports"][0]["name"]);
+    assert_eq!(endpoint["tlsConfig"]["serverName"], "wallaby.shop.svc");
+}
+
+#[test]
+fn removed_pods_that_restart_do_not_cost_the_quorum() {
+    let Some(setup) = setup() else { return };
+    let Some(mut pods) = Pods::create(render(&setup, &json!({}))) else {
+        return;
+    };
+    pods.start_all();
+    execute(&pods, 0, "CREATE TABLE t AS VALUES(1)", &[]);
+    for pod in [2, 1] {
+        let body = json!({"id": pods.name(pod)}).to_string();
+        pods.wait("the removal", |pods| {
+            pods.request((VOTERS, 0), "/remove", &["-X", "DELETE", "-d", &body])
+        });
+        pods.stop(pod);
+        pods.start(pod);
+        pods.wait("the pod to learn of its removal", |pods| {
+            match pods.probe(pod, "readinessProbe") {
+                Err(body) if body.contains("-rejoin=false") => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
+        });
+        pods.probe(pod, "livenessProbe").unwrap();
+    }
+    // The upgrade deletes two pods, and restarts the first with new flags.
+    (0..3).for_each(|pod| pods.stop(pod));
+    pods.upgrade(render(&setup, &json!({"voters": {"count": 1}})));
+    pods.start_all();
+    execute(&pods, 0, "INSERT INTO t VALUES(2)", &[]);
+    assert_rows(&mut pods, VOTERS, 2, &[]);
 }
 
 #[test]

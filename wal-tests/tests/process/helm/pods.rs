@@ -61,21 +61,18 @@ impl Pod {
 impl Pods {
     /// Returns `None` if the test must be skipped, because it does not run as root.
     pub(super) fn create(objects: Vec<Value>) -> Option<Self> {
-        let mut pods = Vec::new();
-        for set in objects.iter().filter(|it| it["kind"] == "StatefulSet") {
-            let ordinals = 0..set["spec"]["replicas"].as_u64().unwrap();
-            pods.extend(ordinals.map(|ordinal| Pod {
-                name: format!("{}-{ordinal}", text(&set["metadata"]["name"])),
-                set: set["spec"].clone(),
-                process: None,
-            }));
-        }
+        let pods = pods_of(&objects);
         Some(Self {
             network: Switched::open_if_possible(pods.len(), seed())?,
             pods,
             objects,
             dir: scratch::on_disk(),
         })
+    }
+
+    /// Replaces the objects with ones that have no more pods. All pods must be stopped.
+    pub(super) fn upgrade(&mut self, objects: Vec<Value>) {
+        (self.pods, self.objects) = (pods_of(&objects), objects);
     }
 
     pub(super) fn object(&self, kind: &str, name: &str) -> &Value {
@@ -328,6 +325,19 @@ impl Drop for Pods {
             println!("--- log of {} ---\n{log}", pod.name);
         }
     }
+}
+
+fn pods_of(objects: &[Value]) -> Vec<Pod> {
+    let mut pods = Vec::new();
+    for set in objects.iter().filter(|it| it["kind"] == "StatefulSet") {
+        let ordinals = 0..set["spec"]["replicas"].as_u64().unwrap();
+        pods.extend(ordinals.map(|ordinal| Pod {
+            name: format!("{}-{ordinal}", text(&set["metadata"]["name"])),
+            set: set["spec"].clone(),
+            process: None,
+        }));
+    }
+    pods
 }
 
 /// Returns the body of a successful response, or else the status and the body.

@@ -15,6 +15,8 @@
 - -join={{ join "," $voters }}
 {{- /* Scheduling the other pods and provisioning their volumes can take minutes. */}}
 - -join-attempts=200
+{{- /* A removed pod can restart before it is deleted, and must not count toward the quorum. */}}
+- -rejoin=false
 {{- if .Values.nodeTLS.clusterKeySecretName }}
 - -cluster-key=/etc/wallaby/node/cluster.key
 {{- else }}
@@ -44,6 +46,7 @@
 {{- define "wallaby.voterFlags" -}}
 - -bootstrap-expect={{ .Values.voters.count }}
 - -bootstrap-expect-timeout=10m
+- -cluster-name={{ .Values.clusterName | default (print .Release.Namespace "/" .Release.Name) }}
 {{- with include "wallaby.archive" . }}
 - {{ printf "-archive=%s" . | quote }}
 - -archive-keep={{ $.Values.archive.keep }}

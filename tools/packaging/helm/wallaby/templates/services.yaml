@@ -5,7 +5,9 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}-nodes
-  labels: {{- include "wallaby.labels" . | nindent 4 }}
+  labels:
+    {{- include "wallaby.labels" . | nindent 4 }}
+    app.kubernetes.io/component: nodes
 spec:
   clusterIP: None
   publishNotReadyAddresses: true

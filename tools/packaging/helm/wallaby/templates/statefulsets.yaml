@@ -24,6 +24,7 @@ spec:
   replicas: {{ $role.count }}
   # No pod is ready until the voters have found each other, so they must start together.
   podManagementPolicy: Parallel
+  # Before Kubernetes 1.37, this makes an update ignore pods that are down; see validate.yaml.
   selector:
     matchLabels:
       {{- include "wallaby.selector" $ | nindent 6 }}
@@ -33,6 +34,9 @@ spec:
       labels:
         {{- include "wallaby.labels" $ | nindent 8 }}
         app.kubernetes.io/component: {{ $component }}
+        {{- with $values.podLabels }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
       {{- with $values.podAnnotations }}
       annotations: {{- toYaml . | nindent 8 }}
       {{- end }}
@@ -44,6 +48,9 @@ spec:
       {{- with $values.serviceAccountName }}
       serviceAccountName: {{ quote . }}
       {{- end }}
+      {{- with $values.priorityClassName }}
+      priorityClassName: {{ quote . }}
+      {{- end }}
       {{- with $values.image.pullSecrets }}
       imagePullSecrets:
         {{- range . }}
@@ -51,10 +58,24 @@ spec:
         {{- end }}
       {{- end }}
       securityContext: {{- toYaml $values.podSecurityContext | nindent 8 }}
-      {{- range $key := list "nodeSelector" "tolerations" "affinity" }}
+      {{- range $key := list "nodeSelector" "tolerations" }}
       {{- with get $role $key }}
       {{ $key }}: {{- toYaml . | nindent 8 }}
       {{- end }}
+      {{- end }}
+      {{- $affinity := deepCopy ($role.affinity | default dict) }}
+      {{- if dig "antiAffinity" "required" false $role }}
+      {{- $labels := include "wallaby.selector" $ | fromYaml }}
+      {{- $_ := set $labels "app.kubernetes.io/component" $component }}
+      {{- $term := dict
+          "topologyKey" $role.antiAffinity.topologyKey "labelSelector" (dict "matchLabels" $labels) }}
+      {{- $anti := $affinity.podAntiAffinity | default dict }}
+      {{- $required := "requiredDuringSchedulingIgnoredDuringExecution" }}
+      {{- $_ = set $anti $required (append (get $anti $required | default list) $term) }}
+      {{- $_ = set $affinity "podAntiAffinity" $anti }}
+      {{- end }}
+      {{- with $affinity }}
+      affinity: {{- toYaml . | nindent 8 }}
       {{- end }}
       topologySpreadConstraints:
         {{- range list "kubernetes.io/hostname" "topology.kubernetes.io/zone" }}

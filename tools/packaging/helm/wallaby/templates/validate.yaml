@@ -38,13 +38,31 @@
 {{- end }}
 {{- end }}
 
+{{- $own := include "wallaby.labels" . | fromYaml }}
+{{- range $label, $_ := .Values.podLabels }}
+{{- if or (hasKey $own $label) (eq $label "app.kubernetes.io/component") }}
+{{- fail (printf "podLabels must not contain %s, which the chart sets" $label) }}
+{{- end }}
+{{- end }}
+
+{{- if and .Values.serviceMonitor.enabled .Values.auth.users }}
+{{- $canScrape := .Values.serviceMonitor.basicAuthSecretName }}
+{{- range .Values.auth.users }}
+{{- $canScrape = or $canScrape (and (eq .username "*") (or (has "status" .perms) (has "all" .perms))) }}
+{{- end }}
+{{- if not $canScrape }}
+{{- fail "/metrics needs the permission status; set serviceMonitor.basicAuthSecretName" }}
+{{- end }}
+{{- end }}
+
 {{- $managed := dict
+    "cluster-name" "use clusterName"
     "archive|archive-keep|archive-key|auto-restore" "use the values under `archive`"
     "auth|join-as.*" "use the values under `auth`"
     "http-cert|http-key" "use httpTLS.secretName"
     "cluster-key|insecure-cluster|node-(cert|key|ca-cert|no-verify|verify-(client|common-name))"
       "use the values under `nodeTLS`"
-    "node-id|(http|raft)(-adv)?-addr|join|bootstrap-expect|disco-.*|raft-non-voter"
+    "node-id|(http|raft)(-adv)?-addr|join|rejoin|bootstrap-expect|disco-.*|raft-non-voter"
       "the chart sets the identity, addresses and role of each node"
     "http-verify-client" "the kubelet's probes cannot present a client certificate"
     "raft-cluster-remove-shutdown" "each restart of a pod would shrink the cluster" }}
@@ -68,5 +86,29 @@
 {{- fail (print "lowering voters.count from " .spec.replicas " to " $count " can cost the quorum; "
     "first run `wallaby members remove` for each pod from " .metadata.name "-" $count " upward, "
     "then set voters.confirmScaleDownTo=" $count) }}
+{{- end }}
+
+{{- /*
+A rolling update deletes the pod with the highest number first, whatever the state of the others.
+That is safe if this pod is the one that is down, and cannot do harm if the quorum is already lost.
+*/}}
+{{- $set := .metadata.name }}
+{{- $kept := int (min $count .spec.replicas) }}
+{{- $down := list }}
+{{- range until $kept }}
+{{- $name := printf "%s-%d" $set . }}
+{{- $pod := lookup "v1" "Pod" $.Release.Namespace $name }}
+{{- $isReady := false }}
+{{- range dig "status" "conditions" list $pod }}
+{{- $isReady = or $isReady (and (eq .type "Ready") (eq .status "True")) }}
+{{- end }}
+{{- if or (not $isReady) (dig "metadata" "deletionTimestamp" "" $pod) }}
+{{- $down = append $down $name }}
+{{- end }}
+{{- end }}
+{{- $others := without $down (printf "%s-%d" $set (sub $count 1)) }}
+{{- if and $others (lt (mul 2 (len $down)) $kept) (not $.Values.voters.allowUnsafeUpgrade) }}
+{{- fail (print "an upgrade would restart another voter while " (join ", " $others) " is not ready, "
+    "which can cost the quorum; repair that pod first, or set voters.allowUnsafeUpgrade=true") }}
 {{- end }}
 {{- end }}
