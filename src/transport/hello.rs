@@ -9,7 +9,7 @@
 //! | Offset | Size | Field | Meaning |
 //! |---|---|---|---|
 //! | 0 | 8 | magic | 0x89 `wallby` 0x0a |
-//! | 8 | 4 | version | 1 |
+//! | 8 | 4 | version | 2 |
 //! | 12 | 1 | role | see [`DialerRole`] |
 //! | 13 | 3 | reserved | zero |
 //! | 16 | 16 | cluster | the dialer's cluster id; zero: not assigned to one yet |
@@ -356,6 +356,6 @@ fn number_at<const N: usize>(bytes: &[u8; N], offset: usize) -> u64 {
 /// As in PNG, the non-ASCII byte and the newline detect a transfer in text mode.
 const MAGIC: [u8; 8] = *b"\x89wallby\n";
 /// The version of the peer protocol. Peers with a different version are rejected.
-pub const VERSION: u32 = 1;
+pub const VERSION: u32 = 2;
 const HELLO_BYTES: usize = 48;
 const REPLY_BYTES: usize = 40;

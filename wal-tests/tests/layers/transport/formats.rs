@@ -185,7 +185,7 @@ fn hello_and_reply_match_golden_bytes() {
         role: transport::DialerRole::Leader,
     };
     let mut golden = b"\x89wallby\n".to_vec();
-    golden.extend_from_slice(&[1, 0, 0, 0]); // version
+    golden.extend_from_slice(&[2, 0, 0, 0]); // version
     golden.extend_from_slice(&[2, 0, 0, 0]); // role, reserved
     golden.extend_from_slice(&[2, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]); // cluster
     golden.extend_from_slice(&[3, 0, 0, 0, 0, 0, 0, 0]); // node
@@ -198,7 +198,7 @@ fn hello_and_reply_match_golden_bytes() {
         node: 5,
     };
     let mut golden = b"\x89wallby\n".to_vec();
-    golden.extend_from_slice(&[1, 0, 0, 0]); // version
+    golden.extend_from_slice(&[2, 0, 0, 0]); // version
     golden.extend_from_slice(&[2, 0, 0, 0]); // verdict, reserved
     golden.extend_from_slice(&[0; 16]); // cluster
     golden.extend_from_slice(&[5, 0, 0, 0, 0, 0, 0, 0]); // node
@@ -246,9 +246,9 @@ fn malformed_hello_and_future_version_are_detected() {
             assert_ne!(other, reply);
         }
     }
-    // Version 2 may have any length and any fields after the version.
+    // Version 3 may have any length and any fields after the version.
     let mut future = hello_bytes[..13].to_vec();
-    future[8] = 2;
+    future[8] = 3;
     assert_eq!(
         Hello::decode(&future),
         Err(HelloVerdict::VersionUnsupported)
