@@ -5,6 +5,7 @@ use ops::WebhookOptions;
 use wallaby_http::encoding::duration;
 
 use crate::cli::config_error::{ConfigError, check_range};
+use crate::cli::flag_values::parse_size;
 
 /// The webhook, and the log that is retained for consumers of changes.
 #[derive(clap::Args)]
@@ -14,11 +15,11 @@ pub(crate) struct CdcFlags {
     #[arg(long, value_name = "URL|FILE")]
     cdc_config: Option<String>,
     /// Amount of Raft log retained for consumers of /db/changes while change capture is on.
-    #[arg(long, value_name = "BYTES", default_value_t = 128 << 20)]
+    #[arg(long, value_name = "SIZE", default_value = "128MiB", value_parser = parse_size::<u64>)]
     cdc_retention: u64,
     /// Maximum amount of Raft log retained for a webhook or an open feed that is behind. Beyond
     /// this, the webhook's receiver misses changes and is sent a reset message.
-    #[arg(long, value_name = "BYTES", default_value_t = 1 << 30)]
+    #[arg(long, value_name = "SIZE", default_value = "1GiB", value_parser = parse_size::<u64>)]
     cdc_max_backlog: u64,
 }
 

@@ -69,9 +69,8 @@ impl ServeConfig {
         let http_adv_addr = flags.http_adv_addr.as_ref();
         let http_adv_addr = http_adv_addr.unwrap_or(&flags.http_addr).clone();
         let (join, join_http) = join_targets(&flags)?;
-        let result_bytes_max = flags.http.http_max_response;
         let has_tls = flags.http.http_cert.is_some();
-        let http = HttpConfig::from_flags(flags.http, &flags.http_addr, flags.http_max_body)?;
+        let mut http = HttpConfig::from_flags(flags.http, &flags.http_addr)?;
         let node_certificates = flags.node_tls.certificates(flags.cluster_key.is_some())?;
         let timing = &flags.timing;
         let mut node = NodeOptions {
@@ -89,8 +88,6 @@ impl ServeConfig {
             cluster_key: flags.cluster_key,
             node_certificates,
             insecure_cluster: flags.insecure_cluster,
-            readers: readers(flags.db_max_ro_conns),
-            heap_bytes_max: flags.db_max_heap,
             open_timeout: flags.db_open_wait,
             checkpoint_wal_bytes: checkpoint_wal_bytes(flags.raft_snap_wal_size),
             heartbeat: flags.raft_heartbeat_timeout,
@@ -98,19 +95,18 @@ impl ServeConfig {
             connect_timeout: flags.cluster_connect_timeout,
             entry_bytes_max: flags.entry_bytes,
             transaction_bytes_max: flags.max_transaction_bytes,
-            spool_bytes_max: flags.spool_bytes,
             log_tail_bytes: flags.log_tail,
             log_catch_up_bytes: flags.log_catch_up,
             snapshot_wal_bytes_max: flags.snapshot_wal_max,
             log_segment_bytes: flags.log_segment,
             scrub_rate: flags.scrub_rate,
             scrub_interval: flags.scrub_interval,
-            result_bytes_max,
             transactions: flags.transactions.limits()?,
             changes: flags.cdc.options()?,
             ..NodeOptions::new(data_dir.clone(), flags.raft_addr, http_adv_addr)
         };
         flags.member.apply(&mut node);
+        flags.memory.apply(&mut node, &mut http.options)?;
         Ok(Self {
             data_dir,
             discovery: flags.discovery.options(&node, has_tls, !node.replica),
@@ -157,11 +153,6 @@ fn check(flags: &ServeFlags) -> Result<(), ConfigError> {
         return Err(ConfigError::Conflict(rule));
     }
     Ok(())
-}
-
-/// The number of reader threads; 0 selects the maximum.
-const fn readers(given: usize) -> usize {
-    if given == 0 { READERS_MAX } else { given }
 }
 
 /// The WAL size that triggers a checkpoint; 0 disables this trigger.
@@ -264,16 +255,6 @@ fn check_addresses(flags: &ServeFlags) -> Result<(), ConfigError> {
 
 /// Checks sizes and counts against the limits of the formats and of the machine.
 fn check_limits(flags: &ServeFlags) -> Result<(), ConfigError> {
-    check_range("http-max-body", flags.http_max_body as u64, 1024, 4 << 30)?;
-    if flags.db_max_heap != 0 {
-        check_range("db-max-heap", flags.db_max_heap, 16 << 20, 1 << 50)?;
-    }
-    check_range(
-        "db-max-ro-conns",
-        flags.db_max_ro_conns as u64,
-        0,
-        READERS_MAX as u64,
-    )?;
     // A chunk holds at least one page of up to 64 KiB, and a log record must fit in a 64 MiB
     // segment.
     check_range("entry-bytes", flags.entry_bytes as u64, 128 << 10, 16 << 20)?;
@@ -283,7 +264,6 @@ fn check_limits(flags: &ServeFlags) -> Result<(), ConfigError> {
         1 << 20,
         1 << 40,
     )?;
-    check_range("spool-bytes", flags.spool_bytes, 64 << 10, 1 << 40)?;
     check_range("log-tail", flags.log_tail, 0, 1 << 40)?;
     check_range("log-catch-up", flags.log_catch_up, 0, 1 << 40)?;
     check_range("snapshot-wal-max", flags.snapshot_wal_max, 1 << 20, 1 << 40)?;
@@ -378,9 +358,6 @@ fn has_control(text: &str) -> bool {
     text.chars().any(char::is_control)
 }
 
-/// Each reader is a thread with its own connection and a 2 MiB page cache.
-const READERS_MAX: usize = 256;
-
 #[cfg(test)]
 mod tests {
     use clap::Parser;
@@ -409,7 +386,14 @@ mod tests {
         assert_eq!(config.http_addr, "localhost:4001");
         assert_eq!(config.node.checkpoint_wal_bytes, 32 << 20);
         let (raft_addr, http_addr) = ("localhost:4002".to_owned(), "localhost:4001".to_owned());
-        let expected = NodeOptions::new("data".into(), raft_addr, http_addr);
+        // These follow the memory of the machine.
+        let expected = NodeOptions {
+            memory: config.node.memory,
+            heap_bytes_max: config.node.memory.heap_bytes(),
+            readers: config.node.memory.readers(),
+            spool_bytes_max: config.node.memory.spool_bytes(),
+            ..NodeOptions::new("data".into(), raft_addr, http_addr)
+        };
         assert_eq!(format!("{:?}", config.node), format!("{expected:?}"));
     }
 
@@ -537,14 +521,34 @@ mod tests {
             let flag = format!("--http-allow-origin={origin}");
             assert_rejected(&[&flag, "data"], "is not an origin");
         }
-        let range = "-http-max-bodies: must be between 33554432 and 1099511627776, got 5";
-        assert_rejected(&["--http-max-bodies=5", "data"], range);
         assert_rejected(
             &["--http-header-timeout=1ms", "data"],
             "must be between 100ms and",
         );
         assert!(config(&["--http-allow-origin=*", "data"]).is_ok());
         assert!(config(&["--auth=f", "--join-as=u", "data"]).is_ok());
+    }
+
+    #[test]
+    fn memory_limit_sets_the_other_limits() {
+        let limit = "--memory-limit=256MiB";
+        let derived = config(&[limit, "--log-tail=1.5MB", "--spool-bytes=1Mi", "data"]).unwrap();
+        assert_eq!(derived.node.heap_bytes_max, 64 << 20);
+        assert_eq!(derived.http.options.body_bytes_max, 4 << 20);
+        assert_eq!(derived.node.log_tail_bytes, 1_500_000);
+        assert_eq!(derived.node.spool_bytes_max, 1 << 20);
+        for (flag, error) in [
+            ("--memory-limit=256", "must be at least 128MiB"),
+            (
+                "--memory-limit=900TiB",
+                "the cgroup or the machine has only",
+            ),
+            ("--memory-limit=lots", "is not a size such as"),
+            ("--db-max-heap=1GiB", "below the memory limit of 256 MiB"),
+            ("--http-max-bodies=5", "must be between 4194304 and"),
+        ] {
+            assert_rejected(&[limit, flag, "data"], error);
+        }
     }
 
     #[test]

@@ -43,6 +43,10 @@ pub(crate) enum ConfigError {
 /// The reason the value of a flag is invalid.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ValueError {
+    #[error("the cgroup or the machine has only {} MiB; lower or remove the flag", .0 >> 20)]
+    AboveAvailableMemory(u64),
+    #[error("must be below the memory limit of {} MiB; lower it, or raise -memory-limit", .0 >> 20)]
+    AboveMemoryLimit(u64),
     #[error(transparent)]
     Address(#[from] AddressError),
     #[error("{}: {source}", path.display())]
@@ -74,6 +78,8 @@ pub(crate) enum ValueError {
     SelfJoin,
     #[error("the static build cannot load extensions; see `wallaby help install`")]
     StaticBuild,
+    #[error("must be at least {}MiB", node::MemoryLimit::MIN_BYTES >> 20)]
+    TooLittleMemory,
     #[error("must be at least {0:?}")]
     TooShort(Duration),
     #[error("must be at least {0:?}, or 0 to disable")]

@@ -1,4 +1,4 @@
-//! Parsers for duration flags, in Go's syntax.
+//! Parsers for the values of flags: durations in Go's syntax, and sizes.
 
 use std::time::Duration;
 
@@ -49,4 +49,16 @@ pub(crate) fn parse_long_duration(text: &str) -> Result<Duration, DurationError>
     }
     let rest = duration::parse(rest).filter(|_| !text.contains('-'));
     Ok(total + rest.ok_or_else(malformed)?)
+}
+
+/// The value of a size flag is invalid.
+#[derive(Debug, Eq, PartialEq, thiserror::Error)]
+#[error("`{0}` is not a size such as 4096, 64KiB, 256MiB or 1.5GB")]
+pub(crate) struct SizeError(String);
+
+/// Parses a number of bytes with an optional unit. `MB` is a million bytes, and `MiB` is 2^20.
+pub(crate) fn parse_size<T: TryFrom<u64>>(text: &str) -> Result<T, SizeError> {
+    let size = text.parse::<bytesize::ByteSize>().ok();
+    let bytes = size.and_then(|size| T::try_from(size.as_u64()).ok());
+    bytes.ok_or_else(|| SizeError(text.to_owned()))
 }

@@ -9,12 +9,13 @@ use std::time::Duration;
 
 use clap::builder::TypedValueParser as _;
 
-use super::flag_values::parse_duration;
+use super::flag_values::{parse_duration, parse_size};
 use crate::cli::cdc_flags::CdcFlags;
 use crate::cli::discovery_flags::DiscoveryFlags;
 use crate::cli::http_flags::HttpFlags;
 use crate::cli::logging::LogFormat;
 use crate::cli::member_flags::MemberFlags;
+use crate::cli::memory_flags::MemoryFlags;
 use crate::cli::node_tls_flags::NodeTlsFlags;
 use crate::cli::rqlited_flags::RqlitedFlags;
 use crate::cli::store_flags::StoreFlags;
@@ -158,7 +159,7 @@ pub(crate) struct ServeFlags {
         value_parser = clap::builder::OsStringValueParser::new().map(PathBuf::from))]
     pub(crate) extensions_path: Vec<PathBuf>,
     /// WAL size that triggers a checkpoint; 0 disables this trigger.
-    #[arg(long, value_name = "BYTES", default_value_t = 32 << 20)]
+    #[arg(long, value_name = "SIZE", default_value = "32MiB", value_parser = parse_size::<u64>)]
     pub(crate) raft_snap_wal_size: u64,
     /// Enforce foreign key constraints.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
@@ -176,20 +177,12 @@ pub(crate) struct ServeFlags {
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub(crate) insecure_cluster: bool,
-    /// Maximum number of read-only database connections, each with its own thread; 0 selects the
-    /// limit of 256. More than 4 are used only while slow queries occupy the others.
-    #[arg(long, value_name = "N", default_value_t = 64)]
-    pub(crate) db_max_ro_conns: usize,
-    /// Memory limit for SQLite, above which statements fail; 0 selects half of the machine's
-    /// memory.
-    #[arg(long, value_name = "BYTES", default_value_t = 0)]
-    pub(crate) db_max_heap: u64,
+    /// The memory limits.
+    #[command(flatten)]
+    pub(crate) memory: MemoryFlags,
     /// How long to wait at startup for another process to end its transaction.
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration)]
     pub(crate) db_open_wait: Duration,
-    /// Maximum size of an HTTP request body.
-    #[arg(long, value_name = "BYTES", default_value_t = 32 << 20)]
-    pub(crate) http_max_body: usize,
     /// Authentication, TLS and limits of the HTTP API.
     #[command(flatten)]
     pub(crate) http: HttpFlags,
@@ -218,32 +211,28 @@ pub(crate) struct ServeFlags {
     pub(crate) write_queue_tx: bool,
     /// Maximum total size of the pages that one transaction may change. A larger transaction is
     /// rolled back with an error.
-    #[arg(long, value_name = "BYTES", default_value_t = 4 << 30)]
+    #[arg(long, value_name = "SIZE", default_value = "4GiB", value_parser = parse_size::<u64>)]
     pub(crate) max_transaction_bytes: u64,
     /// Maximum size of a Raft log entry. A larger transaction is replicated in chunks.
-    #[arg(long, value_name = "BYTES", default_value_t = 2 << 20)]
+    #[arg(long, value_name = "SIZE", default_value = "2MiB", value_parser = parse_size::<usize>)]
     pub(crate) entry_bytes: usize,
-    /// Amount of a large transaction that is kept in memory until it commits. The rest is spilled
-    /// to a spool file.
-    #[arg(long, value_name = "BYTES", default_value_t = 64 << 20)]
-    pub(crate) spool_bytes: u64,
     /// Amount of Raft log retained before the last checkpoint, up to 100,000 entries. A node that
     /// lags by less catches up from the log; one that lags by more receives a snapshot.
-    #[arg(long, value_name = "BYTES", default_value_t = 256 << 20)]
+    #[arg(long, value_name = "SIZE", default_value = "256MiB", value_parser = parse_size::<u64>)]
     pub(crate) log_tail: u64,
     /// Additional Raft log retained, beyond -log-tail, for nodes that are currently catching up.
-    #[arg(long, value_name = "BYTES", default_value_t = 1 << 30)]
+    #[arg(long, value_name = "SIZE", default_value = "1GiB", value_parser = parse_size::<u64>)]
     pub(crate) log_catch_up: u64,
     /// Maximum growth of the WAL while a snapshot is held for a backup or a lagging node. Above
     /// this the snapshot is released, and a transfer to a node continues from a newer one.
-    #[arg(long, value_name = "BYTES", default_value_t = 1 << 30)]
+    #[arg(long, value_name = "SIZE", default_value = "1GiB", value_parser = parse_size::<u64>)]
     pub(crate) snapshot_wal_max: u64,
     /// Size of a Raft log segment file. The log is purged in whole segments.
-    #[arg(long, value_name = "BYTES", default_value_t = 64 << 20)]
+    #[arg(long, value_name = "SIZE", default_value = "64MiB", value_parser = parse_size::<u64>)]
     pub(crate) log_segment: u64,
     /// Bytes per second that the background scrub reads from the database file to detect
     /// corruption; 0 disables scrubbing.
-    #[arg(long, value_name = "BYTES", default_value_t = 8 << 20)]
+    #[arg(long, value_name = "SIZE", default_value = "8MiB", value_parser = parse_size::<u64>)]
     pub(crate) scrub_rate: u64,
     /// Interval between full scrubs of the database file.
     #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = parse_duration)]

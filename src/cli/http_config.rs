@@ -10,7 +10,7 @@ use node::{CredentialStore as _, Credentials, Permission};
 use wallaby_http::auth::users::{self, Users, UsersError};
 use wallaby_http::{HttpOptions, Tls, TlsError, TlsOptions};
 
-use crate::cli::config_error::{ConfigError, ValueError, check_duration, check_range};
+use crate::cli::config_error::{ConfigError, ValueError, check_duration};
 use crate::cli::http_flags::HttpFlags;
 
 /// The validated HTTP flags. No file has been read yet.
@@ -22,7 +22,7 @@ pub(crate) struct HttpConfig {
     tls: Option<TlsOptions>,
     /// The CA certificates for verifying HTTPS targets in `-join`.
     pub(crate) ca_file: Option<PathBuf>,
-    options: HttpOptions,
+    pub(crate) options: HttpOptions,
 }
 
 /// The HTTP configuration with all of its files loaded.
@@ -53,12 +53,8 @@ pub(crate) enum HttpFileError {
 impl HttpConfig {
     /// Validates the flags. The host name in the listen address `http_addr` becomes an allowed
     /// host.
-    pub(crate) fn from_flags(
-        flags: HttpFlags,
-        http_addr: &str,
-        body_bytes_max: usize,
-    ) -> Result<Self, ConfigError> {
-        check_limits(&flags, body_bytes_max)?;
+    pub(crate) fn from_flags(flags: HttpFlags, http_addr: &str) -> Result<Self, ConfigError> {
+        check_timeouts(&flags)?;
         let tls = tls_options(&flags)?;
         let otlp = flags.otlp.options()?;
         if flags.join_as.is_some() && flags.auth.is_none() && flags.join_as_password_file.is_none()
@@ -86,15 +82,11 @@ impl HttpConfig {
             options: HttpOptions {
                 allow_hosts,
                 allow_origin: flags.http_allow_origin,
-                body_bytes_max,
-                body_bytes_total_max: flags.http_max_bodies,
-                connections_max: flags.http_max_connections,
                 header_timeout: flags.http_header_timeout,
                 idle_timeout: flags.http_idle_timeout,
                 libsql_redirect: flags.libsql_redirect,
                 libsql_timeout: flags.libsql_timeout,
                 otlp,
-                response_bytes_max: flags.http_max_response,
                 slow_request_threshold: Some(flags.log_slow).filter(|slow| !slow.is_zero()),
                 timeout_max: flags.http_max_timeout,
                 ..HttpOptions::default()
@@ -215,7 +207,7 @@ fn check_origin(origin: &str) -> Result<(), ConfigError> {
     Err(ConfigError::invalid("http-allow-origin", source))
 }
 
-fn check_limits(flags: &HttpFlags, body_bytes_max: usize) -> Result<(), ConfigError> {
+fn check_timeouts(flags: &HttpFlags) -> Result<(), ConfigError> {
     for (flag, value) in [
         ("http-header-timeout", flags.http_header_timeout),
         ("http-idle-timeout", flags.http_idle_timeout),
@@ -228,26 +220,7 @@ fn check_limits(flags: &HttpFlags, body_bytes_max: usize) -> Result<(), ConfigEr
     }
     let range = Duration::from_millis(1)..=TIMEOUT_LIMIT;
     check_duration("libsql-timeout", flags.libsql_timeout, range.clone())?;
-    check_duration("http-max-timeout", flags.http_max_timeout, range)?;
-    let bounds = [
-        (
-            "http-max-connections",
-            flags.http_max_connections,
-            1,
-            1 << 20,
-        ),
-        (
-            "http-max-bodies",
-            flags.http_max_bodies,
-            body_bytes_max,
-            1 << 40,
-        ),
-        ("http-max-response", flags.http_max_response, 1024, 1 << 40),
-    ];
-    for (flag, value, min, max) in bounds {
-        check_range(flag, value as u64, min as u64, max)?;
-    }
-    Ok(())
+    check_duration("http-max-timeout", flags.http_max_timeout, range)
 }
 
 /// The largest allowed `-http-max-timeout`: one year.

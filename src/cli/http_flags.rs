@@ -56,18 +56,6 @@ pub(crate) struct HttpFlags {
     /// Timeout after which an idle HTTP connection is closed.
     #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = parse_duration)]
     pub(crate) http_idle_timeout: Duration,
-    /// Maximum number of HTTP connections. At the limit, idle connections or long-running reads are
-    /// closed to admit new ones.
-    #[arg(long, value_name = "N", default_value_t = 4096)]
-    pub(crate) http_max_connections: usize,
-    /// Maximum total size of the HTTP bodies in memory. Above it, requests are rejected with 503,
-    /// starting with the client that holds the most.
-    #[arg(long, value_name = "BYTES", default_value_t = 256 << 20)]
-    pub(crate) http_max_bodies: usize,
-    /// Maximum size of the rows that one request returns. Above it, the statement fails. Text and
-    /// BLOBs count by their length, and other values as 1 to 10 bytes.
-    #[arg(long, value_name = "BYTES", default_value_t = 256 << 20)]
-    pub(crate) http_max_response: usize,
     /// Upper limit for the `timeout` parameter of a request. Statements are cancelled when the
     /// timeout expires.
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_duration)]

@@ -26,6 +26,7 @@ mod log_output;
 mod logging;
 mod manual;
 mod member_flags;
+mod memory_flags;
 mod node_tls_flags;
 mod otlp_flags;
 mod rqlited_flags;

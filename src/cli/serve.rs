@@ -164,6 +164,7 @@ async fn serve(
         data_dir = %config.data_dir.display(),
         http_addr = config.http_addr,
         raft_addr = config.node.raft_addr,
+        memory_limit_mib = config.node.memory.bytes() >> 20,
         "starting"
     );
     let node = Node::open(config.node).await?;

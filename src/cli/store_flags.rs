@@ -10,7 +10,7 @@ use ops::{ArchiveOptions, AutoBackupOptions};
 use crate::cli::backup_config::{self, RestoreFrom};
 use crate::cli::backup_settings::OFF;
 use crate::cli::config_error::ConfigError;
-use crate::cli::flag_values::parse_long_duration;
+use crate::cli::flag_values::{parse_long_duration, parse_size};
 
 /// The archive, automatic backups and automatic restore.
 #[derive(clap::Args)]
@@ -35,7 +35,7 @@ pub(crate) struct StoreFlags {
     archive_key: Option<PathBuf>,
     /// Rate limit for uploading pages to the archive, in bytes per second; 0 is unlimited. Log
     /// uploads are not throttled.
-    #[arg(long, value_name = "BYTES", default_value_t = 0)]
+    #[arg(long, value_name = "SIZE", default_value = "0", value_parser = parse_size::<u64>)]
     archive_rate: u64,
     /// Interval at which the leader verifies the archive, like `wallaby verify`; 0 disables it.
     #[arg(long, value_name = "DURATION", default_value = "0", value_parser = parse_long_duration)]

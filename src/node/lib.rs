@@ -33,6 +33,7 @@ pub use api::health_report::{
 };
 pub use api::idempotency_key::IdempotencyKey;
 pub use api::logins::LoginError;
+pub use api::memory::{MemoryLimit, MemoryUsage};
 pub use api::reported::Watchdog;
 pub use api::session::{
     Session, SessionRequest, StaleSession, TransactionLimits, TransactionStats,
@@ -76,8 +77,8 @@ pub mod files {
 pub use sql::{
     Change, Column, Condition, Description, ErrorCode, Execution, ExtensionError, Extensions,
     ObjectKind, Outcome, PackedRows, Parameter, Reply, Request, RequestKind, ResetReason, RowImage,
-    RowPosition, Rows, STACK_BYTES, Statement, StatementResult, Step, StepAction, StepError,
-    StepOutcome, StepResult, StepStatus, SyntaxChecker, TableLayout, Term, Value, ValueRef,
+    Rows, STACK_BYTES, Statement, StatementResult, Step, StepAction, StepError, StepOutcome,
+    StepResult, StepStatus, SyntaxChecker, TableLayout, Term, Value, ValueRef, decode_row,
     split_statements,
 };
 pub use transport::{

@@ -530,7 +530,7 @@ fn configure(connection: &Connection, lock: &StartLock) -> Result<(), Error> {
         ));
     }
     // Below FULL, SQLite would publish a commit without calling xSync, bypassing the gate.
-    connection.execute_batch("PRAGMA synchronous = FULL; PRAGMA temp_store = MEMORY;")?;
+    connection.execute_batch("PRAGMA synchronous = FULL")?;
     connection.query_row("PRAGMA wal_autocheckpoint = 0", (), |_| Ok(()))?;
     Ok(())
 }

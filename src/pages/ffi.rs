@@ -12,6 +12,7 @@ use rusqlite::Connection;
 use wal::index;
 
 use super::disk_calls::{DiskTarget, disk_call};
+use super::heap::AccountId;
 
 /// An extended SQLite result code other than `SQLITE_OK`.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -248,14 +249,16 @@ pub(super) fn checkpoint(connection: &Connection, mode: c_int) -> Result<(), Res
 }
 
 /// Sets SQLite's process-wide heap limit in bytes. Zero means no limit.
-pub(super) fn set_heap_limit(bytes: i64) {
+pub(super) fn set_heap_limit(bytes: u64) {
+    let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
     // SAFETY: the function takes no pointers and does its own locking.
     unsafe { sqlite::sqlite3_hard_heap_limit64(bytes) };
 }
 
 /// Makes SQLite allocate from Rust's global allocator, so that the process has one heap, and one
-/// place that returns free memory to the operating system. Returns `false`, and changes nothing, if
-/// SQLite has already been used. Call this before any other thread can use SQLite.
+/// place that returns free memory to the operating system. It also enables the accounts of
+/// [`crate::HeapAccount`]. Returns `false`, and changes nothing, if SQLite has already been used.
+/// Call this before any other thread can use SQLite.
 pub fn use_global_allocator() -> bool {
     extern "C" fn round_up(bytes: c_int) -> c_int {
         bytes.saturating_add(7) & !7
@@ -279,54 +282,94 @@ pub fn use_global_allocator() -> bool {
     code == sqlite::SQLITE_OK
 }
 
-/// Each of SQLite's allocations follows a header with its size. SQLite needs 8-byte alignment.
-const HEADER_BYTES: usize = 8;
-
-fn block_layout(bytes: c_int) -> Layout {
-    let bytes = HEADER_BYTES + bytes.unsigned_abs() as usize;
-    Layout::from_size_align(bytes, HEADER_BYTES).expect("SQLite allocates less than 2 GiB")
+/// Precedes each of SQLite's allocations, which need 8-byte alignment.
+#[derive(Clone, Copy)]
+#[repr(C, align(8))]
+struct Header {
+    bytes: c_int,
+    account: AccountId,
 }
 
-/// Writes the header of a block, and returns the address after it.
-///
-/// # Safety
-///
-/// `block` is null, or was allocated with `block_layout(bytes)`.
-unsafe fn after_header(block: *mut u8, bytes: c_int) -> *mut c_void {
-    if block.is_null() {
-        return ptr::null_mut();
+impl Header {
+    fn layout(self) -> Layout {
+        let bytes = size_of::<Self>() + self.bytes.unsigned_abs() as usize;
+        Layout::from_size_align(bytes, align_of::<Self>())
+            .expect("SQLite allocates less than 2 GiB")
     }
-    // SAFETY: the block is aligned, and starts with the header.
-    unsafe {
-        block.cast::<c_int>().write(bytes);
-        block.add(HEADER_BYTES).cast()
+
+    fn charged_bytes(self) -> u64 {
+        self.layout().size() as u64
+    }
+
+    /// Returns the block that starts with the header of an allocation.
+    ///
+    /// # Safety
+    ///
+    /// `memory` is a live, non-null result of [`Self::write`].
+    unsafe fn block_of(memory: *mut c_void) -> *mut Self {
+        // SAFETY: guaranteed by the caller.
+        unsafe { memory.cast::<Self>().sub(1) }
+    }
+
+    /// Writes the header of a block, and returns the address after it. If the block is null, takes
+    /// back the charge for it instead.
+    ///
+    /// # Safety
+    ///
+    /// `block` is null, or was allocated with `self.layout()`.
+    unsafe fn write(self, block: *mut u8) -> *mut c_void {
+        if block.is_null() {
+            self.account.refund(self.charged_bytes());
+            return ptr::null_mut();
+        }
+        // SAFETY: the block is aligned, and starts with the header.
+        unsafe {
+            block.cast::<Self>().write(self);
+            block.cast::<Self>().add(1).cast()
+        }
     }
 }
 
 extern "C" fn allocate(bytes: c_int) -> *mut c_void {
+    let account = AccountId::current();
+    let header = Header { bytes, account };
+    if !account.charge(header.charged_bytes()) {
+        return ptr::null_mut();
+    }
     // SAFETY: the layout includes the header, so it is not empty.
-    unsafe { after_header(alloc::alloc(block_layout(bytes)), bytes) }
+    unsafe { header.write(alloc::alloc(header.layout())) }
 }
 
 unsafe extern "C" fn allocated_bytes(memory: *mut c_void) -> c_int {
     // SAFETY: SQLite passes only live, non-null results of `allocate` and `reallocate`.
-    unsafe { memory.byte_sub(HEADER_BYTES).cast::<c_int>().read() }
+    unsafe { Header::block_of(memory).read().bytes }
 }
 
 unsafe extern "C" fn reallocate(memory: *mut c_void, bytes: c_int) -> *mut c_void {
     // SAFETY: as in `allocated_bytes`. The header has the size that the block was allocated with.
     unsafe {
-        let (block, old) = (memory.byte_sub(HEADER_BYTES), allocated_bytes(memory));
-        let block = alloc::realloc(block.cast(), block_layout(old), block_layout(bytes).size());
-        after_header(block, bytes)
+        let block = Header::block_of(memory);
+        let old = block.read();
+        let new = Header { bytes, ..old };
+        // Both blocks exist while the content is copied.
+        if !old.account.charge(new.charged_bytes()) {
+            return ptr::null_mut();
+        }
+        let block = alloc::realloc(block.cast(), old.layout(), new.layout().size());
+        if !block.is_null() {
+            old.account.refund(old.charged_bytes());
+        }
+        new.write(block)
     }
 }
 
 unsafe extern "C" fn free(memory: *mut c_void) {
     // SAFETY: as in `reallocate`.
     unsafe {
-        let layout = block_layout(allocated_bytes(memory));
-        alloc::dealloc(memory.byte_sub(HEADER_BYTES).cast(), layout);
+        let block = Header::block_of(memory);
+        let header = block.read();
+        header.account.refund(header.charged_bytes());
+        alloc::dealloc(block.cast(), header.layout());
     }
 }
 

@@ -47,8 +47,10 @@ mod reading_processes;
 mod redo;
 mod shim;
 mod snapshot;
+mod spill;
 mod spooled_bytes;
 mod start_lock;
+mod temporary_file;
 mod vfs;
 mod wal_index;
 
@@ -62,7 +64,9 @@ pub use draft::{Flusher, RecordDraft};
 pub use error::{Error, OverlayError};
 pub use ffi::use_global_allocator;
 pub use genesis::{AutoVacuum, create, genesis_page, is_remnant};
-pub use heap::{HeapLimitExemption, limit_heap};
+pub use heap::{
+    HeapAccount, HeapLimitExemption, heap_bytes, heap_bytes_max, heap_failures, limit_heap,
+};
 pub use info::{PRAGMAS_SHOWN, library_version};
 pub use inject::{Change, Pages};
 pub use install::Installation;
@@ -74,5 +78,7 @@ pub use reading_processes::reading_processes;
 pub use redo::Redo;
 pub use shim::{CommitDecision, Gate, SpaceError};
 pub use snapshot::DatabaseSnapshot;
+pub use spill::{SpillFile, SpillOptions, SpillUsage};
 pub use start_lock::StartLock;
+pub use temporary_file::take_temporary_file_error;
 pub use vfs::{NAME as VFS, enable_verification, take_corruption, take_full_reason};

@@ -1,11 +1,12 @@
 //! A growing byte sequence whose end is in memory and whose start is in a temporary file.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
 
 use super::disk_calls::{DiskTarget, disk_call};
+use super::spill::unlinked_file;
 
 /// The buffer is kept between transactions, so it must be small. This size still makes each write
 /// to the file large.
@@ -78,7 +79,7 @@ impl SpooledBytes {
         let file = match &self.file {
             Some(file) => file,
             None => {
-                let file = disk_call(DiskTarget::Temporary, || unlinked_file(&self.dir))?;
+                let file = unlinked_file(&self.dir.join("capture.spool"))?;
                 self.file.insert(file)
             }
         };
@@ -100,20 +101,6 @@ impl SpooledBytes {
     fn tail_offset(&self, offset: u64) -> usize {
         usize::try_from(offset.saturating_sub(self.spooled)).expect("the tail is in memory")
     }
-}
-
-/// Creates a file and unlinks it immediately, so that its space is freed after a crash.
-fn unlinked_file(dir: &Path) -> io::Result<File> {
-    let path = dir.join("capture.spool");
-    let file = OpenOptions::new()
-        .create(true)
-        .truncate(true)
-        .read(true)
-        .write(true)
-        .mode(0o600)
-        .open(&path)?;
-    std::fs::remove_file(&path)?;
-    Ok(file)
 }
 
 #[cfg(test)]

@@ -1,9 +1,10 @@
 //! The `wallaby` VFS: SQLite's default VFS with a [`Shim`] around the main file and the WAL.
 //!
 //! Both the write connection and the read connections use it. Page reads are verified by a
-//! [`PageCheck`], and the shim of a read connection rejects WAL writes. All other files (temporary
-//! files and rollback journals) pass through to the underlying VFS. The logic is in `shim`; this
-//! module only adapts it to the C interface ("The OS Backend (VFS) To SQLite", sqlite3_io_methods).
+//! [`PageCheck`], and the shim of a read connection rejects WAL writes. Temporary files are
+//! replaced by `temporary_file`, and rollback journals pass through to the underlying VFS. The
+//! logic is in `shim`; this module only adapts it to the C interface ("The OS Backend (VFS) To
+//! SQLite", sqlite3_io_methods).
 
 #![allow(unsafe_code)]
 
@@ -24,6 +25,7 @@ use super::error::Error;
 use super::ffi::{self, ResultCode};
 use super::page_check::PageCheck;
 use super::shim::Shim;
+use super::temporary_file::{self, TemporaryFile};
 
 /// The name under which the VFS is registered.
 pub const NAME: &str = "wallaby";
@@ -43,6 +45,8 @@ enum Kind {
 }
 
 const _: () = assert!(align_of::<ShimFile>() <= 8 && size_of::<ShimFile>().is_multiple_of(8));
+
+const _: () = assert!(size_of::<TemporaryFile>() <= size_of::<ShimFile>());
 
 static METHODS: sqlite::sqlite3_io_methods = sqlite::sqlite3_io_methods {
     // Version 2: shared memory, but no memory-mapped pages, which would bypass xRead.
@@ -198,6 +202,17 @@ unsafe extern "C" fn open(
     flags: c_int,
     flags_out: *mut c_int,
 ) -> c_int {
+    if name.is_null() {
+        // SAFETY: `file` has space for a ShimFile, which is larger. The out-pointer is null or
+        // valid.
+        unsafe {
+            temporary_file::open(file);
+            if let Some(flags_out) = NonNull::new(flags_out) {
+                flags_out.write(flags);
+            }
+        }
+        return sqlite::SQLITE_OK;
+    }
     let Some(BaseVfs(vfs)) = BASE_VFS.get() else {
         return sqlite::SQLITE_CANTOPEN;
     };

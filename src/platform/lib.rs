@@ -22,6 +22,7 @@ compile_error!("Wallaby supports only Linux and macOS; on Windows, build it in W
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::ops::Range;
+use std::os::fd::BorrowedFd;
 use std::path::Path;
 use std::time::Duration;
 use std::{fmt, io};
@@ -116,6 +117,17 @@ pub fn raise_open_file_limit() -> usize {
 #[must_use]
 pub fn memory_limit_bytes() -> Option<u64> {
     system::memory_limit_bytes()
+}
+
+/// Limits the bytes that a TCP socket accepts beyond those in flight. Otherwise Linux buffers
+/// several MiB for each client that does not read, and charges them to the cgroup. Does nothing on
+/// macOS.
+///
+/// # Errors
+///
+/// Fails if the socket is closed.
+pub fn limit_unsent_bytes(socket: BorrowedFd<'_>, bytes_max: u32) -> io::Result<()> {
+    system::limit_unsent_bytes(socket, bytes_max)
 }
 
 /// The resident memory of this process in bytes.

@@ -6,6 +6,7 @@ mod memory;
 use std::fs::{self, File};
 use std::io;
 use std::ops::Range;
+use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
 use rustix::fs::{FallocateFlags, fallocate};
@@ -43,6 +44,10 @@ pub(crate) fn deprioritize_thread() {
 /// Linux has no ceiling below the hard limit.
 pub(crate) const fn open_files_max() -> Option<u64> {
     None
+}
+
+pub(crate) fn limit_unsent_bytes(socket: BorrowedFd<'_>, bytes_max: u32) -> io::Result<()> {
+    socket2::SockRef::from(&socket).set_tcp_notsent_lowat(bytes_max)
 }
 
 pub(crate) fn cpu_time() -> Option<Duration> {

@@ -108,6 +108,10 @@ pub(crate) fn resident_bytes() -> Option<u64> {
     (filled == size).then_some(task.pti_resident_size)
 }
 
+pub(crate) fn limit_unsent_bytes(_: std::os::fd::BorrowedFd<'_>, _: u32) -> io::Result<()> {
+    Ok(())
+}
+
 pub(crate) fn cpu_time() -> Option<Duration> {
     // SAFETY: the structure consists of integers.
     let mut time: libc::timespec = unsafe { mem::zeroed() };

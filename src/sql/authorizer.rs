@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
+use pages::HeapAccount;
 use parking_lot::{Mutex, MutexGuard};
 use rusqlite::ffi;
 
@@ -104,6 +105,8 @@ pub(crate) fn is_thread_deprioritized() -> bool {
 #[derive(Debug)]
 pub(crate) struct Guard {
     mode: AtomicU8,
+    /// Is charged for the allocations between [`Self::start`] and [`Self::stop`].
+    pub(crate) heap: HeapAccount,
     denial: Mutex<Option<Denial>>,
     savepoint: Mutex<Option<SavepointAction>>,
     foreign_keys_pragma: Mutex<Option<ForeignKeysPragma>>,
@@ -140,6 +143,7 @@ impl Guard {
     pub(crate) fn new(shutdown: Arc<AtomicBool>) -> Arc<Self> {
         Arc::new(Self {
             mode: AtomicU8::new(Mode::Server as u8),
+            heap: HeapAccount::open(),
             denial: Mutex::new(None),
             savepoint: Mutex::new(None),
             foreign_keys_pragma: Mutex::new(None),
@@ -216,6 +220,7 @@ impl Guard {
             deadline: timeout.and_then(|timeout| now.checked_add(timeout)),
         };
         self.expired.store(false, Ordering::Relaxed);
+        self.heap.begin_statement();
         *self.denial.lock() = None;
         *self.foreign_keys_pragma.lock() = None;
     }
@@ -223,6 +228,7 @@ impl Guard {
     /// Stops the timeout, so that the server's own statements are not interrupted.
     pub(crate) fn stop(&self) {
         *self.clock.lock() = Clock::default();
+        self.heap.end_statement();
     }
 
     /// Returns whether the timeout has expired since [`Self::start`].
@@ -308,6 +314,7 @@ impl Guard {
             || self.was_preempted.load(Ordering::Relaxed)
             || self.shutdown.load(Ordering::Relaxed)
             || self.is_cancelled()
+            || (clock.started.is_some() && self.heap.is_evicted())
     }
 
     /// Sets or clears the time at which statements are preempted. Returns whether a statement was

@@ -115,10 +115,24 @@ impl Control {
     }
 
     /// Rolls back to the innermost savepoint and releases it.
+    ///
+    /// # Errors
+    ///
+    /// SQLite holds all pages that it restores in memory, and rolls back the whole transaction if
+    /// they do not fit. That needs no memory.
     pub(crate) fn undo_savepoint(&mut self) -> Result<(), Failure> {
+        let is_in_statement = self.guard.heap.is_running();
+        self.guard.heap.begin_statement();
+        let undone = self.rollback_to_savepoint();
+        if !is_in_statement {
+            self.guard.heap.end_statement();
+        }
         let _exempt = HeapLimitExemption::new();
-        self.rollback_to_savepoint()?;
-        self.release_savepoint()
+        if undone.is_err() {
+            // Fails if SQLite has rolled back by itself.
+            let _ = self.rollback();
+        }
+        undone.and_then(|()| self.release_savepoint())
     }
 }
 

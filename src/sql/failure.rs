@@ -42,7 +42,7 @@ impl From<rusqlite::Error> for Failure {
     }
 }
 
-/// Replaces SQLite's generic `SQLITE_FULL` with the reason that the VFS shim recorded, if any.
+/// Replaces SQLite's generic `SQLITE_FULL` with the reason that the VFS recorded, if any.
 pub(crate) fn explain_full(connection: &Connection, failure: Failure) -> Failure {
     let is_full = failure.code == ffi::SQLITE_FULL;
     match is_full
@@ -53,7 +53,10 @@ pub(crate) fn explain_full(connection: &Connection, failure: Failure) -> Failure
             Failure::new(failure.code, reason.to_string())
         }
         Some(reason) => Failure::new(NO_SPACE, reason.to_string()),
-        None => failure,
+        None => match is_full.then(pages::take_temporary_file_error).flatten() {
+            Some(error) => Failure::new(failure.code, error.to_string()),
+            None => failure,
+        },
     }
 }
 
@@ -69,7 +72,7 @@ pub(crate) const NO_SPACE: c_int = ffi::SQLITE_FULL | (1 << 8);
 
 // SQLite's own result codes are never negative.
 
-/// The error code for a result that exceeds a memory limit.
+/// The error code for a result that exceeds a limit or a budget.
 pub(crate) const RESULT_TOO_LARGE: c_int = -1;
 /// The error code for a step whose text is blank.
 pub(crate) const NO_STATEMENT: c_int = -2;

@@ -18,6 +18,7 @@
 //! | `session` | conditional steps, session state and interactive transactions |
 //! | `changes`, `schema_log` | capturing row and schema changes |
 //! | `statement`, `raw`, `values`, `result_rows` | statement execution and results |
+//! | `result_space`, `packed_rows`, `detached_rows` | the storage of results |
 //! | `tokens`, `syntax` | the SQL lexer and syntax checks |
 //! | `load`, `validate`, `integrity`, `dump`, `rebuild`, `private` | whole databases |
 //! | `script`, `splitter`, `tables`, `violations`, `schema` | loading SQL scripts and tables |
@@ -32,6 +33,7 @@ mod client_transaction;
 mod control;
 mod counters;
 mod denial;
+mod detached_rows;
 mod dump;
 mod extensions;
 mod failure;
@@ -50,6 +52,7 @@ mod reader;
 mod readers;
 mod rebuild;
 mod result_rows;
+mod result_space;
 mod run_time;
 mod schema;
 mod schema_log;
@@ -75,11 +78,12 @@ pub use changes::record::{
 pub use changes::recorder::Capture;
 pub use changes::spool::{CaptureLimits, RowSpool};
 pub use client_transaction::Savepoints;
+pub use detached_rows::{DetachedRows, RowsLayout};
 pub use dump::{DumpError, dump, missing_table};
 pub use extensions::{ExtensionError, Extensions};
 pub use integrity::{IntegrityError, check_integrity};
-pub use limits::{FORWARDED_RESULT_BYTES_MAX, Limits};
-pub use packed_rows::{PackedRows, RowPosition, ValueRef};
+pub use limits::Limits;
+pub use packed_rows::{PackedRows, ValueRef, decode_row};
 pub use private::{JournalMode, compact, set_journal_mode};
 pub use reader::StepsError;
 pub use readers::{

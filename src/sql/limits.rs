@@ -6,10 +6,6 @@ use rusqlite::limits::Limit;
 use super::failure::Failure;
 use super::patterns;
 
-/// The limit on the rows of a session's steps that another node forwarded. It leaves a margin below
-/// the size limit of a frame.
-pub const FORWARDED_RESULT_BYTES_MAX: usize = 60 << 20;
-
 /// Resource limits for client SQL. The defaults suit a server with a few GiB of memory.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Limits {
@@ -23,8 +19,13 @@ pub struct Limits {
     pub pattern_bytes_max: i32,
     /// The maximum depth of an expression, which SQLite compiles recursively.
     pub expression_depth_max: i32,
-    /// The maximum size of the result rows of one request; see [`crate::PackedRows::bytes`].
+    /// The maximum size of the result rows of one request, as [`crate::PackedRows`] stores them.
     pub result_bytes_max: usize,
+    /// The maximum size of one result row, which is held in memory while it is sent. Below 2 GiB.
+    pub row_bytes_max: usize,
+    /// The memory for each of a reader's caches, for pages and for compiled statements. Neither
+    /// grows beyond its usual size.
+    pub cache_bytes_max: usize,
 }
 
 impl Default for Limits {
@@ -34,7 +35,9 @@ impl Default for Limits {
             value_bytes_max: 64 << 20,
             pattern_bytes_max: 50_000,
             expression_depth_max: 1000,
-            result_bytes_max: 256 << 20,
+            result_bytes_max: 1 << 30,
+            row_bytes_max: 1 << 30,
+            cache_bytes_max: usize::MAX,
         }
     }
 }

@@ -1,25 +1,23 @@
 //! Result rows in a compact encoding, which takes about as much memory as their JSON or less.
 //!
 //! A row is its number of values followed by the values, encoded with bincode. Serde sees a
-//! `Vec<Vec<Value>>`, which is the wire and disk format. Rows are stored in blocks, so that a large
-//! result is never copied as it grows, and is freed while it is sent.
+//! `Vec<Vec<Value>>`, which is the wire and disk format. Rows are stored in blocks of whole rows,
+//! so that a large result can be read from its spill file one block at a time.
 
-use std::{fmt, iter, mem};
+use std::collections::VecDeque;
+use std::convert::identity;
+use std::sync::Arc;
+use std::{fmt, io, iter, mem};
 
 use bincode::config::standard;
+use bincode::error::EncodeError;
 use bincode::{BorrowDecode, Encode};
+use pages::SpillFile;
 use serde::de::{SeqAccess, Visitor};
-use serde::ser::SerializeSeq as _;
+use serde::ser::{self, SerializeSeq as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::values::Value;
-
-/// A block ends with the row that reaches this size. Most rows fit into the remaining capacity.
-const BLOCK_BYTES: usize = 56 << 10;
-const BLOCK_CAPACITY_BYTES: usize = 64 << 10;
-
-/// Processing a value takes about as long as processing this many bytes of text.
-const VALUE_WEIGHT: usize = 32;
 
 /// A borrowed [`Value`]. Both types have the same serialized form.
 #[derive(BorrowDecode, Clone, Copy, Debug, Encode, PartialEq, Serialize)]
@@ -66,33 +64,48 @@ impl From<ValueRef<'_>> for Value {
 }
 
 /// The rows of a result.
-#[derive(Clone, Default, Eq, PartialEq)]
+#[derive(Clone, Default)]
 pub struct PackedRows {
-    /// The blocks before `last`. Each block holds whole rows.
-    full: Vec<Vec<u8>>,
-    last: Vec<u8>,
     rows: usize,
-    values: usize,
-    bytes: usize,
+    /// The only block of a small result.
+    inline: Vec<u8>,
+    spilled: Option<Box<SpilledBlocks>>,
 }
 
-/// The position of a row within [`PackedRows`]. The default is the first row.
-#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-pub struct RowPosition {
-    index: usize,
-    block: usize,
-    offset: usize,
-}
-
-impl RowPosition {
-    /// The number of rows before this position.
-    #[must_use]
-    pub const fn index(self) -> usize {
-        self.index
-    }
+/// Consecutive blocks in the spill file of a request.
+#[derive(Clone, Debug)]
+pub(crate) struct SpilledBlocks {
+    pub(crate) file: Arc<SpillFile>,
+    /// The offset of the first block.
+    pub(crate) start: u64,
+    pub(crate) block_bytes: VecDeque<usize>,
+    /// The memory that is reserved in `file` for this result's column names.
+    pub(crate) overhead_bytes: u64,
 }
 
 impl PackedRows {
+    pub(crate) const fn inline(rows: usize, block: Vec<u8>) -> Self {
+        Self {
+            rows,
+            inline: block,
+            spilled: None,
+        }
+    }
+
+    pub(crate) fn spilled(rows: usize, blocks: SpilledBlocks) -> Self {
+        Self {
+            rows,
+            inline: Vec::new(),
+            spilled: Some(Box::new(blocks)),
+        }
+    }
+
+    /// Takes the rows if they are spilled, and returns their number and their blocks.
+    pub(crate) fn take_spilled(&mut self) -> Option<(usize, SpilledBlocks)> {
+        let blocks = self.spilled.take()?;
+        Some((mem::take(&mut self.rows), *blocks))
+    }
+
     /// The number of rows.
     #[must_use]
     pub const fn len(&self) -> usize {
@@ -105,106 +118,131 @@ impl PackedRows {
         self.rows == 0
     }
 
-    /// The size of the rows in memory and on the wire.
+    /// Whether the rows are in a spill file, whose budgets cover them.
     #[must_use]
-    pub const fn bytes(&self) -> usize {
-        self.bytes
+    pub const fn is_spilled(&self) -> bool {
+        self.spilled.is_some()
     }
 
-    /// A measure of the work to process the rows, in bytes of text.
+    /// Whether [`Self::take_block`] needs no disk access.
     #[must_use]
-    pub const fn weight(&self) -> usize {
-        self.bytes + self.values * VALUE_WEIGHT
+    pub fn is_in_memory(&self) -> bool {
+        self.spilled.iter().all(|it| it.file.is_in_memory())
     }
 
-    /// Starts a row, which must be followed by exactly `columns` calls of [`Self::push`].
-    pub(crate) fn begin_row(&mut self, columns: usize) {
-        if self.last.len() >= BLOCK_BYTES {
-            let mut full = mem::replace(&mut self.last, Vec::with_capacity(BLOCK_CAPACITY_BYTES));
-            full.shrink_to_fit();
-            self.full.push(full);
-        }
-        self.rows += 1;
-        self.values += columns;
-        self.append(columns);
+    /// The memory that reading the rows takes: the size of the largest block.
+    #[must_use]
+    pub fn block_bytes_max(&self) -> usize {
+        let spilled = self.spilled.iter().flat_map(|it| &it.block_bytes);
+        spilled.copied().max().unwrap_or(self.inline.len())
     }
 
-    /// Appends a value to the current row.
-    pub(crate) fn push(&mut self, value: ValueRef<'_>) {
-        self.append(value);
-    }
-
-    fn append(&mut self, item: impl Encode) {
-        let written = bincode::encode_into_std_write(item, &mut self.last, standard());
-        self.bytes += written.expect("writing to a Vec cannot fail");
-    }
-
-    /// Replaces the content of `row` with the row at `position`, and advances `position`. Returns
-    /// `false` after the last row.
-    pub fn read<'a>(&'a self, position: &mut RowPosition, row: &mut Vec<ValueRef<'a>>) -> bool {
-        if position.index >= self.rows {
-            return false;
-        }
-        let block = self.full.get(position.block).unwrap_or(&self.last);
-        let mut rest = &block[position.offset..];
-        let columns: usize = take(&mut rest);
-        row.clear();
-        row.extend((0..columns).map(|_| take::<ValueRef<'a>>(&mut rest)));
-        position.index += 1;
-        (position.block, position.offset) = match rest {
-            [] => (position.block + 1, 0),
-            _ => (position.block, block.len() - rest.len()),
+    /// Removes the next block, for [`decode_row`]. [`Self::len`] does not change.
+    ///
+    /// # Errors
+    ///
+    /// The spill file cannot be read.
+    pub fn take_block(&mut self) -> io::Result<Option<Vec<u8>>> {
+        let Some(spilled) = &mut self.spilled else {
+            return Ok(Some(mem::take(&mut self.inline)).filter(|block| !block.is_empty()));
         };
-        true
+        let Some(bytes) = spilled.block_bytes.pop_front() else {
+            return Ok(None);
+        };
+        let mut block = vec![0; bytes];
+        spilled.file.read_at(&mut block, spilled.start)?;
+        spilled.start += bytes as u64;
+        Ok(Some(block))
     }
 
-    /// Frees the blocks before `position`. Earlier rows must not be read afterwards.
-    pub fn free_before(&mut self, position: RowPosition) {
-        let earlier = self.full.iter_mut().take(position.block).rev();
-        for block in earlier.take_while(|block| !block.is_empty()) {
-            *block = Vec::new();
+    /// Calls `visit` with each row, until it fails.
+    fn try_for_each<E>(
+        &self,
+        unreadable: impl Fn(io::Error) -> E,
+        mut visit: impl FnMut(&[ValueRef<'_>]) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let mut unread = self.clone();
+        while let Some(block) = unread.take_block().map_err(&unreadable)? {
+            let (mut rest, mut row) = (&block[..], Vec::new());
+            while !rest.is_empty() {
+                decode_row(&mut rest, &mut row).map_err(&unreadable)?;
+                visit(&row)?;
+            }
         }
+        Ok(())
     }
 
-    /// Iterates over copies of the rows.
-    pub fn iter(&self) -> impl Iterator<Item = Vec<Value>> + '_ {
-        let (mut position, mut row) = (RowPosition::default(), Vec::new());
-        iter::from_fn(move || {
-            let has_row = self.read(&mut position, &mut row);
-            has_row.then(|| row.iter().copied().map(Value::from).collect())
-        })
-    }
-
-    /// Returns copies of all rows.
+    /// Returns copies of all rows, for a result that is known to be small.
+    ///
+    /// # Panics
+    ///
+    /// If the rows were spilled to a disk that fails.
     #[must_use]
     pub fn to_vec(&self) -> Vec<Vec<Value>> {
-        self.iter().collect()
+        let mut rows = Vec::new();
+        let copied = self.try_for_each(identity, |row| {
+            rows.push(row.iter().copied().map(Value::from).collect());
+            Ok(())
+        });
+        copied.expect("a small result is in memory");
+        rows
     }
 
-    fn push_row(&mut self, row: &[Value]) {
-        self.begin_row(row.len());
-        for value in row {
-            self.push(value.into());
-        }
+    /// Iterates over the result of [`Self::to_vec`].
+    pub fn iter(&self) -> impl Iterator<Item = Vec<Value>> + use<> {
+        self.to_vec().into_iter()
     }
 }
 
+/// Replaces the content of `row` with the first row of `block`, and removes it from `block`.
+///
+/// # Errors
+///
+/// The block is malformed. It may come from a disk or from another node.
+pub fn decode_row<'a>(block: &mut &'a [u8], row: &mut Vec<ValueRef<'a>>) -> io::Result<()> {
+    row.clear();
+    let columns: usize = take(block)?;
+    for _ in 0..columns {
+        row.push(take(block)?);
+    }
+    Ok(())
+}
+
 /// Decodes an item, and removes it from the start of `bytes`.
-fn take<'a, T: BorrowDecode<'a, ()>>(bytes: &mut &'a [u8]) -> T {
+fn take<'a, T: BorrowDecode<'a, ()>>(bytes: &mut &'a [u8]) -> io::Result<T> {
     let all = *bytes;
     let decoded = bincode::borrow_decode_from_slice(all, standard());
-    let (item, length) = decoded.expect("a block holds only what this module encoded");
+    let (item, length) = decoded.map_err(io::Error::other)?;
     *bytes = &all[length..];
-    item
+    Ok(item)
+}
+
+/// Encodes the number of values that starts a row, or one value. Returns the number of bytes.
+pub(crate) fn encode(item: impl Encode, block: &mut impl io::Write) -> io::Result<usize> {
+    bincode::encode_into_std_write(item, block, standard()).map_err(|error| match error {
+        EncodeError::Io { inner, .. } => inner,
+        other => io::Error::other(other),
+    })
 }
 
 impl FromIterator<Vec<Value>> for PackedRows {
     fn from_iter<I: IntoIterator<Item = Vec<Value>>>(rows: I) -> Self {
         let mut packed = Self::default();
         for row in rows {
-            packed.push_row(&row);
+            let row: Vec<_> = row.iter().map(ValueRef::from).collect();
+            encode(row, &mut packed.inline).expect("writing to a Vec cannot fail");
+            packed.rows += 1;
         }
         packed
+    }
+}
+
+impl PartialEq for PackedRows {
+    fn eq(&self, other: &Self) -> bool {
+        match self.is_spilled() || other.is_spilled() {
+            true => self.to_vec() == other.to_vec(),
+            false => self.inline == other.inline,
+        }
     }
 }
 
@@ -216,21 +254,23 @@ impl<const ROWS: usize, const COLUMNS: usize> PartialEq<[[Value; COLUMNS]; ROWS]
 
 impl fmt::Debug for PackedRows {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Freed blocks cannot be decoded.
-        if self.full.first().is_some_and(Vec::is_empty) {
-            return write!(formatter, "{} rows, partly freed", self.rows);
+        if self.is_spilled() {
+            return write!(formatter, "{} spilled rows", self.rows);
         }
-        formatter.debug_list().entries(self.iter()).finish()
+        let mut list = formatter.debug_list();
+        let add = |row: &[ValueRef<'_>]| {
+            list.entry(&row.iter().copied().map(Value::from).collect::<Vec<_>>());
+            Ok(())
+        };
+        self.try_for_each(|_| fmt::Error, add)?;
+        list.finish()
     }
 }
 
 impl Serialize for PackedRows {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut sequence = serializer.serialize_seq(Some(self.rows))?;
-        let (mut position, mut row) = (RowPosition::default(), Vec::new());
-        while self.read(&mut position, &mut row) {
-            sequence.serialize_element(&row)?;
-        }
+        self.try_for_each(ser::Error::custom, |row| sequence.serialize_element(row))?;
         sequence.end()
     }
 }
@@ -260,7 +300,7 @@ impl<'de> Visitor<'de> for RowsVisitor {
 mod tests {
     use super::*;
 
-    /// Rows of every storage class and of different lengths, in many blocks.
+    /// Rows of every storage class and of different lengths.
     fn rows() -> Vec<Vec<Value>> {
         let row = |number: usize| {
             let mut row = vec![
@@ -276,34 +316,23 @@ mod tests {
         (0..1000).map(row).chain([Vec::new()]).collect()
     }
 
-    /// Nodes of version 0.1 exchange and store `Vec<Vec<Value>>`.
+    /// Cached replies on disk have `Vec<Vec<Value>>`.
     #[test]
     fn serialized_form_is_that_of_nested_vectors() {
         let packed: PackedRows = rows().into_iter().collect();
         let nested = bincode::serde::encode_to_vec(rows(), standard()).unwrap();
         assert!(bincode::serde::encode_to_vec(&packed, standard()).unwrap() == nested);
-        assert_eq!(
-            packed.bytes() + 3,
-            nested.len(),
-            "only the row count differs"
-        );
         let (decoded, _): (PackedRows, _) =
             bincode::serde::decode_from_slice(&nested, standard()).unwrap();
         assert!(decoded.to_vec() == rows());
     }
 
     #[test]
-    fn rows_are_freed_as_they_are_read() {
-        let mut packed: PackedRows = rows().into_iter().collect();
-        assert!(packed.full.len() > 5);
-        let mut position = RowPosition::default();
-        for expected in rows() {
-            let mut row = Vec::new();
-            assert!(packed.read(&mut position, &mut row));
-            assert!(row.into_iter().map(Value::from).eq(expected));
-            packed.free_before(position);
+    fn truncated_block_is_an_error() {
+        let mut packed: PackedRows = rows().into_iter().skip(9).take(1).collect();
+        let block = packed.take_block().unwrap().unwrap();
+        for length in 0..block.len() {
+            assert!(decode_row(&mut &block[..length], &mut Vec::new()).is_err());
         }
-        assert!(!packed.read(&mut position, &mut Vec::new()));
-        assert!(packed.full.iter().all(|block| block.capacity() == 0));
     }
 }

@@ -41,6 +41,8 @@ unsafe fn last_failure(database: *mut ffi::sqlite3, code: c_int) -> Failure {
 #[derive(Debug)]
 pub(crate) struct Prepared {
     statement: NonNull<ffi::sqlite3_stmt>,
+    /// The result of [`Self::memory_bytes`], which takes a pass over the program.
+    memory_bytes: Option<usize>,
 }
 
 // SAFETY: in multi-thread mode, any thread may use a statement while no other thread uses it or its
@@ -78,7 +80,10 @@ impl Prepared {
         }
         let used = tail.addr().saturating_sub(rest.as_ptr().addr());
         Ok((
-            NonNull::new(statement).map(|statement| Self { statement }),
+            NonNull::new(statement).map(|statement| Self {
+                statement,
+                memory_bytes: None,
+            }),
             offset + used,
         ))
     }
@@ -92,6 +97,16 @@ impl Prepared {
     pub(crate) fn sql(&self) -> String {
         // SAFETY: the statement is live, and owns the text.
         unsafe { text_of(ffi::sqlite3_sql(self.statement.as_ptr())) }.unwrap_or_default()
+    }
+
+    /// Returns the memory that the compiled statement took when this was first called.
+    pub(crate) fn memory_bytes(&mut self) -> usize {
+        *self.memory_bytes.get_or_insert_with(|| {
+            let (statement, counter) = (self.statement.as_ptr(), ffi::SQLITE_STMTSTATUS_MEMUSED);
+            // SAFETY: the statement is live.
+            let bytes = unsafe { ffi::sqlite3_stmt_status(statement, counter, 0) };
+            usize::try_from(bytes).unwrap_or(usize::MAX)
+        })
     }
 
     /// Returns the highest parameter index.
@@ -320,6 +335,12 @@ unsafe fn bytes_of<'a>(start: *const u8, length: c_int) -> &'a [u8] {
 pub(crate) fn set_last_insert_id(connection: &Connection, id: i64) {
     // SAFETY: the connection is open and borrowed by this thread.
     unsafe { ffi::sqlite3_set_last_insert_rowid(connection.handle(), id) };
+}
+
+/// Frees the cached pages that no statement is using.
+pub(crate) fn release_page_cache(connection: &Connection) {
+    // SAFETY: the connection is open and borrowed by this thread.
+    unsafe { ffi::sqlite3_db_release_memory(connection.handle()) };
 }
 
 /// Defines a collation under which all text is equal. If that fails, it stays undefined.

@@ -9,6 +9,7 @@ use rusqlite::{Connection, OpenFlags};
 use super::authorizer::Guard;
 use super::cancellation::CancelToken;
 use super::client_transaction::Savepoints;
+use super::raw;
 use super::readers::ReadersOptions;
 use super::session::progress::{Progress, SessionState};
 use super::session::run::{ConnectionKind, Run};
@@ -33,7 +34,6 @@ pub enum StepsError {
 pub(crate) struct Reader {
     executor: Executor,
     connection: Connection,
-    result_bytes_max: usize,
 }
 
 impl Reader {
@@ -61,16 +61,14 @@ impl Reader {
         let guard = Guard::new(Arc::clone(shutdown));
         set_up(&connection, &guard, &options.limits)?;
         options.extensions.load(&connection)?;
-        // Keep sorts and materialized subqueries in memory, which is bounded. Temporary files would
-        // be outside the data directory and could fill a disk.
-        connection.execute_batch(
-            "PRAGMA query_only=ON; PRAGMA wal_autocheckpoint=0; PRAGMA temp_store=MEMORY;",
-        )?;
+        let cache_kib = PAGE_CACHE_KIB.min(options.limits.cache_bytes_max >> 10);
+        connection.execute_batch(&format!(
+            "PRAGMA cache_size=-{cache_kib}; PRAGMA query_only=ON"
+        ))?;
         guard.deprioritize_after(DEPRIORITIZE_AFTER);
         Ok(Self {
             executor: Executor::new(&connection, guard, &options.foreign_keys, options.limits)?,
             connection,
-            result_bytes_max: options.limits.result_bytes_max,
         })
     }
 
@@ -140,6 +138,20 @@ impl Reader {
             .adopt_transaction(&self.connection, savepoints, state)?)
     }
 
+    /// The part of SQLite's heap that this connection holds.
+    pub(crate) fn heap_bytes(&self) -> u64 {
+        self.executor.guard.heap.bytes()
+    }
+
+    /// Empties the caches if memory is scarce, because the connection is about to wait for a
+    /// client.
+    pub(crate) fn shrink(&mut self) {
+        if self.heap_bytes() > self.executor.limits.cache_bytes_max as u64 {
+            self.executor.cache.clear();
+            raw::release_page_cache(&self.connection);
+        }
+    }
+
     /// Returns the levels of the open transaction.
     pub(crate) fn savepoints(&self) -> Savepoints {
         self.executor.transaction.savepoints()
@@ -182,7 +194,7 @@ impl Reader {
         let mut scope = scope_of(request);
         scope.kind = RequestKind::Query;
         let mut reply = Reply::default();
-        let mut bytes_left = self.result_bytes_max;
+        let mut space = self.executor.result_space();
         for statement in request
             .statements
             .iter()
@@ -190,7 +202,7 @@ impl Reader {
         {
             let (outcome, failure) =
                 self.executor
-                    .run(&self.connection, statement, scope, &mut bytes_left);
+                    .run(&self.connection, statement, scope, &mut space);
             reply.outcomes.push(outcome);
             if (request.transaction && failure.is_some()) || self.executor.is_cancelled() {
                 break;
@@ -213,3 +225,5 @@ impl Reader {
 
 /// A query that runs for this long lowers the priority of its thread.
 const DEPRIORITIZE_AFTER: Duration = Duration::from_secs(1);
+/// SQLite's default.
+const PAGE_CACHE_KIB: usize = 2000;

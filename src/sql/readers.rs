@@ -526,6 +526,8 @@ impl Shared {
     /// Requeues a preempted query. No wakeup is needed: a thread checks the queue after each job.
     fn requeue_as_long(&self, job: Job) {
         let mut queue = self.queue.lock();
+        // A cancelled request no longer counts against its client's budget.
+        queue.long.retain(|job| !job.cancel_token().is_cancelled());
         if !queue.is_closed {
             queue.long.push_back(job);
         }

@@ -7,7 +7,11 @@ use std::path::Path;
 
 use super::tokens::{SemicolonScanner, Token, Tokens, is_blank};
 
-const STATEMENT_BYTES_MAX: u64 = 256 << 20;
+/// The length of the longest statement. SQLite needs several times this much memory to run it.
+fn statement_bytes_max() -> u64 {
+    const BYTES_MAX: u64 = 256 << 20;
+    pages::heap_bytes_max().map_or(BYTES_MAX, |heap_bytes| BYTES_MAX.min(heap_bytes / 4))
+}
 
 /// A reader of the statements in a file.
 pub(super) struct Splitter(Take<BufReader<File>>);
@@ -20,7 +24,7 @@ impl Splitter {
     /// Reads the next statement with the comments before it. Fails with `InvalidData` if the file
     /// is not text or the statement is too long.
     pub(super) fn next_statement(&mut self) -> io::Result<Option<String>> {
-        self.0.set_limit(STATEMENT_BYTES_MAX);
+        self.0.set_limit(statement_bytes_max());
         let mut sql = self.segment()?;
         let mut is_in_trigger = creates_trigger(&sql);
         while is_in_trigger {
@@ -42,7 +46,7 @@ impl Splitter {
             }
         }
         if self.0.limit() == 0 {
-            let mib = STATEMENT_BYTES_MAX >> 20;
+            let mib = statement_bytes_max() >> 20;
             let message =
                 format!("a statement is longer than {mib} MiB; load a SQLite file instead");
             return Err(io::Error::new(ErrorKind::InvalidData, message));

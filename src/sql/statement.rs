@@ -28,6 +28,7 @@ use super::parameters;
 use super::patterns;
 use super::raw::{self, Prepared};
 use super::result_rows::{self, RowFormat};
+use super::result_space::ResultSpace;
 use super::session::control::BeginMode;
 use super::settings::Settings;
 use super::statement_cache::StatementCache;
@@ -120,7 +121,7 @@ impl Executor {
             control: Control::new(connection, &guard)?,
             counters: CounterTracker::new(),
             undone: None,
-            cache: StatementCache::default(),
+            cache: StatementCache::new(limits.cache_bytes_max),
             tracker: Tracker::default(),
             suspended: None,
             guard,
@@ -133,6 +134,11 @@ impl Executor {
             was_read: false,
             statements_kept: None,
         })
+    }
+
+    /// Returns the storage for the results of a new request.
+    pub(crate) fn result_space(&self) -> ResultSpace {
+        ResultSpace::new(&self.limits)
     }
 
     /// Sets the token that cancels the following texts.
@@ -168,7 +174,7 @@ impl Executor {
         connection: &Connection,
         statement: &Statement,
         scope: Scope,
-        bytes_left: &mut usize,
+        space: &mut ResultSpace,
     ) -> (Outcome, Option<Failure>) {
         let start = Instant::now();
         self.guard.start(scope.timeout);
@@ -178,7 +184,7 @@ impl Executor {
         }
         self.statements_kept = (!is_open).then_some(0);
         self.transaction.begin_text();
-        let result = self.run_text(connection, statement, scope, bytes_left);
+        let result = self.run_text(connection, statement, scope, space);
         self.transaction.end_text(self.statements_kept.is_some());
         if self.is_aborted(connection) {
             self.transaction.forget();
@@ -188,7 +194,8 @@ impl Executor {
         let (result, failure) = match self.restore_limits(connection).and(result) {
             Ok(output) => (output, None),
             Err(failure) => {
-                let failure = self.translate_error(connection, failure, scope.kind);
+                let mut failure = self.translate_error(connection, failure, scope.kind);
+                space.reserve_message(&mut failure.message);
                 (
                     StatementResult::Failed(failure.message.clone()),
                     Some(failure),
@@ -221,6 +228,11 @@ impl Executor {
             }
         } else if failure.code == ffi::SQLITE_FULL {
             failure = explain_full(connection, failure);
+        } else if failure.code & 0xff == ffi::SQLITE_NOMEM
+            || (failure.code == ffi::SQLITE_INTERRUPT && self.guard.heap.is_evicted())
+        {
+            self.guard.heap.record_failure();
+            failure = out_of_memory(self.was_read || kind == RequestKind::Query);
         } else if self.guard.has_timed_out() {
             let is_query =
                 kind == RequestKind::Query || (kind == RequestKind::Unified && self.was_read);
@@ -241,7 +253,7 @@ impl Executor {
         connection: &Connection,
         statement: &Statement,
         scope: Scope,
-        bytes_left: &mut usize,
+        space: &mut ResultSpace,
     ) -> Result<StatementResult, Failure> {
         let cached = (scope.statements_max > 0).then(|| self.cache.take(&statement.sql));
         let result = if let Some((sql, (keyword, mut prepared))) = cached.flatten() {
@@ -254,20 +266,15 @@ impl Executor {
                 is_cached: true,
                 compares_polygons: false,
             };
-            let result = self.run_tracked(
-                connection,
-                &mut prepared,
-                single,
-                (statement, scope),
-                bytes_left,
-            );
+            let result =
+                self.run_tracked(connection, &mut prepared, single, (statement, scope), space);
             match prepared.is_suspended() {
                 true => self.suspended = Some(prepared),
                 false => self.cache.put(sql, (keyword, prepared)),
             }
             result
         } else {
-            self.run_each(connection, statement, scope, bytes_left)
+            self.run_each(connection, statement, scope, space)
         };
         if let Err(failure) = &result {
             self.abort_if_not_undone(connection, failure, scope)?;
@@ -286,7 +293,7 @@ impl Executor {
         connection: &Connection,
         statement: &Statement,
         scope: Scope,
-        bytes_left: &mut usize,
+        space: &mut ResultSpace,
     ) -> Result<StatementResult, Failure> {
         let sql = statement.sql.as_str();
         let terminated = terminate(sql)?;
@@ -337,7 +344,7 @@ impl Executor {
             };
             first_parameter += prepared.parameter_count();
             let text = (statement, scope);
-            output = self.run_tracked(connection, &mut prepared, single, text, bytes_left)?;
+            output = self.run_tracked(connection, &mut prepared, single, text, space)?;
             if self.is_aborted(connection) {
                 return Err(rolled_back());
             }
@@ -387,7 +394,7 @@ impl Executor {
         prepared: &mut Prepared,
         single: SubStatement,
         (statement, scope): (&Statement, Scope),
-        bytes_left: &mut usize,
+        space: &mut ResultSpace,
     ) -> Result<StatementResult, Failure> {
         let is_read =
             prepared.is_read_only() || prepared.is_explain() || single.keyword == Keyword::Pragma;
@@ -409,9 +416,9 @@ impl Executor {
             self.control.open_savepoint()?;
         }
         self.guard.set_running(run_mode(single.keyword, scope.kind));
-        let run = |prepared: &mut Prepared, rows: RowFormat, bytes_left: &mut usize| {
+        let run = |prepared: &mut Prepared, rows: RowFormat, space: &mut ResultSpace| {
             self.counters.publish(connection);
-            let mut run = || result_rows::run(prepared, rows, bytes_left);
+            let mut run = || result_rows::run(prepared, rows, space);
             let result = match single.compares_polygons {
                 true => functions::with_polygons(connection, run),
                 false => run(),
@@ -421,14 +428,14 @@ impl Executor {
             }
             result
         };
-        let bytes_before = *bytes_left;
-        let mut result = run(prepared, rows, bytes_left);
+        let bytes_before = space.bytes_left;
+        let mut result = run(prepared, rows, space);
         let mut again = || {
-            *bytes_left = bytes_before;
+            space.bytes_left = bytes_before;
             self.guard.set_running(run_mode(single.keyword, scope.kind));
             bind(prepared, single, (statement, scope))?;
             // Later pages would not run under the adjusted limits.
-            run(prepared, rows.unpaged(), bytes_left)
+            run(prepared, rows.unpaged(), space)
         };
         if result.as_ref().is_err_and(patterns::is_too_long) {
             let blob_bytes = tokens::longest_blob_literal(&statement.sql);
@@ -573,6 +580,22 @@ pub(crate) fn no_statement() -> Failure {
 fn many_statements() -> Failure {
     let message = "the SQL text contains more than one statement; send a batch or a sequence";
     Failure::new(MANY_STATEMENTS, message)
+}
+
+fn out_of_memory(is_read: bool) -> Failure {
+    // If undoing a failed statement runs out of memory, SQLite discards the original error.
+    let (or_undo, less) = match is_read {
+        true => ("", "use shorter values"),
+        false => (
+            ", or undoing it after an error,",
+            "change less data at a time",
+        ),
+    };
+    let message = format!(
+        "out of memory: the statement{or_undo} needs more than the node can give it now; {less}, \
+         retry when the node is less busy, or raise -memory-limit"
+    );
+    Failure::new(ffi::SQLITE_NOMEM, message)
 }
 
 fn rolled_back() -> Failure {

@@ -20,6 +20,7 @@ pub struct SyntaxError(Failure);
 /// Checks SQL syntax on a private connection to an empty in-memory database.
 pub struct SyntaxChecker {
     connection: Connection,
+    guard: Arc<Guard>,
 }
 
 impl SyntaxChecker {
@@ -35,7 +36,7 @@ impl SyntaxChecker {
         // Some pragmas take effect on the whole process at compile time. The guard denies them.
         raw::install(&connection, &guard)?;
         guard.set_mode(Mode::Read);
-        Ok(Self { connection })
+        Ok(Self { connection, guard })
     }
 
     /// Checks the statements of `sql` in order. The check stops successfully at the first statement
@@ -45,6 +46,13 @@ impl SyntaxChecker {
     ///
     /// Returns the first syntax error.
     pub fn check(&self, sql: &str) -> Result<(), SyntaxError> {
+        self.guard.start(None);
+        let checked = self.compile_each(sql);
+        self.guard.stop();
+        checked
+    }
+
+    fn compile_each(&self, sql: &str) -> Result<(), SyntaxError> {
         let Ok(terminated) = CString::new(sql) else {
             return Ok(());
         };

@@ -1,6 +1,7 @@
 //! SQLite's temporary storage: temporary tables, sorts, and the copy that VACUUM makes.
 //!
-//! Temporary files are kept next to the database, because the system's temporary directory may be
+//! The connections that serve clients use [`pages::SpillFile`] for it. The files of all other
+//! connections are kept next to the database too, because the system's temporary directory may be
 //! smaller or writable by other users.
 
 use std::path::Path;
@@ -38,28 +39,8 @@ fn set(dir: &Path) -> Result<(), TempDirectoryError> {
     Ok(connection.pragma_update(None, "temp_store_directory", dir)?)
 }
 
-/// Runs `work` with temporary storage in files, for operations that need space proportional to a
-/// table or the database. Memory is the default, because only in-memory savepoint journals shrink
-/// when savepoints are released. Must not be called inside a transaction. Each change of
-/// `temp_store` also makes SQLite discard all temporary objects.
-pub(crate) fn with_files<T>(
-    connection: &Connection,
-    work: impl FnOnce() -> T,
-) -> rusqlite::Result<T> {
-    use_files(connection)?;
-    let done = work();
-    if let Err(error) = use_memory(connection) {
-        tracing::warn!(%error, "cannot reset temp_store; savepoint journals will use files");
-    }
-    Ok(done)
-}
-
-/// Moves temporary storage to files; see [`with_files`].
-pub(crate) fn use_files(connection: &Connection) -> rusqlite::Result<()> {
-    connection.execute_batch("PRAGMA temp_store=FILE")
-}
-
-/// Moves temporary storage back to memory.
-pub(crate) fn use_memory(connection: &Connection) -> rusqlite::Result<()> {
-    connection.execute_batch("PRAGMA temp_store=MEMORY")
+/// Discards all temporary objects, which SQLite does when `temp_store` changes. Must not be called
+/// inside a transaction.
+pub(crate) fn discard_objects(connection: &Connection) -> rusqlite::Result<()> {
+    connection.execute_batch("PRAGMA temp_store=MEMORY; PRAGMA temp_store=FILE")
 }

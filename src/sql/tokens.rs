@@ -299,18 +299,6 @@ pub(crate) fn has_vacuum(sql: &str) -> bool {
         && starts(sql).any(|mut tokens| tokens.next().is_some_and(|token| token.is_word("VACUUM")))
 }
 
-/// Whether any statement of `sql` builds an index, which sorts a whole table.
-pub(crate) fn builds_index(sql: &str) -> bool {
-    mentions(sql, b"index")
-        && starts(sql).any(|mut tokens| match tokens.next() {
-            Some(Token::Word(word)) if word.eq_ignore_ascii_case("REINDEX") => true,
-            Some(Token::Word(word)) if word.eq_ignore_ascii_case("CREATE") => {
-                tokens.take(2).any(|token| token.is_word("INDEX"))
-            }
-            _ => false,
-        })
-}
-
 /// Whether `text` contains the lower-case `letters`, ignoring case. This is much faster than
 /// tokenizing, and rules out almost every text.
 fn mentions(text: &str, letters: &[u8]) -> bool {

@@ -192,7 +192,7 @@ impl Reply {
             StatementResult::Rows(rows) if rows.columns == [NOTICE_COLUMN] => Some(&rows.values),
             _ => None,
         });
-        rows.flat_map(PackedRows::iter)
+        rows.flat_map(PackedRows::to_vec)
             .filter_map(|row| match row.first() {
                 Some(Value::Text(text)) => Some(String::from_utf8_lossy(text).into_owned()),
                 _ => None,
@@ -200,9 +200,10 @@ impl Reply {
     }
 
     /// Returns the rows of each statement that has a result set.
-    pub fn rows(&self) -> impl Iterator<Item = &PackedRows> {
-        self.outcomes.iter().filter_map(|it| match &it.result {
-            StatementResult::Rows(rows) => Some(&rows.values),
+    pub fn rows_mut(&mut self) -> impl Iterator<Item = &mut PackedRows> {
+        let results = self.outcomes.iter_mut().map(|it| &mut it.result);
+        results.filter_map(|result| match result {
+            StatementResult::Rows(rows) => Some(&mut rows.values),
             _ => None,
         })
     }

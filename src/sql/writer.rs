@@ -41,8 +41,7 @@ use super::limits::Limits;
 use super::result_rows::RowFormat;
 use super::schema_log::SchemaChanges;
 use super::statement::{Executor, Scope};
-use super::statement_cache::StatementCache;
-use super::temporary::{use_files, use_memory, with_files};
+use super::temporary;
 use super::tokens;
 use super::values::{Reply, Request, RequestKind};
 pub use import::Import;
@@ -158,7 +157,6 @@ impl<'a> Batch<'a> {
 #[derive(Debug)]
 pub struct Writer {
     pub(super) executor: Executor,
-    result_bytes_max: usize,
     batch_time_max: Duration,
     ran_out_of_space: bool,
     foreign_keys_requested: Option<bool>,
@@ -199,11 +197,10 @@ impl Writer {
         set_up(connection, &guard, &options.limits)?;
         options.extensions.load(connection)?;
         // FULL makes SQLite call xSync at every commit, which is where the commit waits for Raft.
-        connection.execute_batch(
-            "PRAGMA synchronous=FULL; PRAGMA wal_autocheckpoint=0; PRAGMA temp_store=MEMORY;",
-        )?;
-        // Only sorts that use files have worker threads, which mostly means CREATE INDEX. The
-        // collation of an extension might not be thread-safe.
+        connection.execute_batch("PRAGMA synchronous=FULL")?;
+        guard.heap.set_writer();
+        // Only sorts that exceed the page cache have worker threads. The collation of an extension
+        // might not be thread-safe.
         if options.extensions.names().is_empty() {
             connection.pragma_update(None, "threads", SORTER_THREADS)?;
         }
@@ -211,7 +208,6 @@ impl Writer {
         executor.tracker = Tracker::new(&options.capture);
         Ok(Self {
             executor,
-            result_bytes_max: options.limits.result_bytes_max,
             batch_time_max: options.batch_time_max,
             ran_out_of_space: false,
             foreign_keys_requested: None,
@@ -304,9 +300,8 @@ impl Writer {
         executor.settings.reset_pragmas(connection)?;
         if executor.guard.has_used_temp.load(Ordering::Relaxed) {
             // Cached statements would bypass the authorizer, which detects temporary objects.
-            executor.cache = StatementCache::default();
-            use_files(connection)?;
-            use_memory(connection)?;
+            executor.cache.clear();
+            temporary::discard_objects(connection)?;
             executor.guard.has_used_temp.store(false, Ordering::Relaxed);
         }
         Ok(())
@@ -371,23 +366,6 @@ impl Writer {
         if let Err(failure) = self.reset_connection(connection) {
             return Attempt::Failed(failure);
         }
-        let mut statements = batch.requests.iter().flat_map(Write::statements);
-        if !statements.any(|statement| tokens::builds_index(&statement.sql)) {
-            return self.run_transaction_once(connection, batch, skips);
-        }
-        let attempted = with_files(connection, || {
-            self.run_transaction_once(connection, batch, skips)
-        });
-        attempted.unwrap_or_else(|error| Attempt::Failed(error.into()))
-    }
-
-    /// Runs a batch once with the current `temp_store` setting.
-    fn run_transaction_once(
-        &mut self,
-        connection: &Connection,
-        batch: Batch<'_>,
-        skips: &mut Skips,
-    ) -> Attempt {
         if let Err(failure) = self.executor.begin_write(connection) {
             return Attempt::Failed(failure);
         }
@@ -541,6 +519,7 @@ pub(crate) fn set_up(
     // Only modules may write their shadow tables: a client could corrupt an index permanently.
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, false)?;
+    connection.execute_batch("PRAGMA wal_autocheckpoint=0; PRAGMA temp_store=FILE")?;
     functions::install(connection, limits, guard)?;
     Ok(limits.set_all(connection)?)
 }

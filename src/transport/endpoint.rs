@@ -4,14 +4,13 @@ use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 use quinn::{ConnectionId, ConnectionIdGenerator, IdleTimeout, TransportConfig, VarInt};
 use ring::hmac;
 use tokio::runtime::Handle;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use wal::ClusterId;
 
 use super::certificate::{self, ANY_NODE};
@@ -130,6 +129,14 @@ impl Endpoint {
         self.inner.runtime.spawn(server::accept(inner, handler));
     }
 
+    /// Limits the total size of the large requests that the handler holds. Further ones are
+    /// rejected as overloaded.
+    pub fn limit_requests(&self, bytes_max: usize) {
+        self.inner
+            .request_bytes_max
+            .store(bytes_max, Ordering::Relaxed);
+    }
+
     /// Returns a handle to the peer at `addr` (`host:port`, resolved at every connection attempt).
     /// If `node` is set, any other node at that address is rejected. Calls with equal arguments
     /// share one connection.
@@ -220,7 +227,9 @@ pub(super) struct Inner {
     socket: Mutex<Option<quinn::Endpoint>>,
     registry: Mutex<Registry>,
     links: Mutex<Links>,
-    request_kib: Arc<Semaphore>,
+    /// The size of the large requests that the handler holds, and its limit.
+    request_bytes: AtomicUsize,
+    request_bytes_max: AtomicUsize,
     rejection_log: RejectionLog,
 }
 
@@ -234,6 +243,9 @@ struct Registry {
     accepted: HashMap<u64, (quinn::Connection, Option<ClusterId>)>,
     accepted_count: u64,
 }
+
+/// A request's part of the total size of all requests, released on drop.
+pub(super) struct CountedRequest<'a>(&'a AtomicUsize, usize);
 
 impl Inner {
     fn open(
@@ -287,9 +299,8 @@ impl Inner {
                 accepted_count: 0,
             }),
             links: Mutex::default(),
-            request_kib: Arc::new(Semaphore::new(
-                (limits::REQUEST_BYTES_BUFFERED_MAX >> 10) as usize,
-            )),
+            request_bytes: AtomicUsize::new(0),
+            request_bytes_max: AtomicUsize::new(limits::REQUEST_BYTES_BUFFERED_MAX),
             rejection_log: RejectionLog::default(),
         };
         Ok((inner, reload))
@@ -404,17 +415,29 @@ impl Inner {
         (cluster, Some(Registration { endpoint, number }))
     }
 
-    /// Reserves memory budget for a request until the permit is dropped. Returns `None` if the
-    /// budget is exhausted. Small requests need no permit.
-    pub(super) fn count_request(&self, bytes: u32) -> Option<Option<OwnedSemaphorePermit>> {
+    /// Reserves memory for a request until the result is dropped. Returns `None` if the budget is
+    /// exhausted. Its last quarter is kept for requests of up to an eighth of it, and a single
+    /// request may exceed it.
+    pub(super) fn count_request(&self, bytes: u32) -> Option<CountedRequest<'_>> {
         if bytes <= limits::REQUEST_BYTES_UNCOUNTED {
-            return Some(None);
+            return Some(CountedRequest(&self.request_bytes, 0));
         }
-        let permit = self
-            .request_kib
-            .clone()
-            .try_acquire_many_owned(bytes.div_ceil(1024));
-        permit.ok().map(Some)
+        let (bytes, budget) = (
+            bytes as usize,
+            self.request_bytes_max.load(Ordering::Relaxed),
+        );
+        let ceiling = if bytes <= budget / 8 {
+            budget
+        } else {
+            budget / 4 * 3
+        };
+        let add = |held| (held == 0 || held + bytes <= ceiling).then_some(held + bytes);
+        let added = self
+            .request_bytes
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
+        added
+            .ok()
+            .map(|_| CountedRequest(&self.request_bytes, bytes))
     }
 
     /// Logs a rejected connection, subject to rate limiting.
@@ -454,6 +477,14 @@ impl Inner {
 pub(super) struct Registration {
     endpoint: Arc<Inner>,
     number: u64,
+}
+
+impl Drop for CountedRequest<'_> {
+    fn drop(&mut self) {
+        if self.1 > 0 {
+            self.0.fetch_sub(self.1, Ordering::Relaxed);
+        }
+    }
 }
 
 impl Drop for Registration {

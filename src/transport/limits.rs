@@ -46,9 +46,9 @@ pub(super) const DATA_REQUESTS_MAX: usize = 1024;
 /// control requests even then.
 pub(super) const STREAMS_MAX: u32 = 4096;
 
-/// Maximum total bytes of requests held for the handler, across all peers. A request that would
-/// exceed the limit is rejected before it is read.
-pub(super) const REQUEST_BYTES_BUFFERED_MAX: u32 = 256 << 20;
+/// The default for the total bytes of requests held for the handler, across all peers. A request
+/// that would exceed the limit is rejected before it is read.
+pub(super) const REQUEST_BYTES_BUFFERED_MAX: usize = 256 << 20;
 
 /// Requests up to this size in bytes are exempt from that limit, so that heartbeats and votes get
 /// through under overload.

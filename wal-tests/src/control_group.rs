@@ -1,7 +1,12 @@
 //! Limits the memory and CPU time of test processes with Linux control groups (cgroup v1 or v2).
 
-use std::fs;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use crate::cluster::ProcessCluster;
+use crate::process;
 
 /// A cgroup that is removed on drop. Its processes must have exited by then. With cgroup v1, the
 /// memory and CPU controllers have separate directories.
@@ -35,7 +40,9 @@ impl ControlGroup {
     }
 
     fn add_below(&mut self, parent: &Path) -> Result<PathBuf, String> {
-        let directory = parent.join(format!("wallaby-test-{}", std::process::id()));
+        static CREATED: AtomicUsize = AtomicUsize::new(0);
+        let number = CREATED.fetch_add(1, Ordering::Relaxed);
+        let directory = parent.join(format!("wallaby-test-{}-{number}", std::process::id()));
         // A killed test with the same process ID may have left the directory behind.
         drop(fs::remove_dir(&directory));
         fs::create_dir(&directory).map_err(|error| format!("{}: {error}", directory.display()))?;
@@ -43,9 +50,24 @@ impl ControlGroup {
         Ok(directory)
     }
 
-    /// The `cgroup.procs` files to which a process writes its ID to join the cgroup.
-    pub fn procs_files(&self) -> impl Iterator<Item = PathBuf> {
-        self.0.iter().map(|it| it.join("cgroup.procs"))
+    /// Makes the cluster start its next nodes in this cgroup, through a script beside `node`'s data.
+    ///
+    /// # Panics
+    ///
+    /// If the script cannot be written.
+    pub fn confine(&self, cluster: &mut ProcessCluster, node: usize) {
+        let script = cluster.data_dir(node).with_extension("start");
+        let join = |it: &PathBuf| format!("echo $$ >{}/cgroup.procs && ", it.display());
+        let steps: String = self.0.iter().map(join).collect();
+        let text = format!(
+            "#!/bin/sh\n{steps}exec {} \"$@\"\n",
+            process::binary().display()
+        );
+        let written = fs::write(&script, text);
+        written
+            .and_then(|()| fs::set_permissions(&script, Permissions::from_mode(0o755)))
+            .expect("failed to write the start script");
+        cluster.use_binary(&script);
     }
 
     /// The number of processes killed by the OOM killer.

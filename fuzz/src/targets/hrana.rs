@@ -105,7 +105,8 @@ fn check_response(api: Api, plan: &Plan) {
         }
         Api::Pipeline => response::pipeline(&continuation, &plan.layout, results, true),
     };
-    let text = String::from_utf8(output.flatten().collect()).expect("the response is UTF-8");
+    let text = String::from_utf8(output.into_bytes().expect("the rows are in memory"))
+        .expect("the response is UTF-8");
     let mut values = Vec::new();
     for line in text.lines() {
         let parsed = serde_json::from_str(line);

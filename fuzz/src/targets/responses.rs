@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use node::{Outcome, Reply, RequestKind, Rows, StatementResult, Value};
 use serde_json::Value as Json;
-use wallaby_http::encoding::response::{Chunks, Envelope, Format, render, render_within};
+use wallaby_http::encoding::response::{Envelope, Format, render};
 
 use crate::script::Script;
 use crate::{Sample, Verdict};
@@ -62,22 +62,6 @@ pub fn responses(data: &[u8]) -> Verdict {
         let found = result[field].as_array().map_or(0, Vec::len);
         assert_eq!(found, rows.values.len(), "{shown}");
         values += found;
-    }
-    // A size limit either rejects the response or leaves it unchanged.
-    let limit = usize::from(script.short());
-    match render_within(&reply, &envelope, limit) {
-        Ok(same) => assert_eq!(same, bytes),
-        Err(_) => assert!(
-            bytes.len() > limit,
-            "{} bytes rejected although within the limit",
-            bytes.len()
-        ),
-    }
-    if !envelope.format.pretty {
-        assert_eq!(
-            Chunks::new(reply, envelope).flatten().collect::<Vec<u8>>(),
-            bytes
-        );
     }
     Verdict::accepted(values > 0)
 }

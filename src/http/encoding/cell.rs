@@ -1,4 +1,4 @@
-//! Encodes one value of a result row as JSON. As in rqlite, the encoding depends on the value's
+//! Encodes the values of result rows as JSON. As in rqlite, the encoding depends on the value's
 //! storage class and on the column type:
 //!
 //! | Column type | Stored | JSON |
@@ -18,13 +18,11 @@
 //! and a BLOB in a later row therefore keeps all bytes of the BLOB. `raw_values` turns the first
 //! three rules off.
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
-
 use node::{Rows, ValueRef};
 
 use crate::encoding::date;
 use crate::encoding::json;
+use crate::encoding::rows::{ByteEncoding, LongValue, RowFormat};
 
 /// The encoding that a column's declared type selects.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -39,10 +37,17 @@ enum Kind {
 pub(crate) struct Cells {
     kinds: Vec<Kind>,
     blob_array: bool,
+    /// If rows are objects: the column and the encoded name of each field.
+    names: Option<Vec<(usize, Vec<u8>)>>,
 }
 
 impl Cells {
-    pub(crate) fn new(rows: &Rows, blob_array: bool, raw_values: bool) -> Self {
+    pub(crate) fn new(
+        rows: &Rows,
+        blob_array: bool,
+        raw_values: bool,
+        names: Option<Vec<(usize, Vec<u8>)>>,
+    ) -> Self {
         let declared = rows
             .declared
             .iter()
@@ -58,13 +63,46 @@ impl Cells {
         Self {
             kinds: rows.types.iter().zip(declared).map(kind).collect(),
             blob_array,
+            names,
+        }
+    }
+}
+
+impl RowFormat for Cells {
+    fn delimiters(&self) -> [&'static str; 3] {
+        match self.names {
+            Some(_) => [",", "{", "}"],
+            None => [",", "[", "]"],
         }
     }
 
-    /// Appends the value of a column.
-    pub(crate) fn write(&self, out: &mut Vec<u8>, column: usize, value: ValueRef<'_>) {
+    fn fields(&self, values: usize) -> usize {
+        self.names.as_ref().map_or(values, Vec::len)
+    }
+
+    fn write_name(&self, out: &mut Vec<u8>, field: usize) {
+        if let Some(names) = &self.names {
+            out.extend_from_slice(&names[field].1);
+        }
+    }
+
+    fn write_value<'a>(
+        &self,
+        out: &mut Vec<u8>,
+        field: usize,
+        row: &[ValueRef<'a>],
+    ) -> Option<LongValue<'a>> {
+        let column = self.names.as_ref().map_or(field, |names| names[field].0);
         let kind = self.kinds.get(column).copied().unwrap_or(Kind::Plain);
-        match (value, kind) {
+        let long = |bytes, encoding, [before, after]: [&'static str; 2]| {
+            Some(LongValue {
+                before,
+                bytes,
+                encoding,
+                after,
+            })
+        };
+        match (*row.get(column).unwrap_or(&ValueRef::Null), kind) {
             (ValueRef::Null, _) => out.extend_from_slice(b"null"),
             (ValueRef::Integer(value), Kind::Boolean) => json::boolean(out, value > 0),
             (ValueRef::Integer(value), Kind::Date) => {
@@ -74,11 +112,14 @@ impl Cells {
             (ValueRef::Real(value), _) => json::number(out, value),
             (ValueRef::Text(text), Kind::Date) => json::string(out, &date::from_text(text)),
             (ValueRef::Text(bytes), _) | (ValueRef::Blob(bytes), Kind::Textual) => {
-                json::text(out, bytes);
+                return long(bytes, ByteEncoding::Text, ["\""; 2]);
             }
-            (ValueRef::Blob(bytes), _) if self.blob_array => array(out, bytes),
-            (ValueRef::Blob(bytes), _) => base64(out, bytes),
+            (ValueRef::Blob(bytes), _) if self.blob_array => {
+                return long(bytes, ByteEncoding::Integers, ["[", "]"]);
+            }
+            (ValueRef::Blob(bytes), _) => return long(bytes, ByteEncoding::Base64, ["\""; 2]),
         }
+        None
     }
 }
 
@@ -98,25 +139,4 @@ fn kind(type_name: &str) -> Kind {
         _ if TEXTUAL.iter().any(|prefix| type_name.starts_with(prefix)) => Kind::Textual,
         _ => Kind::Plain,
     }
-}
-
-fn array(out: &mut Vec<u8>, bytes: &[u8]) {
-    out.push(b'[');
-    for (position, &byte) in bytes.iter().enumerate() {
-        if position > 0 {
-            out.push(b',');
-        }
-        json::integer(out, i64::from(byte));
-    }
-    out.push(b']');
-}
-
-/// Appends a JSON string with the bytes in base64.
-pub(crate) fn base64(out: &mut Vec<u8>, bytes: &[u8]) {
-    out.push(b'"');
-    let start = out.len();
-    out.resize(start + bytes.len().div_ceil(3) * 4, 0);
-    let written = STANDARD.encode_slice(bytes, &mut out[start..]);
-    out.truncate(start + written.expect("four bytes were reserved for every three"));
-    out.push(b'"');
 }

@@ -14,7 +14,9 @@ use std::io::Write as _;
 
 use node::{Change, ChangeEvent, FeedPosition, RowImage, TableLayout, Value};
 
-use crate::encoding::{cell, json};
+use crate::encoding::json;
+use crate::encoding::output::Output;
+use crate::encoding::rows::ByteEncoding;
 
 /// JavaScript's `Number.MAX_SAFE_INTEGER`.
 const SAFE_INTEGER_MAX: u64 = (1 << 53) - 1;
@@ -59,10 +61,11 @@ impl FeedFormat {
     }
 
     /// Appends an event. `now_ms` is the Unix time at which it is sent.
-    pub(crate) fn event(self, out: &mut Vec<u8>, event: &ChangeEvent, now_ms: u64) {
-        self.begin(out, event.position);
-        self.change(out, &event.change);
-        self.source(out, event);
+    pub(crate) fn event(self, out: &mut Output, mut event: ChangeEvent, now_ms: u64) {
+        self.begin(&mut out.text, event.position);
+        self.change(out, &mut event.change);
+        self.source(out, &event);
+        let out = &mut out.text;
         out.extend_from_slice(br#","transaction":{"id":""#);
         json::unsigned(out, event.index);
         out.push(b'.');
@@ -91,21 +94,22 @@ impl FeedFormat {
     }
 
     /// Opens the envelope, and appends the fields that precede `source`.
-    fn change(self, out: &mut Vec<u8>, change: &Change) {
+    fn change(self, output: &mut Output, change: &mut Change) {
+        let out = &mut output.text;
         match change {
             Change::Row {
                 table,
                 before,
                 after,
             } => {
-                out.extend_from_slice(match (before, after) {
+                out.extend_from_slice(match (&before, &after) {
                     (None, _) => br#"{"op":"c","before":"#,
                     (_, None) => br#"{"op":"d","before":"#,
                     _ => br#"{"op":"u","before":"#,
                 });
-                self.row(out, table, before.as_ref());
-                out.extend_from_slice(br#","after":"#);
-                self.row(out, table, after.as_ref());
+                self.row(output, table, before.as_mut());
+                output.put(r#","after":"#);
+                self.row(output, table, after.as_mut());
             }
             Change::Schema {
                 object,
@@ -118,7 +122,7 @@ impl FeedFormat {
                     out,
                     format_args!(r#","object":"{}","tables":"#, object.name()),
                 );
-                names(out, tables);
+                names(out, tables.iter());
             }
             Change::Reset { reason, tables } => {
                 let reason = reason.name();
@@ -126,12 +130,13 @@ impl FeedFormat {
                     out,
                     format_args!(r#"{{"op":"reset","reason":"{reason}","tables":"#),
                 );
-                names(out, tables);
+                names(out, tables.iter());
             }
         }
     }
 
-    fn source(self, out: &mut Vec<u8>, event: &ChangeEvent) {
+    fn source(self, output: &mut Output, event: &ChangeEvent) {
+        let out = &mut output.text;
         out.extend_from_slice(br#","source":{"connector":"wallaby""#);
         if let Change::Row { table, .. } = &event.change {
             out.extend_from_slice(br#","table":"#);
@@ -154,58 +159,57 @@ impl FeedFormat {
                 table.key.iter().filter_map(|&at| table.columns.get(at)),
             );
             for (name, row) in [(br#","old_rowid":"#, before), (br#","new_rowid":"#, after)] {
-                out.extend_from_slice(name);
+                output.text.extend_from_slice(name);
                 let rowid = row.as_ref().and_then(|row| row.rowid);
-                self.value(out, &rowid.map_or(Value::Null, Value::Integer));
+                self.value(output, rowid.map_or(Value::Null, Value::Integer));
             }
         }
-        out.push(b'}');
+        output.put("}");
     }
 
-    fn row(self, out: &mut Vec<u8>, table: &TableLayout, row: Option<&RowImage>) {
+    /// Appends a row, and takes its values.
+    fn row(self, out: &mut Output, table: &TableLayout, row: Option<&mut RowImage>) {
         let Some(row) = row else {
-            out.extend_from_slice(b"null");
+            out.put("null");
             return;
         };
-        out.push(b'{');
-        for (at, (column, value)) in table.columns.iter().zip(&row.values).enumerate() {
-            if at > 0 {
-                out.push(b',');
-            }
-            json::string(out, column);
-            out.push(b':');
+        out.put("{");
+        for (at, (column, value)) in table.columns.iter().zip(row.values.drain(..)).enumerate() {
+            json::string(out.put(if at > 0 { "," } else { "" }), column);
+            out.put(":");
             self.value(out, value);
         }
-        out.push(b'}');
+        out.put("}");
     }
 
-    fn value(self, out: &mut Vec<u8>, value: &Value) {
+    fn value(self, output: &mut Output, value: Value) {
+        let out = &mut output.text;
         match value {
             Value::Integer(value)
                 if self.quotes_large_integers && value.unsigned_abs() > SAFE_INTEGER_MAX =>
             {
                 put(out, format_args!(r#"{{"integer":"{value}"}}"#));
             }
-            Value::Integer(value) => json::integer(out, *value),
+            Value::Integer(value) => json::integer(out, value),
             // `Debug` writes the shortest digits that round-trip, with a fraction or an exponent.
             Value::Real(value) if value.is_finite() => put(out, format_args!("{value:?}")),
             Value::Real(f64::INFINITY) => out.extend_from_slice(b"9e999"),
             Value::Real(f64::NEG_INFINITY) => out.extend_from_slice(b"-9e999"),
             // SQLite stores NaN as NULL.
             Value::Null | Value::Real(_) => out.extend_from_slice(b"null"),
-            Value::Text(bytes) => match str::from_utf8(bytes) {
-                Ok(text) => json::string(out, text),
-                Err(_) => tagged_bytes(out, br#"{"text_base64":"#, bytes),
-            },
-            Value::Blob(bytes) => tagged_bytes(out, br#"{"base64":"#, bytes),
+            Value::Text(bytes) if str::from_utf8(&bytes).is_ok() => {
+                output.string(bytes, ByteEncoding::Text);
+            }
+            Value::Text(bytes) => tagged_bytes(output, r#"{"text_base64":"#, bytes),
+            Value::Blob(bytes) => tagged_bytes(output, r#"{"base64":"#, bytes),
         }
     }
 }
 
-fn tagged_bytes(out: &mut Vec<u8>, opening: &[u8], bytes: &[u8]) {
-    out.extend_from_slice(opening);
-    cell::base64(out, bytes);
-    out.push(b'}');
+fn tagged_bytes(out: &mut Output, opening: &str, bytes: Vec<u8>) {
+    out.put(opening);
+    out.string(bytes, ByteEncoding::Base64);
+    out.put("}");
 }
 
 fn names<'a>(out: &mut Vec<u8>, names: impl IntoIterator<Item = &'a String>) {

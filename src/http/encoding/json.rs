@@ -53,13 +53,18 @@ pub fn string(out: &mut Vec<u8>, text: &str) {
 /// Appends a JSON string made from bytes that need not be valid UTF-8.
 pub fn text(out: &mut Vec<u8>, bytes: &[u8]) {
     out.push(b'"');
+    text_content(out, bytes);
+    out.push(b'"');
+}
+
+/// Like [`text`], without the quotes.
+pub(crate) fn text_content(out: &mut Vec<u8>, bytes: &[u8]) {
     for chunk in bytes.utf8_chunks() {
         escaped(out, chunk.valid().as_bytes());
         for _ in chunk.invalid() {
             out.extend_from_slice(b"\\ufffd");
         }
     }
-    out.push(b'"');
 }
 
 /// Appends `bytes`, which must be valid UTF-8, with escapes. Unescaped runs are copied in bulk.

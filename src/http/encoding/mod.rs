@@ -5,5 +5,7 @@ pub(crate) mod changes;
 pub mod date;
 pub mod duration;
 pub mod json;
+pub mod output;
 pub mod request;
 pub mod response;
+pub(crate) mod rows;

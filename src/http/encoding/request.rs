@@ -71,7 +71,7 @@ pub fn plain_statement(body: &[u8]) -> Vec<Statement> {
 /// See [`ParseError`]. Nesting beyond 128 levels counts as invalid JSON.
 pub fn parse_statements(body: &[u8]) -> Result<Vec<Statement>, ParseError> {
     // Every value takes at least one byte, so short bodies need no count.
-    if body.len() > VALUES_MAX && value_count(body) > VALUES_MAX {
+    if body.len() > VALUES_MAX && ValueCounter::default().count(body) > VALUES_MAX {
         return Err(ParseError::TooMany(VALUES_MAX));
     }
     let elements = match first_value(body)? {
@@ -85,27 +85,36 @@ pub fn parse_statements(body: &[u8]) -> Result<Vec<Statement>, ParseError> {
 /// Bounds memory use: a value that takes two bytes of JSON takes about a hundred once parsed.
 const VALUES_MAX: usize = 1_000_000;
 
-/// Returns an upper bound on the number of values in the body's first JSON value, including itself.
-fn value_count(body: &[u8]) -> usize {
-    let (mut count, mut depth) = (1, 0_usize);
-    let (mut in_string, mut is_escaped) = (false, false);
-    for &byte in body {
-        match byte {
-            _ if is_escaped => is_escaped = false,
-            b'\\' if in_string => is_escaped = true,
-            b'"' => in_string = !in_string,
-            _ if in_string => {}
-            b'[' | b'{' => {
-                depth += 1;
-                count += 1;
+/// Finds an upper bound on the number of values in a body's first JSON value, including itself.
+#[derive(Default)]
+pub(crate) struct ValueCounter {
+    nested: usize,
+    depth: usize,
+    in_string: bool,
+    is_escaped: bool,
+    has_ended: bool,
+}
+
+impl ValueCounter {
+    /// Reads the next bytes of the body, and returns the count so far. A body that is not an array
+    /// or an object, such as plain SQL, counts as one value.
+    pub(crate) fn count(&mut self, bytes: &[u8]) -> usize {
+        for &byte in bytes {
+            match byte {
+                _ if self.has_ended => break,
+                _ if self.is_escaped => self.is_escaped = false,
+                b'\\' if self.in_string => self.is_escaped = true,
+                b'"' if self.depth > 0 => self.in_string = !self.in_string,
+                _ if self.in_string => {}
+                b'[' | b'{' => (self.depth, self.nested) = (self.depth + 1, self.nested + 1),
+                _ if self.depth == 0 => self.has_ended = !byte.is_ascii_whitespace(),
+                b',' => self.nested += 1,
+                b']' | b'}' => (self.depth, self.has_ended) = (self.depth - 1, self.depth == 1),
+                _ => {}
             }
-            b',' => count += 1,
-            b']' | b'}' if depth <= 1 => break,
-            b']' | b'}' => depth -= 1,
-            _ => {}
         }
+        1 + self.nested
     }
-    count
 }
 
 /// Parses the first JSON value of a body. As in Go, invalid UTF-8 bytes and escapes of lone

@@ -15,13 +15,14 @@
 //! | counters, associative | as counters, then `rows`: always null |
 //! | rows, associative | `types` (object), `rows` (objects, always there), `time` |
 //! | failed, associative, `/db/query` | `rows`: always empty, `error` |
-//!
+
 use std::time::Duration;
 
-use node::{Outcome, Reply, RequestKind, RowPosition, Rows, StatementResult, ValueRef};
+use node::{Outcome, Reply, RequestKind, Rows, StatementResult};
 
 use crate::encoding::cell::Cells;
-use crate::encoding::json::{self, Indenter};
+use crate::encoding::json;
+use crate::encoding::output::Output;
 
 /// The response format that the query parameters select.
 #[derive(Clone, Copy, Debug, Default)]
@@ -51,169 +52,58 @@ pub struct Envelope {
     pub format: Format,
 }
 
-/// A response exceeds this limit in bytes, and must be rendered with [`Chunks`].
-#[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
-#[error("the response is larger than {0} bytes")]
-pub struct ResponseTooLarge(pub usize);
+/// Renders a response. Large results are encoded only as the output is read.
+#[must_use]
+pub fn output(mut reply: Reply, envelope: &Envelope) -> Output {
+    let mut out = Output::default();
+    out.text.reserve(256);
+    out.put(r#"{"results":"#);
+    out.array(std::mem::take(&mut reply.outcomes), |out, outcome| {
+        write_result(out, outcome, envelope);
+    });
+    end(&mut out.text, &reply, envelope);
+    if envelope.format.pretty {
+        out.indent();
+    }
+    out
+}
 
-/// Renders a response without a size limit.
+/// Renders a response whose results are known to be small.
+///
+/// # Panics
+/// If rows were spilled to a disk that fails.
 #[must_use]
 pub fn render(reply: &Reply, envelope: &Envelope) -> Vec<u8> {
-    render_within(reply, envelope, usize::MAX).expect("a response cannot exceed usize::MAX bytes")
+    let bytes = output(reply.clone(), envelope).into_bytes();
+    bytes.expect("a small result is in memory")
 }
 
-/// Renders a response of about `bytes_max` bytes at most. The limit is checked before each value,
-/// so the last value may exceed it.
-///
-/// # Errors
-/// [`ResponseTooLarge`] if the limit is exceeded before the last value.
-pub fn render_within(
-    reply: &Reply,
-    envelope: &Envelope,
-    bytes_max: usize,
-) -> Result<Vec<u8>, ResponseTooLarge> {
-    let mut out = Vec::with_capacity(256);
-    let mut position = Position::Begin;
-    while position != Position::End {
-        position = position.write(&mut out, reply, envelope, (usize::MAX, bytes_max))?;
+fn write_result(out: &mut Output, mut outcome: Outcome, envelope: &Envelope) {
+    let format = &envelope.format;
+    let mut fields = Fields::open(&mut out.text);
+    let StatementResult::Rows(rows) = &mut outcome.result else {
+        write_rowless_result(&mut fields, &outcome, envelope);
+        return fields.close();
+    };
+    // Every row repeats the names, so they are escaped only once.
+    let names = format.associative.then(|| names(rows));
+    write_columns(&mut fields, rows, names.as_deref());
+    let has_array = format.associative || !rows.values.is_empty();
+    if has_array {
+        let name = if format.associative { "rows" } else { "values" };
+        fields.name(name).push(b'[');
     }
-    Ok(if envelope.format.pretty {
-        json::indent(&out)
-    } else {
-        out
-    })
-}
-
-/// An iterator that renders a response chunk by chunk and frees rows once they are written. The
-/// full response is never held in memory.
-#[derive(Debug)]
-pub struct Chunks {
-    reply: Reply,
-    envelope: Envelope,
-    position: Position,
-    indenter: Indenter,
-}
-
-impl Chunks {
-    /// Creates the iterator without rendering anything.
-    #[must_use]
-    pub fn new(reply: Reply, envelope: Envelope) -> Self {
-        Self {
-            reply,
-            envelope,
-            position: Position::Begin,
-            indenter: Indenter::default(),
-        }
-    }
-
-    /// Frees the rows that were written between `before` and the current position.
-    fn free_written_rows(&mut self, before: Position) {
-        let Position::Row(number, _) = before else {
-            return;
-        };
-        if let StatementResult::Rows(rows) = &mut self.reply.outcomes[number].result {
-            match self.position {
-                Position::Row(_, next) => rows.values.free_before(next),
-                _ => *rows = Rows::default(),
-            }
-        }
-    }
-}
-
-impl Iterator for Chunks {
-    type Item = Vec<u8>;
-
-    fn next(&mut self) -> Option<Vec<u8>> {
-        let mut out = Vec::with_capacity(CHUNK_BYTES + CHUNK_BYTES / 4);
-        while self.position != Position::End && out.len() < CHUNK_BYTES {
-            let before = self.position;
-            let limits = (CHUNK_BYTES, usize::MAX);
-            let written = before.write(&mut out, &self.reply, &self.envelope, limits);
-            self.position = written.expect("a response cannot exceed usize::MAX bytes");
-            self.free_written_rows(before);
-        }
-        if self.envelope.format.pretty {
-            out = self.indenter.indent(&out);
-        }
-        (!out.is_empty()).then_some(out)
-    }
-}
-
-/// The next part of a response to be written.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-enum Position {
-    Begin,
-    /// The result with this index, or the trailer after the last result.
-    Result(usize),
-    /// The index of a result and the position of its next row.
-    Row(usize, RowPosition),
-    End,
-}
-
-impl Position {
-    /// Writes the part at this position and returns the next position. Rows are written until `out`
-    /// holds about `chunk_bytes`. `bytes_max` limits the whole response.
-    fn write(
-        self,
-        out: &mut Vec<u8>,
-        reply: &Reply,
-        envelope: &Envelope,
-        (chunk_bytes, bytes_max): (usize, usize),
-    ) -> Result<Self, ResponseTooLarge> {
-        let format = &envelope.format;
-        let outcome = |number: usize| reply.outcomes.get(number);
-        Ok(match self {
-            Self::Begin => {
-                out.extend_from_slice(b"{\"results\":[");
-                Self::Result(0)
-            }
-            Self::Result(number) => {
-                let Some(outcome) = outcome(number) else {
-                    end(out, reply, envelope);
-                    return Ok(Self::End);
-                };
-                if number > 0 {
-                    out.push(b',');
-                }
-                let mut fields = Fields::open(out);
-                if let StatementResult::Rows(rows) = &outcome.result {
-                    write_columns(&mut fields, rows, format);
-                    if format.associative || !rows.values.is_empty() {
-                        let name = if format.associative { "rows" } else { "values" };
-                        fields.name(name).push(b'[');
-                        return Ok(Self::Row(number, RowPosition::default()));
-                    }
-                    fields.time(outcome, format);
-                } else {
-                    write_rowless_result(&mut fields, outcome, envelope);
-                }
-                fields.close();
-                Self::Result(number + 1)
-            }
-            Self::Row(number, from) => {
-                let Some((outcome, StatementResult::Rows(rows))) =
-                    outcome(number).map(|outcome| (outcome, &outcome.result))
-                else {
-                    unreachable!("a row position always refers to a result with rows");
-                };
-                let next = write_rows(out, rows, format, from, (chunk_bytes, bytes_max))?;
-                if next.index() < rows.values.len() {
-                    return Ok(Self::Row(number, next));
-                }
-                out.push(b']');
-                let mut fields = Fields { out, empty: false };
-                fields.time(outcome, format);
-                fields.close();
-                Self::Result(number + 1)
-            }
-            Self::End => Self::End,
-        })
-    }
+    let empty = fields.empty;
+    let cells = Cells::new(rows, format.blob_array, format.raw_values, names);
+    out.rows(std::mem::take(&mut rows.values), cells);
+    let out = out.put(if has_array { "]" } else { "" });
+    let mut fields = Fields { out, empty };
+    fields.time(&outcome, format);
+    fields.close();
 }
 
 /// Writes the fields that follow the results, and closes the response.
 fn end(out: &mut Vec<u8>, reply: &Reply, envelope: &Envelope) {
-    out.push(b']');
     if let Some(error) = reply.error.as_deref().filter(|error| !error.is_empty()) {
         out.extend_from_slice(b",\"error\":");
         json::string(out, error);
@@ -253,20 +143,20 @@ fn write_rowless_result(fields: &mut Fields<'_>, outcome: &Outcome, envelope: &E
                 fields.name("rows").extend_from_slice(b"null");
             }
         }
-        StatementResult::Rows(_) => unreachable!("rows are written by `write_rows`"),
+        StatementResult::Rows(_) => unreachable!("rows are written by `write_result`"),
         // Only requests of a session have such results.
         StatementResult::Steps(..) => {}
     }
 }
 
 /// Writes columns and types as arrays or, in associative format, the types as an object.
-fn write_columns(fields: &mut Fields<'_>, rows: &Rows, format: &Format) {
-    if format.associative {
+fn write_columns(fields: &mut Fields<'_>, rows: &Rows, names: Option<&[(usize, Vec<u8>)]>) {
+    if let Some(names) = names {
         if !rows.types.is_empty() {
             let types = fields.name("types");
-            sequence(types, *b"{}", names(rows), |out, (column, name)| {
-                out.extend_from_slice(&name);
-                json::string(out, rows.types.get(column).map_or("", String::as_str));
+            sequence(types, *b"{}", names, |out, (column, name)| {
+                out.extend_from_slice(name);
+                json::string(out, rows.types.get(*column).map_or("", String::as_str));
             });
         }
         return;
@@ -293,60 +183,6 @@ fn names(rows: &Rows) -> Vec<(usize, Vec<u8>)> {
         (column, name)
     });
     escaped.collect()
-}
-
-/// Writes rows starting at `from` until `out` holds `chunk_bytes`. Returns the position of the
-/// next row.
-fn write_rows(
-    out: &mut Vec<u8>,
-    rows: &Rows,
-    format: &Format,
-    from: RowPosition,
-    (chunk_bytes, bytes_max): (usize, usize),
-) -> Result<RowPosition, ResponseTooLarge> {
-    let cells = Cells::new(rows, format.blob_array, format.raw_values);
-    // Every row repeats the names, so escape them only once.
-    let names = if format.associative {
-        names(rows)
-    } else {
-        Vec::new()
-    };
-    let (mut next, mut row) = (from, Vec::new());
-    while (next == from || out.len() < chunk_bytes) && rows.values.read(&mut next, &mut row) {
-        if next.index() > 1 {
-            out.push(b',');
-        }
-        out.push(if format.associative { b'{' } else { b'[' });
-        let columns = if format.associative {
-            names.len()
-        } else {
-            row.len()
-        };
-        for position in 0..columns {
-            check_size(out, bytes_max)?;
-            if position > 0 {
-                out.push(b',');
-            }
-            let column = match names.get(position) {
-                Some((column, name)) => {
-                    out.extend_from_slice(name);
-                    *column
-                }
-                None => position,
-            };
-            cells.write(out, column, *row.get(column).unwrap_or(&ValueRef::Null));
-        }
-        out.push(if format.associative { b'}' } else { b']' });
-    }
-    Ok(next)
-}
-
-/// Fails if the response has exceeded its size limit.
-fn check_size(out: &[u8], bytes_max: usize) -> Result<(), ResponseTooLarge> {
-    if out.len() > bytes_max {
-        return Err(ResponseTooLarge(bytes_max));
-    }
-    Ok(())
 }
 
 /// Writes items with commas between them, enclosed in `brackets`.
@@ -399,6 +235,3 @@ impl<'a> Fields<'a> {
         self.out.push(b'}');
     }
 }
-
-/// Small enough to render without delaying other tasks, and about the size of one socket write.
-pub(crate) const CHUNK_BYTES: usize = 64 << 10;

@@ -24,23 +24,21 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode};
 use serde_json::json;
 
 use node::{Change, ChangeEvent, ChangeFeed, Consumer, Credentials, FeedError, FeedPosition};
-use node::{FeedRequest, FeedStart, RequestError, Value, blocking};
+use node::{FeedRequest, FeedStart, RequestError, Value};
 
 use crate::encoding::changes::{FeedFormat, Notice};
+use crate::encoding::output::Output;
 use crate::server::activity::RequestContext;
 use crate::server::body::{Body, streamed};
 use crate::server::budget::Lease;
+use crate::server::delivery::{CHUNKS_BYTES, UNIT_BYTES};
 use crate::server::parameters::Parameters;
 use crate::server::respond;
 use crate::server::state::Server;
 use crate::telemetry::changes::section;
 
-/// A body chunk ends with the event that reaches this size.
-const CHUNK_BYTES: usize = 256 << 10;
-/// Larger batches are encoded on a blocking thread, so that they do not delay other requests.
-const INLINE_BYTES_MAX: usize = 32 << 10;
 /// A feed that holds less than this is not charged to the response budget.
-const UNCHARGED_BYTES: usize = 256 << 10;
+const UNCHARGED_BYTES: usize = 32 << 10;
 /// The approximate size of an event without its values.
 const ENVELOPE_BYTES: usize = 256;
 /// The time between heartbeats if the position advances without events, and if it does not.
@@ -95,16 +93,19 @@ pub(crate) async fn feed(
         Err(error) => return error_response(status(&error), &message(&error)),
     };
     context.allow_slow_reading();
-    let sender = FeedSender {
+    let mut sender = FeedSender {
         feed,
         format,
         follows,
         lease: server.responses.lease(client, context.holder()),
-        lease_bytes_max: server.options.response_bytes_max,
         context,
         pending: Vec::new().into_iter(),
+        output: Output::default(),
         last_sent: None,
     };
+    if let Err(error) = sender.charge(&[]) {
+        return error_response(status(&error), &message(&error));
+    }
     let chunks = stream::unfold(Some(sender), |sender| async move {
         let (chunk, sender) = sender?.next_chunk().await;
         Some((Ok::<_, Infallible>(Bytes::from(chunk)), sender))
@@ -213,9 +214,10 @@ struct FeedSender {
     follows: bool,
     context: RequestContext,
     lease: Lease,
-    lease_bytes_max: usize,
     /// The events that the feed has returned and that are not encoded yet.
     pending: vec::IntoIter<ChangeEvent>,
+    /// The events that are encoded at least in part, and not sent yet.
+    output: Output,
     /// The time and the position of the last message.
     last_sent: Option<(Instant, FeedPosition)>,
 }
@@ -223,8 +225,15 @@ struct FeedSender {
 impl FeedSender {
     /// Waits for the next chunk. Also returns the sender, unless this chunk is the last.
     async fn next_chunk(mut self) -> (Vec<u8>, Option<Self>) {
+        // A consumer that reads as fast as events are encoded must not monopolize this worker.
+        tokio::task::consume_budget().await;
         let mut out = Vec::new();
-        while self.pending.as_slice().is_empty() {
+        loop {
+            self.encode_pending();
+            // Only spilled rows can fail, and a feed has none.
+            if let Some(Ok(chunk)) = self.output.next() {
+                return (chunk, Some(self));
+            }
             let position = self.feed.position();
             if self.is_heartbeat_due(position) {
                 self.format.notice(&mut out, Notice::Heartbeat, position);
@@ -245,16 +254,6 @@ impl FeedSender {
                     return (out, None);
                 }
             }
-        }
-        let mut bytes = 0;
-        let is_small = self.pending.as_slice().iter().all(|event| {
-            bytes += estimated_bytes(event);
-            bytes <= INLINE_BYTES_MAX
-        });
-        if is_small {
-            (self.encode_pending(), Some(self))
-        } else {
-            blocking(move || (self.encode_pending(), Some(self))).await
         }
     }
 
@@ -281,44 +280,44 @@ impl FeedSender {
             () = self.context.evicted() => {
                 RequestError::Busy("this node has too many connections; resume later".to_owned())
             }
-            batch = self.feed.next() => return self.charge(batch?).await,
+            batch = self.feed.next() => {
+                let batch = batch?;
+                self.charge(batch.as_deref().unwrap_or_default())?;
+                return Ok(batch);
+            }
         };
         Err(FeedError::Request(error))
     }
 
-    /// Charges the memory that the feed will hold if the client stops reading after this batch.
-    async fn charge(
-        &mut self,
-        batch: Option<Vec<ChangeEvent>>,
-    ) -> Result<Option<Vec<ChangeEvent>>, FeedError> {
-        let event_bytes: usize = batch.iter().flatten().map(estimated_bytes).sum();
-        let bytes = (self.feed.buffered_bytes() + event_bytes).min(self.lease_bytes_max);
+    /// Charges the memory that the feed will hold if the client stops reading after `batch`. It
+    /// does not wait, because the feed holds that memory already.
+    fn charge(&mut self, batch: &[ChangeEvent]) -> Result<(), FeedError> {
+        let bytes = self.feed.buffered_bytes() + batch.iter().map(estimated_bytes).sum::<usize>();
         if bytes < UNCHARGED_BYTES {
             self.lease.release();
-        } else if self.lease.cover(bytes, UNCHARGED_BYTES).await.is_err() {
+            return Ok(());
+        }
+        let bytes = (bytes + CHUNKS_BYTES).next_multiple_of(UNIT_BYTES);
+        self.lease.try_cover(bytes).map_err(|_| {
             let reason = "too many large responses and change feeds are waiting for clients to \
                 read them; resume later, or on another node";
-            return Err(RequestError::Busy(reason.to_owned()).into());
-        }
-        Ok(batch)
+            RequestError::Busy(reason.to_owned()).into()
+        })
     }
 
-    /// Encodes one chunk of the pending events.
-    fn encode_pending(&mut self) -> Vec<u8> {
+    /// Moves about one chunk of the pending events to the output.
+    fn encode_pending(&mut self) {
         let now = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default();
         let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
-        let mut out =
-            Vec::with_capacity((2 * ENVELOPE_BYTES * self.pending.len()).min(CHUNK_BYTES));
         let started = Instant::now();
-        while out.len() < CHUNK_BYTES
+        while self.output.is_small()
             && let Some(event) = self.pending.next()
         {
-            self.format.event(&mut out, &event, now_ms);
             self.last_sent = Some((started, event.position));
+            self.format.event(&mut self.output, event, now_ms);
         }
-        out
     }
 }
 

@@ -80,6 +80,8 @@ pub(crate) struct Queue {
     producer: Mutex<Producer>,
     requests: Arc<Semaphore>,
     bytes: Arc<Semaphore>,
+    /// The total size of all queued requests.
+    bytes_max: usize,
     counts: Arc<Counts>,
     worker: Mutex<Option<JoinHandle<()>>>,
 }
@@ -126,6 +128,7 @@ impl Queue {
     pub(crate) fn start(node: Node, options: QueueOptions) -> Self {
         let (sender, queue) = mpsc::unbounded_channel();
         let counts = Arc::new(Counts::default());
+        let bytes_max = node.options().memory.queued_writes_bytes();
         let worker = Worker {
             node,
             options,
@@ -141,7 +144,8 @@ impl Queue {
                 sender: Some(sender),
             }),
             requests: Arc::new(Semaphore::new(options.capacity)),
-            bytes: Arc::new(Semaphore::new(BYTES_MAX)),
+            bytes: Arc::new(Semaphore::new(bytes_max)),
+            bytes_max,
             counts,
             worker: Mutex::new(Some(tokio::spawn(worker.run(queue)))),
         }
@@ -156,7 +160,7 @@ impl Queue {
         done: Option<oneshot::Sender<QueueOutcome>>,
         enqueue_timeout: Duration,
     ) -> Result<u64, QueueFull> {
-        let bytes = request.weight().min(BYTES_MAX);
+        let bytes = request.weight().min(self.bytes_max);
         let permits = u32::try_from(bytes).expect("capped by the queue");
         let capacity = async {
             let slot = Arc::clone(&self.requests).acquire_owned().await.ok()?;
@@ -506,8 +510,6 @@ fn weight(error: &RequestError, elapsed: Duration) -> u32 {
     }
 }
 
-/// The total size of all queued requests.
-const BYTES_MAX: usize = 128 << 20;
 /// Matches the size of one group-commit batch on the leader.
 const BATCH_BYTES_MAX: usize = 4 << 20;
 /// Long enough for a lost quorum to return. A request that times out while waiting for the quorum

@@ -19,7 +19,7 @@ use node::{
 };
 
 use crate::encoding::request::{self, ParseError};
-use crate::encoding::response::{Envelope, Format};
+use crate::encoding::response::{self, Envelope, Format};
 use crate::handlers::active_requests;
 use crate::handlers::idempotency_key;
 use crate::handlers::queued;
@@ -27,7 +27,7 @@ use crate::server::activity::RequestContext;
 use crate::server::body;
 use crate::server::body::Body;
 use crate::server::budget::Lease;
-use crate::server::delivery;
+use crate::server::delivery::{self, NoPages};
 use crate::server::parameters::{self, ParameterError, Parameters, RequestedLevel};
 use crate::server::redirect;
 use crate::server::respond;
@@ -113,7 +113,9 @@ pub(crate) async fn handle(
     envelope.raft_index = served.raft_index.filter(|_| parameters.flag("raft_index"));
     let served_by = HeaderValue::from_str(&served.served_by);
     let failed = served.reply.error.is_some();
-    let mut response = delivery::response(server, &lease, served.reply, envelope).await;
+    let (results, reply) = (served.reply.outcomes.len(), served.reply);
+    let output = delivery::render(results, move || response::output(reply, &envelope)).await;
+    let mut response = delivery::response(server, &lease, output, None::<NoPages>);
     // rqlite names the node only where statements were run.
     if let (false, Ok(served_by)) = (failed, served_by) {
         response.headers_mut().insert(SERVED_BY, served_by);

@@ -6,8 +6,9 @@
 use node::{StepError, StepOutcome, StepResult};
 
 use crate::encoding::json;
+use crate::encoding::output::Output;
 use crate::hrana::error;
-use crate::hrana::output::{Output, RowFormat};
+use crate::hrana::fields::{self, Rows};
 use crate::hrana::response::Continuation;
 
 /// The position within the results of a batch, which arrive in pages.
@@ -36,13 +37,13 @@ impl Entries {
                     if !self.has_begun {
                         json::unsigned(out.put(r#"{"type":"step_begin","step":"#), self.step);
                         out.put(",");
-                        out.columns(&execution.columns);
+                        fields::columns(out, &execution.columns);
                         out.put("}\n");
                     }
-                    out.rows(execution.rows, RowFormat::Entries);
+                    out.rows(execution.rows, Rows::Entries);
                     if is_last_page {
                         out.put(r#"{"type":"step_end""#);
-                        out.changes(execution.rows_affected, execution.last_insert_id);
+                        fields::changes(out, execution.rows_affected, execution.last_insert_id);
                         out.put("}\n");
                     }
                 }

@@ -96,12 +96,10 @@ async fn serve(
         baton: Some(key.sign(&stream)),
         base_url: base_url(server, &stream.session),
     });
-    let is_query = |it: &Execution| !it.columns.is_empty() && it.last_insert_id.is_none();
     let completed = Completed {
         api,
         continuation: continuation.unwrap_or_default(),
         layout: prepared.plan.layout,
-        is_read_only: !may_write || executions(&results).all(is_query),
         results,
         cursor,
         was_autocommit,
@@ -250,7 +248,8 @@ fn unavailable(api: Api, pipeline: Pipeline, cause: &RequestError) -> Response<B
     } else {
         response::failed_pipeline(&continuation, requests, &cause)
     };
-    respond::json(StatusCode::OK, output.into_bytes())
+    // Without rows, the whole output is text.
+    respond::json(StatusCode::OK, output.text)
 }
 
 /// Bounds the response of [`unavailable`], which repeats its error for every request.
@@ -260,7 +259,7 @@ fn body_error(cause: &BodyError) -> Response<Body> {
     let code = match cause {
         BodyError::Overloaded => error::code_name(ErrorCode::BUSY),
         BodyError::Read(_) | BodyError::Timeout(_) => "PROTOCOL_ERROR",
-        BodyError::TooLarge(_) => "REQUEST_TOO_LARGE",
+        BodyError::TooLarge(_) | BodyError::TooManyValues(_) => "REQUEST_TOO_LARGE",
     };
     error::response(cause.status(), code, &cause.to_string())
 }

@@ -8,7 +8,8 @@
 //! 3. [`plan`] validates the requests and flattens them into one list of steps. Nothing has run up
 //!    to this point, so a protocol error changes nothing.
 //! 4. `handler` passes the steps to the node.
-//! 5. [`response`] and [`cursor`] render the results into an [`output::Output`].
+//! 5. [`response`] and [`cursor`] render the results into an
+//!    [`Output`](crate::encoding::output::Output).
 
 pub(crate) mod access;
 pub mod api;
@@ -16,8 +17,8 @@ pub mod baton;
 pub mod cursor;
 mod delivery;
 pub mod error;
+mod fields;
 pub(crate) mod handler;
-pub mod output;
 pub mod plan;
 pub mod request;
 pub mod response;

@@ -5,8 +5,9 @@ use std::vec;
 use node::{Description, ErrorCode, Execution, StepError, StepOutcome, StepResult};
 
 use crate::encoding::json;
+use crate::encoding::output::Output;
 use crate::hrana::error;
-use crate::hrana::output::{Output, RowFormat};
+use crate::hrana::fields::{self, Rows};
 use crate::hrana::plan::{Layout, Slot};
 
 /// The fields that tell the client how to continue its stream.
@@ -206,11 +207,11 @@ fn write_batch(out: &mut Output, outcomes: impl Iterator<Item = StepOutcome>) {
 fn write_execution(out: &mut Output, execution: Execution) {
     let returned = execution.rows.len() as u64;
     out.put("{");
-    out.columns(&execution.columns);
+    fields::columns(out, &execution.columns);
     out.put(r#","rows":["#);
-    out.rows(execution.rows, RowFormat::Elements);
+    out.rows(execution.rows, Rows::Elements);
     out.put("]");
-    out.changes(execution.rows_affected, execution.last_insert_id);
+    fields::changes(out, execution.rows_affected, execution.last_insert_id);
     json::unsigned(out.put(r#","rows_read":"#), returned);
     json::unsigned(out.put(r#","rows_written":"#), execution.rows_affected);
     let milliseconds = execution.elapsed.as_micros() as f64 / 1e3;
@@ -225,7 +226,7 @@ fn write_description(out: &mut Output, description: &Description) {
         out.put("}");
     });
     out.put(",");
-    out.columns(&description.columns);
+    fields::columns(out, &description.columns);
     json::boolean(out.put(r#","is_explain":"#), description.is_explain);
     json::boolean(out.put(r#","is_readonly":"#), description.is_read_only);
     out.put("}");

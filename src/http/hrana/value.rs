@@ -20,6 +20,7 @@ use serde::de::{self, Deserializer, MapAccess, Visitor};
 use node::{Value, ValueRef};
 
 use crate::encoding::json;
+use crate::encoding::rows::{ByteEncoding, LongValue};
 
 const BASE64: GeneralPurpose = GeneralPurpose::new(
     &STANDARD,
@@ -129,27 +130,23 @@ impl<'de> Visitor<'de> for ScalarVisitor {
     }
 }
 
-/// Appends a row as an array of values.
-pub(super) fn write_row(out: &mut Vec<u8>, row: &[ValueRef<'_>]) {
-    out.push(b'[');
-    for (position, value) in row.iter().enumerate() {
-        if position > 0 {
-            out.push(b',');
-        }
-        write(out, *value);
-    }
-    out.push(b']');
-}
-
-fn write(out: &mut Vec<u8>, value: ValueRef<'_>) {
+/// Appends a value, or returns it if it can be long.
+pub(super) fn write<'a>(out: &mut Vec<u8>, value: ValueRef<'a>) -> Option<LongValue<'a>> {
+    let long = |before, bytes, encoding| {
+        Some(LongValue {
+            before,
+            bytes,
+            encoding,
+            after: r#""}"#,
+        })
+    };
     match value {
         ValueRef::Blob(bytes) => {
-            out.extend_from_slice(br#"{"type":"blob","base64":""#);
-            let start = out.len();
-            out.resize(start + bytes.len().div_ceil(3) * 4, 0);
-            let written = BASE64.encode_slice(bytes, &mut out[start..]);
-            out.truncate(start + written.expect("four bytes were reserved for every three"));
-            out.push(b'"');
+            return long(
+                r#"{"type":"blob","base64":""#,
+                bytes,
+                ByteEncoding::UnpaddedBase64,
+            );
         }
         ValueRef::Integer(value) => {
             out.extend_from_slice(br#"{"type":"integer","value":""#);
@@ -167,9 +164,9 @@ fn write(out: &mut Vec<u8>, value: ValueRef<'_>) {
         // SQLite also turns NaN into NULL.
         ValueRef::Null | ValueRef::Real(_) => out.extend_from_slice(br#"{"type":"null""#),
         ValueRef::Text(bytes) => {
-            out.extend_from_slice(br#"{"type":"text","value":"#);
-            json::text(out, bytes);
+            return long(r#"{"type":"text","value":""#, bytes, ByteEncoding::Text);
         }
     }
     out.push(b'}');
+    None
 }

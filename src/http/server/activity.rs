@@ -33,7 +33,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use node::Client;
 
 use crate::server::body::{Body, BoxError};
-use crate::server::budget::Holder;
+use crate::server::budget::{Budget, ClientId, Exhausted, Holder, Lease};
 use crate::server::options::HttpOptions;
 use crate::server::routes::{Endpoint, Route};
 use crate::telemetry::otlp::TracedRequest;
@@ -48,6 +48,8 @@ pub(crate) enum ConnectionTimeout {
     Header,
     #[error("timed out waiting for the client to read the response")]
     Write,
+    #[error("other responses need the memory of this one")]
+    CutOff,
     #[error("idle timeout")]
     Idle,
     #[error("the user has lost the permission for the response that was being sent")]
@@ -146,6 +148,8 @@ impl Activity {
         };
         if state.downloads.iter().any(is_revoked) {
             Some(ConnectionTimeout::Revoked)
+        } else if self.holder.is_cut_off() {
+            Some(ConnectionTimeout::CutOff)
         } else if exceeds(state.head_since, options.header_timeout) {
             Some(ConnectionTimeout::Header)
         } else if exceeds(state.blocked_since, write_timeout)
@@ -188,6 +192,7 @@ impl Activity {
         RequestGuard {
             context,
             is_responding: false,
+            lease: None,
         }
     }
 
@@ -342,16 +347,22 @@ impl Drop for EvictableGuard<'_> {
 }
 
 /// Counts a request as active until dropped.
-#[derive(Debug)]
 pub(crate) struct RequestGuard {
     context: RequestContext,
     is_responding: bool,
+    lease: Option<Lease>,
 }
 
 impl RequestGuard {
     /// Returns the context for the request's handler.
     pub(crate) fn context(&self) -> RequestContext {
         self.context.clone()
+    }
+
+    /// Takes one unit of `budget` for as long as the request is active.
+    pub(crate) fn charge(&mut self, budget: &Budget) -> Result<(), Exhausted> {
+        let lease = budget.lease(ClientId::at(self.context.address()), self.context.holder());
+        self.lease.insert(lease).acquire(1)
     }
 
     /// Moves the guard into the response body, so the request stays active while it is sent.
@@ -502,7 +513,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for TrackedStream<S> {
 }
 
 /// The kernel reports a socket as writable only after much of its buffer has been sent, which can
-/// be thousands of events. The timeout is finite so that an abandoned feed is closed eventually.
+/// be hundreds of events. The timeout is finite so that an abandoned feed is closed eventually.
 const SLOW_READER_WRITE_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 
 /// Longer than a feed that is being read needs to notice that its permission was revoked.

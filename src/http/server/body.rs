@@ -11,6 +11,7 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyDataStream, BodyExt, Full, StreamBody};
 use tokio::time::timeout;
 
+use crate::encoding::request::ValueCounter;
 use crate::server::activity::{EvictableGuard, RequestContext};
 use crate::server::budget::{Exhausted, Lease};
 use crate::server::state::Server;
@@ -39,10 +40,13 @@ pub(crate) fn streamed<E: Into<BoxError>>(
 const RESERVED_BYTES_MAX: usize = 64 * 1024;
 
 /// The granularity of leases on the body budget.
-pub(crate) const UNIT_BYTES: usize = 64 * 1024;
+pub(crate) const UNIT_BYTES: usize = 16 * 1024;
 
 /// Bodies up to this size are not charged to the budget; the connection itself uses more memory.
 pub(crate) const FREE_BYTES: usize = 4 * 1024;
+
+/// A JSON value takes as much memory once parsed as this many bytes of a string do.
+const VALUE_BYTES: usize = 48;
 
 /// This many bytes, or the end of the body, must arrive within each read timeout. By default that
 /// is about 0.5 KiB per second.
@@ -70,6 +74,9 @@ pub(crate) enum BodyError {
     /// The body exceeds this limit in bytes.
     #[error("request body larger than {0} bytes; raise -http-max-body or send smaller batches")]
     TooLarge(usize),
+    /// The parsed body would exceed the whole budget, which holds this many values.
+    #[error("more than {0} values in one request; send smaller batches, or raise -memory-limit")]
+    TooManyValues(usize),
 }
 
 impl BodyError {
@@ -79,7 +86,7 @@ impl BodyError {
             Self::Read(_) => StatusCode::BAD_REQUEST,
             Self::Overloaded => StatusCode::SERVICE_UNAVAILABLE,
             Self::Timeout(_) => StatusCode::REQUEST_TIMEOUT,
-            Self::TooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
+            Self::TooLarge(_) | Self::TooManyValues(_) => StatusCode::PAYLOAD_TOO_LARGE,
         }
     }
 }
@@ -140,8 +147,8 @@ impl<'a> ProgressTimer<'a> {
 ///
 /// An excessive `Content-Length` is rejected before any data is buffered. The received bytes are
 /// counted too, because a chunked body declares no length. The lease covers the bytes received, not
-/// the declared length, which a client can inflate at no cost. The caller must keep the lease as
-/// long as it holds data derived from the body.
+/// the declared length, which a client can inflate at no cost. Many small values count as more than
+/// their bytes. The caller must keep the lease as long as it holds data derived from the body.
 pub(crate) async fn read(
     server: &Server,
     request: Request<Body>,
@@ -166,6 +173,8 @@ pub(crate) async fn read(
     }
     let mut progress = ProgressTimer::new(&context, server.options.body_read_timeout);
     let mut bytes = Vec::with_capacity(announced.min(RESERVED_BYTES_MAX));
+    let mut counter = ValueCounter::default();
+    let values_max = server.options.body_bytes_total_max / VALUE_BYTES;
     let rejection = loop {
         let chunk = match progress.next(&mut stream).await {
             Ok(Some(chunk)) => chunk,
@@ -176,9 +185,13 @@ pub(crate) async fn read(
         if chunk.len() > bytes_max - bytes.len() {
             break BodyError::TooLarge(bytes_max);
         }
-        let length = bytes.len() + chunk.len();
-        if length > FREE_BYTES
-            && let Err(exhausted) = lease.cover(length, UNIT_BYTES).await
+        let (length, values) = (bytes.len() + chunk.len(), counter.count(&chunk));
+        if values > values_max {
+            break BodyError::TooManyValues(values_max);
+        }
+        let charged = length.max(values * VALUE_BYTES);
+        if charged > FREE_BYTES
+            && let Err(exhausted) = lease.cover(charged, UNIT_BYTES).await
         {
             break exhausted.into();
         }

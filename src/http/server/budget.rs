@@ -10,14 +10,18 @@
 //! | another client | [`EvictionDelay::other_client`] | it holds more than the requester would |
 //! | another client | [`EvictionDelay::same_client`] | it holds as much, such as one connection |
 //! | the requester | [`EvictionDelay::same_client`] | the lease is no smaller than the new one |
+//! | any client | [`EvictionDelay::stalled`] | none |
 //!
 //! Among the candidates, the victim belongs to the client that holds the most. That client's
 //! largest lease is evicted, and among equals the one that has been evictable the longest.
+//!
+//! A lease that is in use cannot be evicted, so a budget of memory also has a reserve. Only a small
+//! lease, or a client that holds little, may take it.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -47,6 +51,8 @@ pub(crate) struct EvictionDelay {
     pub(crate) other_client: Duration,
     /// The delay for an eviction in favour of the same client.
     pub(crate) same_client: Duration,
+    /// The delay for an eviction in favour of any request, however large.
+    pub(crate) stalled: Duration,
 }
 
 /// The budget is exhausted and no lease can be evicted, or the requester itself was evicted.
@@ -59,6 +65,7 @@ pub(crate) struct Holder {
     evictable_since: Mutex<Option<Instant>>,
     /// Has no permits. Closed on eviction, which wakes all waiters.
     eviction: Semaphore,
+    is_cut_off: AtomicBool,
 }
 
 impl Holder {
@@ -67,6 +74,7 @@ impl Holder {
         Arc::new(Self {
             evictable_since: Mutex::new(None),
             eviction: Semaphore::new(0),
+            is_cut_off: AtomicBool::new(false),
         })
     }
 
@@ -86,6 +94,11 @@ impl Holder {
         self.eviction.is_closed()
     }
 
+    /// Whether the holder was evicted from a budget of [`Resource::Responses`].
+    pub(crate) fn is_cut_off(&self) -> bool {
+        self.is_cut_off.load(Ordering::Relaxed)
+    }
+
     fn evictable_for(&self, idle_min: Duration, now: Instant) -> Option<Duration> {
         let since = *self.evictable_since.lock();
         let idle = now.saturating_duration_since(since?);
@@ -96,7 +109,20 @@ impl Holder {
 /// A limited amount of a resource, with the usage of each client.
 pub(crate) struct Budget(Arc<Pool>);
 
+/// What a budget limits.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum Resource {
+    /// Connections or disk space, without a reserve.
+    Other,
+    /// The memory of requests, which their handlers release when they are evicted.
+    Requests,
+    /// The memory of responses, which is released only when the connection is closed.
+    Responses,
+}
+
 struct Pool {
+    resource: Resource,
+    total: usize,
     delay: EvictionDelay,
     next_id: AtomicU64,
     state: Mutex<BudgetState>,
@@ -130,7 +156,13 @@ pub(crate) struct Lease {
 
 impl Budget {
     pub(crate) fn new(total: usize, delay: EvictionDelay) -> Self {
+        Self::of(Resource::Other, total, delay)
+    }
+
+    pub(crate) fn of(resource: Resource, total: usize, delay: EvictionDelay) -> Self {
         Self(Arc::new(Pool {
+            resource,
+            total,
             delay,
             next_id: AtomicU64::new(0),
             state: Mutex::new(BudgetState {
@@ -171,12 +203,15 @@ impl Lease {
         if self.holder.is_evicted() {
             return Err(Exhausted);
         }
-        while state.available < amount {
+        while state.available < amount + self.reserve_to_leave(&state, amount) {
             let (client, id) = state
                 .eviction_victim(self, amount, self.pool.delay)
                 .ok_or(Exhausted)?;
             if let Some(allocation) = state.remove(&client, id) {
-                allocation.holder.eviction.close();
+                let cuts_off = self.pool.resource == Resource::Responses;
+                let holder = &allocation.holder;
+                holder.is_cut_off.fetch_or(cuts_off, Ordering::Relaxed);
+                holder.eviction.close();
             }
         }
         state.available -= amount;
@@ -192,6 +227,40 @@ impl Lease {
         allocation.held += amount;
         self.held += amount;
         Ok(())
+    }
+
+    /// The part of the budget that must stay available after the lease has grown by `amount`.
+    fn reserve_to_leave(&self, state: &BudgetState, amount: usize) -> usize {
+        let reserve = self.pool.total / 4;
+        let client_held = state.clients.get(&self.client).map_or(0, |it| it.held);
+        let may_take_reserve = self.pool.resource == Resource::Other
+            || client_held + amount <= reserve
+            || self.held + amount <= reserve / 32
+            // The whole budget may be no larger than one lease.
+            || self.held + amount > self.pool.total - reserve;
+        if may_take_reserve { 0 } else { reserve }
+    }
+
+    /// Grows the lease to `amount`, or to three quarters of the budget if that is less. Waits until
+    /// that is possible, and fails only if the holder is evicted.
+    pub(crate) async fn wait_to_cover(&mut self, amount: usize) -> Result<(), Exhausted> {
+        while self.try_cover(amount).is_err() {
+            if self.holder.is_evicted() {
+                return Err(Exhausted);
+            }
+            // Two leases that wait to grow could otherwise wait for each other.
+            self.release();
+            sleep(ATTEMPT_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::wait_to_cover`], but fails instead of waiting.
+    pub(crate) fn try_cover(&mut self, amount: usize) -> Result<(), Exhausted> {
+        match amount.min(self.pool.total / 4 * 3).checked_sub(self.held) {
+            Some(missing @ 1..) => self.acquire(missing),
+            _ => Ok(()),
+        }
     }
 
     /// Like [`Self::acquire`], but retries briefly, because exhaustion is often temporary.
@@ -255,13 +324,14 @@ impl BudgetState {
             } else if usage.held == requested {
                 (delay.same_client, 0)
             } else {
-                continue;
+                (delay.stalled, 0)
             };
             for (id, allocation) in &usage.allocations {
-                if allocation.held < held_min || Arc::ptr_eq(&allocation.holder, &requester.holder)
-                {
+                if Arc::ptr_eq(&allocation.holder, &requester.holder) {
                     continue;
                 }
+                let is_smaller = allocation.held < held_min;
+                let idle_min = if is_smaller { delay.stalled } else { idle_min };
                 if let Some(idle) = allocation.holder.evictable_for(idle_min, now) {
                     let rank = (usage.held, allocation.held, idle);
                     victim = victim.max(Some((rank, *id, client)));
@@ -284,8 +354,8 @@ impl BudgetState {
 }
 
 /// The retries last slightly longer than the same-client eviction delay of request bodies.
-const ATTEMPTS: u32 = 6;
-const ATTEMPT_INTERVAL: Duration = Duration::from_millis(250);
+const ATTEMPTS: u32 = 60;
+const ATTEMPT_INTERVAL: Duration = Duration::from_millis(25);
 
 #[cfg(test)]
 mod tests {
@@ -295,6 +365,7 @@ mod tests {
     const DELAY: EvictionDelay = EvictionDelay {
         other_client: SECOND,
         same_client: Duration::from_secs(5),
+        stalled: Duration::from_secs(30),
     };
 
     /// Creates a lease of `amount` that has been evictable for `idle`.
@@ -355,6 +426,25 @@ mod tests {
         drop(recent);
         other.holder.eviction.close();
         assert_eq!(other.acquire(1), Err(Exhausted), "the requester is evicted");
+    }
+
+    #[test]
+    fn reserve_is_left_to_small_leases_and_modest_clients() {
+        let budget = Budget::of(Resource::Requests, 12_800, DELAY);
+        let _busy = lease_of(&budget, "greedy", 9_000, None);
+        assert_eq!(empty_lease(&budget, "greedy").acquire(601), Err(Exhausted));
+        let _more = lease_of(&budget, "greedy", 600, None);
+        assert_eq!(empty_lease(&budget, "greedy").acquire(101), Err(Exhausted));
+        assert_eq!(empty_lease(&budget, "greedy").acquire(100), Ok(()));
+        assert_eq!(empty_lease(&budget, "modest").acquire(3_200), Ok(()));
+    }
+
+    #[test]
+    fn stalled_response_is_cut_off_for_any_request() {
+        let budget = Budget::of(Resource::Responses, 100, DELAY);
+        let stalled = lease_of(&budget, "modest", 10, Some(31 * SECOND));
+        assert_eq!(empty_lease(&budget, "greedy").acquire(70), Ok(()));
+        assert!(stalled.holder.is_cut_off());
     }
 
     #[test]

@@ -2,12 +2,13 @@
 
 use std::convert::Infallible;
 use std::net::IpAddr;
+use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use http::Request;
+use http::{Request, StatusCode};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -19,7 +20,8 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use crate::server::activity::{Activity, ConnectionTimeout, ShutdownSignal, TrackedStream};
-use crate::server::budget::{Budget, ClientId, EvictionDelay, Holder, Lease};
+use crate::server::budget::{Budget, ClientId, EvictionDelay, Holder, Lease, Resource};
+use crate::server::respond;
 use crate::server::router;
 use crate::server::state::Server;
 use crate::server::tls::H2;
@@ -32,13 +34,16 @@ pub(crate) struct Connections {
     /// One unit per connection waiting for a slot. The limit keeps one client's waiting connections
     /// from crowding out other clients, which may be entitled to a slot.
     backlog: Budget,
+    /// One unit per active HTTP/2 request, which takes about as much memory as a connection.
+    streams: Budget,
     http1: Builder<TokioExecutor>,
     http2: Builder<TokioExecutor>,
 }
 
 impl Connections {
     pub(crate) fn new(server: Arc<Server>) -> Arc<Self> {
-        let http1 = Builder::new(TokioExecutor::new()).http1_only();
+        let mut http1 = Builder::new(TokioExecutor::new()).http1_only();
+        http1.http1().max_buf_size(BUFFER_BYTES_MAX);
         let mut http2 = Builder::new(TokioExecutor::new()).http2_only();
         // Limit the concurrent work that one client can cause. The `h2` crate's own limits on
         // resets and CONTINUATION frames apply too.
@@ -53,14 +58,19 @@ impl Connections {
         let delay = EvictionDelay {
             other_client: IDLE_EVICTION_DELAY,
             same_client: server.options.header_timeout,
+            stalled: Duration::MAX,
         };
         let backlog_delay = EvictionDelay {
             other_client: Duration::ZERO,
             same_client: Duration::MAX,
+            stalled: Duration::MAX,
         };
+        // One connection can have all its streams without the reserve.
+        let streams_max = server.options.connections_max.max(2 * STREAMS_MAX as usize);
         Arc::new(Self {
             slots: Budget::new(server.options.connections_max, delay),
             backlog: Budget::new(BACKLOG_MAX, backlog_delay),
+            streams: Budget::of(Resource::Responses, streams_max, delay),
             server,
             http1,
             http2,
@@ -85,7 +95,8 @@ impl Connections {
             return;
         };
         let activity = Activity::new(address, holder, shutdown);
-        if let Err(error) = stream.set_nodelay(true) {
+        let limited = platform::limit_unsent_bytes(stream.as_fd(), UNSENT_BYTES_MAX);
+        if let Err(error) = limited.and(stream.set_nodelay(true)) {
             tracing::debug!(%error, "HTTP connection closed before it was served");
             return;
         }
@@ -140,8 +151,13 @@ impl Connections {
         };
         let stream = TokioIo::new(TrackedStream::new(stream, Arc::clone(activity)));
         let service = service_fn(|request: Request<Incoming>| {
-            let (server, guard) = (Arc::clone(&self.server), activity.begin_request());
+            let (server, mut guard) = (Arc::clone(&self.server), activity.begin_request());
+            let is_admitted = !activity.is_h2() || guard.charge(&self.streams).is_ok();
             async move {
+                if !is_admitted {
+                    let busy = respond::text(StatusCode::SERVICE_UNAVAILABLE, TOO_MANY_STREAMS);
+                    return Ok(guard.until_sent(busy));
+                }
                 let mut request = request.map(|body| body.map_err(Into::into).boxed_unsync());
                 request.extensions_mut().insert(guard.context());
                 let response = router::handle(&server, request).await;
@@ -196,6 +212,8 @@ enum Close {
     Graceful,
 }
 
+const TOO_MANY_STREAMS: &str =
+    "too many concurrent HTTP/2 requests; retry later, or raise -http-max-connections";
 /// A connection in active use is rarely idle for this long between requests.
 const IDLE_EVICTION_DELAY: Duration = Duration::from_secs(1);
 /// The maximum number of connections waiting for a slot, across all clients.
@@ -211,4 +229,9 @@ const HEAD_BYTES_MAX: u32 = 256 << 10;
 const RESETS_MAX: usize = 50;
 const ERRORS_MAX: usize = 100;
 /// The send buffer of one HTTP/2 response.
-const SEND_BYTES_MAX: usize = 256 << 10;
+const SEND_BYTES_MAX: usize = 64 << 10;
+/// Each of an HTTP/1 connection's two buffers. It must hold a request's headers and its URL, which
+/// can have 64 KiB.
+const BUFFER_BYTES_MAX: usize = 96 << 10;
+/// The bytes that the kernel buffers for a client beyond those in flight.
+const UNSENT_BYTES_MAX: u32 = 128 << 10;

@@ -40,9 +40,6 @@ pub struct HttpOptions {
     pub queue: QueueOptions,
     /// Additional sections of `/status`.
     pub reports: Vec<Report>,
-    /// The maximum size of a statement response in bytes. Twice this amount is budgeted for unread
-    /// responses. Beyond that, clients that are not reading are evicted.
-    pub response_bytes_max: usize,
     /// Requests whose statements take at least this long are logged. `None` disables the log.
     pub slow_request_threshold: Option<Duration>,
     /// How long active requests and queued writes may take to finish at shutdown.
@@ -73,7 +70,6 @@ impl Default for HttpOptions {
             otlp: None,
             queue: QueueOptions::default(),
             reports: Vec::new(),
-            response_bytes_max: 256 * 1024 * 1024,
             slow_request_threshold: None,
             shutdown_timeout: Duration::from_secs(2),
             timeout_max: Duration::from_secs(60 * 60),

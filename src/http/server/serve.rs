@@ -14,7 +14,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout_at};
 use crate::auth::origin::OriginPolicy;
 use crate::handlers::queue::Queue;
 use crate::server::body::UNIT_BYTES;
-use crate::server::budget::{Budget, EvictionDelay};
+use crate::server::budget::{Budget, EvictionDelay, Resource};
 use crate::server::connection::Connections;
 use crate::server::options::HttpOptions;
 use crate::server::state::Server;
@@ -41,13 +41,15 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const BODY_EVICTION_DELAY: EvictionDelay = EvictionDelay {
     other_client: Duration::ZERO,
     same_client: Duration::from_secs(1),
+    stalled: Duration::MAX,
 };
 
-/// Long enough for a slow client to show progress: the kernel reports a socket as writable only
-/// after much of its buffer has been sent.
+/// A client that holds more than others loses a response at once. Otherwise a response is cut off
+/// only if the client has not read `UNSENT_BYTES_MAX` of it for a while.
 const RESPONSE_EVICTION_DELAY: EvictionDelay = EvictionDelay {
-    other_client: Duration::from_secs(30),
-    same_client: Duration::from_secs(30),
+    other_client: Duration::ZERO,
+    same_client: Duration::from_secs(2),
+    stalled: Duration::from_secs(10),
 };
 
 /// Serves the HTTP API of a node until `stop` completes. Active requests then have
@@ -75,11 +77,13 @@ async fn serve_until(
     rustix::net::listen(&listener, LISTEN_BACKLOG)?;
     let server = Arc::new(Server {
         origins: origin_policy(&node, &options, bound.ip().is_loopback()),
-        responses: Budget::new(
-            options.response_bytes_max.saturating_mul(2),
+        responses: Budget::of(
+            Resource::Responses,
+            node.options().memory.responses_bytes(),
             RESPONSE_EVICTION_DELAY,
         ),
-        bodies: Budget::new(
+        bodies: Budget::of(
+            Resource::Requests,
             options.body_bytes_total_max.next_multiple_of(UNIT_BYTES),
             BODY_EVICTION_DELAY,
         ),

@@ -88,7 +88,10 @@ fn registry(server: &Server, status: &NodeStatus) -> Registry {
         queued,
     );
     let others = transactions(&server.node.transaction_stats());
-    let others = others.into_iter().chain(machine(status)).chain([queue]);
+    let others = others
+        .into_iter()
+        .chain(machine(status, server.node.options().memory))
+        .chain([queue]);
     for (name, help, value) in gauges(status).into_iter().chain(others) {
         registry.register(name, help, ConstGauge::new(value));
     }
@@ -324,7 +327,7 @@ fn members(registry: &mut Registry, status: &NodeStatus) {
 }
 
 /// Disk space and memory use.
-fn machine(status: &NodeStatus) -> Vec<GaugeValue> {
+fn machine(status: &NodeStatus, memory: node::MemoryLimit) -> Vec<GaugeValue> {
     let mut gauges = Vec::new();
     if let Some((free, size)) = status.disk_usage.free_and_total_bytes {
         let (free, size) = (free as f64, size as f64);
@@ -336,7 +339,25 @@ fn machine(status: &NodeStatus) -> Vec<GaugeValue> {
             size,
         ));
     }
-    if let Some(bytes) = platform::resident_bytes() {
+    let usage = node::MemoryUsage::now();
+    gauges.extend([
+        (
+            "memory_limit_bytes",
+            "Memory that this process may use",
+            memory.bytes() as f64,
+        ),
+        (
+            "memory_sqlite_bytes",
+            "Memory that SQLite holds",
+            usage.sqlite_bytes as f64,
+        ),
+        (
+            "spill_disk_bytes",
+            "Disk space of large results, sorts and statement journals",
+            usage.spill.disk_bytes as f64,
+        ),
+    ]);
+    if let Some(bytes) = usage.resident_bytes {
         let help = "Resident memory of this process";
         gauges.push(("process_resident_memory_bytes", help, bytes as f64));
     }

@@ -53,6 +53,7 @@ pub(crate) async fn handle(server: &Server, parameters: &Parameters) -> Response
             "queue": queued::report(&server.queue_status()),
             "tls": tls(server),
         },
+        "memory": memory(server),
         "node": process(server),
         "os": operating_system(),
         "runtime": runtime(),
@@ -106,6 +107,17 @@ fn tls(server: &Server) -> Value {
 }
 
 /// The interactive transactions that this node holds.
+fn memory(server: &Server) -> Value {
+    let usage = node::MemoryUsage::now();
+    json!({
+        "limit_bytes": server.node.options().memory.bytes(),
+        "resident_bytes": usage.resident_bytes,
+        "sqlite_bytes": usage.sqlite_bytes,
+        "spill_memory_bytes": usage.spill.memory_bytes,
+        "spill_disk_bytes": usage.spill.disk_bytes,
+    })
+}
+
 fn transactions(server: &Server) -> Value {
     let stats = server.node.transaction_stats();
     json!({

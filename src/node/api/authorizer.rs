@@ -21,7 +21,7 @@ pub(crate) struct Authorizer {
 impl Authorizer {
     pub(crate) fn new(options: &NodeOptions, audit: AuditLog) -> Self {
         let audit = Arc::new(audit);
-        let logins = |store| Logins::new(store, &audit, options.password_check_bytes_max);
+        let logins = |store| Logins::new(store, &audit, options.memory.password_checks_bytes());
         Self {
             logins: options.credential_store.clone().map(logins),
             audit,

@@ -45,6 +45,8 @@ checks! {
     DiskSpace = "disk_space",
     /// An operation on the data directory does not return.
     DiskHung = "disk_hung",
+    /// Statements have failed for lack of memory or spill space, or memory is almost exhausted.
+    Memory = "memory",
     /// Checkpoints are blocked.
     Checkpoint = "checkpoint",
     /// A voter's `-archive` is missing or differs from the cluster's.

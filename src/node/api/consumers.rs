@@ -4,12 +4,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::requests::RequestError;
 
 /// The feeds that clients have open on this node.
-#[derive(Default)]
-pub(crate) struct Consumers(Mutex<Vec<Weak<AtomicU64>>>);
+pub(crate) struct Consumers {
+    open: Mutex<Vec<Weak<AtomicU64>>>,
+    reading: Semaphore,
+}
 
 /// The index that one feed has reached. The feed counts as open until this is dropped.
 pub(crate) struct Registration(Arc<AtomicU64>);
@@ -21,8 +24,21 @@ impl Registration {
 }
 
 impl Consumers {
+    pub(crate) fn new(reading_max: usize) -> Self {
+        Self {
+            open: Mutex::default(),
+            reading: Semaphore::new(reading_max),
+        }
+    }
+
+    /// Waits for a feed's turn to read the log. What it reads is in no budget until the feed has
+    /// returned it, so only a few feeds read at a time.
+    pub(crate) async fn turn_to_read(&self) -> Option<SemaphorePermit<'_>> {
+        self.reading.acquire().await.ok()
+    }
+
     pub(crate) fn register(&self) -> Result<Registration, RequestError> {
-        let mut open = self.0.lock();
+        let mut open = self.open.lock();
         open.retain(|feed| feed.strong_count() > 0);
         if open.len() >= CONSUMERS_MAX {
             return Err(RequestError::Busy(format!(
@@ -36,7 +52,7 @@ impl Consumers {
 
     /// The index that each open feed has reached.
     pub(crate) fn indexes(&self) -> Vec<u64> {
-        let open = self.0.lock();
+        let open = self.open.lock();
         open.iter()
             .filter_map(Weak::upgrade)
             .map(|it| it.load(Ordering::Relaxed))

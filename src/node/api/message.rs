@@ -5,8 +5,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 /// The kinds of peer requests and streams. `peers::wire` documents their payloads, except for
-/// `ACTIVE_REQUESTS` (`service::active_requests`), `FOREIGN_KEYS` (`service::foreign_keys`), and
-/// `CAPTURE` and `LOG_PAGE` (`service::changes`).
+/// `ACTIVE_REQUESTS` (`service::active_requests`), `FOREIGN_KEYS` (`service::foreign_keys`),
+/// `RESULT_ROWS` (`peers::large_results`), and `CAPTURE` and `LOG_PAGE` (`service::changes`).
 pub(crate) mod kind {
     pub(crate) const VOTE: u8 = 1;
     pub(crate) const PRE_VOTE: u8 = 2;
@@ -27,6 +27,7 @@ pub(crate) mod kind {
     pub(crate) const CAPTURE: u8 = 25;
     pub(crate) const LOG_PAGE: u8 = 26;
     pub(crate) const DELTA_VERSION: u8 = 30;
+    pub(crate) const RESULT_ROWS: u8 = 40;
 }
 
 /// Encodes a message.
@@ -70,16 +71,6 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError
         bincode::serde::decode_from_slice(bytes, CONFIG)
     };
     complete(bytes, decoded)
-}
-
-/// Like [`decode`], for a large message with result rows. bincode counts a row of one small integer
-/// as 20 bytes, although it takes 3.
-pub(crate) fn decode_rows<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
-    if bytes.len() <= MEDIUM_BYTES {
-        return decode(bytes);
-    }
-    let config = CONFIG.with_limit::<{ MESSAGE_BYTES_MAX * 8 }>();
-    complete(bytes, bincode::serde::decode_from_slice(bytes, config))
 }
 
 fn complete<T>(

@@ -8,6 +8,7 @@ use super::auth::{CredentialStore, Credentials};
 use super::changes::ChangeOptions;
 use super::error::Error;
 use super::health_report::BackupSettings;
+use super::memory::MemoryLimit;
 use super::session::TransactionLimits;
 use crate::api::Discovery;
 use crate::api::Recovery;
@@ -47,7 +48,9 @@ pub struct NodeOptions {
     pub insecure_cluster: bool,
     /// The maximum number of reader threads.
     pub readers: usize,
-    /// Bytes that SQLite may allocate in this process; 0: half of the machine's memory.
+    /// The memory of the whole process, which sets every limit that has no option of its own.
+    pub memory: MemoryLimit,
+    /// Bytes that SQLite may allocate in this process.
     pub heap_bytes_max: u64,
     /// How long to wait for another process to release the database file.
     pub open_timeout: Duration,
@@ -104,6 +107,8 @@ pub struct NodeOptions {
     pub transactions: TransactionLimits,
     /// The memory limit for the pages of one transaction. Further pages go to a spool file.
     pub spool_bytes_max: u64,
+    /// The disk space for large results, sorts and statement journals.
+    pub spill_bytes_max: u64,
     /// Bytes of checkpointed log that are retained for lagging followers.
     pub log_tail_bytes: u64,
     /// Additional bytes of log that are retained while a node is actively catching up.
@@ -117,13 +122,10 @@ pub struct NodeOptions {
     pub extensions: Extensions,
     /// Authorizes requests, including forwarded ones. `None` allows every request.
     pub credential_store: Option<Arc<dyn CredentialStore>>,
-    /// The memory that concurrent password checks may use, as their hashes declare it. A hash that
-    /// needs more runs alone.
-    pub password_check_bytes_max: u64,
     /// The credentials with which this node joins or bootstraps a cluster that requires
     /// authentication.
     pub join_as: Option<Credentials>,
-    /// The memory limit for the result rows of one request.
+    /// The size limit for the result rows of one request.
     pub result_bytes_max: usize,
     /// The rate, in bytes per second, of the background scrub, which verifies the checksums of the
     /// database file; 0 disables it.
@@ -139,9 +141,10 @@ pub struct NodeOptions {
 }
 
 impl NodeOptions {
-    /// The defaults of `wallaby serve` for a node on these addresses.
+    /// The defaults of `wallaby serve` for a node on these addresses, with 8 GiB of memory.
     #[must_use]
     pub fn new(data_dir: PathBuf, raft_addr: String, http_adv_addr: String) -> Self {
+        let memory = MemoryLimit::new(8 << 30);
         Self {
             data_dir,
             name: None,
@@ -156,8 +159,9 @@ impl NodeOptions {
             cluster_key: None,
             node_certificates: None,
             insecure_cluster: false,
-            readers: READERS,
-            heap_bytes_max: 0,
+            readers: memory.readers(),
+            memory,
+            heap_bytes_max: memory.heap_bytes(),
             open_timeout: Duration::from_secs(10),
             checkpoint_wal_bytes: CHECKPOINT_WAL_BYTES,
             checkpoint_entries: CHECKPOINT_ENTRIES,
@@ -183,14 +187,14 @@ impl NodeOptions {
             transaction_bytes_max: TRANSACTION_BYTES_MAX,
             changes: ChangeOptions::default(),
             transactions: TransactionLimits::default(),
-            spool_bytes_max: SPOOL_BYTES_MAX,
+            spool_bytes_max: memory.spool_bytes(),
+            spill_bytes_max: SPILL_BYTES_MAX,
             log_tail_bytes: LOG_TAIL_BYTES,
             log_catch_up_bytes: LOG_CATCH_UP_BYTES,
             snapshot_wal_bytes_max: SNAPSHOT_WAL_BYTES_MAX,
             log_segment_bytes: LogOptions::default().segment_bytes,
             extensions: Extensions::default(),
             credential_store: None,
-            password_check_bytes_max: 40 << 20,
             join_as: None,
             result_bytes_max: Limits::default().result_bytes_max,
             scrub_rate: SCRUB_RATE,
@@ -228,9 +232,6 @@ pub(super) const SCRUB_RATE: u64 = 8 << 20;
 /// Once a day.
 const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Most reader threads run only while slow queries occupy the others.
-pub(super) const READERS: usize = 64;
-
 /// A checkpoint has several fsyncs and writes each changed page once, so a longer WAL makes random
 /// writes cheaper. It also makes each page lookup slower, and the final step longer.
 pub(super) const CHECKPOINT_WAL_BYTES: u64 = 32 << 20;
@@ -249,8 +250,8 @@ pub(super) const ENTRY_BYTES_MAX: usize = 2 << 20;
 /// 4 GiB for one transaction.
 pub(super) const TRANSACTION_BYTES_MAX: u64 = 4 << 30;
 
-/// 64 MiB of page images in memory.
-pub(super) const SPOOL_BYTES_MAX: u64 = 64 << 20;
+/// Enough to sort the largest transaction, and to keep its journal.
+const SPILL_BYTES_MAX: u64 = 4 * TRANSACTION_BYTES_MAX;
 
 /// 1 GiB: about what a busy cluster writes in the minute that a node needs to install a snapshot.
 const LOG_CATCH_UP_BYTES: u64 = 1 << 30;

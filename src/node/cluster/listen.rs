@@ -36,7 +36,9 @@ pub(crate) fn listen(options: &NodeOptions, identity: &Identity) -> Result<Endpo
         idle_timeout: options.election_timeout().max(IDLE_MIN),
         connect_timeout: options.connect_timeout,
     };
-    Ok(Endpoint::bind_over(options.sockets.as_ref(), &opened)?)
+    let endpoint = Endpoint::bind_over(options.sockets.as_ref(), &opened)?;
+    endpoint.limit_requests(options.memory.forwarded_bytes());
+    Ok(endpoint)
 }
 
 fn resolve(addr: &str) -> Result<SocketAddr, Error> {

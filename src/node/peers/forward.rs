@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::large_results::{FetchError, LargeResults, Ticket};
 use super::session::{SessionOperation, SessionReply};
 use super::wire::WireLogId;
 use crate::api::auth::{Credentials, Permission};
@@ -16,7 +17,8 @@ use crate::api::client::Client;
 use crate::api::idempotency_key::IdempotencyKey;
 use crate::api::message::{self, DecodeError};
 use crate::api::{LeaderError, Level, LoadOptions, RequestError, SqlResponse, WriteSummary};
-use sql::{PackedRows, Request};
+use sql::{DetachedRows, Progress, Request, RowsLayout};
+use transport::Peer;
 
 /// A request forwarded to the leader. It carries the client's credentials, because the leader
 /// authorizes it against its own credential store.
@@ -121,21 +123,23 @@ pub(crate) enum OperationResult {
     Sql(SqlResponse),
     Written(Vec<Result<WriteSummary, RequestError>>),
     Session(SessionReply),
+    /// Results whose spilled rows must still be fetched; see [`super::large_results`].
+    Detached(Box<(Results, Ticket, RowsLayout)>),
+}
+
+/// The variants of [`OperationResult`] that can have spilled rows.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) enum Results {
+    Sql(SqlResponse),
+    Steps(Progress),
 }
 
 /// Encodes a reply. Returns `None` if it is larger than `bytes_max`.
 pub(crate) async fn encode_reply(reply: ForwardedReply, bytes_max: usize) -> Option<Vec<u8>> {
-    let row_bytes = match &reply {
-        Ok(OperationResult::Sql(served)) => served.reply.rows().map(PackedRows::bytes).sum(),
-        Ok(OperationResult::Session(SessionReply::Ran(progress))) => progress.result_bytes,
-        _ => 0,
-    };
-    let encoded = if row_bytes > bytes_max {
-        return None;
-    } else if row_bytes > INLINE_BYTES_MAX {
-        blocking(move || message::encode(&reply)).await
-    } else {
-        message::encode(&reply)
+    let encoded = match reply {
+        // Only these can have many result sets, because their names would be spilled.
+        Ok(OperationResult::Detached(_)) => blocking(move || message::encode(&reply)).await,
+        reply => message::encode(&reply),
     };
     (encoded.len() <= bytes_max).then_some(encoded)
 }
@@ -145,7 +149,7 @@ pub(crate) async fn decode_reply(bytes: Bytes) -> Result<ForwardedReply, DecodeE
     if bytes.len() <= INLINE_BYTES_MAX {
         return message::decode(&bytes);
     }
-    blocking(move || message::decode_rows(&bytes)).await
+    blocking(move || message::decode(&bytes)).await
 }
 
 /// Larger replies would stall the other tasks of a runtime worker for milliseconds.
@@ -217,6 +221,42 @@ impl Operation {
 }
 
 impl OperationResult {
+    /// Leaves the spilled rows, if any, with `large_results`.
+    pub(crate) fn detach(self, large_results: &LargeResults, ticket: impl Fn() -> Ticket) -> Self {
+        let (detached, results) = match self {
+            Self::Sql(mut it) => (DetachedRows::take(it.reply.rows_mut()), Results::Sql(it)),
+            Self::Session(SessionReply::Ran(mut it)) => {
+                (DetachedRows::take(it.rows_mut()), Results::Steps(it))
+            }
+            other => return other,
+        };
+        let Some((rows, layout)) = detached else {
+            return results.into();
+        };
+        let ticket = ticket();
+        large_results.keep(ticket, rows);
+        Self::Detached(Box::new((results, ticket, layout)))
+    }
+
+    /// Fetches the rows that `peer` has detached, if any.
+    pub(crate) async fn attach(
+        self,
+        large_results: &LargeResults,
+        peer: &Peer,
+    ) -> Result<Self, FetchError> {
+        let Self::Detached(detached) = self else {
+            return Ok(self);
+        };
+        let (mut results, ticket, layout) = *detached;
+        // Boxed, to keep the future of every write small.
+        let file = Box::pin(large_results.fetch(peer, ticket, &layout)).await?;
+        let is_attached = match &mut results {
+            Results::Sql(served) => layout.attach(&file, served.reply.rows_mut()),
+            Results::Steps(progress) => layout.attach(&file, progress.rows_mut()),
+        };
+        is_attached.then(|| results.into()).ok_or(FetchError::Gone)
+    }
+
     /// Returns the SQL results, or an error if the leader replied with another variant.
     pub(crate) fn into_sql_response(self) -> Result<SqlResponse, LeaderError> {
         match self {
@@ -228,5 +268,14 @@ impl OperationResult {
     /// Returns the error for a result that does not match the requested operation.
     pub(crate) fn unexpected(&self) -> RequestError {
         RequestError::Unknown(format!("unexpected reply from the leader: {self:?}"))
+    }
+}
+
+impl From<Results> for OperationResult {
+    fn from(results: Results) -> Self {
+        match results {
+            Results::Sql(served) => Self::Sql(served),
+            Results::Steps(progress) => Self::Session(SessionReply::Ran(progress)),
+        }
     }
 }

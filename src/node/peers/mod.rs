@@ -17,6 +17,7 @@ pub(crate) mod append_frame;
 pub(crate) mod forward;
 mod heartbeats;
 pub(crate) mod invalid_message;
+pub(crate) mod large_results;
 pub(crate) mod network;
 pub(crate) mod quorum;
 pub(crate) mod session;

@@ -81,8 +81,7 @@ impl SessionOperation {
         }
     }
 
-    /// Limits a forwarded operation to the permissions that the serving node grants, and to results
-    /// that fit into a reply.
+    /// Limits a forwarded operation to the permissions that the serving node grants.
     pub(crate) fn restrict(&mut self, access: Access) {
         if let Self::Batch { segment, .. }
         | Self::Begin { segment, .. }
@@ -90,8 +89,6 @@ impl SessionOperation {
         {
             segment.access.may_read &= access.may_read;
             segment.access.may_write &= access.may_write;
-            let bytes_max = &mut segment.result_bytes_max;
-            *bytes_max = sql::FORWARDED_RESULT_BYTES_MAX.min(*bytes_max);
         }
     }
 }

@@ -22,6 +22,7 @@ use crate::api::{LeaderError, RequestError, SqlResponse, WriteSummary};
 use crate::peers::forward::{
     ForwardedReply, ForwardedRequest, Operation, OperationResult, SqlMode, decode_reply,
 };
+use crate::peers::large_results::{FetchError, Ticket};
 use crate::peers::wire::{self, kind};
 use crate::store::reply_cache::CacheLookup;
 use raft::log_id_of;
@@ -248,13 +249,19 @@ impl Inner {
             forwarding.await
         };
         let reply = reply.map_err(|error| classify_transport_error(&error, is_idempotent))?;
-        decode_reply(reply).await.unwrap_or_else(|error| {
+        let result = decode_reply(reply).await.unwrap_or_else(|error| {
             let error = if is_idempotent {
                 RequestError::Failed(error.to_string())
             } else {
                 RequestError::Unknown(error.to_string())
             };
             Err(error.into())
+        })?;
+        let attached = result.attach(&self.large_results, &peer).await;
+        attached.map_err(|error| match error {
+            FetchError::Transport(_) | FetchError::Gone if is_idempotent => LeaderError::NotLeader,
+            _ if is_idempotent => RequestError::Overloaded(error.to_string()).into(),
+            _ => RequestError::Unknown(error.to_string()).into(),
         })
     }
 
@@ -284,8 +291,9 @@ impl Inner {
         let (permissions, what) = forwarded.work.permissions();
         let is_idempotent = forwarded.work.is_idempotent();
         let leading = pin!(self.lead(forwarded.work, timeout));
+        let ticket = || Ticket(self.keys.generate(false).id);
         match client.serve(permissions, leading).await {
-            Ok(reply) => reply,
+            Ok(reply) => Ok(reply?.detach(&self.large_results, ticket)),
             Err(_) if is_idempotent => Err(RequestError::NotPermitted(what.to_owned()).into()),
             Err(revoked) => Err(RequestError::Unknown(revoked.to_string()).into()),
         }

@@ -184,7 +184,15 @@ impl Peers {
                 Ok(wire::encode(&self.transfer(peer, message).await))
             }
             kind::HEARTBEAT => Ok(wire::encode(&self.heartbeat(peer, &body).await?)),
-            kind::FORWARD => Ok(self.serve_forwarded(wire::decode(&body)?).await),
+            kind::FORWARD => {
+                let forwarded = wire::decode(&body)?;
+                drop(body);
+                Ok(self.serve_forwarded(forwarded).await)
+            }
+            kind::RESULT_ROWS => {
+                let (request, inner) = (wire::decode(&body)?, self.inner()?);
+                Ok(inner.large_results.serve(request).await)
+            }
             kind::PROGRESS => Ok(self.progress(&body).await),
             kind::FOREIGN_KEYS => {
                 let inner = self.node.get().and_then(Weak::upgrade);
@@ -248,8 +256,7 @@ impl Peers {
         if let Some(reply) = encode_reply(result, bytes_max).await {
             return reply;
         }
-        let reason =
-            "the result is too large to be forwarded; send the request to the leader".to_owned();
+        let reason = "too many results to forward; send the request to the leader".to_owned();
         rejection(if is_idempotent {
             RequestError::Overloaded(reason)
         } else {

@@ -5,6 +5,7 @@
 //! `/status`, the metrics, the command line and the console display that list and judge nothing.
 
 mod local;
+mod memory;
 mod observed;
 
 use std::cmp::Reverse;

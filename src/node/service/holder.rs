@@ -17,7 +17,6 @@ use crate::api::session::{TransactionHandle, TransactionId, TransactionOwner};
 use crate::api::{LeaderError, RequestError};
 use crate::cluster::resignation::is_acting_leader;
 use crate::peers::session::{Continuation, SessionOperation, SessionReply};
-use crate::store::disk_space;
 use crate::store::reply_cache::CacheLookup;
 use crate::store::transaction::{
     Ending, Location, SegmentGuard, Transaction, TransactionJob, cancelled, lost,
@@ -32,27 +31,17 @@ use wal::Position;
 
 /// Enforces the limits that must interrupt a running statement, or that apply to readers.
 pub(super) async fn expire_transactions(inner: Arc<Inner>) {
-    let (cluster, mut free_before) = (&inner.cluster, 0);
+    let cluster = &inner.cluster;
     loop {
         tokio::time::sleep(EXPIRY_INTERVAL).await;
         let wal_bytes = cluster.watches.db_stats.borrow().wal_bytes;
         let growth_bytes_max = cluster.options.snapshot_wal_bytes_max;
         cluster.transactions.expire(wal_bytes, growth_bytes_max);
-        let Some(holder) = cluster.transactions.lock_holder() else {
-            free_before = 0;
-            continue;
-        };
-        // Temporary files must not fill the disk of the Raft log. A transaction that uses no space
-        // continues on a full disk, because it may be deleting rows.
-        cluster.disk_space.refresh().await;
-        let free = cluster.disk_space.data_free_bytes();
-        let used = std::mem::replace(&mut free_before, free).saturating_sub(free);
-        if free < disk_space::reserve(&cluster.options)
-            && used > TEMPORARY_GROWTH_BYTES_MAX
-            && holder.idle().is_none()
+        cluster.transactions.limit_memory();
+        inner.large_results.expire();
+        if let Some(holder) = cluster.transactions.lock_holder()
+            && !is_acting_leader(cluster)
         {
-            holder.abort(lost("its temporary files were filling the leader's disk"));
-        } else if !is_acting_leader(cluster) {
             holder.abort(lost("the leader changed"));
         }
     }
@@ -364,8 +353,6 @@ fn locked(wait: Duration) -> StepError {
 }
 
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
-/// Per [`EXPIRY_INTERVAL`], once the disk is down to its reserve.
-const TEMPORARY_GROWTH_BYTES_MAX: u64 = 1 << 20;
 /// For a handle up to this age, a commit would still be in the reply cache, which keeps it for a
 /// minute. The difference allows for clock skew.
 const RESOLUTION_WINDOW: Duration = Duration::from_secs(50);

@@ -31,6 +31,7 @@ use crate::cluster::membership::Membership;
 use crate::cluster::resignation::is_acting_leader;
 use crate::peers::append_feed::AwaitedIndex;
 use crate::peers::forward::{ForwardedRequest, Operation, ReadGuarantees, ReadPurpose, SqlMode};
+use crate::peers::large_results::LargeResults;
 use crate::peers::snapshot_receiver::SnapshotReceiver;
 use crate::store::disk_space::DiskSpace;
 use crate::store::disk_watch::DiskWatch;
@@ -100,6 +101,7 @@ pub(crate) struct Inner {
     pub(crate) leader_restore: LeaderRestore,
     pub(crate) hash_chain: Arc<HashChain>,
     pub(crate) consumers: Consumers,
+    pub(crate) large_results: LargeResults,
     /// Whether an older member has prevented the leader from enabling capture for its webhook.
     /// Writes wait for the lock, so that none of them overtakes the first attempt.
     pub(crate) webhook_start: tokio::sync::Mutex<bool>,
@@ -263,18 +265,13 @@ impl Node {
                 (Route::Local, _) if !active_requests::is_traced() => key.known(),
                 (_, SqlMode::Query(_)) => None,
                 _ if Writer::runs_alone(&write.request) => key.known(),
+                _ if inner.reply_cache.is_crowded() => key.known(),
                 _ => Some(key.get_or_generate(&inner.keys)),
             };
             let request = write.request.clone();
             let work = Operation::Run { mode, request, key };
             let forwarded = ForwardedRequest::new(work, left, write.caller.clone());
-            let is_remote = matches!(route, Route::Remote { .. });
-            match inner.dispatch(route, forwarded).await {
-                Err(LeaderError::Rejected(error)) if is_remote => {
-                    Ok(Box::pin(self.read_instead(mode, write, deadline, error)).await?)
-                }
-                done => done?.into_sql_response(),
-            }
+            inner.dispatch(route, forwarded).await?.into_sql_response()
         })
         .await
     }

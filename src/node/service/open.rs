@@ -40,6 +40,7 @@ use crate::store::hash_chain::HashChain;
 use crate::store::identity::Identity;
 use crate::store::rebuild;
 use crate::store::recovery::{Recovered, recover};
+use pages::SpillOptions;
 use pages::assert_version;
 use sql::{STACK_BYTES, set_temp_directory};
 use transport::BoxFuture;
@@ -81,6 +82,13 @@ impl Node {
             assert_version()?;
             take_data_dir(&options)?;
             set_temp_directory(&options.data_dir);
+            let spill = SpillOptions {
+                dir: options.data_dir.clone(),
+                memory_bytes_max: options.memory.spill_bytes(),
+                disk_bytes_max: options.spill_bytes_max,
+                disk_reserve_bytes: crate::store::disk_space::reserve(&options),
+            };
+            spill.install();
             let mut options = options;
             rebuild::resume(&mut options)?;
             match Self::open_once(options.clone()).await {

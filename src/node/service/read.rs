@@ -29,12 +29,11 @@ use openraft::async_runtime::WatchReceiver as _;
 use super::node::{Inner, Node};
 use super::read_index::ReadIndexKey;
 use crate::api::LeaderError;
-use crate::api::{Level, ReadRequest, RequestError, SqlResponse, WriteRequest};
-use crate::peers::forward::{ReadPurpose, SqlMode};
+use crate::api::{Level, ReadRequest, RequestError, SqlResponse};
+use crate::peers::forward::ReadPurpose;
 use crate::store::write::served;
 use mutants::{self, Bug};
 use raft::{LeaderId, Payload, ProposalResponder};
-use sql::Writer;
 
 impl Node {
     /// Serves a linearizable read on this node, whether or not it is the leader.
@@ -56,43 +55,6 @@ impl Node {
         inner.applied(read.index_min, deadline).await?;
         let reply = inner.read(read.request, deadline).await?;
         Ok(served(reply, None, &inner.cluster.options.http_adv_addr))
-    }
-
-    /// Serves a forwarded read on this node if the leader could not return its result, as when the
-    /// result exceeds a frame. A linearizable read satisfies every consistency level.
-    ///
-    /// # Errors
-    ///
-    /// Returns the leader's `error` if it has another cause, or if the request may write.
-    pub(super) async fn read_instead(
-        &self,
-        mode: SqlMode,
-        forwarded: &WriteRequest,
-        deadline: Instant,
-        error: RequestError,
-    ) -> Result<SqlResponse, RequestError> {
-        let request = &forwarded.request;
-        let (terms, purpose) = match (mode, &error) {
-            (SqlMode::Query(terms), RequestError::Overloaded(_)) => (terms, ReadPurpose::Query),
-            // The leader must assume that an oversized reply to `/db/request` belongs to a write.
-            (SqlMode::Request(terms), RequestError::Overloaded(_) | RequestError::Unknown(_)) => {
-                let is_read_only = match self.inner() {
-                    Ok(inner) => matches!(inner.is_read_only(request, deadline).await, Ok(true)),
-                    Err(_) => false,
-                };
-                if !is_read_only || Writer::sets_foreign_keys(request) {
-                    return Err(error);
-                }
-                (terms, ReadPurpose::Request)
-            }
-            _ => return Err(error),
-        };
-        let timeout = deadline.saturating_duration_since(Instant::now());
-        let read = ReadRequest {
-            caller: forwarded.caller.clone(),
-            ..terms.read(request.clone(), timeout)
-        };
-        self.read_linearizable(read, purpose).await
     }
 }
 

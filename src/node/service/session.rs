@@ -44,6 +44,12 @@ pub struct SessionResponse {
 pub struct Cursor(Box<Runner>);
 
 impl Cursor {
+    /// The memory that the remaining steps take.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        self.0.segment.weight()
+    }
+
     /// Returns the next results, with at most one page of a large query, or `None` at the end.
     pub fn fetch(&mut self) -> BoxFuture<'_, Option<Vec<StepResult>>> {
         Box::pin(async move {

@@ -55,6 +55,7 @@ fn open_log(options: &NodeOptions, identity: LogIdentity) -> Result<Log, Error> 
     };
     let sizes = LogOptions {
         segment_bytes: options.log_segment_bytes,
+        cache_bytes_max: options.memory.log_cache_bytes(),
         ..LogOptions::default()
     };
     Ok(Log::open(Watched::files(files), identity, sizes)?)
@@ -82,7 +83,9 @@ pub(crate) fn recover(
 ) -> Result<Recovered, Error> {
     let dir = &options.data_dir;
     let log = open_log(options, LogIdentity { cluster, node })?;
-    let reply_cache = Arc::new(ReplyCache::open(dir, options.foreign_keys)?);
+    let mut reply_cache = ReplyCache::open(dir, options.foreign_keys)?;
+    reply_cache.bytes_max = options.memory.reply_cache_bytes();
+    let reply_cache = Arc::new(reply_cache);
     let record = CheckpointRecord::load(dir)?;
     let pending = pending_spool(dir, record.as_ref())?;
     let mut lock = StartLock::acquire(dir, options.open_timeout)?;

@@ -62,6 +62,8 @@ pub(crate) enum CacheLookup {
 
 /// A node's cached replies and replicated settings.
 pub(crate) struct ReplyCache {
+    /// The memory limit for the replies to each kind of key. There is none by default.
+    pub(crate) bytes_max: usize,
     named: TtlCache,
     generated: TtlCache,
     /// Cluster-wide settings, which never expire.
@@ -111,6 +113,7 @@ impl ReplyCache {
             }
         }
         Ok(Self {
+            bytes_max: usize::MAX,
             webhook,
             capture_settings,
             named,
@@ -179,7 +182,13 @@ impl ReplyCache {
 
     /// Whether optional replies should be omitted, to leave capacity for those of forwarded writes.
     pub(crate) fn is_half_full(&self) -> bool {
-        self.generated.bytes() > ttl_cache::BYTES_MAX / 2
+        self.generated.bytes() > self.bytes_max / 2
+    }
+
+    /// Whether forwarded writes should go without a generated key, to leave capacity for the
+    /// commits of transactions. If the leader fails, such a write has an unknown outcome.
+    pub(crate) fn is_crowded(&self) -> bool {
+        self.generated.unexpired_bytes() > self.bytes_max / 4 * 3
     }
 
     /// Makes the next batch commit `secret`, unless the cluster already has one.
@@ -221,10 +230,10 @@ impl ReplyCache {
     pub(crate) fn lookup(&self, key: IdempotencyKey) -> CacheLookup {
         let cache = self.cache(key);
         match cache.find(key) {
-            Found::Miss if cache.is_full() => {
+            Found::Miss if cache.is_full(self.bytes_max) => {
                 CacheLookup::Rejected(RequestError::Overloaded(format!(
                     "cached replies for idempotency keys exceed {} MiB",
-                    ttl_cache::BYTES_MAX >> 20
+                    self.bytes_max >> 20
                 )))
             }
             Found::Miss => CacheLookup::Miss,

@@ -152,7 +152,7 @@ impl Transaction {
     pub(crate) fn demote(&self, open: impl FnOnce() -> Option<ReadTransaction>) -> bool {
         let registry = self.registry.upgrade();
         let Some(reader) = registry
-            .filter(|it| it.make_reader_slot())
+            .filter(|it| it.make_reader_slot(&self.owner))
             .and_then(|_| open())
         else {
             return false;

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::transaction::{Ending, Location, Transaction, revoked, timed_out};
+use super::transaction::{Ending, Location, Transaction, lost, revoked, timed_out};
 use crate::api::counters::{Counters, NodeCounter};
 use crate::api::session::{TransactionId, TransactionLimits, TransactionOwner};
-use sql::ErrorCode;
+use sql::{ErrorCode, HeldReader};
 
 /// The transactions of one node.
 pub(crate) struct Transactions {
@@ -97,18 +97,57 @@ impl Transactions {
         readers
     }
 
-    /// Returns whether another transaction may hold a read connection. At the limit, this evicts a
-    /// reader that has exceeded the idle timeout, so that abandoned readers cannot block new ones.
-    pub(crate) fn make_reader_slot(&self) -> bool {
+    /// Returns whether a transaction of `owner` may hold a read connection. At the limit, this
+    /// evicts a reader that has exceeded the idle timeout, or else one of the client that has the
+    /// most. Neither abandoned readers nor one client can therefore block new readers.
+    pub(crate) fn make_reader_slot(&self, owner: &TransactionOwner) -> bool {
         let readers = self.readers();
         if readers.len() < self.limits.readers_max {
             return true;
         }
         let idlest = readers.iter().max_by_key(|reader| reader.idle());
-        let idlest = idlest.filter(|reader| reader.idle() >= Some(self.limits.idle_timeout));
-        let reason =
-            "it was idle while all read connections were in use (-transaction-max-readers)";
-        idlest.inspect(|it| it.abort(timed_out(reason))).is_some()
+        if let Some(idlest) = idlest.filter(|it| it.idle() >= Some(self.limits.idle_timeout)) {
+            let reason =
+                "it was idle while all read connections were in use (-transaction-max-readers)";
+            idlest.abort(timed_out(reason));
+            return true;
+        }
+        let count = |owner: &TransactionOwner| {
+            let owned = readers.iter().filter(|it| it.owner.is_same_client(owner));
+            owned.count()
+        };
+        let victim = readers
+            .iter()
+            .max_by_key(|it| (count(&it.owner), it.idle()));
+        let victim = victim.filter(|it| count(&it.owner) > count(owner) + 1);
+        let reason = "its client held most of the read connections (-transaction-max-readers)";
+        victim.inspect(|it| it.abort(lost(reason))).is_some()
+    }
+
+    /// Rolls back the largest idle readers while together they hold too much of SQLite's heap. A
+    /// cursor with a sort holds a few MiB. Running statements are limited by the heap itself.
+    pub(crate) fn limit_memory(&self) {
+        let Some(heap_bytes_max) = pages::heap_bytes_max() else {
+            return;
+        };
+        let bytes = |location: &mut Location| match location {
+            Location::Reader(reader) => reader.held.as_ref().map(HeldReader::heap_bytes),
+            _ => None,
+        };
+        let all = self.all().into_iter();
+        let mut idle: Vec<_> = all
+            .filter_map(|it| Some((it.with_location(bytes)?, it)))
+            .collect();
+        idle.sort_by_key(|(bytes, _)| *bytes);
+        let mut total = 0;
+        for (bytes, reader) in idle {
+            total += bytes;
+            if total > heap_bytes_max / IDLE_HEAP_DIVISOR {
+                reader.abort(lost(
+                    "open cursors and read transactions held too much memory (-memory-limit)",
+                ));
+            }
+        }
     }
 
     /// Rolls back the readers that have been idle for [`ABANDONED_AFTER`], because a requested
@@ -150,6 +189,8 @@ impl Transactions {
     }
 }
 
+/// Idle readers may hold a quarter of SQLite's heap.
+const IDLE_HEAP_DIVISOR: u64 = 4;
 const ABANDONED_AFTER: Duration = Duration::from_secs(30);
 /// 16 MiB by default, which is four times the size that triggers a checkpoint.
 const ABANDONED_GROWTH_DIVISOR: u64 = 64;

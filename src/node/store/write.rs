@@ -31,7 +31,7 @@ use crate::api::active_requests;
 use crate::api::client;
 use crate::api::health::Health;
 use crate::api::idempotency_key::IdempotencyKey;
-use crate::api::{RequestError, SqlResponse};
+use crate::api::{NodeOptions, RequestError, SqlResponse};
 use raft::LeaderId;
 use sql::{CancelToken, Reply, SqlCommit, Write};
 use transport::BoxFuture;
@@ -72,7 +72,9 @@ pub(crate) struct WriteQueue {
     state: Mutex<WaitingWrites>,
     /// The writer thread waits on this during the group-commit delay.
     batch_ready: Condvar,
+    /// One permit for each byte that may be queued. Beyond that, writes are rejected.
     capacity: Arc<Semaphore>,
+    bytes_max: usize,
     writer_thread: Arc<WriterHandle>,
     leadership: Arc<dyn Leadership>,
     /// The election timeout.
@@ -139,18 +141,20 @@ impl WriteQueue {
     pub(crate) fn new(
         writer_thread: &Arc<WriterHandle>,
         leadership: Arc<dyn Leadership>,
-        election_timeout: Duration,
+        options: &NodeOptions,
         reply_cache: &Arc<ReplyCache>,
         stages: &Arc<Stages>,
         health: &Arc<Health>,
     ) -> Arc<Self> {
+        let bytes_max = options.memory.waiting_writes_bytes();
         Arc::new(Self {
             state: Mutex::default(),
             batch_ready: Condvar::new(),
-            capacity: Arc::new(Semaphore::new(QUEUE_BYTES_MAX)),
+            capacity: Arc::new(Semaphore::new(bytes_max)),
+            bytes_max,
             writer_thread: Arc::clone(writer_thread),
             leadership,
-            election_timeout,
+            election_timeout: options.election_timeout(),
             reply_cache: Arc::clone(reply_cache),
             stages: Arc::clone(stages),
             health: Arc::clone(health),
@@ -278,9 +282,16 @@ impl WriteQueue {
     }
 
     fn reserve(&self, bytes: usize) -> Result<OwnedSemaphorePermit, RequestError> {
-        let permits = u32::try_from(bytes.min(QUEUE_BYTES_MAX)).expect("capped by the queue");
-        let permit = Arc::clone(&self.capacity).try_acquire_many_owned(permits);
-        let reason = || format!("more than {} MiB are queued", QUEUE_BYTES_MAX >> 20);
+        let permits = u32::try_from(bytes.min(self.bytes_max)).expect("capped by the queue");
+        let acquire = || Arc::clone(&self.capacity).try_acquire_many_owned(permits);
+        let permit = acquire().or_else(|_| {
+            // The writes of clients that have gone stay queued while the writer is busy.
+            let mut state = self.state.lock();
+            state.writes.retain(|it| !it.cancel_token.is_cancelled());
+            state.begins.retain(|(it, _)| !it.is_cancelled());
+            acquire()
+        });
+        let reason = || format!("more than {} MiB are queued", self.bytes_max >> 20);
         permit.map_err(|_| RequestError::Overloaded(reason()))
     }
 
@@ -576,8 +587,6 @@ const BATCH_BYTES_MAX: usize = 4 << 20;
 /// Extra wait for a write that has already executed when it times out. Its batch will end soon, and
 /// a definite outcome is worth the delay.
 const COMMIT_GRACE_PERIOD: Duration = Duration::from_millis(300);
-/// Maximum bytes of queued requests. Beyond this, writes are rejected as overloaded.
-const QUEUE_BYTES_MAX: usize = 256 << 20;
 
 #[cfg(test)]
 mod tests {

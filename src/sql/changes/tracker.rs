@@ -57,7 +57,7 @@ impl Tracker {
         }
         self.discard();
         // Without the hook, SQLite compiles DELETE to a truncation that would bypass it.
-        *cache = StatementCache::default();
+        cache.clear();
         if self.statements.take().is_some() {
             raw::stop_capture(connection);
             return Ok(());

@@ -27,6 +27,12 @@ impl HeldReader {
     pub fn savepoints(&self) -> Savepoints {
         self.0.savepoints()
     }
+
+    /// The part of SQLite's heap that the connection holds.
+    #[must_use]
+    pub fn heap_bytes(&self) -> u64 {
+        self.0.heap_bytes()
+    }
 }
 
 impl fmt::Debug for HeldReader {
@@ -108,6 +114,7 @@ impl Readers {
     ) -> Result<HeldReader, SetupError> {
         let mut reader = self.shared.open_reader()?;
         reader.adopt(savepoints, state)?;
+        reader.shrink();
         Ok(HeldReader(Box::new(reader)))
     }
 }
@@ -135,6 +142,7 @@ impl Shared {
             Err(error) => return (job.done)(Err(error)),
         };
         if !reader.is_autocommit() {
+            reader.shrink();
             job.held = Some(HeldReader(Box::new(reader)));
         } else if was_held {
             let mut spare = self.spare.lock();

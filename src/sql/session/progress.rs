@@ -4,7 +4,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::step::StepResult;
+use super::step::{StepOutcome, StepResult};
+use crate::packed_rows::PackedRows;
 use crate::pragmas::Flags;
 
 /// The settings and counters that SQLite would keep in the session's connection.
@@ -48,10 +49,21 @@ pub struct Progress {
     pub results: Vec<StepResult>,
     /// The session's state after those steps.
     pub state: SessionState,
-    /// The memory that their rows use.
+    /// The size of their rows.
     pub result_bytes: usize,
     /// Why the connection stopped.
     pub stop: Stop,
+}
+
+impl Progress {
+    /// Returns the rows of each step that was executed.
+    pub fn rows_mut(&mut self) -> impl Iterator<Item = &mut PackedRows> {
+        let outcomes = self.results.iter_mut().map(|it| &mut it.outcome);
+        outcomes.filter_map(|outcome| match outcome {
+            StepOutcome::Executed(execution) => Some(&mut execution.rows),
+            _ => None,
+        })
+    }
 }
 
 /// Why a connection stopped running the steps of a segment.

@@ -14,6 +14,7 @@ use crate::counters::{ChangeCounters, Changes, SessionChanges};
 use crate::failure::{Failure, check_space};
 use crate::pragmas::Flags;
 use crate::result_rows::RowFormat;
+use crate::result_space::ResultSpace;
 use crate::statement::{Executor, Scope, no_statement};
 use crate::tokens::{self, Keyword, Tokens};
 use crate::values::{Outcome, RequestKind, Statement, StatementResult};
@@ -54,7 +55,7 @@ pub(crate) struct Run<'a> {
     results: Vec<StepResult>,
     state: SessionState,
     stop: Stop,
-    bytes_left: usize,
+    space: ResultSpace,
     /// The offset of the last step that started outside a transaction, and the state before it.
     /// `None` while the transaction of an earlier segment is open.
     begun: Option<(usize, SessionState)>,
@@ -75,10 +76,10 @@ impl<'a> Run<'a> {
                 true => usize::MAX,
                 false => segment.steps.iter().rposition(is_not_query).unwrap_or(0),
             };
+        let mut space = executor.result_space();
+        space.bytes_left = space.bytes_left.min(segment.result_bytes_max);
         Self {
-            bytes_left: segment
-                .result_bytes_max
-                .min(executor.limits.result_bytes_max),
+            space,
             executor,
             connection,
             segment,
@@ -116,7 +117,8 @@ impl<'a> Run<'a> {
         Progress {
             results: self.results,
             state: self.state,
-            result_bytes: bytes_max.min(self.executor.limits.result_bytes_max) - self.bytes_left,
+            result_bytes: bytes_max.min(self.executor.limits.result_bytes_max)
+                - self.space.bytes_left,
             stop: self.stop,
         }
     }
@@ -274,6 +276,7 @@ impl<'a> Run<'a> {
                 return Err(denied("query"));
             }
             let description = self.executor.describe(self.connection, &statement.sql)?;
+            self.space.reserve_text(description.weight())?;
             return Ok(StepOutcome::Described(description));
         }
         let keyword = step.keyword();
@@ -325,7 +328,7 @@ impl<'a> Run<'a> {
         if offset == 0 && self.segment.paging == Paging::Resume {
             return self
                 .executor
-                .resume(self.connection, page_bytes, &mut self.bytes_left);
+                .resume(self.connection, page_bytes, &mut self.space);
         }
         let scope = Scope {
             kind: match self.connection_kind != ConnectionKind::Reader && self.may_write() {
@@ -341,12 +344,12 @@ impl<'a> Run<'a> {
                 StepAction::Execute | StepAction::Describe => RowFormat::ColumnsOnly,
             },
         };
-        let bytes_before = self.bytes_left;
-        let (connection, bytes_left) = (self.connection, &mut self.bytes_left);
-        match self.executor.run(connection, statement, scope, bytes_left) {
+        let bytes_before = self.space.bytes_left;
+        let (connection, space) = (self.connection, &mut self.space);
+        match self.executor.run(connection, statement, scope, space) {
             (outcome, None) => Ok(outcome),
             (_, Some(failure)) => {
-                self.bytes_left = bytes_before;
+                self.space.bytes_left = bytes_before;
                 Err(failure)
             }
         }

@@ -54,7 +54,7 @@ pub struct Segment {
     pub state: SessionState,
     /// The user's permissions.
     pub access: Access,
-    /// The memory limit for the rows of the remaining steps.
+    /// The size limit for the rows of the remaining steps.
     pub result_bytes_max: usize,
     /// Whether a query may be returned in pages.
     pub paging: Paging,

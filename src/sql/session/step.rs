@@ -166,6 +166,17 @@ pub struct Description {
     pub is_read_only: bool,
 }
 
+impl Description {
+    /// Returns the approximate memory use of the description in bytes.
+    pub(crate) fn weight(&self) -> usize {
+        let types = self.columns.iter().flat_map(|it| &it.declared_type);
+        let names = self.columns.iter().map(|it| &it.name).chain(types);
+        let texts = names.chain(self.parameters.iter().flatten());
+        let lists = size_of_val(&self.columns[..]) + size_of_val(&self.parameters[..]);
+        lists + texts.map(String::len).sum::<usize>()
+    }
+}
+
 /// Why a step failed.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize, thiserror::Error)]
 #[error("{message}")]

@@ -6,6 +6,7 @@ use super::{Executor, Scope, SubStatement};
 use crate::authorizer::Mode;
 use crate::failure::Failure;
 use crate::raw::Prepared;
+use crate::result_space::ResultSpace;
 use crate::schema::strings;
 use crate::tokens::Keyword;
 use crate::values::{Statement, StatementResult};
@@ -51,17 +52,17 @@ impl Executor {
         prepared: &mut Prepared,
         single: SubStatement,
         text: (&Statement, Scope),
-        bytes_left: &mut usize,
+        space: &mut ResultSpace,
     ) -> Result<StatementResult, Failure> {
         if connection.is_autocommit() {
             // SQLite may have rolled back by itself.
             self.control.schema_log.roll_back();
         }
         if !matches!(single.keyword, Keyword::Define | Keyword::DefineVirtual) {
-            return self.run_captured(connection, prepared, single, text, bytes_left);
+            return self.run_captured(connection, prepared, single, text, space);
         }
         let before = self.schema_version(connection);
-        let result = self.run_captured(connection, prepared, single, text, bytes_left)?;
+        let result = self.run_captured(connection, prepared, single, text, space)?;
         if before.is_none() || self.schema_version(connection) != before {
             self.control.schema_log.record(&prepared.sql());
         }
@@ -82,18 +83,18 @@ impl Executor {
         prepared: &mut Prepared,
         single: SubStatement,
         text: (&Statement, Scope),
-        bytes_left: &mut usize,
+        space: &mut ResultSpace,
     ) -> Result<StatementResult, Failure> {
         if !self.tracker.is_active() || prepared.is_read_only() && single.keyword != Keyword::Pragma
         {
-            return self.run_single(connection, prepared, single, text, bytes_left);
+            return self.run_single(connection, prepared, single, text, space);
         }
         if !single.is_protected {
             self.tracker.divide();
         }
         self.guard.set_mode(Mode::Server);
         self.tracker.before_write(connection, single.keyword)?;
-        let result = self.run_single(connection, prepared, single, text, bytes_left);
+        let result = self.run_single(connection, prepared, single, text, space);
         self.guard.set_mode(Mode::Server);
         self.tracker.after_write(connection, prepared);
         result

@@ -37,6 +37,7 @@ impl Executor {
                 prepared.is_none_or(|prepared| prepared.is_read_only() || prepared.is_explain());
             is_read_only &= !self.guard.is_change();
         }
+        self.guard.stop();
         self.settings.reset_pragmas(connection).is_ok() && is_read_only
     }
 

@@ -8,6 +8,7 @@ use super::Executor;
 use crate::authorizer::Mode;
 use crate::failure::Failure;
 use crate::result_rows::{self, RowFormat};
+use crate::result_space::ResultSpace;
 use crate::values::{Outcome, RequestKind};
 
 impl Executor {
@@ -26,7 +27,7 @@ impl Executor {
         &mut self,
         connection: &Connection,
         page_bytes: usize,
-        bytes_left: &mut usize,
+        space: &mut ResultSpace,
     ) -> Result<Outcome, Failure> {
         let closed = || Failure::new(ffi::SQLITE_ABORT, "the cursor has been closed");
         let mut prepared = self.suspended.take().ok_or_else(closed)?;
@@ -35,7 +36,7 @@ impl Executor {
         self.guard.start(None);
         self.guard.set_running(Mode::Read);
         self.counters.publish(connection);
-        let result = result_rows::run(&mut prepared, RowFormat::Paged { page_bytes }, bytes_left);
+        let result = result_rows::run(&mut prepared, RowFormat::Paged { page_bytes }, space);
         self.guard.stop();
         self.guard.set_mode(Mode::Server);
         let result =

@@ -19,7 +19,7 @@ use crate::schema::{each_row, table_names};
 use crate::script::{Script, Summary};
 use crate::statement::Scope;
 use crate::tables::Tables;
-use crate::temporary::with_files;
+use crate::temporary;
 use crate::tokens::{self, Keyword};
 use crate::values::{Outcome, Reply, RequestKind, StatementResult};
 use crate::violations::Violations;
@@ -55,10 +55,9 @@ impl Writer {
         self.ran_out_of_space = false;
         let counters = self.executor.counters.current();
         let mut reply = Reply::default();
-        let attempt = with_files(connection, || {
-            if matches!(import, Import::Script(script) if script.has_disallowed_pragma) {
-                return Attempt::Failed(Failure::new(ffi::SQLITE_AUTH, "disallowed pragma"));
-            }
+        let attempt = if matches!(import, Import::Script(it) if it.has_disallowed_pragma) {
+            Attempt::Failed(Failure::new(ffi::SQLITE_AUTH, "disallowed pragma"))
+        } else {
             self.executor.set_cancel_token(Some(cancel_token));
             let applied = self.apply_checked(connection, import);
             self.executor.set_cancel_token(None);
@@ -82,9 +81,11 @@ impl Writer {
                     self.roll_back(connection, Attempt::Failed(failure))
                 }
             }
-        });
+        };
+        // After a failure, the next transaction discards the temporary objects of a script.
+        let _ = temporary::discard_objects(connection);
         let mut sql_commit = SqlCommit::Done;
-        match attempt.unwrap_or_else(|error| Attempt::Failed(error.into())) {
+        match attempt {
             Attempt::Committed(replies) => {
                 return BatchResult {
                     replies,
@@ -188,10 +189,8 @@ impl Writer {
                 self.apply_long_statement(connection, sql)?;
                 return Ok(self.executor.has_open_transaction());
             }
-            let mut bytes_left = self.result_bytes_max;
-            let (outcome, failure) =
-                self.executor
-                    .run(connection, statement, SCOPE, &mut bytes_left);
+            let mut space = self.executor.result_space();
+            let (outcome, failure) = self.executor.run(connection, statement, SCOPE, &mut space);
             // In case the statement set the pragma in a form that the script does not recognize.
             self.executor
                 .settings

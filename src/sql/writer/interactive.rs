@@ -1,7 +1,6 @@
 //! An interactive transaction, which has the write connection to itself across requests.
 //!
-//! It is never rerun, because its client has already seen results. Its temporary storage is in
-//! files, because a migration may sort a whole table, and the choice cannot change after BEGIN.
+//! It is never rerun, because its client has already seen results.
 
 use std::sync::atomic::Ordering;
 
@@ -10,14 +9,12 @@ use rusqlite::Connection;
 use super::{Attempt, SqlCommit, Writer};
 use crate::cancellation::CancelToken;
 use crate::client_transaction::Savepoints;
-use crate::failure::Failure;
 use crate::run_time::RunTime;
 use crate::session::control::BeginMode;
 use crate::session::progress::{Progress, SessionState};
 use crate::session::run::{ConnectionKind, Run};
 use crate::session::segment::Segment;
 use crate::session::step::StepError;
-use crate::temporary::{use_files, use_memory};
 
 impl Writer {
     /// Begins SQLite's transaction. The next step must be the session's BEGIN or SAVEPOINT, unless
@@ -33,7 +30,6 @@ impl Writer {
         resumed: Option<(Savepoints, &SessionState)>,
     ) -> Result<(), StepError> {
         self.reset_connection(connection)?;
-        use_files(connection).map_err(Failure::from)?;
         let executor = &mut self.executor;
         executor.begin_write(connection)?;
         executor.transaction.is_exclusive = true;
@@ -103,6 +99,5 @@ impl Writer {
             let _ = self.executor.control.rollback();
         }
         let _ = self.reset_connection(connection);
-        let _ = use_memory(connection);
     }
 }

@@ -27,7 +27,7 @@ impl Writer {
         if request.transaction {
             return self.run_transaction(connection, request);
         }
-        let mut bytes_left = self.result_bytes_max;
+        let mut space = self.executor.result_space();
         let mut reply = Reply::default();
         for (index, statement) in request.statements.iter().enumerate() {
             if self.executor.is_cancelled() {
@@ -42,8 +42,7 @@ impl Writer {
                 scope.statements_max = skipped.statements_kept;
             }
             let (mut outcome, failure) =
-                self.executor
-                    .run(connection, statement, scope, &mut bytes_left);
+                self.executor.run(connection, statement, scope, &mut space);
             check_space(failure.as_ref())?;
             let is_aborted = connection.is_autocommit();
             if self.executor.statements_kept.is_some() {
@@ -80,7 +79,7 @@ impl Writer {
         request: &Request,
     ) -> Result<Result<Reply, Skip>, Failure> {
         let before = self.executor.counters.current();
-        let mut bytes_left = self.result_bytes_max;
+        let mut space = self.executor.result_space();
         let mut reply = Reply::default();
         let mut has_failed = false;
         self.executor.tracker.divide();
@@ -91,9 +90,7 @@ impl Writer {
             .filter(|statement| !statement.sql.is_empty())
         {
             let scope = scope_of(request);
-            let (outcome, failure) =
-                self.executor
-                    .run(connection, statement, scope, &mut bytes_left);
+            let (outcome, failure) = self.executor.run(connection, statement, scope, &mut space);
             check_space(failure.as_ref())?;
             reply.outcomes.push(outcome);
             if connection.is_autocommit() {
@@ -112,8 +109,11 @@ impl Writer {
             };
         }
         if has_failed {
-            self.executor.end_request(connection, &mut [])?;
-            self.executor.control.undo_savepoint()?;
+            let ended = self.executor.end_request(connection, &mut []);
+            match ended.and_then(|()| self.executor.control.undo_savepoint()) {
+                Err(_) if connection.is_autocommit() => return Ok(Err(Skip::Request(reply))),
+                undone => undone?,
+            }
             self.executor.counters.restore(before);
         } else {
             self.executor.release_request()?;

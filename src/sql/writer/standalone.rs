@@ -8,7 +8,6 @@ use rusqlite::{Connection, ffi};
 
 use super::{
     Batch, BatchResult, SqlCommit, Write, Writer, cancelled_reply, reject_request, scope_of,
-    with_files,
 };
 use crate::cancellation::{CancelToken, Transition};
 use crate::run_time::time_limit_exceeded;
@@ -104,28 +103,17 @@ impl Writer {
         request: &Request,
         statement: &Statement,
     ) -> (Reply, bool) {
-        let mut bytes_left = self.result_bytes_max;
-        let unready = |message| {
-            let reply = Reply {
-                outcomes: Vec::new(),
-                error: Some(message),
-            };
-            (reply, false)
-        };
+        let mut space = self.executor.result_space();
         let configured = self.executor.configure_capture(connection);
         if let Err(failure) = configured.and_then(|()| self.executor.reset_request(connection)) {
-            return unready(failure.message);
+            let reply = Reply {
+                outcomes: Vec::new(),
+                error: Some(failure.message),
+            };
+            return (reply, false);
         }
-        // VACUUM copies the whole database, which may not fit in memory.
-        let ran = with_files(connection, || {
-            let scope = scope_of(request);
-            self.executor
-                .run(connection, statement, scope, &mut bytes_left)
-        });
-        let (outcome, failure) = match ran {
-            Ok(ran) => ran,
-            Err(error) => return unready(error.to_string()),
-        };
+        let scope = scope_of(request);
+        let (outcome, failure) = self.executor.run(connection, statement, scope, &mut space);
         let mut reply = Reply {
             outcomes: vec![outcome],
             error: None,

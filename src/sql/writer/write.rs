@@ -2,7 +2,7 @@
 
 use super::Writer;
 use crate::session::segment::Segment;
-use crate::values::{Request, Statement};
+use crate::values::Request;
 
 /// One member of a batch. It receives one reply.
 #[derive(Clone, Debug)]
@@ -33,14 +33,5 @@ impl Write {
             Self::Request(request) => request.weight(),
             Self::Steps(segment) => segment.weight(),
         }
-    }
-
-    pub(super) fn statements(&self) -> impl Iterator<Item = &Statement> {
-        let (statements, steps) = match self {
-            Self::Request(request) => (&request.statements[..], &[][..]),
-            Self::Steps(segment) => (&[][..], &segment.steps[..]),
-        };
-        let of_steps = steps.iter().map(|step| &step.statement);
-        statements.iter().chain(of_steps)
     }
 }

@@ -154,6 +154,13 @@ const GROUPS: &[Group] = &[
         sizes: "FUZZ_SECONDS=120 FUZZ_PART={part}/3",
     },
     Group {
+        name: "hostile-load",
+        parts: 1,
+        minutes: 12,
+        tests: &["nightly hostile_load::"],
+        sizes: "WAL_HOSTILE_SECONDS=600 WAL_HOSTILE_ROWS=300000",
+    },
+    Group {
         name: "long-simulation",
         parts: 1,
         minutes: 6,

@@ -58,14 +58,14 @@ impl CredentialStore for Store {
     }
 }
 
-fn with_node<F>(bytes_max: u64, test: impl FnOnce(Node, Arc<Store>) -> F)
+fn with_node<F>(memory_bytes: u64, test: impl FnOnce(Node, Arc<Store>) -> F)
 where
     F: Future<Output = ()> + Send + 'static,
 {
     let store = Arc::new(Store::default());
     let cluster = InProcessCluster::start(1, 0, |options| {
         options.credential_store = Some(store.clone());
-        options.password_check_bytes_max = bytes_max;
+        options.memory = node::MemoryLimit::new(memory_bytes);
     });
     cluster.join(cluster.spawn(test(cluster.node(0), store)));
 }
@@ -108,8 +108,8 @@ fn guess(node: &Node, count: u32, patience: Duration, name: fn(u32) -> String) -
 #[test]
 fn abandoned_hashes_keep_their_memory() {
     simulated(|| {
-        for (bytes_max, running_max) in [(40 << 20, 2), (20 << 20, 1), (1 << 20, 1)] {
-            with_node(bytes_max, |node, store| async move {
+        for (memory_bytes, running_max) in [(1 << 30, 2), (400 << 20, 1), (128 << 20, 1)] {
+            with_node(memory_bytes, |node, store| async move {
                 let _guessers = guess(&node, 4, Duration::from_millis(4), |n| format!("user{n}"));
                 sleep(SECOND).await;
                 assert_eq!(store.0.lock().unwrap().running_max, running_max);
@@ -124,7 +124,7 @@ fn guessers_do_not_delay_a_first_login() {
         let names: [fn(u32) -> String; 2] = [|_| "user".to_owned(), |n| format!("unknown{n}")];
         for name in names {
             for (count, patience) in [(4, Duration::from_millis(4)), (100, 60 * SECOND)] {
-                with_node(20 << 20, |node, _| async move {
+                with_node(256 << 20, |node, _| async move {
                     let _guessers = guess(&node, count, patience, name);
                     sleep(SECOND).await;
                     assert!(succeed(&node, 1, "user-other").await <= 3 * HASH_TIME);
@@ -142,7 +142,7 @@ fn guessers_do_not_delay_a_first_login() {
 #[test]
 fn guessing_is_slow_even_without_waiting() {
     simulated(|| {
-        with_node(40 << 20, |node, store| async move {
+        with_node(1 << 30, |node, store| async move {
             let impatience = Duration::from_millis(4);
             let guessers = guess(&node, 8, impatience, |_| "user".to_owned());
             sleep(3 * SECOND).await;
@@ -164,7 +164,7 @@ fn guessing_is_slow_even_without_waiting() {
 #[test]
 fn waiting_logins_are_bounded_and_rejections_are_paced() {
     simulated(|| {
-        with_node(40 << 20, |node, _| async move {
+        with_node(1 << 30, |node, _| async move {
             let attempt = |n: u32| log_in(node.clone(), 1, "user".into(), n.to_string());
             let started = Instant::now();
             for n in 0..25 {

@@ -5,18 +5,18 @@ use std::sync::Arc;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use pages::limit_heap;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use pages::{SpillFile, SpillOptions, SpillUsage, limit_heap};
 use rusqlite::Connection;
 use sql::{
     CancelToken, Extensions, Limits, Outcome, Readers, ReadersOptions, Reply, Request, RequestKind,
     Rows, Statement, StatementResult, Value, Writer, WriterOptions,
 };
 use wal_tests::scratch;
+use wal_tests::seed::{Random, seed};
 use wal_tests::subprocess::isolated;
 use wallaby_http::encoding::request::{ParseError, parse_statements};
-use wallaby_http::encoding::response::{
-    Chunks, Envelope, Format, ResponseTooLarge, render, render_within,
-};
+use wallaby_http::encoding::response::{Envelope, Format, output};
 
 /// SQLite's heap limit in these tests.
 const HEAP_BYTES: u64 = 96 << 20;
@@ -319,8 +319,6 @@ fn out_of_memory_fails_and_releases_memory() {
         for sql in [
             format!("{rows} SELECT group_concat(randomblob(1000)) FROM c"),
             format!("{rows} SELECT json_group_array(hex(randomblob(200))) FROM c"),
-            format!("{rows} SELECT x, randomblob(1000) AS y FROM c ORDER BY y"),
-            format!("{rows} SELECT DISTINCT randomblob(1000) FROM c"),
             format!(
                 "SELECT {}",
                 ["length(hex(randomblob(30000000)))"; 9].join("||")
@@ -405,88 +403,126 @@ fn deeply_nested_body_is_rejected() {
     }
 }
 
+/// Long values, long column names and many rows, in every format.
 #[test]
-fn oversized_json_response_is_not_rendered() {
-    let envelope = |associative| Envelope {
-        kind: RequestKind::Query,
+fn large_response_is_encoded_in_small_chunks() {
+    let long_name = "n".repeat(10_000);
+    let text = "\u{1}\u{20ac}\u{2028}a".repeat(50_000);
+    let blob: Vec<u8> = (0..=255).cycle().take(300_001).collect();
+    let rows = |name: &str, values: Vec<Value>| Outcome {
+        result: StatementResult::Rows(Rows {
+            columns: vec![name.to_owned()],
+            types: vec![String::new()],
+            declared: vec![false],
+            values: values.into_iter().map(|value| vec![value]).collect(),
+        }),
         elapsed: Duration::ZERO,
-        raft_index: None,
-        format: Format {
-            associative,
-            ..Format::default()
-        },
     };
+    let long = vec![Value::Text(text.clone().into()), Value::Blob(blob.clone())];
     let reply = Reply {
-        outcomes: vec![Outcome {
-            result: StatementResult::Rows(Rows {
-                columns: vec!["n".repeat(10_000)],
-                types: vec!["text".to_owned()],
-                declared: vec![true],
-                values: (0..1000)
-                    .map(|_| vec![Value::Text(b"\x01\x02".to_vec())])
-                    .collect(),
-            }),
-            elapsed: Duration::ZERO,
-        }],
-        error: None,
+        outcomes: vec![
+            rows(&long_name, (0..200).map(Value::Integer).collect()),
+            rows("v", Vec::new()),
+            rows("v", long),
+        ],
+        error: Some("and an error".to_owned()),
     };
-    // The associative format repeats the column names in each row.
-    let whole = render(&reply, &envelope(true));
-    assert!(whole.len() > 10_000_000);
-    assert_eq!(
-        render_within(&reply, &envelope(true), 1 << 20),
-        Err(ResponseTooLarge(1 << 20))
-    );
-    assert_eq!(
-        render_within(&reply, &envelope(false), 5000),
-        Err(ResponseTooLarge(5000))
-    );
-    assert!(render_within(&reply, &envelope(false), 1 << 20).is_ok());
+    for flags in 0..8 {
+        let format = Format {
+            associative: flags & 1 != 0,
+            blob_array: flags & 2 != 0,
+            pretty: flags & 4 != 0,
+            ..Format::default()
+        };
+        let envelope = Envelope {
+            kind: RequestKind::Query,
+            elapsed: Duration::ZERO,
+            raft_index: None,
+            format,
+        };
+        let chunks: Vec<_> = output(reply.clone(), &envelope)
+            .map(Result::unwrap)
+            .collect();
+        assert!(format.pretty || chunks.iter().all(|chunk| chunk.len() < 90 << 10));
+        let parsed: serde_json::Value = serde_json::from_slice(&chunks.concat()).unwrap();
+        let cell = |result: usize, row: usize, name: &str| match format.associative {
+            true => &parsed["results"][result]["rows"][row][name],
+            false => &parsed["results"][result]["values"][row][0],
+        };
+        assert!((0..200).all(|row| *cell(0, row, &long_name) == row));
+        assert!(*cell(2, 0, "v") == text);
+        let expected = match format.blob_array {
+            true => serde_json::json!(blob),
+            false => BASE64_STANDARD.encode(&blob).into(),
+        };
+        assert!(*cell(2, 1, "v") == expected, "{format:?}");
+        assert_eq!(parsed["error"], "and an error");
+    }
+}
+
+fn limit_spill(dir: &scratch::Dir, disk_reserve_bytes: u64) {
+    let options = SpillOptions {
+        dir: dir.path().to_owned(),
+        memory_bytes_max: 1 << 20,
+        disk_bytes_max: u64::MAX,
+        disk_reserve_bytes,
+    };
+    options.install();
 }
 
 #[test]
-fn chunked_response_equals_unchunked() {
-    let rows = |count: usize| Outcome {
-        result: StatementResult::Rows(Rows {
-            columns: vec!["id".to_owned(), "name".to_owned(), "id".to_owned()],
-            types: vec!["integer".to_owned(), "text".to_owned(), String::new()],
-            declared: vec![true, true, false],
-            values: (0..count)
-                .map(|row| {
-                    let number = Value::Integer(i64::try_from(row).unwrap());
-                    let name = Value::Text(format!("number {row}").into_bytes());
-                    vec![number, name, Value::Null]
-                })
-                .collect(),
-        }),
-        elapsed: Duration::from_millis(3),
-    };
-    let failed = Outcome {
-        result: StatementResult::Failed("no such table: x".to_owned()),
-        elapsed: Duration::ZERO,
-    };
-    let reply = Reply {
-        outcomes: vec![rows(20_000), failed, rows(0), rows(1), rows(9_999)],
-        error: Some("and an error".to_owned()),
-    };
-    for (associative, pretty) in [(false, false), (true, false), (true, true)] {
-        let envelope = Envelope {
-            kind: RequestKind::Query,
-            elapsed: Duration::from_millis(7),
-            raft_index: Some(8),
-            format: Format {
-                associative,
-                pretty,
-                timings: true,
-                ..Format::default()
-            },
-        };
-        let chunks: Vec<Vec<u8>> = Chunks::new(reply.clone(), envelope).collect();
-        assert!(chunks.len() > 10, "{} chunks", chunks.len());
-        assert!(pretty || chunks.iter().all(|chunk| chunk.len() < 80 << 10));
+fn spill_file_behaves_like_a_vector() {
+    isolated(|| {
+        let (dir, mut random) = (scratch::on_disk(), Random::new(seed()));
+        limit_spill(&dir, 0);
+        let (file, mut expected) = (SpillFile::default(), Vec::new());
+        for round in (1..=255).cycle().take(600) {
+            let offset = random.pick(&[1, 1 << 16]);
+            let offset = random.below(1_000_000) / offset * offset;
+            let end = offset + 1 + random.below(150_000);
+            if random.below(8) == 0 {
+                file.truncate(offset as u64).unwrap();
+                expected.truncate(offset);
+            } else {
+                file.write_at(&vec![round; end - offset], offset as u64)
+                    .unwrap();
+                expected.resize(expected.len().max(end), 0);
+                expected[offset..end].fill(round);
+            }
+            let mut found = vec![1; expected.len()];
+            file.read_at(&mut found, 0).unwrap();
+            assert!(found == expected && file.bytes() == expected.len() as u64);
+        }
+        assert!(!file.is_in_memory());
+        file.truncate(0).unwrap();
+        assert_eq!(SpillUsage::now(), SpillUsage::default());
+    });
+}
+
+#[test]
+fn spilled_result_never_takes_the_disk_reserve() {
+    isolated(|| {
+        let (dir, mut fixture) = (scratch::on_disk(), Fixture::new(Limits::default()));
+        let rows = "WITH RECURSIVE c(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM c LIMIT 3000) \
+                    SELECT zeroblob(1000) FROM c";
+        limit_spill(&dir, u64::MAX);
+        assert_fails(&mut fixture, rows, &["its budget of 0 MiB is used up"]);
+        let insert = format!("INSERT INTO t {rows} RETURNING x");
+        let inserted = fixture.run(RequestKind::Execute, &insert);
         assert!(
-            chunks.concat() == render(&reply, &envelope),
-            "chunked and unchunked output differ"
+            matches!(inserted, StatementResult::Failed(_)),
+            "{inserted:?}"
         );
-    }
+        assert_eq!(
+            (SpillUsage::now().memory_bytes, SpillUsage::now().disk_bytes),
+            (0, 0)
+        );
+        limit_spill(&dir, 0);
+        fixture.run(RequestKind::Execute, &insert);
+        let StatementResult::Rows(rows) = fixture.run(RequestKind::Query, "SELECT x FROM t") else {
+            panic!("rows expected");
+        };
+        assert!(!rows.values.is_in_memory());
+        assert!(rows.values.to_vec() == vec![vec![Value::Blob(vec![0; 1000])]; 3000]);
+    });
 }

@@ -4,16 +4,13 @@
 //! If this process can create a cgroup, the kernel enforces the limits. Otherwise the node uses all
 //! CPUs, and the test checks only its anonymous memory.
 
-use std::fs::Permissions;
 use std::io::Write as _;
-use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
 use serde_json::json;
 use wal_tests::client::Client;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::control_group::ControlGroup;
-use wal_tests::process;
 
 const MIB: u64 = 1 << 20;
 /// Total memory of the machine.
@@ -32,33 +29,16 @@ fn anonymous_bytes(cluster: &ProcessCluster) -> u64 {
     kib.parse::<u64>().unwrap() * 1024
 }
 
-/// Starts the node through a script that first moves the process into the cgroup.
-fn confine(cluster: &mut ProcessCluster, cgroup: &ControlGroup) {
-    let script = cluster.data_dir(0).with_file_name("start");
-    let steps = cgroup
-        .procs_files()
-        .map(|it| format!("echo $$ >{}", it.display()));
-    let (steps, binary) = (
-        steps.collect::<Vec<_>>().join(" && "),
-        process::binary().display(),
-    );
-    let text = format!("#!/bin/sh\n{steps} && exec {binary} \"$@\"\n");
-    std::fs::write(&script, text).unwrap();
-    std::fs::set_permissions(&script, Permissions::from_mode(0o755)).unwrap();
-    cluster.use_binary(&script);
-}
-
 #[test]
 fn large_database_runs_in_256_mib() {
     let mib = std::env::var("WAL_SMALL_MIB").map_or(160, |mib| mib.parse().unwrap());
     let cgroup = ControlGroup::create(MEMORY_BYTES);
-    // In a cgroup, the node derives this heap limit itself.
-    let heap = (MEMORY_BYTES / 2).to_string();
-    let heap_flags = ["-db-max-heap", &heap];
-    let flags = if cgroup.is_ok() { &[][..] } else { &heap_flags };
+    // In a cgroup, the node finds the limit itself.
+    let flags = ["-memory-limit=256MiB"];
+    let flags = if cgroup.is_ok() { &[][..] } else { &flags };
     let mut cluster = ProcessCluster::prepare(1, &Formation::Join, flags);
     match &cgroup {
-        Ok(cgroup) => confine(&mut cluster, cgroup),
+        Ok(cgroup) => cgroup.confine(&mut cluster, 0),
         // Write to stderr directly, because the test harness captures the output of passing tests.
         Err(why) => drop(writeln!(
             std::io::stderr(),

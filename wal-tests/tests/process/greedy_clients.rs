@@ -17,7 +17,8 @@ use wal_tests::cluster::{Formation, ProcessCluster};
 use crate::hostile::memory_peak;
 
 /// Small limits, so that they are easy to exhaust.
-const FLAGS: [&str; 10] = [
+const FLAGS: [&str; 11] = [
+    "-memory-limit=256MiB",
     "-http-max-body",
     "4194304",
     "-http-max-bodies",
@@ -35,9 +36,8 @@ const ORDINARY_CLIENTS: usize = 12;
 /// How long each greedy client holds its resources.
 const HOLD: Duration = Duration::from_millis(800);
 
-/// Covers 16 MiB of request bodies, 64 MiB of responses, one response being built, and an idle
-/// node. The greedy clients request more than twice as much.
-const MEMORY_BYTES_MAX: u64 = 320 << 20;
+/// The greedy clients request twice as much.
+const MEMORY_BYTES_MAX: u64 = 256 << 20;
 
 /// A client with its own loopback address.
 struct GreedyClient {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use serde_json::json;
 use wal_tests::client::Client;
 use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::hrana::Stream;
 use wal_tests::usage::Usage;
 
 const MIB: u64 = 1 << 20;
@@ -142,22 +143,155 @@ fn result_limit_matches_the_size_of_the_response() {
     assert!(growth < 3 * LIMIT, "the peak grew by {} MiB", growth / MIB);
 }
 
-#[test]
-fn follower_returns_results_that_exceed_a_frame() {
-    let (cluster, [_, follower]) = pair();
-    let wide = series(700, "printf('%.100000c', 'x')");
-    for path in ["/db/query?level=weak", "/db/request?level=strong"] {
-        assert!(result_bytes(&follower, path, &wide) > 70_000_000);
+/// The smallest limit, whose share for SQLite is 21 MiB.
+const SMALL: [&str; 2] = ["-memory-limit=128MiB", "-raft-election-timeout=5s"];
+
+#[track_caller]
+fn assert_within_small_limit(cluster: &ProcessCluster) {
+    for node in 0..cluster.size() {
+        let peak_mib = usage(cluster, node).peak_bytes / MIB;
+        assert!(peak_mib < 128, "node {node} reached {peak_mib} MiB");
     }
-    // These rows fit into a frame, but would not with integers at their full width.
-    let narrow = series(60_000, &["1"; 100].join(", "));
-    assert!(result_bytes(&follower, "/db/query?level=weak", &narrow) > 12_000_000);
     cluster.assert_healthy_logs();
 }
 
 #[test]
+fn follower_returns_results_larger_than_memory() {
+    let mut cluster = ProcessCluster::start(2, &Formation::Join, &SMALL);
+    let follower = 1 - cluster.wait_leader();
+    let follower = cluster.address(follower).to_owned();
+    let wide = |rows| series(rows, "n, printf('%.100000c', char(97 + n % 26))");
+    let check = |rows: &[Vec<serde_json::Value>], count: usize| {
+        assert_eq!(rows.len(), count);
+        for (row, (n, letter)) in rows.iter().zip((1..).zip(('a'..='z').cycle().skip(1))) {
+            assert!(
+                row[0] == n && row[1] == letter.to_string().repeat(100_000),
+                "row {n}"
+            );
+        }
+    };
+    let values = |body: &str, result: usize| {
+        let mut parsed: serde_json::Value = serde_json::from_str(body).unwrap();
+        serde_json::from_value::<Vec<Vec<_>>>(parsed["results"][result]["values"].take()).unwrap()
+    };
+    check(
+        &values(&post(&follower, "/db/query?level=weak", &wide(1400)), 0),
+        1400,
+    );
+    // A write cannot be run again. Its large results surround a small one and an empty one.
+    let insert = format!("INSERT INTO t {} RETURNING *", wide(30));
+    let statements = json!([
+        "CREATE TABLE t(n, v)",
+        insert,
+        wide(0),
+        "SELECT 7",
+        wide(20)
+    ]);
+    let body = statements.to_string();
+    let written = client().post(
+        &follower,
+        "/db/request",
+        "application/json",
+        body.as_bytes(),
+    );
+    let body = written.unwrap().body;
+    check(&values(&body, 1), 30);
+    assert_eq!(values(&body, 3), [[json!(7)]]);
+    check(&values(&body, 4), 20);
+    // A transaction runs on the leader.
+    let mut stream = Stream::new();
+    stream.execute(&follower, "BEGIN IMMEDIATE").unwrap();
+    check(
+        &stream.execute(&follower, "SELECT * FROM t").unwrap().rows,
+        30,
+    );
+    stream.execute(&follower, "COMMIT").unwrap();
+    assert_within_small_limit(&cluster);
+}
+
+#[test]
+fn sorts_and_statement_journals_spill() {
+    let cluster = ProcessCluster::start(1, &Formation::Join, &SMALL);
+    let address = cluster.address(0);
+    let rows = series(40_000, "n, printf('%.1000d', n % 39000)");
+    let fill = format!("CREATE TABLE t(k NOT NULL, v); INSERT INTO t {rows}");
+    assert!(!post(address, "/db/execute?transaction", &fill).contains("error"));
+    let groups = "SELECT count(*) FROM (SELECT v FROM t GROUP BY v)";
+    let distinct = "SELECT count(DISTINCT v) FROM t";
+    for (path, sql) in [
+        ("/db/query?level=none", groups),
+        ("/db/query?level=none", distinct),
+    ] {
+        assert!(post(address, path, sql).contains("[[39000]]"), "{sql}");
+    }
+    // SQLite cannot undo this much within its memory, so the whole batch is rolled back.
+    let failing = json!([
+        "UPDATE t SET k = k + 1",
+        "UPDATE t SET v = v || 'x'",
+        "SELECT nothing()"
+    ]);
+    let failing = failing.to_string();
+    let failed = client().post(
+        address,
+        "/db/request?transaction",
+        "text/json",
+        failing.as_bytes(),
+    );
+    assert!(failed.unwrap().body.contains(r#"near \"nothing\""#));
+    // This statement is undone from a journal on disk.
+    let failing = "UPDATE t SET k = nullif(k, 4000) + 1";
+    assert!(post(address, "/db/execute?transaction", failing).contains("NOT NULL"));
+    let halved = post(address, "/db/execute?transaction", "UPDATE t SET k = k / 2");
+    assert!(halved.contains(r#""rows_affected":40000"#), "{halved}");
+    let sum = client().query(address, "weak", "SELECT sum(k) FROM t");
+    assert_eq!(sum, Ok(vec![vec![json!(400_000_000)]]));
+    assert_within_small_limit(&cluster);
+}
+
+#[test]
+fn unread_cursors_do_not_fail_writes() {
+    let mut cluster = ProcessCluster::start(1, &Formation::Join, &SMALL);
+    let address = cluster.address(0).to_owned();
+    // Each cursor holds its constant, and the buffers of its sort.
+    let sql = series(6000, "randomblob(1000)") + " WHERE n > instr(zeroblob(3e6), 'a') ORDER BY 1";
+    let body = json!({"batch": {"steps": [{"stmt": {"sql": sql}}]}}).to_string();
+    let stall = |_| {
+        let mut cursor = TcpStream::connect(&address).unwrap();
+        let request = wal_tests::raw_socket::post_bytes(&address, "/v3/cursor", &body);
+        cursor.write_all(&request).unwrap();
+        cursor.read_exact(&mut [0]).unwrap();
+        cursor
+    };
+    let _cursors: Vec<TcpStream> = (0..20).map(stall).collect();
+    let insert = json!([
+        "CREATE TABLE t(v)",
+        ["INSERT INTO t VALUES(?)", "x".repeat(1 << 20)]
+    ]);
+    let _ = client().execute(&address, &insert).expect_success();
+    assert_within_small_limit(&cluster);
+    // A statement that needs too much gets an error, and operators see it.
+    let excessive = post(
+        &address,
+        "/db/query?level=none",
+        "SELECT length(randomblob(2e7))",
+    );
+    assert!(excessive.contains("out of memory") && excessive.contains("-memory-limit"));
+    cluster.wait("the health check", |cluster| {
+        let health = cluster
+            .client()
+            .get(&address, "/status?key=health")
+            .unwrap()
+            .body;
+        health
+            .contains("lack of memory")
+            .then_some(())
+            .ok_or(health)
+    });
+}
+
+#[test]
 fn stalled_feeds_share_the_response_budget() {
-    let flags = ["-http-max-response", "4194304"];
+    let flags = ["-memory-limit=128MiB"];
     let mut cluster = ProcessCluster::start(1, &Formation::Join, &flags);
     let address = cluster.address(0).to_owned();
     let enabled = client().post(&address, "/db/changes/enable", "application/json", b"");

@@ -87,6 +87,7 @@ impl Node {
                 failure: None,
                 registration,
             };
+            let _turn = inner.consumers.turn_to_read().await;
             feed.check_start(inner, now).await?;
             Ok(feed)
         })
@@ -168,6 +169,7 @@ impl ChangeFeed {
             let inner = Arc::clone(self.node.inner()?);
             self.confirm().await?;
             self.wait_for_commit(&inner).await?;
+            let _turn = inner.consumers.turn_to_read().await;
             check_permission(&inner, &self.request.consumer)?;
             let mut events = Vec::new();
             self.failure = self.read(&inner, &mut events).await.err();

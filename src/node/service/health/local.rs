@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use super::memory::MemoryMonitor;
 use crate::api::checks::{Check, Problem};
 use crate::api::health_report::{ArchiveSummary, HealthReport};
 use crate::api::{ArchiveStatus, MemberRole};
@@ -15,7 +16,9 @@ pub(crate) async fn monitor(inner: Arc<Inner>) {
     let cluster = &inner.cluster;
     let reported = &cluster.health.reported;
     let (mut blocked_samples, mut stalled_samples, mut applied) = (0_u64, 0_u64, 0);
+    let mut memory = MemoryMonitor::new(cluster.options.memory);
     while cluster.health.failure().is_none() {
+        reported.set(Check::Memory, memory.sample(inner.reply_cache.is_crowded()));
         let is_blocked = cluster.watches.blocked.borrow().is_some();
         blocked_samples = if is_blocked { blocked_samples + 1 } else { 0 };
         let mut blocker = None;

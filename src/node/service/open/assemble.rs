@@ -8,6 +8,7 @@ use tokio::sync::{Semaphore, watch};
 
 use super::Assembly;
 use crate::api::blocking::blocking;
+use crate::api::consumers::Consumers;
 use crate::api::error::Error;
 use crate::api::idempotency_key::KeyGenerator;
 use crate::api::sampled::Sampled;
@@ -17,6 +18,7 @@ use crate::cluster::progress::MembersProgress;
 use crate::cluster::quorum_space::QuorumSpace;
 use crate::cluster::raft_config::raft_config;
 use crate::cluster::rounds::Confirmations;
+use crate::peers::large_results::LargeResults;
 use crate::peers::network::Network;
 use crate::peers::network::ReplyValidator;
 use crate::peers::snapshot_sender::SnapshotSender;
@@ -85,12 +87,12 @@ impl Assembly {
         proposer.connect(raft.clone());
         let cluster = self.build_cluster(raft, log, &gate, watches, repairs);
         let leadership = Arc::clone(&cluster) as Arc<dyn Leadership>;
-        let election_timeout = self.options.election_timeout();
+        let memory = self.options.memory;
         let inner = Arc::new(Inner {
             writes: WriteQueue::new(
                 &writer,
                 leadership,
-                election_timeout,
+                &self.options,
                 &reply_cache,
                 &stages,
                 &self.health,
@@ -116,7 +118,8 @@ impl Assembly {
             awaits_restore: AtomicBool::new(self.options.awaits_restore),
             leader_restore: Default::default(),
             hash_chain: Arc::clone(&self.hash_chain),
-            consumers: Default::default(),
+            consumers: Consumers::new(memory.reading_feeds()),
+            large_results: LargeResults::new(memory.result_pieces()),
             webhook_start: Default::default(),
         });
         drop(self.handler_node.set(Arc::downgrade(&inner)));
@@ -250,12 +253,12 @@ impl Assembly {
         let (watch_senders, watches) = WatchSenders::new(recorded);
         let limits = Limits {
             result_bytes_max: options.result_bytes_max,
+            row_bytes_max: options.memory.row_bytes(),
+            cache_bytes_max: usize::try_from(options.heap_bytes_max / CACHES_PER_HEAP)
+                .unwrap_or(usize::MAX),
             ..Limits::default()
         };
-        limit_heap(match options.heap_bytes_max {
-            0 => platform::memory_limit_bytes().map_or(0, |bytes| bytes / 2),
-            bytes => bytes,
-        });
+        limit_heap(options.heap_bytes_max);
         let foreign_keys = &from.reply_cache.foreign_keys().enforced;
         let context = WriterContext {
             database: DatabaseOptions {
@@ -337,3 +340,5 @@ impl Assembly {
 
 /// The maximum length of the read queue. Further reads are rejected as overloaded.
 const READS_WAITING_MAX: usize = 16 << 10;
+/// The two caches of about 24 idle connections take a quarter of a small heap.
+const CACHES_PER_HEAP: u64 = 2 * 24 * 4;

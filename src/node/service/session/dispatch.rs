@@ -120,7 +120,7 @@ impl Runner {
     /// Registers the connection that a read-only transaction or a suspended query keeps.
     fn hold(&self, inner: &Inner, held: HeldReader) -> Result<TransactionHandle, RequestError> {
         let cluster = &inner.cluster;
-        if !cluster.transactions.make_reader_slot() {
+        if !cluster.transactions.make_reader_slot(&self.owner) {
             return Err(RequestError::Busy(
                 "too many read transactions and cursors are open on this node \
                  (-transaction-max-readers); try again later"
@@ -134,6 +134,7 @@ impl Runner {
         });
         let id = TransactionId(inner.keys.generate(false).id);
         let transaction = cluster.transactions.insert(id, self.owner.clone(), reader);
+        cluster.transactions.limit_memory();
         transaction.show(self.segment.steps.last().map_or("", |it| &it.statement.sql));
         Ok(TransactionHandle::new(
             id,
@@ -148,6 +149,7 @@ impl Runner {
         let attempt = |inner: Arc<Inner>, route, left| {
             let key = match route {
                 Route::Local if !active_requests::is_traced() => key.known(),
+                _ if inner.reply_cache.is_crowded() => key.known(),
                 _ => Some(key.get_or_generate(&inner.keys)),
             };
             let segment = self.segment.clone();

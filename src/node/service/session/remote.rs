@@ -64,7 +64,8 @@ pub(super) async fn send_to_peer(
     let reply = peer
         .request(kind::FORWARD, Priority::Data, body, timeout)
         .await;
-    match wire::decode_reply::<ForwardedReply>(reply).ok()? {
+    let result = wire::decode_reply::<ForwardedReply>(reply).ok()?.ok()?;
+    match result.attach(&inner.large_results, &peer).await {
         Ok(OperationResult::Session(reply)) => Some(reply),
         _ => None,
     }

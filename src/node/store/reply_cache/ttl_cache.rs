@@ -133,13 +133,13 @@ impl TtlCache {
     }
 
     /// Whether new keys must be rejected. Committed replies are inserted regardless.
-    pub(super) fn is_full(&self) -> bool {
-        if self.bytes() <= BYTES_MAX {
+    pub(super) fn is_full(&self, bytes_max: usize) -> bool {
+        if self.bytes() <= bytes_max {
             return false;
         }
         // A full cache gets no inserts, so it would otherwise stay full for ever.
         self.expire(&mut self.state.lock());
-        self.bytes() > BYTES_MAX
+        self.bytes() > bytes_max
     }
 
     /// Drops the old generation and starts a new one, if the young one is older than the TTL.
@@ -159,6 +159,17 @@ impl TtlCache {
     pub(super) fn bytes(&self) -> usize {
         let state = self.state.lock();
         state.young.bytes + state.old.bytes
+    }
+
+    /// Like [`Self::bytes`], without the entries that have outlived the TTL but are not dropped
+    /// yet.
+    pub(super) fn unexpired_bytes(&self) -> usize {
+        let state = self.state.lock();
+        match state.since.elapsed() {
+            age if age <= self.ttl => state.young.bytes + state.old.bytes,
+            age if age / 2 <= self.ttl => state.young.bytes,
+            _ => 0,
+        }
     }
 
     pub(super) fn insert(&self, index: u64, replies: &[CachedReply<'_>]) {
@@ -264,8 +275,6 @@ fn numbers(dir: &Path, name: &str) -> Result<Vec<u64>, Error> {
     Ok(numbers)
 }
 
-/// Memory limit of one cache.
-pub(super) const BYTES_MAX: usize = 256 << 20;
 /// Comparable to the size of a frame of snapshot pages.
 const CHUNK_BYTES: usize = 512 << 10;
 /// Estimated hash table overhead per entry, excluding the reply.
@@ -321,10 +330,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let ttl = Duration::from_secs(2);
         let cache = TtlCache::open(dir.path(), "named", ttl).unwrap();
-        cache.state.lock().young.bytes = BYTES_MAX + 1;
+        cache.state.lock().young.bytes = 1001;
         for is_full in [true, false] {
             cache.state.lock().since -= 2 * ttl;
-            assert_eq!(cache.is_full(), is_full);
+            assert_eq!(cache.is_full(1000), is_full);
         }
     }
 

@@ -11,8 +11,9 @@ const NODE_LAYERS: [&str; 5] = ["api", "store", "peers", "cluster", "service"];
 /// The largest allowed number of modules in a dependency cycle.
 const CYCLE_MODULES_MAX: usize = 4;
 
-const FILES_WITH_UNSAFE: [&str; 7] = [
+const FILES_WITH_UNSAFE: [&str; 8] = [
     "src/pages/ffi.rs",
+    "src/pages/temporary_file.rs",
     "src/pages/vfs.rs",
     "src/platform/macos.rs",
     "src/platform/range_lock.rs",

@@ -240,25 +240,29 @@ async fn memory_limit_rejects_only_large_requests() {
     let (_alice, _bob, observed, peer) = pair(&Security::Loopback);
     let large = Bytes::from(vec![3; 60 << 20]);
     let mut held = Vec::new();
-    for count in 1..=4 {
+    for count in 1..=3 {
         let (peer, body) = (peer.clone(), large.clone());
         held.push(tokio::spawn(async move {
             peer.request(HANG, Priority::Data, body, TIMEOUT).await
         }));
         until(|| observed.hanging.load(Ordering::SeqCst) == count).await;
     }
-    let fifth = peer.request(HANG, Priority::Data, large.clone(), TIMEOUT);
-    let error = fifth.await.unwrap_err();
+    let fourth = peer.request(HANG, Priority::Data, large.clone(), TIMEOUT);
+    let error = fourth.await.unwrap_err();
     assert!(
         matches!(error, TransportError::Overloaded { .. }),
         "{error}"
     );
     assert!(error.nothing_was_delivered());
     echo(&peer, b"small").await.unwrap();
+    let medium = peer.request(ECHO, Priority::Data, large.slice(..16 << 20), TIMEOUT);
+    medium
+        .await
+        .expect("the last quarter is kept for smaller requests");
     for task in held {
         task.abort();
     }
-    until(|| observed.cancelled.load(Ordering::SeqCst) == 4).await;
+    until(|| observed.cancelled.load(Ordering::SeqCst) == 3).await;
     peer.request(ECHO, Priority::Data, large, TIMEOUT)
         .await
         .unwrap();

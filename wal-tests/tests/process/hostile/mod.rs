@@ -24,7 +24,9 @@ pub(crate) use sandbox::memory_peak;
 use sandbox::{Sandbox, unexpected_files};
 
 /// Small limits, so that small inputs reach them.
-const FLAGS: [&str; 6] = [
+const FLAGS: [&str; 8] = [
+    "-memory-limit=2GiB",
+    "-max-spill-bytes=128MiB",
     "-db-max-heap",
     "268435456",
     "-http-max-response",
@@ -216,11 +218,12 @@ fn schema() -> Value {
 }
 
 /// Fragments of the error messages that limits produce.
-const LIMITS: [&str; 19] = [
+const LIMITS: [&str; 20] = [
     "Expression tree is too large",
     "LIKE or GLOB pattern too complex",
     "Recursion limit",
     "at most 64 tables",
+    "cannot store temporary data",
     "database or disk is full",
     "execute timeout",
     "malformed JSON",

@@ -1,0 +1,155 @@
+//! Transfers the spilled rows of a forwarded request's result.
+//!
+//! A reply carries only the rows that are small enough to need no budget. The serving node keeps
+//! the others under a ticket. The receiving node fetches them in pieces into a spill file of its
+//! own, so neither node holds a large result in memory. The peer request `RESULT_ROWS` has a
+//! [`RowsRequest`] as its body, and the bytes of the piece as its reply.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::{TryStreamExt as _, stream};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
+
+use super::wire::{self, kind};
+use crate::api::blocking::blocking;
+use pages::SpillFile;
+use sql::{DetachedRows, RowsLayout};
+use transport::{Peer, Priority, TransportError};
+
+/// Names the rows that a node keeps for a peer. It is unique across restarts.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, Hash, PartialEq, Serialize)]
+pub(crate) struct Ticket(pub(crate) u128);
+
+/// What a node asks of the node that keeps its rows.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+pub(crate) enum RowsRequest {
+    /// Return the piece at this offset. The reply is empty if the rows are no longer kept.
+    Piece(Ticket, u64),
+    /// Discard the rows.
+    Release(Ticket),
+}
+
+/// Why the rows of a result did not arrive.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum FetchError {
+    #[error("cannot fetch the result from the node that ran the request: {0}")]
+    Transport(#[from] TransportError),
+    #[error("the node that ran the request no longer has its result")]
+    Gone,
+    #[error("result too large: {0}")]
+    Storage(#[from] std::io::Error),
+    #[error("result too large: its column names do not fit into memory; raise -memory-limit")]
+    Memory,
+}
+
+/// The large results that this node keeps for its peers, and those that it fetches from them.
+pub(crate) struct LargeResults {
+    /// The rows, with the time of the peer's last request.
+    kept: Mutex<HashMap<Ticket, (Arc<DetachedRows>, Instant)>>,
+    /// One permit for each piece in transit to this node. Waiting is fair, so a small result does
+    /// not wait for the end of a large one.
+    pieces: Arc<Semaphore>,
+}
+
+impl LargeResults {
+    pub(crate) fn new(pieces_max: usize) -> Self {
+        Self {
+            kept: Mutex::default(),
+            pieces: Arc::new(Semaphore::new(pieces_max)),
+        }
+    }
+
+    /// Keeps rows until the peer releases them or stops asking for them.
+    pub(crate) fn keep(&self, ticket: Ticket, rows: DetachedRows) {
+        let entry = (Arc::new(rows), Instant::now());
+        self.kept.lock().insert(ticket, entry);
+    }
+
+    /// Discards the rows that no peer has asked for recently.
+    pub(crate) fn expire(&self) {
+        let mut kept = self.kept.lock();
+        kept.retain(|_, (_, asked_at)| asked_at.elapsed() < PIECE_TIMEOUT);
+    }
+
+    /// Serves a peer's request.
+    pub(crate) async fn serve(&self, request: RowsRequest) -> Vec<u8> {
+        let (ticket, offset) = match request {
+            RowsRequest::Piece(ticket, offset) => (ticket, offset),
+            RowsRequest::Release(ticket) => {
+                self.kept.lock().remove(&ticket);
+                return Vec::new();
+            }
+        };
+        let rows = self.kept.lock().get_mut(&ticket).map(|(rows, asked_at)| {
+            *asked_at = Instant::now();
+            Arc::clone(rows)
+        });
+        let Some(rows) = rows else {
+            return Vec::new();
+        };
+        let piece = blocking(move || rows.read(offset, PIECE_BYTES)).await;
+        piece.unwrap_or_else(|error| {
+            tracing::error!(%error, "cannot read the spilled rows of a forwarded request");
+            Vec::new()
+        })
+    }
+
+    /// Copies the rows that `peer` keeps under `ticket` to a new spill file.
+    pub(crate) async fn fetch(
+        &self,
+        peer: &Peer,
+        ticket: Ticket,
+        layout: &RowsLayout,
+    ) -> Result<Arc<SpillFile>, FetchError> {
+        let _release = ReleaseOnDrop(peer, ticket);
+        let (file, bytes) = (Arc::<SpillFile>::default(), layout.bytes());
+        if !file.reserve_memory(layout.overhead_bytes()) {
+            return Err(FetchError::Memory);
+        }
+        let fetch_piece = |offset: u64| {
+            let (file, pieces) = (Arc::clone(&file), Arc::clone(&self.pieces));
+            async move {
+                let permit = pieces.acquire_owned().await;
+                let piece = request(peer, RowsRequest::Piece(ticket, offset)).await?;
+                if piece.len() as u64 != (bytes - offset).min(PIECE_BYTES as u64) {
+                    return Err(FetchError::Gone);
+                }
+                // The write continues if this future is dropped, so it owns the permit.
+                let write = move || file.write_at(&piece, offset).map(|()| drop(permit));
+                Ok(blocking(write).await?)
+            }
+        };
+        let offsets = stream::iter((0..bytes).step_by(PIECE_BYTES).map(Ok));
+        offsets.try_for_each_concurrent(WINDOW, fetch_piece).await?;
+        Ok(file)
+    }
+}
+
+async fn request(peer: &Peer, request: RowsRequest) -> Result<Bytes, TransportError> {
+    let body = Bytes::from(wire::encode(&request));
+    let reply = peer.request(kind::RESULT_ROWS, Priority::Bulk, body, PIECE_TIMEOUT);
+    reply.await
+}
+
+/// Tells the peer that it can discard the rows, also if the client has disconnected.
+struct ReleaseOnDrop<'a>(&'a Peer, Ticket);
+
+impl Drop for ReleaseOnDrop<'_> {
+    fn drop(&mut self) {
+        let (peer, release) = (self.0.clone(), RowsRequest::Release(self.1));
+        // Without a runtime the node is stopping. Whenever this fails, the rows expire.
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            runtime.spawn(async move { drop(request(&peer, release).await) });
+        }
+    }
+}
+
+const PIECE_BYTES: usize = 256 << 10;
+/// The pieces of one result that are in transit at a time.
+const WINDOW: usize = 16;
+const PIECE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -1,0 +1,133 @@
+//! Separates the spilled rows of a reply from the rest, so that they can be sent in pieces.
+//!
+//! The sender keeps [`DetachedRows`], which are all blocks in one sequence of bytes. The receiver
+//! copies that sequence to a spill file, and attaches it to the reply with the [`RowsLayout`].
+
+use std::io;
+use std::sync::Arc;
+
+use pages::SpillFile;
+use serde::{Deserialize, Serialize};
+
+use super::packed_rows::{PackedRows, SpilledBlocks};
+
+/// The spilled rows of a reply.
+#[derive(Debug)]
+pub struct DetachedRows(Vec<Extent>);
+
+/// The blocks of one result.
+#[derive(Debug)]
+struct Extent {
+    file: Arc<SpillFile>,
+    /// The offset of the end of the blocks, in `file` and in the whole sequence.
+    file_end: u64,
+    end: u64,
+}
+
+/// How [`DetachedRows`] are divided among the results of their reply.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub struct RowsLayout(Vec<ResultLayout>);
+
+#[derive(Clone, Debug, Deserialize, Serialize)]
+struct ResultLayout {
+    /// The position among the reply's result sets.
+    number: usize,
+    rows: usize,
+    block_bytes: Vec<u32>,
+    overhead_bytes: u64,
+}
+
+impl DetachedRows {
+    /// Takes the spilled rows out of a reply's result sets. Returns `None` if there are none.
+    pub fn take<'a>(
+        results: impl Iterator<Item = &'a mut PackedRows>,
+    ) -> Option<(Self, RowsLayout)> {
+        let (mut extents, mut layouts, mut end) = (Vec::new(), Vec::new(), 0);
+        for (number, result) in results.enumerate() {
+            let Some((rows, blocks)) = result.take_spilled() else {
+                continue;
+            };
+            let narrow = |bytes: &usize| u32::try_from(*bytes).expect("rows are below 2 GiB");
+            let layout = ResultLayout {
+                number,
+                rows,
+                block_bytes: blocks.block_bytes.iter().map(narrow).collect(),
+                overhead_bytes: blocks.overhead_bytes,
+            };
+            end += layout.bytes();
+            extents.push(Extent {
+                file: blocks.file,
+                file_end: blocks.start + layout.bytes(),
+                end,
+            });
+            layouts.push(layout);
+        }
+        (!extents.is_empty()).then_some((Self(extents), RowsLayout(layouts)))
+    }
+
+    /// Returns up to `bytes_max` bytes at `offset`. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// The spill file cannot be read.
+    pub fn read(&self, mut offset: u64, bytes_max: usize) -> io::Result<Vec<u8>> {
+        let mut piece = Vec::new();
+        for extent in &self.0[self.0.partition_point(|it| it.end <= offset)..] {
+            let (start, left) = (piece.len(), extent.end - offset);
+            let length = usize::try_from(left).map_or(bytes_max, |it| it.min(bytes_max - start));
+            piece.resize(start + length, 0);
+            let file_offset = extent.file_end - left;
+            extent.file.read_at(&mut piece[start..], file_offset)?;
+            offset += length as u64;
+            if piece.len() == bytes_max {
+                break;
+            }
+        }
+        Ok(piece)
+    }
+}
+
+impl ResultLayout {
+    fn bytes(&self) -> u64 {
+        self.block_bytes.iter().copied().map(u64::from).sum()
+    }
+}
+
+impl RowsLayout {
+    /// The size of the detached rows.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.0.iter().map(ResultLayout::bytes).sum()
+    }
+
+    /// The memory for the reply's column names, which the receiver must reserve in its file.
+    #[must_use]
+    pub fn overhead_bytes(&self) -> u64 {
+        let each = self.0.iter().map(|result| result.overhead_bytes);
+        each.fold(0, u64::saturating_add)
+    }
+
+    /// Puts the rows in `file` back into the result sets. Returns `false` if the layout names a
+    /// result set that does not exist.
+    #[must_use]
+    pub fn attach<'a>(
+        self,
+        file: &Arc<SpillFile>,
+        results: impl Iterator<Item = &'a mut PackedRows>,
+    ) -> bool {
+        let (mut results, mut start) = (results.enumerate(), 0);
+        self.0.into_iter().all(|layout| {
+            let blocks = SpilledBlocks {
+                file: Arc::clone(file),
+                start,
+                block_bytes: layout.block_bytes.iter().map(|it| *it as usize).collect(),
+                overhead_bytes: layout.overhead_bytes,
+            };
+            start += layout.bytes();
+            let result = results.find(|(number, _)| *number == layout.number);
+            result
+                .map(|(_, result)| *result = PackedRows::spilled(layout.rows, blocks))
+                .is_some()
+        })
+    }
+}
