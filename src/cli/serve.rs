@@ -116,7 +116,8 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
     config.node.credential_store = http_config::credential_store(&http.options);
     config.node.traces = http.options.otlp.is_some();
     let what = "cannot start the thread that releases free memory";
-    allocator::release_periodically().map_err(|source| ServeError::System { what, source })?;
+    allocator::release_periodically(config.node.memory)
+        .map_err(|source| ServeError::System { what, source })?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(worker_threads())
         .enable_all()
