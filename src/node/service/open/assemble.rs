@@ -87,7 +87,6 @@ impl Assembly {
         proposer.connect(raft.clone());
         let cluster = self.build_cluster(raft, log, &gate, watches, repairs);
         let leadership = Arc::clone(&cluster) as Arc<dyn Leadership>;
-        let memory = self.options.memory;
         let inner = Arc::new(Inner {
             writes: WriteQueue::new(
                 &writer,
@@ -118,8 +117,8 @@ impl Assembly {
             awaits_restore: AtomicBool::new(self.options.awaits_restore),
             leader_restore: Default::default(),
             hash_chain: Arc::clone(&self.hash_chain),
-            consumers: Consumers::new(memory.reading_feeds()),
-            large_results: LargeResults::new(memory.result_pieces()),
+            consumers: Consumers::new(self.options.memory.reading_feeds()),
+            large_results: LargeResults::new(self.options.memory.result_pieces()),
             webhook_start: Default::default(),
         });
         drop(self.handler_node.set(Arc::downgrade(&inner)));
