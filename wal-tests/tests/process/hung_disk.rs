@@ -44,7 +44,7 @@ fn insert(cluster: &ProcessCluster, node: usize, value: &str) -> Outcome {
 fn insert_eventually(cluster: &mut ProcessCluster, node: usize, value: &str) {
     cluster.wait(value, |cluster| match insert(cluster, node, value) {
         Outcome::NotCommitted(error) => Err(error),
-        outcome => Ok(drop(outcome.expect_success())),
+        outcome => Ok(outcome.expect_success()),
     });
 }
 
