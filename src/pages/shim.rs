@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 use mutants::Bug;
 use wal::format::{frame_bytes, frame_offset};
-use wal::{PageHash, PageNumber, PageSize, index};
+use wal::{PageCount, PageHash, PageNumber, PageSize, index};
 
 use super::capture::{Captured, CommitFrame, Frames, FullReason, LastImages};
 use super::corruption::{CorruptPage, PageLocation};
@@ -48,13 +48,18 @@ pub type SpaceError = Box<dyn std::error::Error + Send + Sync>;
 /// The gate runs on the writer thread in the middle of COMMIT. It must not use the
 /// [`Database`](super::Database) that called it, and a panic in the gate aborts the process.
 pub trait Gate: Send {
-    /// Checks that there is disk space for a transaction with this many pages. Called before
-    /// [`Self::commit`].
+    /// Checks that there is disk space for a transaction that changes this many pages, and leaves
+    /// the database with `page_count` pages. Called before [`Self::commit`].
     ///
     /// # Errors
     ///
     /// Fails if space is insufficient. The transaction then rolls back with `SQLITE_FULL`.
-    fn check_space(&mut self, _pages: usize, _page_size: PageSize) -> Result<(), SpaceError> {
+    fn check_space(
+        &mut self,
+        _pages: usize,
+        _page_count: PageCount,
+        _page_size: PageSize,
+    ) -> Result<(), SpaceError> {
         Ok(())
     }
 
@@ -405,7 +410,10 @@ impl Shim {
     ) -> Result<Vec<PageHash>, ResultCode> {
         let page_size = writer.hashes.page_size();
         check_pages(&writer.hashes, commit, last, page_size)?;
-        if let Err(error) = writer.gate.check_space(last.pages.len(), page_size) {
+        if let Err(error) = writer
+            .gate
+            .check_space(last.pages.len(), commit.page_count, page_size)
+        {
             writer.frames.full_reason = Some(FullReason::Rejected(error));
             return Err(ResultCode::FULL);
         }

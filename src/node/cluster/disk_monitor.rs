@@ -1,7 +1,7 @@
 //! Monitors this node's disk space.
 //!
-//! A follower rejects entries that it lacks the space to apply. A leader that is low on space
-//! transfers leadership to a voter that is not.
+//! A follower rejects entries that it lacks the space to apply. A leader that is low on space,
+//! even after purging its log, transfers leadership to a voter that is not.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,24 +9,31 @@ use std::time::Duration;
 use super::Cluster;
 use super::error::StepDownError;
 use crate::api::blocking::blocking;
-use crate::store::disk_space::{POLL_INTERVAL, reserve};
+use crate::store::disk_space::POLL_INTERVAL;
 use crate::store::members::membership;
-use crate::store::reservation::FreeSpace;
+use crate::store::reservation::Offer;
 use raft::Entry;
 
 /// Checks the free disk space periodically until the node fails.
 pub(crate) async fn run(cluster: Arc<Cluster>) {
-    let reserve = reserve(&cluster.options);
     while cluster.health.failure().is_none() {
-        let disk_space = Arc::clone(&cluster.disk_space);
-        if blocking(move || disk_space.poll(reserve)).await && cluster.raft.is_leader() {
-            cluster.step_down_for_disk_space().await;
+        if cluster.poll_disk_space().await {
+            cluster.disk_space.purge_for(0).await;
+            if cluster.raft.is_leader() && cluster.poll_disk_space().await {
+                cluster.step_down_for_disk_space().await;
+            }
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 impl Cluster {
+    /// Measures the disks and returns whether one of them is almost full.
+    pub(crate) async fn poll_disk_space(&self) -> bool {
+        let (disk_space, log) = (Arc::clone(&self.disk_space), self.log.clone());
+        blocking(move || disk_space.poll(log.bytes())).await
+    }
+
     /// Returns the size of the database in bytes.
     pub(crate) fn database_bytes(&self) -> u64 {
         let db_stats = *self.watches.db_stats.borrow();
@@ -34,8 +41,13 @@ impl Cluster {
     }
 
     /// Returns the disk space that this node has available for further transactions.
-    pub(crate) fn offered(&self) -> FreeSpace {
-        self.disk_space.advertised(self.database_bytes())
+    pub(crate) fn offered(&self) -> Offer {
+        let limits = self.disk_space.limits();
+        Offer {
+            space: self.disk_space.advertised(self.database_bytes()),
+            database_bytes_max: limits.database_bytes_max,
+            free_bytes: limits.free_bytes,
+        }
     }
 
     /// Reserves the disk space to store and apply `entries`. Returns `false` if there is not

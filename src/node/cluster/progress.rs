@@ -19,7 +19,8 @@ use crate::api::MemberStatus;
 use crate::api::Progress;
 use crate::api::health_report::HealthReport;
 use crate::peers::wire::{self, kind};
-use crate::store::reservation::{FreeSpace, Reservation};
+use crate::store::disk_space::PURGE_TIMEOUT;
+use crate::store::reservation::{Offer, Reservation};
 use transport::Priority;
 
 /// A node's report of its own progress.
@@ -34,7 +35,7 @@ pub(crate) struct ProgressReport {
     /// Whether a call to the node's disk is overdue.
     is_disk_stalled: bool,
     /// The disk space that the node has available for transactions.
-    offered: FreeSpace,
+    offered: Offer,
 }
 
 /// The last reports of the other members, by Raft id.
@@ -60,6 +61,13 @@ pub(crate) type ProgressWithHealth = Option<(ProgressReport, HealthReport)>;
 
 /// Requests the health report too. Older versions ignore the body and send their progress only.
 pub(crate) const WITH_HEALTH: &[u8] = &[1];
+
+/// Returns the bytes for which a poll asks the member to purge its log before it replies. They
+/// follow [`WITH_HEALTH`] in the body.
+pub(crate) fn purge_request(body: &[u8]) -> Option<u64> {
+    let bytes = body.strip_prefix(WITH_HEALTH)?.try_into().ok()?;
+    Some(u64::from_le_bytes(bytes))
+}
 
 #[derive(Clone, Copy, Debug)]
 struct PolledProgress {
@@ -154,7 +162,7 @@ impl MembersProgress {
 
     /// Returns a member's reported disk space minus what was proposed since the report, or `None`
     /// if the member is not responding.
-    pub(crate) fn offered(&self, id: u64) -> Option<FreeSpace> {
+    pub(crate) fn offered(&self, id: u64) -> Option<Offer> {
         let polled = self.of(id)?;
         let is_responding = polled.unreachable_since.is_none();
         is_responding.then_some(polled.progress.offered)
@@ -163,7 +171,8 @@ impl MembersProgress {
     /// Deducts the disk space of a new proposal from every member's last report.
     pub(crate) fn spend(&self, required: Reservation) {
         for polled in self.polled.lock().values_mut() {
-            polled.progress.offered = polled.progress.offered.without(required);
+            let space = &mut polled.progress.offered.space;
+            *space = space.without(required);
         }
     }
 
@@ -212,12 +221,26 @@ impl Cluster {
 
     /// Polls one member and records its report or its failure to reply.
     pub(crate) async fn poll_progress(&self, member: &MemberStatus, timeout: Duration) {
-        if member.raft_id == self.membership.raft_id() {
-            return;
+        if member.raft_id != self.membership.raft_id() {
+            let body = Bytes::from_static(WITH_HEALTH);
+            self.poll_with(member, body, timeout).await;
         }
+    }
+
+    /// Has a member purge its log for a transaction of `needed_bytes`, and then polls it.
+    pub(super) async fn purge_member(&self, member: &MemberStatus, needed_bytes: u64) {
+        if member.raft_id == self.membership.raft_id() {
+            return self.disk_space.purge_for(needed_bytes).await;
+        }
+        let body = [WITH_HEALTH, &needed_bytes.to_le_bytes()].concat();
+        self.poll_with(member, body.into(), PURGE_TIMEOUT + POLL_TIMEOUT)
+            .await;
+    }
+
+    async fn poll_with(&self, member: &MemberStatus, body: Bytes, timeout: Duration) {
         let peer = self.endpoint.peer(&member.raft_addr, Some(member.raft_id));
         let committed = self.committed();
-        let (id, body) = (member.raft_id, Bytes::from_static(WITH_HEALTH));
+        let id = member.raft_id;
         let reply = peer.request(kind::PROGRESS, Priority::Control, body, timeout);
         let version = async {
             // A version without health checks would log a warning about each unknown request.

@@ -8,31 +8,46 @@
 //! does not count as having space. However, a transaction is rejected only if a voter has reported
 //! low space; otherwise it is proposed and waits for a quorum as usual.
 //!
+//! Voters that lack the space purge their logs before a transaction is rejected. A transaction that
+//! grows the database must also leave their working space intact; see `store/disk_space.rs`.
+//!
 //! The commit gate also asks here which delta version the members read; see `delta_version.rs`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock, Weak, mpsc};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::runtime::Handle;
 
 use super::Cluster;
 use crate::store::gate::Admission;
-use crate::store::reservation::Reservation;
+use crate::store::reservation::{Offer, Reservation};
 
-/// A transaction was rejected because too few voters have the disk space to apply it.
+/// A transaction was rejected because too few voters have the disk space for it.
 #[derive(Debug, thiserror::Error)]
-#[error(
-    "no space for this transaction: it needs up to {required_mib} MiB of disk space on each node, \
-     and a quorum cannot be reached because less is free on {}. Nothing was changed; free disk \
-     space there, or use smaller transactions",
-    nodes.join(" and ")
-)]
-pub(crate) struct QuorumSpaceError {
-    required_mib: u64,
-    /// The names of the voters that lack the space, sorted.
-    nodes: Vec<String>,
+pub(crate) enum QuorumSpaceError {
+    #[error(
+        "no space for this transaction: it needs up to {required_mib} MiB of disk space on each \
+         node, and a quorum cannot be reached because too little is free on {nodes}. Nothing was \
+         changed; free disk space there, or change or delete fewer rows in one transaction"
+    )]
+    Transaction { required_mib: u64, nodes: String },
+    #[error(
+        "no space for this transaction: the database cannot grow, because the remaining disk \
+         space on {nodes} is kept for deleting. Nothing was changed; delete rows, drop a table, \
+         or enlarge the disks"
+    )]
+    Growth { nodes: String },
+}
+
+/// What a transaction needs on each node.
+#[derive(Clone, Copy)]
+struct Demand {
+    required: Reservation,
+    /// The new size of the database if it grows, and otherwise 0.
+    database_bytes: u64,
 }
 
 /// Checks the voters' disk space on behalf of the writer thread.
@@ -42,8 +57,8 @@ pub(crate) struct QuorumSpace {
 }
 
 impl Admission for QuorumSpace {
-    fn reserve(&self, required: Reservation) -> Result<(), pages::SpaceError> {
-        Ok(self.deduct(required)?)
+    fn reserve(&self, required: Reservation, database_bytes: u64) -> Result<(), pages::SpaceError> {
+        Ok(self.deduct(required, database_bytes)?)
     }
 
     fn all_read(&self, delta_version: u32) -> bool {
@@ -55,7 +70,7 @@ impl Admission for QuorumSpace {
 impl QuorumSpace {
     /// Deducts the space for a transaction from the voters' estimates, or rejects the transaction.
     /// Blocks while voters are polled.
-    fn deduct(&self, required: Reservation) -> Result<(), QuorumSpaceError> {
+    fn deduct(&self, required: Reservation, database_bytes: u64) -> Result<(), QuorumSpaceError> {
         let Some(cluster) = self.node.get().and_then(Weak::upgrade) else {
             return Ok(());
         };
@@ -70,24 +85,45 @@ impl QuorumSpace {
             return Ok(());
         }
         cluster.disk_space.measure();
-        let voters = Voters::known(&cluster, required);
+        let grows = database_bytes > cluster.database_bytes();
+        let demand = Demand {
+            required,
+            database_bytes: if grows { database_bytes } else { 0 },
+        };
+        let mut voters = Voters::known(&cluster, demand);
         if !voters.has_quorum() && (voters.is_short() || !is_small) {
-            let (done, polled) = mpsc::channel();
             let asking = Arc::clone(&cluster);
-            self.runtime.spawn(async move {
-                asking.poll_all_progress(POLL_TIMEOUT).await;
-                // The send cannot fail, because the writer thread is waiting for it.
-                let _ = done.send(());
+            self.block_on(async move { asking.poll_all_progress(POLL_TIMEOUT).await });
+            voters = Voters::known(&cluster, demand);
+        }
+        if voters.is_short() {
+            let (asking, mut short) = (Arc::clone(&cluster), cluster.known_members());
+            short.retain(|member| voters.without_space.contains_key(&member.raft_id));
+            self.block_on(async move {
+                let purges = short
+                    .iter()
+                    .map(|it| asking.purge_member(it, required.all()));
+                join_all(purges).await;
             });
-            // An error means that the runtime, and with it Raft, has stopped.
-            let _ = polled.recv();
-            let voters = Voters::known(&cluster, required);
-            if voters.is_short() {
-                return Err(voters.rejection(&cluster, required));
-            }
+            cluster.disk_space.measure();
+            voters = Voters::known(&cluster, demand);
+        }
+        if voters.is_short() {
+            return Err(voters.rejection(&cluster, required));
         }
         cluster.progress.spend(required);
         Ok(())
+    }
+
+    fn block_on(&self, work: impl Future<Output = ()> + Send + 'static) {
+        let (done, finished) = mpsc::channel();
+        self.runtime.spawn(async move {
+            work.await;
+            // The send cannot fail, because the writer thread is waiting for it.
+            let _ = done.send(());
+        });
+        // An error means that the runtime, and with it Raft, has stopped.
+        let _ = finished.recv();
     }
 }
 
@@ -96,13 +132,13 @@ struct Voters {
     /// The voter sets. A joint configuration has several, and each needs its own majority.
     sets: Vec<BTreeSet<u64>>,
     with_space: BTreeSet<u64>,
-    without_space: BTreeSet<u64>,
+    without_space: BTreeMap<u64, Offer>,
     /// This node.
     leader: u64,
 }
 
 impl Voters {
-    fn known(cluster: &Cluster, required: Reservation) -> Self {
+    fn known(cluster: &Cluster, demand: Demand) -> Self {
         let leader = cluster.membership.raft_id();
         let metrics = cluster.raft.metrics();
         let config = Arc::clone(&metrics.borrow_watched().membership_config);
@@ -110,7 +146,7 @@ impl Voters {
         let mut voters = Self {
             sets: config.get_joint_config().clone(),
             with_space: BTreeSet::new(),
-            without_space: BTreeSet::new(),
+            without_space: BTreeMap::new(),
             leader,
         };
         for id in config.voter_ids() {
@@ -119,11 +155,13 @@ impl Voters {
             } else {
                 cluster.progress.offered(id)
             };
-            match offered.map(|left| left.holds(required)) {
-                Some(true) => voters.with_space.insert(id),
-                Some(false) => voters.without_space.insert(id),
-                None => false,
-            };
+            let Some(offer) = offered else { continue };
+            let fits = demand.database_bytes <= offer.database_bytes_max;
+            if fits && offer.space.holds(demand.required) {
+                voters.with_space.insert(id);
+            } else {
+                voters.without_space.insert(id, offer);
+            }
         }
         voters
     }
@@ -141,15 +179,24 @@ impl Voters {
     }
 
     fn rejection(&self, cluster: &Cluster, required: Reservation) -> QuorumSpaceError {
-        let mut names: Vec<String> = self
-            .without_space
-            .iter()
-            .map(|id| cluster.name_of(*id))
-            .collect();
-        names.sort_unstable();
-        let error = QuorumSpaceError {
-            required_mib: required.all().div_ceil(1 << 20),
-            nodes: names,
+        let describe = |(id, offer): (&u64, &Offer)| {
+            format!(
+                "{} ({} MiB free)",
+                cluster.name_of(*id),
+                offer.free_bytes >> 20
+            )
+        };
+        let mut nodes: Vec<String> = self.without_space.iter().map(describe).collect();
+        nodes.sort_unstable();
+        let (nodes, mut offers) = (nodes.join(" and "), self.without_space.values());
+        let error = if offers.all(|offer| offer.space.holds(required)) {
+            QuorumSpaceError::Growth { nodes }
+        } else {
+            let required_mib = required.all().div_ceil(1 << 20);
+            QuorumSpaceError::Transaction {
+                required_mib,
+                nodes,
+            }
         };
         tracing::warn!("{error}");
         error
@@ -164,15 +211,21 @@ const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::store::reservation::FreeSpace;
 
     #[test]
     fn rejects_only_on_reported_low_space() {
+        let offer = Offer {
+            space: FreeSpace { data: 0, log: None },
+            database_bytes_max: 0,
+            free_bytes: 0,
+        };
         let check = |with_space: &[u64], without_space: &[u64]| {
             let of = |ids: &[u64]| ids.iter().copied().collect();
             let voters = Voters {
                 sets: vec![of(&[1, 2, 3])],
                 with_space: of(with_space),
-                without_space: of(without_space),
+                without_space: without_space.iter().map(|id| (*id, offer)).collect(),
                 leader: 1,
             };
             (voters.has_quorum(), voters.is_short())

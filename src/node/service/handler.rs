@@ -23,7 +23,7 @@ use crate::api::counters::{Counters, NodeCounter};
 use crate::cluster::add_member::MemberChanges;
 use crate::cluster::join_auth::JoinAuthorizer;
 use crate::cluster::membership::Membership;
-use crate::cluster::progress::{ProgressWithHealth, WITH_HEALTH};
+use crate::cluster::progress::{ProgressWithHealth, WITH_HEALTH, purge_request};
 use crate::cluster::validation::MessageValidator;
 use crate::peers::addresses::Addresses;
 use crate::peers::append_frame;
@@ -232,9 +232,12 @@ impl Peers {
     async fn progress(&self, body: &[u8]) -> Vec<u8> {
         let inner = self.node.get().and_then(Weak::upgrade);
         if let Some(inner) = &inner {
+            if let Some(needed_bytes) = purge_request(body) {
+                inner.cluster.disk_space.purge_for(needed_bytes).await;
+            }
             inner.cluster.disk_space.refresh().await;
         }
-        if body != WITH_HEALTH {
+        if !body.starts_with(WITH_HEALTH) {
             return wire::encode(&inner.map(|inner| inner.cluster.progress_report()));
         }
         let reply: ProgressWithHealth =

@@ -8,7 +8,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use tokio::sync::oneshot;
 
 use super::node::{Inner, Node};
-use super::tasks::purge_limit;
+use super::purge::purge_limit;
 use crate::api::{CheckpointResult, RequestError};
 use crate::store::writer_thread::{CheckpointError, Job};
 
@@ -98,7 +98,11 @@ impl Inner {
 
     /// Purges the log up to `upto`, which the checkpoint record at index `recorded` must cover.
     /// Keeps entries that lagging nodes or the archive need. Returns whether anything was purged.
-    async fn purge_to(&self, recorded: u64, upto: u64) -> Result<bool, MaintenanceError> {
+    pub(super) async fn purge_to(
+        &self,
+        recorded: u64,
+        upto: u64,
+    ) -> Result<bool, MaintenanceError> {
         let upto = upto.min(purge_limit(self));
         let purged = self.cluster.log.purged().map_or(0, |purged| purged.index);
         if upto <= purged {

@@ -8,7 +8,7 @@
 //! | `forward`, `forward_stream` | forwarding requests to the leader |
 //! | `handler`, `peer_error` | serving the requests of peers |
 //! | `backup`, `load`, `preparation` | backups and bulk loads |
-//! | `maintenance` | manual checkpoints and log purging |
+//! | `maintenance`, `purge` | manual checkpoints; purging the log |
 //! | `archiving` | the interface used by the archiver |
 //! | `changes` | change data capture: the feed, its setting and its retention |
 //! | `restoring`, `restore_leader` | waiting for `-auto-restore` |
@@ -55,6 +55,7 @@ pub(crate) mod offline;
 mod open;
 mod peer_error;
 mod preparation;
+mod purge;
 mod read;
 mod read_index;
 mod restore_leader;

@@ -1,10 +1,9 @@
-//! Background tasks of a node: creating the database, purging the log, maintaining peer
-//! connections, and detecting fatal errors.
+//! Background tasks of a node: creating the database, maintaining peer connections, and detecting
+//! fatal errors.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
 
 use super::health;
@@ -20,7 +19,6 @@ use crate::peers::snapshot_receiver::SPOOL_RETENTION;
 use crate::store::gate::Origin;
 use crate::store::repair_task;
 use crate::store::reply_cache::genesis_metadata;
-use mutants::{self, Bug};
 use pages::{AutoVacuum, genesis_page};
 use raft::{LeaderId, Payload, ProposalResponder};
 use wal::{
@@ -44,7 +42,7 @@ pub(crate) fn start(inner: &Arc<Inner>, origin: Origin, was_closed: bool) {
     tokio::spawn(super::restore_leader::monitor(Arc::clone(inner)));
     tokio::spawn(super::holder::expire_transactions(Arc::clone(inner)));
     tokio::spawn(super::changes::setting::monitor(Arc::clone(inner)));
-    tokio::spawn(purge(Arc::clone(inner)));
+    tokio::spawn(super::purge::run(Arc::clone(inner)));
     tokio::spawn(expire_snapshot_spools(Arc::clone(inner)));
     tokio::spawn(watch_log(Arc::clone(inner)));
     tokio::spawn(watch_raft(Arc::clone(inner)));
@@ -148,99 +146,6 @@ async fn propose_genesis(inner: &Inner, origin: Origin, leader: LeaderId) {
     }
 }
 
-/// Reports each checkpoint record to Raft as a snapshot, and purges the log below it. A tail of the
-/// log is retained, so that lagging followers can catch up without a snapshot transfer.
-async fn purge(inner: Arc<Inner>) {
-    let mut recorded = inner.cluster.watches.recorded.clone();
-    loop {
-        let upto = recorded
-            .borrow_and_update()
-            .as_ref()
-            .map(|recorded| recorded.applied.index);
-        let upto = if mutants::is(Bug::PurgedBeforeRecord) {
-            Some(inner.cluster.applied_state.positions().index())
-        } else {
-            upto
-        };
-        if let Some(upto) = upto {
-            let keep = inner
-                .cluster
-                .log
-                .index_of_tail(inner.cluster.options.log_tail_bytes);
-            let keep = keep.max(upto.saturating_sub(TAIL_ENTRIES_MAX));
-            let upto = upto.min(keep.saturating_sub(1)).min(purge_limit(&inner));
-            let upto = upto.min(inner.consumer_purge_limit());
-            let purged = inner.cluster.log.purged().map_or(0, |purged| purged.index);
-            // Purging only a few entries is not worthwhile unless they are large.
-            let options = &inner.cluster.options;
-            let large =
-                inner.cluster.log.bytes() > options.log_tail_bytes + 2 * options.log_segment_bytes;
-            // A restart needs no entry below the checkpoint record.
-            if upto > purged + PURGE_ENTRIES_MIN || (large && upto > purged) {
-                let triggered = inner.cluster.raft.trigger().snapshot().await;
-                // Raft's core learns of the snapshot slightly later, and a purge depends on it.
-                tokio::time::sleep(SNAPSHOT_DELAY).await;
-                if triggered.is_err() || inner.cluster.raft.trigger().purge_log(upto).await.is_err()
-                {
-                    return;
-                }
-            }
-        }
-        let wait = if mutants::is(Bug::PurgedBeforeRecord) {
-            SNAPSHOT_DELAY
-        } else {
-            PURGE_INTERVAL
-        };
-        // Also check periodically: a node that needed the log may have left or caught up.
-        if matches!(
-            tokio::time::timeout(wait, recorded.changed()).await,
-            Ok(Err(_))
-        ) {
-            return;
-        }
-    }
-}
-
-/// The highest index that can be purged without affecting the readers of the log.
-pub(super) fn purge_limit(inner: &Inner) -> u64 {
-    let (log, options) = (&inner.cluster.log, &inner.cluster.options);
-    let bytes_max = options
-        .log_tail_bytes
-        .saturating_add(options.log_catch_up_bytes);
-    // A reader that is too far behind loses its entries, unless they are retained for the others.
-    let is_served = |index: &u64| log.bytes_between(*index, u64::MAX) <= bytes_max;
-    let needed = needed_indexes(inner).into_iter().filter(is_served);
-    needed.fold(inner.webhook_purge_limit(), u64::min)
-}
-
-/// The indexes after which snapshot receivers, reachable lagging followers and the archive need
-/// the log.
-fn needed_indexes(inner: &Inner) -> Vec<u64> {
-    let options = &inner.cluster.options;
-    let receivers = inner.snapshots.transfers.needed();
-    let metrics = inner.cluster.raft.metrics();
-    let metrics = metrics.borrow_watched();
-    let (matched, heartbeats) = (metrics.replication.as_ref(), metrics.heartbeat.as_ref());
-    let followers = matched.zip(heartbeats).and_then(|(matched, heartbeats)| {
-        let is_there = |id: &u64| {
-            let acked = heartbeats.get(id).copied().flatten();
-            acked.is_some_and(|acked| acked.elapsed() < options.heartbeat() * 2 + ACK_GRACE_PERIOD)
-        };
-        let behind = matched.iter().filter(|(id, _)| is_there(id));
-        // A follower without a matched entry receives a snapshot instead.
-        behind
-            .filter_map(|(_, matched)| matched.map(|id| id.index))
-            .min()
-    });
-    let archive = inner.cluster.archive.as_ref();
-    let archived = archive.map(|archive| archive.lock().index);
-    receivers
-        .into_iter()
-        .chain(followers)
-        .chain(archived)
-        .collect()
-}
-
 /// Deletes the spool of an interrupted snapshot transfer that has not been resumed.
 async fn expire_snapshot_spools(inner: Arc<Inner>) {
     loop {
@@ -304,12 +209,4 @@ async fn stop_raft_on_failure(inner: Arc<Inner>) {
 
 /// How often to reconnect. Each attempt to reach a stopped node costs a few packets.
 const CONNECT_INTERVAL: Duration = Duration::from_millis(500);
-/// Distinguishes a busy follower, which acknowledges heartbeats late, from an unreachable one.
-const ACK_GRACE_PERIOD: Duration = Duration::from_secs(1);
 const SPOOL_EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
-const PURGE_ENTRIES_MIN: u64 = 64;
-/// The log's index takes 64 bytes of memory per entry, and the default tail would hold millions of
-/// small entries.
-const TAIL_ENTRIES_MAX: u64 = 100_000;
-const SNAPSHOT_DELAY: Duration = Duration::from_millis(100);
-const PURGE_INTERVAL: Duration = Duration::from_secs(5);

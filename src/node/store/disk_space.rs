@@ -4,12 +4,17 @@
 //! unless it also has the space to apply it; the leader continues with the other nodes and resends
 //! the entry later. If a committed entry still does not fit, because something else has used the
 //! space, apply waits until space is available.
+//!
+//! As a disk fills up, the node first shortens its log and its WAL. The database then stops growing
+//! while some *working space* is left. Transactions that do not grow the database, such as DELETE,
+//! use that space only until the next checkpoint and purge, so they can always continue.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -17,6 +22,7 @@ use parking_lot::Mutex;
 use crate::api::error::Error;
 use crate::api::options::NodeOptions;
 use crate::api::sampled::Sampled;
+use crate::store::purge_requests::PurgeRequests;
 use crate::store::reservation::{FreeSpace, Reservation, Reservations};
 use crate::store::scratch::free_bytes;
 use pages::{DiskTarget, StartLock, disk_call};
@@ -31,6 +37,12 @@ pub(crate) struct DiskSpace {
     log_dir: Option<PathBuf>,
     /// Cap on the free space advertised to peers; no transaction needs more.
     advertised_bytes_max: u64,
+    /// See [`reserve`].
+    reserve_bytes: u64,
+    limits: Mutex<Limits>,
+    /// The size of the database's free pages.
+    reusable_bytes: AtomicU64,
+    pub(crate) purge_requests: PurgeRequests,
     /// The current low-space warning, or `None` if there is enough space.
     low_space_warning: Mutex<Option<String>>,
     /// The operations that are waiting for space, each with a description.
@@ -47,6 +59,37 @@ struct Measurement {
     /// `None` if the log is on the same file system as the data directory.
     log_free: Option<u64>,
     main: u64,
+}
+
+/// The free space at the last poll, and the limits that follow from it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Limits {
+    /// The free bytes on the disk of the log.
+    pub(crate) log_free_bytes: u64,
+    /// The free bytes on the fuller disk.
+    pub(crate) free_bytes: u64,
+    /// The space that is kept for transactions that do not grow the database.
+    working_bytes: u64,
+    /// The size to which the database may grow.
+    pub(crate) database_bytes_max: u64,
+    /// The WAL size at which a checkpoint is due for the sake of disk space.
+    pub(crate) wal_bytes_max: u64,
+}
+
+impl Limits {
+    /// Applies before the first poll.
+    const UNLIMITED: Self = Self {
+        log_free_bytes: u64::MAX,
+        free_bytes: u64::MAX,
+        working_bytes: 0,
+        database_bytes_max: u64::MAX,
+        wal_bytes_max: u64::MAX,
+    };
+
+    /// By how much the log may grow before it would stop all writes. Negative if it must shrink.
+    pub(crate) fn log_slack_bytes(self) -> i128 {
+        i128::from(self.log_free_bytes) - i128::from(self.working_bytes / 4 + UNOFFERED_BYTES)
+    }
 }
 
 /// An operation that can wait for disk space.
@@ -70,6 +113,10 @@ impl DiskSpace {
             log_dir: is_separate.then_some(log_dir),
             data_dir,
             advertised_bytes_max: options.transaction_bytes_max.saturating_mul(5),
+            reserve_bytes: reserve(options),
+            limits: Mutex::new(Limits::UNLIMITED),
+            reusable_bytes: AtomicU64::new(0),
+            purge_requests: PurgeRequests::default(),
             low_space_warning: Mutex::default(),
             blocked: Mutex::default(),
             reservations: Mutex::default(),
@@ -108,7 +155,48 @@ impl DiskSpace {
     /// Describes the blocked operation or the lack of space. `None` if there is enough space.
     pub(crate) fn low_space_warning(&self) -> Option<String> {
         let blocked = self.blocked.lock().values().next().cloned();
-        blocked.or_else(|| self.low_space_warning.lock().clone())
+        match (blocked, self.low_space_warning.lock().clone()) {
+            (Some(blocked), Some(low)) => Some(format!("{blocked}; {low}")),
+            (blocked, low) => blocked.or(low),
+        }
+    }
+
+    /// Like [`Self::low_space_warning`], but `None` if writes can continue in the database's free
+    /// pages. Deleting rows does not shrink the file.
+    pub(crate) fn shortage(&self) -> Option<String> {
+        let (limits, reusable_bytes) = (self.limits(), self.reusable_bytes.load(Ordering::Relaxed));
+        let has_free_pages = self.blocked.lock().is_empty()
+            && limits.free_bytes >= limits.working_bytes / 2 + HEADROOM_BYTES
+            && limits.free_bytes.saturating_add(reusable_bytes) >= self.reserve_bytes;
+        self.low_space_warning().filter(|_| !has_free_pages)
+    }
+
+    /// Records the size of the database's free pages.
+    pub(crate) fn set_reusable_bytes(&self, bytes: u64) {
+        self.reusable_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    /// The limits of the last poll. Does not touch the disk.
+    pub(crate) fn limits(&self) -> Limits {
+        *self.limits.lock()
+    }
+
+    /// The bytes that the log should give up, so that its disk stays clear of the reserve and a
+    /// transaction of `needed_bytes` fits.
+    pub(crate) fn log_excess_bytes(&self, needed_bytes: u64) -> u64 {
+        let wanted_bytes = self.reserve_bytes + self.reserve_bytes / 2;
+        // Only whole segments are deleted.
+        let margin_bytes = self.reserve_bytes / SEGMENTS_RESERVED + UNOFFERED_BYTES;
+        let wanted_bytes = wanted_bytes.max(needed_bytes.saturating_add(margin_bytes));
+        wanted_bytes.saturating_sub(self.limits().log_free_bytes)
+    }
+
+    /// Purges as much of the log as `needed_bytes` require, and measures the disks again. Gives up
+    /// waiting after [`PURGE_TIMEOUT`].
+    pub(crate) async fn purge_for(&self, needed_bytes: u64) {
+        let mut done = self.purge_requests.request(needed_bytes);
+        // The caller checks the free space afterwards in any case.
+        drop(tokio::time::timeout(PURGE_TIMEOUT, done.changed()).await);
     }
 
     /// Describes why startup is waiting for disk space, if it is.
@@ -119,25 +207,22 @@ impl DiskSpace {
     /// Updates the warning from the free bytes in `dir`, and logs when it is raised or cleared.
     fn update_low_space_warning(&self, dir: &Path, left: u64, reserve: u64) {
         let mut low_space_warning = self.low_space_warning.lock();
-        let dir = dir.display();
-        match &*low_space_warning {
-            None if left < reserve => {
-                let (left, reserve) = (left >> 20, reserve >> 20);
-                tracing::warn!(
-                    %dir,
-                    left_mib = left,
-                    "the disk is almost full; the node will reject writes when it is full"
-                );
-                *low_space_warning = Some(format!(
-                    "only {left} MiB free in {dir}, below the reserve of {reserve} MiB"
-                ));
-            }
-            // Use hysteresis, because space is freed and used again around each checkpoint.
-            Some(_) if left >= reserve + reserve / 4 => {
-                tracing::info!(%dir, left_mib = left >> 20, "disk space is sufficient again");
-                *low_space_warning = None;
-            }
-            None | Some(_) => {}
+        let (dir, left_mib, was_low) = (dir.display(), left >> 20, low_space_warning.is_some());
+        // Use hysteresis, because space is freed and used again around each checkpoint.
+        let is_low = left < reserve + if was_low { reserve / 4 } else { 0 };
+        *low_space_warning = is_low.then(|| {
+            let reserve_mib = reserve >> 20;
+            format!("only {left_mib} MiB free in {dir}, where the reserve is {reserve_mib} MiB")
+        });
+        drop(low_space_warning);
+        if is_low && !was_low {
+            tracing::warn!(
+                %dir,
+                left_mib,
+                "the disk is almost full; the node will reject writes when it is full"
+            );
+        } else if was_low && !is_low {
+            tracing::info!(%dir, left_mib, "disk space is sufficient again");
         }
     }
 
@@ -188,23 +273,48 @@ impl DiskSpace {
         let left = self.available(database_bytes);
         let taken = self.reservations.lock().reserve(entries, left, applied);
         let missing = taken.err().map(Reservation::all);
+        if let Some(bytes) = missing {
+            self.purge_requests.request(bytes);
+        }
         self.set_blocked(BlockedOperation::Append, missing);
         missing.is_none()
     }
 
-    /// Checks the disks and returns whether one of them is almost full. Blocks.
-    pub(crate) fn poll(&self, reserve: u64) -> bool {
-        let dirs = [self.data_dir.clone(), self.data_dir.join("log")];
-        self.measure();
+    /// Measures the disks, updates the limits, and returns whether a disk is almost full.
+    /// `log_bytes` is the size of the log. Blocks.
+    pub(crate) fn poll(&self, log_bytes: u64) -> bool {
         // A frozen file system blocks even an attempt to change it, which an idle node would not
         // notice otherwise. The file never exists.
         let probe = self.data_dir.join(PROBE_NAME);
         drop(disk_call(DiskTarget::Directory, || {
             std::fs::remove_file(probe)
         }));
-        if let Some((dir, left)) = disk_call(DiskTarget::Directory, || least_free(&dirs)) {
-            self.update_low_space_warning(&dir, left, reserve);
-        }
+        // The WAL is measured before the free space, so that its growth is not counted twice.
+        let wal = self.data_dir.join(format!("{}-wal", StartLock::FILE_NAME));
+        let (wal, disk) = disk_call(DiskTarget::Directory, || {
+            (wal.metadata(), rustix::fs::statvfs(&self.data_dir))
+        });
+        let disk_bytes = disk.map_or(u64::MAX, |it| it.f_blocks.saturating_mul(it.f_frsize));
+        self.measure();
+        let measured = self.measured.get();
+        let (dir, free_bytes) = match self.log_dir.as_ref().zip(measured.log_free) {
+            Some((log_dir, free_bytes)) if free_bytes < measured.data_free => (log_dir, free_bytes),
+            _ => (&self.data_dir, measured.data_free),
+        };
+        let working_bytes = (disk_bytes / WORKING_SPACE_DIVISOR).min(self.reserve_bytes / 2);
+        // The WAL and the log shrink when their space is needed.
+        let own_bytes = measured.main
+            + wal.map_or(0, |found| found.len())
+            + self.log_dir.as_ref().map_or(log_bytes, |_| 0);
+        let capacity_bytes = measured.data_free.saturating_add(own_bytes);
+        *self.limits.lock() = Limits {
+            log_free_bytes: self.log_free_bytes(),
+            free_bytes,
+            working_bytes,
+            database_bytes_max: capacity_bytes.saturating_sub(working_bytes + UNOFFERED_BYTES),
+            wal_bytes_max: (free_bytes / WAL_SPACE_DIVISOR).max(WAL_BYTES_MIN),
+        };
+        self.update_low_space_warning(dir, free_bytes, self.reserve_bytes);
         self.low_space_warning.lock().is_some()
     }
 
@@ -232,7 +342,7 @@ impl DiskSpace {
     }
 
     /// The free bytes on the disk of the log.
-    pub(crate) fn log_free_bytes(&self) -> u64 {
+    fn log_free_bytes(&self) -> u64 {
         let measured = self.measured.get();
         measured.log_free.unwrap_or(measured.data_free)
     }
@@ -248,6 +358,7 @@ impl DiskSpace {
         let bytes = 2 * reservation.log;
         self.refresh().await;
         while self.data_free_bytes() < bytes {
+            self.purge_requests.request(bytes);
             self.set_blocked(BlockedOperation::Apply, Some(bytes));
             tokio::time::sleep(POLL_INTERVAL).await;
             self.refresh().await;
@@ -304,16 +415,6 @@ pub(crate) const fn reserve(options: &NodeOptions) -> u64 {
     options.log_segment_bytes * SEGMENTS_RESERVED + BYTES_RESERVED
 }
 
-/// Returns the directory with the least free space and its free bytes, or `None` if no directory
-/// can be queried.
-fn least_free(dirs: &[PathBuf]) -> Option<(PathBuf, u64)> {
-    let left = dirs.iter().filter_map(|dir| {
-        let found = rustix::fs::statvfs(dir).ok()?;
-        Some((dir.clone(), found.f_bavail.saturating_mul(found.f_frsize)))
-    });
-    left.min_by_key(|(_, left)| *left)
-}
-
 /// The log allocates whole segments, some of them in advance.
 const SEGMENTS_RESERVED: u64 = 4;
 /// Space for SQLite's WAL between two checkpoints, and for spool files.
@@ -323,6 +424,16 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Space that transactions must leave free for votes, membership changes, log preallocation and the
 /// checkpoint record.
 const HEADROOM_BYTES: u64 = 4 << 20;
+/// A node offers less than it would accept, by another headroom.
+const UNOFFERED_BYTES: u64 = 2 * HEADROOM_BYTES;
+/// The working space is this fraction of a small disk, and half of the reserve on a large one.
+const WORKING_SPACE_DIVISOR: u64 = 8;
+/// The WAL, and the log that cannot be purged before its checkpoint, each take at most this
+/// fraction of the remaining space.
+const WAL_SPACE_DIVISOR: u64 = 8;
+const WAL_BYTES_MIN: u64 = 1 << 20;
+/// Other writes wait meanwhile.
+pub(crate) const PURGE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Less than the headroom, so that a node that has filled its disk can still restart.
 const START_BYTES: u64 = 1 << 20;
 /// How long a measurement is used, by the free bytes that it exceeds. With ample space the periodic
@@ -351,13 +462,5 @@ mod tests {
         assert!(space.low_space_warning().is_some());
         space.update_low_space_warning(dir, 125, 100);
         assert_eq!(space.low_space_warning(), None);
-    }
-
-    #[test]
-    fn least_free_skips_missing_directories() {
-        let here = std::env::temp_dir();
-        let found = least_free(&["/nonexistent".into(), here.clone()]);
-        assert_eq!(found.map(|(dir, _)| dir), Some(here));
-        assert_eq!(least_free(&["/nonexistent".into()]), None);
     }
 }

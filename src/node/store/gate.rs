@@ -27,12 +27,13 @@ use mutants::{self, Bug};
 use pages::{self, Captured, CommitDecision, DatabaseSnapshot, Gate};
 use sql::Capture;
 use wal::delta::VERSION_WITH_CHUNK_PATCHES;
-use wal::{Chunk, ClusterId, DeltaHeader, Fence, PageSize, Position};
+use wal::{Chunk, ClusterId, DeltaHeader, Fence, PageCount, PageSize, Position};
 
 /// What the gate must know about the other members before it proposes a transaction.
 pub(crate) trait Admission: Send + Sync {
-    /// Checks that the cluster has the disk space for a transaction. May block.
-    fn reserve(&self, required: Reservation) -> Result<(), pages::SpaceError>;
+    /// Checks that the cluster has the disk space for a transaction, after which the database has
+    /// `database_bytes`. May block.
+    fn reserve(&self, required: Reservation, database_bytes: u64) -> Result<(), pages::SpaceError>;
 
     /// Whether every member is known to read this version of the delta format.
     fn all_read(&self, delta_version: u32) -> bool;
@@ -185,11 +186,17 @@ impl GateState {
 pub(crate) struct QuorumGate(pub(crate) Arc<GateState>);
 
 impl Gate for QuorumGate {
-    fn check_space(&mut self, pages: usize, page_size: PageSize) -> Result<(), pages::SpaceError> {
+    fn check_space(
+        &mut self,
+        pages: usize,
+        page_count: PageCount,
+        page_size: PageSize,
+    ) -> Result<(), pages::SpaceError> {
         self.0.settle();
         let rows = row_units(self.0.capture.pending_bytes(), page_size);
         let required = Reservation::of(pages as u64 + rows, page_size);
-        self.0.admission.reserve(required)
+        let database_bytes = u64::from(page_count.0) * u64::from(page_size.bytes());
+        self.0.admission.reserve(required, database_bytes)
     }
 
     fn commit(&mut self, transaction: &Captured<'_>) -> CommitDecision {

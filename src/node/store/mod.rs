@@ -16,7 +16,7 @@
 //! | `repair`, `repair_task`, `page_history` | repairing corrupt pages |
 //! | `snapshot`, `manifest`, `spool`, `received_snapshot` | reading and receiving snapshots |
 //! | `upload`, `scratch` | uploads and temporary files |
-//! | `disk_space`, `reservation` | disk space limits |
+//! | `disk_space`, `reservation`, `purge_requests` | disk space limits |
 //! | `disk_watch`, `watched_files` | detecting a hung disk |
 //! | `data_dir`, `identity`, `members` | node identity and membership |
 //! | `recovery`, `redo_start`, `replay` | crash recovery |
@@ -50,6 +50,7 @@ pub(crate) mod member_list;
 pub(crate) mod members;
 pub(crate) mod page_history;
 pub(crate) mod proposer;
+pub(crate) mod purge_requests;
 pub(crate) mod rebuild;
 pub(crate) mod received_snapshot;
 pub(crate) mod recovery;

@@ -88,6 +88,16 @@ impl FreeSpace {
     }
 }
 
+/// What a node tells the leader about its disk space. This is a wire format.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+pub(crate) struct Offer {
+    pub(crate) space: FreeSpace,
+    /// The size to which the database may grow.
+    pub(crate) database_bytes_max: u64,
+    /// The free space, for error messages.
+    pub(crate) free_bytes: u64,
+}
+
 /// The reservations of the entries that this node has accepted but not yet applied.
 #[derive(Debug, Default)]
 pub(crate) struct Reservations {

@@ -249,6 +249,31 @@ impl Log {
         state.table.bytes_between(after_index, to_index_inclusive)
     }
 
+    /// Waits until the purged segments are deleted. The last segment cannot be deleted, so if it is
+    /// the only one, a new one is started, for which 1 MiB must be free. Fails if the log is
+    /// latched or closed.
+    pub async fn release_space(&self) -> Result<(), LogError> {
+        self.barrier().await?;
+        self.shared
+            .is_space_wanted
+            .store(true, std::sync::atomic::Ordering::Release);
+        // The writer maintains the segments after it has acknowledged a batch.
+        self.barrier().await?;
+        self.barrier().await
+    }
+
+    /// Waits until all earlier submissions are durable.
+    async fn barrier(&self) -> Result<(), LogError> {
+        let (sender, done) = tokio::sync::oneshot::channel();
+        {
+            let mut state = self.shared.lock();
+            state.check_usable()?;
+            state.submit(None, queue::Completion::Caller(sender));
+        }
+        self.shared.work.notify_one();
+        done.await.unwrap_or(Err(LogError::Closed))
+    }
+
     /// Returns the total size of all segment files in bytes.
     pub fn bytes(&self) -> u64 {
         self.shared.bytes.load(std::sync::atomic::Ordering::Relaxed)

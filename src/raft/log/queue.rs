@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use openraft::storage::IOFlushed;
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -62,6 +62,8 @@ pub(super) struct Shared {
     pub(super) failed: watch::Sender<Option<Arc<LogError>>>,
     /// Bytes of all segments.
     pub(super) bytes: AtomicU64,
+    /// Whether a caller waits in `Log::release_space`.
+    pub(super) is_space_wanted: AtomicBool,
     /// Bytes written to segments since the log was opened.
     pub(super) written: AtomicU64,
     /// Entries truncated since the log was opened.
@@ -158,6 +160,7 @@ impl Shared {
             progress: Condvar::new(),
             failed: watch::Sender::new(None),
             bytes: AtomicU64::new(0),
+            is_space_wanted: AtomicBool::new(false),
             written: AtomicU64::new(0),
             // Buckets from 0.1 ms to about 3 s.
             sync_seconds: Histogram::new(exponential_buckets(1e-4, 2.0, 16)),

@@ -23,6 +23,9 @@ use super::{LogError, LogOptions};
 use crate::LogId;
 use crate::codec::decode_entry_log_id;
 
+/// Replacing a smaller segment would free little more than its successor preallocates.
+const EARLY_ROLL_BYTES_MIN: u64 = 2 << 20;
+
 /// State owned by the writer thread, which is the only thread that modifies segments.
 struct Writer {
     shared: Arc<Shared>,
@@ -237,6 +240,13 @@ impl Writer {
             .iter()
             .any(|(record, _)| matches!(record, Record::Purge(_)))
         {
+            remove_purged(self.files.as_ref(), &mut self.segments, self.written.purged)?;
+        }
+        if self.shared.is_space_wanted.swap(false, Ordering::AcqRel)
+            && self.segments.len() == 1
+            && self.current().end >= EARLY_ROLL_BYTES_MIN
+        {
+            self.roll(0)?;
             remove_purged(self.files.as_ref(), &mut self.segments, self.written.purged)?;
         }
         self.current().grow()?;

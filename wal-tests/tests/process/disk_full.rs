@@ -27,6 +27,16 @@ impl Disk {
         mounted.then(|| Self(dir.to_owned()))
     }
 
+    /// Shrinks the disk of a node's log to `bytes`, once the log is that short.
+    fn leave(&self, cluster: &mut ProcessCluster, node: usize, bytes: u64) {
+        cluster.wait("the log to be purged", |cluster| {
+            let is_resized = run("mount", &["-o", &format!("remount,size={bytes}")], &self.0);
+            is_resized
+                .then_some(())
+                .ok_or_else(|| cluster.log_text(node))
+        });
+    }
+
     fn resize(&self, bytes: u64) {
         let size = format!("remount,size={bytes}");
         assert!(run("mount", &["-o", &size], &self.0), "mount -o {size}");
@@ -60,6 +70,18 @@ fn fill(cluster: &ProcessCluster, node: usize) -> (u64, String) {
     panic!("the disk took {ROWS_MAX} rows and is not full");
 }
 
+/// Inserts `count` rows of 100 kB, all of which must be acknowledged, and returns `count`.
+fn insert_rows(cluster: &ProcessCluster, node: usize, count: u64) -> u64 {
+    for _ in 0..count {
+        let insert = "INSERT INTO t(v) VALUES(randomblob(100000))";
+        let _ = cluster
+            .client()
+            .execute_sql(cluster.address(node), insert)
+            .expect_success();
+    }
+    count
+}
+
 /// Counts the rows with a strong read.
 fn rows(cluster: &ProcessCluster, node: usize) -> u64 {
     let sql = "SELECT count(*) FROM t";
@@ -90,6 +112,8 @@ const QUEUE_AND_WAIT: &str = "/db/execute?queue&wait";
 const ROWS_MAX: u64 = 2000;
 /// The long election timeout tolerates scheduling delays on a busy machine.
 const FLAGS: [&str; 4] = ["-log-segment", "1048576", "-raft-election-timeout", "5s"];
+/// Less than the headroom of a node.
+const TINY: u64 = 4 << 20;
 const SMALL: u64 = 24 << 20;
 const LARGE: u64 = 512 << 20;
 const WAITS: &str = "cannot accept writes until";
@@ -104,7 +128,14 @@ fn fill_and_enlarge(directory: &str) {
     cluster.start_node(0);
     cluster.wait_ready(0);
     create(&cluster, 0);
-    let (acknowledged, response) = fill(&cluster, 0);
+    let mut acknowledged = 0;
+    if !directory.is_empty() {
+        // A disk that holds only the log never fills up by itself.
+        acknowledged = insert_rows(&cluster, 0, 2 * SMALL / 100_000);
+        disk.leave(&mut cluster, 0, TINY);
+    }
+    let (more, response) = fill(&cluster, 0);
+    acknowledged += more;
     assert!(acknowledged > 10, "{acknowledged} rows, then {response}");
     assert!(response.contains(REJECTED), "{response}");
     assert_eq!(rows(&cluster, 0), acknowledged, "reads must still work");
@@ -296,18 +327,12 @@ fn follower_with_full_log_disk_does_not_block_cluster() {
     let leader = cluster.wait_leader();
     assert_ne!(leader, 2, "the last node to join is the leader");
     create(&cluster, leader);
-    let address = cluster.address(leader).to_owned();
-    for _ in 0..2 * SMALL / 100_000 {
-        let insert = "INSERT INTO t(v) VALUES(randomblob(100000))";
-        let _ = cluster
-            .client()
-            .execute_sql(&address, insert)
-            .expect_success();
-    }
+    disk.leave(&mut cluster, 2, TINY);
+    let written = insert_rows(&cluster, leader, 50);
     wait_low_disk_space(&mut cluster, 2, WAITS);
     disk.resize(LARGE);
     let _ = cluster.assert_identical();
-    assert_eq!(rows(&cluster, 2), 2 * SMALL / 100_000);
+    assert_eq!(rows(&cluster, 2), written);
     cluster.assert_healthy_logs();
 }
 
@@ -340,7 +365,7 @@ fn transaction_is_rejected_if_majority_lacks_space() {
     let address = cluster.address(0).to_owned();
     let client = Client::new(TIMEOUT);
     let rejected = format!("{:?}", client.execute_sql(&address, LARGE_INSERT));
-    for part in [REJECTED, "node2 and node3"] {
+    for part in [REJECTED, "node2 (", "MiB free) and node3 ("] {
         assert!(rejected.contains(part), "{rejected}");
     }
     let insert = "INSERT INTO t(v) VALUES(1)";
@@ -406,10 +431,11 @@ fn leader_low_on_disk_transfers_leadership() {
     assert_eq!(cluster.wait_leader(), 0, "the first node leads");
     create(&cluster, 1);
     // Write through a follower, which forwards each write to the current leader.
-    let mut written = fill_until(&mut cluster, 1, |cluster| {
+    let mut written = insert_rows(&cluster, 1, 20);
+    disk.leave(&mut cluster, 0, SMALL * 2 / 3);
+    written += fill_until(&mut cluster, 1, |cluster| {
         cluster.leader().is_some_and(|leader| leader != 0)
     });
-    assert!(written > 10, "{written} rows before the transfer");
     assert!(!cluster.has_ended(0), "the old leader exited");
     let status = cluster.client().json(cluster.address(0), "/status");
     let shortage = status.unwrap()["wallaby"]["low_disk_space"].clone();
@@ -426,6 +452,7 @@ fn leader_low_on_disk_transfers_leadership() {
         (first == true).then_some(()).ok_or(nodes.to_string())
     });
     // The old leader follows until its disk is full, and then only that node waits.
+    disk.leave(&mut cluster, 0, TINY);
     written += fill_until(&mut cluster, 1, |cluster| {
         let status = cluster.client().json(cluster.address(0), "/status");
         let shortage = &status.unwrap()["wallaby"]["low_disk_space"];
@@ -442,4 +469,79 @@ fn leader_low_on_disk_transfers_leadership() {
     assert_eq!(rows(&cluster, 0), written);
     let _ = cluster.assert_identical();
     cluster.assert_healthy_logs();
+}
+
+/// The free space that `disk_space` reports for the first node, in MiB.
+fn reported_free_mib(cluster: &ProcessCluster) -> Result<u64, String> {
+    let path = "/status?key=health.problems";
+    let problems = cluster.client().json(cluster.address(0), path)?.to_string();
+    let text = problems
+        .split("only ")
+        .nth(1)
+        .and_then(|it| it.split(' ').next());
+    text.and_then(|it| it.parse().ok()).ok_or(problems.clone())
+}
+
+#[test]
+fn full_cluster_purges_its_logs_and_recovers_by_deleting() {
+    let Some((mut cluster, disks)) = with_small_disks(3) else {
+        return;
+    };
+    let (client, address) = (Client::new(TIMEOUT), cluster.address(1).to_owned());
+    let execute = |sql: &str| drop(client.execute_sql(&address, sql).expect_success());
+    execute("CREATE TABLE small(id INTEGER PRIMARY KEY, v)");
+    execute(
+        "INSERT INTO small(v) WITH RECURSIVE c(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM c \
+         WHERE x < 2000) SELECT randomblob(1000) FROM c",
+    );
+    let (acknowledged, response) = fill(&cluster, 1);
+    for part in ["the database cannot grow", "MiB free)"] {
+        assert!(response.contains(part), "{response}");
+    }
+    // With all its log retained, a node would be full at half of its disk.
+    assert!(
+        acknowledged * 100_000 > TOO_SMALL * 6 / 10,
+        "{acknowledged} rows"
+    );
+    cluster.wait("the current free space to be reported", |cluster| {
+        let disk = rustix::fs::statvfs(&disks[0].0).unwrap();
+        let (free, reported) = (
+            (disk.f_bavail * disk.f_frsize) >> 20,
+            reported_free_mib(cluster)?,
+        );
+        (free == reported)
+            .then_some(())
+            .ok_or(format!("{free} MiB free, {reported} MiB reported"))
+    });
+
+    // Together, these changes are much larger than the remaining space.
+    for _ in 0..20 {
+        execute("UPDATE small SET v = randomblob(1000) WHERE id <= 1200");
+    }
+    execute("DELETE FROM small WHERE id % 2 = 0 AND id <= 1000");
+    execute("DELETE FROM t WHERE id <= 20");
+    insert_rows(&cluster, 1, 10);
+    assert_eq!(rows(&cluster, 2), acknowledged - 10);
+    execute("DROP TABLE t");
+    create(&cluster, 1);
+    assert_eq!(insert_rows(&cluster, 1, 100), rows(&cluster, 2));
+    let _ = cluster.assert_identical();
+    cluster.assert_healthy_logs();
+}
+
+#[test]
+fn log_is_purged_for_a_transaction_that_needs_its_space() {
+    let Some((mut cluster, _disks)) = with_small_disks(3) else {
+        return;
+    };
+    let (client, address) = (Client::new(TIMEOUT), cluster.address(0).to_owned());
+    let execute = |sql: &str| drop(client.execute_sql(&address, sql).expect_success());
+    insert_rows(&cluster, 0, 5);
+    for _ in 0..60 {
+        execute("UPDATE t SET v = randomblob(100000)");
+    }
+    // This needs 37 MiB, which is more than the nodes keep free unasked.
+    execute(&LARGE_INSERT.replace("30", "9"));
+    assert_eq!(rows(&cluster, 2), 14);
+    let _ = cluster.assert_identical();
 }

@@ -90,7 +90,8 @@ impl Inner {
         };
         // The log gives up as much as the disk lacks.
         let wanted_bytes = reserve(&cluster.options).saturating_mul(2);
-        let missing_bytes = wanted_bytes.saturating_sub(cluster.disk_space.log_free_bytes());
+        let free_bytes = cluster.disk_space.limits().log_free_bytes;
+        let missing_bytes = wanted_bytes.saturating_sub(free_bytes);
         let bytes_max = match missing_bytes {
             0 => bytes_max,
             _ => bytes_max.min(cluster.log.bytes().saturating_sub(missing_bytes)),

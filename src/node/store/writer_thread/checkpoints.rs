@@ -310,7 +310,7 @@ impl WriterThread {
         let DatabaseState::Open(open) = &mut self.state else {
             return Ok(Next::Idle);
         };
-        let is_large = is_large(&open.database);
+        let is_large = is_large(&self.context.disk_space, &open.database);
         let kind = if is_large {
             Checkpoint::Truncate { wait }
         } else {
@@ -430,10 +430,12 @@ fn has_disk_space(disk_space: &DiskSpace, database: &Database) -> bool {
     disk_space.can_grow_to(database.page_count(), database.page_size())
 }
 
-fn is_large(database: &Database) -> bool {
+/// Whether the WAL file is worth truncating.
+fn is_large(disk_space: &DiskSpace, database: &Database) -> bool {
+    let bytes_max = disk_space.limits().wal_bytes_max;
     database
         .wal_file_bytes()
-        .is_ok_and(|bytes| bytes > WAL_FILE_BYTES_MAX)
+        .is_ok_and(|bytes| bytes > bytes_max.min(WAL_FILE_BYTES_MAX))
 }
 
 /// The number of frames in one chunk. It is capped so that a chunk takes about a millisecond even

@@ -56,6 +56,24 @@ impl WriterThread {
             self.checkpoint.next = Next::Later;
         } else {
             self.step();
+            self.hurry_for_disk_space();
+        }
+    }
+
+    /// Continues the checkpoint without yielding to jobs if the WAL takes much of the remaining
+    /// disk space. The next transaction may need that space, and cannot checkpoint in its COMMIT.
+    fn hurry_for_disk_space(&mut self) {
+        let bytes_max = self.context.disk_space.limits().wal_bytes_max;
+        if !matches!(&self.state, DatabaseState::Open(open) if open.wal_bytes() >= bytes_max) {
+            return;
+        }
+        let started = Instant::now();
+        while matches!(self.checkpoint.next, Next::Now | Next::Soon)
+            && self.context.health.failure().is_none()
+            && started.elapsed() < HURRY_TIME_MAX
+        {
+            std::thread::sleep(self.step_timeout());
+            self.step();
         }
     }
 
@@ -85,7 +103,8 @@ impl WriterThread {
         if !is_frozen {
             self.checkpoint.unpinned_wal_bytes = wal_bytes;
         }
-        let is_long = wal_bytes >= self.context.checkpoint_wal_bytes;
+        let wal_bytes_max = self.context.disk_space.limits().wal_bytes_max;
+        let is_long = wal_bytes >= self.context.checkpoint_wal_bytes.min(wal_bytes_max);
         let grown = wal_bytes.saturating_sub(self.checkpoint.unpinned_wal_bytes);
         if is_long && grown > self.context.snapshot_wal_bytes_max {
             self.context.gate_state.pinned_snapshots.revoke();
@@ -100,7 +119,8 @@ impl WriterThread {
 
     /// Whether the WAL file is large and fully backfilled. I/O errors are reported elsewhere.
     fn can_truncate_wal(&self) -> bool {
-        matches!(&self.state, DatabaseState::Open(open) if is_large(&open.database)
+        let disk_space = &self.context.disk_space;
+        matches!(&self.state, DatabaseState::Open(open) if is_large(disk_space, &open.database)
             && open.database.backfilled().is_ok_and(|now| now.complete))
     }
 
@@ -198,4 +218,6 @@ impl WriterThread {
 const FLOOD_BYTES: u64 = 1 << 30;
 /// An idle node checkpoints after this time, so that its next start is fast.
 const IDLE_CHECKPOINT: Duration = Duration::from_secs(2);
+/// Writes wait meanwhile.
+const HURRY_TIME_MAX: Duration = Duration::from_secs(2);
 const SOON: Duration = Duration::from_millis(1);

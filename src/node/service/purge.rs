@@ -1,0 +1,185 @@
+//! Purges the Raft log below the checkpoint record.
+//!
+//! A tail of the log is retained, so that lagging followers can catch up without a snapshot
+//! transfer. When disk space runs low, the tail is given up first. Entries that a reachable
+//! follower or the archive still needs are given up only when they would stop all writes.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use openraft::Instant as _;
+use openraft::async_runtime::WatchReceiver as _;
+
+use super::node::Inner;
+use mutants::{self, Bug};
+
+/// Purges after each checkpoint record, and when disk space is needed.
+pub(super) async fn run(inner: Arc<Inner>) {
+    let cluster = &inner.cluster;
+    let (mut recorded, requests) = (
+        cluster.watches.recorded.clone(),
+        &cluster.disk_space.purge_requests,
+    );
+    loop {
+        let request = requests.take();
+        if request.needed_bytes > 0 {
+            await_checkpoint(&inner).await;
+            cluster.poll_disk_space().await;
+        }
+        let mut upto = recorded
+            .borrow_and_update()
+            .as_ref()
+            .map(|it| it.applied.index);
+        let mut wait = PURGE_INTERVAL;
+        if mutants::is(Bug::PurgedBeforeRecord) {
+            (upto, wait) = (
+                Some(cluster.applied_state.positions().index()),
+                SNAPSHOT_DELAY,
+            );
+        }
+        match (
+            upto,
+            cluster.disk_space.log_excess_bytes(request.needed_bytes),
+        ) {
+            (None, _) => {}
+            (Some(upto), 0) => purge_old_entries(&inner, upto).await,
+            (Some(upto), excess_bytes) => purge_for_space(&inner, upto, excess_bytes).await,
+        }
+        drop(request);
+        tokio::select! {
+            biased;
+            changed = recorded.changed() => if changed.is_err() { return },
+            () = requests.arrived() => {}
+            // A node that needed the log may have left or caught up.
+            () = tokio::time::sleep(wait) => {}
+        }
+    }
+}
+
+/// Gives a follower time to apply and checkpoint the previous transaction, which frees its space.
+/// The leader has done that before it executed the next one.
+async fn await_checkpoint(inner: &Inner) {
+    let (cluster, started) = (&inner.cluster, Instant::now());
+    let is_busy = || {
+        let last = cluster.log.last().map_or(0, |last| last.index);
+        let wal_bytes = cluster.watches.db_stats.borrow().wal_bytes;
+        let is_wal_long = wal_bytes >= cluster.disk_space.limits().wal_bytes_max;
+        let is_blocked = cluster.watches.blocked.borrow().is_some();
+        cluster.applied_state.positions().index() < last || (is_wal_long && !is_blocked)
+    };
+    while !cluster.raft.is_leader() && is_busy() && started.elapsed() < CHECKPOINT_WAIT {
+        tokio::time::sleep(CHECKPOINT_WAIT / 100).await;
+    }
+}
+
+/// The highest index that can be purged if a tail of `tail_bytes` is retained. A restart needs no
+/// entry below the checkpoint record at index `recorded`.
+fn purgeable(inner: &Inner, recorded: u64, tail_bytes: u64) -> u64 {
+    let keep = inner.cluster.log.index_of_tail(tail_bytes);
+    let keep = keep.max(recorded.saturating_sub(TAIL_ENTRIES_MAX));
+    let upto = recorded.min(keep.saturating_sub(1)).min(purge_limit(inner));
+    upto.min(inner.consumer_purge_limit())
+}
+
+/// Reports the checkpoint record to Raft as a snapshot, and purges the entries before the tail.
+async fn purge_old_entries(inner: &Inner, recorded: u64) {
+    let (log, options) = (&inner.cluster.log, &inner.cluster.options);
+    let upto = purgeable(inner, recorded, options.log_tail_bytes);
+    let purged = log.purged().map_or(0, |purged| purged.index);
+    // Purging only a few entries is not worthwhile unless they are large.
+    let large = log.bytes() > options.log_tail_bytes + 2 * options.log_segment_bytes;
+    if upto > purged + PURGE_ENTRIES_MIN || (large && upto > purged) {
+        // These calls fail only if Raft has stopped, which takes the node out of service.
+        drop(inner.cluster.raft.trigger().snapshot().await);
+        // Raft's core learns of the snapshot slightly later, and a purge depends on it.
+        tokio::time::sleep(SNAPSHOT_DELAY).await;
+        drop(inner.cluster.raft.trigger().purge_log(upto).await);
+    }
+}
+
+/// Shortens the log by `excess_bytes` if possible, and waits until its files are deleted.
+async fn purge_for_space(inner: &Inner, recorded: u64, excess_bytes: u64) {
+    let (cluster, log) = (&inner.cluster, &inner.cluster.log);
+    let tail_bytes = log.bytes().saturating_sub(excess_bytes);
+    let upto = purgeable(
+        inner,
+        recorded,
+        tail_bytes.min(cluster.options.log_tail_bytes),
+    );
+    let has_purged = inner
+        .purge_to(recorded, upto)
+        .await
+        .unwrap_or_else(|error| {
+            tracing::debug!(%error, "the log was not purged; retrying");
+            false
+        });
+    if has_purged {
+        cluster.poll_disk_space().await;
+    }
+    // A failed write latches the log, so a new segment is started only if it fits.
+    if cluster.disk_space.limits().log_free_bytes >= NEW_SEGMENT_BYTES {
+        let bytes = log.bytes();
+        // An error means that the log has failed, which takes the node out of service.
+        drop(log.release_space().await);
+        if has_purged || log.bytes() != bytes {
+            cluster.poll_disk_space().await;
+        }
+    }
+}
+
+/// The highest index that can be purged without affecting the readers of the log.
+pub(super) fn purge_limit(inner: &Inner) -> u64 {
+    let (log, options) = (&inner.cluster.log, &inner.cluster.options);
+    let space_bytes = i128::from(log.bytes()) + inner.cluster.disk_space.limits().log_slack_bytes();
+    let space_bytes = u64::try_from(space_bytes.max(LAG_BYTES_MIN)).unwrap_or(u64::MAX);
+    let bytes_max = options
+        .log_tail_bytes
+        .saturating_add(options.log_catch_up_bytes);
+    let bytes_max = bytes_max.min(space_bytes);
+    // A reader that is too far behind loses its entries, unless they are retained for the others.
+    let is_served = |index: &u64| log.bytes_between(*index, u64::MAX) <= bytes_max;
+    let needed = needed_indexes(inner).into_iter().filter(is_served);
+    needed.fold(inner.webhook_purge_limit(), u64::min)
+}
+
+/// The indexes after which snapshot receivers, reachable lagging followers and the archive need
+/// the log.
+fn needed_indexes(inner: &Inner) -> Vec<u64> {
+    let options = &inner.cluster.options;
+    let receivers = inner.snapshots.transfers.needed();
+    let metrics = inner.cluster.raft.metrics();
+    let metrics = metrics.borrow_watched();
+    let (matched, heartbeats) = (metrics.replication.as_ref(), metrics.heartbeat.as_ref());
+    let followers = matched.zip(heartbeats).and_then(|(matched, heartbeats)| {
+        let is_there = |id: &u64| {
+            let acked = heartbeats.get(id).copied().flatten();
+            acked.is_some_and(|acked| acked.elapsed() < options.heartbeat() * 2 + ACK_GRACE_PERIOD)
+        };
+        let behind = matched.iter().filter(|(id, _)| is_there(id));
+        // A follower without a matched entry receives a snapshot instead.
+        behind
+            .filter_map(|(_, matched)| matched.map(|id| id.index))
+            .min()
+    });
+    let archive = inner.cluster.archive.as_ref();
+    let archived = archive.map(|archive| archive.lock().index);
+    receivers
+        .into_iter()
+        .chain(followers)
+        .chain(archived)
+        .collect()
+}
+
+/// Distinguishes a busy follower, which acknowledges heartbeats late, from an unreachable one.
+const ACK_GRACE_PERIOD: Duration = Duration::from_secs(1);
+/// A reader that is behind by less is merely keeping up, and is served however full the disk is.
+const LAG_BYTES_MIN: i128 = 4 << 20;
+/// What a new segment preallocates, with a margin.
+const NEW_SEGMENT_BYTES: u64 = 3 << 20;
+const CHECKPOINT_WAIT: Duration = Duration::from_secs(2);
+const PURGE_ENTRIES_MIN: u64 = 64;
+/// The log's index takes 64 bytes of memory per entry, and the default tail would hold millions of
+/// small entries.
+const TAIL_ENTRIES_MAX: u64 = 100_000;
+const SNAPSHOT_DELAY: Duration = Duration::from_millis(100);
+const PURGE_INTERVAL: Duration = Duration::from_secs(5);
