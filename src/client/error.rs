@@ -121,6 +121,9 @@ pub enum ClientError {
     /// A health check failed. The problems were already printed.
     #[error("the cluster needs attention")]
     Unhealthy,
+    /// No health check fails, but some have not run yet. They were already printed.
+    #[error("some health checks have not run yet; wait for them with: wallaby status -wait")]
+    HealthPending,
     /// No node responded; carries the URL and the failure of each.
     #[error(
         "cannot reach any node: {}; start a node (wallaby serve data), or give its address with \

@@ -1,7 +1,7 @@
 //! `wallaby status`: shows the members, their replication lag, and health problems with remedies.
 
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
@@ -16,7 +16,7 @@ pub struct StatusFlags {
     /// Connection settings.
     #[command(flatten)]
     pub cluster: ClusterFlags,
-    /// Wait until the cluster is healthy and every node has caught up with the leader.
+    /// Wait until all health checks have passed and every node has caught up with the leader.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub wait: bool,
@@ -25,13 +25,13 @@ pub struct StatusFlags {
 /// Prints the status of the cluster.
 ///
 /// # Errors
-/// No node is reachable, or the cluster is unhealthy. In the second case the status is still
-/// printed.
+/// No node is reachable, or a health check fails or is still pending. In the latter cases the
+/// status is still printed.
 pub fn run(flags: &StatusFlags) -> Result<(), ClientError> {
     let cluster = Cluster::new(&flags.cluster)?;
     // The target is the leader's index when first seen. Under load the leader keeps advancing, so
     // followers would rarely match its current index.
-    let mut target = None;
+    let (mut target, started) = (None, Instant::now());
     let status = loop {
         let status = Status::fetch(&cluster);
         let is_final = status.as_ref().is_ok_and(|status| {
@@ -42,7 +42,11 @@ pub fn run(flags: &StatusFlags) -> Result<(), ClientError> {
             // Waiting does not make an older version report its health.
             health["status"].is_null() || (health["status"] == "ok" && has_caught_up)
         });
-        if is_final || !flags.wait {
+        let is_pending = status
+            .as_ref()
+            .is_ok_and(|it| it.health["status"] == "pending");
+        let waits = flags.wait || (is_pending && started.elapsed() < PENDING_TIMEOUT);
+        if is_final || !waits {
             break status?;
         }
         thread::sleep(POLL_INTERVAL);
@@ -51,6 +55,7 @@ pub fn run(flags: &StatusFlags) -> Result<(), ClientError> {
     let json = json!({
         "status": health["status"],
         "problems": health["problems"],
+        "pending": health["pending"],
         "archive": health["archive"],
         "changes": status.changes,
         "members": status.members,
@@ -58,6 +63,7 @@ pub fn run(flags: &StatusFlags) -> Result<(), ClientError> {
     report(status.render(), &json);
     match health["status"].as_str() {
         Some("ok") => Ok(()),
+        Some("pending") => Err(ClientError::HealthPending),
         Some(_) => Err(ClientError::Unhealthy),
         None => Err(ClientError::NoHealthChecks(cluster.node())),
     }
@@ -95,6 +101,13 @@ impl Status {
             sections.push(format!(
                 "{severity}: {check} on {node}\n  {cause}\n  Remedy: {remedy}"
             ));
+        }
+        let pending = self.health["pending"].as_array().into_iter().flatten();
+        let pending: Vec<String> = pending
+            .map(|it| format!("pending: {} on {}", text(&it["check"]), text(&it["node"])))
+            .collect();
+        if !pending.is_empty() {
+            sections.push(pending.join("\n"));
         }
         sections.join("\n\n")
     }
@@ -197,5 +210,8 @@ pub(crate) fn text(value: &Value) -> String {
     }
 }
 
+/// How long the command waits for pending checks without `-wait`. Most run within a few seconds of
+/// a start or an election, and a script that alerts on the exit status should not fire for that.
+const PENDING_TIMEOUT: Duration = Duration::from_secs(6);
 /// The polling interval of `-wait`.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

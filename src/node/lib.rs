@@ -29,11 +29,12 @@ pub use api::checks::{Check, Problem, Severity};
 pub use api::client::{Client, Revoked};
 pub use api::counters::{Count, Counted, Counters, NodeCounter};
 pub use api::health_report::{
-    ArchiveSummary, BackupSetting, BackupSettings, ClusterHealth, Finding,
+    ArchiveSummary, BackupSetting, BackupSettings, ClusterHealth, Finding, PendingCheck,
 };
 pub use api::idempotency_key::IdempotencyKey;
 pub use api::logins::LoginError;
 pub use api::memory::{MemoryLimit, MemoryUsage};
+pub use api::outcomes::{Outcomes, RequestClass};
 pub use api::reported::Watchdog;
 pub use api::session::{
     Session, SessionRequest, StaleSession, TransactionLimits, TransactionStats,

@@ -112,7 +112,10 @@ impl Task {
             }
             let problem = result.map_or_else(Some, |conflict| failed_upload.clone().or(conflict));
             probes.finish(problem.is_none());
-            self.node.report(Check::AutoBackup, problem);
+            match is_leader {
+                true => self.node.report(Check::AutoBackup, problem),
+                false => self.node.report_as_follower(Check::AutoBackup, problem),
+            }
         }
     }
 

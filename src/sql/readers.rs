@@ -32,7 +32,6 @@ use super::extensions::Extensions;
 use super::fast_path::FastPath;
 use super::limits::Limits;
 use super::reader::Reader;
-use super::tokens;
 use super::values::{Reply, Request};
 use super::writer::SetupError;
 use pages::{CorruptPage, PageCheck};
@@ -299,8 +298,7 @@ impl Readers {
         cancel_token: CancelToken,
         done: Box<dyn FnOnce(Request, bool) + Send>,
     ) -> Result<(), QueueFull> {
-        let mut statements = request.statements.iter();
-        if statements.any(|statement| tokens::keyword(&statement.sql).is_write()) {
+        if request.has_write_keyword() {
             done(request, false);
             return Ok(());
         }

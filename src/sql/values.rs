@@ -87,6 +87,13 @@ impl Request {
         })
     }
 
+    /// Whether the first keyword of a statement shows that it writes. Other statements may too.
+    #[must_use]
+    pub fn has_write_keyword(&self) -> bool {
+        let mut statements = self.statements.iter();
+        statements.any(|statement| crate::tokens::keyword(&statement.sql).is_write())
+    }
+
     /// Returns the approximate memory use of the request in bytes.
     #[must_use]
     pub fn weight(&self) -> usize {

@@ -206,11 +206,13 @@ fn peer_messages() -> [Vec<u8>; decoders::MESSAGES.len()] {
     ]
 }
 
-/// A progress report, one problem, an archive setting, and an archive summary.
-const HEALTH: &[u8] = b"\x01\x01\x02\x03\x04\x00\x09\x01\x08\
+/// A progress report, one problem, an archive setting, an archive summary, a pending check and a
+/// slow write.
+const HEALTH: &[u8] = b"\x01\x01\x02\x03\x04\x00\x09\x01\x08\x0a\x0b\
     \x01\x05clock\x01\x01c\x01r\
     \x02\x01u\x01\x01u\x00\
-    \x01\x01u\x01\x01\x01\x05\x06\x00";
+    \x01\x01u\x01\x01\x01\x05\x06\x00\
+    \x01\x01p\x00\x01\x01\x07\x01i\x01c";
 
 fn membership() -> Vec<u8> {
     use raft::{Member, Membership, Role, StoredMembership};

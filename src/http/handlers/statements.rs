@@ -33,6 +33,7 @@ use crate::server::redirect;
 use crate::server::respond;
 use crate::server::state::Server;
 use crate::telemetry::counters::HttpCounter;
+use crate::telemetry::health::CountedByNode;
 use crate::telemetry::slow_request;
 
 const SERVED_BY: HeaderName = HeaderName::from_static("x-rqlite-served-by");
@@ -96,12 +97,7 @@ pub(crate) async fn handle(
     envelope.elapsed = started.elapsed();
     let served = match served {
         Ok(served) => served,
-        Err(error) => {
-            if error == RequestError::LeaderNotFound {
-                server.counters.count(HttpCounter::LeaderNotFound);
-            }
-            return respond::error(&error, &envelope);
-        }
+        Err(error) => return failure(server, &error, &envelope),
     };
     if let Some(index) = served.raft_index.filter(|_| kind != RequestKind::Query) {
         server.history.record_write(envelope.elapsed);
@@ -120,6 +116,16 @@ pub(crate) async fn handle(
     if let (false, Ok(served_by)) = (failed, served_by) {
         response.headers_mut().insert(SERVED_BY, served_by);
     }
+    response
+}
+
+/// The response to a request that the node has failed.
+fn failure(server: &Server, error: &RequestError, envelope: &Envelope) -> Response<Body> {
+    if *error == RequestError::LeaderNotFound {
+        server.counters.count(HttpCounter::LeaderNotFound);
+    }
+    let mut response = respond::error(error, envelope);
+    response.extensions_mut().insert(CountedByNode);
     response
 }
 

@@ -51,6 +51,7 @@ use crate::server::respond::{self, JSON};
 use crate::server::routes::{self, Endpoint, Route};
 use crate::server::state::Server;
 use crate::telemetry::counters::HttpCounter;
+use crate::telemetry::health;
 use crate::telemetry::metrics;
 use crate::telemetry::status;
 use crate::telemetry::variables;
@@ -84,6 +85,9 @@ pub(crate) async fn handle(server: &Arc<Server>, mut request: Request<Body>) -> 
     };
     let (status, elapsed) = (response.status(), started.elapsed());
     server.latency.record(uri.path(), status, elapsed);
+    if status.is_server_error() {
+        health::count_rejection(server, uri.path(), &response);
+    }
     if let (Some(traced), Some(trace)) = (&server.traced, &context.traced) {
         traced.finish(trace, status, elapsed);
     }

@@ -73,6 +73,7 @@ impl Server {
     pub(crate) fn counts(&self, status: &NodeStatus) -> Vec<Count> {
         let mut counts = self.counters.all();
         counts.extend(self.node.counters().all());
+        counts.extend(self.node.outcomes().counts());
         counts.extend_from_slice(&status.stages);
         for report in &self.options.reports {
             counts.extend((report.counts)());

@@ -1,7 +1,9 @@
-//! Renders the cluster's health for `/status` and `/metrics`.
+//! Renders the cluster's health for `/status` and `/metrics`, and tells the node about failed
+//! requests that it has not seen.
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use http::Response;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
@@ -9,7 +11,29 @@ use prometheus_client::registry::Registry;
 use serde_json::{Value, json};
 
 use crate::encoding::date::timestamp;
-use node::{ArchiveSummary, ClusterHealth, Severity};
+use crate::server::body::Body;
+use crate::server::routes::{self, Endpoint};
+use crate::server::state::Server;
+use node::{ArchiveSummary, ClusterHealth, RequestClass, RequestKind, Severity};
+
+/// Marks the response to a failed request whose outcome the node has counted.
+#[derive(Clone)]
+pub(crate) struct CountedByNode;
+
+/// Counts a request for statements that the HTTP server itself has failed with a status of 5xx.
+pub(crate) fn count_rejection(server: &Server, path: &str, response: &Response<Body>) {
+    let class = match routes::find(path).map(|route| route.endpoint) {
+        _ if response.extensions().get::<CountedByNode>().is_some() => return,
+        Some(Endpoint::Statements(RequestKind::Query)) => RequestClass::Read,
+        Some(Endpoint::Statements(_) | Endpoint::Hrana(_)) => RequestClass::Write,
+        _ => return,
+    };
+    let error = format!(
+        "the HTTP server rejected a request to {path} with {}",
+        response.status()
+    );
+    server.node.outcomes().record_failure(class, &error);
+}
 
 #[derive(Clone, Debug, EncodeLabelSet, Eq, Hash, PartialEq)]
 struct Labels {
@@ -30,8 +54,18 @@ pub(crate) fn section(health: &ClusterHealth) -> Value {
             "remedy": finding.problem.remedy,
         })
     });
+    let pending = health
+        .pending
+        .iter()
+        .map(|it| json!({ "check": it.check, "node": it.node }));
+    let passing = if health.pending.is_empty() {
+        "ok"
+    } else {
+        "pending"
+    };
     json!({
-        "status": health.severity().map_or("ok", Severity::name),
+        "status": health.severity().map_or(passing, Severity::name),
+        "pending": pending.collect::<Vec<_>>(),
         "problems": problems.collect::<Vec<_>>(),
         "archive": health.archive.as_ref().map(archive),
         "backup_flags": health.backup_arguments,
@@ -69,6 +103,15 @@ pub(crate) fn register(registry: &mut Registry, health: &ClusterHealth) {
     }
     let help = "1 for each health check that is failing on a member";
     registry.register("health_problem", help, problems);
+    let help = "Health checks in the cluster that have not run yet";
+    registry.register(
+        "health_pending",
+        help,
+        ConstGauge::new(health.pending.len() as f64),
+    );
+    let help = "Time that the oldest write in this node's write queue has been waiting";
+    let waited = ConstGauge::new(health.write_wait.as_secs_f64());
+    registry.register("write_wait_seconds", help, waited);
     let Some(archive) = &health.archive else {
         return;
     };

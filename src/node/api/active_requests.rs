@@ -8,13 +8,14 @@
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures_util::future::{AbortHandle, Abortable};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::auth::Credentials;
+use super::idempotency_key::IdempotencyKey;
 use sql::CancelToken;
 
 tokio::task_local! {
@@ -36,6 +37,11 @@ pub struct ActiveRequests {
 }
 
 const SHARDS: usize = 64;
+const SLOW_AFTER: Duration = Duration::from_secs(1);
+/// The leader executes writes in order, so the one that holds the lock is among the oldest.
+const SLOW_WRITES_MAX: usize = 16;
+/// Without authentication, a client can send any username.
+const USERNAME_CHARS_MAX: usize = 64;
 
 /// Requests with their numbers.
 type Shard = Mutex<Vec<(usize, Arc<ActiveRequest>)>>;
@@ -64,6 +70,8 @@ pub struct ActiveRequest {
     pub info: RequestInfo,
     since: Instant,
     stage: Mutex<RequestStage>,
+    /// When the write began that the request is waiting for, if any.
+    writing_since: Mutex<Option<Instant>>,
     cancel: AbortHandle,
 }
 
@@ -71,8 +79,30 @@ pub struct ActiveRequest {
 enum RequestStage {
     #[default]
     Arrived,
-    Forwarded,
+    /// With the id of its idempotency key, if it has one.
+    Forwarded(Option<u128>),
     Local(CancelToken),
+}
+
+/// What a request is spending its time on.
+pub(crate) enum Execution {
+    /// Its own statements.
+    Running,
+    /// A leader, a queue or the quorum.
+    Waiting,
+    /// Only the leader knows.
+    Unknown,
+}
+
+/// A forwarded request that may be holding the write lock. This is a wire format.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) struct SlowWrite {
+    /// The id of its idempotency key, by which the leader knows it.
+    pub(crate) key: u128,
+    /// Its id in listings.
+    pub(crate) id: String,
+    /// See [`describe_client`].
+    pub(crate) client: String,
 }
 
 /// An active request as listed to clients. This is a wire format.
@@ -127,6 +157,7 @@ impl ActiveRequests {
             info,
             since: Instant::now(),
             stage: Mutex::default(),
+            writing_since: Mutex::default(),
             cancel,
         });
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
@@ -146,11 +177,9 @@ impl ActiveRequests {
         cancel: Option<&str>,
         is_shown: impl Fn(&RequestInfo) -> bool,
     ) -> Vec<ActiveRequestReport> {
-        let prefix = self.prefix();
-        let requests = self.shards.iter().flat_map(|shard| shard.lock().clone());
         let mut reports = Vec::new();
-        for (number, active) in requests.filter(|(_, active)| is_shown(&active.info)) {
-            let (id, info) = (format!("{prefix:08x}-{number}"), &active.info);
+        for (number, active) in self.all().filter(|(_, active)| is_shown(&active.info)) {
+            let (id, info) = (self.id(number), &active.info);
             if let Some(name) = cancel {
                 if id != name && info.request.as_deref() != Some(name) {
                     continue;
@@ -172,6 +201,49 @@ impl ActiveRequests {
         reports
     }
 
+    /// When the oldest write began that a client of this node is waiting for.
+    pub(crate) fn oldest_write(&self) -> Option<Instant> {
+        self.all()
+            .filter_map(|(_, it)| *it.writing_since.lock())
+            .min()
+    }
+
+    /// The id and the client of the request that runs on this node with `cancel_token`.
+    pub(crate) fn find_local(&self, cancel_token: &CancelToken) -> Option<(String, String)> {
+        let (number, active) = self.all().find(|(_, active)| {
+            matches!(&*active.stage.lock(), RequestStage::Local(it) if it.is_same(cancel_token))
+        })?;
+        Some((self.id(number), active.client()))
+    }
+
+    /// The oldest forwarded requests that have an idempotency key and are slow.
+    pub(crate) fn slow_writes(&self) -> Vec<SlowWrite> {
+        let mut slow: Vec<_> = self
+            .all()
+            .filter(|(_, it)| it.since.elapsed() >= SLOW_AFTER)
+            .collect();
+        slow.sort_by_key(|(number, _)| *number);
+        let writes = slow.iter().filter_map(|(number, active)| {
+            let RequestStage::Forwarded(key) = *active.stage.lock() else {
+                return None;
+            };
+            Some(SlowWrite {
+                key: key?,
+                id: self.id(*number),
+                client: active.client(),
+            })
+        });
+        writes.take(SLOW_WRITES_MAX).collect()
+    }
+
+    fn all(&self) -> impl Iterator<Item = (usize, Arc<ActiveRequest>)> {
+        self.shards.iter().flat_map(|shard| shard.lock().clone())
+    }
+
+    fn id(&self, number: usize) -> String {
+        format!("{:08x}-{number}", self.prefix())
+    }
+
     /// Falls back to zero if no random number is available. Ids may then collide between nodes, so
     /// that the wrong request is cancelled, but that is better than listing nothing.
     fn prefix(&self) -> u32 {
@@ -185,14 +257,18 @@ impl ActiveRequest {
     pub fn may_have_committed(&self) -> bool {
         match &*self.stage.lock() {
             RequestStage::Arrived => false,
-            RequestStage::Forwarded => true,
+            RequestStage::Forwarded(_) => true,
             RequestStage::Local(cancel_token) => cancel_token.is_uncancellable(),
         }
     }
 
+    fn client(&self) -> String {
+        describe_client(self.info.caller.as_ref(), self.info.client)
+    }
+
     fn state(&self) -> &'static str {
         match &*self.stage.lock() {
-            RequestStage::Forwarded => "running on the leader",
+            RequestStage::Forwarded(_) => "running on the leader",
             RequestStage::Local(cancel_token) if cancel_token.is_uncancellable() => {
                 "waiting for the quorum"
             }
@@ -222,9 +298,33 @@ pub(crate) fn set_running_locally(cancel_token: &CancelToken) {
     set_stage(|| RequestStage::Local(cancel_token.clone()));
 }
 
-/// Records that the current request was forwarded to the leader.
-pub(crate) fn set_forwarded() {
-    set_stage(|| RequestStage::Forwarded);
+/// Records that the current request was forwarded to the leader with this idempotency key.
+pub(crate) fn set_forwarded(key: Option<IdempotencyKey>) {
+    set_stage(|| RequestStage::Forwarded(key.map(|key| key.id)));
+}
+
+/// Records that the current request is waiting for a write, or no longer is.
+pub(crate) fn set_writing_since(since: Option<Instant>) {
+    let _ = CURRENT.try_with(|active| *active.writing_since.lock() = since);
+}
+
+/// What the current request is spending its time on.
+pub(crate) fn execution() -> Execution {
+    let execution = CURRENT.try_with(|active| match &*active.stage.lock() {
+        RequestStage::Forwarded(_) => Execution::Unknown,
+        RequestStage::Local(it) if it.has_started() && !it.is_uncancellable() => Execution::Running,
+        RequestStage::Arrived | RequestStage::Local(_) => Execution::Waiting,
+    });
+    execution.unwrap_or(Execution::Unknown)
+}
+
+/// Names a client in a message, as in `of user "ann" from 10.0.0.7`.
+pub(crate) fn describe_client(caller: Option<&Credentials>, address: IpAddr) -> String {
+    let Some(caller) = caller else {
+        return format!("from {address}");
+    };
+    let username: String = caller.username.chars().take(USERNAME_CHARS_MAX).collect();
+    format!("of user {username:?} from {address}")
 }
 
 fn set_stage(stage: impl FnOnce() -> RequestStage) {
@@ -285,9 +385,11 @@ mod tests {
             .serve(info("a"), async { set_running_locally(&cancel_token) })
             .await;
         assert!(!active.may_have_committed());
-        let (active, _) = requests.serve(info("a"), async { set_forwarded() }).await;
+        let (active, _) = requests
+            .serve(info("a"), async { set_forwarded(None) })
+            .await;
         assert!(active.may_have_committed());
         // Outside a request, this does nothing.
-        set_forwarded();
+        set_forwarded(None);
     }
 }

@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 macro_rules! checks {
     ($($(#[$doc:meta])+ $variant:ident = $name:literal,)+) => {
         /// A health check. `manual/monitoring.md` describes each one for operators.
+        ///
+        /// Clients can cause several checks to fail, so readiness must never depend on a check.
         #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
         pub enum Check {
             $($(#[$doc])+ $variant,)+
@@ -33,6 +35,12 @@ checks! {
     Leader = "leader",
     /// A member does not respond.
     Unreachable = "unreachable",
+    /// The node cannot read the schema of its database.
+    SchemaRead = "schema_read",
+    /// A write has been waiting for too long.
+    WriteWait = "write_wait",
+    /// Requests fail through no fault of their clients.
+    RequestFailures = "request_failures",
     /// A member is far behind the log, or has stopped applying it.
     ReplicationLag = "replication_lag",
     /// A member's database differs from the leader's at the same index.

@@ -48,6 +48,11 @@ impl<C: Counted> Counters<C> {
         self.counts[what.index()].fetch_add(times, Ordering::Relaxed);
     }
 
+    /// Returns the current value of a counter.
+    pub fn get(&self, what: C) -> u64 {
+        self.counts[what.index()].load(Ordering::Relaxed)
+    }
+
     /// Returns the current values of all counters.
     #[must_use]
     pub fn all(&self) -> Vec<Count> {

@@ -4,6 +4,7 @@
 use tokio::sync::watch;
 
 use super::disk_health::DiskHealth;
+use super::outcomes::Outcomes;
 use super::reported::Reported;
 
 /// The node's service state, shared by every component that can fail.
@@ -14,6 +15,7 @@ pub(crate) struct Health {
     pub(crate) reported: Reported,
     /// Whether the disk responds. A hung disk takes the node out of service only temporarily.
     pub(crate) disk: DiskHealth,
+    pub(crate) outcomes: Outcomes,
 }
 
 impl Default for Health {
@@ -23,6 +25,7 @@ impl Default for Health {
             removal_reason: watch::Sender::new(None),
             reported: Reported::default(),
             disk: DiskHealth::default(),
+            outcomes: Outcomes::default(),
         }
     }
 }

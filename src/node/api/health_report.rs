@@ -1,7 +1,10 @@
 //! The health that each node reports to its peers, and the cluster-wide view built from it.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
+use super::active_requests::SlowWrite;
 use super::checks::{Problem, Severity};
 
 /// How a node was started with respect to `-archive` or `-auto-backup`.
@@ -62,6 +65,23 @@ pub(crate) struct HealthReport {
     pub(crate) backups: BackupSettings,
     /// Set on a leader that archives.
     pub(crate) archive: Option<ArchiveSummary>,
+    /// The checks that have not run yet.
+    pub(crate) pending: Vec<String>,
+    /// Replaces `pending` if the node leads. It may have been elected since it made the report.
+    pub(crate) pending_on_leader: Vec<String>,
+    /// Whether a long statement, a transaction or a backlog occupies the node's writer.
+    pub(crate) is_writer_busy: bool,
+    /// Lets the leader name the client of a write that this node has forwarded.
+    pub(crate) slow_writes: Vec<SlowWrite>,
+}
+
+/// A check that has not run yet on one node.
+#[derive(Clone, Debug)]
+pub struct PendingCheck {
+    /// The name of the check.
+    pub check: String,
+    /// The name of the node.
+    pub node: String,
 }
 
 /// A failing check on one node.
@@ -80,6 +100,10 @@ pub struct Finding {
 pub struct ClusterHealth {
     /// The failing checks of all members, most severe first.
     pub findings: Vec<Finding>,
+    /// The checks that have no result yet. The cluster is not known to be healthy until they have.
+    pub pending: Vec<PendingCheck>,
+    /// How long the oldest write in this node's write queue has been waiting.
+    pub write_wait: Duration,
     /// The state of the archive, if there is a reachable leader that archives.
     pub archive: Option<ArchiveSummary>,
     /// The backup flags that a new member should be started with.
@@ -87,7 +111,7 @@ pub struct ClusterHealth {
 }
 
 impl ClusterHealth {
-    /// The highest severity of all findings; `None` if the cluster is healthy.
+    /// The highest severity of all findings; `None` if no check fails.
     #[must_use]
     pub fn severity(&self) -> Option<Severity> {
         self.findings.iter().map(|it| it.problem.severity).max()

@@ -23,6 +23,7 @@ pub(crate) mod logins;
 pub(crate) mod memory;
 pub(crate) mod message;
 pub(crate) mod options;
+pub(crate) mod outcomes;
 pub(crate) mod reported;
 pub(crate) mod requests;
 pub(crate) mod sampled;

@@ -15,6 +15,8 @@ pub(crate) struct Reported(Mutex<State>);
 #[derive(Default)]
 struct State {
     problems: BTreeMap<Check, Problem>,
+    /// The checks that have run, each with whether its result would also hold on a leader.
+    evaluated: BTreeMap<Check, bool>,
     timers: Vec<Weak<Timer>>,
     /// The checks that were last logged as failing.
     logged: BTreeMap<Check, Severity>,
@@ -43,11 +45,29 @@ impl Watchdog {
 impl Reported {
     /// Sets or clears the problem of a check.
     pub(crate) fn set(&self, check: Check, problem: Option<Problem>) {
+        self.record(check, problem, true);
+    }
+
+    /// Like [`Self::set`], but the check is pending again if this node becomes the leader.
+    pub(crate) fn set_as_follower(&self, check: Check, problem: Option<Problem>) {
+        self.record(check, problem, false);
+    }
+
+    fn record(&self, check: Check, problem: Option<Problem>, holds_on_leader: bool) {
+        let mut state = self.0.lock();
+        state.evaluated.insert(check, holds_on_leader);
         match problem {
-            Some(problem) => self.0.lock().problems.insert(check, problem),
-            None => self.0.lock().problems.remove(&check),
+            Some(problem) => state.problems.insert(check, problem),
+            None => state.problems.remove(&check),
         };
+        drop(state);
         self.evaluate();
+    }
+
+    /// Whether a check has no result yet that holds on a leader, or on another node.
+    pub(crate) fn is_pending(&self, check: Check, on_leader: bool) -> bool {
+        let holds_on_leader = self.0.lock().evaluated.get(&check).copied();
+        holds_on_leader.is_none_or(|holds| on_leader && !holds)
     }
 
     /// Starts a watchdog.

@@ -173,6 +173,18 @@ impl ForwardedRequest {
 }
 
 impl Operation {
+    /// The idempotency key of statements that join a batch.
+    pub(crate) fn write_key(&self) -> Option<IdempotencyKey> {
+        match self {
+            Self::Run { key, .. } => *key,
+            Self::Session(work) => match **work {
+                SessionOperation::Batch { key, .. } => key,
+                _ => None,
+            },
+            _ => None,
+        }
+    }
+
     /// Returns the required permissions, and the operation's name in rqlite's authorization errors.
     pub(crate) fn permissions(&self) -> (&'static [Permission], &'static str) {
         use Permission::{Backup, Execute, Join, LeaderOps, Load, Query, Remove};

@@ -18,6 +18,7 @@ use crate::api::client::Client;
 use crate::api::counters::NodeCounter;
 use crate::api::idempotency_key::IdempotencyKey;
 use crate::api::logins::LoginError;
+use crate::api::outcomes::RequestClass;
 use crate::api::{LeaderError, RequestError, SqlResponse, WriteSummary};
 use crate::peers::forward::{
     ForwardedReply, ForwardedRequest, Operation, OperationResult, SqlMode, decode_reply,
@@ -44,11 +45,15 @@ impl Node {
         caller: Option<Credentials>,
     ) -> BoxFuture<'_, Result<Vec<Result<WriteSummary, RequestError>>, RequestError>> {
         Box::pin(async move {
+            let attempt = self.outcomes().begin(RequestClass::Write, timeout);
             let work = Operation::ExecuteAll(requests);
-            match self.run_on_leader(work, timeout, caller).await? {
-                OperationResult::Written(summaries) => Ok(summaries),
-                other => Err(other.unexpected()),
-            }
+            let result = match self.run_on_leader(work, timeout, caller).await {
+                Ok(OperationResult::Written(summaries)) => Ok(summaries),
+                Ok(other) => Err(other.unexpected()),
+                Err(error) => Err(error),
+            };
+            attempt.finish_all(&result);
+            result
         })
     }
 
@@ -219,7 +224,7 @@ impl Inner {
         // The leader enforces the timeout. The margin lets its more specific error arrive first.
         let timeout = forwarded.timeout() + REPLY_MARGIN;
         let is_idempotent = forwarded.work.is_idempotent();
-        active_requests::set_forwarded();
+        active_requests::set_forwarded(forwarded.work.write_key());
         let (forwarder, has_key) = match &forwarded.work {
             Operation::Run { key, .. } if !is_idempotent => (Some(&self.forwarder), key.is_some()),
             Operation::Session(work) if work.waits_for_writer() => (Some(&self.forwarder), true),

@@ -3,17 +3,23 @@
 //! Each node evaluates its own checks (`local`), including those that background tasks report. Its
 //! peers fetch the result with every progress poll and add what only they can see (`observed`).
 //! `/status`, the metrics, the command line and the console display that list and judge nothing.
+//!
+//! Most checks name a known cause. `schema_read`, `write_wait` and `failure_rate` measure what
+//! clients experience, so that an unknown cause is reported too.
 
+mod failure_rate;
 mod local;
 mod memory;
 mod observed;
+mod schema_read;
+mod write_wait;
 
 use std::cmp::Reverse;
 use std::time::Duration;
 
 use super::node::{Inner, Node};
 use crate::api::checks::{Check, Problem};
-use crate::api::health_report::{ClusterHealth, Finding};
+use crate::api::health_report::{ClusterHealth, Finding, PendingCheck};
 use crate::api::reported::Watchdog;
 pub(super) use local::monitor;
 
@@ -22,6 +28,12 @@ impl Node {
     /// starts failing and once when it recovers, so callers need not log.
     pub fn report(&self, check: Check, problem: Option<Problem>) {
         self.shell.health.reported.set(check, problem);
+    }
+
+    /// Like [`Self::report`], for a check that only a leader runs in full. The check is pending
+    /// from the moment that this node becomes the leader until it calls [`Self::report`].
+    pub fn report_as_follower(&self, check: Check, problem: Option<Problem>) {
+        self.shell.health.reported.set_as_follower(check, problem);
     }
 
     /// Reports `problem` whenever the returned guard has not been reset for `timeout`. Readers
@@ -40,12 +52,12 @@ impl Node {
                 let name = &shell.membership.member.name;
                 let mut problems = shell.health.reported.evaluate();
                 problems.insert(Check::Service, problem);
-                if let Some(low_space_warning) = shell.disk_space.low_space_warning() {
-                    problems.insert(Check::DiskSpace, local::disk_space(&low_space_warning));
+                if let Some(shortage) = shell.disk_space.shortage() {
+                    problems.insert(Check::DiskSpace, local::disk_space(&shortage));
                 }
                 let mut health = ClusterHealth::default();
                 for (check, problem) in problems {
-                    add(&mut health, check.name(), name, problem);
+                    add(&mut health, check, name, problem);
                 }
                 health
             }
@@ -87,19 +99,18 @@ impl Inner {
 
     fn cluster_health(&self) -> ClusterHealth {
         let cluster = &self.cluster;
-        let mut health = ClusterHealth::default();
+        let waiting_since = self.writes.activity().waiting_since;
+        let mut health = ClusterHealth {
+            write_wait: waiting_since.map_or(Duration::ZERO, |since| since.elapsed()),
+            ..ClusterHealth::default()
+        };
         let mut members = cluster.known_members();
         // The leader's backup flags win a tie.
         members.sort_by_key(|member| !member.leader);
         let own_id = cluster.membership.raft_id();
         let has_quorum = self.reaches_majority();
         if let Some(problem) = observed::leader(&members, own_id, has_quorum) {
-            add(
-                &mut health,
-                Check::Leader.name(),
-                &cluster.member().name,
-                problem,
-            );
+            add(&mut health, Check::Leader, &cluster.member().name, problem);
         }
         let leader = members.iter().find(|member| member.leader);
         let leader = leader.and_then(|leader| cluster.progress_of(leader.raft_id));
@@ -114,28 +125,34 @@ impl Inner {
                 peer.report.get_or_insert_with(observed::outdated_leader);
             }
             let report = peer.report.unwrap_or_default();
+            let pending = match (&progress, member.leader) {
+                (None, _) => vec![Check::Unreachable.name().to_owned()],
+                (_, true) => report.pending_on_leader,
+                (_, false) => report.pending,
+            };
             backups.push(report.backups);
             if peer.is_unreachable {
                 // The member's last report is out of date.
                 let problem = observed::unreachable(member, progress.as_ref(), has_quorum);
-                add(
-                    &mut health,
-                    Check::Unreachable.name(),
-                    &member.name,
-                    problem,
-                );
+                add(&mut health, Check::Unreachable, &member.name, problem);
                 continue;
             }
             if member.leader {
                 health.archive = report.archive;
             }
             for (check, problem) in report.problems {
-                add(&mut health, &check, &member.name, problem);
+                add_named(&mut health, &check, &member.name, problem);
             }
             let observed = progress.map(|it| observed::replication(&it, leader.as_ref()));
             for (check, problem) in observed.unwrap_or_default() {
-                add(&mut health, check.name(), &member.name, problem);
+                add(&mut health, check, &member.name, problem);
             }
+            let node = || member.name.clone();
+            let pending = pending.into_iter().map(|check| PendingCheck {
+                check,
+                node: node(),
+            });
+            health.pending.extend(pending);
         }
         for flag in &self.backup_flags {
             health
@@ -146,8 +163,12 @@ impl Inner {
     }
 }
 
+fn add(health: &mut ClusterHealth, check: Check, node: &str, problem: Problem) {
+    add_named(health, check.name(), node, problem);
+}
+
 /// Adds a finding, unless the check already fails on that node.
-fn add(health: &mut ClusterHealth, check: &str, node: &str, problem: Problem) {
+fn add_named(health: &mut ClusterHealth, check: &str, node: &str, problem: Problem) {
     let findings = &mut health.findings;
     if !findings
         .iter()

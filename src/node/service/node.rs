@@ -22,6 +22,7 @@ use crate::api::counters::{Counters, NodeCounter};
 use crate::api::health::Health;
 use crate::api::idempotency_key::{IdempotencyKey, KeyGenerator};
 use crate::api::options::NodeOptions;
+use crate::api::outcomes::{Outcomes, RequestClass};
 use crate::api::sampled::Sampled;
 use crate::api::{
     Freshness, LeaderError, Level, ReadRequest, RequestError, SqlResponse, WriteRequest,
@@ -123,7 +124,12 @@ impl Node {
     ///
     /// See [`RequestError`], which also says when the write may have committed.
     pub fn execute(&self, write: WriteRequest) -> BoxFuture<'_, Result<SqlResponse, RequestError>> {
-        Box::pin(async move { self.routed(SqlMode::Execute, write).await })
+        Box::pin(async move {
+            let attempt = self.outcomes().begin(RequestClass::Write, write.timeout);
+            let result = self.routed(SqlMode::Execute, write).await;
+            attempt.finish(&result);
+            result
+        })
     }
 
     /// Runs statements that only read.
@@ -133,15 +139,23 @@ impl Node {
     /// See [`RequestError`].
     pub fn query(&self, read: ReadRequest) -> BoxFuture<'_, Result<SqlResponse, RequestError>> {
         Box::pin(async move {
-            if read.level == Level::None {
-                return self.inner()?.read_local(read).await;
-            }
-            // A node whose disk hangs cannot catch up, so the leader serves the read.
-            if read.level == Level::Linearizable && self.shell.health.disk.hung().is_none() {
-                return self.read_linearizable(read, ReadPurpose::Query).await;
-            }
-            self.routed(SqlMode::Query(read.terms()), read.into()).await
+            let mut attempt = self.outcomes().begin(RequestClass::Read, read.timeout);
+            attempt.may_wait = read.index_min > 0;
+            let result = self.run_query(read).await;
+            attempt.finish(&result);
+            result
         })
+    }
+
+    async fn run_query(&self, read: ReadRequest) -> Result<SqlResponse, RequestError> {
+        if read.level == Level::None {
+            return self.inner()?.read_local(read).await;
+        }
+        // A node whose disk hangs cannot catch up, so the leader serves the read.
+        if read.level == Level::Linearizable && self.shell.health.disk.hung().is_none() {
+            return self.read_linearizable(read, ReadPurpose::Query).await;
+        }
+        self.routed(SqlMode::Query(read.terms()), read.into()).await
     }
 
     /// Runs any statements: as a write if at least one of them writes, otherwise as a query.
@@ -151,29 +165,38 @@ impl Node {
     /// See [`RequestError`].
     pub fn request(&self, read: ReadRequest) -> BoxFuture<'_, Result<SqlResponse, RequestError>> {
         Box::pin(async move {
-            let mode = SqlMode::Request(read.terms());
-            let is_hung = self.shell.health.disk.hung().is_some();
-            if matches!(read.level, Level::Strong | Level::Weak)
-                || (read.level == Level::Linearizable && is_hung)
-            {
-                return self.routed(mode, read.into()).await;
+            let mut attempt = self.outcomes().begin(RequestClass::Read, read.timeout);
+            match read.request.has_write_keyword() {
+                true => attempt.mark_as_write(),
+                false => attempt.may_wait = read.index_min > 0,
             }
-            let inner = self.inner()?;
-            let deadline = Instant::now() + read.timeout;
-            // Statements that cannot be classified with a possibly stale schema go to the leader.
-            let is_read_only = inner.is_read_only(&read.request, deadline).await?;
-            let read = ReadRequest {
-                timeout: deadline.saturating_duration_since(Instant::now()),
-                ..read
-            };
-            match (is_read_only, read.level) {
-                (true, Level::Linearizable) => {
-                    self.read_linearizable(read, ReadPurpose::Request).await
-                }
-                (true, _) => inner.read_local(read).await,
-                (false, _) => self.routed(mode, read.into()).await,
-            }
+            let result = self.run_request(read).await;
+            attempt.finish(&result);
+            result
         })
+    }
+
+    async fn run_request(&self, read: ReadRequest) -> Result<SqlResponse, RequestError> {
+        let mode = SqlMode::Request(read.terms());
+        let is_hung = self.shell.health.disk.hung().is_some();
+        if matches!(read.level, Level::Strong | Level::Weak)
+            || (read.level == Level::Linearizable && is_hung)
+        {
+            return self.routed(mode, read.into()).await;
+        }
+        let inner = self.inner()?;
+        let deadline = Instant::now() + read.timeout;
+        // Statements that cannot be classified with a possibly stale schema go to the leader.
+        let is_read_only = inner.is_read_only(&read.request, deadline).await?;
+        let read = ReadRequest {
+            timeout: deadline.saturating_duration_since(Instant::now()),
+            ..read
+        };
+        match (is_read_only, read.level) {
+            (true, Level::Linearizable) => self.read_linearizable(read, ReadPurpose::Request).await,
+            (true, _) => inner.read_local(read).await,
+            (false, _) => self.routed(mode, read.into()).await,
+        }
     }
 
     /// Whether this node is the leader and ready to execute writes.
@@ -181,6 +204,12 @@ impl Node {
     pub fn is_leader(&self) -> bool {
         self.inner()
             .is_ok_and(|inner| inner.cluster.leading().is_some())
+    }
+
+    /// The outcomes of this node's client requests, from which its health is judged.
+    #[must_use]
+    pub fn outcomes(&self) -> &Outcomes {
+        &self.shell.health.outcomes
     }
 
     /// The node's counters.

@@ -15,6 +15,7 @@ use super::node::Node;
 use crate::api::RequestError;
 use crate::api::active_requests::ActiveRequest;
 use crate::api::client::Client;
+use crate::api::outcomes::RequestClass;
 use crate::api::session::{
     Session, SessionRequest, StaleSession, TransactionHandle, TransactionOwner, TransactionState,
     TransactionStats,
@@ -191,13 +192,17 @@ impl Node {
 impl Runner {
     /// Runs segments until no step remains or a query is suspended.
     async fn run(&mut self) -> Result<(), StaleSession> {
+        let node = self.node.clone();
         loop {
             self.complete_locally();
             if self.segment.steps.is_empty() {
                 return Ok(());
             }
             self.may_commit = false;
-            match self.dispatch().await {
+            let mut attempt = node.outcomes().begin(RequestClass::Read, self.timeout);
+            let dispatched = self.dispatch(&mut attempt).await;
+            self.count(attempt, &dispatched);
+            match dispatched {
                 Ok((SessionReply::Ran(progress), handle)) => self.record_progress(progress, handle),
                 Ok((SessionReply::Replayed(progress), _)) => {
                     self.record_progress(progress, None);

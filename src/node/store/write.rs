@@ -11,6 +11,7 @@
 //! Interactive transactions wait here too, in arrival order. Each has the writer to itself. One
 //! batch runs between two transactions, so that neither kind of write starves.
 
+mod activity;
 mod conclude;
 
 use std::collections::{HashSet, VecDeque};
@@ -19,6 +20,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+
+pub(crate) use activity::Executing;
 
 use super::group_commit::GroupCommitDelay;
 use super::proposer::Ticket;
@@ -40,6 +43,7 @@ use transport::BoxFuture;
 struct QueuedWrite {
     requests: Vec<Write>,
     bytes: usize,
+    since: Instant,
     /// Cancels all of the requests together.
     cancel_token: CancelToken,
     /// One for each request.
@@ -87,8 +91,11 @@ pub(crate) struct WriteQueue {
 #[derive(Default)]
 struct WaitingWrites {
     writes: VecDeque<QueuedWrite>,
-    /// The transactions that wait for the write lock, each with its share of the queue's capacity.
-    begins: VecDeque<(Begin, OwnedSemaphorePermit)>,
+    /// The transactions that wait for the write lock, each with its share of the queue's capacity
+    /// and the time of its arrival.
+    begins: VecDeque<(Begin, OwnedSemaphorePermit, Instant)>,
+    /// When the running batch started, and its remaining waiters.
+    running: Option<(Instant, Waiters)>,
     /// Whether a transaction has begun since the last batch.
     is_batch_due: bool,
     /// Whether a `Job::Writes` is queued or running on the writer thread.
@@ -120,6 +127,7 @@ impl BatchSource for WriteQueue {
         }
         self.stages.record_batch(completed, started.elapsed());
         let mut state = self.state.lock();
+        state.running = None;
         let waiting = state.writes.len();
         state
             .delay
@@ -208,16 +216,18 @@ impl WriteQueue {
         active_requests::set_running_locally(&cancel_token);
         let waiter = |key| Waiter::new(Some(cancel_token.clone()), key, Some(Arc::clone(&permit)));
         let (waiters, receivers): (Vec<_>, Vec<_>) = keys.into_iter().map(waiter).unzip();
+        let since = Instant::now();
         let queued = QueuedWrite {
             requests,
             bytes,
+            since,
             cancel_token: cancel_token.clone(),
             waiters,
         };
         if !self.push(queued) {
             return Err(LeaderError::NotLeader);
         }
-        let deadline = tokio::time::Instant::now() + timeout;
+        let deadline = tokio::time::Instant::from_std(since) + timeout;
         let count = receivers.len();
         let mut written = Vec::with_capacity(count);
         for mut receiver in receivers {
@@ -288,7 +298,7 @@ impl WriteQueue {
             // The writes of clients that have gone stay queued while the writer is busy.
             let mut state = self.state.lock();
             state.writes.retain(|it| !it.cancel_token.is_cancelled());
-            state.begins.retain(|(it, _)| !it.is_cancelled());
+            state.begins.retain(|(it, ..)| !it.is_cancelled());
             acquire()
         });
         let reason = || format!("more than {} MiB are queued", self.bytes_max >> 20);
@@ -300,7 +310,7 @@ impl WriteQueue {
         let permit = self.reserve(begin.job.segment.weight());
         let mut state = self.state.lock();
         if state.begins.len() >= waiters_max {
-            state.begins.retain(|(begin, _)| !begin.is_cancelled());
+            state.begins.retain(|(begin, ..)| !begin.is_cancelled());
         }
         let rejection = match permit {
             Err(error) => error.into(),
@@ -310,7 +320,7 @@ impl WriteQueue {
                 RequestError::Overloaded(reason).into()
             }
             Ok(permit) => {
-                state.begins.push_back((begin, permit));
+                state.begins.push_back((begin, permit, Instant::now()));
                 if !state.is_scheduled {
                     self.schedule_next(state);
                 }
@@ -328,7 +338,7 @@ impl WriteQueue {
             .writes
             .iter()
             .filter(|it| !it.cancel_token.is_cancelled());
-        let begins = state.begins.iter().filter(|(it, _)| !it.is_cancelled());
+        let begins = state.begins.iter().filter(|(it, ..)| !it.is_cancelled());
         writes.count() + begins.count()
     }
 
@@ -402,6 +412,7 @@ impl WriteQueue {
             leader,
             waiters: Waiters::new(waiters),
         };
+        self.state.lock().running = Some((Instant::now(), ticket.waiters.clone()));
         loop {
             let repeated = self.reply_from_cache(&ticket.waiters, &mut requests);
             if requests.is_empty() {
@@ -527,7 +538,7 @@ impl WaitingWrites {
             return None;
         }
         let mut begins = std::iter::from_fn(|| self.begins.pop_front());
-        let (begin, _) = begins.find(|(begin, _)| !begin.is_cancelled())?;
+        let (begin, ..) = begins.find(|(begin, ..)| !begin.is_cancelled())?;
         self.is_batch_due = true;
         Some(begin)
     }
@@ -609,6 +620,7 @@ mod tests {
             .collect();
         QueuedWrite {
             bytes: 1,
+            since: Instant::now(),
             cancel_token: CancelToken::default(),
             requests,
             waiters,

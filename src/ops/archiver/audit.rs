@@ -25,7 +25,7 @@ pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
     let (mut seen, mut has_verify_failed) = (None, false);
     while stop_signal.wait(POLL_INTERVAL) {
         let Some(progress) = *context.progress.lock() else {
-            node.report(Check::ArchiveIntegrity, None);
+            node.report_as_follower(Check::ArchiveIntegrity, None);
             node.report(Check::ArchiveVerification, None);
             node.update_archive_status(|status| {
                 (status.recovery_window, status.verification) = (None, None);

@@ -165,7 +165,7 @@ impl Writer<'_> {
         (self.session, self.previous) = (None, Previous::None);
         self.pages.discard();
         *progress.lock() = None;
-        node.report(Check::ArchiveTimeline, None);
+        node.report_as_follower(Check::ArchiveTimeline, None);
         node.update_archive_status(|status| (status.timeline, status.complete_at) = (None, None));
         if !self.follower_probes.is_due(node) {
             return Ok(());

@@ -213,6 +213,8 @@ impl ErrorCode {
     pub const OUTDATED: Self = Self::Sqlite(ffi::SQLITE_BUSY_SNAPSHOT);
     /// `SQLITE_CORRUPT`: the statement needs a corrupt page.
     pub const CORRUPT: Self = Self::Sqlite(ffi::SQLITE_CORRUPT);
+    /// `SQLITE_FULL` because of a full disk, as opposed to a size limit.
+    pub const NO_SPACE: Self = Self::Sqlite(crate::failure::NO_SPACE);
     /// `SQLITE_INTERRUPT`: the statement or transaction was cancelled.
     pub const CANCELLED: Self = Self::Sqlite(ffi::SQLITE_INTERRUPT);
     /// `SQLITE_AUTH`: the user lacks a permission.

@@ -18,6 +18,13 @@ groups:
         annotations:
           summary: Health check {{ $labels.check }} is failing on {{ $labels.member }}.
           description: Run `wallaby status` to see the cause and the remedy.
+      - alert: WallabyHealthPending
+        expr: max by (job) (wallaby_health_pending) > 0
+        for: 1h
+        labels: { severity: ticket }
+        annotations:
+          summary: Some health checks have not produced a result for an hour.
+          description: Run `wallaby status` to see which.
       # The remaining rules cover what a node cannot report: its own absence, and trends.
       - alert: WallabyClusterDown
         expr: max by (job) (up{job="wallaby"}) == 0

@@ -90,6 +90,53 @@ fn stalled_member_is_reported() {
     });
 }
 
+#[test]
+fn election_is_not_reported_as_failing_requests() {
+    simulated(|| {
+        let mut cluster = InProcessCluster::start(3, 0, |_| {});
+        let leader = cluster.wait_leader();
+        let follower = (leader + 1) % 3;
+        let _ = cluster.commit(follower, &["CREATE TABLE t(v)"]);
+        cluster.kill(leader);
+        let mut failures = 0;
+        for _ in 0..100 {
+            let timeout = Duration::from_millis(250);
+            let written = cluster.execute(follower, &["INSERT INTO t VALUES(1)"], timeout);
+            failures += usize::from(written.is_err());
+            assert_eq!(
+                problem(&cluster, follower, Check::RequestFailures, follower),
+                None
+            );
+            sleep(Duration::from_millis(100));
+        }
+        assert!(failures > 0);
+    });
+}
+
+#[test]
+fn rare_failing_writes_are_reported_and_forgotten_without_traffic() {
+    simulated(|| {
+        let cluster = InProcessCluster::start(3, 0, |_| {});
+        let follower = (cluster.wait_leader() + 1) % 3;
+        let is_reported =
+            || problem(&cluster, follower, Check::RequestFailures, follower).is_some();
+        cluster.cut_off(follower);
+        for expected in [false, true, true] {
+            let written = cluster.execute(follower, &["CREATE TABLE t(v)"], Duration::from_secs(1));
+            assert!(written.is_err());
+            sleep(Duration::from_secs(12));
+            assert_eq!(is_reported(), expected);
+        }
+        cluster.heal();
+        sleep(Duration::from_secs(12));
+        let health = cluster.node(follower).health();
+        assert!(
+            health.findings.is_empty() && health.pending.is_empty(),
+            "{health:?}"
+        );
+    });
+}
+
 /// A load balancer must stop using a leader, and its followers, that are cut off from the majority.
 #[test]
 fn minority_is_not_ready() {

@@ -12,6 +12,8 @@ use std::time::Duration;
 use wal_tests::client::{Client, Outcome};
 use wal_tests::cluster::{Formation, ProcessCluster};
 
+use crate::health::wait_problems;
+
 /// A tmpfs mounted on a directory, and unmounted on drop.
 pub(super) struct Disk(PathBuf);
 
@@ -525,6 +527,7 @@ fn full_cluster_purges_its_logs_and_recovers_by_deleting() {
     execute("DROP TABLE t");
     create(&cluster, 1);
     assert_eq!(insert_rows(&cluster, 1, 100), rows(&cluster, 2));
+    wait_problems(&mut cluster, &[]);
     let _ = cluster.assert_identical();
     cluster.assert_healthy_logs();
 }

@@ -275,6 +275,30 @@ fn pending_restore_is_reported() {
 }
 
 #[test]
+fn checks_are_pending_until_the_store_responds() {
+    let hanging = TcpListener::bind("127.0.0.1:0").unwrap();
+    let host = hanging.local_addr().unwrap();
+    let mut cluster = start_with_s3(&[
+        "-archive",
+        &format!("s3://bucket/db?endpoint=http://{host}"),
+    ]);
+    cluster.wait_ready(0);
+    let (exit, text) = command(&cluster, 0, &["status"]);
+    assert_eq!(exit, Some(1), "{text}");
+    assert!(
+        text.contains("pending: archive_timeline on node1"),
+        "{text}"
+    );
+    let metrics = cluster
+        .client()
+        .get(cluster.address(0), "/metrics")
+        .unwrap()
+        .body;
+    assert!(metrics.contains("\nwallaby_health_pending "), "{metrics}");
+    assert!(!metrics.contains("\nwallaby_health_pending 0"), "{metrics}");
+}
+
+#[test]
 fn members_add_prints_the_backup_flags_without_secrets() {
     let hanging = TcpListener::bind("127.0.0.1:0").unwrap();
     let host = hanging.local_addr().unwrap();

@@ -32,6 +32,7 @@ mod foreign_keys;
 mod formation;
 mod greedy_clients;
 mod health;
+mod health_symptoms;
 mod helm;
 mod hostile;
 mod hrana;

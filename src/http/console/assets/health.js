@@ -3,11 +3,17 @@
 import { element, definition, find, update } from "./elements.js";
 import { count, duration } from "./units.js";
 
-export function show({ status, problems, archive }) {
-  const summary = status === "ok"
-    ? element("p", "All health checks pass.", "good")
-    : element("p", `The cluster has ${count(problems.length, "problem")}.`, status);
-  update(find("health"), summary, ...problems.map(problem));
+export function show({ status, problems, pending = [], archive }) {
+  const parts = problems.map(problem);
+  if (status === "ok") parts.push(element("p", "All health checks pass.", "good"));
+  if (problems.length > 0) {
+    parts.unshift(element("p", `The cluster has ${count(problems.length, "problem")}.`, status));
+  }
+  if (pending.length > 0) {
+    const names = pending.map(({ check, node }) => `${check} on ${node}`);
+    parts.push(element("p", `Checks that have not run yet: ${names.join(", ")}.`, "soft"));
+  }
+  update(find("health"), ...parts);
   find("archive").parentElement.hidden = !archive;
   if (archive) update(find("archive"), ...archiveDetails(archive));
 }

@@ -4,15 +4,45 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use super::failure_rate::FailureRate;
 use super::memory::MemoryMonitor;
+use super::schema_read;
+use super::write_wait::{WriteWait, is_writer_busy};
 use crate::api::checks::{Check, Problem};
 use crate::api::health_report::{ArchiveSummary, HealthReport};
+use crate::api::options::NodeOptions;
+use crate::api::outcomes::RequestClass;
 use crate::api::{ArchiveStatus, MemberRole};
 use crate::service::node::Inner;
 
 /// Evaluates the checks that need file access or several samples. It also makes sure that changes
 /// are logged when no client or peer asks.
 pub(crate) async fn monitor(inner: Arc<Inner>) {
+    // Separate loops, because a hung disk must not stop the one that needs only memory.
+    tokio::join!(
+        monitor_storage(Arc::clone(&inner)),
+        schema_read::monitor(&inner),
+        monitor_requests(&inner),
+    );
+}
+
+async fn monitor_requests(inner: &Inner) {
+    let (health, mut write_wait) = (&inner.cluster.health, WriteWait::new());
+    let [mut reads, mut writes] = [RequestClass::Read, RequestClass::Write].map(FailureRate::new);
+    while health.failure().is_none() {
+        let (problem, waiting_since) = write_wait.sample(inner).unzip();
+        health.reported.set(Check::WriteWait, problem);
+        if let Some(since) = waiting_since {
+            writes.note_stall(since);
+        }
+        let problems = [&mut reads, &mut writes].map(|rate| rate.sample(&health.outcomes));
+        let worst = problems.into_iter().flatten().max_by_key(|it| it.severity);
+        health.reported.set(Check::RequestFailures, worst);
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
+    }
+}
+
+async fn monitor_storage(inner: Arc<Inner>) {
     let cluster = &inner.cluster;
     let reported = &cluster.health.reported;
     let (mut blocked_samples, mut stalled_samples, mut applied) = (0_u64, 0_u64, 0);
@@ -73,11 +103,7 @@ impl Inner {
             (Check::Corruption, corruption(&corrupt)),
             (
                 Check::DiskSpace,
-                cluster
-                    .disk_space
-                    .low_space_warning()
-                    .as_deref()
-                    .map(disk_space),
+                cluster.disk_space.shortage().as_deref().map(disk_space),
             ),
             (Check::ReplicationLag, snapshot),
         ];
@@ -87,9 +113,20 @@ impl Inner {
                 problems.entry(check).or_insert(problem);
             }
         }
-        let problems = problems.into_iter();
+        let pending = |on_leader| {
+            let checks = background_checks(&cluster.options, on_leader).filter(|check| {
+                !problems.contains_key(check)
+                    && cluster.health.reported.is_pending(*check, on_leader)
+            });
+            checks.map(|check| check.name().to_owned()).collect()
+        };
         HealthReport {
+            pending: pending(false),
+            pending_on_leader: pending(true),
+            is_writer_busy: is_writer_busy(self),
+            slow_writes: self.active_requests.slow_writes(),
             problems: problems
+                .into_iter()
                 .map(|(check, it)| (check.name().to_owned(), it))
                 .collect(),
             backups: cluster.options.backups.clone(),
@@ -114,6 +151,29 @@ impl Inner {
             cluster.health.reported.set(flag.check, problem);
         }
     }
+}
+
+/// The checks whose first result takes time, on a node with these options. `archive_verification`
+/// is not among them, because it has a schedule of hours.
+fn background_checks(options: &NodeOptions, on_leader: bool) -> impl Iterator<Item = Check> {
+    let (is_archived, has_webhook) = (options.is_archived, options.changes.has_webhook);
+    let checks = [
+        (Check::SchemaRead, true),
+        (Check::Archive, is_archived),
+        (Check::ArchiveTimeline, is_archived && on_leader),
+        (Check::ArchiveIntegrity, is_archived && on_leader),
+        (Check::Clock, is_archived),
+        (
+            Check::AutoBackup,
+            options.backups.auto_backup.value().is_some(),
+        ),
+        (Check::ForeignKeys, options.foreign_keys),
+        (Check::ChangeCapture, has_webhook),
+        (Check::ChangeDelivery, has_webhook),
+    ];
+    checks
+        .into_iter()
+        .filter_map(|(check, runs)| runs.then_some(check))
 }
 
 fn summary(archive: &ArchiveStatus) -> ArchiveSummary {
@@ -177,10 +237,11 @@ fn corruption(pages: &[String]) -> Option<Problem> {
     ))
 }
 
-pub(super) fn disk_space(low_space_warning: &str) -> Problem {
+pub(super) fn disk_space(shortage: &str) -> Problem {
     Problem::critical(
-        format!("The disk is almost full: {low_space_warning}."),
-        "Free disk space or enlarge the disk. The node resumes without a restart.",
+        format!("The disk is almost full: {shortage}."),
+        "Delete rows or drop a table, free disk space, or enlarge the disk. Writes resume without \
+         a restart.",
     )
 }
 

@@ -12,6 +12,7 @@ use super::remote::{send, send_to_member};
 use crate::api::active_requests;
 use crate::api::auth::Permission;
 use crate::api::client;
+use crate::api::outcomes::{Attempt, RequestClass, is_server_fault};
 use crate::api::session::{TransactionHandle, TransactionId, TransactionState};
 use crate::api::{RequestError, WriteRequest};
 use crate::peers::forward::ReadPurpose;
@@ -29,7 +30,7 @@ use sql::{
 type Dispatched = Result<(SessionReply, Option<TransactionHandle>), RequestError>;
 
 impl Runner {
-    pub(super) async fn dispatch(&mut self) -> Dispatched {
+    pub(super) async fn dispatch(&mut self, attempt: &mut Attempt<'_>) -> Dispatched {
         let deadline = Instant::now() + self.timeout;
         let held = match self.transaction {
             TransactionState::Open(handle) => Some(handle),
@@ -46,6 +47,9 @@ impl Runner {
             Plan::Batch | Plan::Vacuum => (Permission::Execute, true),
         };
         self.may_commit = may_commit;
+        if may_commit || (held.is_none() && !matches!(plan, Plan::Read)) {
+            attempt.mark_as_write();
+        }
         // Rare paths are boxed, to keep the future of every request small.
         let work = pin!(async {
             match (held, plan) {
@@ -64,6 +68,26 @@ impl Runner {
                 Ok((SessionReply::Failed(error), None))
             }
         }
+    }
+
+    /// Counts the outcome of a segment for the health checks.
+    pub(super) fn count(&self, attempt: Attempt<'_>, dispatched: &Dispatched) {
+        let error = match dispatched {
+            Err(error) => return attempt.fail(error),
+            Ok((SessionReply::Failed(error), _)) => Some(error).filter(|it| is_server_fault(it)),
+            Ok((SessionReply::Ran(progress), _)) => {
+                progress.results.iter().find_map(|it| match &it.outcome {
+                    StepOutcome::Failed(error) if is_server_fault(error) => Some(error),
+                    _ => None,
+                })
+            }
+            Ok(_) => None,
+        };
+        // A transaction that could begin may still be unable to commit.
+        if error.is_none() && attempt.class() == RequestClass::Write && !self.may_commit {
+            return attempt.skip();
+        }
+        attempt.end(error.map(|it| it.message.as_str()));
     }
 
     /// Runs steps on a reader of this node, once it has caught up with the leader.

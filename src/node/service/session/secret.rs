@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 
 use super::remote::{send, send_to_peer};
+use crate::api::outcomes::RequestClass;
 use crate::api::session::SessionSecret;
 use crate::api::{LeaderError, RequestError};
 use crate::peers::session::{SessionOperation, SessionReply};
@@ -31,7 +32,15 @@ impl Node {
             let inner = self.shell.inner.get();
             match inner.and_then(|it| it.reply_cache.session_secret()) {
                 Some(secret) => Ok(secret),
-                None => Box::pin(self.request_secret(timeout)).await,
+                None => {
+                    let attempt = self.outcomes().begin(RequestClass::Write, timeout);
+                    let result = Box::pin(self.request_secret(timeout)).await;
+                    match &result {
+                        Ok(_) => attempt.skip(),
+                        Err(error) => attempt.fail(error),
+                    }
+                    result
+                }
             }
         })
     }

@@ -101,6 +101,27 @@ fn stale_clone_gets_own_timeline_and_reports_conflict() {
 }
 
 #[test]
+fn health_is_never_ok_before_a_conflict_is_found() {
+    let archive = Archive::new();
+    let (mut production, mut staging) = production_and_clone(&archive);
+    archive.extend(&mut production, 2);
+    staging.start_node(0);
+    staging.wait("the conflict to be reported", |staging| {
+        let health = staging
+            .client()
+            .json(staging.address(0), "/status?key=health")?;
+        assert_ne!(health["status"], "ok", "{health}");
+        let problems = health["problems"].to_string();
+        problems
+            .contains("archive_timeline")
+            .then_some(())
+            .ok_or(problems)
+    });
+    let output = run(&["status", "-wait", "-host", production.address(0)]);
+    assert!(output.status.success(), "{output:?}");
+}
+
+#[test]
 fn clone_does_not_silently_replace_idle_production() {
     let archive = Archive::new();
     let (mut production, mut staging) = production_and_clone(&archive);

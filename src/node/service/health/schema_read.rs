@@ -1,0 +1,104 @@
+//! The check `schema_read`: reads the schema as a client's query would.
+//!
+//! The read runs on the reader pool, and the next one starts only when it has ended. A hung disk
+//! therefore occupies one reader thread, and never a thread of the runtime.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+
+use crate::api::checks::{Check, Problem};
+use crate::service::node::Inner;
+use sql::{CancelToken, Readers, Request, RequestKind, Statement, StatementResult, Value};
+
+pub(super) async fn monitor(inner: &Inner) {
+    let (cluster, mut failures) = (&inner.cluster, 0_u32);
+    let report = |error: Option<&str>| {
+        let problem = error.map(problem);
+        cluster.health.reported.set(Check::SchemaRead, problem);
+    };
+    while cluster.health.failure().is_none() {
+        // The check is pending until the database exists.
+        let Ok(readers) = inner.readers() else {
+            tokio::time::sleep(INTERVAL / 10).await;
+            continue;
+        };
+        let mut reading = pin!(read(readers));
+        let result = match tokio::time::timeout(TIMEOUT, &mut reading).await {
+            Ok(result) => result,
+            Err(_) => {
+                report(Some(&format!(
+                    "the query has not finished within {TIMEOUT:?}"
+                )));
+                reading.await
+            }
+        };
+        match result {
+            Ok(free_pages) => {
+                let page_size = cluster.watches.db_stats.borrow().page_size;
+                cluster
+                    .disk_space
+                    .set_reusable_bytes(free_pages * u64::from(page_size));
+                failures = 0;
+                report(None);
+            }
+            Err(error) => {
+                failures = failures.saturating_add(1);
+                if failures >= FAILURES_MIN {
+                    report(Some(&error));
+                }
+            }
+        }
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+/// Reads the schema, and returns the number of free pages or the message of the failure.
+async fn read(readers: &Readers) -> Result<u64, String> {
+    let statement = |sql: &str| Statement {
+        sql: sql.to_owned(),
+        parameters: Vec::new(),
+    };
+    let request = Request {
+        statements: STATEMENTS.map(statement).into(),
+        transaction: false,
+        kind: RequestKind::Query,
+        statement_timeout: None,
+        qualify_columns: false,
+    };
+    let (sender, reply) = oneshot::channel();
+    let done = Box::new(move |reply| drop(sender.send(reply)));
+    let submitted = readers.submit(request, CancelToken::default(), done);
+    submitted.map_err(|full| full.to_string())?;
+    let reply = reply.await.map_err(|_| "the readers have stopped")?;
+    let mut last_value = None;
+    for outcome in reply.outcomes {
+        match outcome.result {
+            StatementResult::Failed(message) => return Err(message),
+            StatementResult::Rows(rows) => last_value = rows.values.iter().flatten().next(),
+            _ => {}
+        }
+    }
+    match (reply.error, last_value) {
+        (None, Some(Value::Integer(free_pages))) => Ok(free_pages.unsigned_abs()),
+        (error, _) => Err(error.unwrap_or_else(|| "the query returned no result".to_owned())),
+    }
+}
+
+fn problem(error: &str) -> Problem {
+    Problem::critical(
+        format!("The node cannot read the schema of its database: {error}."),
+        "Cancel slow queries (see /statements), and check the node's memory, its disk and its \
+         limit on open files.",
+    )
+}
+
+const STATEMENTS: [&str; 2] = [
+    "SELECT count(sql) FROM sqlite_schema",
+    "PRAGMA freelist_count",
+];
+const INTERVAL: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// A page may be under repair, or memory short for a moment.
+const FAILURES_MIN: u32 = 3;

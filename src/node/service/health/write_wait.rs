@@ -1,0 +1,132 @@
+//! The check `write_wait`: the age of the oldest waiting write, and who holds the write lock.
+//!
+//! The leader measures its queue. Every node also measures the writes of its own clients, which may
+//! be stuck before they reach that queue, or in their commit. A long statement that delays no other
+//! write is not a problem.
+
+use std::time::{Duration, Instant};
+
+use crate::api::active_requests::describe_client;
+use crate::api::checks::Problem;
+use crate::service::node::Inner;
+use crate::store::write::Executing;
+
+/// Evaluates the check from one sample to the next.
+pub(super) struct WriteWait {
+    /// When the leader's writer was last seen to be busy, which explains why a write takes long.
+    explained_at: Instant,
+}
+
+impl WriteWait {
+    pub(super) fn new() -> Self {
+        Self {
+            explained_at: Instant::now(),
+        }
+    }
+
+    /// Returns the problem, if any, and since when the oldest write has been waiting.
+    pub(super) fn sample(&mut self, inner: &Inner) -> Option<(Problem, Instant)> {
+        let cluster = &inner.cluster;
+        let leader = cluster
+            .leader()
+            .map(|it| cluster.progress.health(it.raft_id));
+        let leader = leader
+            .filter(|it| !it.is_unreachable)
+            .and_then(|it| it.report);
+        if is_writer_busy(inner) || leader.is_some_and(|it| it.is_writer_busy) {
+            self.explained_at = Instant::now();
+        }
+        let is_long = |since: &Instant| since.elapsed() >= WAIT_MAX;
+        if let Some(since) = inner.writes.activity().waiting_since.filter(is_long) {
+            let (seconds, (holder, remedy)) = (since.elapsed().as_secs(), holder(inner));
+            let cause = format!("A write has been waiting for {seconds} s. {holder}.");
+            return Some((Problem::critical(cause, remedy), since));
+        }
+        let since = inner.active_requests.oldest_write()?;
+        let problem = || {
+            let seconds = since.elapsed().as_secs();
+            let cause = format!(
+                "A write sent to this node has been waiting for {seconds} s, although no statement \
+                 holds the write lock."
+            );
+            (Problem::critical(cause, QUORUM_REMEDY), since)
+        };
+        is_long(&since.max(self.explained_at)).then(problem)
+    }
+}
+
+/// Whether this node's writer runs a long statement or transaction, or has a backlog.
+pub(super) fn is_writer_busy(inner: &Inner) -> bool {
+    let activity = inner.writes.activity();
+    let transaction = inner.cluster.transactions.lock_holder().map(|it| it.since);
+    let statement = activity.executing.map(|it| it.since);
+    let mut starts = [statement, transaction, activity.waiting_since]
+        .into_iter()
+        .flatten();
+    starts.any(|since| since.elapsed() >= BUSY_AFTER)
+}
+
+/// Says what the writer is doing, and what to do about it. It omits SQL, because reading the status
+/// does not need the permission to see the statements of other users.
+fn holder(inner: &Inner) -> (String, String) {
+    let (cluster, activity) = (&inner.cluster, inner.writes.activity());
+    let cancel = |id: &str| format!("Wait for it, or cancel it with DELETE /statements/{id}");
+    if let Some(transaction) = cluster.transactions.lock_holder() {
+        let (id, owner) = (transaction.public_id(), &transaction.owner);
+        let client = describe_client(owner.caller.as_ref(), owner.client);
+        let seconds = transaction.since.elapsed().as_secs();
+        let holder =
+            format!("The write lock is held by transaction {id} {client}, open for {seconds} s");
+        return (holder, cancel(&id));
+    }
+    if let Some(executing) = activity.executing {
+        let seconds = executing.since.elapsed().as_secs();
+        let (name, remedy) = match find_request(inner, &executing) {
+            Some((id, sender)) => (format!("request {id} {sender}"), cancel(&id)),
+            None => (
+                "a queued write, a VACUUM or another long request".to_owned(),
+                "Wait for it, or find it in /statements and cancel it.".to_owned(),
+            ),
+        };
+        return (
+            format!("The write lock is held by {name}, running for {seconds} s"),
+            remedy,
+        );
+    }
+    let (holder, remedy) = if inner.loads.available_permits() == 0 {
+        (
+            "The write lock is held by a load",
+            "Wait for the load, or end its client.",
+        )
+    } else if activity.has_batch {
+        (
+            "The write lock is held by a commit that waits for the quorum or the disk",
+            QUORUM_REMEDY,
+        )
+    } else {
+        (
+            "The writer is busy with a checkpoint or with replicated entries",
+            "Check this node's disk.",
+        )
+    };
+    (holder.to_owned(), remedy.to_owned())
+}
+
+/// The id and the sender of the request that is executing, from the node that received it.
+fn find_request(inner: &Inner, executing: &Executing) -> Option<(String, String)> {
+    let cluster = &inner.cluster;
+    if let Some((id, client)) = inner.active_requests.find_local(&executing.cancel_token) {
+        return Some((id, format!("{client} on {}", cluster.member().name)));
+    }
+    let key = executing.key?;
+    cluster.known_members().into_iter().find_map(|member| {
+        let report = cluster.progress.health(member.raft_id).report?;
+        let write = report.slow_writes.into_iter().find(|it| it.key == key.id)?;
+        Some((write.id, format!("{} on {}", write.client, member.name)))
+    })
+}
+
+const QUORUM_REMEDY: &str = "Check the disks of the voters and the network between the nodes.";
+/// Longer than an idle transaction may block other writes by default.
+const WAIT_MAX: Duration = Duration::from_secs(8);
+const BUSY_AFTER: Duration = Duration::from_secs(1);

@@ -1,0 +1,228 @@
+//! The health checks that measure what clients experience. None of them affects `/readyz`.
+
+use std::io::Write as _;
+use std::net::TcpStream;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use wal_tests::client::Client;
+use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::hrana::Stream;
+
+use crate::health::wait_problems;
+use crate::security::raw::{basic, connect, post, send};
+
+const ENDLESS: &str =
+    "WITH RECURSIVE c(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM c) SELECT count(*) FROM c";
+const INSERT: &str = "INSERT INTO t VALUES(1)";
+/// Keeps the leader in place on a busy machine.
+const STABLE: [&str; 2] = ["-raft-election-timeout", "5s"];
+
+fn start(nodes: usize, flags: &[&str]) -> ProcessCluster {
+    let mut cluster = ProcessCluster::start(nodes, &Formation::Join, &[&STABLE, flags].concat());
+    assert_eq!(cluster.wait_leader(), 0, "the first node leads");
+    let created = cluster
+        .client()
+        .execute_sql(cluster.address(0), "CREATE TABLE t(v UNIQUE)");
+    let _ = created.expect_success();
+    cluster
+}
+
+/// Sends a statement as the user `ann`. It runs until the returned connection is closed.
+fn begin(cluster: &mut ProcessCluster, node: usize, path: &str, sql: &str) -> TcpStream {
+    let (body, mut stream) = (json!([sql]).to_string(), connect(cluster.address(node)));
+    let head = format!(
+        "POST {path} HTTP/1.1\r\nHost: {}\r\n{}\r\nContent-Length: {}\r\n\r\n",
+        cluster.address(node),
+        basic("ann", "secret"),
+        body.len()
+    );
+    stream.write_all((head + &body).as_bytes()).unwrap();
+    cluster.wait("the statement to run", |cluster| {
+        let listed = cluster
+            .client()
+            .json(cluster.address(node), "/statements")?
+            .to_string();
+        listed.contains("running").then_some(()).ok_or(listed)
+    });
+    stream
+}
+
+/// The problem that the last node shows for a check on `node`, if its cause contains `text`.
+fn problem(cluster: &ProcessCluster, check: &str, node: &str, text: &str) -> Result<Value, String> {
+    let address = cluster.address(cluster.size() - 1);
+    let problems = cluster
+        .client()
+        .json(address, "/status?key=health.problems")?;
+    let found = problems.as_array().unwrap().iter().find(|it| {
+        it["check"] == check && it["node"] == node && it["cause"].as_str().unwrap().contains(text)
+    });
+    found.cloned().ok_or(problems.to_string())
+}
+
+fn assert_ready(cluster: &ProcessCluster) {
+    for node in 0..cluster.size() {
+        let response = send(cluster.address(node), "GET /readyz", &[]);
+        assert_eq!(response.status, 200, "{}", response.text());
+    }
+}
+
+/// Sends the request that a remedy ends with.
+fn follow_remedy(cluster: &ProcessCluster, problem: &Value) {
+    let remedy = problem["remedy"].as_str().unwrap();
+    let line = &remedy[remedy.find("DELETE").unwrap()..];
+    assert_eq!(send(cluster.address(0), line, &[]).status, 200, "{line}");
+}
+
+#[test]
+fn waiting_write_names_the_statement_that_holds_the_lock() {
+    let mut cluster = start(2, &[]);
+    let endless = format!("INSERT INTO t {ENDLESS}");
+    for (node, name) in [(0, "node1"), (1, "node2")] {
+        let _holder = begin(&mut cluster, node, "/db/execute?timeout=1h", &endless);
+        let holder = format!("of user \"ann\" from 127.0.0.1 on {name}");
+        let problem = cluster.wait("the waiting write to be reported", |cluster| {
+            // The client disconnects long before its write is old.
+            let impatient = Client::new(Duration::from_millis(100));
+            let _ = impatient.execute_sql(cluster.address(0), "DELETE FROM t");
+            problem(cluster, "write_wait", "node1", &holder)
+        });
+        assert!(!problem.to_string().contains("RECURSIVE"), "{problem}");
+        assert_ready(&cluster);
+        let metrics = send(cluster.address(0), "GET /metrics", &[]).text();
+        assert!(
+            metrics.contains("\nwallaby_write_wait_seconds "),
+            "{metrics}"
+        );
+        assert!(
+            !metrics.contains("\nwallaby_write_wait_seconds 0"),
+            "{metrics}"
+        );
+        follow_remedy(&cluster, &problem);
+        let deleted = cluster
+            .client()
+            .execute_sql(cluster.address(0), "DELETE FROM t");
+        let _ = deleted.expect_success();
+        wait_problems(&mut cluster, &[]);
+    }
+}
+
+#[test]
+fn failing_writes_are_reported_on_both_apis_among_many_reads() {
+    let limits = ["-transaction-idle-timeout=5m", "-transaction-timeout=5m"];
+    let mut cluster = start(2, &limits);
+    let mut holder = Stream::new().with_user("ann", "secret");
+    holder
+        .execute(cluster.address(1), "BEGIN IMMEDIATE")
+        .unwrap();
+    let write = |cluster: &ProcessCluster, sql: &str| {
+        let body = json!([sql]).to_string();
+        let rqlite = post(cluster.address(0), "/db/request?timeout=300ms", &[], &body);
+        let mut stream = Stream::new().with_timeout(Duration::from_millis(300));
+        (
+            rqlite.status == 200,
+            stream.execute(cluster.address(1), sql).is_ok(),
+        )
+    };
+    let problem = cluster.wait("the failures to be reported", |cluster| {
+        assert_eq!(write(cluster, INSERT), (false, false));
+        for node in [0, 1].repeat(25) {
+            let body = json!(["SELECT 1"]).to_string();
+            assert_eq!(
+                post(cluster.address(node), "/db/request", &[], &body).status,
+                200
+            );
+        }
+        for node in ["node1", "node2"] {
+            problem(
+                cluster,
+                "request_failures",
+                node,
+                "writes sent to this node",
+            )?;
+        }
+        problem(cluster, "write_wait", "node1", "held by transaction tx-")
+    });
+    assert!(
+        problem["cause"].as_str().unwrap().contains("\"ann\""),
+        "{problem}"
+    );
+    assert_ready(&cluster);
+    follow_remedy(&cluster, &problem);
+    cluster.wait("writes to succeed", |cluster| {
+        let written = write(cluster, "DELETE FROM t");
+        (written == (true, true))
+            .then_some(())
+            .ok_or(format!("{written:?}"))
+    });
+    wait_problems(&mut cluster, &[]);
+    assert_eq!(
+        cluster
+            .client()
+            .query(cluster.address(0), "weak", "SELECT * FROM t")
+            .unwrap()
+            .len(),
+        0
+    );
+}
+
+#[test]
+fn errors_of_the_client_are_not_counted_as_failures() {
+    let cluster = start(1, &[]);
+    let address = cluster.address(0);
+    let _ = cluster
+        .client()
+        .execute_sql(address, INSERT)
+        .expect_success();
+    let endless_write = format!("INSERT INTO t {ENDLESS}");
+    for sql in [
+        "SELEC",
+        "SELECT * FROM missing",
+        INSERT,
+        ENDLESS,
+        &endless_write,
+    ] {
+        let body = json!([sql]).to_string();
+        for path in ["execute", "query", "request"] {
+            let response = post(address, &format!("/db/{path}?timeout=700ms"), &[], &body);
+            assert!(
+                response.text().contains("error"),
+                "{sql}: {}",
+                response.text()
+            );
+        }
+        let mut stream = Stream::new().with_timeout(Duration::from_millis(700));
+        assert!(stream.execute(address, sql).is_err(), "{sql}");
+    }
+    let body = json!(["SELECT 1"]).to_string();
+    for (path, body) in [
+        (
+            "/db/query?level=none&raft_index=999999&timeout=300ms",
+            body.as_str(),
+        ),
+        ("/db/execute", "not JSON"),
+    ] {
+        assert_ne!(post(address, path, &[], body).status, 200, "{path}");
+    }
+    let counts = cluster
+        .client()
+        .json(address, "/debug/vars?key=requests")
+        .unwrap();
+    let counts = counts.get("requests").unwrap_or(&counts);
+    assert_eq!(
+        [&counts["reads_failed"], &counts["writes_failed"]],
+        [0, 0],
+        "{counts}"
+    );
+    assert!(counts["reads_served"].as_u64() > Some(0), "{counts}");
+}
+
+#[test]
+fn node_that_cannot_read_its_schema_is_reported() {
+    let mut cluster = start(1, &["-db-max-ro-conns=1"]);
+    let query = begin(&mut cluster, 0, "/db/query?timeout=1h", ENDLESS);
+    wait_problems(&mut cluster, &[["critical", "schema_read", "node1"]]);
+    assert_ready(&cluster);
+    drop(query);
+    wait_problems(&mut cluster, &[]);
+}
