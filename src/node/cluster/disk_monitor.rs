@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::Cluster;
 use super::error::StepDownError;
 use crate::api::blocking::blocking;
-use crate::store::disk_space::POLL_INTERVAL;
+use crate::store::disk_space::{POLL_INTERVAL, reserve};
 use crate::store::members::membership;
 use crate::store::reservation::Offer;
 use raft::Entry;
@@ -66,10 +66,27 @@ impl Cluster {
     async fn step_down_for_disk_space(self: &Arc<Self>) {
         let me = self.membership.raft_id();
         let config = membership(&self.raft);
-        let successor = config.voter_ids().find(|voter| {
-            *voter != me && self.is_responsive(*voter) && self.progress.has_disk_space(*voter)
-        });
+        // Disks of the same size fill up together, so the successor must be well above its reserve.
+        let wanted_bytes = reserve(&self.options) / 4 * 5;
+        let is_suitable = |id: u64| {
+            let has_margin = self
+                .progress
+                .offered(id)
+                .is_some_and(|it| it.free_bytes >= wanted_bytes);
+            self.is_responsive(id) && self.progress.has_disk_space(id) && has_margin
+        };
+        let successor = config
+            .voter_ids()
+            .find(|voter| *voter != me && is_suitable(*voter));
         let Some(successor) = successor else { return };
+        // The successor's report may be seconds old. A purge request makes it measure again.
+        let members = self.known_members();
+        if let Some(member) = members.iter().find(|it| it.raft_id == successor) {
+            self.purge_member(member, 1).await;
+        }
+        if !is_suitable(successor) {
+            return;
+        }
         let name = self.name_of(successor);
         tracing::warn!(
             to = name,

@@ -29,14 +29,16 @@ impl Disk {
         mounted.then(|| Self(dir.to_owned()))
     }
 
-    /// Shrinks the disk of a node's log to `bytes`, once the log is that short.
-    fn leave(&self, cluster: &mut ProcessCluster, node: usize, bytes: u64) {
-        cluster.wait("the log to be purged", |cluster| {
-            let is_resized = run("mount", &["-o", &format!("remount,size={bytes}")], &self.0);
-            is_resized
+    /// Shrinks the disk of a node's log to `bytes`, once that leaves the node enough to start.
+    fn leave(&self, cluster: &mut ProcessCluster, bytes: u64) {
+        cluster.wait("the log to be purged", |_| {
+            let disk = rustix::fs::statvfs(&self.0).unwrap();
+            let used = (disk.f_blocks - disk.f_bfree) * disk.f_frsize;
+            (used + (1 << 20) < bytes)
                 .then_some(())
-                .ok_or_else(|| cluster.log_text(node))
+                .ok_or(format!("{used} bytes are used"))
         });
+        self.resize(bytes);
     }
 
     fn resize(&self, bytes: u64) {
@@ -114,8 +116,8 @@ const QUEUE_AND_WAIT: &str = "/db/execute?queue&wait";
 const ROWS_MAX: u64 = 2000;
 /// The long election timeout tolerates scheduling delays on a busy machine.
 const FLAGS: [&str; 4] = ["-log-segment", "1048576", "-raft-election-timeout", "5s"];
-/// Less than the headroom of a node.
-const TINY: u64 = 4 << 20;
+/// Holds the shortest log and the headroom of a node, but no transaction.
+const TINY: u64 = 5 << 20;
 const SMALL: u64 = 24 << 20;
 const LARGE: u64 = 512 << 20;
 const WAITS: &str = "cannot accept writes until";
@@ -134,7 +136,7 @@ fn fill_and_enlarge(directory: &str) {
     if !directory.is_empty() {
         // A disk that holds only the log never fills up by itself.
         acknowledged = insert_rows(&cluster, 0, 2 * SMALL / 100_000);
-        disk.leave(&mut cluster, 0, TINY);
+        disk.leave(&mut cluster, TINY);
     }
     let (more, response) = fill(&cluster, 0);
     acknowledged += more;
@@ -329,7 +331,7 @@ fn follower_with_full_log_disk_does_not_block_cluster() {
     let leader = cluster.wait_leader();
     assert_ne!(leader, 2, "the last node to join is the leader");
     create(&cluster, leader);
-    disk.leave(&mut cluster, 2, TINY);
+    disk.leave(&mut cluster, TINY);
     let written = insert_rows(&cluster, leader, 50);
     wait_low_disk_space(&mut cluster, 2, WAITS);
     disk.resize(LARGE);
@@ -434,7 +436,7 @@ fn leader_low_on_disk_transfers_leadership() {
     create(&cluster, 1);
     // Write through a follower, which forwards each write to the current leader.
     let mut written = insert_rows(&cluster, 1, 20);
-    disk.leave(&mut cluster, 0, SMALL * 2 / 3);
+    disk.leave(&mut cluster, SMALL * 2 / 3);
     written += fill_until(&mut cluster, 1, |cluster| {
         cluster.leader().is_some_and(|leader| leader != 0)
     });
@@ -454,7 +456,7 @@ fn leader_low_on_disk_transfers_leadership() {
         (first == true).then_some(()).ok_or(nodes.to_string())
     });
     // The old leader follows until its disk is full, and then only that node waits.
-    disk.leave(&mut cluster, 0, TINY);
+    disk.leave(&mut cluster, TINY);
     written += fill_until(&mut cluster, 1, |cluster| {
         let status = cluster.client().json(cluster.address(0), "/status");
         let shortage = &status.unwrap()["wallaby"]["low_disk_space"];
@@ -517,10 +519,10 @@ fn full_cluster_purges_its_logs_and_recovers_by_deleting() {
     });
 
     // Together, these changes are much larger than the remaining space.
-    for _ in 0..20 {
-        execute("UPDATE small SET v = randomblob(1000) WHERE id <= 1200");
+    for _ in 0..40 {
+        execute("UPDATE small SET v = randomblob(1000) WHERE id <= 600");
     }
-    execute("DELETE FROM small WHERE id % 2 = 0 AND id <= 1000");
+    execute("DELETE FROM small WHERE id % 2 = 0 AND id <= 600");
     execute("DELETE FROM t WHERE id <= 20");
     insert_rows(&cluster, 1, 10);
     assert_eq!(rows(&cluster, 2), acknowledged - 10);
@@ -528,6 +530,16 @@ fn full_cluster_purges_its_logs_and_recovers_by_deleting() {
     create(&cluster, 1);
     assert_eq!(insert_rows(&cluster, 1, 100), rows(&cluster, 2));
     wait_problems(&mut cluster, &[]);
+    let transfers = |node| {
+        cluster
+            .log_text(node)
+            .matches("transferring leadership because")
+            .count()
+    };
+    assert!(
+        (0..3).all(|node| transfers(node) <= 1),
+        "leadership went in circles"
+    );
     let _ = cluster.assert_identical();
     cluster.assert_healthy_logs();
 }
