@@ -518,12 +518,19 @@ fn full_cluster_purges_its_logs_and_recovers_by_deleting() {
             .ok_or(format!("{free} MiB free, {reported} MiB reported"))
     });
 
-    // Together, these changes are much larger than the remaining space.
-    for _ in 0..40 {
-        execute("UPDATE small SET v = randomblob(1000) WHERE id <= 600");
+    // Together, these changes are much larger than the remaining space. So little remains on these
+    // disks that a change may have to wait for a lagging follower, which delays the purge.
+    let update = "UPDATE small SET v = randomblob(1000) WHERE id <= 300";
+    let deletes = [
+        "DELETE FROM small WHERE id % 2 = 0 AND id <= 300",
+        "DELETE FROM t WHERE id <= 20",
+    ];
+    for sql in [update; 70].into_iter().chain(deletes) {
+        cluster.wait(sql, |_| match client.execute_sql(&address, sql) {
+            Outcome::Completed(response) if response.error().is_none() => Ok(()),
+            other => Err(format!("{other:?}")),
+        });
     }
-    execute("DELETE FROM small WHERE id % 2 = 0 AND id <= 600");
-    execute("DELETE FROM t WHERE id <= 20");
     insert_rows(&cluster, 1, 10);
     assert_eq!(rows(&cluster, 2), acknowledged - 10);
     execute("DROP TABLE t");
