@@ -289,15 +289,26 @@ impl Worker {
             qualify_columns: false,
         };
         let key = self.node.generate_key(&combined);
+        // The unknown outcome of an earlier attempt, and the rejections since then.
+        let (mut unknown, mut rejections) = (None, 0);
         let outcome = loop {
             let sent = vec![(combined.clone(), key)];
             let sent = self.execute(sent, &batch[0].client).await;
             let missing = || Ok(WriteSummary::default());
             match sent.and_then(|mut outcomes| outcomes.pop().unwrap_or_else(missing)) {
-                Err(RequestError::Unknown(_)) if key.is_some() => sleep(RETRY_DELAY).await,
+                Err(error @ RequestError::Unknown(_)) if key.is_some() => unknown = Some(error),
                 Err(RequestError::ReplyNotCached(_)) => break Ok(WriteSummary::default()),
+                // A rejection does not prove that the earlier attempt did not commit, so the
+                // requests must not run again under other keys.
+                Err(error) if unknown.is_some() => {
+                    rejections += u32::from(is_request_specific(&error));
+                    if is_final(&error, key) || rejections > REJECTIONS_MAX {
+                        break Err(unknown.unwrap_or(error));
+                    }
+                }
                 outcome => break outcome,
             }
+            sleep(RETRY_DELAY).await;
         };
         match outcome {
             Ok(summary) if summary.failed == 0 && !summary.rejected => {
