@@ -314,7 +314,7 @@ impl Inner {
         let mut client = self.authorizer.log_in(caller, address).await;
         client.limit_time(forwarded.time_limit);
         let error = match client.login_error() {
-            Some(error @ LoginError::Overloaded) => RequestError::Busy(error.to_string()),
+            Some(error @ LoginError::Overloaded) => RequestError::Overloaded(error.to_string()),
             _ if client.permits(permissions) => return Ok(client),
             _ => RequestError::NotPermitted(what.to_owned()),
         };
