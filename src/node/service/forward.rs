@@ -133,11 +133,12 @@ impl Node {
     }
 
     /// Generates an idempotency key, so that a queued write can be retried. Returns `None` if the
-    /// write cannot have a key or the node is not serving.
+    /// write cannot have a key, the cache of replies is nearly full, or the node is not serving.
     #[must_use]
     pub fn generate_key(&self, request: &Request) -> Option<IdempotencyKey> {
         let inner = self.inner().ok()?;
-        (!Writer::runs_alone(request)).then(|| inner.keys.generate(false))
+        let is_possible = !Writer::runs_alone(request) && !inner.reply_cache.is_crowded();
+        is_possible.then(|| inner.keys.generate(false))
     }
 
     /// Performs `work` on the leader, retrying until the timeout while it is known to have had no
