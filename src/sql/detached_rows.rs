@@ -10,6 +10,8 @@ use pages::SpillFile;
 use serde::{Deserialize, Serialize};
 
 use super::packed_rows::{PackedRows, SpilledBlocks};
+use super::session::progress::Progress;
+use super::session::step::{ErrorCode, StepError, StepOutcome};
 
 /// The spilled rows of a reply.
 #[derive(Debug)]
@@ -111,12 +113,12 @@ impl RowsLayout {
     /// result set that does not exist.
     #[must_use]
     pub fn attach<'a>(
-        self,
+        &self,
         file: &Arc<SpillFile>,
         results: impl Iterator<Item = &'a mut PackedRows>,
     ) -> bool {
         let (mut results, mut start) = (results.enumerate(), 0);
-        self.0.into_iter().all(|layout| {
+        self.0.iter().all(|layout| {
             let blocks = SpilledBlocks {
                 file: Arc::clone(file),
                 start,
@@ -129,5 +131,30 @@ impl RowsLayout {
                 .map(|(_, result)| *result = PackedRows::spilled(layout.rows, blocks))
                 .is_some()
         })
+    }
+
+    /// Replaces the results whose rows cannot be attached with an error that gives `reason`.
+    pub fn fail(&self, progress: &mut Progress, reason: &str) {
+        let outcomes = progress.results.iter_mut().map(|it| &mut it.outcome);
+        let is_executed = |it: &&mut StepOutcome| matches!(it, StepOutcome::Executed(_));
+        let executed: Vec<_> = outcomes.filter(is_executed).collect();
+        // Later steps have run as if these had succeeded.
+        let is_query = |it: &&mut StepOutcome| match it {
+            StepOutcome::Executed(it) => it.last_insert_id.is_none() && !it.columns.is_empty(),
+            _ => false,
+        };
+        let error = match executed.iter().all(is_query) {
+            true => StepError::new(ErrorCode::TooLarge, reason),
+            false => StepError::new(
+                ErrorCode::OutcomeUnknown,
+                format!("the statement and the rest of its request have run, but: {reason}"),
+            ),
+        };
+        let mut detached = self.0.iter().map(|layout| layout.number).peekable();
+        for (number, outcome) in executed.into_iter().enumerate() {
+            if detached.next_if_eq(&number).is_some() {
+                *outcome = StepOutcome::Failed(error.clone());
+            }
+        }
     }
 }

@@ -250,23 +250,42 @@ impl OperationResult {
         Self::Detached(Box::new((results, ticket, layout)))
     }
 
-    /// Fetches the rows that `peer` has detached, if any.
+    /// Fetches the rows that `peer` has detached, if any. The request has run, so a failure leads to
+    /// another attempt only if `is_idempotent`, and if that attempt may fare better.
     pub(crate) async fn attach(
         self,
         large_results: &LargeResults,
         peer: &Peer,
-    ) -> Result<Self, FetchError> {
+        is_idempotent: bool,
+    ) -> ForwardedReply {
         let Self::Detached(detached) = self else {
             return Ok(self);
         };
         let (mut results, ticket, layout) = *detached;
         // Boxed, to keep the future of every write small.
-        let file = Box::pin(large_results.fetch(peer, ticket, &layout)).await?;
-        let is_attached = match &mut results {
-            Results::Sql(served) => layout.attach(&file, served.reply.rows_mut()),
-            Results::Steps(progress) => layout.attach(&file, progress.rows_mut()),
-        };
-        is_attached.then(|| results.into()).ok_or(FetchError::Gone)
+        let fetched = Box::pin(large_results.fetch(peer, ticket, &layout)).await;
+        let attached = fetched.and_then(|file| {
+            let is_attached = match &mut results {
+                Results::Sql(served) => layout.attach(&file, served.reply.rows_mut()),
+                Results::Steps(progress) => layout.attach(&file, progress.rows_mut()),
+            };
+            is_attached.then_some(()).ok_or(FetchError::Gone)
+        });
+        match (attached, &mut results) {
+            (Ok(()), _) => {}
+            (Err(FetchError::Transport(_) | FetchError::Gone), _) if is_idempotent => {
+                return Err(LeaderError::NotLeader);
+            }
+            (Err(error), Results::Sql(served)) => {
+                return Err(match served.raft_index.filter(|_| !is_idempotent) {
+                    Some(index) => RequestError::ReplyNotCached(index).into(),
+                    None => RequestError::Busy(error.to_string()).into(),
+                });
+            }
+            // The session keeps its transaction, as after any other failed query.
+            (Err(error), Results::Steps(progress)) => layout.fail(progress, &error.to_string()),
+        }
+        Ok(results.into())
     }
 
     /// Returns the SQL results, or an error if the leader replied with another variant.

@@ -14,6 +14,7 @@ use futures_util::{TryStreamExt as _, stream};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
+use tokio::time::timeout;
 
 use super::wire::{self, kind};
 use crate::api::blocking::blocking;
@@ -41,6 +42,8 @@ pub(crate) enum FetchError {
     Transport(#[from] TransportError),
     #[error("the node that ran the request no longer has its result")]
     Gone,
+    #[error("the transfer of the result to this node has stalled; send the request to the leader")]
+    Stalled,
     #[error("result too large: {0}")]
     Storage(#[from] std::io::Error),
     #[error("result too large: its column names do not fit into memory; raise -memory-limit")]
@@ -113,7 +116,7 @@ impl LargeResults {
         }
         let fetch_piece = |offset: u64| {
             let (file, pieces) = (Arc::clone(&file), Arc::clone(&self.pieces));
-            async move {
+            let copy = async move {
                 let permit = pieces.acquire_owned().await;
                 let piece = request(peer, RowsRequest::Piece(ticket, offset)).await?;
                 if piece.len() as u64 != (bytes - offset).min(PIECE_BYTES as u64) {
@@ -122,6 +125,11 @@ impl LargeResults {
                 // The write continues if this future is dropped, so it owns the permit.
                 let write = move || file.write_at(&piece, offset).map(|()| drop(permit));
                 Ok(blocking(write).await?)
+            };
+            async {
+                timeout(PIECE_TIMEOUT, copy)
+                    .await
+                    .map_err(|_| FetchError::Stalled)?
             }
         };
         let offsets = stream::iter((0..bytes).step_by(PIECE_BYTES).map(Ok));

@@ -23,7 +23,7 @@ use crate::api::{LeaderError, RequestError, SqlResponse, WriteSummary};
 use crate::peers::forward::{
     ForwardedReply, ForwardedRequest, Operation, OperationResult, SqlMode, decode_reply,
 };
-use crate::peers::large_results::{FetchError, Ticket};
+use crate::peers::large_results::Ticket;
 use crate::peers::wire::{self, kind};
 use crate::store::reply_cache::CacheLookup;
 use raft::log_id_of;
@@ -263,12 +263,9 @@ impl Inner {
             };
             Err(error.into())
         })?;
-        let attached = result.attach(&self.large_results, &peer).await;
-        attached.map_err(|error| match error {
-            FetchError::Transport(_) | FetchError::Gone if is_idempotent => LeaderError::NotLeader,
-            _ if is_idempotent => RequestError::Overloaded(error.to_string()).into(),
-            _ => RequestError::Unknown(error.to_string()).into(),
-        })
+        result
+            .attach(&self.large_results, &peer, is_idempotent)
+            .await
     }
 
     fn count_forwarded(&self, mode: SqlMode, succeeded: bool) {

@@ -210,6 +210,46 @@ fn follower_returns_results_larger_than_memory() {
 }
 
 #[test]
+fn result_that_a_follower_cannot_store_is_never_run_again() {
+    let mut cluster = ProcessCluster::prepare(2, &Formation::Join, &SMALL);
+    cluster
+        .arguments(1)
+        .insert(0, "-max-spill-bytes=0".to_owned());
+    cluster.start_all(&Formation::Join);
+    let follower = cluster.address(1);
+    let rows = series(100, "printf('%.100000c', 'x')");
+    let send = |sql: &str| {
+        let body = json!([sql]).to_string();
+        let response = client().post(follower, "/db/request", "application/json", body.as_bytes());
+        response.map(|it| (it.status, it.body)).unwrap()
+    };
+    let (status, body) = send(&rows);
+    assert!(
+        status == 503 && body.contains("-max-spill-bytes"),
+        "{status} {body:.300}"
+    );
+    let (status, body) = send(&format!(
+        "CREATE TABLE t(v); INSERT INTO t {rows} RETURNING v"
+    ));
+    assert!(
+        status == 409 && body.contains("was committed"),
+        "{status} {body:.300}"
+    );
+    // The transaction survives its failed query.
+    let mut stream = Stream::new();
+    stream.execute(follower, "BEGIN IMMEDIATE").unwrap();
+    let error = stream
+        .execute(follower, "SELECT * FROM t")
+        .map(drop)
+        .unwrap_err();
+    assert_eq!(error.code(), Some("RESPONSE_TOO_LARGE"), "{error:?}");
+    stream.execute(follower, "INSERT INTO t VALUES(1)").unwrap();
+    stream.execute(follower, "COMMIT").unwrap();
+    let count = client().query(follower, "weak", "SELECT count(*) FROM t");
+    assert_eq!(count, Ok(vec![vec![json!(101)]]));
+}
+
+#[test]
 fn sorts_and_statement_journals_spill() {
     let cluster = ProcessCluster::start(1, &Formation::Join, &SMALL);
     let address = cluster.address(0);

@@ -65,7 +65,7 @@ pub(super) async fn send_to_peer(
         .request(kind::FORWARD, Priority::Data, body, timeout)
         .await;
     let result = wire::decode_reply::<ForwardedReply>(reply).ok()?.ok()?;
-    match result.attach(&inner.large_results, &peer).await {
+    match result.attach(&inner.large_results, &peer, false).await {
         Ok(OperationResult::Session(reply)) => Some(reply),
         _ => None,
     }
