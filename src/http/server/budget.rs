@@ -237,7 +237,7 @@ impl Lease {
             || client_held + amount <= reserve
             || self.held + amount <= reserve / 32
             // The whole budget may be no larger than one lease.
-            || self.held + amount > self.pool.total - reserve;
+            || self.held + amount >= 3 * reserve;
         if may_take_reserve { 0 } else { reserve }
     }
 
