@@ -250,8 +250,8 @@ impl OperationResult {
         Self::Detached(Box::new((results, ticket, layout)))
     }
 
-    /// Fetches the rows that `peer` has detached, if any. The request has run, so a failure leads to
-    /// another attempt only if `is_idempotent`, and if that attempt may fare better.
+    /// Fetches the rows that `peer` has detached, if any. The request has run, so a failure leads
+    /// to another attempt only if `is_idempotent`, and if that attempt may fare better.
     pub(crate) async fn attach(
         self,
         large_results: &LargeResults,

@@ -195,7 +195,10 @@ impl Writer {
             self.executor
                 .settings
                 .enforce_foreign_keys(connection, false)?;
-            *result = outcome.result;
+            // The reply to a forwarded load cannot carry spilled rows.
+            if !matches!(&outcome.result, StatementResult::Rows(it) if it.values.is_spilled()) {
+                *result = outcome.result;
+            }
             failure.map_or(Ok(self.executor.has_open_transaction()), Err)
         })
     }
