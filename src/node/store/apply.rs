@@ -85,7 +85,7 @@ impl StateMachine {
         let durable = self.log.wait_durable(position).await;
         durable.map_err(io::Error::other)?;
         let reason = "a leader with a higher term was elected";
-        wait_settled(self.in_flight.discard_before(position.term, reason)).await;
+        wait_settled(self.in_flight.discard_before(log_id.leader_id, reason)).await;
         match entry.payload {
             EntryPayload::Blank => Ok(self.pass(position, None)),
             EntryPayload::Membership(membership) => {

@@ -216,7 +216,7 @@ impl Gate for QuorumGate {
         let traced = gate_state
             .traced_since()
             .map(|started| (started, Instant::now()));
-        let signals = gate_state.in_flight.register(sequence, ticket.leader.term);
+        let signals = gate_state.in_flight.register(sequence, ticket.leader);
         let outcome = gate_state.propose(transaction, sequence, ticket, &signals);
         let times = traced.map(|(started, executed)| ProposalTimes {
             started,

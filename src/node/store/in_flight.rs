@@ -8,7 +8,7 @@
 //! ```
 //!
 //! The proposal is released when its last chunk is applied. It is discarded by a data entry from
-//! another leader, any entry with a higher term, a snapshot installation, a rejected append, or
+//! another leader, any entry of a later leader, a snapshot installation, a rejected append, or
 //! shutdown.
 //!
 //! There is no timeout. While this node may still be the leader of that term the entry may still
@@ -19,6 +19,7 @@ use std::sync::mpsc;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use raft::LeaderId;
 use wal::Position;
 
 /// Why a proposal was discarded. Each variant carries the reason for logs and clients.
@@ -59,7 +60,7 @@ pub(crate) struct InFlight {
 
 struct Proposal {
     sequence: u64,
-    term: u64,
+    leader: LeaderId,
     signals: mpsc::Sender<Signal>,
     decided: bool,
     settled: Vec<oneshot::Sender<()>>,
@@ -67,11 +68,11 @@ struct Proposal {
 
 impl InFlight {
     /// Registers a proposal and returns the channel on which its outcome arrives.
-    pub(crate) fn register(&self, sequence: u64, term: u64) -> mpsc::Receiver<Signal> {
+    pub(crate) fn register(&self, sequence: u64, leader: LeaderId) -> mpsc::Receiver<Signal> {
         let (signals, receiver) = mpsc::channel();
         let proposal = Proposal {
             sequence,
-            term,
+            leader,
             signals,
             decided: false,
             settled: Vec::new(),
@@ -133,11 +134,15 @@ impl InFlight {
         )
     }
 
-    /// Discards the current proposal if its term is lower than `term`.
-    pub(crate) fn discard_before(&self, term: u64, reason: &str) -> Option<oneshot::Receiver<()>> {
+    /// Discards the current proposal if `leader` was elected later, which may be in the same term.
+    pub(crate) fn discard_before(
+        &self,
+        leader: LeaderId,
+        reason: &str,
+    ) -> Option<oneshot::Receiver<()>> {
         self.decide(
             ProposalOutcome::Discard(Discard::Unknown(reason.to_owned())),
-            |proposal| proposal.term < term,
+            |proposal| proposal.leader < leader,
         )
     }
 
@@ -179,10 +184,14 @@ mod tests {
         index: 9,
     };
 
+    fn leader(term: u64, node_id: u64) -> LeaderId {
+        LeaderId { term, node_id }
+    }
+
     #[test]
     fn release_succeeds_once_and_waits_for_settle() {
         let in_flight = InFlight::default();
-        let outcome = in_flight.register(5, 3);
+        let outcome = in_flight.register(5, leader(3, 1));
         assert!(
             in_flight.release(4, POSITION).is_none(),
             "the sequence number does not match"
@@ -199,20 +208,21 @@ mod tests {
     }
 
     #[test]
-    fn only_higher_term_discards_proposal() {
+    fn only_later_leader_discards_proposal() {
         let in_flight = InFlight::default();
-        let outcome = in_flight.register(5, 3);
-        assert!(in_flight.discard_before(3, "same term").is_none());
+        let outcome = in_flight.register(5, leader(3, 1));
+        assert!(in_flight.discard_before(leader(3, 1), "same").is_none());
+        assert!(in_flight.discard_before(leader(2, 9), "earlier").is_none());
         assert!(outcome.try_recv().is_err());
-        assert!(in_flight.discard_before(4, "higher term").is_some());
-        let expected = ProposalOutcome::Discard(Discard::Unknown("higher term".to_owned()));
+        assert!(in_flight.discard_before(leader(3, 2), "later").is_some());
+        let expected = ProposalOutcome::Discard(Discard::Unknown("later".to_owned()));
         assert_eq!(outcome.try_recv(), Ok(Signal::Decided(expected)));
     }
 
     #[test]
     fn decided_outcome_is_final() {
         let in_flight = InFlight::default();
-        let outcome = in_flight.register(5, 3);
+        let outcome = in_flight.register(5, leader(3, 1));
         assert!(in_flight.release(5, POSITION).is_some());
         assert!(
             in_flight.discard_any("snapshot").is_some(),

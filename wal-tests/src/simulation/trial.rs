@@ -281,10 +281,9 @@ async fn begin(cluster: &Arc<Cluster>) -> bool {
     }
 }
 
-/// Periodically logs the node states and checks the invariants: one leader per term, one database
-/// hash per index, and no corrupt pages.
+/// Periodically logs the node states and checks the invariants: one database hash per index, and no
+/// corrupt pages. Two leaders in one term are no violation: openraft orders them by node id.
 async fn watch(cluster: Arc<Cluster>) {
-    let mut leaders: BTreeMap<u64, usize> = BTreeMap::new();
     let mut hashes: BTreeMap<u64, (usize, String)> = BTreeMap::new();
     let mut rounds = 0_u64;
     loop {
@@ -296,14 +295,6 @@ async fn watch(cluster: Arc<Cluster>) {
                 states.push("-".to_owned());
                 continue;
             };
-            if status.state == "Leader" {
-                let leader = *leaders.entry(status.term).or_insert(node);
-                if leader != node {
-                    let (term, one, other) = (status.term, leader + 1, node + 1);
-                    let what = format!("nodes {one} and {other} lead in term {term}");
-                    cluster.events.violation(&what);
-                }
-            }
             let hash = status.database_hash.clone();
             if status.data_index > 0 {
                 let first = hashes.entry(status.data_index);
