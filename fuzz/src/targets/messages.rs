@@ -187,7 +187,7 @@ fn peer_messages() -> [Vec<u8>; decoders::MESSAGES.len()] {
         [
             vec![0, 0],
             statement,
-            vec![0, 0, 1, 5, 0, 0, 1, 7, 9, 200, 0],
+            vec![0, 0, 1, 5, 0, 0, 1, 7, 9, 200, 0, 0, 0],
         ]
         .concat(),
         [vec![0, 2, 1], rows, vec![0, 5, 0, 1, 9], text("a:1")].concat(),
