@@ -25,7 +25,8 @@ async function showNode() {
   const { store, wallaby } = status;
   const { raft, sqlite3 } = store;
   health.show(status.health);
-  const ready = element("span", store.ready ? "yes" : "no", store.ready ? "good" : "bad");
+  const isReady = store.ready && store.leader.node_id;
+  const ready = element("span", isReady ? "yes" : "no", isReady ? "good" : "bad");
   const up = status.node.uptime.replace(/\.\d+s$/, "s");
   update(
     find("node-status"),
