@@ -4,7 +4,7 @@ mod export;
 mod literal;
 mod object;
 
-use std::io::{self, Write};
+use std::io::{self, BufWriter, Write};
 use std::path::Path;
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use super::private::{self, Origin};
 use super::raw::Prepared;
 use super::tokens::{Token, Tokens};
 use literal::{Quoted, literal};
-use pages::Error;
+use pages::{Error, HeapAccount};
 
 pub(super) use export::{Sink, export};
 pub(super) use object::Object;
@@ -45,8 +45,8 @@ impl From<Failure> for DumpError {
 }
 
 /// Dumps `tables`, or the whole database if `tables` is empty, as SQL. The database must be in
-/// rollback journal mode and not in use. Blocks while `out` blocks. Memory use is bounded by the
-/// largest row.
+/// rollback journal mode and not in use. Blocks while `out` blocks. SQLite holds one row at a time,
+/// and the dump fails like any other statement if that is the most in a full heap.
 ///
 /// # Errors
 ///
@@ -58,12 +58,26 @@ pub fn dump(
     out: &mut dyn Write,
 ) -> Result<(), DumpError> {
     let connection = open(path, extensions)?;
-    let real = Quoted::new(&connection)?;
+    let account = HeapAccount::open();
+    account.begin_statement();
+    let written = write_dump(&connection, tables, out);
+    account.end_statement();
+    written
+}
+
+fn write_dump(
+    connection: &Connection,
+    tables: &[String],
+    out: &mut dyn Write,
+) -> Result<(), DumpError> {
+    let (out, real) = (BufWriter::new(out), Quoted::new(connection)?);
     let mut sink = TextSink { out, real };
     sink.statement(b"PRAGMA foreign_keys=OFF")?;
     sink.statement(b"BEGIN TRANSACTION")?;
-    export(&connection, tables, &mut sink)?;
-    sink.statement(b"COMMIT")
+    export(connection, tables, &mut sink)?;
+    sink.statement(b"COMMIT")?;
+    let flushed = sink.out.into_inner();
+    Ok(flushed.map(drop).map_err(io::IntoInnerError::into_error)?)
 }
 
 /// Returns the first of `tables` that is neither a table nor a view. [`dump`] would silently omit
@@ -91,9 +105,9 @@ pub(super) fn open(path: &Path, extensions: &Extensions) -> Result<Connection, E
     private::open(path, Origin::Copied, extensions, TIMEOUT)
 }
 
-/// Writes each statement with a single write.
+/// Writes the statements as text.
 struct TextSink<'a> {
-    out: &'a mut dyn Write,
+    out: BufWriter<&'a mut dyn Write>,
     real: Quoted,
 }
 
@@ -115,17 +129,15 @@ impl Sink for TextSink<'_> {
     }
 
     fn rows(&mut self, insert: &[u8], mut rows: Prepared) -> Result<(), DumpError> {
-        let mut line = insert.to_vec();
         while rows.step()? {
-            line.truncate(insert.len());
+            self.out.write_all(insert)?;
             for column in 0..rows.column_count() {
                 if column > 0 {
-                    line.push(b',');
+                    self.out.write_all(b",")?;
                 }
-                literal(&mut line, rows.value(column), &mut self.real)?;
+                literal(&mut self.out, rows.value_ref(column), &mut self.real)?;
             }
-            line.extend_from_slice(b");\n");
-            self.out.write_all(&line)?;
+            self.out.write_all(b");\n")?;
         }
         Ok(())
     }

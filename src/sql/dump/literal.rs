@@ -1,8 +1,13 @@
 //! Formats values as SQL literals and names as quoted identifiers.
 
+use std::io::{self, Write};
+use std::iter;
+
 use rusqlite::Connection;
 
+use super::DumpError;
 use crate::failure::Failure;
+use crate::packed_rows::ValueRef;
 use crate::raw::Prepared;
 use crate::schema::prepare;
 use crate::values::Value;
@@ -24,61 +29,68 @@ impl Quoted {
     }
 }
 
-pub(super) fn literal(out: &mut Vec<u8>, value: Value, real: &mut Quoted) -> Result<(), Failure> {
+/// Writes `value` in pieces, so that a large one is not copied.
+pub(super) fn literal(
+    out: &mut impl Write,
+    value: ValueRef<'_>,
+    real: &mut Quoted,
+) -> Result<(), DumpError> {
     match value {
-        Value::Null => out.extend_from_slice(b"NULL"),
-        Value::Integer(value) => out.extend_from_slice(value.to_string().as_bytes()),
-        Value::Real(value) if value == 0.0 && value.is_sign_negative() => out.extend(b"-0.0"),
-        Value::Real(value) => out.extend_from_slice(&real.text(value)?),
-        Value::Blob(value) => hexadecimal(out, &value),
-        // SQL text ends at a NUL and must be UTF-8. The sqlite3 shell reads CR LF as LF.
-        Value::Text(text)
-            if text.contains(&0)
-                || text.contains(&b'\r')
-                || std::str::from_utf8(&text).is_err() =>
-        {
-            out.extend_from_slice(b"CAST(");
-            hexadecimal(out, &text);
-            out.extend_from_slice(b" AS TEXT)");
+        ValueRef::Null => out.write_all(b"NULL")?,
+        ValueRef::Integer(value) => write!(out, "{value}")?,
+        ValueRef::Real(value) if value == 0.0 && value.is_sign_negative() => {
+            out.write_all(b"-0.0")?;
         }
-        Value::Text(text) => enclose(out, &text, b'\''),
+        ValueRef::Real(value) => out.write_all(&real.text(value)?)?,
+        ValueRef::Blob(value) => hexadecimal(out, value)?,
+        // SQL text ends at a NUL and must be UTF-8. The sqlite3 shell reads CR LF as LF.
+        ValueRef::Text(text)
+            if text.contains(&0) || text.contains(&b'\r') || std::str::from_utf8(text).is_err() =>
+        {
+            out.write_all(b"CAST(")?;
+            hexadecimal(out, text)?;
+            out.write_all(b" AS TEXT)")?;
+        }
+        ValueRef::Text(text) => {
+            out.write_all(b"'")?;
+            escaped(text, b'\'').try_for_each(|piece| out.write_all(piece))?;
+            out.write_all(b"'")?;
+        }
     }
     Ok(())
 }
 
-fn hexadecimal(out: &mut Vec<u8>, bytes: &[u8]) {
-    const DIGITS: &[u8; 16] = b"0123456789ABCDEF";
-    out.extend_from_slice(b"X'");
+fn hexadecimal(out: &mut impl Write, bytes: &[u8]) -> io::Result<()> {
+    let digit = |nibble: u8| b"0123456789ABCDEF"[usize::from(nibble)];
+    out.write_all(b"X'")?;
     for byte in bytes {
-        out.push(DIGITS[usize::from(byte >> 4)]);
-        out.push(DIGITS[usize::from(byte & 15)]);
+        out.write_all(&[digit(byte >> 4), digit(byte & 15)])?;
     }
-    out.push(b'\'');
+    out.write_all(b"'")
 }
 
 /// Formats a string literal.
 pub(super) fn text(text: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(text.len() + 2);
-    enclose(&mut out, text, b'\'');
-    out
+    enclosed(text, b'\'')
 }
 
 /// Formats a quoted identifier.
 pub(super) fn quoted(name: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(name.len() + 2);
-    enclose(&mut out, name, b'"');
-    out
+    enclosed(name, b'"')
 }
 
-fn enclose(out: &mut Vec<u8>, text: &[u8], quote: u8) {
-    out.push(quote);
-    for &byte in text {
-        if byte == quote {
-            out.push(quote);
-        }
-        out.push(byte);
-    }
-    out.push(quote);
+fn enclosed(text: &[u8], quote: u8) -> Vec<u8> {
+    let escaped = escaped(text, quote).flatten().copied();
+    iter::once(quote).chain(escaped).chain([quote]).collect()
+}
+
+/// The pieces of `text` with each `quote` doubled.
+fn escaped(text: &[u8], quote: u8) -> impl Iterator<Item = &[u8]> {
+    let pieces = text.split_inclusive(move |byte| *byte == quote);
+    pieces.flat_map(move |piece| {
+        let unquoted = piece.strip_suffix(&[quote]).unwrap_or(piece);
+        [piece, &piece[unquoted.len()..]]
+    })
 }
 
 pub(super) fn bytes(value: Value) -> Vec<u8> {

@@ -250,6 +250,20 @@ fn result_that_a_follower_cannot_store_is_never_run_again() {
 }
 
 #[test]
+fn dumps_of_large_values_stay_within_the_limit() {
+    let cluster = ProcessCluster::start(1, &Formation::Join, &SMALL);
+    let address = cluster.address(0);
+    let fill = "CREATE TABLE t(v); INSERT INTO t VALUES(zeroblob(10000000))";
+    assert!(!post(address, "/db/execute?transaction", fill).contains("error"));
+    let before = usage(&cluster, 0).peak_bytes;
+    let dump = client().get(address, "/db/backup?fmt=sql").unwrap().body;
+    let row = format!("VALUES(X'{}');\nCOMMIT;\n", "00".repeat(10_000_000));
+    assert!(dump.ends_with(&row));
+    let grown = usage(&cluster, 0).peak_bytes.saturating_sub(before);
+    assert!(grown < 25 * MIB, "the peak grew by {grown} bytes");
+}
+
+#[test]
 fn sorts_and_statement_journals_spill() {
     let cluster = ProcessCluster::start(1, &Formation::Join, &SMALL);
     let address = cluster.address(0);
