@@ -58,8 +58,8 @@ impl FastPath {
         let key = self.key(texts)?;
         let mut reader = self.take(key, open)?;
         let result = read(&mut reader, TIME_SLICE);
-        self.put_back(reader);
-        if result.is_none() {
+        let is_kept = self.put_back(reader);
+        if result.is_none() || !is_kept {
             self.state.lock().known.remove(&key);
         }
         result
@@ -87,15 +87,18 @@ impl FastPath {
         opened.ok()
     }
 
-    fn put_back(&self, reader: Reader) {
+    /// Returns whether the reader was kept.
+    fn put_back(&self, reader: Reader) -> bool {
         let mut state = self.state.lock();
-        if reader.is_autocommit() && !state.is_closed {
+        let is_kept = reader.is_reusable() && !state.is_closed;
+        if is_kept {
             state.idle.push(reader);
         } else {
             drop(state);
             drop(reader);
             self.state.lock().readers -= 1;
         }
+        is_kept
     }
 
     /// Disables the fast path, and waits until all its connections are closed.

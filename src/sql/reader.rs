@@ -143,6 +143,14 @@ impl Reader {
         self.executor.guard.heap.bytes()
     }
 
+    /// Whether the connection may be kept for another request. An open transaction would show a
+    /// stale snapshot to it. Each connection also holds its own copy of the schema, and only a
+    /// running statement can be failed to relieve the heap, so idle ones must leave most of it.
+    pub(crate) fn is_reusable(&self) -> bool {
+        let has_room = |bytes_max| pages::heap_bytes() <= bytes_max / 8 * 3;
+        self.is_autocommit() && pages::heap_bytes_max().is_none_or(has_room)
+    }
+
     /// Empties the caches if memory is scarce, because the connection is about to wait for a
     /// client.
     pub(crate) fn shrink(&mut self) {

@@ -392,6 +392,7 @@ fn serve(shared: &Shared) -> ExitReason {
     let mut reader: Option<Reader> = None;
     while let Some((job, limit)) = next_job(shared) {
         shared.run(job, limit, &mut reader);
+        reader = reader.filter(Reader::is_reusable);
         if limit == TimeLimit::Unlimited {
             shared.queue.lock().unlimited -= 1;
         }
@@ -459,9 +460,7 @@ impl Shared {
             job if job.cancel_token().is_cancelled() => return,
             job => job,
         };
-        // An open transaction would show a stale snapshot to all later queries.
-        if reader.as_ref().is_none_or(|reader| !reader.is_autocommit()) {
-            *reader = None;
+        if reader.is_none() {
             match self.open_reader() {
                 Ok(opened) => *reader = Some(opened),
                 Err(error) => return fail_job(job, &error, self.page_check.as_deref()),
@@ -505,8 +504,11 @@ impl Shared {
         let started = Instant::now();
         match reader.read(&request, &cancel_token, limit.time_slice()) {
             Some(Ok(reply)) => {
-                let texts = request.statements.iter();
-                self.fast_path.record(texts, started.elapsed());
+                // Opening a connection for each request is too slow for the fast path.
+                if reader.is_reusable() {
+                    let texts = request.statements.iter();
+                    self.fast_path.record(texts, started.elapsed());
+                }
                 done(Ok(reply));
             }
             Some(Err(corruption)) => done(Err(CorruptRead {

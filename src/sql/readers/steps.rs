@@ -146,15 +146,15 @@ impl Shared {
             job.held = Some(HeldReader(Box::new(reader)));
         } else if was_held {
             let mut spare = self.spare.lock();
-            if spare.len() < SPARE_MAX {
+            if spare.len() < SPARE_MAX && reader.is_reusable() {
                 spare.push(reader);
             }
         } else {
-            *own = Some(reader);
-            if progress.stop == Stop::Finished {
+            if progress.stop == Stop::Finished && reader.is_reusable() {
                 let texts = job.segment.steps.iter().map(|step| &step.statement);
                 self.fast_path.record(texts, started.elapsed());
             }
+            *own = Some(reader);
         }
         if progress.stop == Stop::Interrupted
             && progress.results.is_empty()
