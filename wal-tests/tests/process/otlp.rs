@@ -250,7 +250,11 @@ fn assert_metrics_match_prometheus(cluster: &mut ProcessCluster, collector: &Col
                     )
                 })
                 .collect();
-            let missing: Vec<_> = expected.symmetric_difference(&received).collect();
+            // This metric exists only while a check fails, which one side may have missed.
+            let missing: Vec<_> = expected
+                .symmetric_difference(&received)
+                .filter(|(name, _)| name != "wallaby_health_problem")
+                .collect();
             missing
                 .is_empty()
                 .then_some(())
