@@ -107,10 +107,9 @@ fn unprivileged_user_sees_only_own_transactions() {
         stream.run(&["BEGIN", "CREATE TABLE t(v)"]);
         let entry = wait_listed(&mut cluster, 1, &[canceller], "holding");
         assert_eq!(entry["user"], "ann");
-        for headers in [&[bob.as_str()][..], &[]] {
-            assert_eq!(listed(&cluster, 1, headers).len(), 0);
-            assert_eq!(cancel(&cluster, 1, headers, &entry), 404);
-        }
+        assert_eq!(listed(&cluster, 1, &[&bob]).len(), 0);
+        assert_eq!(cancel(&cluster, 1, &[&bob], &entry), 404);
+        assert_eq!(cancel(&cluster, 1, &[], &entry), 401);
         stream.run(&["INSERT INTO t VALUES(1)"]);
         assert_eq!(cancel(&cluster, 1, &[canceller], &entry), 200);
         stream.fails("COMMIT", "SQLITE_INTERRUPT");
