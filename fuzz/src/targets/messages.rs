@@ -192,7 +192,7 @@ fn peer_messages() -> [Vec<u8>; decoders::MESSAGES.len()] {
         .concat(),
         [vec![0, 2, 1], rows, vec![0, 5, 0, 1, 9], text("a:1")].concat(),
         vec![1, 2, 5, 6, 7, 8],
-        vec![1, 1, 2, 3, 4, 0, 9, 1, 8],
+        vec![1, 1, 2, 3, 4, 0, 0, 9, 1, 8, 10, 11],
         vec![0, 2, 9, 1],
         vec![7, 1, 0, 0, 0, 0, 0, 0, 0],
         [
@@ -208,7 +208,7 @@ fn peer_messages() -> [Vec<u8>; decoders::MESSAGES.len()] {
 
 /// A progress report, one problem, an archive setting, an archive summary, a pending check and a
 /// slow write.
-const HEALTH: &[u8] = b"\x01\x01\x02\x03\x04\x00\x09\x01\x08\x0a\x0b\
+const HEALTH: &[u8] = b"\x01\x01\x02\x03\x04\x00\x00\x09\x01\x08\x0a\x0b\
     \x01\x05clock\x01\x01c\x01r\
     \x02\x01u\x01\x01u\x00\
     \x01\x01u\x01\x01\x01\x05\x06\x00\
