@@ -244,6 +244,14 @@ fn restart(mib: u64) -> (Duration, u64) {
             .execute_sql(cluster.address(0), insert)
             .expect_success();
     }
+    // On a busy machine, checkpoints and purging fall behind the writes.
+    cluster.wait("the log to be purged", |cluster| {
+        let status = cluster.client().json(cluster.address(0), "/status");
+        let bytes = status.unwrap()["wallaby"]["log_bytes"].as_u64().unwrap();
+        (bytes <= 40 * MIB)
+            .then_some(())
+            .ok_or(format!("{bytes} bytes"))
+    });
     cluster.kill(0);
     let begun = Instant::now();
     cluster.start_node(0);
