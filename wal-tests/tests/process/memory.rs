@@ -265,22 +265,27 @@ fn dumps_of_large_values_stay_within_the_limit() {
 
 #[test]
 fn idle_connections_do_not_fill_the_heap_with_a_large_schema() {
-    let cluster = ProcessCluster::start(1, &Formation::Join, &SMALL);
+    let mut cluster = ProcessCluster::start(1, &Formation::Join, &SMALL);
     let (address, path) = (cluster.address(0), "/db/execute?transaction");
     assert!(!post(address, path, "CREATE TABLE t(v)").contains("error"));
-    // Each connection parses these into about a quarter of SQLite's share.
+    // Each connection parses these into about a fifth of SQLite's share.
     let list = ["1"; 10_000].join(",");
     for view in 0..4 {
         let create = format!("CREATE VIEW v{view} AS SELECT 1 WHERE 1 IN ({list})");
         let created = post(address, path, &create);
         assert!(!created.contains("error"), "{created}");
     }
-    for rows in 1..=30 {
-        let inserted = post(address, path, "INSERT INTO t VALUES(1)");
-        assert!(!inserted.contains("error"), "{inserted}");
+    for _ in 0..30 {
         let count = client().query(address, "weak", "SELECT count(*) FROM t");
-        assert_eq!(count, Ok(vec![vec![json!(rows)]]));
+        assert_eq!(count, Ok(vec![vec![json!(0)]]));
     }
+    cluster.wait("idle connections to close", |cluster| {
+        let status = client().json(cluster.address(0), "/status").unwrap();
+        let bytes = status["memory"]["sqlite_bytes"].as_u64().unwrap();
+        (bytes <= 9 * MIB)
+            .then_some(())
+            .ok_or(format!("{bytes} bytes"))
+    });
 }
 
 #[test]
