@@ -91,14 +91,14 @@ async fn succeed(node: &Node, host: u8, username: &str) -> Duration {
     time
 }
 
-/// Starts connections from host 1 that guess forever, and abandon each guess after `patience`.
-fn guess(node: &Node, count: u32, patience: Duration, name: fn(u32) -> String) -> JoinSet<()> {
+/// Starts connections from host 1 that guess forever, and abandon each guess after `guess_timeout`.
+fn guess(node: &Node, count: u32, guess_timeout: Duration, name: fn(u32) -> String) -> JoinSet<()> {
     let guesser = |number: u32| {
         let node = node.clone();
         async move {
             for round in (number..).step_by(count as usize) {
                 let attempt = log_in(node.clone(), 1, name(round), round.to_string());
-                drop(timeout(patience, attempt).await);
+                drop(timeout(guess_timeout, attempt).await);
             }
         }
     };
@@ -123,9 +123,9 @@ fn guessers_do_not_delay_a_first_login() {
     simulated(|| {
         let names: [fn(u32) -> String; 2] = [|_| "user".to_owned(), |n| format!("unknown{n}")];
         for name in names {
-            for (count, patience) in [(4, Duration::from_millis(4)), (100, 60 * SECOND)] {
+            for (count, guess_timeout) in [(4, Duration::from_millis(4)), (100, 60 * SECOND)] {
                 with_node(256 << 20, |node, _| async move {
-                    let _guessers = guess(&node, count, patience, name);
+                    let _guessers = guess(&node, count, guess_timeout, name);
                     sleep(SECOND).await;
                     assert!(succeed(&node, 1, "user-other").await <= 3 * HASH_TIME);
                     // Even with the guessers' address and name.
@@ -143,8 +143,8 @@ fn guessers_do_not_delay_a_first_login() {
 fn guessing_is_slow_even_without_waiting() {
     simulated(|| {
         with_node(1 << 30, |node, store| async move {
-            let impatience = Duration::from_millis(4);
-            let guessers = guess(&node, 8, impatience, |_| "user".to_owned());
+            let guess_timeout = Duration::from_millis(4);
+            let guessers = guess(&node, 8, guess_timeout, |_| "user".to_owned());
             sleep(3 * SECOND).await;
             let total = store.0.lock().unwrap().total;
             assert!((5..=35).contains(&total), "{total} guesses");
@@ -156,7 +156,7 @@ fn guessing_is_slow_even_without_waiting() {
                 sleep(SECOND / 100).await;
                 succeed(&node, 1, "user").await
             };
-            assert!(tokio::join!(wrong, right).1 > 10 * impatience);
+            assert!(tokio::join!(wrong, right).1 > 10 * guess_timeout);
         });
     });
 }
