@@ -120,9 +120,19 @@ impl HeapAccount {
         RUNNING.set(AccountId::SERVER);
     }
 
+    /// Runs `work` as one statement of the account.
+    pub fn charge<T>(&self, work: impl FnOnce() -> T) -> T {
+        let is_in_statement = self.is_running();
+        self.begin_statement();
+        let result = work();
+        if !is_in_statement {
+            self.end_statement();
+        }
+        result
+    }
+
     /// Whether a statement has begun and not ended.
-    #[must_use]
-    pub fn is_running(&self) -> bool {
+    fn is_running(&self) -> bool {
         RUNNING.get() == self.0
     }
 

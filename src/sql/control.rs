@@ -121,12 +121,8 @@ impl Control {
     /// SQLite holds all pages that it restores in memory, and rolls back the whole transaction if
     /// they do not fit. That needs no memory.
     pub(crate) fn undo_savepoint(&mut self) -> Result<(), Failure> {
-        let is_in_statement = self.guard.heap.is_running();
-        self.guard.heap.begin_statement();
-        let undone = self.rollback_to_savepoint();
-        if !is_in_statement {
-            self.guard.heap.end_statement();
-        }
+        let guard = Arc::clone(&self.guard);
+        let undone = guard.heap.charge(|| self.rollback_to_savepoint());
         let _exempt = HeapLimitExemption::new();
         if undone.is_err() {
             // Fails if SQLite has rolled back by itself.

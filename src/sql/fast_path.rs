@@ -12,8 +12,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::reader::Reader;
+use super::readers::Connections;
 use super::values::Statement;
-use super::writer::SetupError;
 
 #[derive(Default)]
 pub(crate) struct FastPath {
@@ -25,9 +25,8 @@ pub(crate) struct FastPath {
 struct FastPathState {
     /// The hashes of the SQL of requests that are known to be fast.
     known: HashSet<u64>,
-    idle: Vec<Reader>,
-    /// The number of open readers, idle or busy.
-    readers: usize,
+    /// The number of requests that are running.
+    running: usize,
     is_closed: bool,
 }
 
@@ -48,68 +47,37 @@ impl FastPath {
     }
 
     /// Calls `read` with a reader and its time slice, if a request with these texts is known to be
-    /// fast. Returns `None` if the request is unknown or `read` was preempted.
+    /// fast. Returns `None` if the request is unknown, no connection is idle, or `read` was
+    /// preempted. Opening a connection takes too long for the calling thread.
     pub(crate) fn run<'a, T>(
         &self,
         texts: impl Iterator<Item = &'a Statement>,
-        open: impl FnOnce() -> Result<Reader, SetupError>,
+        connections: &Connections,
         read: impl FnOnce(&mut Reader, Duration) -> Option<T>,
     ) -> Option<T> {
         let key = self.key(texts)?;
-        let mut reader = self.take(key, open)?;
+        let running_max = RUNNING_MAX.min(connections.capacity() / CONNECTION_RATIO);
+        let mut state = self.state.lock();
+        if state.is_closed || state.running >= running_max || !state.known.contains(&key) {
+            return None;
+        }
+        let mut reader = connections.take()?;
+        state.running += 1;
+        drop(state);
         let result = read(&mut reader, TIME_SLICE);
-        let is_kept = self.put_back(reader);
-        if result.is_none() || !is_kept {
-            self.state.lock().known.remove(&key);
+        connections.put_back(reader);
+        let mut state = self.state.lock();
+        state.running -= 1;
+        if result.is_none() {
+            state.known.remove(&key);
         }
         result
     }
 
-    /// Returns a reader if `key` is known and fewer than [`READERS_MAX`] readers are busy.
-    fn take(&self, key: u64, open: impl FnOnce() -> Result<Reader, SetupError>) -> Option<Reader> {
-        let mut state = self.state.lock();
-        if state.is_closed || !state.known.contains(&key) {
-            return None;
-        }
-        if let Some(reader) = state.idle.pop() {
-            return Some(reader);
-        }
-        if state.readers >= READERS_MAX {
-            return None;
-        }
-        state.readers += 1;
-        drop(state);
-        let opened = open();
-        if opened.is_err() {
-            // A pool thread will get the same error and report it.
-            self.state.lock().readers -= 1;
-        }
-        opened.ok()
-    }
-
-    /// Returns whether the reader was kept.
-    fn put_back(&self, reader: Reader) -> bool {
-        let mut state = self.state.lock();
-        let is_kept = reader.is_reusable() && !state.is_closed;
-        if is_kept {
-            state.idle.push(reader);
-        } else {
-            drop(state);
-            drop(reader);
-            self.state.lock().readers -= 1;
-        }
-        is_kept
-    }
-
-    /// Disables the fast path, and waits until all its connections are closed.
+    /// Disables the fast path, and waits until it has put all connections back.
     pub(crate) fn close(&self) {
-        let mut state = self.state.lock();
-        state.is_closed = true;
-        let idle = std::mem::take(&mut state.idle);
-        state.readers -= idle.len();
-        drop(state);
-        drop(idle);
-        while self.state.lock().readers > 0 {
+        self.state.lock().is_closed = true;
+        while self.state.lock().running > 0 {
             std::thread::sleep(CLOSE_POLL);
         }
     }
@@ -133,5 +101,7 @@ const TIME_SLICE: Duration = Duration::from_micros(1000);
 const TEXT_BYTES_MAX: usize = 1024;
 const KNOWN_MAX: usize = 1024;
 /// Concurrent callers rarely exceed this number.
-const READERS_MAX: usize = 4;
+const RUNNING_MAX: usize = 4;
+/// The fast path may use one in this many of the connections that fit into memory.
+const CONNECTION_RATIO: usize = 4;
 const CLOSE_POLL: Duration = Duration::from_millis(1);

@@ -12,7 +12,7 @@
 //! |---|---|
 //! | `pragmas`, `settings` | permitted pragmas and their scope |
 //! | `authorizer`, `denial`, `limits`, `functions`, `patterns` | access control and limits |
-//! | `run_time` | the time limit of a user |
+//! | `run_time`, `schema_size` | the time limit of a user, and the memory of the schema |
 //! | `writer`, `client_transaction`, `cancellation` | write batches |
 //! | `readers`, `reader`, `fast_path` | queries |
 //! | `session` | conditional steps, session state and interactive transactions |
@@ -56,6 +56,7 @@ mod result_space;
 mod run_time;
 mod schema;
 mod schema_log;
+mod schema_size;
 mod script;
 mod session;
 mod settings;
@@ -92,6 +93,7 @@ pub use readers::{
 };
 pub use rebuild::build;
 pub use schema_log::{SchemaChange, SchemaChanges};
+pub use schema_size::{SchemaTooLarge, schema_bytes_max};
 pub use script::Script;
 pub use session::control::Boundary;
 pub use session::progress::{Progress, SessionState, Stop};

@@ -2,7 +2,7 @@
 //!
 //! These are prepared statements whose names and text need not be UTF-8 (rusqlite panics on them,
 //! and a loaded database can contain them), an authorizer shared between threads, function
-//! replacement, extension loading, change capture, and two connection counters.
+//! replacement, extension loading, change capture, and connection counters.
 #![allow(unsafe_code)]
 
 mod callbacks;
@@ -402,18 +402,22 @@ pub(crate) fn load_extension(connection: &Connection, path: &Path) -> Result<(),
 /// (`SQLITE_DBSTATUS_DEFERRED_FKS`). Releasing an inner savepoint does not check this, and the
 /// COMMIT would fail for the whole batch.
 pub(crate) fn deferred_foreign_keys_open(connection: &Connection) -> bool {
+    status(connection, ffi::SQLITE_DBSTATUS_DEFERRED_FKS) != 0
+}
+
+/// Returns the memory of the connection's parsed schemas, which takes a pass over them.
+pub(crate) fn schema_bytes(connection: &Connection) -> u64 {
+    status(connection, ffi::SQLITE_DBSTATUS_SCHEMA_USED)
+}
+
+fn status(connection: &Connection, counter: c_int) -> u64 {
     let (mut current, mut highest) = (0, 0);
     // SAFETY: the connection is open and borrowed by this thread. Both outputs point to locals.
-    let code = unsafe {
-        ffi::sqlite3_db_status(
-            connection.handle(),
-            ffi::SQLITE_DBSTATUS_DEFERRED_FKS,
-            &raw mut current,
-            &raw mut highest,
-            0,
-        )
-    };
-    code == ffi::SQLITE_OK && current != 0
+    unsafe {
+        let database = connection.handle();
+        ffi::sqlite3_db_status(database, counter, &raw mut current, &raw mut highest, 0);
+    }
+    current.unsigned_abs().into()
 }
 
 /// Replaces a built-in function on this connection. rusqlite's equivalent panics if SQLite runs out

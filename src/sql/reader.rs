@@ -34,6 +34,8 @@ pub enum StepsError {
 pub(crate) struct Reader {
     executor: Executor,
     connection: Connection,
+    /// The result of [`Self::heap_bytes`] when the schema was last measured.
+    measured_at_bytes: Option<u64>,
 }
 
 impl Reader {
@@ -59,16 +61,19 @@ impl Reader {
             None => Connection::open_with_flags(&options.path, flags)?,
         };
         let guard = Guard::new(Arc::clone(shutdown));
-        set_up(&connection, &guard, &options.limits)?;
-        options.extensions.load(&connection)?;
         let cache_kib = PAGE_CACHE_KIB.min(options.limits.cache_bytes_max >> 10);
-        connection.execute_batch(&format!(
-            "PRAGMA cache_size=-{cache_kib}; PRAGMA query_only=ON"
-        ))?;
+        let pragmas = format!("PRAGMA cache_size=-{cache_kib}; PRAGMA query_only=ON");
+        // This parses the schema, which is part of the connection's memory.
+        guard.heap.charge(|| {
+            set_up(&connection, &guard, &options.limits)?;
+            options.extensions.load(&connection)?;
+            Ok::<(), SetupError>(connection.execute_batch(&pragmas)?)
+        })?;
         guard.deprioritize_after(DEPRIORITIZE_AFTER);
         Ok(Self {
             executor: Executor::new(&connection, guard, &options.foreign_keys, options.limits)?,
             connection,
+            measured_at_bytes: None,
         })
     }
 
@@ -133,9 +138,10 @@ impl Reader {
         savepoints: Savepoints,
         state: &SessionState,
     ) -> Result<(), SetupError> {
-        Ok(self
-            .executor
-            .adopt_transaction(&self.connection, savepoints, state)?)
+        let (guard, connection) = (Arc::clone(&self.executor.guard), &self.connection);
+        let executor = &mut self.executor;
+        let adopt = || executor.adopt_transaction(connection, savepoints, state);
+        Ok(guard.heap.charge(adopt)?)
     }
 
     /// The part of SQLite's heap that this connection holds.
@@ -143,12 +149,17 @@ impl Reader {
         self.executor.guard.heap.bytes()
     }
 
-    /// Whether the connection may be kept for another request. An open transaction would show a
-    /// stale snapshot to it. Each connection also holds its own copy of the schema, and only a
-    /// running statement can be failed to relieve the heap, so idle ones must leave most of it.
-    pub(crate) fn is_reusable(&self) -> bool {
-        let has_room = |bytes_max| pages::heap_bytes() <= bytes_max / 8 * 3;
-        self.is_autocommit() && pages::heap_bytes_max().is_none_or(has_room)
+    /// Returns the size of the parsed schema, unless the connection's memory has hardly changed
+    /// since the last result.
+    pub(crate) fn measure_schema(&mut self) -> Option<u64> {
+        let bytes = self.heap_bytes();
+        let is_close = |before: u64| before.abs_diff(bytes) < MEASURE_AFTER_BYTES;
+        if self.measured_at_bytes.is_some_and(is_close) {
+            return None;
+        }
+        self.measured_at_bytes = Some(bytes);
+        // Zero means that SQLite has discarded a stale schema, and not parsed the new one yet.
+        Some(raw::schema_bytes(&self.connection)).filter(|bytes| *bytes > 0)
     }
 
     /// Empties the caches if memory is scarce, because the connection is about to wait for a
@@ -233,5 +244,7 @@ impl Reader {
 
 /// A query that runs for this long lowers the priority of its thread.
 const DEPRIORITIZE_AFTER: Duration = Duration::from_secs(1);
+/// A schema that changes by less does not matter, and measuring costs less than reading this much.
+const MEASURE_AFTER_BYTES: u64 = 256 << 10;
 /// SQLite's default.
 const PAGE_CACHE_KIB: usize = 2000;

@@ -1,4 +1,4 @@
-//! The reader pool: threads that run queries, each on its own read-only connection.
+//! The reader pool: threads that run queries on read-only connections.
 //!
 //! Connections are opened lazily, because the database does not exist until the cluster creates it.
 //!
@@ -15,6 +15,7 @@
 //! Only SQLite may open and close the database file. Closing any other descriptor for it would
 //! release the process's POSIX locks, and another process could then delete the WAL.
 
+mod connections;
 mod queue;
 mod steps;
 
@@ -34,6 +35,7 @@ use super::limits::Limits;
 use super::reader::Reader;
 use super::values::{Reply, Request};
 use super::writer::SetupError;
+pub(crate) use connections::Connections;
 use pages::{CorruptPage, PageCheck};
 use parking_lot::{Condvar, Mutex};
 use queue::{Job, Queue, TimeLimit};
@@ -44,8 +46,8 @@ pub use steps::{HeldReader, StepsRead};
 pub struct ReadersOptions {
     /// The database file.
     pub path: PathBuf,
-    /// The maximum number of threads, each with one connection. Most of them exist only while slow
-    /// queries occupy the others.
+    /// The maximum number of threads. Most of them exist only while slow queries occupy the others.
+    /// Fewer run at a time if the schema is large.
     pub threads: usize,
     /// The maximum number of queued requests.
     pub queue_max: usize,
@@ -82,8 +84,7 @@ struct Shared {
     /// Interrupts running statements when the pool closes.
     shutdown: Arc<AtomicBool>,
     fast_path: FastPath,
-    /// Connections that read transactions no longer hold.
-    spare: Mutex<Vec<Reader>>,
+    connections: Connections,
 }
 
 /// A callback that receives the result of a query.
@@ -137,7 +138,7 @@ impl Readers {
             crowded: Condvar::new(),
             shutdown: Arc::default(),
             fast_path: FastPath::default(),
-            spare: Mutex::default(),
+            connections: Connections::default(),
         });
         let readers = Self {
             shared,
@@ -275,7 +276,7 @@ impl Readers {
         let shared = &self.shared;
         let read = |reader: &mut Reader, time| reader.read(&request, cancel_token, Some(time));
         let texts = request.statements.iter();
-        match shared.fast_path.run(texts, || shared.open_reader(), read) {
+        match shared.fast_path.run(texts, &shared.connections, read) {
             Some(read) => Ok(read.map_err(|corruption| CorruptRead {
                 corruption,
                 request,
@@ -334,9 +335,15 @@ impl Readers {
         let queue = self.shared.queue.lock();
         ReadersLoad {
             threads: queue.threads,
-            busy: queue.threads.saturating_sub(queue.idle),
+            busy: queue.running,
             waiting: queue.waiting(),
         }
+    }
+
+    /// The memory of one parsed copy of the schema, as a recent query has seen it.
+    #[must_use]
+    pub fn schema_bytes(&self) -> u64 {
+        self.shared.connections.schema_bytes()
     }
 
     /// Interrupts running queries, drops queued ones, closes the connections and joins the threads.
@@ -358,7 +365,7 @@ impl Readers {
         loop {
             let threads = std::mem::take(&mut *self.threads.lock());
             if threads.is_empty() {
-                self.shared.spare.lock().clear();
+                self.shared.connections.clear();
                 return;
             }
             for thread in threads {
@@ -389,13 +396,9 @@ enum ExitReason {
 
 /// The main loop of a worker thread.
 fn serve(shared: &Shared) -> ExitReason {
-    let mut reader: Option<Reader> = None;
     while let Some((job, limit)) = next_job(shared) {
-        shared.run(job, limit, &mut reader);
-        reader = reader.filter(Reader::is_reusable);
-        if limit == TimeLimit::Unlimited {
-            shared.queue.lock().unlimited -= 1;
-        }
+        shared.run(job, limit);
+        shared.queue.lock().finish(limit);
         if is_thread_deprioritized() {
             return ExitReason::Deprioritized;
         }
@@ -412,7 +415,8 @@ fn next_job(shared: &Shared) -> Option<(Job, TimeLimit)> {
         if queue.is_closed {
             break None;
         }
-        if let Some(job) = queue.take(shared.options.threads.max(1)) {
+        let running_max = shared.options.threads.min(shared.connections.capacity());
+        if let Some(job) = queue.take(running_max.max(1)) {
             break Some(job);
         }
         // Idle threads take jobs in turn, so even a light load keeps them from timing out.
@@ -453,41 +457,33 @@ fn fail_job(job: Job, error: &SetupError, page_check: Option<&PageCheck>) {
 }
 
 impl Shared {
-    /// Runs a job on a thread's connection, opening the connection if necessary.
-    fn run(&self, job: Job, limit: TimeLimit, reader: &mut Option<Reader>) {
-        let job = match job {
-            Job::Steps(job) if job.is_held() => return self.run_steps(job, limit, &mut None),
-            job if job.cancel_token().is_cancelled() => return,
-            job => job,
+    /// Runs a job on the connection of its session, or else on one of the pool.
+    fn run(&self, mut job: Job, limit: TimeLimit) {
+        let held = match &mut job {
+            Job::Steps(job) => job.take_held(),
+            _ => None,
         };
-        if reader.is_none() {
-            match self.open_reader() {
-                Ok(opened) => *reader = Some(opened),
-                Err(error) => return fail_job(job, &error, self.page_check.as_deref()),
-            }
+        if held.is_none() && job.cancel_token().is_cancelled() {
+            return;
         }
-        match (job, reader) {
-            (Job::Steps(job), reader) => self.run_steps(job, limit, reader),
-            (_, None) => {}
-            (
-                Job::Read {
-                    request,
-                    cancel_token,
-                    done,
-                },
-                Some(reader),
-            ) => {
-                self.run_request(reader, request, cancel_token, done, limit);
-            }
-            (
-                Job::Classify {
-                    request,
-                    cancel_token,
-                    done,
-                },
-                Some(reader),
-            ) => {
+        let reader = match held.map_or_else(|| self.take_reader(), Ok) {
+            Ok(reader) => reader,
+            Err(error) => return fail_job(job, &error, self.page_check.as_deref()),
+        };
+        match job {
+            Job::Steps(job) => self.run_steps(job, limit, reader),
+            Job::Read {
+                request,
+                cancel_token,
+                done,
+            } => self.run_request(reader, request, cancel_token, done, limit),
+            Job::Classify {
+                request,
+                cancel_token,
+                done,
+            } => {
                 let is_read_only = reader.is_read_only(&request, &cancel_token);
+                self.connections.put_back(reader);
                 done(request, is_read_only);
             }
         }
@@ -495,20 +491,19 @@ impl Shared {
 
     fn run_request(
         &self,
-        reader: &mut Reader,
+        mut reader: Reader,
         request: Request,
         cancel_token: CancelToken,
         done: ReadCallback,
         limit: TimeLimit,
     ) {
         let started = Instant::now();
-        match reader.read(&request, &cancel_token, limit.time_slice()) {
+        let read = reader.read(&request, &cancel_token, limit.time_slice());
+        let elapsed = started.elapsed();
+        self.connections.put_back(reader);
+        match read {
             Some(Ok(reply)) => {
-                // Opening a connection for each request is too slow for the fast path.
-                if reader.is_reusable() {
-                    let texts = request.statements.iter();
-                    self.fast_path.record(texts, started.elapsed());
-                }
+                self.fast_path.record(request.statements.iter(), elapsed);
                 done(Ok(reply));
             }
             Some(Err(corruption)) => done(Err(CorruptRead {
@@ -533,10 +528,14 @@ impl Shared {
         }
     }
 
-    fn open_reader(&self) -> Result<Reader, SetupError> {
-        let spare = self.spare.lock().pop();
-        let open = || Reader::open(&self.options, self.page_check.as_ref(), &self.shutdown);
-        spare.map_or_else(open, Ok)
+    /// Takes an idle connection, or opens one.
+    fn take_reader(&self) -> Result<Reader, SetupError> {
+        if let Some(reader) = self.connections.take() {
+            return Ok(reader);
+        }
+        let mut reader = Reader::open(&self.options, self.page_check.as_ref(), &self.shutdown)?;
+        self.connections.measure(&mut reader);
+        Ok(reader)
     }
 }
 

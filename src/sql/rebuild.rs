@@ -17,7 +17,7 @@ use super::schema::{each_row, strings};
 use super::script::Script;
 use super::validate::ValidationError;
 use super::violations::Violations;
-use pages::Error;
+use pages::{Error, HeapAccount};
 
 /// Builds a database of at most `bytes_max` in a new file by running a script, like `sqlite3 into <
 /// script`. This is used for dumps that replace the database, and for dumps that write the schema
@@ -42,12 +42,14 @@ pub fn build(
     let (started, cancel_token) = (Instant::now(), cancel_token.clone());
     let is_over = move || cancel_token.is_cancelled() || started.elapsed() >= timeout;
     let connection = begin(into, (page_bytes, bytes_max), extensions, is_over.clone())?;
+    let heap = HeapAccount::open();
     let summary = script.run(&connection, foreign_keys, |statement| {
         // A short statement never reaches the progress handler.
         if is_over() {
             return Err(Failure::new(ffi::SQLITE_INTERRUPT, "interrupted"));
         }
-        each_row(&connection, &statement.sql, |_| Ok(())).map_err(|failure: Failure| {
+        let run = || each_row(&connection, &statement.sql, |_| Ok(()));
+        heap.charge(run).map_err(|failure: Failure| {
             let sql: String = statement
                 .sql
                 .trim()

@@ -18,7 +18,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rusqlite::ffi;
+use rusqlite::{ErrorCode, ffi};
 
 use super::dump::DumpError;
 use super::extensions::Extensions;
@@ -26,8 +26,9 @@ use super::failure::Failure;
 use super::integrity::{self, IntegrityError, Report};
 use super::private::{self, JournalMode, Origin};
 use super::rebuild;
+use super::schema_size::{self, SchemaTooLarge};
 use super::violations::ForeignKeyError;
-use pages::Error;
+use pages::{Error, HeapAccount};
 
 /// The first 16 bytes of every SQLite database.
 pub const MAGIC: &[u8; 16] = b"SQLite format 3\0";
@@ -47,6 +48,9 @@ pub enum ValidationError {
     /// Validation exceeded its timeout.
     #[error("the SQLite file took too long to check; load it as several smaller SQL files")]
     Timeout,
+    /// The schema needs too much memory.
+    #[error(transparent)]
+    SchemaTooLarge(#[from] SchemaTooLarge),
     /// A UTF-16 database could not be converted to UTF-8.
     #[error(transparent)]
     Conversion(DumpError),
@@ -142,11 +146,30 @@ pub fn validate(
     extensions: &Extensions,
     timeout: Duration,
 ) -> Result<ValidatedFile, ValidationError> {
+    // Whatever the file contains, it cannot take the memory of other statements.
+    HeapAccount::open()
+        .charge(|| check_and_convert(path, converted, page_bytes, extensions, timeout))
+}
+
+fn check_and_convert(
+    path: &Path,
+    converted: &Path,
+    page_bytes: u32,
+    extensions: &Extensions,
+    timeout: Duration,
+) -> Result<ValidatedFile, ValidationError> {
     let header = Header::read(path)?;
     private::set_journal_mode(path, JournalMode::Delete).map_err(ValidationError::Internal)?;
-    let open =
-        || private::open(path, Origin::Received, extensions, timeout).map_err(from_database_error);
-    let mut notices = notices(integrity::check(open()?)?);
+    // Opening parses the schema.
+    let open = || match private::open(path, Origin::Received, extensions, timeout) {
+        Err(Error::Sqlite(error)) if error.sqlite_error_code() == Some(ErrorCode::OutOfMemory) => {
+            Err(SchemaTooLarge.into())
+        }
+        opened => opened.map_err(from_database_error),
+    };
+    let connection = open()?;
+    schema_size::check(&connection)?;
+    let mut notices = notices(integrity::check(connection)?);
     if header.page_bytes == page_bytes && !header.is_utf16 {
         return Ok(ValidatedFile {
             path: path.to_owned(),

@@ -13,8 +13,9 @@ pub(super) struct Queue {
     pub(super) jobs: VecDeque<Job>,
     /// Queries that were preempted after their time slice.
     pub(super) long: VecDeque<Job>,
-    /// The number of threads that are running a job without a time slice.
-    pub(super) unlimited: usize,
+    /// The number of running jobs, and the number of those without a time slice.
+    pub(super) running: usize,
+    unlimited: usize,
     pub(super) is_closed: bool,
     /// The total number of threads, and the number of idle ones.
     pub(super) threads: usize,
@@ -53,8 +54,11 @@ impl Queue {
         self.jobs.len() + self.long.len()
     }
 
-    /// Dequeues a job that may run now in a pool of at most `threads_max` threads.
+    /// Dequeues a job that may run now, if at most `threads_max` may run at a time.
     pub(super) fn take(&mut self, threads_max: usize) -> Option<(Job, TimeLimit)> {
+        if self.running >= threads_max {
+            return None;
+        }
         let unlimited_max = threads_max
             - threads_max
                 .div_ceil(RESERVED_THREAD_RATIO)
@@ -69,8 +73,15 @@ impl Queue {
             (self.jobs.pop_front()?, TimeLimit::TimeSlice)
         };
         self.unlimited += usize::from(limit == TimeLimit::Unlimited);
+        self.running += 1;
         self.taken += 1;
         Some((job, limit))
+    }
+
+    /// Notes the end of a job that [`Self::take`] returned with `limit`.
+    pub(super) fn finish(&mut self, limit: TimeLimit) {
+        self.unlimited -= usize::from(limit == TimeLimit::Unlimited);
+        self.running -= 1;
     }
 }
 

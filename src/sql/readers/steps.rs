@@ -1,8 +1,7 @@
 //! Runs the steps of sessions on the reader pool.
 //!
-//! Steps start on the connection of a pool thread. If they leave a transaction or a suspended query
-//! open, the session takes that connection with it, and the thread opens another one. No thread
-//! ever waits for a client.
+//! Steps start on a connection of the pool. If they leave a transaction or a suspended query open,
+//! the session takes that connection with it. No thread ever waits for a client.
 
 use std::fmt;
 use std::time::Instant;
@@ -52,9 +51,9 @@ pub(super) struct StepsJob {
 }
 
 impl StepsJob {
-    /// Whether the job brings its own connection.
-    pub(super) fn is_held(&self) -> bool {
-        self.held.is_some()
+    /// Takes the connection that the job brings, if any.
+    pub(super) fn take_held(&mut self) -> Option<Reader> {
+        self.held.take().map(|held| *held.0)
     }
 
     /// Reports that no connection could be opened, possibly because of a corrupt schema page.
@@ -98,7 +97,7 @@ impl Readers {
             progress.ok().filter(is_complete)
         };
         let texts = segment.steps.iter().map(|step| &step.statement);
-        shared.fast_path.run(texts, || shared.open_reader(), read)
+        shared.fast_path.run(texts, &shared.connections, read)
     }
 
     /// Opens a read transaction on the latest committed state, which continues a transaction that
@@ -112,7 +111,7 @@ impl Readers {
         savepoints: Savepoints,
         state: &SessionState,
     ) -> Result<HeldReader, SetupError> {
-        let mut reader = self.shared.open_reader()?;
+        let mut reader = self.shared.take_reader()?;
         reader.adopt(savepoints, state)?;
         reader.shrink();
         Ok(HeldReader(Box::new(reader)))
@@ -120,18 +119,8 @@ impl Readers {
 }
 
 impl Shared {
-    /// Runs the job on its own connection, or else on the thread's connection `own`.
-    pub(super) fn run_steps(
-        &self,
-        mut job: Box<StepsJob>,
-        limit: TimeLimit,
-        own: &mut Option<Reader>,
-    ) {
-        let was_held = job.is_held();
-        let held = job.held.take().map(|held| *held.0);
-        let Some(mut reader) = held.or_else(|| own.take()) else {
-            return;
-        };
+    pub(super) fn run_steps(&self, mut job: Box<StepsJob>, limit: TimeLimit, mut reader: Reader) {
+        let was_held = !reader.is_autocommit();
         // A suspended query would lose its position if it were preempted.
         let time_slice = limit
             .time_slice()
@@ -144,17 +133,12 @@ impl Shared {
         if !reader.is_autocommit() {
             reader.shrink();
             job.held = Some(HeldReader(Box::new(reader)));
-        } else if was_held {
-            let mut spare = self.spare.lock();
-            if spare.len() < SPARE_MAX && reader.is_reusable() {
-                spare.push(reader);
-            }
         } else {
-            if progress.stop == Stop::Finished && reader.is_reusable() {
+            if progress.stop == Stop::Finished && !was_held {
                 let texts = job.segment.steps.iter().map(|step| &step.statement);
                 self.fast_path.record(texts, started.elapsed());
             }
-            *own = Some(reader);
+            self.connections.put_back(reader);
         }
         if progress.stop == Stop::Interrupted
             && progress.results.is_empty()
@@ -165,6 +149,3 @@ impl Shared {
         (job.done)(Ok((progress, job.held)));
     }
 }
-
-/// The number of released connections that are kept, because opening one parses the whole schema.
-const SPARE_MAX: usize = 8;

@@ -1,4 +1,4 @@
-//! The executor's calls to change capture and to the schema log.
+//! The executor's calls to change capture, and its checks and records of schema changes.
 
 use rusqlite::Connection;
 
@@ -8,8 +8,9 @@ use crate::failure::Failure;
 use crate::raw::Prepared;
 use crate::result_space::ResultSpace;
 use crate::schema::strings;
-use crate::tokens::Keyword;
-use crate::values::{Statement, StatementResult};
+use crate::schema_size;
+use crate::tokens::{Keyword, Token, Tokens};
+use crate::values::{RequestKind, Statement, StatementResult};
 
 impl Executor {
     /// Applies the current capture setting to the connection. No transaction may be open.
@@ -61,12 +62,29 @@ impl Executor {
         if !matches!(single.keyword, Keyword::Define | Keyword::DefineVirtual) {
             return self.run_captured(connection, prepared, single, text, space);
         }
-        let before = self.schema_version(connection);
-        let result = self.run_captured(connection, prepared, single, text, space)?;
-        if before.is_none() || self.schema_version(connection) != before {
-            self.control.schema_log.record(&prepared.sql());
+        let (before, sql) = (self.schema_version(connection), prepared.sql());
+        let verb = Tokens::new(&sql).find(|token| *token != Token::Symbol(b';'));
+        let may_grow = text.1.kind != RequestKind::Query
+            && verb.is_some_and(|verb| verb.is_word("CREATE") || verb.is_word("ALTER"));
+        let counters = self.counters.current();
+        if may_grow {
+            self.control.open_savepoint()?;
         }
-        Ok(result)
+        let result = self.run_captured(connection, prepared, single, text, space);
+        let has_changed =
+            result.is_ok() && (before.is_none() || self.schema_version(connection) != before);
+        if may_grow && !connection.is_autocommit() {
+            if has_changed && let Err(too_large) = schema_size::check(connection) {
+                self.control.undo_savepoint()?;
+                self.counters.restore(counters);
+                return Err(too_large.into());
+            }
+            self.control.release_savepoint()?;
+        }
+        if has_changed {
+            self.control.schema_log.record(&sql);
+        }
+        result
     }
 
     /// SQLite's schema cookie, or `None` if it cannot be read.

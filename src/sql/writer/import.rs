@@ -16,6 +16,7 @@ use crate::failure::{Failure, NO_SPACE, explain_full};
 use crate::patterns;
 use crate::result_rows::RowFormat;
 use crate::schema::{each_row, table_names};
+use crate::schema_size;
 use crate::script::{Script, Summary};
 use crate::statement::Scope;
 use crate::tables::Tables;
@@ -231,6 +232,7 @@ impl Writer {
         // Virtual tables cache their shadow tables. Reloading the schema reopens them.
         guard.set_mode(Mode::Server);
         connection.execute_batch("PRAGMA writable_schema=RESET")?;
+        schema_size::check(connection)?;
         guard.set_running(Mode::Write);
         Ok(Summary {
             enforces_foreign_keys: foreign_keys,

@@ -263,29 +263,60 @@ fn dumps_of_large_values_stay_within_the_limit() {
     assert!(grown < 25 * MIB, "the peak grew by {grown} bytes");
 }
 
+/// A view that SQLite parses into more than 100 KiB.
+fn large_view(number: usize) -> String {
+    let list = ["1"; 3000].join(",");
+    format!("CREATE VIEW v{number} AS SELECT 1 WHERE 1 IN ({list})")
+}
+
 #[test]
-fn idle_connections_do_not_fill_the_heap_with_a_large_schema() {
+fn schema_is_bounded_and_queries_succeed_at_its_limit() {
     let mut cluster = ProcessCluster::start(1, &Formation::Join, &SMALL);
-    let (address, path) = (cluster.address(0), "/db/execute?transaction");
-    assert!(!post(address, path, "CREATE TABLE t(v)").contains("error"));
-    // Each connection parses these into about a fifth of SQLite's share.
-    let list = ["1"; 10_000].join(",");
-    for view in 0..4 {
-        let create = format!("CREATE VIEW v{view} AS SELECT 1 WHERE 1 IN ({list})");
-        let created = post(address, path, &create);
-        assert!(!created.contains("error"), "{created}");
+    let address = &cluster.address(0).to_owned();
+    let execute = |sql: &str| post(address, "/db/execute?", sql);
+    let is_rejected = |response: String| response.contains("the schema would need more than");
+    assert!(!execute("CREATE TABLE t(v)").contains("error"));
+    let views = (0..100).take_while(|view| !is_rejected(execute(&large_view(*view))));
+    let views = views.count();
+    assert!((5..30).contains(&views), "{views} views");
+
+    let view = large_view(views);
+    assert!(is_rejected(execute(&format!("{view}; VACUUM"))));
+    assert!(is_rejected(execute(&format!("BEGIN; {view}; COMMIT"))));
+    let column = format!(
+        "ALTER TABLE t ADD COLUMN c DEFAULT '{}'",
+        "x".repeat(200_000)
+    );
+    assert!(is_rejected(execute(&column)));
+    let script: String = (100..300).map(|view| large_view(view) + ";\n").collect();
+    let load = |path, body: &[u8]| client().post(address, path, "text/plain", body).unwrap();
+    assert!(is_rejected(load("/db/load", script.as_bytes()).body));
+    let replaced = load("/db/load?replace=true", script.as_bytes());
+    assert_eq!(replaced.status, 400, "{}", replaced.body);
+    let directory = wal_tests::scratch::in_memory();
+    for views in [30, 200] {
+        let path = directory.path().join(format!("{views}.db"));
+        let file = rusqlite::Connection::open(&path).unwrap();
+        (0..views).for_each(|view| file.execute_batch(&large_view(view)).unwrap());
+        let file = std::fs::read(path).unwrap();
+        assert!(is_rejected(load("/db/load", &file).body), "{views}");
     }
-    for _ in 0..30 {
-        let count = client().query(address, "weak", "SELECT count(*) FROM t");
-        assert_eq!(count, Ok(vec![vec![json!(0)]]));
-    }
-    cluster.wait("idle connections to close", |cluster| {
-        let status = client().json(cluster.address(0), "/status").unwrap();
-        let bytes = status["memory"]["sqlite_bytes"].as_u64().unwrap();
-        (bytes <= 9 * MIB)
-            .then_some(())
-            .ok_or(format!("{bytes} bytes"))
+
+    let query = series(200_000, "count(*), (SELECT count(*) FROM sqlite_schema)");
+    let expected = Ok(vec![vec![json!(200_000), json!(views + 1)]]);
+    thread::scope(|scope| {
+        for _ in 0..12 {
+            scope.spawn(|| assert_eq!(client().query(address, "weak", &query), expected));
+        }
     });
+    cluster.wait("a warning about the schema", |_| {
+        let health = client().get(address, "/status?key=health").unwrap().body;
+        health
+            .contains("The schema needs")
+            .then_some(())
+            .ok_or(health)
+    });
+    assert!(!execute(&format!("DROP VIEW v0; {view}")).contains("error"));
 }
 
 #[test]

@@ -48,7 +48,9 @@ async fn monitor_storage(inner: Arc<Inner>) {
     let (mut blocked_samples, mut stalled_samples, mut applied) = (0_u64, 0_u64, 0);
     let mut memory = MemoryMonitor::new(cluster.options.memory);
     while cluster.health.failure().is_none() {
-        reported.set(Check::Memory, memory.sample(inner.reply_cache.is_crowded()));
+        let schema_bytes = inner.readers().map_or(0, sql::Readers::schema_bytes);
+        let problem = memory.sample(inner.reply_cache.is_crowded(), schema_bytes);
+        reported.set(Check::Memory, problem);
         let is_blocked = cluster.watches.blocked.borrow().is_some();
         blocked_samples = if is_blocked { blocked_samples + 1 } else { 0 };
         let mut blocker = None;

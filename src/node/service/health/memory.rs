@@ -1,5 +1,5 @@
 //! The check `memory`: requests have recently failed for lack of memory or spill space, or the
-//! process is close to its limit.
+//! process or the schema is close to its limit.
 
 use std::time::{Duration, Instant};
 
@@ -38,15 +38,26 @@ impl MemoryMonitor {
     }
 
     /// Returns the current problem. `is_crowded` says whether the cache of replies is nearly full.
-    pub(super) fn sample(&mut self, is_crowded: bool) -> Option<Problem> {
+    pub(super) fn sample(&mut self, is_crowded: bool, schema_bytes: u64) -> Option<Problem> {
         let lacks_memory = self.heap_failures.has_risen(pages::heap_failures());
         let lacks_space = self.spill_failures.has_risen(SpillUsage::now().failures);
+        let schema_bytes_max = sql::schema_bytes_max();
         let limit_mib = self.limit.bytes() >> 20;
         let resident_mib = platform::resident_bytes().unwrap_or(0) >> 20;
         let (cause, remedy) = if resident_mib > limit_mib / 20 * 19 {
             (
                 format!("The process uses {resident_mib} MiB of its {limit_mib} MiB."),
                 "Raise -memory-limit, or remove the flags that override its defaults.",
+            )
+        } else if schema_bytes > schema_bytes_max / 10 * 9 {
+            (
+                format!(
+                    "The schema needs {} KiB in each connection, and may need {} KiB. Few queries \
+                     run at a time.",
+                    schema_bytes >> 10,
+                    schema_bytes_max >> 10
+                ),
+                "Raise -memory-limit, or drop tables, indexes, views or triggers.",
             )
         } else if lacks_space {
             (

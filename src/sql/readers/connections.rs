@@ -1,0 +1,79 @@
+//! The idle connections of the reader pool, and the number that fit into memory.
+//!
+//! Each connection holds a parsed copy of the schema. Only a running statement can be failed to
+//! relieve SQLite's heap, so connections must leave most of it free.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+
+use crate::reader::Reader;
+
+#[derive(Default)]
+pub(crate) struct Connections {
+    /// The most recently used connection is last. Its caches are the most useful.
+    idle: Mutex<VecDeque<Reader>>,
+    /// The latest measurement by any connection.
+    schema_bytes: AtomicU64,
+}
+
+impl Connections {
+    /// Takes an idle connection.
+    pub(crate) fn take(&self) -> Option<Reader> {
+        self.idle.lock().pop_back()
+    }
+
+    /// Keeps a connection for another request, unless it would show that request a stale snapshot.
+    /// Closes the least recently used ones if there are too many.
+    pub(crate) fn put_back(&self, mut reader: Reader) {
+        if !reader.is_autocommit() {
+            return;
+        }
+        self.measure(&mut reader);
+        let (bytes_max, mut surplus) = (bytes_max(), Vec::new());
+        let is_too_large = |idle: &VecDeque<Reader>| {
+            idle.len() > 1 && idle.iter().map(Reader::heap_bytes).sum::<u64>() > bytes_max
+        };
+        let is_scarce = pages::heap_bytes() > bytes_max;
+        let mut idle = self.idle.lock();
+        idle.push_back(reader);
+        while idle.len() > IDLE_MAX || (is_scarce && is_too_large(&idle)) {
+            surplus.extend(idle.pop_front());
+        }
+        // Closing takes time, and other threads need the lock.
+        drop(idle);
+    }
+
+    /// Notes the size of the schema if `reader` may have parsed it again.
+    pub(super) fn measure(&self, reader: &mut Reader) {
+        if let Some(bytes) = reader.measure_schema() {
+            self.schema_bytes.store(bytes, Ordering::Relaxed);
+        }
+    }
+
+    /// The size of one parsed copy of the schema.
+    pub(super) fn schema_bytes(&self) -> u64 {
+        self.schema_bytes.load(Ordering::Relaxed)
+    }
+
+    /// The number of connections that may be in use at a time.
+    pub(crate) fn capacity(&self) -> usize {
+        let copies = bytes_max() / self.schema_bytes().max(1);
+        usize::try_from(copies).map_or(usize::MAX, |copies| copies.max(CAPACITY_MIN))
+    }
+
+    /// Closes the idle connections.
+    pub(super) fn clear(&self) {
+        self.idle.lock().clear();
+    }
+}
+
+/// The part of SQLite's heap for the schemas and caches of the pool.
+fn bytes_max() -> u64 {
+    pages::heap_bytes_max().map_or(u64::MAX, |heap_bytes| heap_bytes / 4)
+}
+
+/// One connection for a long query, and one for the short ones.
+const CAPACITY_MIN: usize = 2;
+const IDLE_MAX: usize = 16;
