@@ -60,7 +60,7 @@ impl ResultSpace {
             bytes: 0,
             block_start: 0,
             row_start: 0,
-            buffer: Vec::new(),
+            buffer: Vec::with_capacity(SMALL_RESULT_BYTES),
             spilled: None,
         };
         match builder.space.inline_bytes_left.checked_sub(overhead_bytes) {
@@ -217,3 +217,5 @@ const BLOCK_BYTES: usize = 56 << 10;
 const TEXT_DIVISOR: usize = 128;
 const TEXT_BYTES_MAX: usize = 1 << 20;
 const SHORT_MESSAGE_BYTES: usize = 256;
+/// A row or two, which would otherwise take several allocations as the buffer grows.
+const SMALL_RESULT_BYTES: usize = 64;

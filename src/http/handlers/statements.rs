@@ -77,7 +77,8 @@ pub(crate) async fn handle(
     };
     if is_queued(kind, &parameters) {
         envelope.elapsed = started.elapsed();
-        return queued::handle(server, &parameters, (request, key), client, envelope).await;
+        let queued = queued::handle(server, &parameters, (request, key), client, envelope);
+        return Box::pin(queued).await;
     }
     let first = request.statements.first().map_or("", |first| &first.sql);
     let summary = (first, request.statements.len());

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt};
+use futures_util::{FutureExt, Stream, StreamExt};
 use http::header::{CONTENT_LENGTH, EXPECT};
 use http::{Request, StatusCode};
 use http_body::{Body as _, Frame};
@@ -124,15 +124,15 @@ impl<'a> ProgressTimer<'a> {
         &mut self,
         stream: &mut BodyStream,
     ) -> Result<Option<Bytes>, BodyError> {
-        let started = Instant::now();
-        let next = tokio::select! {
-            biased;
-            () = self.context.evicted() => return Err(BodyError::Overloaded),
-            next = timeout(self.remaining, stream.next()) => next,
+        if self.context.holder().is_evicted() {
+            return Err(BodyError::Overloaded);
+        }
+        // A small body arrives with its header, and then needs neither a clock nor a timer.
+        let next = match stream.next().now_or_never() {
+            Some(next) => next,
+            None => Box::pin(self.wait(stream)).await?,
         };
-        let next = next.map_err(|_| BodyError::Timeout(self.timeout))?;
         let chunk = next.transpose().map_err(BodyError::Read)?;
-        self.remaining = self.remaining.saturating_sub(started.elapsed());
         self.arrived += chunk.as_ref().map_or(0, Bytes::len);
         if self.arrived >= PROGRESS_BYTES {
             self.arrived = 0;
@@ -140,6 +140,20 @@ impl<'a> ProgressTimer<'a> {
             self.context.record_progress();
         }
         Ok(chunk)
+    }
+
+    async fn wait(
+        &mut self,
+        stream: &mut BodyStream,
+    ) -> Result<Option<Result<Bytes, BoxError>>, BodyError> {
+        let started = Instant::now();
+        let next = tokio::select! {
+            biased;
+            () = self.context.evicted() => return Err(BodyError::Overloaded),
+            next = timeout(self.remaining, stream.next()) => next,
+        };
+        self.remaining = self.remaining.saturating_sub(started.elapsed());
+        next.map_err(|_| BodyError::Timeout(self.timeout))
     }
 }
 

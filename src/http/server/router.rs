@@ -147,8 +147,12 @@ async fn dispatch(server: &Arc<Server>, request: Request<Body>) -> Response<Body
         basic::credentials(request.headers())
     };
     let context = RequestContext::of(&request);
-    let login = pin!(server.node.log_in(credentials, context.address()));
-    let Some(client) = context.unless_evicted(login).await else {
+    let client = {
+        // Ends here, so that the handler can reuse its space in the future.
+        let login = pin!(server.node.log_in(credentials, context.address()));
+        context.unless_evicted(login).await
+    };
+    let Some(client) = client else {
         return respond::text(StatusCode::SERVICE_UNAVAILABLE, respond::EVICTED);
     };
     let routed = match route_request(server, &request, (path, route), &client) {

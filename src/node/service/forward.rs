@@ -205,7 +205,8 @@ impl Inner {
             }
             Route::Remote { node, addr } => (node, addr),
         };
-        let result = self.forward(node, &addr, &forwarded).await;
+        // Boxed so that the future of a local request is not as large as that of a forwarded one.
+        let result = Box::pin(self.forward(node, &addr, &forwarded)).await;
         if let Operation::Run { mode, .. } = forwarded.work {
             self.count_forwarded(mode, result.is_ok());
         }

@@ -451,7 +451,7 @@ impl Inner {
                     readers
                         .submit_verified(request, cancel_token, done)
                         .map_err(|full| RequestError::Overloaded(full.to_string()))?;
-                    disk.unless_hung(await_reader(deadline, reply)).await??
+                    Box::pin(disk.unless_hung(await_reader(deadline, reply))).await??
                 }
             };
             match read {

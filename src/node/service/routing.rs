@@ -155,7 +155,7 @@ impl Node {
             if is_over {
                 return Err(RequestError::LeaderNotFound);
             }
-            inner.wait_before_retry(left).await;
+            Box::pin(inner.wait_before_retry(left)).await;
         }
     }
 }
