@@ -41,5 +41,5 @@ pub(crate) fn check(connection: &Connection) -> Result<(), SchemaTooLarge> {
     }
 }
 
-/// Leaves room for statements beside the copies of the writer, two queries and two transactions.
-const SCHEMAS_PER_HEAP: u64 = 10;
+/// The copies of the writer, two queries and the idle transactions then take half of the heap.
+const SCHEMAS_PER_HEAP: u64 = 16;

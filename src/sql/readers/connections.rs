@@ -71,7 +71,7 @@ impl Connections {
 
 /// The part of SQLite's heap for the schemas and caches of the pool.
 fn bytes_max() -> u64 {
-    pages::heap_bytes_max().map_or(u64::MAX, |heap_bytes| heap_bytes / 4)
+    pages::heap_bytes_max().map_or(u64::MAX, |heap_bytes| heap_bytes / 8)
 }
 
 /// One connection for a long query, and one for the short ones.

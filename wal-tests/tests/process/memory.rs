@@ -265,7 +265,7 @@ fn dumps_of_large_values_stay_within_the_limit() {
 
 /// A view that SQLite parses into more than 100 KiB.
 fn large_view(number: usize) -> String {
-    let list = ["1"; 3000].join(",");
+    let list = ["1"; 2200].join(",");
     format!("CREATE VIEW v{number} AS SELECT 1 WHERE 1 IN ({list})")
 }
 
