@@ -435,7 +435,7 @@ impl Writer {
             let exceeded = cancel_token.and_then(|_| self.executor.time_limit_failure());
             let skip = match (result, exceeded) {
                 _ if transition == Some(Transition::Cancelled) => Skip::Request(cancelled_reply()),
-                (_, Some(failure)) => Skip::Request(failure.into()),
+                (_, Some(failure)) => Skip::Request(request.failed_reply(failure)),
                 (Ok(reply), None) => {
                     replies.push(reply);
                     has_run = true;

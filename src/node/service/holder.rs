@@ -24,8 +24,8 @@ use crate::store::transaction::{
 use crate::store::writer_thread::{Begin, Job};
 use mutants::{self, Bug};
 use sql::{
-    ErrorCode, HeldReader, Reply, Savepoints, Segment, StepError, StepsError, StepsRead, Stop,
-    Write,
+    ErrorCode, HeldReader, Reply, Savepoints, Segment, StepError, StepOutcome, StepsError,
+    StepsRead, Stop, Write,
 };
 use wal::Position;
 
@@ -339,9 +339,16 @@ fn finish_read(job: TransactionJob, read: StepsRead) {
 
 /// Extracts the results of steps from the reply to a write.
 fn steps_reply(mut reply: Reply) -> SessionReply {
-    let message = reply.error.take().unwrap_or_default();
-    let failed = || SessionReply::Failed(StepError::new(ErrorCode::OTHER, message));
-    reply.into_progress().map_or_else(failed, SessionReply::Ran)
+    match (reply.error.take(), reply.into_progress()) {
+        (None, Some(progress)) => SessionReply::Ran(progress),
+        (message, progress) => {
+            let last = progress.and_then(|mut it| it.results.pop());
+            SessionReply::Failed(match last.map(|it| it.outcome) {
+                Some(StepOutcome::Failed(error)) => error,
+                _ => StepError::new(ErrorCode::OTHER, message.unwrap_or_default()),
+            })
+        }
+    }
 }
 
 fn locked(wait: Duration) -> StepError {

@@ -1,8 +1,11 @@
 //! The unit of work in a batch.
 
 use super::Writer;
+use crate::failure::Failure;
+use crate::session::progress::{Progress, Stop};
 use crate::session::segment::Segment;
-use crate::values::Request;
+use crate::session::step::{StepOutcome, StepResult};
+use crate::values::{Reply, Request};
 
 /// One member of a batch. It receives one reply.
 #[derive(Clone, Debug)]
@@ -20,6 +23,27 @@ impl From<Request> for Write {
 }
 
 impl Write {
+    /// The reply if this write fails as a whole. For steps, its only result has the error code.
+    pub(super) fn failed_reply(&self, failure: Failure) -> Reply {
+        let Self::Steps(segment) = self else {
+            return failure.into();
+        };
+        let error = Some(failure.message.clone());
+        let progress = Progress {
+            results: vec![StepResult {
+                outcome: StepOutcome::Failed(failure.into()),
+                is_autocommit: true,
+            }],
+            state: segment.state,
+            result_bytes: 0,
+            stop: Stop::Finished,
+        };
+        Reply {
+            error,
+            ..progress.into()
+        }
+    }
+
     /// Whether the write needs a batch of its own; see [`Writer::runs_alone`].
     #[must_use]
     pub fn runs_alone(&self) -> bool {

@@ -146,7 +146,9 @@ fn time_limit_holds_on_every_path() {
         ] {
             let mut stream = stream();
             let results = statements.iter().map(|sql| stream.execute(address, sql));
-            assert_mentions(&results.collect::<Vec<_>>(), EXCEEDED);
+            let results: Vec<_> = results.collect();
+            assert_mentions(&results, EXCEEDED);
+            assert_mentions(&results, "SQLITE_INTERRUPT");
             assert!(stream.execute(address, "COMMIT").is_err());
         }
         // The pages of a cursor share the limit, and so do the requests of a write transaction.
