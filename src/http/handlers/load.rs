@@ -81,9 +81,8 @@ pub(crate) async fn handle(
     let content = upload.digest();
     let key = raw_key
         .map(|raw_key| IdempotencyKey::new(caller.as_ref(), raw_key.as_bytes(), &[&content]));
-    let loading = server
-        .node
-        .load(upload, options, key, parameters.timeout, caller);
+    let timeout = timeout(parameters, &upload);
+    let loading = server.node.load(upload, options, key, timeout, caller);
     let served = loading.await;
     envelope.elapsed = started.elapsed();
     match served {
@@ -93,6 +92,14 @@ pub(crate) async fn handle(
         }
         Err(error) => respond::error(&error, &envelope),
     }
+}
+
+/// The client's timeout, or else a default that grows with the upload.
+fn timeout(parameters: &Parameters, upload: &Upload) -> Duration {
+    if parameters.flag("timeout") {
+        return parameters.timeout;
+    }
+    parameters.timeout + upload.load_time_max()
 }
 
 /// Why the query parameters of `/db/load` are invalid.
@@ -162,13 +169,8 @@ pub(crate) async fn boot(
     if upload.content() != Ok(Content::Database) {
         return respond::text(StatusCode::BAD_REQUEST, "invalid SQLite data");
     }
-    let loading = server.node.load(
-        upload,
-        LoadOptions::default(),
-        None,
-        parameters.timeout,
-        caller,
-    );
+    let (options, timeout) = (LoadOptions::default(), timeout(parameters, &upload));
+    let loading = server.node.load(upload, options, None, timeout, caller);
     match loading.await {
         Ok(served) => audit::with_commit(respond::empty(StatusCode::OK), served.raft_index),
         Err(error) => respond::plain_error(&error),

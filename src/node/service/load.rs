@@ -87,7 +87,7 @@ impl Node {
 }
 
 impl Node {
-    /// Loads a completed upload. `timeout` is extended in proportion to the size of the upload.
+    /// Loads a completed upload. See [`Upload::load_time_max`] for a suitable `timeout`.
     ///
     /// # Errors
     ///
@@ -214,24 +214,31 @@ impl Inner {
         timeout: Duration,
     ) -> Result<SqlResponse, LeaderError> {
         self.apply_flags().await?;
-        let total_timeout = timeout + extra_timeout(upload.bytes());
+        let deadline = Instant::now() + timeout;
         let cancel_token = client::cancel_token();
         let _cancel_on_drop = cancel_token.drop_guard();
         let preparation = Preparation {
             upload: Arc::clone(upload),
             options: options.clone(),
             foreign_keys: self.reply_cache.foreign_keys().is_on(),
-            is_empty: self.is_empty(Instant::now() + timeout).await,
+            is_empty: self.is_empty(deadline).await,
             page_bytes: self.cluster.watches.db_stats.borrow().page_size,
             bytes_max: self.cluster.options.transaction_bytes_max,
             reserve_bytes: reserve(&self.cluster.options),
             extensions: self.cluster.options.extensions.clone(),
-            time_max: total_timeout,
+            time_max: timeout,
             cancel_token,
         };
-        let (load, notices) = blocking(move || preparation.run(permit)).await?;
+        let prepared = blocking(move || preparation.run(permit));
+        let prepared = tokio::time::timeout_at(deadline.into(), prepared).await;
+        let late = |_| format!("the request did not finish within {timeout:?}");
+        let (load, notices) = prepared
+            .map_err(late)
+            .map_err(RequestError::NotCommitted)??;
         let is_database = matches!(load.kind, LoadKind::Database { .. });
-        let written = self.writes.write_alone(leader, load, key, total_timeout);
+        let written = self
+            .writes
+            .write_alone(leader, load, key, timeout, deadline);
         let (mut reply, raft_index) = written.await?;
         if reply.error.is_none() {
             reply.add_notices(notices);
@@ -265,7 +272,7 @@ impl Inner {
             tracing::debug!(%error, "failed to forward a load to the leader");
         });
         let total_timeout = match is_sent {
-            Ok(()) => forwarded.timeout() + extra_timeout(upload.bytes()) * 2 + REPLY_TIMEOUT,
+            Ok(()) => forwarded.timeout() + upload.load_time_max() + REPLY_TIMEOUT,
             // The leader may have rejected the load early and sent the reason.
             Err(()) => REPLY_TIMEOUT,
         };
@@ -403,11 +410,6 @@ async fn send(mut writer: FrameWriter, upload: &Arc<Upload>) -> Result<(), PeerE
     }
     writer.finish();
     Ok(())
-}
-
-/// The additional timeout for a load of this size. SQL with short rows may load at only 512 KiB/s.
-fn extra_timeout(bytes: u64) -> Duration {
-    Duration::from_secs(1 + bytes / (512 << 10))
 }
 
 /// A transfer that makes no progress for this long is aborted.

@@ -37,6 +37,7 @@ impl Node {
             let reason = "the database was modified before the restore started".to_owned();
             return Err(RequestError::Failed(reason));
         }
+        let timeout = timeout + upload.load_time_max();
         let upload = Arc::new(upload);
         let options = LoadOptions::default();
         let loaded = inner

@@ -6,6 +6,7 @@ use std::fs::File;
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use flate2::read::MultiGzDecoder;
 
@@ -14,7 +15,7 @@ use super::scratch::{Scratch, check_space_with_reserve};
 use crate::api::RequestError;
 use crate::api::blocking::{blocking, blocking_in_place};
 use crate::api::options::NodeOptions;
-use sql::MAGIC;
+use sql::{CancelToken, MAGIC};
 
 /// The kind of uploaded data, detected from its first bytes.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -132,15 +133,23 @@ impl Upload {
         if head != GZIP_MAGIC {
             return Ok(upload);
         }
-        blocking(move || upload.uncompressed()).await
+        let cancel_token = CancelToken::default();
+        let _cancel_on_drop = cancel_token.drop_guard();
+        blocking(move || upload.uncompressed(&cancel_token)).await
     }
 
-    fn uncompressed(self) -> Result<Self, RequestError> {
+    /// The time that a load of this size may need. SQL with short rows loads at only 512 KiB/s.
+    #[must_use]
+    pub const fn load_time_max(&self) -> Duration {
+        Duration::from_secs(1 + self.bytes / (512 << 10))
+    }
+
+    fn uncompressed(self, cancel_token: &CancelToken) -> Result<Self, RequestError> {
         let mut plain = Self::create(self.dir.clone(), self.limits)?;
         let source = File::open(self.path()).map_err(|error| failed(&error))?;
         let mut gzip = MultiGzDecoder::new(io::BufReader::new(source));
         let mut chunk = vec![0; BUFFER_BYTES];
-        loop {
+        while !cancel_token.is_cancelled() {
             let count = gzip.read(&mut chunk).map_err(|error| {
                 RequestError::InvalidInput(format!("invalid gzip data: {error}"))
             })?;
@@ -152,6 +161,7 @@ impl Upload {
             }
             plain.append(&chunk[..count])?;
         }
+        Err(failed(&"the request was cancelled"))
     }
 
     /// Detects the kind of data.

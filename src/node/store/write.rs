@@ -488,6 +488,7 @@ impl WriteQueue {
         load: Load,
         key: Option<IdempotencyKey>,
         timeout: Duration,
+        deadline: Instant,
     ) -> Result<(Reply, Option<u64>), LeaderError> {
         self.stages.add(Stage::Grouped, 1);
         // Replacing the database cannot be cancelled, because the copy may commit at any time.
@@ -516,8 +517,7 @@ impl WriteQueue {
                 }
             }
         });
-        let deadline = tokio::time::Instant::now() + timeout;
-        match self.wait(deadline, result).await {
+        match self.wait(deadline.into(), result).await {
             Ok(Ok(written)) => written.map(|written| (written.reply, written.raft_index)),
             Ok(Err(_)) => {
                 let reason = "the node stopped while the write was in progress";

@@ -166,6 +166,16 @@ fn abandoned_loads_do_not_pile_up() {
 }
 
 #[test]
+fn explicit_timeout_of_a_load_is_not_extended_for_its_size() {
+    let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
+    let endless = "CREATE TABLE t AS WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n FROM c) \
+                   SELECT count(*) FROM c;";
+    let response = post(cluster.address(0), "/db/load?timeout=300ms", &[], endless).text();
+    assert!(response.contains("finish within 300ms"), "{response}");
+    cluster.assert_healthy_logs();
+}
+
+#[test]
 fn oversized_result_fails_only_its_statement() {
     let cluster = ProcessCluster::start(1, &Formation::Join, &["-http-max-response", "100000"]);
     let address = cluster.address(0);
