@@ -50,6 +50,8 @@ pub(crate) enum ConnectionTimeout {
     Write,
     #[error("other responses need the memory of this one")]
     CutOff,
+    #[error("a new connection needs the slot of this one")]
+    Displaced,
     #[error("idle timeout")]
     Idle,
     #[error("the user has lost the permission for the response that was being sent")]
@@ -61,6 +63,8 @@ pub(crate) enum ConnectionTimeout {
 pub(crate) struct Activity {
     address: IpAddr,
     holder: Arc<Holder>,
+    /// Charged to the user of the latest request, because a proxy gives all users one address.
+    slot: Mutex<Lease>,
     shutdown: ShutdownSignal,
     state: Mutex<ActivityState>,
 }
@@ -70,6 +74,8 @@ struct ActivityState {
     /// The number of active requests, and of those among them whose response has started.
     requests: usize,
     responding: usize,
+    /// The number of requests whose body is being read.
+    receiving: usize,
     /// The number of requests that can be evicted without harm.
     evictable: usize,
     /// When a request last started, or a request body or response last made progress.
@@ -95,12 +101,19 @@ struct Download {
 
 impl Activity {
     /// Starts tracking a newly accepted connection from `address`.
-    pub(crate) fn new(address: IpAddr, holder: Arc<Holder>, shutdown: ShutdownSignal) -> Arc<Self> {
+    pub(crate) fn new(
+        address: IpAddr,
+        holder: Arc<Holder>,
+        slot: Lease,
+        shutdown: ShutdownSignal,
+    ) -> Arc<Self> {
         let now = Instant::now();
         holder.set_evictable_since(Some(now));
+        holder.set_awaits_client(true);
         let state = ActivityState {
             requests: 0,
             responding: 0,
+            receiving: 0,
             evictable: 0,
             progressed_at: now,
             idle_since: now,
@@ -113,6 +126,7 @@ impl Activity {
         Arc::new(Self {
             address,
             holder,
+            slot: Mutex::new(slot),
             shutdown,
             state: Mutex::new(state),
         })
@@ -166,6 +180,10 @@ impl Activity {
     /// Completes when the connection is evicted.
     pub(crate) async fn evicted(&self) {
         self.holder.evicted().await;
+    }
+
+    pub(crate) fn is_displaced(&self) -> bool {
+        self.holder.is_displaced()
     }
 
     /// Waits for shutdown and returns the deadline for active requests. If the sender has been
@@ -226,6 +244,8 @@ impl Activity {
     fn update(&self, update: impl FnOnce(&mut ActivityState)) {
         let mut state = self.state.lock();
         update(&mut state);
+        let awaiting = state.receiving + state.responding;
+        self.holder.set_awaits_client(state.requests == awaiting);
         self.holder.set_evictable_since(match state.requests {
             0 => Some(state.idle_since),
             requests => (requests == state.evictable).then_some(state.progressed_at),
@@ -246,6 +266,7 @@ pub(crate) struct RequestContext {
 pub(crate) struct EvictableGuard<'a> {
     context: &'a RequestContext,
     before: bool,
+    is_receiving: bool,
 }
 
 impl RequestContext {
@@ -267,10 +288,30 @@ impl RequestContext {
 
     /// Marks the request as evictable until the guard is dropped. The request must not have changed
     /// anything yet, and the caller must also wait for [`Self::evicted`].
-    pub(crate) fn evictable(&self) -> EvictableGuard<'_> {
+    fn evictable(&self) -> EvictableGuard<'_> {
         EvictableGuard {
             context: self,
             before: self.set_evictable(true),
+            is_receiving: false,
+        }
+    }
+
+    /// Like [`Self::evictable`], for a request that waits for its body.
+    pub(crate) fn receiving(&self) -> EvictableGuard<'_> {
+        self.activity.update(|state| state.receiving += 1);
+        let mut guard = self.evictable();
+        guard.is_receiving = true;
+        guard
+    }
+
+    /// Charges the connection to `user`, or to its address if the request is anonymous.
+    pub(crate) fn charge_connection_to(&self, user: Option<&str>) {
+        let mut slot = self.activity.slot.lock();
+        match (user, slot.client()) {
+            (None, ClientId::Address(_)) => {}
+            (Some(user), ClientId::User(known)) if user == known => {}
+            (Some(user), _) => slot.transfer(ClientId::User(user.to_owned())),
+            (None, _) => slot.transfer(ClientId::at(self.address())),
         }
     }
 
@@ -343,6 +384,9 @@ impl RequestContext {
 impl Drop for EvictableGuard<'_> {
     fn drop(&mut self) {
         self.context.set_evictable(self.before);
+        if self.is_receiving {
+            self.context.activity.update(|state| state.receiving -= 1);
+        }
     }
 }
 
@@ -361,7 +405,7 @@ impl RequestGuard {
 
     /// Takes one unit of `budget` for as long as the request is active.
     pub(crate) fn charge(&mut self, budget: &Budget) -> Result<(), Exhausted> {
-        let lease = budget.lease(ClientId::at(self.context.address()), self.context.holder());
+        let lease = budget.lease_for_same_holder(&self.context.activity.slot.lock());
         self.lease.insert(lease).acquire(1)
     }
 

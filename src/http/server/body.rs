@@ -115,7 +115,7 @@ impl<'a> ProgressTimer<'a> {
             timeout,
             remaining: timeout,
             arrived: 0,
-            _evictable: context.evictable(),
+            _evictable: context.receiving(),
         }
     }
 
@@ -225,6 +225,8 @@ pub(crate) async fn ignore(request: Request<Body>) -> Request<Body> {
     if request.body().is_end_stream() || request.headers().contains_key(EXPECT) {
         return request;
     }
+    let context = RequestContext::of(&request);
+    let _receiving = context.receiving();
     let (head, body) = request.into_parts();
     discard(&mut body.into_data_stream()).await;
     Request::from_parts(head, full(Bytes::new()))

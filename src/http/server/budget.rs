@@ -13,12 +13,14 @@
 //! | any client | [`EvictionDelay::stalled`] | none |
 //!
 //! Among the candidates, the victim belongs to the client that holds the most. That client's
-//! largest lease is evicted, and among equals the one that has been evictable the longest.
+//! largest lease is evicted. Among equals, one that only waits for its client goes first, and then
+//! the one that has been evictable the longest.
 //!
 //! A lease that is in use cannot be evicted, so a budget of memory also has a reserve. Only a small
 //! lease, or a client that holds little, may take it.
 
 use std::collections::HashMap;
+use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -66,6 +68,9 @@ pub(crate) struct Holder {
     /// Has no permits. Closed on eviction, which wakes all waiters.
     eviction: Semaphore,
     is_cut_off: AtomicBool,
+    /// Whether the connection is idle, or only receives bodies and sends responses.
+    awaits_client: AtomicBool,
+    is_displaced: AtomicBool,
 }
 
 impl Holder {
@@ -75,12 +80,24 @@ impl Holder {
             evictable_since: Mutex::new(None),
             eviction: Semaphore::new(0),
             is_cut_off: AtomicBool::new(false),
+            awaits_client: AtomicBool::new(false),
+            is_displaced: AtomicBool::new(false),
         })
     }
 
     /// Records since when the holder has been evictable. `None` means that it is not evictable.
     pub(crate) fn set_evictable_since(&self, since: Option<Instant>) {
         *self.evictable_since.lock() = since;
+    }
+
+    /// Records whether the server has no work of its own for the holder.
+    pub(crate) fn set_awaits_client(&self, awaits_client: bool) {
+        self.awaits_client.store(awaits_client, Ordering::Relaxed);
+    }
+
+    /// Whether the holder was evicted by [`Lease::displace`], and must be closed at once.
+    pub(crate) fn is_displaced(&self) -> bool {
+        self.is_displaced.load(Ordering::Relaxed)
     }
 
     /// Completes when the holder is evicted.
@@ -198,6 +215,16 @@ impl Budget {
 impl Lease {
     /// Grows the lease by `amount`, evicting other leases if necessary.
     pub(crate) fn acquire(&mut self, amount: usize) -> Result<(), Exhausted> {
+        self.grow(amount, false)
+    }
+
+    /// Like [`Self::acquire`], for a requester that cannot wait. It evicts only holders that await
+    /// their client, but without a delay if that client holds more.
+    pub(crate) fn displace(&mut self, amount: usize) -> Result<(), Exhausted> {
+        self.grow(amount, true)
+    }
+
+    fn grow(&mut self, amount: usize, displaces: bool) -> Result<(), Exhausted> {
         let mut state = self.pool.state.lock();
         // Checked under the lock, because evictions happen under the lock.
         if self.holder.is_evicted() {
@@ -205,28 +232,34 @@ impl Lease {
         }
         while state.available < amount + self.reserve_to_leave(&state, amount) {
             let (client, id) = state
-                .eviction_victim(self, amount, self.pool.delay)
+                .eviction_victim(self, amount, displaces)
                 .ok_or(Exhausted)?;
             if let Some(allocation) = state.remove(&client, id) {
                 let cuts_off = self.pool.resource == Resource::Responses;
                 let holder = &allocation.holder;
                 holder.is_cut_off.fetch_or(cuts_off, Ordering::Relaxed);
+                holder.is_displaced.fetch_or(displaces, Ordering::Relaxed);
                 holder.eviction.close();
             }
         }
-        state.available -= amount;
-        let usage = state.clients.entry(self.client.clone()).or_default();
-        usage.held += amount;
-        let allocation = usage
-            .allocations
-            .entry(self.id)
-            .or_insert_with(|| Allocation {
-                held: 0,
-                holder: Arc::clone(&self.holder),
-            });
-        allocation.held += amount;
+        state.add(self, amount);
         self.held += amount;
         Ok(())
+    }
+
+    /// The client to which the lease is charged.
+    pub(crate) const fn client(&self) -> &ClientId {
+        &self.client
+    }
+
+    /// Charges the lease to another client.
+    pub(crate) fn transfer(&mut self, client: ClientId) {
+        let previous = std::mem::replace(&mut self.client, client);
+        let mut state = self.pool.state.lock();
+        // An evicted lease has already been removed.
+        if let Some(allocation) = state.remove(&previous, self.id) {
+            state.add(self, allocation.held);
+        }
     }
 
     /// The part of the budget that must stay available after the lease has grown by `amount`.
@@ -298,6 +331,12 @@ impl Lease {
     }
 }
 
+impl fmt::Debug for Lease {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{} for {:?}", self.held, self.client)
+    }
+}
+
 impl Drop for Lease {
     fn drop(&mut self) {
         self.release();
@@ -310,8 +349,12 @@ impl BudgetState {
         &self,
         requester: &Lease,
         amount: usize,
-        delay: EvictionDelay,
+        displaces: bool,
     ) -> Option<(ClientId, u64)> {
+        let mut delay = requester.pool.delay;
+        if displaces {
+            delay.other_client = Duration::ZERO;
+        }
         let usage = self.clients.get(&requester.client);
         let requested = usage.map_or(0, |usage| usage.held) + amount;
         let now = Instant::now();
@@ -327,18 +370,35 @@ impl BudgetState {
                 (delay.stalled, 0)
             };
             for (id, allocation) in &usage.allocations {
-                if Arc::ptr_eq(&allocation.holder, &requester.holder) {
+                let awaits_client = allocation.holder.awaits_client.load(Ordering::Relaxed);
+                if Arc::ptr_eq(&allocation.holder, &requester.holder)
+                    || (displaces && !awaits_client)
+                {
                     continue;
                 }
                 let is_smaller = allocation.held < held_min;
                 let idle_min = if is_smaller { delay.stalled } else { idle_min };
                 if let Some(idle) = allocation.holder.evictable_for(idle_min, now) {
-                    let rank = (usage.held, allocation.held, idle);
+                    let rank = (usage.held, allocation.held, awaits_client, idle);
                     victim = victim.max(Some((rank, *id, client)));
                 }
             }
         }
         victim.map(|(_, id, client)| (client.clone(), id))
+    }
+
+    fn add(&mut self, lease: &Lease, amount: usize) {
+        self.available -= amount;
+        let usage = self.clients.entry(lease.client.clone()).or_default();
+        usage.held += amount;
+        let allocation = usage
+            .allocations
+            .entry(lease.id)
+            .or_insert_with(|| Allocation {
+                held: 0,
+                holder: Arc::clone(&lease.holder),
+            });
+        allocation.held += amount;
     }
 
     fn remove(&mut self, client: &ClientId, id: u64) -> Option<Allocation> {

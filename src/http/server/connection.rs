@@ -90,11 +90,11 @@ impl Connections {
             admitted = self.admit(address, &holder) => admitted,
             _ = shutdown.wait_for(Option::is_some) => None,
         };
-        let Some(_slot) = admitted else {
+        let Some(slot) = admitted else {
             tracing::debug!(%address, "HTTP connection rejected: connection limit reached");
             return;
         };
-        let activity = Activity::new(address, holder, shutdown);
+        let activity = Activity::new(address, holder, slot, shutdown);
         let limited = platform::limit_unsent_bytes(stream.as_fd(), UNSENT_BYTES_MAX);
         if let Err(error) = limited.and(stream.set_nodelay(true)) {
             tracing::debug!(%error, "HTTP connection closed before it was served");
@@ -104,7 +104,11 @@ impl Connections {
             return self.serve_stream(stream, &activity).await;
         };
         let handshake = TlsAcceptor::from(tls.config()).accept(stream);
-        match timeout(self.server.options.header_timeout, handshake).await {
+        let handshake = tokio::select! {
+            handshake = timeout(self.server.options.header_timeout, handshake) => handshake,
+            () = activity.evicted() => return,
+        };
+        match handshake {
             Ok(Ok(stream)) => {
                 if stream.get_ref().1.alpn_protocol() == Some(H2) {
                     activity.set_h2();
@@ -116,8 +120,8 @@ impl Connections {
         }
     }
 
-    /// Waits for a connection slot. Returns `None` if the backlog is full, or if this connection is
-    /// evicted from it in favour of a client that holds less.
+    /// Waits for a connection slot. Returns `None` if this connection is evicted from the backlog,
+    /// or if the backlog is full and no connection can be displaced.
     async fn admit(&self, address: IpAddr, holder: &Arc<Holder>) -> Option<Lease> {
         let client = ClientId::at(address);
         let mut slot = self.slots.lease(client.clone(), holder);
@@ -126,7 +130,10 @@ impl Connections {
         }
         holder.set_evictable_since(Some(Instant::now().into_std()));
         let mut waiting = self.backlog.lease(client, holder);
-        waiting.acquire(1).ok()?;
+        if waiting.acquire(1).is_err() {
+            // The user is not known yet, and may not be the one that has filled the backlog.
+            return slot.displace(1).ok().map(|()| slot);
+        }
         loop {
             tokio::select! {
                 () = holder.evicted() => return None,
@@ -173,7 +180,7 @@ impl Connections {
                 .shutdown_deadline()
                 .map(|_| Close::Graceful)
                 .boxed(),
-            activity.evicted().map(|()| Close::Graceful).boxed(),
+            Self::evicted(activity).boxed(),
         ]);
         let result = loop {
             tokio::select! {
@@ -190,6 +197,17 @@ impl Connections {
         };
         if let Err(error) = result {
             tracing::debug!(%error, "HTTP connection failed");
+        }
+    }
+
+    /// Completes when the connection is evicted. Displacement has no delay that would limit its
+    /// rate, so displaced connections must not linger.
+    async fn evicted(activity: &Activity) -> Close {
+        activity.evicted().await;
+        if activity.is_displaced() {
+            Close::Now(ConnectionTimeout::Displaced)
+        } else {
+            Close::Graceful
         }
     }
 

@@ -155,6 +155,7 @@ async fn dispatch(server: &Arc<Server>, request: Request<Body>) -> Response<Body
     let Some(client) = client else {
         return respond::text(StatusCode::SERVICE_UNAVAILABLE, respond::EVICTED);
     };
+    context.charge_connection_to(client.user());
     let routed = match route_request(server, &request, (path, route), &client) {
         Ok(routed) => routed,
         Err(error) => {

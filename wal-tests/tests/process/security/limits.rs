@@ -9,6 +9,7 @@ use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::raw_socket::post_bytes;
 
 use crate::security::raw::{connect, post, send};
+use crate::security::users::{UsersFile, as_user, harness_user, user};
 
 /// Waits until the server closes the connection, and returns the bytes received.
 fn read_until_closed(stream: &mut TcpStream) -> Vec<u8> {
@@ -94,6 +95,49 @@ fn connection_limit_evicts_idle_connections() {
     let held: Vec<TcpStream> = (0..20).map(|_| connect(address)).collect();
     assert_eq!(send(address, "GET /readyz", &[]).status, 200);
     drop(held);
+    cluster.assert_healthy_logs();
+}
+
+#[test]
+fn stalled_connections_of_one_user_spare_another_at_the_same_address() {
+    let users = json!([
+        harness_user(),
+        user("ann", &["query"]),
+        user("bob", &["query"])
+    ]);
+    let users = UsersFile::new(&users);
+    let flags = ["-auth", users.text(), "-http-max-connections", "20"];
+    let cluster = ProcessCluster::start(1, &Formation::Join, &flags);
+    let address = cluster.address(0);
+    let head = |name: &str| {
+        let user = as_user(name);
+        format!("POST /db/query HTTP/1.1\r\nHost: {address}\r\n{user}\r\nContent-Length: 12\r\n")
+    };
+    // The node sends `100 Continue` once it has checked the password.
+    let stall = |name: &str| {
+        let mut stream = connect(address);
+        write!(stream, "{}Expect: 100-continue\r\n\r\n", head(name)).unwrap();
+        stream.read_exact(&mut [0; 25]).unwrap();
+        stream
+    };
+    // This connection has waited the longest.
+    let mut kept = stall("ann");
+    let mut stalled: Vec<TcpStream> = (0..19).map(|_| stall("bob")).collect();
+    for _ in 0..30 {
+        for _ in 0..10 {
+            let mut stream = connect(address);
+            drop(write!(stream, "{}\r\n[", head("bob")));
+            stalled.push(stream);
+        }
+        if stalled.len() > 100 {
+            let response = post(address, "/db/query", &[&as_user("ann")], r#"["SELECT 1"]"#);
+            assert_eq!(response.status, 200, "{}", response.text());
+        }
+    }
+    let mut status = [0; 12];
+    kept.write_all(br#"["SELECT 1"]"#).unwrap();
+    kept.read_exact(&mut status).unwrap();
+    assert_eq!(&status, b"HTTP/1.1 200");
     cluster.assert_healthy_logs();
 }
 
