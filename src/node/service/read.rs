@@ -115,7 +115,14 @@ impl Inner {
             deadline.into(),
             self.cluster.applied_state.wait_applied(index),
         );
-        let waited = self.cluster.health.disk.unless_hung(waited).await?;
+        let waited = tokio::select! {
+            biased;
+            waited = self.cluster.health.disk.unless_hung(waited) => waited?,
+            reason = self.cluster.disk_space.wait_blocked() => {
+                let message = format!("{reason}, so its data is out of date; use another node");
+                return Err(RequestError::Busy(message));
+            }
+        };
         waited.map_err(|_| {
             let reached = self.cluster.applied_state.positions().index();
             RequestError::TimedOut(format!(

@@ -152,10 +152,26 @@ impl DiskSpace {
         }
     }
 
+    /// Describes the operation that is waiting for space, if there is one.
+    fn blocked(&self) -> Option<String> {
+        self.blocked.lock().values().next().cloned()
+    }
+
+    /// Completes when an operation is waiting for space although a purge has had time to free some.
+    pub(crate) async fn wait_blocked(&self) -> String {
+        let mut was_blocked = false;
+        loop {
+            match self.blocked() {
+                Some(reason) if was_blocked => return reason,
+                blocked => was_blocked = blocked.is_some(),
+            }
+            tokio::time::sleep(PURGE_TIMEOUT).await;
+        }
+    }
+
     /// Describes the blocked operation or the lack of space. `None` if there is enough space.
     pub(crate) fn low_space_warning(&self) -> Option<String> {
-        let blocked = self.blocked.lock().values().next().cloned();
-        match (blocked, self.low_space_warning.lock().clone()) {
+        match (self.blocked(), self.low_space_warning.lock().clone()) {
             (Some(blocked), Some(low)) => Some(format!("{blocked}; {low}")),
             (blocked, low) => blocked.or(low),
         }

@@ -395,6 +395,12 @@ fn follower_receives_large_transaction_after_resize() {
     wait_low_disk_space(&mut cluster, 2, WAITS);
     let old = client.query(cluster.address(2), "none", "SELECT count(*) FROM t");
     assert_eq!(old.unwrap()[0][0], 0, "reads must still work");
+    let backup = client.get(cluster.address(2), "/db/backup?vacuum&timeout=1h");
+    let backup = backup.unwrap();
+    assert!(
+        backup.status == 503 && backup.body.contains(WAITS),
+        "{backup:?}"
+    );
     disks[0].resize(LARGE);
     let _ = cluster.assert_identical();
     cluster.assert_healthy_logs();
