@@ -307,7 +307,23 @@ impl Writer {
         Ok(())
     }
 
-    fn run_batch(&mut self, connection: &Connection, mut batch: Batch<'_>) -> BatchResult {
+    fn run_batch(&mut self, connection: &Connection, batch: Batch<'_>) -> BatchResult {
+        let end = self.run_attempts(connection, batch);
+        if !self.ran_out_of_space || !self.executor.tracker.is_large_delete() {
+            return end;
+        }
+        // Deleting is the way out of a full disk. Without capture it needs no space for the rows,
+        // and SQLite can empty a table without changing its pages.
+        self.executor.tracker.is_suspended = true;
+        let end = self.run_attempts(connection, batch.head(1));
+        self.executor.tracker.is_suspended = false;
+        if !self.ran_out_of_space {
+            tracing::warn!("no disk space for deleted rows; the change feed gets a reset instead");
+        }
+        end
+    }
+
+    fn run_attempts(&mut self, connection: &Connection, mut batch: Batch<'_>) -> BatchResult {
         let before = self.executor.counters.current();
         let mut skips = Skips::default();
         let mut aborts = 0;

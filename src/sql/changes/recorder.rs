@@ -34,6 +34,7 @@ impl Capture {
             dir,
             limits,
             transaction: None,
+            deleted_bytes_surplus: 0,
         };
         Self {
             is_enabled: false.into(),
@@ -88,6 +89,9 @@ pub(crate) struct Recorder {
     limits: CaptureLimits,
     /// `None` unless a transaction is being recorded.
     pub(super) transaction: Option<Recording>,
+    /// The size of the latest transaction's deleted rows, less twice that of its other rows. A
+    /// rollback does not change it.
+    pub(super) deleted_bytes_surplus: i128,
 }
 
 /// One version of a row. The function returns the value of a column, given SQLite's number for it,
@@ -105,6 +109,8 @@ impl Recorder {
         old: Option<Image<'_, '_>>,
         new: Option<Image<'_, '_>>,
     ) {
+        let bytes = |recorder: &Self| recorder.transaction.as_ref().map_or(0, |it| it.spool.len());
+        let (before, weight) = (bytes(self), if new.is_none() { 1 } else { -2 });
         self.write(|recording| {
             match recording.state.catalog.table(table) {
                 Some(Some(table)) => return recording.row(&Arc::clone(table), old, new),
@@ -116,6 +122,7 @@ impl Recorder {
             }
             Ok(())
         });
+        self.deleted_bytes_surplus += weight * i128::from(bytes(self) - before);
     }
 
     /// Appends records. A failure stops the recording, unless it is rolled back.

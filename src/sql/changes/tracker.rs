@@ -24,6 +24,8 @@ pub(crate) struct Tracker {
     statements: Option<Statements>,
     /// A schema that has been committed, but perhaps not the latest one.
     catalog: Arc<Catalog>,
+    /// While this is set, nothing is recorded, so each commit is a reset.
+    pub(crate) is_suspended: bool,
 }
 
 #[derive(Debug)]
@@ -52,7 +54,7 @@ impl Tracker {
         connection: &Connection,
         cache: &mut StatementCache,
     ) -> Result<(), Failure> {
-        if self.capture.is_enabled() == self.is_active() {
+        if (self.capture.is_enabled() && !self.is_suspended) == self.is_active() {
             return Ok(());
         }
         self.discard();
@@ -79,7 +81,10 @@ impl Tracker {
         if self.catalog.version != Some(version) {
             self.catalog = Arc::new(self.catalog.reload(connection, version)?);
         }
-        self.capture.recorder().transaction = Some(Recording::new(Arc::clone(&self.catalog)));
+        let mut recorder = self.capture.recorder();
+        recorder.transaction = Some(Recording::new(Arc::clone(&self.catalog)));
+        recorder.deleted_bytes_surplus = 0;
+        drop(recorder);
         if connection.is_autocommit() {
             return Ok(());
         }
@@ -219,6 +224,11 @@ impl Tracker {
         self.with(|it| !it.spool.is_empty()) == Some(true)
     }
 
+    /// Whether the latest transaction has recorded many deleted rows, and little else.
+    pub(crate) fn is_large_delete(&self) -> bool {
+        self.is_active() && self.capture.recorder().deleted_bytes_surplus >= LARGE_DELETE_BYTES
+    }
+
     /// Ends the recording. Call this whenever a transaction has ended.
     pub(crate) fn discard(&self) {
         self.capture.recorder().discard();
@@ -244,6 +254,9 @@ impl Statements {
         }
     }
 }
+
+/// Fewer rows fit into the space that a full disk keeps for deleting, at the latest on a retry.
+const LARGE_DELETE_BYTES: i128 = 1 << 20;
 
 const fn is_definition(keyword: Keyword) -> bool {
     matches!(keyword, Keyword::Define | Keyword::DefineVirtual)

@@ -1,10 +1,10 @@
 //! The executor's calls to change capture, and its checks and records of schema changes.
 
-use rusqlite::Connection;
+use rusqlite::{Connection, ffi};
 
 use super::{Executor, Scope, SubStatement};
 use crate::authorizer::Mode;
-use crate::failure::Failure;
+use crate::failure::{Failure, NO_SPACE};
 use crate::raw::Prepared;
 use crate::result_space::ResultSpace;
 use crate::schema::strings;
@@ -115,6 +115,15 @@ impl Executor {
         let result = self.run_single(connection, prepared, single, text, space);
         self.guard.set_mode(Mode::Server);
         self.tracker.after_write(connection, prepared);
-        result
+        result.map_err(|mut failure| {
+            // Capture makes a DELETE journal every page, so the writer must retry it without.
+            if failure.code == ffi::SQLITE_FULL
+                && self.tracker.is_large_delete()
+                && let Some(error) = pages::take_temporary_file_error()
+            {
+                failure = Failure::new(NO_SPACE, error.to_string());
+            }
+            failure
+        })
     }
 }

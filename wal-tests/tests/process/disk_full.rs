@@ -558,6 +558,42 @@ fn full_cluster_purges_its_logs_and_recovers_by_deleting() {
 }
 
 #[test]
+fn large_delete_on_a_full_disk_becomes_a_reset() {
+    // With little memory, the statement journal is the first to run out of space.
+    for memory_limit in ["-memory-limit=4GiB", "-memory-limit=256MiB"] {
+        let flags = [&FLAGS[..], &[memory_limit]].concat();
+        let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &flags);
+        let Some(disk) = Disk::mount(cluster.data_dir(0), LARGE) else {
+            return;
+        };
+        cluster.start_all(&Formation::Join);
+        let (client, address) = (Client::new(TIMEOUT), cluster.address(0).to_owned());
+        let execute = |sql: &str| drop(client.execute_sql(&address, sql).expect_success());
+        create(&cluster, 0);
+        execute(
+            "INSERT INTO t(v) WITH RECURSIVE c(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM c \
+             WHERE x < 30000) SELECT zeroblob(1000) FROM c",
+        );
+        for path in ["/db/changes/enable", "/snapshot?trailing_logs=0"] {
+            assert_eq!(client.post(&address, path, "", b"").unwrap().status, 200);
+        }
+        let space = rustix::fs::statvfs(&disk.0).unwrap();
+        disk.resize((space.f_blocks - space.f_bfree) * space.f_frsize + (16 << 20));
+        let rejected = client.execute_sql(&address, "UPDATE t SET v = randomblob(1000)");
+        assert!(format!("{rejected:?}").contains("space"), "{rejected:?}");
+        execute("DELETE FROM t WHERE id = 1");
+        execute("DELETE FROM t");
+        execute("INSERT INTO t(v) VALUES(1)");
+        assert_eq!(rows(&cluster, 0), 1);
+        let feed = client.get(&address, "/db/changes?from=start").unwrap().body;
+        let event = |line| serde_json::from_str::<serde_json::Value>(line).unwrap();
+        let events: Vec<_> = feed.lines().map(|line| event(line)["op"].take()).collect();
+        assert_eq!(events, ["d", "reset", "c", "end"], "{feed}");
+        cluster.assert_healthy_logs();
+    }
+}
+
+#[test]
 fn log_is_purged_for_a_transaction_that_needs_its_space() {
     let Some((mut cluster, _disks)) = with_small_disks(3) else {
         return;
