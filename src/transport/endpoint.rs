@@ -174,6 +174,11 @@ impl Endpoint {
         *self.inner.role.lock() = role;
     }
 
+    /// Sets the cluster from which this one was recovered. Its nodes are told so when they dial.
+    pub fn set_predecessor(&self, cluster: ClusterId) {
+        *self.inner.predecessor.lock() = Some(cluster);
+    }
+
     /// The last attempt of a voter to reach another node at this address.
     #[must_use]
     pub fn last_misdirected_dial(&self) -> Option<MisdirectedDial> {
@@ -211,6 +216,7 @@ pub(super) struct Inner {
     pub(super) connect_timeout: Duration,
     pub(super) resolver: Resolver,
     pub(super) role: Mutex<DialerRole>,
+    pub(super) predecessor: Mutex<Option<ClusterId>>,
     pub(super) misdirected: Mutex<Option<MisdirectedDial>>,
     client_config: RwLock<quinn::ClientConfig>,
     /// The current certificate verifiers, if they can be reloaded.
@@ -283,6 +289,7 @@ impl Inner {
             connect_timeout: options.connect_timeout,
             resolver: sockets.resolver(),
             role: Mutex::default(),
+            predecessor: Mutex::default(),
             misdirected: Mutex::default(),
             client_config: RwLock::new(client_config),
             trust: RwLock::new(trust.map(Arc::new)),
@@ -455,6 +462,7 @@ impl Inner {
                     addr: self.local_addr.to_string(),
                     reason: format!("this node belongs to cluster {current}, not {cluster}"),
                     cluster: None,
+                    is_replaced: false,
                 });
             }
             None => registry.cluster = Some(cluster),

@@ -98,6 +98,8 @@ pub enum TransportError {
         reason: String,
         /// The peer's cluster, if it is known and differs from this node's.
         cluster: Option<ClusterId>,
+        /// Whether that cluster was recovered from this node's.
+        is_replaced: bool,
     },
     /// TLS failed, or the settings would expose an unauthenticated port. Nothing was delivered.
     #[error("{addr}: {reason}")]
@@ -186,6 +188,7 @@ impl TransportError {
                     addr,
                     reason: String::from_utf8_lossy(&close.reason).into_owned(),
                     cluster: None,
+                    is_replaced: false,
                 }
             }
             _ => Self::Unreachable { addr, reason },

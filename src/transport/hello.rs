@@ -190,6 +190,8 @@ pub enum HelloVerdict {
     VersionUnsupported = 4,
     /// The message is not a valid hello.
     Malformed = 5,
+    /// The acceptor's cluster was recovered from the dialer's, and replaces it.
+    ClusterReplaced = 6,
 }
 
 impl HelloVerdict {
@@ -201,6 +203,7 @@ impl HelloVerdict {
             3 => Some(Self::CertificateMismatch),
             4 => Some(Self::VersionUnsupported),
             5 => Some(Self::Malformed),
+            6 => Some(Self::ClusterReplaced),
             _ => None,
         }
     }
@@ -210,7 +213,9 @@ impl HelloVerdict {
     pub const fn reason(self) -> &'static str {
         match self {
             Self::Accepted => "accepted",
-            Self::ClusterMismatch => "the two nodes belong to different clusters",
+            Self::ClusterMismatch | Self::ClusterReplaced => {
+                "the two nodes belong to different clusters"
+            }
             Self::NodeMismatch => "the address belongs to another node than the one expected",
             Self::CertificateMismatch => "the node id in the certificate does not match the hello",
             Self::VersionUnsupported => "the two nodes use different protocol versions",
@@ -255,7 +260,13 @@ pub(super) async fn offer(
         |side: &str, verdict: HelloVerdict, cluster: Option<ClusterId>| TransportError::Rejected {
             addr: addr.to_string(),
             reason: format!("{} (detected {side})", verdict.reason()),
-            cluster: cluster.filter(|_| verdict == HelloVerdict::ClusterMismatch),
+            cluster: cluster.filter(|_| {
+                matches!(
+                    verdict,
+                    HelloVerdict::ClusterMismatch | HelloVerdict::ClusterReplaced
+                )
+            }),
+            is_replaced: verdict == HelloVerdict::ClusterReplaced,
         };
     let reply = HelloReply::decode(&reply).map_err(|verdict| rejected("locally", verdict, None))?;
     if reply.verdict != HelloVerdict::Accepted {

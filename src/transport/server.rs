@@ -138,6 +138,11 @@ impl Session {
         {
             *self.endpoint.misdirected.lock() = Some(dial);
         }
+        if verdict == HelloVerdict::ClusterMismatch
+            && peer_cluster == *self.endpoint.predecessor.lock()
+        {
+            verdict = HelloVerdict::ClusterReplaced;
+        }
         let reply = HelloReply {
             verdict,
             cluster,

@@ -3,6 +3,7 @@
 use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::time::Duration;
 
+use super::recover_cluster::recovered_from;
 use crate::api::error::Error;
 use crate::api::options::NodeOptions;
 use crate::store::identity::Identity;
@@ -38,6 +39,11 @@ pub(crate) fn listen(options: &NodeOptions, identity: &Identity) -> Result<Endpo
     };
     let endpoint = Endpoint::bind_over(options.sockets.as_ref(), &opened)?;
     endpoint.limit_requests(options.memory.forwarded_bytes());
+    if let Some(cluster) = identity.cluster
+        && let Some(predecessor) = recovered_from(&options.data_dir, cluster)?
+    {
+        endpoint.set_predecessor(predecessor);
+    }
     Ok(endpoint)
 }
 

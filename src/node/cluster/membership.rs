@@ -400,8 +400,12 @@ impl Membership {
                 },
                 Err(TransportError::Rejected {
                     cluster: Some(theirs),
+                    is_replaced,
                     ..
-                }) => replies.other_cluster = Some(theirs),
+                }) => {
+                    replies.other_cluster = Some(theirs);
+                    replies.is_replaced |= is_replaced;
+                }
                 Err(error) => {
                     tracing::debug!(addr, %error, "peer is not reachable yet");
                     *self.last_greeting_error.lock() = Some(error);
@@ -441,8 +445,18 @@ impl Membership {
     pub(crate) async fn verify_join_targets(self: Arc<Self>, endpoint: Endpoint) {
         let mut pause = JOIN_INTERVAL;
         while let Some(mine) = self.cluster() {
-            let replies = self.greet_all(&endpoint, &self.search.join).await;
+            let member_addrs = self.member_addrs().await;
+            let (replies, members) = tokio::join!(
+                self.greet_all(&endpoint, &self.search.join),
+                self.greet_all(&endpoint, &member_addrs)
+            );
+            let is_replaced = replies.is_replaced || members.is_replaced;
             match replies.cluster() {
+                // The flag is right, and the other node is wrong; see `split_brain`.
+                Some(theirs) if members.other_cluster == Some(theirs) && !is_replaced => {
+                    let reason = "a node of another cluster has the address of a member";
+                    return tracing::warn!(cluster = %mine, theirs = %theirs, reason);
+                }
                 Some(theirs) if theirs != mine => {
                     if matches!(recovered_from(&self.dir, mine), Ok(Some(_))) {
                         let reason = "a -join node is not part of the recovered cluster";
@@ -461,6 +475,17 @@ impl Membership {
             }
             pause = (pause * 2).min(CHECK_INTERVAL_MAX);
         }
+    }
+
+    /// The Raft addresses of all members, including this node.
+    async fn member_addrs(&self) -> Vec<String> {
+        let Some(raft) = self.raft.get() else {
+            return Vec::new();
+        };
+        // Raft's metrics are not valid until it has handled one request.
+        drop(raft.with_raft_state(|_| ()).await);
+        let config = membership(raft);
+        config.nodes().map(|(_, it)| it.raft_addr.clone()).collect()
     }
 
     async fn all_adopt(
@@ -534,6 +559,8 @@ struct GreetingReplies {
     peers: Vec<GreetingReply>,
     /// The cluster id of a peer that rejected the connection because it is in another cluster.
     other_cluster: Option<ClusterId>,
+    /// Whether a peer's cluster was recovered from this node's with `peers.json`.
+    is_replaced: bool,
 }
 
 impl GreetingReplies {

@@ -87,3 +87,24 @@ fn second_cluster_stops_serving_when_the_old_leader_reaches_it() {
     assert_eq!(response.unwrap().status, 503);
     cluster.wait_ready(follower);
 }
+
+#[test]
+fn old_peers_that_start_after_the_wiped_node_keep_running() {
+    let mut cluster = without_first_node(&[]);
+    (1..3).for_each(|node| cluster.kill(node));
+    cluster.start_node(0);
+    cluster.wait_ready(0);
+    // Their `-join` names the first node.
+    (1..3).for_each(|node| cluster.start_node(node));
+    for node in 1..3 {
+        cluster.wait_log(node, "another cluster has the address of a member");
+        cluster.wait_ready(node);
+    }
+    for (path, status) in [("/readyz", 503), ("/status?key=health", 200)] {
+        wait_first_node(&mut cluster, path, status, "empty data directory and -join");
+    }
+    write(&cluster, cluster.address(1), "INSERT INTO t VALUES(2)");
+    let client = cluster.client();
+    let rows = client.query(cluster.address(2), "strong", "SELECT * FROM t");
+    assert_eq!(rows.unwrap(), [[json!(1)], [json!(2)]]);
+}
