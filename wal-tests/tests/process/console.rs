@@ -174,6 +174,7 @@ fn status_page_shows_failing_health_checks() {
         super::health::restart_with(&mut cluster, 0, "-archive", None);
         shows(&mut cluster, "critical: archive_config on node1");
         shows(&mut cluster, "Remedy: Restart the node");
+        shows(&mut cluster, "this node, 1 problem");
     });
 }
 

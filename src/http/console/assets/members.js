@@ -22,10 +22,10 @@ export function prepare(changed) {
   });
 }
 
-export async function show() {
+export async function show(health) {
   ({ nodes: members } = await get("nodes?ver=2&nonvoters&timeout=3s"));
   const leader = members.find((member) => member.leader);
-  const rows = members.map((member) => row(HEADERS, cells(member, leader)));
+  const rows = members.map((member) => row(HEADERS, cells(member, leader, health)));
   const view = table(HEADERS, rows);
   view.classList.add("records");
   update(find("nodes"), view);
@@ -35,15 +35,16 @@ function majorityOf(voters) {
   return Math.floor(voters / 2) + 1;
 }
 
-function cells(member, leader) {
+function cells(member, leader, health) {
   const progress = member.wallaby;
   const role = { leader: element("strong", "leader"), replica: "read replica" }[progress.role]
     || progress.role;
-  return [member.id, role, state(member, progress), lag(progress), compareHash(member, leader),
-    link(member), member.addr, member.version, actions(member, leader)];
+  return [member.id, role, state(member, progress, health), lag(progress),
+    compareHash(member, leader), link(member), member.addr, member.version,
+    actions(member, leader)];
 }
 
-function state(member, progress) {
+function state(member, progress, { problems, pending = [] }) {
   if (!member.reachable) {
     const at = progress.unreachable_since;
     const since = at ? ` since ${timestamp(at)}` : "";
@@ -52,7 +53,12 @@ function state(member, progress) {
     return view;
   }
   if (progress.catch_up) return `receiving snapshot, ${progress.catch_up.percent}%`;
-  return element("span", progress.last_contact ? "reachable" : "this node", "good");
+  const text = progress.last_contact ? "reachable" : "this node";
+  const isOwn = ({ node }) => node === member.id;
+  const severities = problems.filter(isOwn).map(({ severity }) => severity);
+  const worst = severities.includes("critical") ? "critical" : severities[0];
+  if (worst) return element("span", `${text}, ${count(severities.length, "problem")}`, worst);
+  return element("span", text, pending.some(isOwn) ? "soft" : "good");
 }
 
 function lag(progress) {

@@ -16,12 +16,12 @@ export function prepare() {
 
 export async function show() {
   // Send one request first, so that an unauthenticated user is prompted for a password only once.
-  await members.show();
-  await Promise.all([showNode(), history.show()]);
+  const status = await get("status");
+  showNode(status);
+  await Promise.all([members.show(status.health), history.show()]);
 }
 
-async function showNode() {
-  const status = await get("status");
+function showNode(status) {
   const { store, wallaby } = status;
   const { raft, sqlite3 } = store;
   health.show(status.health);
