@@ -183,8 +183,8 @@ impl SpillFile {
         written.map_err(|error| {
             FAILURES.fetch_add(1, Relaxed);
             let message = format!(
-                "cannot store temporary data in the data directory: {error}; process fewer rows \
-                 at a time, free disk space, or raise -max-spill-bytes"
+                "cannot store temporary data in the data directory: {error}, or process fewer rows \
+                 at a time"
             );
             io::Error::new(error.kind(), message)
         })
@@ -287,7 +287,12 @@ impl State {
         let spare = usable.saturating_sub(options.disk_reserve_bytes);
         let budget = options.disk_bytes_max.min(spare / 3 * 2);
         let exhausted = || {
-            let reason = format!("its budget of {} MiB is used up", budget >> 20);
+            let remedy = if budget == options.disk_bytes_max {
+                "raise -max-spill-bytes"
+            } else {
+                "free disk space"
+            };
+            let reason = format!("its budget of {} MiB is used up; {remedy}", budget >> 20);
             io::Error::new(io::ErrorKind::StorageFull, reason)
         };
         let (file, share) = match &mut self.disk {

@@ -506,7 +506,7 @@ fn spilled_result_never_takes_the_disk_reserve() {
         let rows = "WITH RECURSIVE c(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM c LIMIT 3000) \
                     SELECT zeroblob(1000) FROM c";
         limit_spill(&dir, u64::MAX);
-        assert_fails(&mut fixture, rows, &["its budget of 0 MiB is used up"]);
+        assert_fails(&mut fixture, rows, &["0 MiB is used up; free disk space"]);
         let insert = format!("INSERT INTO t {rows} RETURNING x");
         let inserted = fixture.run(RequestKind::Execute, &insert);
         assert!(

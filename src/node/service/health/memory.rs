@@ -63,7 +63,8 @@ impl MemoryMonitor {
             (
                 "Statements have failed because their temporary data did not fit on the disk."
                     .to_owned(),
-                "Enlarge the disk or -max-spill-bytes, or have the clients process fewer rows.",
+                "Have the clients process fewer rows, or enlarge what their error names: the disk \
+                 or -max-spill-bytes.",
             )
         } else if lacks_memory {
             (
