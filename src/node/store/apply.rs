@@ -84,7 +84,7 @@ impl StateMachine {
         let position = position_of(&log_id);
         let durable = self.log.wait_durable(position).await;
         durable.map_err(io::Error::other)?;
-        let reason = "a leader with a higher term was elected";
+        let reason = "another leader has taken over";
         wait_settled(self.in_flight.discard_before(log_id.leader_id, reason)).await;
         match entry.payload {
             EntryPayload::Blank => Ok(self.pass(position, None)),
