@@ -4,11 +4,12 @@ use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 use quinn::{ConnectionId, ConnectionIdGenerator, IdleTimeout, TransportConfig, VarInt};
+use quinn_proto::InvalidCid;
 use ring::hmac;
 use tokio::runtime::Handle;
 use wal::ClusterId;
@@ -185,6 +186,13 @@ impl Endpoint {
         *self.inner.misdirected.lock()
     }
 
+    /// Whether packets have arrived for a connection that does not exist, such as one to an earlier
+    /// process at this address. They are not authenticated.
+    #[must_use]
+    pub fn has_stray_packets(&self) -> bool {
+        self.inner.has_strays.load(Ordering::Relaxed)
+    }
+
     /// The bound address, including the selected port.
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
@@ -218,6 +226,7 @@ pub(super) struct Inner {
     pub(super) role: Mutex<DialerRole>,
     pub(super) predecessor: Mutex<Option<ClusterId>>,
     pub(super) misdirected: Mutex<Option<MisdirectedDial>>,
+    has_strays: Arc<AtomicBool>,
     client_config: RwLock<quinn::ClientConfig>,
     /// The current certificate verifiers, if they can be reloaded.
     trust: RwLock<Option<Arc<Trust>>>,
@@ -274,11 +283,11 @@ impl Inner {
             }
             security => (Tls::new(security, options.node)?, None),
         };
-        let mut tls = tls;
+        let (mut tls, has_strays) = (tls, Arc::<AtomicBool>::default());
         let (reset_secret, trust) = (tls.reset_secret, tls.trust.take());
         let (client_config, server_config) = configs(tls, &transport);
         let endpoint = quinn::Endpoint::new_with_abstract_socket(
-            endpoint_config(&reset_secret),
+            endpoint_config(&reset_secret, Arc::clone(&has_strays)),
             Some(server_config),
             sockets.bind(options.bind)?,
             Arc::new(quinn::TokioRuntime),
@@ -291,6 +300,7 @@ impl Inner {
             role: Mutex::default(),
             predecessor: Mutex::default(),
             misdirected: Mutex::default(),
+            has_strays,
             client_config: RwLock::new(client_config),
             trust: RwLock::new(trust.map(Arc::new)),
             transport,
@@ -569,7 +579,7 @@ fn transport_config(
 
 /// Uses stateless reset tokens that are stable across restarts (RFC 9000 section 10.3). Peers of a
 /// restarted node detect dead connections on their next packet instead of at the idle timeout.
-fn endpoint_config(secret: &[u8; 32]) -> quinn::EndpointConfig {
+fn endpoint_config(secret: &[u8; 32], has_strays: Arc<AtomicBool>) -> quinn::EndpointConfig {
     let mut config =
         quinn::EndpointConfig::new(Arc::new(hmac::Key::new(hmac::HMAC_SHA256, secret)));
     let hasher = RandomState::new();
@@ -577,6 +587,7 @@ fn endpoint_config(secret: &[u8; 32]) -> quinn::EndpointConfig {
         Box::new(ConnectionIds {
             hasher: hasher.clone(),
             generated: AtomicU64::new(0),
+            has_strays: Arc::clone(&has_strays),
         })
     });
     config
@@ -587,12 +598,19 @@ fn endpoint_config(secret: &[u8; 32]) -> quinn::EndpointConfig {
 struct ConnectionIds {
     hasher: RandomState,
     generated: AtomicU64,
+    has_strays: Arc<AtomicBool>,
 }
 
 impl ConnectionIdGenerator for ConnectionIds {
     fn generate_cid(&mut self) -> ConnectionId {
         let number = self.generated.fetch_add(1, Ordering::Relaxed);
         ConnectionId::new(&self.hasher.hash_one(number).to_le_bytes())
+    }
+
+    /// quinn calls this for packets that belong to no connection.
+    fn validate(&self, _: &ConnectionId) -> Result<(), InvalidCid> {
+        self.has_strays.store(true, Ordering::Relaxed);
+        Ok(())
     }
 
     fn cid_len(&self) -> usize {

@@ -206,7 +206,9 @@ impl Membership {
             let cluster = match cluster {
                 Some(cluster) => cluster,
                 None => {
-                    let dial = listen_for_old_peers(endpoint, self.search.awaits_restore).await;
+                    let (awaits_restore, timeout) =
+                        (self.search.awaits_restore, self.search.election_timeout);
+                    let dial = listen_for_old_peers(endpoint, awaits_restore, timeout).await;
                     if let Some(dial) = dial {
                         self.adopt(dial.cluster.0)?;
                         return Err(Error::Configuration(replacement_message(&dial)));

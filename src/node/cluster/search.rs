@@ -25,6 +25,7 @@ pub(crate) struct ClusterSearch {
     pub(crate) caller: Option<Credentials>,
     /// Whether a new cluster would start with a restored database.
     pub(crate) awaits_restore: bool,
+    pub(crate) election_timeout: Duration,
 }
 
 impl ClusterSearch {
@@ -40,6 +41,7 @@ impl ClusterSearch {
             interval: options.join_interval,
             caller: options.join_as.clone(),
             awaits_restore: options.awaits_restore,
+            election_timeout: options.election_timeout(),
         }
     }
 

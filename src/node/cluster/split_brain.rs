@@ -20,14 +20,20 @@ use transport::{DialerRole, Endpoint, MisdirectedDial};
 pub(super) async fn listen_for_old_peers(
     endpoint: &Endpoint,
     awaits_restore: bool,
+    election_timeout: Duration,
 ) -> Option<MisdirectedDial> {
     let wait = if awaits_restore {
         WAIT_BEFORE_RESTORE
     } else {
         WAIT_BEFORE_BOOTSTRAP
     };
-    let deadline = Instant::now() + wait;
-    while endpoint.last_misdirected_dial().is_none() && Instant::now() < deadline {
+    // Peers of the previous process dial again only when their connections have timed out.
+    let wait = || match endpoint.has_stray_packets() {
+        true => election_timeout + WAIT_AFTER_TIMEOUT,
+        false => wait,
+    };
+    let started = Instant::now();
+    while endpoint.last_misdirected_dial().is_none() && started.elapsed() < wait() {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     endpoint.last_misdirected_dial()
@@ -89,6 +95,8 @@ const REMEDY: &str = "If the other cluster has the right data, start this node w
 const WAIT_BEFORE_BOOTSTRAP: Duration = Duration::from_secs(1);
 /// A restored copy looks like production, so this also covers the followers' progress polls.
 const WAIT_BEFORE_RESTORE: Duration = Duration::from_secs(3);
+/// A follower's next poll, and the poll that was in progress.
+const WAIT_AFTER_TIMEOUT: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Every voter polls every member at least twice in this time.
 const DIAL_TTL: Duration = Duration::from_secs(10);

@@ -108,3 +108,15 @@ fn old_peers_that_start_after_the_wiped_node_keep_running() {
     let rows = client.query(cluster.address(2), "strong", "SELECT * FROM t");
     assert_eq!(rows.unwrap(), [[json!(1)], [json!(2)]]);
 }
+
+#[test]
+fn wiped_leader_waits_for_peers_that_are_still_connected_to_its_predecessor() {
+    let mut cluster = ProcessCluster::start(3, &Formation::Join, &["-raft-election-timeout=4s"]);
+    wait_roles(&mut cluster, &[0, 1, 2], &ALL);
+    cluster.kill(0);
+    fs::remove_dir_all(cluster.data_dir(0)).unwrap();
+    cluster.start_node(0);
+    assert_eq!(cluster.wait_end(0).code(), Some(1));
+    let log = cluster.log_text(0);
+    assert_eq!(log.matches("starting a new cluster").count(), 1, "{log}");
+}
