@@ -33,7 +33,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use node::Client;
 
 use crate::server::body::{Body, BoxError};
-use crate::server::budget::{Budget, ClientId, Exhausted, Holder, Lease};
+use crate::server::budget::{Budget, ClientId, Exhausted, Holder, Lease, leased};
 use crate::server::options::HttpOptions;
 use crate::server::routes::{Endpoint, Route};
 use crate::telemetry::otlp::TracedRequest;
@@ -394,7 +394,7 @@ impl Drop for EvictableGuard<'_> {
 pub(crate) struct RequestGuard {
     context: RequestContext,
     is_responding: bool,
-    lease: Option<Lease>,
+    lease: Option<Arc<Lease>>,
 }
 
 impl RequestGuard {
@@ -403,10 +403,12 @@ impl RequestGuard {
         self.context.clone()
     }
 
-    /// Takes one unit of `budget` for as long as the request is active.
+    /// Takes one unit of `budget` until the response has been sent.
     pub(crate) fn charge(&mut self, budget: &Budget) -> Result<(), Exhausted> {
-        let lease = budget.lease_for_same_holder(&self.context.activity.slot.lock());
-        self.lease.insert(lease).acquire(1)
+        let mut lease = budget.lease_for_same_holder(&self.context.activity.slot.lock());
+        lease.acquire(1)?;
+        self.lease = Some(Arc::new(lease));
+        Ok(())
     }
 
     /// Moves the guard into the response body, so the request stays active while it is sent.
@@ -469,7 +471,11 @@ impl http_body::Body for TrackedBody {
         if frame.is_ready() && !self.body.is_end_stream() {
             self.request.context.record_progress();
         }
-        frame
+        let Some(lease) = &self.request.lease else {
+            return frame;
+        };
+        // HTTP/2 buffers a frame until the client's window admits it, which may be never.
+        frame.map_ok(|frame| frame.map_data(|data| leased(data, Arc::clone(lease))))
     }
 
     fn is_end_stream(&self) -> bool {

@@ -26,6 +26,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
@@ -335,6 +336,20 @@ impl fmt::Debug for Lease {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{} for {:?}", self.held, self.client)
     }
+}
+
+/// Wraps `bytes` so that `lease` is held until the connection has sent or discarded them.
+pub(crate) fn leased(
+    bytes: impl AsRef<[u8]> + Send + 'static,
+    lease: impl Send + 'static,
+) -> Bytes {
+    struct Owner<B, L>(B, L);
+    impl<B: AsRef<[u8]>, L> AsRef<[u8]> for Owner<B, L> {
+        fn as_ref(&self) -> &[u8] {
+            self.0.as_ref()
+        }
+    }
+    Bytes::from_owner(Owner(bytes, lease))
 }
 
 impl Drop for Lease {

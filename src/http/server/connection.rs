@@ -162,7 +162,8 @@ impl Connections {
             let is_admitted = !activity.is_h2() || guard.charge(&self.streams).is_ok();
             async move {
                 if !is_admitted {
-                    let busy = respond::text(StatusCode::SERVICE_UNAVAILABLE, TOO_MANY_STREAMS);
+                    // A body would keep the stream in memory until the client reads it.
+                    let busy = respond::json(StatusCode::SERVICE_UNAVAILABLE, "");
                     return Ok(guard.until_sent(busy));
                 }
                 let mut request = request.map(|body| body.map_err(Into::into).boxed_unsync());
@@ -230,8 +231,6 @@ enum Close {
     Graceful,
 }
 
-const TOO_MANY_STREAMS: &str =
-    "too many concurrent HTTP/2 requests; retry later, or raise -http-max-connections";
 /// A connection in active use is rarely idle for this long between requests.
 const IDLE_EVICTION_DELAY: Duration = Duration::from_secs(1);
 /// The maximum number of connections waiting for a slot, across all clients.
@@ -239,8 +238,8 @@ const BACKLOG_MAX: usize = 64;
 const ADMISSION_INTERVAL: Duration = Duration::from_millis(100);
 /// How often a connection is checked for expired timeouts.
 const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Concurrent requests per HTTP/2 connection; the same limit as in Go's server.
-const STREAMS_MAX: u32 = 250;
+/// Concurrent requests per HTTP/2 connection: the least that RFC 9113 recommends.
+const STREAMS_MAX: u32 = 100;
 /// The header size limit of an HTTP/2 request. Generous because the URL may contain a statement.
 const HEAD_BYTES_MAX: u32 = 256 << 10;
 /// Limits on streams that a client resets before they are accepted, and on its protocol errors.

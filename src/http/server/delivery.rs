@@ -17,7 +17,7 @@ use node::blocking;
 
 use crate::encoding::output::Output;
 use crate::server::body::{Body, streamed};
-use crate::server::budget::{Exhausted, Lease};
+use crate::server::budget::{Exhausted, Lease, leased};
 use crate::server::respond;
 use crate::server::state::Server;
 
@@ -94,17 +94,6 @@ pub(crate) fn response(
     };
     let chunks = stream::try_unfold(sender, Sender::next_chunk);
     respond::json_stream(streamed(chunks))
-}
-
-/// Returns bytes that keep `lease` until they are dropped.
-fn leased(bytes: Vec<u8>, lease: impl Send + 'static) -> Bytes {
-    struct Owner<L>(Vec<u8>, L);
-    impl<L> AsRef<[u8]> for Owner<L> {
-        fn as_ref(&self) -> &[u8] {
-            &self.0
-        }
-    }
-    Bytes::from_owner(Owner(bytes, lease))
 }
 
 /// The unsent part of a streamed response.

@@ -72,9 +72,14 @@ fn serves_both_tls_and_http_versions() {
     cluster.assert_healthy_logs();
 }
 
-/// Sends a hand-encoded HTTP/2 request for `/readyz?noleader`, and waits for status 200. The header
-/// block needs only two entries of the HPACK static table and two literals.
-fn speak_h2(stream: &mut (impl Read + Write), address: &str) {
+/// HTTP/2's frame types, and the flags of a frame that ends its header block and its stream.
+const HEADERS: u8 = 1;
+const SETTINGS: u8 = 4;
+const END_OF_BOTH: u8 = 5;
+
+/// Sends `settings` and hand-encoded HTTP/2 requests for `/readyz?noleader`. The header block needs
+/// only two entries of the HPACK static table and two literals.
+fn send_h2(stream: &mut impl Write, address: &str, settings: &[u8], requests: u8) {
     let literal = |block: &mut Vec<u8>, name: u8, value: &str| {
         block.extend([name, u8::try_from(value.len()).unwrap()]);
         block.extend(value.as_bytes());
@@ -87,28 +92,60 @@ fn speak_h2(stream: &mut (impl Read + Write), address: &str) {
         let length = u8::try_from(payload.len()).unwrap();
         [&[0, 0, length, kind, flags, 0, 0, 0, id][..], payload].concat()
     };
-    let (settings, headers, end_of_both) = (4, 1, 5);
     stream
         .write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
         .unwrap();
-    stream.write_all(&frame(settings, 0, 0, &[])).unwrap();
-    stream
-        .write_all(&frame(headers, end_of_both, 1, &block))
-        .unwrap();
+    stream.write_all(&frame(SETTINGS, 0, 0, settings)).unwrap();
+    for request in 0..requests {
+        let request = frame(HEADERS, END_OF_BOTH, 2 * request + 1, &block);
+        stream.write_all(&request).unwrap();
+    }
+}
+
+/// Returns the type, the flags and the payload of the next HTTP/2 frame.
+fn receive_h2(stream: &mut impl Read) -> (u8, u8, Vec<u8>) {
+    let mut head = [0; 9];
+    stream.read_exact(&mut head).unwrap();
+    let length = u32::from_be_bytes([0, head[0], head[1], head[2]]);
+    let mut payload = vec![0; length as usize];
+    stream.read_exact(&mut payload).unwrap();
+    (head[3], head[4], payload)
+}
+
+#[test]
+fn unread_http2_responses_are_bounded() {
+    let authority = CertificateAuthority::new("authority");
+    let files = Files::new(&authority);
+    let flags = [&files.flags()[..], &["-http-max-connections=16"]].concat();
+    let cluster = node(&flags, &authority.client(&[], None));
+    let (address, client) = (cluster.address(0), authority.client(&["h2"], None));
+    let window_of_one_byte = [0, 4, 0, 0, 0, 1];
+    let mut streams = Vec::new();
+    let is_rejected = (0..12).any(|_| {
+        let mut stream = connect_tls(address, &client);
+        send_h2(&mut stream, address, &window_of_one_byte, 50);
+        let frames = std::iter::repeat_with(|| receive_h2(&mut stream));
+        let mut responses = frames.filter(|(kind, ..)| *kind == HEADERS).take(50);
+        let has_no_body = responses.any(|(_, flags, _)| flags == END_OF_BOTH);
+        streams.push(stream);
+        has_no_body
+    });
+    assert!(is_rejected && streams.len() > 1, "{}", streams.len());
+}
+
+/// Sends one HTTP/2 request, and waits for status 200.
+fn speak_h2(stream: &mut (impl Read + Write), address: &str) {
+    send_h2(stream, address, &[], 1);
     let mut bounds_streams = false;
     loop {
-        let mut head = [0; 9];
-        stream.read_exact(&mut head).unwrap();
-        let length = u32::from_be_bytes([0, head[0], head[1], head[2]]);
-        let mut payload = vec![0; length as usize];
-        stream.read_exact(&mut payload).unwrap();
-        if head[3] == settings {
-            let max_concurrent_streams = [0, 3, 0, 0, 0, 250];
+        let (kind, _, payload) = receive_h2(stream);
+        if kind == SETTINGS {
+            let max_concurrent_streams = [0, 3, 0, 0, 0, 100];
             bounds_streams |= payload
                 .chunks(6)
                 .any(|entry| entry == max_concurrent_streams);
         }
-        if head[3] == headers {
+        if kind == HEADERS {
             let status_200 = 0x88;
             // A dynamic table size update may precede the status.
             assert!(
