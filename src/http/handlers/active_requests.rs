@@ -90,18 +90,23 @@ pub(crate) fn describe(
     context: &RequestContext,
     name: Option<String>,
 ) -> RequestInfo {
-    let mut end = sql.len().min(SQL_BYTES_MAX);
-    while !sql.is_char_boundary(end) {
-        end -= 1;
-    }
     RequestInfo {
         client: context.address(),
         caller: caller.cloned(),
         request: name,
         statements,
-        sql: sql[..end].to_owned(),
+        sql: excerpt(sql),
         is_traced: context.traced.is_some(),
     }
+}
+
+/// The beginning of a statement, as listings show it.
+pub(crate) fn excerpt(sql: &str) -> String {
+    let mut end = sql.len().min(SQL_BYTES_MAX);
+    while !sql.is_char_boundary(end) {
+        end -= 1;
+    }
+    sql[..end].to_owned()
 }
 
 /// Returns the `X-Request-Id` header, if it is present and valid.

@@ -14,6 +14,7 @@
 //!   request with a VACUUM has no key and is not retried if its outcome is unknown.
 
 use std::collections::VecDeque;
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -24,8 +25,11 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use node::{
-    Client, IdempotencyKey, Node, Permission, Request, RequestError, RequestKind, WriteSummary,
+    Client, IdempotencyKey, Node, Permission, Request, RequestError, RequestInfo, RequestKind,
+    WriteSummary,
 };
+
+use crate::handlers::active_requests::excerpt;
 
 /// The configuration of the write queue.
 #[derive(Clone, Copy, Debug)]
@@ -317,7 +321,7 @@ impl Worker {
                 }
                 Vec::new()
             }
-            Err(error @ (RequestError::NotPermitted(_) | RequestError::Unknown(_))) => {
+            Err(error) if is_final(&error, None) => {
                 for queued in batch {
                     self.complete(queued, Err(error.clone()));
                 }
@@ -411,7 +415,8 @@ impl Worker {
         outcomes
     }
 
-    /// Runs requests under the current permissions and the time limit of their client.
+    /// Runs requests under the current permissions and the time limit of their client, and lists
+    /// them in `/statements` as one request.
     async fn execute(
         &self,
         requests: Vec<(Request, Option<IdempotencyKey>)>,
@@ -422,9 +427,23 @@ impl Worker {
             return Err(RequestError::NotPermitted("Execute".to_owned()));
         }
         let caller = client.caller().cloned();
+        let mut statements = requests.iter().flat_map(|(it, _)| &it.statements);
+        let info = RequestInfo {
+            client: client.address().unwrap_or(Ipv4Addr::UNSPECIFIED.into()),
+            caller: caller.clone(),
+            request: None,
+            statements: statements.clone().count(),
+            sql: excerpt(statements.next().map_or("", |first| &first.sql)),
+            is_traced: false,
+        };
         let executing = self.node.execute_all(requests, ATTEMPT_TIMEOUT, caller);
-        let executed = client.serve(permissions, executing).await;
-        executed.unwrap_or_else(|revoked| Err(RequestError::Unknown(revoked.to_string())))
+        let executing = self.node.active_requests().serve(info, executing);
+        match client.serve(permissions, executing).await {
+            Ok((_, Some(executed))) => executed,
+            // This error ends the retries.
+            Ok((_, None)) => Err(RequestError::InvalidInput(CANCELLED.to_owned())),
+            Err(revoked) => Err(RequestError::Unknown(revoked.to_string())),
+        }
     }
 
     /// Counts, logs and reports the outcome of a request. SQL is never logged, and statement
@@ -521,6 +540,7 @@ fn weight(error: &RequestError, elapsed: Duration) -> u32 {
     }
 }
 
+const CANCELLED: &str = "the batch of queued writes was cancelled; some may have been committed";
 /// Matches the size of one group-commit batch on the leader.
 const BATCH_BYTES_MAX: usize = 4 << 20;
 /// Long enough for a lost quorum to return. A request that times out while waiting for the quorum

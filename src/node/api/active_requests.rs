@@ -311,6 +311,8 @@ pub(crate) fn set_writing_since(since: Option<Instant>) {
 /// What the current request is spending its time on.
 pub(crate) fn execution() -> Execution {
     let execution = CURRENT.try_with(|active| match &*active.stage.lock() {
+        // A request that someone has cancelled did not fail through the server's fault.
+        _ if active.cancel.is_aborted() => Execution::Running,
         RequestStage::Forwarded(_) => Execution::Unknown,
         RequestStage::Local(it) if it.has_started() && !it.is_uncancellable() => Execution::Running,
         RequestStage::Arrived | RequestStage::Local(_) => Execution::Waiting,

@@ -177,6 +177,7 @@ impl Operation {
     pub(crate) fn write_key(&self) -> Option<IdempotencyKey> {
         match self {
             Self::Run { key, .. } => *key,
+            Self::ExecuteAll(writes) => writes.first().and_then(|(_, key)| *key),
             Self::Session(work) => match **work {
                 SessionOperation::Batch { key, .. } => key,
                 _ => None,

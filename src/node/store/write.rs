@@ -412,7 +412,8 @@ impl WriteQueue {
             leader,
             waiters: Waiters::new(waiters),
         };
-        self.state.lock().running = Some((Instant::now(), ticket.waiters.clone()));
+        let started = Instant::now();
+        self.state.lock().running = Some((started, ticket.waiters.clone()));
         loop {
             let repeated = self.reply_from_cache(&ticket.waiters, &mut requests);
             if requests.is_empty() {
@@ -432,10 +433,12 @@ impl WriteQueue {
                     ticket.waiters.take_all()
                 }
             };
-            if end.rejection.is_some() {
+            // Each pipelined write has a time limit of its own, so together they have none.
+            let must_yield = !requests.is_empty() && started.elapsed() >= PIPELINE_TIME_MAX;
+            if end.rejection.is_some() || must_yield {
                 let left_out = ticket.waiters.take_same_client(waiters.last());
                 requests.drain(..left_out.len());
-                let reason = "an earlier pipelined write was not committed";
+                let reason = "an earlier pipelined write was not committed, or took too long";
                 respond(left_out, || Err(not_committed(reason)));
             }
             self.conclude(leader, waiters, end);
@@ -598,6 +601,8 @@ const BATCH_BYTES_MAX: usize = 4 << 20;
 /// Extra wait for a write that has already executed when it times out. Its batch will end soon, and
 /// a definite outcome is worth the delay.
 const COMMIT_GRACE_PERIOD: Duration = Duration::from_millis(300);
+/// After this time, the remaining writes of a pipeline go back to their sender, which retries them.
+const PIPELINE_TIME_MAX: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests {

@@ -179,6 +179,40 @@ fn time_limit_holds_on_every_path() {
 }
 
 #[test]
+fn queued_writes_let_others_run_and_can_be_cancelled() {
+    let mut fixture = Fixture::start();
+    let body = json!([WRITE]).to_string();
+    for node in 0..2 {
+        let address = fixture.cluster.address(node).to_owned();
+        run(&address, "/db/execute?queue&timeout=1h", &body);
+        fixture.wait_listed(1);
+        let listed = send(&address, "GET /statements", &[&as_user("admin")]).text();
+        let id = listed
+            .split('"')
+            .skip_while(|it| *it != "id")
+            .nth(2)
+            .unwrap();
+        send(
+            &address,
+            &format!("DELETE /statements/{id}"),
+            &[&as_user("admin")],
+        );
+        assert_eq!(fixture.rows_of_ann(), 0);
+    }
+
+    let mut limited = ann();
+    limited["time_limit"] = json!("1s");
+    fixture.set_ann(0, Some(limited));
+    // Together these take far longer than the timeout of the other user's write.
+    for _ in 0..300 {
+        run(fixture.cluster.address(0), "/db/execute?queue", &body);
+    }
+    for _ in 0..3 {
+        assert_eq!(fixture.rows_of_ann(), 0);
+    }
+}
+
+#[test]
 fn revocation_ends_running_statements() {
     let mut fixture = Fixture::start();
     let mut new_password = ann();
