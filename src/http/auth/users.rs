@@ -14,14 +14,14 @@
 //! | `perms` | names of [`Permission`], `all`, or `join-read-replica` for `join-read-only` |
 //! | `time_limit` | how long the statements of a request may run; defaults to that of `*` |
 //!
-//! Other fields are ignored. If two entries have the same name, the later one wins.
+//! Other fields are ignored with a warning. If two entries have the same name, the later one wins.
 //!
 //! Passwords are compared by their HMAC under a random per-process key, so the comparison takes
 //! constant time and no plaintext is retained. Once a password has matched its argon2id hash, its
 //! HMAC is cached for as long as the file has that hash. Only the first request pays for the hash,
 //! and from then on a wrong password needs none either.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::io::Read as _;
 use std::os::unix::fs::PermissionsExt as _;
@@ -32,6 +32,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, RwLock};
 use ring::hmac;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::{Value, error::Category};
 
 use node::{CredentialStore, Credentials, FileWatcher, PasswordCheck, Permission};
@@ -183,6 +184,8 @@ struct Entry {
     perms: Option<Vec<String>>,
     #[serde(default)]
     time_limit: Option<Box<Value>>,
+    #[serde(flatten)]
+    unknown: BTreeMap<String, IgnoredAny>,
 }
 
 impl Users {
@@ -217,11 +220,11 @@ impl Users {
     }
 
     /// Reloads the file if it has changed. If the new file is invalid, logs the error and keeps the
-    /// current users.
-    pub(crate) fn refresh(&self) {
+    /// current users. Returns whether the file is valid, or `None` if it has not changed.
+    pub(crate) fn refresh(&self) -> Option<bool> {
         let mut watched = self.watched.lock();
         if !watched.have_changed() {
-            return;
+            return None;
         }
         let entries = read(&self.path);
         let table = entries.and_then(|entries| Table::new(&self.path, &entries, &self.key));
@@ -231,9 +234,11 @@ impl Users {
                 tracing::info!(users = table.users.len(), "reloaded the users file");
                 let mut current = self.table.write();
                 *current = Arc::new(table);
+                Some(true)
             }
             Err(error) => {
                 tracing::error!(%error, "cannot reload the users file; keeping the current users");
+                Some(false)
             }
         }
     }
@@ -345,6 +350,10 @@ impl Table {
                 username: entry.username.clone(),
                 reason,
             };
+            for field in entry.unknown.keys() {
+                tracing::warn!(file = %file.display(), entry = position, field,
+                    "ignoring an unknown field in the users file");
+            }
             let permissions = permissions(file, position, entry);
             let time_limit = entry.time_limit.as_deref().map(parse_time_limit);
             let time_limit = time_limit.transpose().map_err(failed)?;

@@ -21,7 +21,7 @@ use crate::server::state::Server;
 use crate::telemetry::history::{self, History};
 use crate::telemetry::latency::RequestLatency;
 use crate::telemetry::otlp::{Exporter, RequestTracer};
-use node::blocking;
+use node::{Check, Problem, blocking};
 use node::{Counters, Node};
 
 /// The delay after a failed accept, which usually means that file descriptors are exhausted.
@@ -182,17 +182,30 @@ async fn refresh(server: Arc<Server>) {
     if server.options.users.is_none() && server.options.tls.is_none() {
         return;
     }
+    let (mut are_users_valid, mut is_certificate_valid) = (true, true);
     loop {
         sleep(REFRESH_INTERVAL).await;
-        let server = Arc::clone(&server);
-        blocking(move || {
-            if let Some(users) = &server.options.users {
-                users.refresh();
+        let (users, tls) = (server.options.users.clone(), server.options.tls.clone());
+        let reload = move || {
+            (
+                users.and_then(|it| it.refresh()),
+                tls.and_then(|it| it.refresh()),
+            )
+        };
+        let (users, certificate) = blocking(reload).await;
+        are_users_valid = users.unwrap_or(are_users_valid);
+        is_certificate_valid = certificate.unwrap_or(is_certificate_valid);
+        let cause = match (are_users_valid, is_certificate_valid) {
+            (false, _) => {
+                Some("The users file is invalid, so the previous users keep their access.")
             }
-            if let Some(tls) = &server.options.tls {
-                tls.refresh();
+            (true, false) => {
+                Some("The HTTP certificate is invalid, so the previous one is in use.")
             }
-        })
-        .await;
+            (true, true) => None,
+        };
+        let remedy = "Correct the file, or the node cannot restart. Its log has the error.";
+        let problem = cause.map(|cause| Problem::warning(cause, remedy));
+        server.node.report(Check::Credentials, problem);
     }
 }

@@ -103,19 +103,23 @@ impl Tls {
 
     /// Reloads the files if they have changed. On failure the current configuration is kept,
     /// because certificate and key often mismatch briefly while both are being replaced.
-    pub(crate) fn refresh(&self) {
+    ///
+    /// Returns whether the files are valid, or `None` if they have not changed.
+    pub(crate) fn refresh(&self) -> Option<bool> {
         let mut watched = self.watched.lock();
         if !watched.have_changed() {
-            return;
+            return None;
         }
         match server_config(&self.options) {
             Ok(config) => {
                 tracing::info!("reloaded the HTTP certificate");
                 let mut current = self.config.write();
                 *current = Arc::new(config);
+                Some(true)
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot reload the HTTP certificate; keeping the old one");
+                Some(false)
             }
         }
     }

@@ -75,6 +75,8 @@ checks! {
     AutoRestore = "auto_restore",
     /// `-auto-backup` fails or hangs.
     AutoBackup = "auto_backup",
+    /// The users file or the HTTP certificate has changed, and cannot be loaded.
+    Credentials = "credentials",
     /// Log lines are being dropped.
     LogOutput = "log_output",
     /// The wall clock is wrong.

@@ -220,7 +220,17 @@ fn users_file_reloads_unless_invalid() {
     file.replace("[{");
     cluster.wait_log(0, "cannot reload the users file; keeping the current users");
     assert_eq!(create(), 200);
+    let wait_health = |cluster: &mut ProcessCluster, is_failing| {
+        cluster.wait("the check of the users file", |cluster| {
+            let health = cluster.client().get(&address, "/status?key=health");
+            let health = health.unwrap().body;
+            let is_expected = health.contains("The users file is invalid") == is_failing;
+            is_expected.then_some(()).ok_or(health)
+        });
+    };
+    wait_health(&mut cluster, true);
     file.replace(&users(&[]));
+    wait_health(&mut cluster, false);
     cluster.wait("bob to lose the permission", |_| match create() {
         401 => Ok(()),
         status => Err(status.to_string()),
