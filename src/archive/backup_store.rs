@@ -103,6 +103,7 @@ pub struct BackupStore {
     path: Path,
     /// False for a directory, where the label is stored in a separate file.
     has_metadata: bool,
+    upload_bytes: usize,
 }
 
 impl BackupStore {
@@ -119,7 +120,17 @@ impl BackupStore {
             objects,
             path: Path::parse(path).map_err(|error| open_error(address, &error))?,
             has_metadata: !matches!(address, BackupAddress::Directory { .. }),
+            upload_bytes: usize::MAX,
         })
+    }
+
+    /// Limits the memory that an upload takes. One part of 5 MiB or more is always held.
+    #[must_use]
+    pub fn with_upload_memory(self, upload_bytes: usize) -> Self {
+        Self {
+            upload_bytes,
+            ..self
+        }
     }
 
     /// The key of the backup whose file name has this prefix.
@@ -215,7 +226,12 @@ impl BackupStore {
             .runtime
             .block_on(self.objects.begin(path, Attributes::from_iter(label)));
         let upload = upload.map_err(|source| self.failed(source))?;
-        Ok(MultipartWriter::new(&self.runtime, upload, bytes))
+        Ok(MultipartWriter::new(
+            &self.runtime,
+            upload,
+            bytes,
+            self.upload_bytes,
+        ))
     }
 
     fn write_label(&self, prefix: &str, label: &str) -> Result<(), Error> {

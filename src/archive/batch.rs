@@ -73,10 +73,14 @@ impl Batch {
     ///
     /// # Panics
     ///
-    /// If the entries exceed [`BATCH_BYTES_MAX`].
+    /// If the entries exceed 512 MiB.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let mut entries = Vec::new();
+        let sizes = self
+            .entries
+            .iter()
+            .map(|it| ENTRY_HEADER_BYTES + it.1.len());
+        let mut entries = Vec::with_capacity(sizes.sum());
         for (position, delta) in &self.entries {
             put_position(&mut entries, *position);
             let length = u32::try_from(delta.len()).expect("a log entry is smaller than 4 GiB");
@@ -87,7 +91,7 @@ impl Batch {
             entries.len() <= BATCH_BYTES_MAX,
             "the batch is too large to decode"
         );
-        let mut bytes = Vec::with_capacity(HEADER_BYTES + entries.len() / 2);
+        let mut bytes = Vec::with_capacity(HEADER_BYTES);
         bytes.extend_from_slice(&MAGIC);
         bytes.extend_from_slice(&VERSION.to_le_bytes());
         bytes.extend_from_slice(&[0; 4]);
@@ -100,11 +104,17 @@ impl Batch {
         let length = u32::try_from(entries.len()).expect("at most BATCH_BYTES_MAX");
         bytes.extend_from_slice(&length.to_le_bytes());
         let frame = zstd::bulk::compress(&entries, ZSTD_LEVEL);
+        drop(entries);
         let frame = frame.expect("in-memory compression at a valid level does not fail");
         let checksum = checksum(&bytes, &frame);
         bytes.extend_from_slice(&checksum.to_le_bytes());
         bytes.extend_from_slice(&frame);
         bytes
+    }
+
+    /// The uncompressed size of the entries, according to the unverified start of an object.
+    pub(crate) fn peek_entries_bytes(start: &[u8]) -> Option<u32> {
+        Some(start.get(96..100)?.get_u32_le())
     }
 
     /// Decodes the object with this key.
@@ -199,7 +209,7 @@ const NO_POSITION: Position = Position {
     index: 0,
 };
 /// The maximum uncompressed size of a batch's entries. Must fit the largest single log entry.
-pub const BATCH_BYTES_MAX: usize = 512 << 20;
+const BATCH_BYTES_MAX: usize = 512 << 20;
 /// The maximum number of indexes that a batch covers. A search for the batch that contains an index
 /// lists this far back.
 pub const BATCH_ENTRIES_MAX: u64 = 10_000;

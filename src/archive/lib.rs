@@ -59,7 +59,7 @@ mod window;
 
 pub use address::redact;
 pub use backup_store::{BackupAddress, BackupStore, StoredBackup};
-pub use batch::{BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, Batch};
+pub use batch::{BATCH_ENTRIES_MAX, Batch};
 pub use catalog::Catalog;
 pub use cluster_name::{ClusterName, InvalidClusterName};
 pub use encryption::ArchiveKey;

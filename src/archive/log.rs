@@ -1,6 +1,7 @@
 //! The archived log of one timeline: which entries its objects cover, and where it ends.
 
 use std::cmp::Reverse;
+use std::io::Read as _;
 
 use wal::CommitTime;
 
@@ -58,13 +59,27 @@ pub fn read(store: &Store, name: Name) -> Result<Batch, Error> {
 
 /// Like [`read`], but also returns when the object was stored, by the store's clock.
 pub(crate) fn read_dated(store: &Store, name: Name) -> Result<(Batch, CommitTime), Error> {
-    let (key, (bytes, stored_at)) = (store.key_of(name), store.get_dated(name)?);
-    let batch = Batch::decode(&key, &bytes)?;
+    let (bytes, stored_at) = store.get_dated(name)?;
+    Ok((decode(store, name, &bytes)?, stored_at))
+}
+
+/// Like [`read`], but returns `None` for an object that would take much memory.
+pub(crate) fn read_small(store: &Store, name: Name) -> Result<Option<Batch>, Error> {
+    let (mut start, mut bytes) = (store.read(name)?.0.take(SMALL_BYTES.into()), Vec::new());
+    let read = start.read_to_end(&mut bytes);
+    read.map_err(|error| Error::reading(&store.key_of(name), error))?;
+    let is_small = start.limit() > 0 && Batch::peek_entries_bytes(&bytes) < Some(SMALL_BYTES);
+    is_small.then(|| decode(store, name, &bytes)).transpose()
+}
+
+fn decode(store: &Store, name: Name, bytes: &[u8]) -> Result<Batch, Error> {
+    let key = store.key_of(name);
+    let batch = Batch::decode(&key, bytes)?;
     let is_longer = matches!(name, Name::Log { .. }) && batch.last > name.end();
     if batch.begin.index != name.start() || (batch.last != name.end() && !is_longer) {
         return Err(Error::corrupt(&key, &"the header does not match the key"));
     }
-    Ok((batch, stored_at))
+    Ok(batch)
 }
 
 /// Lists the segments that overlap or touch the indexes `from..=to`, ordered by their start.
@@ -189,5 +204,6 @@ fn head_of(
     Ok(Some(Head { index, state, next }))
 }
 
+const SMALL_BYTES: u32 = 256 << 10;
 /// How many objects are tried in the search for the newest readable state.
 const UNREADABLE_TAIL_MAX: usize = 8;

@@ -33,6 +33,8 @@ pub struct Store {
     pub(crate) key: Option<ArchiveKey>,
     /// The upload rate limit for page files.
     pub(crate) bytes_per_second: Option<f64>,
+    /// The memory for uploading a page file.
+    pub(crate) upload_bytes: usize,
     cache: Option<Arc<Mutex<Option<Cached>>>>,
 }
 
@@ -87,6 +89,7 @@ impl Store {
             timeline: TimelineId::FIRST,
             key: None,
             bytes_per_second: None,
+            upload_bytes: usize::MAX,
             cache: None,
         })
     }
@@ -126,6 +129,15 @@ impl Store {
         let bytes_per_second = (bytes_per_second > 0).then_some(bytes_per_second as f64);
         Self {
             bytes_per_second,
+            ..self
+        }
+    }
+
+    /// Limits the memory that an upload of pages takes. One part of 5 MiB or more is always held.
+    #[must_use]
+    pub fn with_upload_memory(self, upload_bytes: usize) -> Self {
+        Self {
+            upload_bytes,
             ..self
         }
     }
@@ -290,7 +302,7 @@ impl Store {
         let stored = self.key.as_ref().map_or_else(
             || Ok(bytes.to_owned()),
             |key| {
-                let mut writer = key.encrypt(Vec::new())?;
+                let mut writer = key.encrypt(Vec::with_capacity(bytes.len() * 65 / 64 + 4096))?;
                 writer.write_all(bytes)?;
                 writer.finish()
             },

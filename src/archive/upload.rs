@@ -54,7 +54,8 @@ impl<'a> Upload<'a> {
         let begin = client
             .objects
             .begin(&path, Attributes::from_iter(attribute));
-        let multipart = MultipartWriter::new(&client.runtime, store.request(&path, begin)?, bytes);
+        let upload = store.request(&path, begin)?;
+        let multipart = MultipartWriter::new(&client.runtime, upload, bytes, store.upload_bytes);
         let out = match &store.key {
             None => Output::Plain(multipart),
             Some(key) => {

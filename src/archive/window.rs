@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::thread;
 
+use tokio::sync::Mutex;
+
 use crate::catalog::Catalog;
 use crate::error::{Error, catch_defect};
 use crate::log::{self, Segment};
@@ -200,12 +202,13 @@ impl Survey<'_> {
     /// Drops the objects that fail their check, and records them as defects.
     fn readable(&mut self, objects: &[Segment]) -> Result<Vec<Segment>, Error> {
         let (store, depth) = (&self.timeline.store, self.depth);
+        let turn = Mutex::new(());
         let check_all = |chunk: &[Segment]| -> Result<Vec<_>, Error> {
             let wanted = chunk
                 .iter()
                 .filter(|it| depth == Depth::Content || it.is_unreadable);
             let checked = wanted.map(|it| {
-                Ok(catch_defect(check(store, it.name))?
+                Ok(catch_defect(check(store, it.name, &turn))?
                     .err()
                     .map(|defect| (it.name, defect)))
             });
@@ -269,9 +272,14 @@ impl Survey<'_> {
     }
 }
 
-fn check(store: &Store, name: Name) -> Result<(), Error> {
+/// A log object is checked in memory, so large ones take turns.
+fn check(store: &Store, name: Name, turn: &Mutex<()>) -> Result<(), Error> {
     match name.folder() {
-        Folder::Log => log::read(store, name).map(drop),
+        Folder::Log if log::read_small(store, name)?.is_some() => Ok(()),
+        Folder::Log => {
+            let _turn = turn.blocking_lock();
+            log::read(store, name).map(drop)
+        }
         Folder::Incrementals | Folder::Snapshots => PageFile::check(store, name),
     }
 }

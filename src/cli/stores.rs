@@ -55,12 +55,13 @@ impl Stores {
 
     /// Starts the background tasks. They run until the returned handles are dropped.
     pub(crate) fn start(self, node: &Node) -> Vec<BackgroundThread> {
-        let archive = self
-            .archive
-            .map(|(store, options)| ops::archive(node, store, options));
-        let backup = self
-            .backup
-            .map(|(backup_store, options)| ops::back_up(node, backup_store, options));
+        let upload_bytes = node.options().memory.upload_bytes();
+        let archive = self.archive.map(|(store, options)| {
+            ops::archive(node, store.with_upload_memory(upload_bytes), options)
+        });
+        let backup = self.backup.map(|(backup_store, options)| {
+            ops::back_up(node, backup_store.with_upload_memory(upload_bytes), options)
+        });
         let restore = self
             .restore
             .map(|from| ops::restore(node, from, self.restore_name));

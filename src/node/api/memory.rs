@@ -13,6 +13,9 @@
 //! | 1/12 | connections |
 //! | 1/12 | cached replies |
 //! | 3/48 | queued writes, recent log entries, and a large transaction |
+//!
+//! The archive, automatic backups and the webhook have no part of their own. They run on the leader
+//! alone, one step at a time, and the size of a step follows from the limit.
 
 use pages::SpillUsage;
 
@@ -63,6 +66,12 @@ impl MemoryLimit {
     #[must_use]
     pub fn row_bytes(self) -> usize {
         self.part(16, 1 << 30)
+    }
+
+    /// One captured change, which a feed holds whole. An update has two images of its row.
+    #[must_use]
+    pub fn change_bytes(self) -> usize {
+        2 * self.row_bytes()
     }
 
     /// The number of change feeds that may read the log at a time. A feed learns only afterwards
@@ -142,6 +151,18 @@ impl MemoryLimit {
     #[must_use]
     pub fn spool_bytes(self) -> u64 {
         self.part(48, 64 << 20) as u64
+    }
+
+    /// A log object of the archive, unless its only entry is larger. An upload holds three copies.
+    #[must_use]
+    pub fn log_object_bytes(self) -> usize {
+        self.part(96, 16 << 20).max(2 << 20)
+    }
+
+    /// The upload of a page file to the archive, or of an automatic backup.
+    #[must_use]
+    pub fn upload_bytes(self) -> usize {
+        self.part(48, usize::MAX)
     }
 }
 

@@ -4,8 +4,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use archive::log::{self, Head};
 use archive::{
-    BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, Batch, Folder, Name, PageSet, State, Store, Tag, TagKind,
-    Timeline, timestamp,
+    BATCH_ENTRIES_MAX, Batch, Folder, Name, PageSet, State, Store, Tag, TagKind, Timeline,
+    timestamp,
 };
 
 use super::{ArchiveError, ArchiveOptions, Context, history};
@@ -144,13 +144,12 @@ impl Session {
     ) -> Result<(), ArchiveError> {
         // The end is fixed first. Under load there are new commits after every upload, and chasing
         // them would create an object per commit.
-        let end = upto.unwrap_or(context.node.applied_state()?.index);
+        let node = &context.node;
+        let end = upto.unwrap_or(node.applied_state()?.index);
+        let batch_bytes = node.options().memory.log_object_bytes();
         while self.state.index < end {
             let limit = self.state.index + BATCH_ENTRIES_MAX;
-            let deltas =
-                context
-                    .node
-                    .deltas_after(self.state.index, end.min(limit), BATCH_BYTES)?;
+            let deltas = node.deltas_after(self.state.index, end.min(limit), batch_bytes)?;
             let deltas = deltas.map_or_else(|| self.skip_purged(context, end.min(limit)), Ok)?;
             let can_wait = upto.is_none() && deltas.entries.is_empty() && deltas.last == end;
             if can_wait || deltas.last == self.state.index {
@@ -257,7 +256,3 @@ impl Session {
         Ok(())
     }
 }
-
-/// The target size of a log object. A single entry may be larger.
-const BATCH_BYTES: usize = 16 << 20;
-const _: () = assert!(BATCH_BYTES < BATCH_BYTES_MAX);
