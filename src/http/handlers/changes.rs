@@ -10,8 +10,8 @@
 //!
 //! The response body reads the feed only when the connection can take more data, so a slow consumer
 //! costs a page of the log, one batch of events and the connection's send buffer. The first two are
-//! charged to the response budget. A failure after the headers is reported in a last message, with
-//! the position to resume from.
+//! charged to the response budget, and so is a large row before it is read. A failure after the
+//! headers is reported in a last message, with the position to resume from.
 
 use std::convert::Infallible;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -23,8 +23,8 @@ use http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode};
 use serde_json::json;
 
-use node::{Change, ChangeEvent, ChangeFeed, Consumer, Credentials, FeedError, FeedPosition};
-use node::{FeedRequest, FeedStart, RequestError, Value};
+use node::{ChangeEvent, ChangeFeed, Consumer, Credentials, FeedError, FeedPosition};
+use node::{FeedRequest, FeedStart, RequestError};
 
 use crate::encoding::changes::{FeedFormat, Notice};
 use crate::encoding::output::Output;
@@ -290,9 +290,12 @@ impl FeedSender {
     }
 
     /// Charges the memory that the feed will hold if the client stops reading after `batch`. It
-    /// does not wait, because the feed holds that memory already.
+    /// does not wait, because the feed holds some of that memory already.
     fn charge(&mut self, batch: &[ChangeEvent]) -> Result<(), FeedError> {
-        let bytes = self.feed.buffered_bytes() + batch.iter().map(estimated_bytes).sum::<usize>();
+        let events = batch
+            .iter()
+            .map(|it| ENVELOPE_BYTES + it.change.values_bytes());
+        let bytes = self.feed.buffered_bytes() + events.sum::<usize>();
         if bytes < UNCHARGED_BYTES {
             self.lease.release();
             return Ok(());
@@ -319,19 +322,6 @@ impl FeedSender {
             self.format.event(&mut self.output, event, now_ms);
         }
     }
-}
-
-/// Estimates the memory that an event occupies.
-fn estimated_bytes(event: &ChangeEvent) -> usize {
-    let Change::Row { before, after, .. } = &event.change else {
-        return ENVELOPE_BYTES;
-    };
-    let values = before.iter().chain(after).flat_map(|row| &row.values);
-    let bytes = values.map(|value| match value {
-        Value::Blob(bytes) | Value::Text(bytes) => size_of::<Value>() + bytes.len(),
-        Value::Integer(_) | Value::Null | Value::Real(_) => size_of::<Value>(),
-    });
-    ENVELOPE_BYTES + bytes.sum::<usize>()
 }
 
 #[cfg(test)]

@@ -94,6 +94,7 @@ impl CaptureSettings {
         let limits = CaptureLimits {
             // An update has two images of its row.
             bytes_max: options.transaction_bytes_max.saturating_mul(2),
+            change_bytes_max: options.memory.change_bytes(),
             disk_reserve_bytes: reserve(options),
             ..CaptureLimits::default()
         };

@@ -8,17 +8,17 @@
 //!
 //! A message that stands for changes without row events also has the field `reset`.
 
-use std::io::{self, Write as _};
-use std::mem;
+use std::io::{self, BufWriter, Write};
 use std::ops::Range;
-use std::path::PathBuf;
+use std::path::Path;
+use std::{fmt, mem};
 
-use base64::Engine as _;
+use base64::display::Base64Display;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use node::{Change, ChangeEvent, RowImage, TableLayout, Value};
+use node::{Change, ChangeEvent, Value};
 
 use super::body::{Body, Spool};
 use super::config::WebhookOptions;
@@ -71,25 +71,29 @@ pub(super) struct Encoder<'a> {
 }
 
 impl Encoder<'_> {
-    /// Adds an event, unless it is a schema change or is filtered out.
-    pub(super) fn push(&self, batch: &mut Batch, event: &ChangeEvent) {
+    /// Adds an event, unless it is a schema change or is filtered out. Large rows and commits are
+    /// spooled in `dir`. After an error the batch is unusable.
+    pub(super) async fn push(
+        &self,
+        batch: &mut Batch,
+        event: ChangeEvent,
+        dir: &Path,
+    ) -> io::Result<()> {
         let includes = |table: &String| self.options.includes(table);
         match &event.change {
-            Change::Row {
-                table,
-                before,
-                after,
-            } if includes(&table.name) => {
-                if mem::replace(&mut self.message_of(batch, event).has_events, true) {
+            Change::Row { table, .. } if includes(&table.name) => {
+                if mem::replace(&mut self.message_of(batch, &event).has_events, true) {
                     batch.json.push(b',');
                 }
-                self.row(&mut batch.json, table, before.as_ref(), after.as_ref());
                 batch.events += 1;
+                batch
+                    .add_row(event.change, self.options.row_ids_only, dir)
+                    .await?;
             }
             Change::Reset { reason, tables }
                 if tables.is_empty() || tables.iter().any(includes) =>
             {
-                let message = self.message_of(batch, event);
+                let message = self.message_of(batch, &event);
                 message.reset.get_or_insert(reason.name());
             }
             _ => {}
@@ -97,6 +101,7 @@ impl Encoder<'_> {
         if event.ends_commit {
             batch.finish_message();
         }
+        Ok(())
     }
 
     /// Adds a message which says that changes up to `index` were not delivered.
@@ -136,50 +141,12 @@ impl Encoder<'_> {
         out.push(b'{');
         if !self.options.service_id.is_empty() {
             out.extend_from_slice(br#""service_id":"#);
-            string(out, &self.options.service_id);
+            string(out, &self.options.service_id).expect(INFALLIBLE);
             out.push(b',');
         }
         out.extend_from_slice(br#""node_id":"#);
-        string(out, self.node_id);
+        string(out, self.node_id).expect(INFALLIBLE);
         out.extend_from_slice(br#","payload":["#);
-    }
-
-    fn row(
-        &self,
-        out: &mut Vec<u8>,
-        table: &TableLayout,
-        before: Option<&RowImage>,
-        after: Option<&RowImage>,
-    ) {
-        let operation = match (before, after) {
-            (None, _) => "INSERT",
-            (_, None) => "DELETE",
-            _ => "UPDATE",
-        };
-        write!(out, r#"{{"op":"{operation}","table":"#).expect(INFALLIBLE);
-        string(out, &table.name);
-        for (name, image) in [("new_row_id", after), ("old_row_id", before)] {
-            // rqlite omits a rowid of zero too.
-            if let Some(rowid) = image.and_then(|it| it.rowid).filter(|&rowid| rowid != 0) {
-                write!(out, r#","{name}":{rowid}"#).expect(INFALLIBLE);
-            }
-        }
-        for (name, image) in [("before", before), ("after", after)] {
-            let Some(image) = image.filter(|_| !self.options.row_ids_only) else {
-                continue;
-            };
-            write!(out, r#","{name}":{{"#).expect(INFALLIBLE);
-            for (position, (column, cell)) in table.columns.iter().zip(&image.values).enumerate() {
-                if position > 0 {
-                    out.push(b',');
-                }
-                string(out, column);
-                out.push(b':');
-                value(out, cell);
-            }
-            out.push(b'}');
-        }
-        out.push(b'}');
     }
 }
 
@@ -194,15 +161,18 @@ impl Batch {
         self.bytes() >= BUFFER_BYTES as u64 || self.messages.len() >= options.batch_messages_max
     }
 
-    /// Whether [`Self::spill`] is needed to keep memory bounded.
-    pub(super) fn must_spill(&self) -> bool {
-        self.is_incomplete() && self.json.len() >= 2 * BUFFER_BYTES
-    }
-
-    /// Moves the JSON from memory to a file in `dir`. After an error the batch is unusable.
-    pub(super) async fn spill(&mut self, dir: PathBuf) -> io::Result<()> {
+    async fn add_row(&mut self, change: Change, ids_only: bool, dir: &Path) -> io::Result<()> {
+        if self.json.len() < 2 * BUFFER_BYTES && (ids_only || !is_large(&change)) {
+            return row(&mut self.json, &change, ids_only);
+        }
         let (spool, json) = (mem::take(&mut self.spool), mem::take(&mut self.json));
-        self.spool = node::blocking(move || spool.append(&dir, &json)).await?;
+        let mut out = BufWriter::with_capacity(BUFFER_BYTES / 4, spool.writer(dir));
+        let spill = move || {
+            out.write_all(&json)?;
+            row(&mut out, &change, ids_only)?;
+            io::Result::Ok(out.into_inner()?.spool)
+        };
+        self.spool = node::blocking(spill).await?;
         Ok(())
     }
 
@@ -265,25 +235,89 @@ impl Unsent {
     }
 }
 
+/// Whether a change is encoded directly into the spool.
+pub(super) fn is_large(change: &Change) -> bool {
+    change.values_bytes() >= BUFFER_BYTES
+}
+
+fn row(out: &mut impl Write, change: &Change, ids_only: bool) -> io::Result<()> {
+    let Change::Row {
+        table,
+        before,
+        after,
+    } = change
+    else {
+        return Ok(());
+    };
+    let (before, after) = (before.as_ref(), after.as_ref());
+    let operation = match (before, after) {
+        (None, _) => "INSERT",
+        (_, None) => "DELETE",
+        _ => "UPDATE",
+    };
+    write!(out, r#"{{"op":"{operation}","table":"#)?;
+    string(out, &table.name)?;
+    for (name, image) in [("new_row_id", after), ("old_row_id", before)] {
+        // rqlite omits a rowid of zero too.
+        if let Some(rowid) = image.and_then(|it| it.rowid).filter(|&rowid| rowid != 0) {
+            write!(out, r#","{name}":{rowid}"#)?;
+        }
+    }
+    for (name, image) in [("before", before), ("after", after)] {
+        let Some(image) = image.filter(|_| !ids_only) else {
+            continue;
+        };
+        write!(out, r#","{name}":{{"#)?;
+        for (position, (column, cell)) in table.columns.iter().zip(&image.values).enumerate() {
+            if position > 0 {
+                out.write_all(b",")?;
+            }
+            string(out, column)?;
+            out.write_all(b":")?;
+            value(out, cell)?;
+        }
+        out.write_all(b"}")?;
+    }
+    out.write_all(b"}")
+}
+
 /// Appends a value as Go encodes it. As in query results, infinity is `null`.
-fn value(out: &mut Vec<u8>, value: &Value) {
+fn value(out: &mut impl Write, value: &Value) -> io::Result<()> {
     let is_plain = |real: f64| real == 0.0 || (1e-6..1e21).contains(&real.abs());
-    let written = match value {
+    match value {
         Value::Integer(integer) => write!(out, "{integer}"),
         Value::Real(real) if is_plain(*real) => write!(out, "{real}"),
         Value::Real(real) if real.is_finite() => write!(out, "{real:e}"),
         Value::Null | Value::Real(_) => write!(out, "null"),
-        Value::Blob(bytes) => write!(out, "\"{}\"", STANDARD.encode(bytes)),
-        Value::Text(bytes) => return string(out, &String::from_utf8_lossy(bytes)),
-    };
-    written.expect(INFALLIBLE);
+        Value::Blob(bytes) => write!(out, "\"{}\"", Base64Display::new(bytes, &STANDARD)),
+        Value::Text(bytes) => Ok(serde_json::to_writer(
+            out,
+            &format_args!("{}", Lossy(bytes)),
+        )?),
+    }
 }
 
-fn string(out: &mut Vec<u8>, text: &str) {
-    serde_json::to_writer(out, text).expect(INFALLIBLE);
+fn string(out: &mut impl Write, text: &str) -> io::Result<()> {
+    Ok(serde_json::to_writer(out, text)?)
+}
+
+/// Like [`String::from_utf8_lossy`], but without a copy.
+struct Lossy<'a>(&'a [u8]);
+
+impl fmt::Display for Lossy<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.utf8_chunks().try_for_each(|chunk| {
+            f.write_str(chunk.valid())?;
+            f.write_str(if chunk.invalid().is_empty() {
+                ""
+            } else {
+                "\u{fffd}"
+            })
+        })
+    }
 }
 
 /// A batch of this size accepts no further message. Spilling starts at twice the size, so that only
-/// a large commit is spooled.
+/// a large commit or row is spooled.
 const BUFFER_BYTES: usize = 1 << 20;
 const INFALLIBLE: &str = "writing to a Vec cannot fail";

@@ -2,10 +2,10 @@
 //! any size is sent with a `Content-Length`, and can be sent again, in bounded memory.
 
 use std::fs::File;
-use std::io::{self, Write as _};
+use std::io::{self, Write};
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -35,22 +35,10 @@ impl Spool {
         self.bytes
     }
 
-    /// Appends to the file, which is created in `dir` on first use. Blocks.
-    pub(super) fn append(self, dir: &Path, bytes: &[u8]) -> io::Result<Self> {
-        // A failed write to the Raft log would take the node out of service.
-        let disk = rustix::fs::statvfs(dir)?;
-        if disk.f_bavail.saturating_mul(disk.f_frsize) < RESERVED_BYTES + bytes.len() as u64 {
-            return Err(io::ErrorKind::StorageFull.into());
-        }
-        let file = match self.file {
-            Some(file) => file,
-            None => Arc::new(tempfile::tempfile_in(dir)?),
-        };
-        file.write_all_at(bytes, self.bytes)?;
-        Ok(Self {
-            file: Some(file),
-            bytes: self.bytes + bytes.len() as u64,
-        })
+    /// Returns a blocking writer that appends to the file, which is created in `dir` on first use.
+    pub(super) fn writer(self, dir: &Path) -> SpoolWriter {
+        let dir = dir.to_owned();
+        SpoolWriter { spool: self, dir }
     }
 
     /// Reads the chunk that starts at `offset`, up to `end`. Blocks.
@@ -61,6 +49,34 @@ impl Spool {
             file.read_exact_at(&mut chunk, offset)?;
         }
         Ok(chunk.into())
+    }
+}
+
+/// Appends to a spool.
+pub(super) struct SpoolWriter {
+    pub(super) spool: Spool,
+    dir: PathBuf,
+}
+
+impl Write for SpoolWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let Self { spool, dir } = self;
+        // A failed write to the Raft log would take the node out of service.
+        let disk = rustix::fs::statvfs(&*dir)?;
+        if disk.f_bavail.saturating_mul(disk.f_frsize) < RESERVED_BYTES + bytes.len() as u64 {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        let file = match &spool.file {
+            Some(file) => file,
+            None => spool.file.insert(Arc::new(tempfile::tempfile_in(dir)?)),
+        };
+        file.write_all_at(bytes, spool.bytes)?;
+        spool.bytes += bytes.len() as u64;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 

@@ -16,7 +16,7 @@ use node::{
     Problem,
 };
 
-use super::batch::{Batch, Encoder, Message, Unsent};
+use super::batch::{Batch, Encoder, Message, Unsent, is_large};
 use super::body::Body;
 use super::progress::{Counter, RECEIVER_REMEDY, Shared, now_us};
 use super::sink::{SendError, Sink};
@@ -114,13 +114,11 @@ impl Delivery<'_> {
     async fn add(&mut self, events: Vec<ChangeEvent>, index: u64) -> io::Result<()> {
         let (shared, last_time_us) = (self.shared, events.last().map(|event| event.time_us));
         for event in events {
-            self.encoder.push(&mut self.batch, &event);
-            if self.batch.must_spill() {
-                let dir = shared.node.options().data_dir.clone();
-                self.batch.spill(dir).await?;
-            }
-            if event.ends_commit {
-                self.read_index = event.index;
+            let ended_commit = event.ends_commit.then_some(event.index);
+            let dir = &shared.node.options().data_dir;
+            self.encoder.push(&mut self.batch, event, dir).await?;
+            if let Some(index) = ended_commit {
+                self.read_index = index;
                 if self.batch.is_full(&shared.options) {
                     self.flush().await;
                 }
@@ -314,9 +312,16 @@ async fn read_ahead(mut feed: ChangeFeed, chunks: mpsc::Sender<Chunk>) -> Infall
     while let Ok(slot) = chunks.reserve().await {
         let events = feed.next().await;
         let has_failed = events.is_err();
-        slot.send(events.map(|events| (events.unwrap_or_default(), feed.position().index())));
+        let index = feed.position().index();
+        let mut changes = events.iter().flatten().flatten().map(|it| &it.change);
+        let has_large_row = changes.any(is_large);
+        slot.send(events.map(|events| (events.unwrap_or_default(), index)));
         if has_failed {
             break;
+        }
+        if has_large_row {
+            // An empty chunk occupies the channel until the row has left memory.
+            drop(chunks.send(Ok((Vec::new(), index))).await);
         }
     }
     std::future::pending().await

@@ -9,6 +9,7 @@ use rusqlite::types::ValueRef;
 
 use super::record::{ObjectKind, TableLayout};
 use crate::failure::Failure;
+use crate::packed_rows;
 use crate::schema::{each_row, identifier, strings, text_of};
 use crate::tokens::{self, Keyword};
 use crate::values::Value;
@@ -68,13 +69,14 @@ impl ColumnSource {
     }
 }
 
-pub(super) fn borrow(value: &Value) -> ValueRef<'_> {
-    match value {
-        Value::Null => ValueRef::Null,
-        Value::Integer(integer) => ValueRef::Integer(*integer),
-        Value::Real(real) => ValueRef::Real(*real),
-        Value::Text(text) => ValueRef::Text(text),
-        Value::Blob(blob) => ValueRef::Blob(blob),
+/// Converts a value to the type that the preupdate hook reports.
+pub(super) fn borrow<'a>(value: impl Into<packed_rows::ValueRef<'a>>) -> ValueRef<'a> {
+    match value.into() {
+        packed_rows::ValueRef::Null => ValueRef::Null,
+        packed_rows::ValueRef::Integer(integer) => ValueRef::Integer(integer),
+        packed_rows::ValueRef::Real(real) => ValueRef::Real(real),
+        packed_rows::ValueRef::Text(text) => ValueRef::Text(text),
+        packed_rows::ValueRef::Blob(blob) => ValueRef::Blob(blob),
     }
 }
 

@@ -18,6 +18,7 @@
 //! SQLite's type code, followed by 8 bytes (1: integer, 2: real), a string (3: text, 4: blob), or
 //! nothing (5: null).
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use rusqlite::types::ValueRef;
@@ -77,6 +78,20 @@ pub enum Change {
 }
 
 impl Change {
+    /// The memory that the values of a row occupy.
+    #[must_use]
+    pub fn values_bytes(&self) -> usize {
+        let Self::Row { before, after, .. } = self else {
+            return 0;
+        };
+        let values = before.iter().chain(after).flat_map(|row| &row.values);
+        let bytes = values.map(|value| match value {
+            Value::Blob(bytes) | Value::Text(bytes) => size_of::<Value>() + bytes.len(),
+            Value::Integer(_) | Value::Null | Value::Real(_) => size_of::<Value>(),
+        });
+        bytes.sum()
+    }
+
     /// Whether the change affects a table whose name satisfies `is_selected`.
     pub fn affects(&self, is_selected: impl Fn(&str) -> bool) -> bool {
         match self {
@@ -241,6 +256,10 @@ impl<'a> RecordWriter<'a> {
 
     fn string(&mut self, string: &[u8]) {
         self.number(string.len());
+        if self.bytes.capacity() - self.bytes.len() < string.len() {
+            // With room for a second image, a long value is not copied when the buffer grows.
+            self.bytes.reserve(string.len() * 9 / 4);
+        }
         self.bytes.extend_from_slice(string);
     }
 
@@ -269,38 +288,67 @@ fn encode_number(number: usize) -> [u8; LENGTH_BYTES] {
 #[error("the captured changes of a commit are malformed")]
 pub struct MalformedChanges;
 
-/// Decodes the changes of one commit incrementally.
+/// Decodes the changes of one commit incrementally. Input is freed as it is decoded, so a large row
+/// is in memory only once.
 #[derive(Debug, Default)]
 pub struct ChangeDecoder {
-    input: Vec<u8>,
-    consumed: usize,
+    input: Input,
+    /// The bytes of a skipped record that have not been pushed yet.
+    skipped_bytes: usize,
     tables: Vec<Arc<TableLayout>>,
     transaction: u32,
 }
 
 impl ChangeDecoder {
     /// Appends the next bytes of the encoding.
-    pub fn push(&mut self, bytes: &[u8]) {
-        self.input.drain(..std::mem::take(&mut self.consumed));
-        self.input.extend_from_slice(bytes);
+    pub fn push(&mut self, bytes: impl Into<Vec<u8>>) {
+        let bytes = bytes.into();
+        let skipped = self.skipped_bytes.min(bytes.len());
+        self.skipped_bytes -= skipped;
+        self.input.len += bytes.len();
+        self.input.pieces.push_back(bytes);
+        self.input.take(skipped, |_| {});
     }
 
-    /// The size of the input buffer.
+    /// The memory that the input occupies once its first record is complete.
     #[must_use]
-    pub const fn capacity(&self) -> usize {
-        self.input.capacity()
+    pub fn capacity(&self) -> usize {
+        let pushed: usize = self.input.pieces.iter().map(Vec::capacity).sum();
+        pushed + self.record_bytes().unwrap_or(0).saturating_sub(self.len())
     }
 
     /// The number of bytes that have been pushed but not decoded.
     #[must_use]
     pub const fn len(&self) -> usize {
-        self.input.len() - self.consumed
+        self.input.len
     }
 
     /// Whether all input has been decoded. This must hold at the end of a commit.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
-        self.len() == 0
+        self.len() == 0 && self.skipped_bytes == 0
+    }
+
+    /// The transaction and the table of the next record, if its start shows that it is a row.
+    #[must_use]
+    pub fn next_row(&self) -> Option<(u32, &TableLayout)> {
+        let [_, _, _, _, INSERT | DELETE | UPDATE, table @ ..] = self.input.peek::<9>()? else {
+            return None;
+        };
+        let table = self.tables.get(u32::from_le_bytes(table) as usize)?;
+        Some((self.transaction, table))
+    }
+
+    /// Discards the record that [`Self::next_row`] describes, and the rest of it when it is pushed.
+    pub fn skip_row(&mut self) {
+        let bytes = self.record_bytes().unwrap_or(0);
+        self.skipped_bytes = bytes.saturating_sub(self.len());
+        self.input.take(bytes - self.skipped_bytes, |_| {});
+    }
+
+    /// The size of the next record, including its length.
+    fn record_bytes(&self) -> Option<usize> {
+        Some(LENGTH_BYTES + u32::from_le_bytes(self.input.peek()?) as usize)
     }
 
     /// Returns the next change with the number of its transaction, counted from 1, or `None` if
@@ -310,13 +358,11 @@ impl ChangeDecoder {
     ///
     /// A complete record is invalid.
     pub fn next_change(&mut self) -> Result<Option<(u32, Change)>, MalformedChanges> {
-        loop {
-            let Some(record) = Fields(&self.input[self.consumed..]).string() else {
-                return Ok(None);
-            };
-            self.consumed += LENGTH_BYTES + record.len();
-            let mut fields = Fields(record);
-            let change = match fields.byte().ok_or(MalformedChanges)? {
+        while let Some(left) = self.record_bytes().filter(|bytes| *bytes <= self.len()) {
+            let input = &mut self.input;
+            let mut fields = Fields { input, left };
+            let [_, _, _, _, tag] = fields.array().ok_or(MalformedChanges)?;
+            let change = match tag {
                 BEGIN => {
                     self.transaction = self.transaction.saturating_add(1);
                     None
@@ -328,24 +374,61 @@ impl ChangeDecoder {
                 }
                 tag => Some(fields.change(tag, &self.tables).ok_or(MalformedChanges)?),
             };
-            if !fields.0.is_empty() {
+            if fields.left > 0 {
                 return Err(MalformedChanges);
             }
             if let Some(change) = change {
                 return Ok(Some((self.transaction, change)));
             }
         }
+        Ok(None)
     }
 }
 
-/// The unread fields of a record. Each method returns `None` if its field is invalid.
-struct Fields<'a>(&'a [u8]);
+/// The undecoded bytes, in the pieces in which they were pushed.
+#[derive(Debug, Default)]
+struct Input {
+    pieces: VecDeque<Vec<u8>>,
+    /// The bytes of the first piece that have been taken.
+    offset: usize,
+    len: usize,
+}
 
-impl<'a> Fields<'a> {
+impl Input {
+    fn peek<const N: usize>(&self) -> Option<[u8; N]> {
+        let mut pieces = self.pieces.iter();
+        let first = pieces.next().filter(|_| self.len >= N)?;
+        let mut bytes = first[self.offset..].iter().chain(pieces.flatten());
+        Some([0; N].map(|_| bytes.next().copied().unwrap_or(0)))
+    }
+
+    /// Removes `bytes` bytes, and passes them to `each` in parts.
+    fn take(&mut self, mut bytes: usize, mut each: impl FnMut(&[u8])) {
+        while let Some(piece) = self.pieces.front() {
+            let part = bytes.min(piece.len() - self.offset);
+            each(&piece[self.offset..][..part]);
+            (self.offset, self.len, bytes) = (self.offset + part, self.len - part, bytes - part);
+            if self.offset < piece.len() {
+                return;
+            }
+            self.pieces.pop_front();
+            self.offset = 0;
+        }
+    }
+}
+
+/// The unread fields of a complete record. Each method returns `None` if its field is invalid.
+struct Fields<'a> {
+    input: &'a mut Input,
+    left: usize,
+}
+
+impl Fields<'_> {
     fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
-        let (array, rest) = self.0.split_first_chunk()?;
-        self.0 = rest;
-        Some(*array)
+        self.left = self.left.checked_sub(N)?;
+        let array = self.input.peek();
+        self.input.take(N, |_| {});
+        array
     }
 
     fn byte(&mut self) -> Option<u8> {
@@ -356,13 +439,16 @@ impl<'a> Fields<'a> {
         Some(u32::from_le_bytes(self.array()?) as usize)
     }
 
-    fn string(&mut self) -> Option<&'a [u8]> {
+    fn string(&mut self) -> Option<Vec<u8>> {
         let length = self.number()?;
-        self.0.split_off(..length)
+        self.left = self.left.checked_sub(length)?;
+        let mut string = Vec::with_capacity(length);
+        self.input.take(length, |it| string.extend_from_slice(it));
+        Some(string)
     }
 
     fn name(&mut self) -> Option<String> {
-        String::from_utf8(self.string()?.to_vec()).ok()
+        String::from_utf8(self.string()?).ok()
     }
 
     fn list<T>(&mut self, item: impl Fn(&mut Self) -> Option<T>) -> Option<Vec<T>> {
@@ -426,8 +512,8 @@ impl<'a> Fields<'a> {
         Some(match self.byte()? {
             INTEGER => Value::Integer(i64::from_le_bytes(self.array()?)),
             REAL => Value::Real(f64::from_le_bytes(self.array()?)),
-            TEXT => Value::Text(self.string()?.to_vec()),
-            BLOB => Value::Blob(self.string()?.to_vec()),
+            TEXT => Value::Text(self.string()?),
+            BLOB => Value::Blob(self.string()?),
             NULL => Value::Null,
             _ => return None,
         })

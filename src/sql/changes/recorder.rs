@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use mutants::Bug;
 use parking_lot::{Mutex, MutexGuard};
+use rusqlite::ffi;
 use rusqlite::types::ValueRef;
 
 use super::catalog::{Catalog, Table};
@@ -68,7 +69,7 @@ impl Capture {
         let recorded = recorded.filter(|it| it.state.failure.is_none());
         Some(recorded.map_or_else(
             || {
-                let mut reset = Recording::new(Arc::default());
+                let mut reset = Recording::new(Arc::default(), 0);
                 RecordWriter::reset(reset.output(), ResetReason::Other, &[]);
                 reset.spool
             },
@@ -102,6 +103,13 @@ pub(crate) type Image<'a, 'v> = (
 );
 
 impl Recorder {
+    /// Starts the recording of a transaction.
+    pub(super) fn begin(&mut self, catalog: Arc<Catalog>) -> &mut Recording {
+        let recording = Recording::new(catalog, self.limits.change_bytes_max);
+        self.deleted_bytes_surplus = 0;
+        self.transaction.insert(recording)
+    }
+
     /// Records a row change in the main schema.
     pub(crate) fn row(
         &mut self,
@@ -181,6 +189,7 @@ pub(super) struct Recording {
     pub(super) spool: RowSpool,
     /// The tables that the spool defines, by number.
     tables: Vec<Arc<Table>>,
+    change_bytes_max: usize,
     savepoints: Vec<Savepoint>,
     pub(super) state: State,
     /// Whether SQLite reports rollbacks.
@@ -211,10 +220,11 @@ struct Savepoint {
 }
 
 impl Recording {
-    pub(super) fn new(catalog: Arc<Catalog>) -> Self {
+    pub(super) fn new(catalog: Arc<Catalog>, change_bytes_max: usize) -> Self {
         Self {
             spool: RowSpool::default(),
             tables: Vec::new(),
+            change_bytes_max,
             savepoints: Vec::new(),
             state: State {
                 catalog,
@@ -248,14 +258,30 @@ impl Recording {
             self.tables.push(Arc::clone(table));
             self.tables.len() - 1
         });
+        let (mut bytes, bytes_max) = (0, self.change_bytes_max);
         let mut record = RecordWriter::row(self.output(), number, old.is_some(), new.is_some());
         let mut add = |(rowid, value): Image<'_, '_>| {
             if table.layout.has_rowid {
                 record.rowid(rowid);
             }
             for source in &table.sources {
-                let value = value(source.number)?.map_or_else(|| source.default_value(), Ok);
-                record.value(match value? {
+                let value = value(source.number).map_err(|failure| match failure.code & 0xff {
+                    ffi::SQLITE_NOMEM => too_large(
+                        table,
+                        failure.code,
+                        "SQLite is out of memory for a copy of it",
+                    ),
+                    _ => failure,
+                });
+                let value = value?.map_or_else(|| source.default_value(), Ok)?;
+                if let ValueRef::Blob(content) | ValueRef::Text(content) = value {
+                    bytes += content.len();
+                    if bytes > bytes_max {
+                        let why = format!("its old and new values exceed {bytes_max} bytes");
+                        return Err(too_large(table, ffi::SQLITE_TOOBIG, &why));
+                    }
+                }
+                record.value(match value {
                     ValueRef::Integer(whole) if source.is_real => ValueRef::Real(whole as f64),
                     value => value,
                 });
@@ -265,4 +291,13 @@ impl Recording {
         old.map_or(Ok(()), &mut add)?;
         new.map_or(Ok(()), &mut add)
     }
+}
+
+fn too_large(table: &Table, code: i32, why: &str) -> Failure {
+    let message = format!(
+        "a row of table {} is too large for change data capture: {why}; store smaller rows, raise \
+         -memory-limit on all nodes, or run `wallaby changes disable`",
+        table.layout.name
+    );
+    Failure::new(code, message)
 }

@@ -17,6 +17,8 @@ pub struct CaptureLimits {
     pub memory_bytes_max: usize,
     /// A transaction whose changes exceed this size fails.
     pub bytes_max: u64,
+    /// A transaction fails if the text and BLOBs of one row, before and after, exceed this size.
+    pub change_bytes_max: usize,
     /// A transaction fails if its file would leave less disk space than this.
     pub disk_reserve_bytes: u64,
 }
@@ -26,6 +28,7 @@ impl Default for CaptureLimits {
         Self {
             memory_bytes_max: 4 << 20,
             bytes_max: u64::MAX,
+            change_bytes_max: usize::MAX,
             disk_reserve_bytes: 0,
         }
     }

@@ -81,10 +81,7 @@ impl Tracker {
         if self.catalog.version != Some(version) {
             self.catalog = Arc::new(self.catalog.reload(connection, version)?);
         }
-        let mut recorder = self.capture.recorder();
-        recorder.transaction = Some(Recording::new(Arc::clone(&self.catalog)));
-        recorder.deleted_bytes_surplus = 0;
-        drop(recorder);
+        self.capture.recorder().begin(Arc::clone(&self.catalog));
         if connection.is_autocommit() {
             return Ok(());
         }
@@ -112,10 +109,10 @@ impl Tracker {
     /// is recorded until the commit.
     pub(crate) fn record_load(&self, tables: &[String]) {
         if self.capture.is_enabled() {
-            let mut recording = Recording::new(Arc::default());
+            let mut recorder = self.capture.recorder();
+            let recording = recorder.begin(Arc::default());
             RecordWriter::reset(recording.output(), ResetReason::Load, tables);
             recording.is_paused = true;
-            self.capture.recorder().transaction = Some(recording);
         }
     }
 
@@ -199,10 +196,12 @@ impl Tracker {
         let name = identifier(&table.layout.name);
         let mut rowid = 0;
         each_row(connection, format!("SELECT * FROM main.{name}"), |row| {
-            let values: Vec<_> = (0..row.column_count()).map(|it| row.value(it)).collect();
+            let values: Vec<_> = (0..row.column_count())
+                .map(|it| borrow(row.value_ref(it)))
+                .collect();
             let value = |column: i32| {
                 let value = usize::try_from(column).ok().and_then(|it| values.get(it));
-                Ok(value.map(borrow))
+                Ok(value.copied())
             };
             rowid += 1;
             self.capture

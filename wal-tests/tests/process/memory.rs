@@ -5,11 +5,15 @@ use std::net::TcpStream;
 use std::thread;
 use std::time::Duration;
 
-use serde_json::json;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::{Value, json};
 use wal_tests::client::Client;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::hrana::Stream;
 use wal_tests::usage::Usage;
+use wal_tests::webhook::{Mode, Receiver};
+use wal_tests::{process, scratch};
 
 const MIB: u64 = 1 << 20;
 
@@ -161,7 +165,7 @@ fn follower_returns_results_larger_than_memory() {
     let follower = 1 - cluster.wait_leader();
     let follower = cluster.address(follower).to_owned();
     let wide = |rows| series(rows, "n, printf('%.100000c', char(97 + n % 26))");
-    let check = |rows: &[Vec<serde_json::Value>], count: usize| {
+    let check = |rows: &[Vec<Value>], count: usize| {
         assert_eq!(rows.len(), count);
         for (row, (n, letter)) in rows.iter().zip((1..).zip(('a'..='z').cycle().skip(1))) {
             assert!(
@@ -171,7 +175,7 @@ fn follower_returns_results_larger_than_memory() {
         }
     };
     let values = |body: &str, result: usize| {
-        let mut parsed: serde_json::Value = serde_json::from_str(body).unwrap();
+        let mut parsed: Value = serde_json::from_str(body).unwrap();
         serde_json::from_value::<Vec<Vec<_>>>(parsed["results"][result]["values"].take()).unwrap()
     };
     check(
@@ -427,4 +431,119 @@ fn stalled_feeds_share_the_response_budget() {
         let is_complete = feed.body.len() > 12_000_000 && last.contains(r#""op":"end""#);
         is_complete.then_some(()).ok_or_else(|| last.to_owned())
     });
+}
+
+#[test]
+fn large_rows_reach_feeds_and_the_webhook_within_the_limit() {
+    let receiver = Receiver::start(Mode::Up, None);
+    let mut cluster = super::webhook::start(1, &receiver, &json!({}), &SMALL);
+    let address = &cluster.address(0).to_owned();
+    let feed = |query: &str| -> Vec<Value> {
+        let feed = client().get(address, &format!("/db/changes?{query}"));
+        let parse = |line| serde_json::from_str(line).unwrap();
+        feed.unwrap().body.lines().map(parse).collect()
+    };
+    cluster.wait("capture", |_| {
+        let last = feed("from=now").pop().unwrap();
+        (last["op"] == "end").then_some(()).ok_or(last.to_string())
+    });
+    // One change may have 8 MiB. As JSON, this text takes six times its size.
+    let fill = "CREATE TABLE t(v); CREATE TABLE small(v); INSERT INTO small VALUES(1); \
+                INSERT INTO t VALUES(zeroblob(6e6)); INSERT INTO t VALUES(printf('%.3000000c', \
+                char(1))); INSERT INTO small VALUES(2); INSERT INTO t VALUES(zeroblob(6e6))";
+    let filled = post(address, "/db/execute?transaction", fill);
+    assert!(!filled.contains("error"), "{filled}");
+    for excessive in [
+        "INSERT INTO t VALUES(zeroblob(9e6))",
+        "UPDATE t SET v = zeroblob(6e6 + 1) WHERE rowid = 1",
+    ] {
+        let body = post(address, "/db/execute?transaction", excessive);
+        let error = "a row of table t is too large for change data capture";
+        assert!(
+            body.contains(error) && body.contains("-memory-limit"),
+            "{body}"
+        );
+    }
+    // Feeds that cannot afford a row end before they read it.
+    thread::scope(|scope| {
+        for _ in 0..8 {
+            scope.spawn(|| {
+                client()
+                    .download(address, "/db/changes?from=start")
+                    .map(drop)
+            });
+        }
+    });
+    let events = cluster.wait("a complete feed", |_| {
+        let mut events = feed("from=start&tables=t");
+        let last = events.pop().unwrap();
+        (last["op"] == "end")
+            .then_some(events)
+            .ok_or(last.to_string())
+    });
+    let (blob, text) = (
+        STANDARD.encode(vec![0; 6_000_000]),
+        "\u{1}".repeat(3_000_000),
+    );
+    let values = |events: &[Value]| -> Vec<Value> {
+        let values = events.iter().filter_map(|it| it["after"].get("v"));
+        values
+            .map(|it| it.get("base64").unwrap_or(it).clone())
+            .collect()
+    };
+    assert!(json!(values(&events)) == json!([blob, text, blob]));
+    // Rows that a feed skips still count.
+    let places = |events: &[Value]| -> Value {
+        let rows = events.iter().filter(|it| it["op"] == "c");
+        rows.map(|it| json!([it["transaction"]["total_order"], it["transaction"]["last"]]))
+            .collect()
+    };
+    assert_eq!(places(&events), json!([[4, false], [5, false], [7, true]]));
+    assert_eq!(
+        places(&feed("from=start&tables=small")),
+        json!([[3, false], [6, true]])
+    );
+    let position = events[2]["source"]["position"].as_str().unwrap();
+    assert!(json!(values(&feed(&format!("from={position}")))) == json!([2, blob]));
+    cluster.wait("the webhook", |_| receiver.has_reached(3));
+    assert!(json!(values(&receiver.events())) == json!([1, blob, text, 2, blob]));
+    assert_within_small_limit(&cluster);
+}
+
+#[test]
+fn archive_of_a_large_write_stays_within_the_limit() {
+    let dir = scratch::on_disk();
+    let path = |name| dir.path().join(name).display().to_string();
+    let (url, key) = (format!("file://{}", path("archive")), path("key"));
+    assert!(process::run(&["archive", "keygen", &key]).status.success());
+    let flags = [
+        "-archive",
+        &url,
+        "-archive-key",
+        &key,
+        "-archive-pages-int=1s",
+        "-archive-verify=1s",
+    ];
+    let mut cluster = ProcessCluster::start(1, &Formation::Join, &[&SMALL[..], &flags].concat());
+    let address = &cluster.address(0).to_owned();
+    let fill = format!(
+        "CREATE TABLE t(v); INSERT INTO t {}",
+        series(20_000, "randomblob(4000)")
+    );
+    assert!(!post(address, "/db/execute?transaction", &fill).contains("error"));
+    let expected = client().snapshot(address).unwrap().bytes;
+    cluster.wait("the archive to have the write", |_| {
+        drop(std::fs::remove_file(path("restored")));
+        let restored = process::run(&["restore", &url, &path("restored"), "--archive-key", &key]);
+        let is_equal = std::fs::read(path("restored")).is_ok_and(|bytes| bytes == expected);
+        is_equal.then_some(()).ok_or(format!("{restored:?}"))
+    });
+    // The second of these began after the write was archived.
+    let verifications = |it: &ProcessCluster| it.log_text(0).matches("verification passed").count();
+    let before = verifications(&cluster);
+    cluster.wait("a verification", |cluster| {
+        let has_passed = verifications(cluster) >= before + 2;
+        has_passed.then_some(()).ok_or_else(String::new)
+    });
+    assert_within_small_limit(&cluster);
 }

@@ -28,7 +28,12 @@ const SHORT_LOG: [&str; 4] = [
 ];
 
 /// Starts a cluster with a configuration file. `config` overrides settings that suit a test.
-fn start(nodes: usize, receiver: &Receiver, config: &Value, flags: &[&str]) -> ProcessCluster {
+pub(super) fn start(
+    nodes: usize,
+    receiver: &Receiver,
+    config: &Value,
+    flags: &[&str],
+) -> ProcessCluster {
     let mut settings = json!({
         "endpoint": format!("http://{}/", receiver.address()),
         "max_batch_delay": 10_000_000,

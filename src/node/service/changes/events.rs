@@ -20,6 +20,8 @@ pub(super) struct CommitEvents {
     order: (u32, u64),
     /// An event is held back until the next one shows whether it ends a transaction.
     held: Option<ChangeEvent>,
+    /// Whether the consumer has had the chance to reserve memory for the row that is being read.
+    is_row_announced: bool,
 }
 
 impl CommitEvents {
@@ -43,6 +45,7 @@ impl CommitEvents {
             skipped: position.events,
             order: (0, 0),
             held: None,
+            is_row_announced: false,
         };
         events.push(&first)?;
         Ok(events)
@@ -62,21 +65,23 @@ impl CommitEvents {
         FeedPosition::at(header.cluster, self.commit.index, header.hash_after)
     }
 
-    /// The memory that the undelivered part of the commit occupies.
+    /// The memory that the undelivered part of the commit occupies, including all of a row that
+    /// has been read in part.
     pub(super) fn buffered_bytes(&self) -> usize {
-        self.commit.buffered_bytes() + self.decoder.capacity()
+        let held = self.held.as_ref().map_or(0, |it| it.change.values_bytes());
+        self.commit.buffered_bytes() + self.decoder.capacity() + held
     }
 
     fn push(&mut self, chunk: &Delta) -> Result<(), FeedError> {
         let index = self.commit.index;
         let rows = chunk.rows().map_err(|error| unreadable(index, &error))?;
-        self.decoder.push(&rows.ok_or(Gone::NotCaptured { index })?);
+        self.decoder.push(rows.ok_or(Gone::NotCaptured { index })?);
         Ok(())
     }
 
     /// Appends the events of `tables` to `events`, and subtracts the encoded size of all decoded
     /// changes from `budget_bytes`. Returns `true` at the end of the commit, and `false` if the
-    /// budget is used up first.
+    /// budget is used up first. A row that continues in the next chunk uses it up.
     pub(super) async fn read(
         &mut self,
         inner: &Arc<Inner>,
@@ -95,12 +100,21 @@ impl CommitEvents {
             *budget_bytes = budget_bytes.saturating_sub(buffered - self.decoder.len());
             if let Some((transaction, change)) = next {
                 let is_selected = tables.is_empty() || change.affects(is_selected);
-                let event = self.number(transaction, change);
+                self.count(transaction);
                 if is_selected && self.decoded.events > self.skipped {
-                    events.extend(self.held.replace(event).map(|previous| ChangeEvent {
-                        ends_transaction: previous.transaction != transaction,
-                        ..previous
-                    }));
+                    events.extend(self.release(transaction));
+                    self.held = Some(self.event(change));
+                }
+            } else if !self.is_row_announced
+                && let Some((transaction, table)) = self.decoder.next_row()
+            {
+                let is_selected = tables.is_empty() || is_selected(&table.name);
+                if is_selected && self.decoded.events >= self.skipped {
+                    events.extend(self.release(transaction));
+                    (self.is_row_announced, *budget_bytes) = (true, 0);
+                } else {
+                    self.decoder.skip_row();
+                    self.count(transaction);
                 }
             } else if let Some(chunk) = self.commit.next_chunk(inner).await? {
                 self.push(&chunk)?;
@@ -112,7 +126,16 @@ impl CommitEvents {
         Ok(false)
     }
 
-    fn number(&mut self, transaction: u32, change: Change) -> ChangeEvent {
+    /// Returns the held event, given the transaction of the next one.
+    fn release(&mut self, transaction: u32) -> Option<ChangeEvent> {
+        self.held.take().map(|previous| ChangeEvent {
+            ends_transaction: previous.transaction != transaction,
+            ..previous
+        })
+    }
+
+    /// Moves past one change.
+    const fn count(&mut self, transaction: u32) {
         let order = if self.order.0 == transaction {
             self.order.1 + 1
         } else {
@@ -120,6 +143,12 @@ impl CommitEvents {
         };
         self.order = (transaction, order);
         self.decoded.events += 1;
+        self.is_row_announced = false;
+    }
+
+    /// The event of the change that was counted last.
+    const fn event(&self, change: Change) -> ChangeEvent {
+        let (transaction, order) = self.order;
         ChangeEvent {
             change,
             index: self.commit.index,

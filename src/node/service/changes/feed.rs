@@ -143,7 +143,8 @@ impl ChangeFeed {
         self.position
     }
 
-    /// The memory that the feed holds until it is read further.
+    /// The memory that the feed holds until it is read further. A large row counts before it is
+    /// read, so a consumer that cannot afford it can drop the feed.
     #[must_use]
     pub fn buffered_bytes(&self) -> usize {
         let current = self.current.as_ref();

@@ -132,7 +132,7 @@ fn decode(spool: &RowSpool) -> Commit {
     let (mut decoder, mut events) = (ChangeDecoder::default(), Vec::new());
     for offset in (0..spool.len()).step_by(CHUNK_BYTES) {
         let bytes = CHUNK_BYTES.min((spool.len() - offset) as usize);
-        decoder.push(&spool.read(offset, bytes).unwrap());
+        decoder.push(spool.read(offset, bytes).unwrap());
         while let Some(event) = decoder.next_change().unwrap() {
             events.push(event);
         }
