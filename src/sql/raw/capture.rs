@@ -4,6 +4,7 @@ use std::ffi::{CStr, c_char, c_int, c_void};
 use std::ptr;
 use std::sync::Arc;
 
+use pages::HeapLimitExemption;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ffi};
 
@@ -71,6 +72,9 @@ unsafe extern "C" fn preupdate(
     if schema != c"main" {
         return;
     }
+    // Reading a new row expands its zeroblob in place. If that allocation fails, SQLite goes on to
+    // insert from a null pointer. `Limits::value_bytes_max` bounds the size.
+    let _exemption = (operation == ffi::SQLITE_INSERT).then(HeapLimitExemption::new);
     // SAFETY: the closures run within this callback, and the recorder copies each value at once.
     let old = |column| unsafe { read(database, ffi::sqlite3_preupdate_old, column) };
     // SAFETY: as above.

@@ -464,6 +464,9 @@ fn large_rows_reach_feeds_and_the_webhook_within_the_limit() {
             "{body}"
         );
     }
+    // Capture expands a zeroblob, which SQLite otherwise never holds in memory.
+    let expanded = "INSERT INTO t VALUES(zeroblob(30e6))";
+    assert!(post(address, "/db/execute?transaction", expanded).contains("-memory-limit"));
     // Feeds that cannot afford a row end before they read it.
     thread::scope(|scope| {
         for _ in 0..8 {
