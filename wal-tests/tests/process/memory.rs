@@ -297,7 +297,7 @@ fn schema_is_bounded_and_queries_succeed_at_its_limit() {
     assert!(is_rejected(load("/db/load", script.as_bytes()).body));
     let replaced = load("/db/load?replace=true", script.as_bytes());
     assert_eq!(replaced.status, 400, "{}", replaced.body);
-    let directory = wal_tests::scratch::in_memory();
+    let directory = scratch::in_memory();
     for views in [30, 200] {
         let path = directory.path().join(format!("{views}.db"));
         let file = rusqlite::Connection::open(&path).unwrap();
@@ -533,6 +533,7 @@ fn archive_of_a_large_write_stays_within_the_limit() {
         "CREATE TABLE t(v); INSERT INTO t {}",
         series(20_000, "randomblob(4000)")
     );
+    let idle_bytes = usage(&cluster, 0).peak_bytes;
     assert!(!post(address, "/db/execute?transaction", &fill).contains("error"));
     let expected = client().snapshot(address).unwrap().bytes;
     cluster.wait("the archive to have the write", |_| {
@@ -548,5 +549,7 @@ fn archive_of_a_large_write_stays_within_the_limit() {
         let has_passed = verifications(cluster) >= before + 2;
         has_passed.then_some(()).ok_or_else(String::new)
     });
+    let grown_mib = (usage(&cluster, 0).peak_bytes - idle_bytes) / MIB;
+    assert!(grown_mib < 60, "the peak grew by {grown_mib} MiB");
     assert_within_small_limit(&cluster);
 }
