@@ -167,8 +167,14 @@ async fn run(port: u16, tls: Option<Arc<ServerConfig>>, state: Arc<State>) {
 
 /// Serves connections. Dropping the future closes them and the port.
 async fn listen(port: u16, tls: Option<Arc<ServerConfig>>, state: &Arc<State>) {
-    let listener = TcpListener::bind(("127.0.0.1", port)).await;
-    let listener = listener.expect("failed to bind the receiver's port");
+    // A process that another test is starting can briefly hold the socket that probed the port.
+    let listener = loop {
+        match TcpListener::bind(("127.0.0.1", port)).await {
+            Ok(listener) => break listener,
+            Err(error) => eprintln!("cannot bind the receiver's port: {error}"),
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    };
     let mut connections = JoinSet::new();
     while let Ok((stream, _)) = listener.accept().await {
         let (tls, state) = (tls.clone(), Arc::clone(state));
