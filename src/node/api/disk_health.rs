@@ -9,10 +9,10 @@
 //! syncs, so a very slow disk can still stop all writes. The writer is then *late*, and a leader
 //! gives up leadership as it does for a hung disk.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
 
@@ -31,7 +31,8 @@ pub(crate) struct DiskHealth {
     /// The term in which this node has stopped acting as the leader, or 0.
     resigned_term: AtomicU64,
     resignation: Notify,
-    inline_reads: AtomicUsize,
+    inline_reads: Mutex<usize>,
+    inline_read_ended: Condvar,
 }
 
 /// What has been waiting for the disk for too long.
@@ -43,7 +44,7 @@ pub(crate) struct Verdict {
 }
 
 /// Counts a query that runs on a worker thread of an async runtime.
-pub(crate) struct InlineRead<'a>(&'a AtomicUsize);
+pub(crate) struct InlineRead<'a>(&'a DiskHealth);
 
 impl DiskHealth {
     /// Records the result of a look at the pending calls.
@@ -117,14 +118,25 @@ impl DiskHealth {
     pub(crate) fn inline_read(&self) -> Option<InlineRead<'_>> {
         // A program that chooses a single thread has no worker to keep free.
         let workers = Handle::current().metrics().num_workers().max(2);
-        let others = self.inline_reads.fetch_add(1, Ordering::AcqRel);
-        let counted = InlineRead(&self.inline_reads);
-        (others + 1 < workers && !self.is_stalled()).then_some(counted)
+        if self.is_stalled() {
+            return None;
+        }
+        let is_full = |others: &mut usize| *others + 1 >= workers;
+        let mut others = self.inline_reads.lock();
+        if is_full(&mut others) {
+            // They end within microseconds, which costs less than a handoff to the reader pool.
+            let ended = &self.inline_read_ended;
+            ended.wait_while_for(&mut others, is_full, INLINE_WAIT);
+        }
+        (!is_full(&mut others)).then(|| {
+            *others += 1;
+            InlineRead(self)
+        })
     }
 
     /// Whether a query runs on a worker thread.
     pub(crate) fn has_inline_reads(&self) -> bool {
-        self.inline_reads.load(Ordering::Acquire) > 0
+        *self.inline_reads.lock() > 0
     }
 
     /// Stops this node from acting as the leader of `term`, and ends the waits for its writer.
@@ -151,8 +163,11 @@ impl DiskHealth {
 
 impl Drop for InlineRead<'_> {
     fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::AcqRel);
+        *self.0.inline_reads.lock() -= 1;
+        self.0.inline_read_ended.notify_one();
     }
 }
 
 const HUNG_WAIT: Duration = Duration::from_secs(1);
+/// As long as an inline read may itself occupy a worker.
+const INLINE_WAIT: Duration = Duration::from_millis(1);

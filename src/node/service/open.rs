@@ -327,7 +327,7 @@ impl Assembly {
     }
 }
 
-/// Two for Raft and QUIC. Forwarded queries may use both, and a hung disk would then block them.
-const RAFT_THREADS: usize = 3;
+/// Raft and QUIC. A third thread would mostly be woken to find no work, at each commit.
+const RAFT_THREADS: usize = 2;
 /// Tasks stop at their next await. Only file I/O can take longer, and is not awaited beyond this.
 const TASK_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
