@@ -95,18 +95,9 @@ pub(crate) fn describe(
         caller: caller.cloned(),
         request: name,
         statements,
-        sql: excerpt(sql),
+        sql: RequestInfo::excerpt(sql),
         is_traced: context.traced.is_some(),
     }
-}
-
-/// The beginning of a statement, as listings show it.
-pub(crate) fn excerpt(sql: &str) -> String {
-    let mut end = sql.len().min(SQL_BYTES_MAX);
-    while !sql.is_char_boundary(end) {
-        end -= 1;
-    }
-    sql[..end].to_owned()
 }
 
 /// Returns the `X-Request-Id` header, if it is present and valid.
@@ -140,6 +131,5 @@ pub(crate) fn cancelled(
 
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 const REQUEST_ID_BYTES_MAX: usize = 64;
-const SQL_BYTES_MAX: usize = 200;
 /// Keeps an unreachable member from delaying the list of the other members' requests.
 const MEMBER_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);

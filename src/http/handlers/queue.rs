@@ -29,8 +29,6 @@ use node::{
     WriteSummary,
 };
 
-use crate::handlers::active_requests::excerpt;
-
 /// The configuration of the write queue.
 #[derive(Clone, Copy, Debug)]
 pub struct QueueOptions {
@@ -433,7 +431,7 @@ impl Worker {
             caller: caller.clone(),
             request: None,
             statements: statements.clone().count(),
-            sql: excerpt(statements.next().map_or("", |first| &first.sql)),
+            sql: RequestInfo::excerpt(statements.next().map_or("", |first| &first.sql)),
             is_traced: false,
         };
         let executing = self.node.execute_all(requests, ATTEMPT_TIMEOUT, caller);

@@ -37,6 +37,7 @@ pub struct ActiveRequests {
 }
 
 const SHARDS: usize = 64;
+const SQL_BYTES_MAX: usize = 200;
 const SLOW_AFTER: Duration = Duration::from_secs(1);
 /// The leader executes writes in order, so the one that holds the lock is among the oldest.
 const SLOW_WRITES_MAX: usize = 16;
@@ -61,6 +62,18 @@ pub struct RequestInfo {
     pub sql: String,
     /// Whether the request is traced across the cluster.
     pub is_traced: bool,
+}
+
+impl RequestInfo {
+    /// The beginning of a statement, for [`Self::sql`].
+    #[must_use]
+    pub fn excerpt(sql: &str) -> String {
+        let mut end = sql.len().min(SQL_BYTES_MAX);
+        while !sql.is_char_boundary(end) {
+            end -= 1;
+        }
+        sql[..end].to_owned()
+    }
 }
 
 /// An active request.
