@@ -433,6 +433,13 @@ fn stalled_feeds_share_the_response_budget() {
     });
 }
 
+/// The place of each inserted row in its transaction, and whether it is the last change.
+fn places(events: &[Value]) -> Value {
+    let rows = events.iter().filter(|it| it["op"] == "c");
+    rows.map(|it| json!([it["transaction"]["total_order"], it["transaction"]["last"]]))
+        .collect()
+}
+
 #[test]
 fn large_rows_reach_feeds_and_the_webhook_within_the_limit() {
     let receiver = Receiver::start(Mode::Up, None);
@@ -496,11 +503,6 @@ fn large_rows_reach_feeds_and_the_webhook_within_the_limit() {
     };
     assert!(json!(values(&events)) == json!([blob, text, blob]));
     // Rows that a feed skips still count.
-    let places = |events: &[Value]| -> Value {
-        let rows = events.iter().filter(|it| it["op"] == "c");
-        rows.map(|it| json!([it["transaction"]["total_order"], it["transaction"]["last"]]))
-            .collect()
-    };
     assert_eq!(places(&events), json!([[4, false], [5, false], [7, true]]));
     assert_eq!(
         places(&feed("from=start&tables=small")),
