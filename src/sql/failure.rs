@@ -78,3 +78,5 @@ pub(crate) const RESULT_TOO_LARGE: c_int = -1;
 pub(crate) const NO_STATEMENT: c_int = -2;
 /// The error code for a step whose text has several statements.
 pub(crate) const MANY_STATEMENTS: c_int = -3;
+/// The error code for work that ends while its client may still rely on a temporary object.
+pub(crate) const TEMPORARY_OBJECT_LOST: c_int = -4;

@@ -15,6 +15,7 @@ use super::pragmas::{self, Treatment};
 use super::run_time::time_limit_exceeded;
 use super::schema::{each_row, strings};
 use super::script::Script;
+use super::temporary;
 use super::validate::ValidationError;
 use super::violations::Violations;
 use pages::{Error, HeapAccount};
@@ -59,6 +60,10 @@ pub fn build(
             Failure::new(failure.code, format!("{failure}, at: {sql}"))
         })?;
         Ok(!connection.is_autocommit())
+    });
+    let summary = summary.and_then(|summary| {
+        let loss = temporary::check_discard(&connection, &[])?;
+        loss.map_or(Ok(summary), |loss| Err(loss.into()))
     });
     let mut summary = summary.map_err(|failure| {
         let exceeded = limit.filter(|_| is_over()).map(time_limit_exceeded);

@@ -30,7 +30,7 @@ use std::time::{Duration, Instant};
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ffi};
 
-use super::authorizer::Guard;
+use super::authorizer::{Guard, Mode};
 use super::cancellation::{CancelToken, Transition};
 use super::changes::recorder::Capture;
 use super::changes::tracker::Tracker;
@@ -40,8 +40,9 @@ use super::functions;
 use super::limits::Limits;
 use super::result_rows::RowFormat;
 use super::schema_log::SchemaChanges;
+use super::session::step::Step;
 use super::statement::{Executor, Scope};
-use super::temporary;
+use super::temporary::{self, Loss};
 use super::tokens;
 use super::values::{Reply, Request, RequestKind};
 pub use import::Import;
@@ -160,6 +161,8 @@ pub struct Writer {
     batch_time_max: Duration,
     ran_out_of_space: bool,
     foreign_keys_requested: Option<bool>,
+    /// Set while a request runs alone. Its temporary objects outlast each of its transactions.
+    keeps_temporary_objects: bool,
 }
 
 /// The outcome of one run of a batch.
@@ -211,6 +214,7 @@ impl Writer {
             batch_time_max: options.batch_time_max,
             ran_out_of_space: false,
             foreign_keys_requested: None,
+            keeps_temporary_objects: false,
         })
     }
 
@@ -298,13 +302,27 @@ impl Writer {
         let executor = &mut self.executor;
         executor.transaction.forget();
         executor.settings.reset_pragmas(connection)?;
-        if executor.guard.has_used_temp.load(Ordering::Relaxed) {
+        if executor.guard.has_used_temp.load(Ordering::Relaxed) && !self.keeps_temporary_objects {
             // Cached statements would bypass the authorizer, which detects temporary objects.
             executor.cache.clear();
             temporary::discard_objects(connection)?;
             executor.guard.has_used_temp.store(false, Ordering::Relaxed);
         }
         Ok(())
+    }
+
+    /// Applies [`temporary::check_discard`] at the end of a request or transaction.
+    fn temporary_loss(
+        &self,
+        connection: &Connection,
+        later: &[Step],
+    ) -> Result<Option<Loss>, Failure> {
+        let guard = &self.executor.guard;
+        if !guard.has_used_temp.load(Ordering::Relaxed) || self.keeps_temporary_objects {
+            return Ok(None);
+        }
+        guard.set_mode(Mode::Server);
+        temporary::check_discard(connection, later)
     }
 
     fn run_batch(&mut self, connection: &Connection, batch: Batch<'_>) -> BatchResult {

@@ -121,6 +121,7 @@ pub(crate) fn code_name(code: ErrorCode) -> &'static str {
             let name = position.and_then(|position| SQLITE_CODES.get(position));
             name.copied().unwrap_or("SQLITE_ERROR")
         }
+        ErrorCode::TemporaryObjectLost => "TEMPORARY_OBJECT_LOST",
         ErrorCode::TooLarge => "RESPONSE_TOO_LARGE",
         ErrorCode::TransactionTimeout => "TRANSACTION_TIMEOUT",
     }

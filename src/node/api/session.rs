@@ -30,6 +30,15 @@ pub(crate) enum TransactionState {
     /// The server has ended the transaction. Statements fail with this code until the client ends
     /// it too; running them in autocommit mode would commit half of the client's work.
     Aborted(ErrorCode),
+    /// No transaction is open, and none can begin. The session has lost a temporary object, so a
+    /// statement could change the permanent object of that name instead.
+    Unusable,
+}
+
+impl TransactionState {
+    pub(crate) const fn is_autocommit(self) -> bool {
+        matches!(self, Self::Autocommit | Self::Unusable)
+    }
 }
 
 /// Identifies a transaction in the cluster. It is also the ID of its commit in the reply cache.
@@ -95,7 +104,7 @@ impl Session {
     /// Whether the session is outside a transaction.
     #[must_use]
     pub const fn is_autocommit(&self) -> bool {
-        matches!(self.transaction, TransactionState::Autocommit)
+        self.transaction.is_autocommit()
     }
 
     /// Whether the session has a transaction open on the leader.

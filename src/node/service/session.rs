@@ -237,7 +237,7 @@ impl Runner {
     }
 
     fn is_autocommit(&self) -> bool {
-        matches!(self.transaction, TransactionState::Autocommit)
+        self.transaction.is_autocommit()
     }
 
     fn is_rolling_back(&self) -> bool {
@@ -264,12 +264,10 @@ impl Runner {
         self.cursor = handle.filter(|_| is_suspended && !is_open);
         self.stop = progress.stop;
         self.results.extend(progress.results);
-        let reason = match progress.stop {
-            Stop::NeedsTemporaryObject => TEMPORARY_OBJECT_LOST,
-            Stop::NeedsWriter if self.is_fetching => "a write cannot follow a streamed query",
-            _ => return,
-        };
-        self.failure = Some(StepError::new(ErrorCode::OTHER, reason));
+        if progress.stop == Stop::NeedsWriter && self.is_fetching {
+            let reason = "a write cannot follow a streamed query";
+            self.failure = Some(StepError::new(ErrorCode::OTHER, reason));
+        }
     }
 
     /// Fails the steps after a repeated COMMIT, if the first request may have run them too.
@@ -312,6 +310,9 @@ impl Runner {
             if mutants::is(Bug::AbortedTransactionContinues) {
                 self.end_transaction();
             }
+        }
+        if error.code == ErrorCode::TemporaryObjectLost {
+            self.transaction = TransactionState::Unusable;
         }
         self.failure = Some(error);
     }
@@ -395,8 +396,10 @@ impl Runner {
         {
             return Some(StepOutcome::Skipped);
         }
-        let TransactionState::Aborted(code) = self.transaction else {
-            return self.failure.clone().map(StepOutcome::Failed);
+        let code = match self.transaction {
+            TransactionState::Aborted(code) => code,
+            TransactionState::Unusable => return Some(self.unusable_outcome(step)),
+            _ => return self.failure.clone().map(StepOutcome::Failed),
         };
         let boundary = step.statement_boundary();
         if step.action == StepAction::Describe && boundary.is_some() {
@@ -426,7 +429,19 @@ impl Runner {
             ))),
         }
     }
-}
 
-const TEMPORARY_OBJECT_LOST: &str = "this request continues after a BEGIN, VACUUM or rollback that \
-    discards its temporary objects; create and use them within one transaction";
+    /// Only ROLLBACK succeeds, because a client would report its error instead of the first one.
+    fn unusable_outcome(&self, step: &Step) -> StepOutcome {
+        match (step.statement_boundary(), step.action) {
+            (Some(Boundary::Rollback), StepAction::Describe) => {
+                StepOutcome::Described(Description::default())
+            }
+            (Some(Boundary::Rollback), _) => StepOutcome::Executed(Execution::default()),
+            _ => StepOutcome::Failed(self.failure.clone().unwrap_or_else(|| {
+                let message = "this connection has lost a temporary object, so its statements \
+                    could affect the wrong table or miss a trigger; open a new connection";
+                StepError::new(ErrorCode::TemporaryObjectLost, message)
+            })),
+        }
+    }
+}

@@ -83,7 +83,4 @@ pub enum Stop {
     Commit,
     /// The last step ended the transaction that holds the connection without committing it.
     Rollback,
-    /// The remaining steps cannot run, because they name a temporary object that is discarded with
-    /// this batch. The name could refer to a table of the database instead.
-    NeedsTemporaryObject,
 }

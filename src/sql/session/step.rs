@@ -8,7 +8,9 @@ use std::time::Duration;
 use rusqlite::ffi;
 use serde::{Deserialize, Serialize};
 
-use crate::failure::{Failure, MANY_STATEMENTS, NO_STATEMENT, RESULT_TOO_LARGE};
+use crate::failure::{
+    Failure, MANY_STATEMENTS, NO_STATEMENT, RESULT_TOO_LARGE, TEMPORARY_OBJECT_LOST,
+};
 use crate::packed_rows::PackedRows;
 use crate::values::Statement;
 
@@ -204,6 +206,9 @@ pub enum ErrorCode {
     TransactionTimeout,
     /// The statement may or may not have been committed.
     OutcomeUnknown,
+    /// The steps or their transaction were rolled back, because they ended with a temporary object
+    /// on which later statements may depend. The session must not run any further statement.
+    TemporaryObjectLost,
 }
 
 impl ErrorCode {
@@ -237,6 +242,7 @@ impl From<Failure> for StepError {
             NO_STATEMENT => ErrorCode::NoStatement,
             MANY_STATEMENTS => ErrorCode::ManyStatements,
             RESULT_TOO_LARGE => ErrorCode::TooLarge,
+            TEMPORARY_OBJECT_LOST => ErrorCode::TemporaryObjectLost,
             ffi::SQLITE_RANGE => ErrorCode::Arguments,
             code => ErrorCode::Sqlite(code),
         };

@@ -139,6 +139,9 @@ impl Writer {
             };
             let written = self.executor.guard.take_written_tables();
             let mut summary = summary?;
+            if let Some(loss) = self.temporary_loss(connection, &[])? {
+                return Err(loss.into());
+            }
             // A rename is recorded under the old name only.
             let is_changed = |table: &str| written.contains(table) || !existing.contains(table);
             // Only statements that run on behalf of a client can be cancelled.

@@ -9,9 +9,10 @@ use rusqlite::Connection;
 use super::{Attempt, SqlCommit, Writer};
 use crate::cancellation::CancelToken;
 use crate::client_transaction::Savepoints;
+use crate::failure::Failure;
 use crate::run_time::RunTime;
 use crate::session::control::BeginMode;
-use crate::session::progress::{Progress, SessionState};
+use crate::session::progress::{Progress, SessionState, Stop};
 use crate::session::run::{ConnectionKind, Run};
 use crate::session::segment::Segment;
 use crate::session::step::StepError;
@@ -47,7 +48,8 @@ impl Writer {
     /// # Errors
     ///
     /// The transaction cannot continue, for example because the disk is full, or because all its
-    /// segments together have exceeded the time limit.
+    /// segments together have exceeded the time limit, or it cannot commit with its temporary
+    /// objects.
     pub fn run_interactive(
         &mut self,
         connection: &Connection,
@@ -64,7 +66,13 @@ impl Writer {
         );
         let result = run.steps(usize::MAX).map(|()| run.into_progress());
         self.executor.set_cancel_token(None);
-        Ok(self.executor.time_limit_failure().map_or(result, Err)?)
+        let progress = self.executor.time_limit_failure().map_or(result, Err)?;
+        if progress.stop == Stop::Commit
+            && let Some(loss) = self.temporary_loss(connection, &[])?
+        {
+            return Err(Failure::from(loss).into());
+        }
+        Ok(progress)
     }
 
     /// Returns the levels of the transaction if a reader could take it over: it is deferred, and

@@ -5,7 +5,7 @@ use rusqlite::Connection;
 use super::skips::{Skip, SkippedStatement, Skips};
 use super::{Writer, reject_request, scope_of};
 use crate::failure::{Failure, check_space};
-use crate::values::{Reply, Request};
+use crate::values::{Reply, Request, StatementResult};
 
 impl Writer {
     /// Runs one request inside the batch transaction. The inner error means that the request
@@ -69,7 +69,26 @@ impl Writer {
         }
         self.executor.settings.persist_foreign_keys();
         self.executor.end_request(connection, &mut reply.outcomes)?;
-        Ok(Ok(reply))
+        self.check_temporary_objects(connection, reply)
+    }
+
+    /// Fails every statement of a request that ends with a temporary object that must not be lost.
+    /// Some clients ignore the error of a whole request.
+    fn check_temporary_objects(
+        &self,
+        connection: &Connection,
+        mut reply: Reply,
+    ) -> Result<Result<Reply, Skip>, Failure> {
+        let Some(loss) = self.temporary_loss(connection, &[])? else {
+            return Ok(Ok(reply));
+        };
+        let failed = StatementResult::Failed(Failure::from(loss).message);
+        for outcome in &mut reply.outcomes {
+            if !matches!(outcome.result, StatementResult::Failed(_)) {
+                outcome.result = failed.clone();
+            }
+        }
+        Ok(Err(Skip::Request(reply)))
     }
 
     /// Runs a request with `transaction` atomically, inside a savepoint.
@@ -120,6 +139,6 @@ impl Writer {
             self.executor.end_request(connection, &mut [])?;
             self.executor.control.release_savepoint()?;
         }
-        Ok(Ok(reply))
+        self.check_temporary_objects(connection, reply)
     }
 }

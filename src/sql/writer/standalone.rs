@@ -14,18 +14,36 @@ use crate::run_time::time_limit_exceeded;
 use crate::tokens;
 use crate::values::{Reply, Request, Statement};
 
-const TEMPORARY_LOST: &str = "VACUUM discarded the temporary objects of this request, so the \
-    statements after it were not run; send VACUUM in a request of its own";
-
 impl Writer {
-    /// Runs each text that contains a VACUUM in autocommit mode, and the texts between them as
-    /// batches. The request commits in steps, so it is uncancellable from the start. A cancellation
-    /// still skips the texts that have not started.
+    /// Runs a request whose temporary objects last through all of its transactions.
     pub(super) fn run_standalone(
         &mut self,
         connection: &Connection,
         batch: Batch<'_>,
     ) -> BatchResult {
+        if let Err(failure) = self.reset_connection(connection) {
+            return BatchResult {
+                replies: vec![failure.into()],
+                sql_commit: SqlCommit::Done,
+            };
+        }
+        self.keeps_temporary_objects = true;
+        let mut end = self.run_texts(connection, batch);
+        self.keeps_temporary_objects = false;
+        let error = match self.temporary_loss(connection, &[]) {
+            Ok(loss) => loss.map(|loss| format!("the statements were committed, but {loss}")),
+            Err(failure) => Some(failure.message),
+        };
+        if let Some(reply) = end.replies.first_mut() {
+            reply.error = reply.error.take().or(error);
+        }
+        end
+    }
+
+    /// Runs each text that contains a VACUUM in autocommit mode, and the texts between them as
+    /// batches. The request commits in steps, so it is uncancellable from the start. A cancellation
+    /// still skips the texts that have not started.
+    fn run_texts(&mut self, connection: &Connection, batch: Batch<'_>) -> BatchResult {
         let [Write::Request(request)] = batch.requests else {
             unreachable!("the caller passes one request");
         };
@@ -48,12 +66,6 @@ impl Writer {
         for statements in request.statements.chunk_by(both_lack_it) {
             if batch.is_cancelled(0) || exceeded().is_some() {
                 reply.error = exceeded().map(|limit| time_limit_exceeded(limit).message);
-                break;
-            }
-            // A later statement could mistake a table of the database for a temporary one.
-            let has_used_temp = self.executor.guard.has_used_temp.load(Ordering::Relaxed);
-            if !is_first && has_used_temp && !has_vacuum(&statements[0]) {
-                reply.error = Some(TEMPORARY_LOST.to_owned());
                 break;
             }
             let before = self.executor.counters.current();
@@ -89,6 +101,10 @@ impl Writer {
             is_first = false;
             reply.error = reply.error.or(step_reply.error);
             reply.outcomes.extend(step_reply.outcomes);
+            // The failure may have undone a temporary table that hid one of the database.
+            if reply.error.is_some() && self.executor.guard.has_used_temp.load(Ordering::Relaxed) {
+                break;
+            }
         }
         BatchResult {
             replies: vec![reply],

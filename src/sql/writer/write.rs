@@ -23,24 +23,11 @@ impl From<Request> for Write {
 }
 
 impl Write {
-    /// The reply if this write fails as a whole. For steps, its only result has the error code.
+    /// The reply if this write fails as a whole.
     pub(super) fn failed_reply(&self, failure: Failure) -> Reply {
-        let Self::Steps(segment) = self else {
-            return failure.into();
-        };
-        let error = Some(failure.message.clone());
-        let progress = Progress {
-            results: vec![StepResult {
-                outcome: StepOutcome::Failed(failure.into()),
-                is_autocommit: true,
-            }],
-            state: segment.state,
-            result_bytes: 0,
-            stop: Stop::Finished,
-        };
-        Reply {
-            error,
-            ..progress.into()
+        match self {
+            Self::Request(_) => failure.into(),
+            Self::Steps(segment) => failed_steps(segment, failure),
         }
     }
 
@@ -57,5 +44,23 @@ impl Write {
             Self::Request(request) => request.weight(),
             Self::Steps(segment) => segment.weight(),
         }
+    }
+}
+
+/// The reply to steps that fail as a whole. Its only result has the error code.
+pub(super) fn failed_steps(segment: &Segment, failure: Failure) -> Reply {
+    let error = Some(failure.message.clone());
+    let progress = Progress {
+        results: vec![StepResult {
+            outcome: StepOutcome::Failed(failure.into()),
+            is_autocommit: true,
+        }],
+        state: segment.state,
+        result_bytes: 0,
+        stop: Stop::Finished,
+    };
+    Reply {
+        error,
+        ..progress.into()
     }
 }

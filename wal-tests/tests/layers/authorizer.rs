@@ -164,7 +164,8 @@ fn temporary_objects_end_with_their_request() {
                 replies.extend(writer.run(&connection, &batch[1..]).replies);
             }
             let has_failed = matches!(only(&replies[0]), StatementResult::Failed(_));
-            assert_eq!(has_failed, kind == RequestKind::Query, "{kind:?} {sql}");
+            let must_fail = kind == RequestKind::Query || sql.contains("TRIGGER");
+            assert_eq!(has_failed, must_fail, "{kind:?} {sql}");
             let StatementResult::Rows(rows) = only(&replies[1]) else {
                 panic!("rows expected");
             };

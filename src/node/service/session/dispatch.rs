@@ -34,7 +34,7 @@ impl Runner {
         let deadline = Instant::now() + self.timeout;
         let held = match self.transaction {
             TransactionState::Open(handle) => Some(handle),
-            TransactionState::Autocommit | TransactionState::Aborted(_) => self.cursor,
+            _ => self.cursor,
         };
         let plan = match held {
             Some(handle) if handle.reader.is_some() => Plan::Read,

@@ -3,8 +3,8 @@
 //!
 //! Replay with `WAL_SEED=n cargo test --workspace --test layers batch::`.
 use super::fixture::relaxed_options;
-use rusqlite::Connection;
 use rusqlite::types::ValueRef;
+use rusqlite::{Connection, ffi};
 use sql::{
     Request, RequestKind, SqlCommit, Statement, StatementResult, Value, Writer, WriterOptions,
 };
@@ -37,7 +37,23 @@ const TABLES: [&str; 7] = [
     "words",
 ];
 
+/// `more` and `renamed` hide a permanent table only at times.
+const TEMPORARY: [&str; 6] = [
+    "CREATE TEMP TABLE trap(x)",
+    "CREATE TABLE temp.more(x)",
+    "CREATE TEMP VIEW renamed AS SELECT 1",
+    "CREATE TEMP TRIGGER watch AFTER INSERT ON t BEGIN INSERT INTO log(what) VALUES(new.v);END",
+    "CREATE TEMP TABLE parent(id); INSERT INTO parent VALUES(99); DROP TABLE temp.parent",
+    "DROP TRIGGER temp.watch",
+];
+
+/// Stands for the error of a request that ends with a temporary object that must not be lost.
+const LOST: &str = "rolled back: temporary";
+
 fn random_sql(random: &mut Random) -> String {
+    if random.chance(3) {
+        return random.pick(&TEMPORARY).to_owned();
+    }
     let (a, b, c) = (
         random.number_below(12),
         random.number_below(12),
@@ -189,7 +205,34 @@ impl Oracle {
         }
     }
 
+    /// Runs a request, and then discards its temporary objects by continuing on a copy.
     fn run(&mut self, request: &Request) -> Results {
+        let mut texts = request.statements.iter();
+        if !texts.any(|it| it.sql.to_lowercase().contains("temp")) {
+            return self.run_statements(request);
+        }
+        let before = (copy(&self.connection), self.id, self.changes);
+        let mut results = self.run_statements(request);
+        let is_lost = "SELECT count(*) FROM temp.sqlite_schema \
+            WHERE type = 'trigger' OR name IN (SELECT name FROM main.sqlite_schema)";
+        if self
+            .connection
+            .query_row(is_lost, [], |row| row.get(0))
+            .unwrap()
+        {
+            (self.connection, self.id, self.changes) = before;
+            for result in &mut results.0 {
+                if !matches!(result, StatementResult::Failed(_)) {
+                    *result = StatementResult::Failed(LOST.to_owned());
+                }
+            }
+        } else {
+            self.connection = copy(&self.connection);
+        }
+        results
+    }
+
+    fn run_statements(&mut self, request: &Request) -> Results {
         let before = (self.id, self.changes);
         let mut results = Vec::new();
         if request.transaction {
@@ -285,7 +328,7 @@ impl Oracle {
             let wants_rows = statement.column_count() > 0
                 && (kind == RequestKind::Unified || !statement.readonly());
             // SAFETY: the connection is open and used by this thread alone.
-            unsafe { rusqlite::ffi::sqlite3_set_last_insert_rowid(connection.handle(), self.id) };
+            unsafe { ffi::sqlite3_set_last_insert_rowid(connection.handle(), self.id) };
             let mut values = Vec::new();
             let mut rows = statement.raw_query();
             let failure = loop {
@@ -323,6 +366,34 @@ impl Oracle {
             });
         }
         Ok(result.unwrap())
+    }
+}
+
+/// A new connection with the same main database and the same setting for foreign keys.
+fn copy(connection: &Connection) -> Connection {
+    let copy = Connection::open_in_memory().unwrap();
+    let main = c"main".as_ptr();
+    // SAFETY: both connections are open and used by this thread alone.
+    unsafe {
+        let backup = ffi::sqlite3_backup_init(copy.handle(), main, connection.handle(), main);
+        assert_eq!(ffi::sqlite3_backup_step(backup, -1), ffi::SQLITE_DONE);
+        ffi::sqlite3_backup_finish(backup);
+    }
+    let is_on = connection.pragma_query_value(None, "foreign_keys", |row| row.get::<_, bool>(0));
+    copy.pragma_update(None, "foreign_keys", is_on.unwrap())
+        .unwrap();
+    copy
+}
+
+/// Removes what the oracle does not predict: the types of columns, and the details of [`LOST`].
+fn simplify(result: &mut StatementResult) {
+    match result {
+        StatementResult::Rows(rows) => {
+            rows.types.clear();
+            rows.declared.clear();
+        }
+        StatementResult::Failed(error) if error.starts_with(LOST) => error.truncate(LOST.len()),
+        _ => {}
     }
 }
 
@@ -413,12 +484,7 @@ fn run_seed(seed: u64) -> u32 {
                     .collect(),
                 reply.error,
             );
-            for result in &mut got.0 {
-                if let StatementResult::Rows(rows) = result {
-                    rows.types.clear();
-                    rows.declared.clear();
-                }
-            }
+            got.0.iter_mut().for_each(simplify);
             // When a deferred foreign key fails a single statement, Wallaby rolls back to a
             // savepoint and restores the counters. Plain SQLite does not.
             if foreign_keys {

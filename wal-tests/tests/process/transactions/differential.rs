@@ -103,6 +103,15 @@ impl Session {
         batch.finish()
     }
 
+    /// Commits with a temporary object that would be lost. Nothing may remain of the transaction.
+    fn lose_temporary_object(&mut self, address: &str) {
+        for sql in ["COMMIT", "DELETE FROM checked"] {
+            let error = self.stream.execute(address, sql).unwrap_err();
+            assert_eq!(error.code(), Some("TEMPORARY_OBJECT_LOST"), "{error:?}");
+        }
+        self.oracle.execute("ROLLBACK").unwrap();
+    }
+
     /// Sends a pipeline and compares the responses with the oracle's.
     fn check(&mut self, address: &str, pipeline: Vec<Exchange>) {
         let (requests, expected): (Vec<Value>, Vec<Value>) = pipeline.into_iter().unzip();
@@ -235,6 +244,12 @@ fn run_sessions(cluster: &ProcessCluster, path: &Path, random: &mut Random, sign
         if closes {
             // This fails if no transaction is open.
             let _ = session.oracle.execute("ROLLBACK");
+            *session = Session::open(path);
+        } else if session.oracle.required_drop().is_some()
+            && !session.oracle.violates_foreign_keys()
+            && random.chance(15)
+        {
+            session.lose_temporary_object(cluster.address(random.below(cluster.size())));
             *session = Session::open(path);
         }
     }

@@ -41,6 +41,14 @@ impl Oracle {
         !violations.rows.is_empty()
     }
 
+    /// A statement that drops a temporary object with which a transaction cannot commit.
+    pub(super) fn required_drop(&self) -> Option<String> {
+        let drops = "SELECT format('DROP %s temp.%s', type, name) FROM temp.sqlite_schema \
+            WHERE name IN ('watch', 'checked', 'names')";
+        let row = self.query(drops).unwrap().rows.pop()?;
+        row[0].as_str().map(str::to_owned)
+    }
+
     pub(super) fn is_autocommit(&self) -> bool {
         self.connection.is_autocommit()
     }
@@ -51,7 +59,7 @@ impl Oracle {
         if self.is_autocommit() {
             self.is_interactive.set(false);
             // The one deliberate difference: temporary objects end with their transaction.
-            let cleanup = "DROP TRIGGER IF EXISTS temp.watch; DROP TABLE IF EXISTS temp.scratch";
+            let cleanup = "DROP TABLE IF EXISTS temp.scratch";
             self.connection.execute_batch(cleanup).unwrap();
         }
         result

@@ -7,7 +7,7 @@ use super::{Connection, cancel, client, rqlite, start, wait_listed};
 
 /// Uses every kind of temporary object to add the row `1:a,2:b` to `t`. It fails, or adds another
 /// value, if an earlier run left an object or an AUTOINCREMENT counter behind.
-const SCRIPT: [&str; 9] = [
+const SCRIPT: [&str; 10] = [
     "CREATE TEMP TABLE staging(id INTEGER PRIMARY KEY AUTOINCREMENT, v)",
     "CREATE UNIQUE INDEX temp.staging_v ON staging(v)",
     "CREATE VIRTUAL TABLE temp.words USING fts5(word)",
@@ -17,6 +17,7 @@ const SCRIPT: [&str; 9] = [
     "INSERT INTO staging(v) SELECT word FROM words('a OR b') ORDER BY 1",
     "INSERT INTO t SELECT * FROM summary",
     "UPDATE t SET v = NULL WHERE (SELECT count(*) FROM staging) != 3",
+    "DROP TRIGGER spy",
 ];
 
 fn in_transaction(end: &'static str) -> Vec<&'static str> {
@@ -67,7 +68,11 @@ fn temporary_objects_work_in_rqlite_requests() {
     }
     rqlite(&cluster, 0, "/db/execute", &in_transaction("ROLLBACK"));
     assert_only_rows_remain(&cluster, 6);
-    let shadowing = ["CREATE TEMP TABLE t AS SELECT 7", "SELECT * FROM t"];
+    let shadowing = [
+        "CREATE TEMP TABLE t AS SELECT 7",
+        "SELECT * FROM t",
+        "DROP TABLE t",
+    ];
     let results = rqlite(&cluster, 1, "/db/request", &shadowing);
     assert_eq!(results.rows(1), [[json!(7)]]);
     assert_only_rows_remain(&cluster, 6);
@@ -162,20 +167,155 @@ fn table_is_rebuilt_through_a_temporary_copy() {
     cluster.assert_healthy_logs();
 }
 
-/// These statements discard the request's temporary objects. A later statement that names one must
-/// not fall back to the permanent table of that name.
-#[test]
-fn discarded_temporary_table_does_not_expose_a_permanent_one() {
+const LOST: &str = "TEMPORARY_OBJECT_LOST";
+const ROWS: &str = "SELECT v FROM t";
+const INSERT: &str = "INSERT INTO main.t VALUES('undone')";
+
+/// Statements that leave an object that must not vanish silently, each with a part of the error.
+const HAZARDS: [(&str, &str); 8] = [
+    ("CREATE TEMP TABLE t(v)", "table t hides"),
+    ("CREATE TABLE \"temp\".T AS SELECT 1 AS v", "table T hides"),
+    ("CREATE TEMP VIEW t AS SELECT 1", "view t hides"),
+    ("CREATE VIRTUAL TABLE temp.t USING fts5(v)", "table t hides"),
+    (
+        "CREATE TEMP TABLE s(v); CREATE INDEX i ON s(v)",
+        "index i hides",
+    ),
+    (
+        "CREATE TEMP TABLE s(v); CREATE VIEW main.s AS SELECT 1",
+        "table s hides",
+    ),
+    (
+        "CREATE TEMP TRIGGER g AFTER DELETE ON t BEGIN SELECT 1; END",
+        "trigger g",
+    ),
+    (
+        "CREATE TRIGGER temp.g AFTER DELETE ON t BEGIN SELECT 1; END",
+        "trigger g",
+    ),
+];
+
+fn start_with_row() -> ProcessCluster {
     let cluster = start_with_table();
-    rqlite(&cluster, 0, "/db/execute", &["INSERT INTO t VALUES(1)"]);
-    for discarding in ["BEGIN", "VACUUM", "INSERT OR ROLLBACK INTO t VALUES(NULL)"] {
+    let statements = ["INSERT INTO t VALUES(1)", "CREATE INDEX i ON t(v)"];
+    rqlite(&cluster, 0, "/db/execute", &statements);
+    cluster
+}
+
+/// Returns the body of the response to a request that is sent to the follower.
+fn post(cluster: &ProcessCluster, path: &str, statements: &[&str]) -> String {
+    let (content_type, body) = match path.starts_with("/db/load") {
+        true => ("text/plain", statements.join(";\n") + ";"),
+        false => ("application/json", json!(statements).to_string()),
+    };
+    let response = client().post(cluster.address(1), path, content_type, body.as_bytes());
+    response.unwrap().body
+}
+
+#[test]
+fn request_that_would_lose_a_temporary_object_is_rolled_back() {
+    let mut cluster = start_with_row();
+    let paths = [
+        "/db/execute",
+        "/db/execute?transaction",
+        "/db/execute?queue&wait",
+        "/db/request",
+        "/db/load",
+    ];
+    for (hazard, error) in HAZARDS {
+        for path in paths {
+            let body = post(&cluster, path, &[INSERT, hazard]);
+            assert!(body.contains(error), "{path} {hazard}: {body}");
+            assert!(!body.contains("rows_affected"), "{path} {hazard}: {body}");
+        }
+    }
+    let script = ["CREATE TABLE t(v)", HAZARDS[0].0];
+    let body = post(&cluster, "/db/load?replace", &script);
+    assert!(body.contains(HAZARDS[0].1), "{body}");
+    // These hide nothing: indexes have names of their own, and so do SQLite's internal objects.
+    let harmless = [
+        "CREATE TEMP TABLE i(v)",
+        "CREATE TABLE s(id INTEGER PRIMARY KEY AUTOINCREMENT)",
+        "CREATE TEMP TABLE u(id INTEGER PRIMARY KEY AUTOINCREMENT)",
+    ];
+    rqlite(&cluster, 1, "/db/execute", &harmless);
+    assert_eq!(Connection::new(&cluster, 1).rows(ROWS), json!([[1]]));
+    cluster.assert_identical();
+    cluster.assert_healthy_logs();
+}
+
+#[test]
+fn temporary_table_survives_vacuum_in_its_request() {
+    let cluster = start_with_row();
+    let statements = [
+        "CREATE TEMP TABLE t(v NOT NULL)",
+        "VACUUM",
+        "INSERT OR ROLLBACK INTO t VALUES(NULL)",
+        "DELETE FROM t",
+        "DROP TABLE t",
+    ];
+    let body = post(&cluster, "/db/execute", &statements);
+    assert_eq!(body.matches("\"error\"").count(), 1, "{body}");
+    assert!(body.contains("NOT NULL"), "{body}");
+    for statements in [&statements[..2], &["VACUUM; CREATE TEMP TABLE t(v)"]] {
+        let body = post(&cluster, "/db/execute", statements);
+        assert!(body.contains("table t hides"), "{body}");
+    }
+    let results = rqlite(&cluster, 1, "/db/query?level=strong", &[ROWS]);
+    assert_eq!(results.rows(0), [[json!(1)]]);
+    cluster.assert_healthy_logs();
+}
+
+/// Asserts that no node runs a statement of the stream, even after ROLLBACK.
+#[track_caller]
+fn assert_unusable(cluster: &ProcessCluster, mut stream: Connection) {
+    for node in 0..2 {
+        assert!(stream.switch_to(cluster, node).is_autocommit());
+        let codes = stream.codes(&["DELETE FROM t", "ROLLBACK", "BEGIN", "DROP TABLE t", ROWS]);
+        assert_eq!(codes, [LOST, "ok", LOST, LOST, LOST]);
+    }
+    stream.stream.close(&stream.address).unwrap();
+    assert_eq!(Connection::new(cluster, 1).rows(ROWS), json!([[1]]));
+}
+
+#[test]
+fn stream_that_would_lose_a_temporary_object_rejects_statements() {
+    let mut cluster = start_with_row();
+    for (hazard, error) in HAZARDS {
+        let mut statements = vec![INSERT];
+        statements.extend(sql::split_statements(hazard));
         let mut stream = Connection::new(&cluster, 1);
-        let create = "CREATE TEMP TABLE t(v NOT NULL)";
-        let codes = stream.codes(&[create, discarding, "DELETE FROM t"]);
-        assert_eq!(codes[0], "ok", "{discarding}");
-        let rows = stream.rows("SELECT v FROM main.t");
-        assert_eq!(rows, json!([[1]]), "{discarding}: {codes:?}");
-        stream.stream.close(&stream.address).unwrap();
+        assert_eq!(stream.codes(&statements), vec![LOST; statements.len()]);
+        assert_unusable(&cluster, stream);
+        for (begin, end) in [("BEGIN", "COMMIT"), ("SAVEPOINT a", "RELEASE a")] {
+            let mut stream = Connection::new(&cluster, 1);
+            // A rollback removes the object in SQLite too.
+            for end in [&["ROLLBACK"][..], &[]] {
+                stream.run(&[&[begin][..], &statements, end].concat());
+            }
+            let message = stream.fails(end, LOST);
+            assert!(message.contains(error), "{hazard}: {message}");
+            assert_unusable(&cluster, stream);
+        }
+    }
+    cluster.assert_identical();
+    cluster.assert_healthy_logs();
+}
+
+/// These statements discard the temporary objects of a stream in the middle of its request.
+#[test]
+fn discarded_temporary_table_fails_the_rest_of_its_request() {
+    let cluster = start_with_row();
+    for name in ["t", "copy"] {
+        let create = format!("CREATE TEMP TABLE {name}(v NOT NULL)");
+        let abort = format!("INSERT OR ROLLBACK INTO {name} VALUES(NULL)");
+        let restore = format!("INSERT INTO main.t SELECT * FROM {name}");
+        for discarding in ["BEGIN", "VACUUM", &abort] {
+            let mut stream = Connection::new(&cluster, 1);
+            let codes = stream.codes(&[&create, discarding, "DELETE FROM t", &restore]);
+            assert_eq!(codes, [LOST; 4], "{name} {discarding}");
+            assert_unusable(&cluster, stream);
+        }
     }
     cluster.assert_healthy_logs();
 }

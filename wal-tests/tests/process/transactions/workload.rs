@@ -105,7 +105,9 @@ const SETTINGS: [&str; 14] = [
     "PRAGMA reverse_unordered_selects = OFF",
 ];
 
-const TEMPORARY: [&str; 5] = [
+const TEMPORARY: [&str; 7] = [
+    "CREATE TEMP TABLE checked(v DEFAULT #)",
+    "CREATE VIEW temp.names AS SELECT 'n#' AS name",
     "CREATE TEMP TABLE scratch(id INTEGER PRIMARY KEY AUTOINCREMENT, v)",
     "CREATE TEMP TABLE IF NOT EXISTS scratch AS SELECT id, name AS v FROM parent",
     "INSERT INTO scratch(v) VALUES(#) RETURNING id",
@@ -157,7 +159,11 @@ pub(super) fn statement(random: &mut Random, oracle: &Oracle) -> String {
         (33..44, false) if oracle.is_interactive() => &TEMPORARY,
         _ => return data_statement(random),
     };
-    expand(random, templates)
+    let sql = expand(random, templates);
+    let may_commit = ["COMMIT", "END", "RELEASE"]
+        .iter()
+        .any(|it| sql.starts_with(it));
+    oracle.required_drop().filter(|_| may_commit).unwrap_or(sql)
 }
 
 /// Returns a statement that reads or changes the database.
