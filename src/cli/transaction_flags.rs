@@ -10,10 +10,14 @@ use crate::cli::flag_values::parse_duration;
 /// The limits on transactions that span requests.
 #[derive(clap::Args)]
 pub(crate) struct TransactionFlags {
-    /// Total time that a transaction may hold the write lock without running a statement while
-    /// other writers wait. It is then rolled back.
+    /// Longest pause between two requests of a transaction that holds the write lock while other
+    /// writers wait. It is then rolled back.
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration)]
     transaction_idle_timeout: Duration,
+    /// Total time that such a transaction may spend between its requests while other writers wait.
+    /// `hold_limit` in the users file overrides it.
+    #[arg(long, value_name = "DURATION", default_value = "25s", value_parser = parse_duration)]
+    transaction_hold_timeout: Duration,
     /// Maximum age of a transaction or a cursor. An older transaction is rolled back.
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration)]
     transaction_timeout: Duration,
@@ -32,6 +36,7 @@ impl TransactionFlags {
     pub(crate) fn limits(&self) -> Result<TransactionLimits, ConfigError> {
         for (flag, timeout) in [
             ("transaction-idle-timeout", self.transaction_idle_timeout),
+            ("transaction-hold-timeout", self.transaction_hold_timeout),
             ("transaction-timeout", self.transaction_timeout),
         ] {
             check_duration(flag, timeout, TIMEOUT_MIN..=TIMEOUT_MAX)?;
@@ -41,6 +46,7 @@ impl TransactionFlags {
         check_range("transaction-max-readers", readers as u64, 1, 4096)?;
         Ok(TransactionLimits {
             idle_timeout: self.transaction_idle_timeout,
+            hold_timeout: self.transaction_hold_timeout,
             age_max: self.transaction_timeout,
             waiters_max: waiters,
             readers_max: readers,

@@ -13,6 +13,7 @@
 //! | `password` | an argon2id hash (`wallaby hash-password`), or plaintext as in rqlite |
 //! | `perms` | names of [`Permission`], `all`, or `join-read-replica` for `join-read-only` |
 //! | `time_limit` | how long the statements of a request may run; defaults to that of `*` |
+//! | `hold_limit` | replaces `-transaction-hold-timeout`; defaults to that of `*` |
 //!
 //! Other fields are ignored with a warning. If two entries have the same name, the later one wins.
 //!
@@ -104,9 +105,9 @@ pub enum EntryError {
     /// The password starts like an Argon2 hash but is not a usable one.
     #[error("{0}; create one with `wallaby hash-password`")]
     InvalidHash(PasswordError),
-    /// `time_limit` is not a duration.
-    #[error("`time_limit` must be a duration with a unit, such as \"5s\", or \"0s\" for no limit")]
-    InvalidTimeLimit,
+    /// The limit with this name is not a duration.
+    #[error("`{0}` must be a duration with a unit, such as \"5s\", or \"0s\" for no limit")]
+    InvalidLimit(&'static str),
     /// `-join-as` names a user whose password is stored only as a hash.
     #[error(
         "joining needs the plaintext password, but the entry has a hash; pass the password with \
@@ -144,8 +145,8 @@ pub struct Users {
 struct Table {
     users: HashMap<String, User>,
     anonymous: Permissions,
-    /// The time limit of the clients that have none of their own.
-    time_limit: Option<Duration>,
+    /// The limits of the clients that have none of their own.
+    limits: Limits,
     /// The estimated time of the most expensive hash in the file.
     hash_time_max: Duration,
     /// The number of plaintext passwords.
@@ -155,8 +156,14 @@ struct Table {
 struct User {
     secret: Secret,
     permissions: Permissions,
-    /// Zero means no limit.
-    time_limit: Option<Duration>,
+    limits: Limits,
+}
+
+/// The limits that an entry sets. Zero means no limit.
+#[derive(Clone, Copy, Default)]
+struct Limits {
+    time: Option<Duration>,
+    hold: Option<Duration>,
 }
 
 enum Secret {
@@ -184,6 +191,8 @@ struct Entry {
     perms: Option<Vec<String>>,
     #[serde(default)]
     time_limit: Option<Box<Value>>,
+    #[serde(default)]
+    hold_limit: Option<Box<Value>>,
     #[serde(flatten)]
     unknown: BTreeMap<String, IgnoredAny>,
 }
@@ -288,8 +297,19 @@ impl CredentialStore for Users {
 
     fn time_limit(&self, username: Option<&str>) -> Option<Duration> {
         let table = self.table.read();
-        let own = username.and_then(|username| table.users.get(username)?.time_limit);
-        own.or(table.time_limit).filter(|limit| !limit.is_zero())
+        let own = username.and_then(|username| table.users.get(username)?.limits.time);
+        own.or(table.limits.time).filter(|limit| !limit.is_zero())
+    }
+
+    fn hold_limit(&self, username: Option<&str>) -> Option<Duration> {
+        let table = self.table.read();
+        let own = username.and_then(|username| table.users.get(username)?.limits.hold);
+        let limit = own.or(table.limits.hold)?;
+        Some(if limit.is_zero() {
+            Duration::MAX
+        } else {
+            limit
+        })
     }
 }
 
@@ -339,7 +359,7 @@ impl Table {
         let mut table = Self {
             users: HashMap::new(),
             anonymous: Permissions::default(),
-            time_limit: None,
+            limits: Limits::default(),
             hash_time_max: Duration::ZERO,
             plain: 0,
         };
@@ -355,10 +375,12 @@ impl Table {
                     "ignoring an unknown field in the users file");
             }
             let permissions = permissions(file, position, entry);
-            let time_limit = entry.time_limit.as_deref().map(parse_time_limit);
-            let time_limit = time_limit.transpose().map_err(failed)?;
+            let limits = Limits {
+                time: parse_limit("time_limit", entry.time_limit.as_deref()).map_err(failed)?,
+                hold: parse_limit("hold_limit", entry.hold_limit.as_deref()).map_err(failed)?,
+            };
             if entry.username == WILDCARD_USER {
-                table.time_limit = time_limit;
+                table.limits = limits;
                 table.anonymous = permissions;
                 continue;
             }
@@ -382,7 +404,7 @@ impl Table {
             let user = User {
                 secret,
                 permissions,
-                time_limit,
+                limits,
             };
             if table.users.insert(entry.username.clone(), user).is_some() {
                 let username = &entry.username;
@@ -453,10 +475,13 @@ fn permissions(file: &Path, position: usize, entry: &Entry) -> Permissions {
     granted
 }
 
-fn parse_time_limit(value: &Value) -> Result<Duration, EntryError> {
-    let text = value.as_str().filter(|text| !text.starts_with('-'));
-    text.and_then(duration::parse)
-        .ok_or(EntryError::InvalidTimeLimit)
+fn parse_limit(name: &'static str, value: Option<&Value>) -> Result<Option<Duration>, EntryError> {
+    let parse = |value: &Value| {
+        let text = value.as_str().filter(|text| !text.starts_with('-'));
+        text.and_then(duration::parse)
+            .ok_or(EntryError::InvalidLimit(name))
+    };
+    value.map(parse).transpose()
 }
 
 /// Reads and parses the file, enforcing the limits on its size and number of users.

@@ -132,6 +132,11 @@ pub trait CredentialStore: fmt::Debug + Send + Sync {
     fn time_limit(&self, _username: Option<&str>) -> Option<Duration> {
         None
     }
+
+    /// The user's own [`hold_timeout`](crate::TransactionLimits::hold_timeout), if it has one.
+    fn hold_limit(&self, _username: Option<&str>) -> Option<Duration> {
+        None
+    }
 }
 
 /// The address under which a client is limited. IPv6 addresses are grouped by /64, because one host

@@ -81,6 +81,11 @@ impl Client {
         own.into_iter().chain(self.0.forwarded_time_limit).min()
     }
 
+    /// How long a transaction may keep other writers waiting, if the client has its own limit.
+    pub(crate) fn hold_limit(&self) -> Option<Duration> {
+        self.0.authorizer.store()?.hold_limit(self.user())
+    }
+
     /// Also applies the time limit of the node that forwarded the request.
     pub(crate) fn limit_time(&mut self, limit: Option<Duration>) {
         Arc::make_mut(&mut self.0).forwarded_time_limit = limit;

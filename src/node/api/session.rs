@@ -151,9 +151,12 @@ pub struct StaleSession;
 /// The limits on the interactive transactions of a node.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct TransactionLimits {
-    /// The total time for which a transaction may hold the write lock without running a statement
-    /// while other writers wait.
+    /// The longest pause between two requests of the transaction that holds the write lock, while
+    /// other writers wait.
     pub idle_timeout: Duration,
+    /// The limit for the sum of such pauses, unless the user has one of its own. `idle_timeout`
+    /// takes its place if that is longer.
+    pub hold_timeout: Duration,
     /// The maximum age of a transaction or a streamed cursor.
     pub age_max: Duration,
     /// The maximum number of transactions that wait for the write lock.
@@ -166,6 +169,8 @@ impl Default for TransactionLimits {
     fn default() -> Self {
         Self {
             idle_timeout: Duration::from_secs(5),
+            // Shorter than the default timeout of the writes that wait.
+            hold_timeout: Duration::from_secs(25),
             age_max: Duration::from_secs(600),
             waiters_max: 1024,
             readers_max: 64,

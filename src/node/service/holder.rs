@@ -12,6 +12,7 @@ use tokio::sync::oneshot;
 
 use super::node::Inner;
 use crate::api::active_requests;
+use crate::api::client::Client;
 use crate::api::disk_health::DiskHealth;
 use crate::api::session::{TransactionHandle, TransactionId, TransactionOwner};
 use crate::api::{LeaderError, RequestError};
@@ -244,12 +245,16 @@ impl Inner {
         match (target, self.readers()) {
             (Target::Writer, _) => self.writer_thread.submit(Job::Steps(Box::new(job))),
             (Target::Queue(resumed), _) => {
+                let client = job.guard.transaction.client.as_ref();
+                let own_limit = client.and_then(Client::hold_limit);
                 let idle_timeout = limits.idle_timeout;
+                let hold_timeout = own_limit.unwrap_or(limits.hold_timeout.max(idle_timeout));
                 self.writes.begin(
                     Begin {
                         job,
                         resumed,
                         idle_timeout,
+                        hold_timeout,
                     },
                     limits.waiters_max,
                 );

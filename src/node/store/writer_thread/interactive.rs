@@ -37,7 +37,10 @@ pub(crate) struct Begin {
     pub(crate) job: TransactionJob,
     /// For a demoted transaction, its levels and the last data entry in its snapshot.
     pub(crate) resumed: Option<(Savepoints, Position)>,
+    /// The limit for one pause between requests while others wait.
     pub(crate) idle_timeout: Duration,
+    /// The limit for the sum of those pauses.
+    pub(crate) hold_timeout: Duration,
 }
 
 impl Begin {
@@ -54,10 +57,30 @@ pub(super) struct Holder {
     queue: Arc<dyn BatchSource>,
     state: SessionState,
     idle_timeout: Duration,
+    hold_timeout: Duration,
     /// How long the transaction has kept others waiting without running a statement.
     idle_total: Duration,
     /// The part of `idle_total` since its last request.
     idle_current: Duration,
+}
+
+impl Holder {
+    /// Describes the limit that the transaction has exceeded, if any.
+    fn exceeded_limit(&self) -> Option<String> {
+        let (idle_timeout, hold_timeout) = (self.idle_timeout, self.hold_timeout);
+        if self.idle_current >= idle_timeout {
+            return Some(format!(
+                "it was idle for {idle_timeout:?} while other writers waited \
+                 (-transaction-idle-timeout); keep transactions short"
+            ));
+        }
+        (self.idle_total >= hold_timeout).then(|| {
+            format!(
+                "it kept other writers waiting for {hold_timeout:?} (-transaction-hold-timeout); \
+                 send fewer requests, commit more often, or give its user a longer `hold_limit`"
+            )
+        })
+    }
 }
 
 impl WriterThread {
@@ -95,23 +118,19 @@ impl WriterThread {
         };
         holder.idle_total += blocked.unwrap_or_default();
         holder.idle_current += blocked.unwrap_or_default();
-        let limit = holder.idle_timeout;
         if holder.transaction.ending().is_some() {
             self.release_write_lock();
         } else if !holder.queue.is_leader(holder.leader) {
             self.abort_transaction(lost(LEADER_CHANGED));
-        } else if holder.idle_total >= limit {
+        } else if let Some(reason) = holder.exceeded_limit() {
             let (owner, age) = (
                 &holder.transaction.owner,
                 holder.transaction.since.elapsed(),
             );
             let client = owner.client;
-            tracing::warn!(%client, ?age, "rolled back an idle transaction that blocked writers");
-            self.abort_transaction(timed_out(&format!(
-                "it was idle for {limit:?} in total while other writers waited \
-                 (-transaction-idle-timeout); keep transactions short"
-            )));
-        } else if holder.idle_current >= limit / DEMOTIONS_PER_IDLE_TIMEOUT {
+            tracing::warn!(%client, ?age, reason, "rolled back a transaction that blocked writers");
+            self.abort_transaction(timed_out(&reason));
+        } else if holder.idle_current >= holder.idle_timeout / DEMOTIONS_PER_IDLE_TIMEOUT {
             self.demote();
         }
     }
@@ -172,6 +191,7 @@ impl WriterThread {
             queue,
             state,
             idle_timeout: begin.idle_timeout,
+            hold_timeout: begin.hold_timeout,
             idle_total: Duration::ZERO,
             idle_current: Duration::ZERO,
         });

@@ -28,22 +28,28 @@ fn idle_time_counts_only_while_others_wait() {
     });
 }
 
-/// A client cannot keep the lock by sending a statement just before each timeout.
+/// A busy client outlasts the idle timeout, but cannot keep the lock by sending a statement just
+/// before each one.
 #[test]
-fn idle_time_accumulates() {
+fn active_holder_is_bounded_by_the_hold_timeout() {
     simulated(|| {
         let idle_timeout = Duration::from_secs(1);
-        let (cluster, leader) = start(|options| options.transactions.idle_timeout = idle_timeout);
-        let mut client = Connection::writing(&cluster, leader, 1);
-        let waiting = cluster.begin(leader, &["INSERT INTO t VALUES(2)"], WAIT_TIMEOUT);
-        let outcomes = [(); 3].map(|()| {
-            sleep(idle_timeout * 2 / 5);
-            client.run(&cluster, leader, READ)
+        let (cluster, leader) = start(|options| {
+            options.transactions.idle_timeout = idle_timeout;
+            options.transactions.hold_timeout = idle_timeout * 3;
         });
         let timed_out = Err(ErrorCode::TransactionTimeout);
-        assert_eq!(outcomes, [Ok(vec![1]), Ok(vec![1]), timed_out]);
-        cluster.outcome(waiting).unwrap();
-        assert_rows(&cluster, &[2]);
+        for (n, pauses, commit) in [(1, 7, Ok(vec![])), (2, 8, timed_out)] {
+            let mut client = Connection::writing(&cluster, leader, n);
+            let waiting = cluster.begin(leader, &["INSERT INTO t VALUES(0)"], WAIT_TIMEOUT);
+            for pause in 1..=pauses {
+                sleep(idle_timeout * 2 / 5);
+                assert_eq!(client.run(&cluster, leader, READ).is_ok(), pause < 8);
+            }
+            assert_eq!(client.run(&cluster, leader, "COMMIT"), commit);
+            cluster.outcome(waiting).unwrap();
+        }
+        assert_rows(&cluster, &[1, 0, 0]);
     });
 }
 

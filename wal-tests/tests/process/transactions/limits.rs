@@ -2,11 +2,12 @@
 
 use std::io::Write as _;
 
-use serde_json::json;
+use serde_json::{Value, json};
 use wal_tests::hrana::{execute_request, statement};
 
 use super::{Connection, client, listed, rqlite, start, wait_listed, wait_none_listed};
 use crate::security::raw::connect;
+use crate::security::users::{UsersFile, as_user, harness_user, user};
 
 const VALUES: &str = "SELECT v FROM t";
 
@@ -33,6 +34,39 @@ fn idle_holder_is_rolled_back_only_when_others_wait() {
     }
     holder.fails("COMMIT", "TRANSACTION_TIMEOUT");
     assert_eq!(holder.rows(VALUES), json!([["kept"]]));
+    cluster.assert_healthy_logs();
+}
+
+/// The flags allow ten minutes, so only the user's own limit can end the transaction.
+#[test]
+fn hold_limit_of_a_user_replaces_the_flag() {
+    let mut brief = user("brief", &["query", "execute"]);
+    brief["hold_limit"] = json!("100ms");
+    let mut patient = user("patient", &["all"]);
+    patient["hold_limit"] = json!("0s");
+    let mut anonymous = harness_user();
+    anonymous["hold_limit"] = json!("1ms");
+    let file = UsersFile::new(&json!([anonymous, brief, patient]));
+    let mut cluster = start(2, &["-auth", file.text(), "-join-as", "patient"]);
+    let [mut brief, mut patient] =
+        ["brief", "patient"].map(|name| Connection::new(&cluster, 1).with_user(name));
+    brief.run(&["CREATE TABLE t(v)", "BEGIN", "INSERT INTO t VALUES('lost')"]);
+    patient.run(&["BEGIN", "INSERT INTO t VALUES('kept')"]);
+    let message = brief.fails("COMMIT", "TRANSACTION_TIMEOUT");
+    assert!(message.contains("`hold_limit`"), "{message}");
+    let waiter = brief.spawn("BEGIN IMMEDIATE");
+    cluster.wait("the waiter to outlast the other limits", |cluster| {
+        let entries = listed(cluster, 0, &[&as_user("patient")]);
+        let is_old = |it: &Value| it["user"] == "brief" && it["age_ms"].as_f64() > Some(500.0);
+        entries
+            .iter()
+            .any(is_old)
+            .then_some(())
+            .ok_or(format!("{entries:?}"))
+    });
+    patient.run(&["COMMIT"]);
+    waiter.join().unwrap().1.unwrap();
+    assert_eq!(patient.rows(VALUES), json!([["kept"]]));
     cluster.assert_healthy_logs();
 }
 
