@@ -21,12 +21,12 @@ pub(crate) struct TransactionFlags {
     /// Maximum age of a transaction or a cursor. An older transaction is rolled back.
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration)]
     transaction_timeout: Duration,
-    /// Maximum number of transactions that wait for the write lock. Further ones fail with
-    /// a busy error.
+    /// Maximum number of transactions that wait for the write lock, and of those that wait for a
+    /// read connection. Further ones fail with a busy error.
     #[arg(long, value_name = "N", default_value_t = 1024)]
     transaction_max_waiters: usize,
     /// Maximum number of read-only transactions and cursors on this node, each of which has its own
-    /// database connection.
+    /// database connection. Further ones wait.
     #[arg(long, value_name = "N", default_value_t = 64)]
     transaction_max_readers: usize,
 }

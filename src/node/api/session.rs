@@ -159,7 +159,8 @@ pub struct TransactionLimits {
     pub hold_timeout: Duration,
     /// The maximum age of a transaction or a streamed cursor.
     pub age_max: Duration,
-    /// The maximum number of transactions that wait for the write lock.
+    /// The maximum number of transactions that wait for the write lock, and of those that wait for
+    /// a read connection.
     pub waiters_max: usize,
     /// The maximum number of read transactions and streamed cursors. Each holds a connection.
     pub readers_max: usize,

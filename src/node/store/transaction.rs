@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedMutexGuard, oneshot};
 
-use super::transactions::Transactions;
+use super::transactions::{ReaderSlot, Transactions};
 use crate::api::LeaderError;
 use crate::api::active_requests::ActiveRequestReport;
 use crate::api::auth::Permission;
@@ -64,6 +64,8 @@ pub(crate) enum Location {
 pub(crate) struct ReadTransaction {
     /// `None` while a segment runs.
     pub(crate) held: Option<HeldReader>,
+    /// `None` once another transaction has taken it.
+    pub(crate) slot: Option<ReaderSlot>,
     /// For a demoted transaction, the last data entry in its snapshot.
     pub(crate) base: Option<Position>,
     /// The size of the WAL when the reader began to keep it from being reset.
@@ -149,12 +151,12 @@ impl Transaction {
 
     /// Moves the transaction from the writer to a reader. Returns `false` if a request has arrived,
     /// the transaction has ended, or there are too many readers.
-    pub(crate) fn demote(&self, open: impl FnOnce() -> Option<ReadTransaction>) -> bool {
-        let registry = self.registry.upgrade();
-        let Some(reader) = registry
-            .filter(|it| it.make_reader_slot(&self.owner))
-            .and_then(|_| open())
-        else {
+    pub(crate) fn demote(&self, open: impl FnOnce(ReaderSlot) -> Option<ReadTransaction>) -> bool {
+        let slot = |registry: Arc<Transactions>| {
+            let free = registry.free_reader_slot();
+            free.or_else(|| registry.evict_reader(&self.owner))
+        };
+        let Some(reader) = self.registry.upgrade().and_then(slot).and_then(open) else {
             return false;
         };
         let mut state = self.state.lock();

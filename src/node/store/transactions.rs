@@ -1,12 +1,15 @@
 //! The registry of the interactive transactions that a node holds, and of recently ended ones.
 
 use std::collections::{HashMap, VecDeque};
+use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::transaction::{Ending, Location, Transaction, lost, revoked, timed_out};
+use crate::api::RequestError;
 use crate::api::counters::{Counters, NodeCounter};
 use crate::api::session::{TransactionId, TransactionLimits, TransactionOwner};
 use sql::{ErrorCode, HeldReader};
@@ -16,7 +19,14 @@ pub(crate) struct Transactions {
     pub(crate) limits: TransactionLimits,
     counters: Arc<Counters<NodeCounter>>,
     state: Mutex<State>,
+    /// One permit for each read connection that transactions may hold.
+    reader_slots: Arc<Semaphore>,
+    /// One permit for each request that may wait for such a slot.
+    reader_waiters: Semaphore,
 }
+
+/// The right to hold a read connection between requests.
+pub(crate) type ReaderSlot = OwnedSemaphorePermit;
 
 #[derive(Default)]
 struct State {
@@ -34,6 +44,8 @@ impl Transactions {
             limits,
             counters: Arc::clone(counters),
             state: Mutex::default(),
+            reader_slots: Arc::new(Semaphore::new(limits.readers_max)),
+            reader_waiters: Semaphore::new(limits.waiters_max),
         })
     }
 
@@ -97,20 +109,60 @@ impl Transactions {
         readers
     }
 
-    /// Returns whether a transaction of `owner` may hold a read connection. At the limit, this
-    /// evicts a reader that has exceeded the idle timeout, or else one of the client that has the
-    /// most. Neither abandoned readers nor one client can therefore block new readers.
-    pub(crate) fn make_reader_slot(&self, owner: &TransactionOwner) -> bool {
-        let readers = self.readers();
-        if readers.len() < self.limits.readers_max {
-            return true;
+    /// Takes a slot that is free, and for which no request waits.
+    pub(crate) fn free_reader_slot(&self) -> Option<ReaderSlot> {
+        Arc::clone(&self.reader_slots).try_acquire_owned().ok()
+    }
+
+    /// Waits for a slot, in order of arrival. A request that has waited for a while may evict.
+    ///
+    /// # Errors
+    ///
+    /// `Busy` at the deadline, or if too many requests wait.
+    pub(crate) async fn wait_reader_slot(
+        &self,
+        owner: &TransactionOwner,
+        deadline: Instant,
+    ) -> Result<ReaderSlot, RequestError> {
+        let busy = |reason| {
+            RequestError::Busy(format!(
+                "too many read transactions and cursors are open on this node \
+                 (-transaction-max-readers), and {reason}; try again later"
+            ))
+        };
+        let waiter = self.reader_waiters.try_acquire();
+        let _waiter = waiter.map_err(|_| busy("too many wait (-transaction-max-waiters)"))?;
+        let mut freed = pin!(Arc::clone(&self.reader_slots).acquire_owned());
+        loop {
+            let left = deadline.saturating_duration_since(Instant::now());
+            if let Ok(slot) = tokio::time::timeout(left.min(EVICT_AFTER), &mut freed).await {
+                return Ok(slot.expect("the semaphore is never closed"));
+            }
+            if let Some(slot) = self.evict_reader(owner) {
+                return Ok(slot);
+            }
+            if left <= EVICT_AFTER {
+                return Err(busy("none has ended within the timeout"));
+            }
         }
+    }
+
+    /// Takes the slot of a reader that has exceeded the idle timeout, or else of the client that
+    /// has the most. Neither abandoned readers nor one client can therefore block new readers.
+    pub(crate) fn evict_reader(&self, owner: &TransactionOwner) -> Option<ReaderSlot> {
+        let evict = |reader: &Transaction, error| {
+            let slot = reader.with_location(|location| match location {
+                Location::Reader(reader) => reader.slot.take(),
+                _ => None,
+            });
+            slot.inspect(|_| reader.abort(error))
+        };
+        let readers = self.readers();
         let idlest = readers.iter().max_by_key(|reader| reader.idle());
         if let Some(idlest) = idlest.filter(|it| it.idle() >= Some(self.limits.idle_timeout)) {
             let reason =
                 "it was idle while all read connections were in use (-transaction-max-readers)";
-            idlest.abort(timed_out(reason));
-            return true;
+            return evict(idlest, timed_out(reason));
         }
         let count = |owner: &TransactionOwner| {
             let owned = readers.iter().filter(|it| it.owner.is_same_client(owner));
@@ -121,7 +173,7 @@ impl Transactions {
             .max_by_key(|it| (count(&it.owner), it.idle()));
         let victim = victim.filter(|it| count(&it.owner) > count(owner) + 1);
         let reason = "its client held most of the read connections (-transaction-max-readers)";
-        victim.inspect(|it| it.abort(lost(reason))).is_some()
+        evict(victim?, lost(reason))
     }
 
     /// Rolls back the largest idle readers while together they hold too much of SQLite's heap. A
@@ -189,6 +241,8 @@ impl Transactions {
     }
 }
 
+/// Most transactions are shorter, so a burst of readers queues without rolling any back.
+const EVICT_AFTER: Duration = Duration::from_secs(1);
 /// Idle readers may hold a quarter of SQLite's heap.
 const IDLE_HEAP_DIVISOR: u64 = 4;
 const ABANDONED_AFTER: Duration = Duration::from_secs(30);
@@ -218,6 +272,7 @@ mod tests {
         let reader = |wal_bytes| {
             Location::Reader(ReadTransaction {
                 held: None,
+                slot: None,
                 base: None,
                 wal_bytes,
             })

@@ -21,6 +21,7 @@ use crate::service::node::{Inner, REPAIRS_MAX, await_reader};
 use crate::service::read_index::ReadIndexKey;
 use crate::service::routing::{NoLeaderPolicy, RequestKey, Route};
 use crate::store::transaction::{Location, ReadTransaction, lost};
+use crate::store::transactions::ReaderSlot;
 use sql::{
     ErrorCode, Execution, HeldReader, Plan, Progress, Request, RequestKind, StatementResult,
     StepError, StepOutcome, StepResult, StepsError, Stop,
@@ -107,7 +108,29 @@ impl Runner {
                 caught_up => break caught_up?,
             }
         }
-        let inner = self.node.inner()?;
+        let mut slot = None;
+        loop {
+            let inner = self.node.inner()?;
+            let (reply, held) = self.run_on_reader(inner, deadline).await?;
+            let Some(held) = held else {
+                return Ok((reply, None));
+            };
+            let transactions = &inner.cluster.transactions;
+            if let Some(slot) = slot.take().or_else(|| transactions.free_reader_slot()) {
+                return Ok((reply, Some(self.hold(inner, held, slot))));
+            }
+            // A waiting request holds no connection. Its steps have only read, and run again.
+            drop((reply, held));
+            slot = Some(Box::pin(transactions.wait_reader_slot(&self.owner, deadline)).await?);
+        }
+    }
+
+    /// Returns the reply of a reader, and its connection if the session still needs it.
+    async fn run_on_reader(
+        &self,
+        inner: &Inner,
+        deadline: Instant,
+    ) -> Result<(SessionReply, Option<HeldReader>), RequestError> {
         inner.check_readable()?;
         let cancel_token = client::cancel_token();
         let _cancel_on_drop = cancel_token.drop_guard();
@@ -126,10 +149,7 @@ impl Runner {
                 .submit_steps(self.segment.clone(), None, cancel_token.clone(), done)
                 .map_err(|full| RequestError::Overloaded(full.to_string()))?;
             match disk.unless_hung(await_reader(deadline, read)).await?? {
-                Ok((progress, held)) => {
-                    let handle = held.map(|held| self.hold(inner, held)).transpose()?;
-                    return Ok((SessionReply::Ran(progress), handle));
-                }
+                Ok((progress, held)) => return Ok((SessionReply::Ran(progress), held)),
                 Err(StepsError::Failed(error)) => return Ok((SessionReply::Failed(error), None)),
                 Err(StepsError::Corrupt(page)) => {
                     inner.cluster.repairs.wait_repaired(page, deadline).await?;
@@ -142,17 +162,11 @@ impl Runner {
     }
 
     /// Registers the connection that a read-only transaction or a suspended query keeps.
-    fn hold(&self, inner: &Inner, held: HeldReader) -> Result<TransactionHandle, RequestError> {
+    fn hold(&self, inner: &Inner, held: HeldReader, slot: ReaderSlot) -> TransactionHandle {
         let cluster = &inner.cluster;
-        if !cluster.transactions.make_reader_slot(&self.owner) {
-            return Err(RequestError::Busy(
-                "too many read transactions and cursors are open on this node \
-                 (-transaction-max-readers); try again later"
-                    .to_owned(),
-            ));
-        }
         let reader = Location::Reader(ReadTransaction {
             held: Some(held),
+            slot: Some(slot),
             base: None,
             wal_bytes: cluster.watches.db_stats.borrow().wal_bytes,
         });
@@ -160,11 +174,7 @@ impl Runner {
         let transaction = cluster.transactions.insert(id, self.owner.clone(), reader);
         cluster.transactions.limit_memory();
         transaction.show(self.segment.steps.last().map_or("", |it| &it.statement.sql));
-        Ok(TransactionHandle::new(
-            id,
-            Some(cluster.membership.raft_id()),
-            0,
-        ))
+        TransactionHandle::new(id, Some(cluster.membership.raft_id()), 0)
     }
 
     /// Runs steps in a batch on the leader. As on rqlite's API, a forwarded write has a key.

@@ -144,11 +144,12 @@ impl WriterThread {
         let Some(savepoints) = open.writer.savepoints_if_unwritten() else {
             return;
         };
-        let reader = || {
+        let reader = |slot| {
             let readers = self.context.watch_senders.readers.get()?;
             Some(ReadTransaction {
                 // On failure, the transaction keeps the lock until its idle timeout.
                 held: Some(readers.adopt(savepoints, &holder.state).ok()?),
+                slot: Some(slot),
                 base: self.context.gate_state.applied_state.positions().data,
                 wal_bytes: open.wal_bytes(),
             })

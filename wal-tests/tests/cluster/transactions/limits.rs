@@ -199,3 +199,35 @@ fn only_idle_readers_lose_their_slots() {
         assert_eq!(evicted, Err(ErrorCode::TransactionTimeout));
     });
 }
+
+#[test]
+fn readers_wait_for_a_slot_in_order_of_arrival() {
+    simulated(|| {
+        let (cluster, leader) = start(|options| {
+            no_idle_timeout(options);
+            options.transactions.readers_max = 1;
+            options.transactions.waiters_max = 3;
+        });
+        let [follower, _] = others(leader);
+        let mut reader = Connection::begin(&cluster, follower, READONLY);
+        let [first, disconnecting, second] = [(); 3].map(|()| {
+            let begin = Connection::default().send(&cluster, follower, READONLY);
+            sleep(Duration::from_millis(700));
+            begin
+        });
+        let excess = Connection::default().run(&cluster, follower, READONLY);
+        assert_eq!(excess, Err(ErrorCode::BUSY));
+        disconnecting.abort();
+        let mut rows = Vec::new();
+        for (n, begin) in [(1, first), (2, second)] {
+            let _ = cluster.commit(leader, &[&format!("INSERT INTO t VALUES({n})")]);
+            rows.push(n);
+            sleep(Duration::from_secs(1));
+            assert!(!begin.is_finished());
+            reader.must(&cluster, follower, "COMMIT");
+            reader.receive(&cluster, begin).unwrap();
+            assert_eq!(reader.run(&cluster, follower, READ), Ok(rows.clone()));
+            wait_transactions(&cluster, follower, [0, 1, 0]);
+        }
+    });
+}

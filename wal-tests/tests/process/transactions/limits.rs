@@ -138,27 +138,35 @@ fn transactions_end_at_the_age_limit() {
 }
 
 #[test]
-fn excess_waiters_and_readers_are_rejected() {
-    let flags = [
-        ["-transaction-max-waiters", "1"],
-        ["-transaction-max-readers", "1"],
-    ];
-    let mut cluster = start(1, flags.as_flattened());
-    let [mut holder, mut reader, mut excess] = [(); 3].map(|()| Connection::new(&cluster, 0));
+fn excess_waiters_are_rejected() {
+    let mut cluster = start(1, &["-transaction-max-waiters", "1"]);
+    let [mut holder, mut excess] = [(); 2].map(|()| Connection::new(&cluster, 0));
     holder.run(&["BEGIN IMMEDIATE"]);
-    reader.run(&["BEGIN READONLY"]);
     let waiter = Connection::new(&cluster, 0).spawn("BEGIN IMMEDIATE");
     wait_listed(&mut cluster, 0, &[], "waiting");
-    for begin in ["BEGIN IMMEDIATE", "BEGIN READONLY"] {
-        excess.fails(begin, "SQLITE_BUSY");
-        assert!(excess.is_autocommit());
-    }
+    excess.fails("BEGIN IMMEDIATE", "SQLITE_BUSY");
+    assert!(excess.is_autocommit());
     holder.run(&["COMMIT"]);
-    reader.run(&["COMMIT"]);
     let (mut waiter, result) = waiter.join().unwrap();
     result.unwrap();
     waiter.run(&["COMMIT"]);
-    excess.run(&["BEGIN READONLY", "COMMIT", "BEGIN IMMEDIATE", "COMMIT"]);
+    excess.run(&["BEGIN IMMEDIATE", "COMMIT"]);
+    cluster.assert_healthy_logs();
+}
+
+#[test]
+fn waiting_reader_gets_a_slot_of_the_user_that_holds_all() {
+    let users = ["ann", "bob"].map(|name| user(name, &["query"]));
+    let file = UsersFile::new(&json!([harness_user(), users[0], users[1]]));
+    let cluster = start(1, &["-auth", file.text(), "-transaction-max-readers", "2"]);
+    let [mut first, mut second, mut other] =
+        ["ann", "ann", "bob"].map(|name| Connection::new(&cluster, 0).with_user(name));
+    for reader in [&mut first, &mut second, &mut other] {
+        reader.run(&["BEGIN READONLY"]);
+    }
+    first.fails("SELECT 1", "SQLITE_BUSY");
+    second.run(&["SELECT 1", "COMMIT"]);
+    other.run(&["SELECT 1", "COMMIT"]);
     cluster.assert_healthy_logs();
 }
 
