@@ -1,4 +1,4 @@
-//! `GET /db/backup`: downloads a backup of the database.
+//! `GET /db/backup` downloads a backup of the database, and libSQL's `GET /dump` an SQL dump.
 //!
 //! | Parameter | Backup |
 //! |---|---|
@@ -67,6 +67,26 @@ pub(crate) async fn handle(
         let message = "`vacuum` applies only to a SQLite file; omit either `vacuum` or fmt=sql";
         return respond::text(StatusCode::BAD_REQUEST, message);
     };
+    send(server, parameters, form, version, caller).await
+}
+
+pub(crate) async fn dump(
+    server: &Server,
+    parameters: &Parameters,
+    version: Version,
+    caller: Option<Credentials>,
+) -> Response<Body> {
+    let form = BackupFormat::Sql(parameters.tables());
+    send(server, parameters, form, version, caller).await
+}
+
+async fn send(
+    server: &Server,
+    parameters: &Parameters,
+    form: BackupFormat,
+    version: Version,
+    caller: Option<Credentials>,
+) -> Response<Body> {
     let content_type = match form {
         BackupFormat::Sql(_) => HeaderValue::from_static("application/sql"),
         _ => HeaderValue::from_static("application/octet-stream"),

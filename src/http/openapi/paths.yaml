@@ -232,6 +232,37 @@ paths:
       responses:
         '200': {description: The version is supported.}
         '4XX': {$ref: '#/components/responses/Rejected'}
+  /health:
+    get:
+      operationId: health
+      summary: Check that the process responds, as on libSQL's server
+      security: []
+      responses:
+        '200': {description: The process responds.}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+  /version:
+    get:
+      operationId: version
+      summary: Show the name and version of the server
+      security: []
+      responses:
+        '200': {description: One line of text., content: {text/plain: {}}}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+  /dump:
+    get:
+      operationId: dump
+      summary: Download an SQL dump, as on libSQL's server
+      security: [bearer: [backup], basic: [backup], {}]
+      parameters:
+        - $ref: '#/components/parameters/tables'
+        - $ref: '#/components/parameters/compress'
+        - $ref: '#/components/parameters/noleader'
+        - $ref: '#/components/parameters/timeout'
+      responses:
+        '200': {$ref: '#/components/responses/Backup'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '500': {$ref: '#/components/responses/Failed'}
+        '503': {$ref: '#/components/responses/Unavailable'}
   /db/backup:
     get:
       operationId: backup

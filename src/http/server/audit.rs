@@ -106,6 +106,7 @@ fn is_administrative(endpoint: Endpoint, method: &Method) -> bool {
         | At::Boot
         | At::Changes
         | At::DownloadSnapshot
+        | At::Dump
         | At::Load
         | At::Promote
         | At::Reap
@@ -116,18 +117,19 @@ fn is_administrative(endpoint: Endpoint, method: &Method) -> bool {
         At::Console
         | At::History
         | At::Hrana(_)
-        | At::HranaVersion
         | At::Licenses
         | At::Metrics
         | At::Nodes
         | At::OpenApi
+        | At::Probe
         | At::Profile
         | At::Ready
         | At::Root
         | At::Sql
         | At::Statements(_)
         | At::Status
-        | At::Variables => false,
+        | At::Variables
+        | At::Version => false,
     }
 }
 

@@ -58,6 +58,7 @@ use crate::telemetry::variables;
 
 /// As in rqlite, every response carries this challenge when authentication is enabled.
 const CHALLENGE: &str = "Basic realm=\"rqlite\"";
+const PRODUCT: &str = concat!("wallaby ", env!("CARGO_PKG_VERSION"));
 const VERSION: HeaderName = HeaderName::from_static("x-rqlite-version");
 
 /// Handles one request. Always returns by the shutdown deadline.
@@ -141,7 +142,7 @@ fn add_common_headers(headers: &mut HeaderMap, server: &Server, path: &str) {
 async fn dispatch(server: &Arc<Server>, request: Request<Body>) -> Response<Body> {
     let path = parameters::unescape(request.uri().path(), false);
     let route = path.as_ref().ok().and_then(|path| routes::find(path));
-    let credentials = if route.is_some_and(Route::is_hrana) {
+    let credentials = if route.is_some_and(Route::accepts_bearer) {
         bearer::credentials(request.headers())
     } else {
         basic::credentials(request.headers())
@@ -344,11 +345,11 @@ async fn dispatch_other(
         Endpoint::Boot => load::boot(server, parameters, caller, request).await,
         Endpoint::Changes => changes::feed(server, parameters, caller, request).await,
         Endpoint::Console => web::console(&routed.path, request.method()),
+        Endpoint::Dump => backup::dump(server, parameters, request.version(), caller).await,
         Endpoint::History => respond::json(StatusCode::OK, server.history.to_json()),
         Endpoint::Hrana(api) => {
             hrana::handler::handle(server, api, parameters, &routed.client, request).await
         }
-        Endpoint::HranaVersion => respond::empty(StatusCode::OK),
         Endpoint::DownloadSnapshot => download_snapshot::handle(server).await,
         Endpoint::Leader => leader::handle(server, parameters, request, caller).await,
         Endpoint::Licenses => web::licences(),
@@ -356,6 +357,7 @@ async fn dispatch_other(
         Endpoint::Metrics => metrics::handle(server).await,
         Endpoint::Nodes => nodes::handle(server, parameters).await,
         Endpoint::OpenApi => openapi::handle(),
+        Endpoint::Probe => respond::empty(StatusCode::OK),
         Endpoint::Profile => web::profile(),
         Endpoint::Promote => promotion::handle(server, parameters, request, caller).await,
         Endpoint::Ready => readiness::handle(server, parameters).await,
@@ -376,6 +378,7 @@ async fn dispatch_other(
             active_requests::handle(server, parameters, target, caller).await
         }
         Endpoint::Variables => variables::handle(server, parameters).await,
+        Endpoint::Version => respond::text(StatusCode::OK, PRODUCT),
     }
 }
 

@@ -31,9 +31,11 @@ pub(crate) enum Endpoint {
     Boot,
     Changes,
     Console,
+    Dump,
     History,
     Hrana(Api),
-    HranaVersion,
+    /// Responds with 200 and no body.
+    Probe,
     DownloadSnapshot,
     Leader,
     Licenses,
@@ -54,6 +56,7 @@ pub(crate) enum Endpoint {
     Status,
     ActiveRequests,
     Variables,
+    Version,
 }
 
 const fn exact(
@@ -108,11 +111,16 @@ impl Route {
         }
     }
 
-    /// Whether the route runs statements for libSQL's clients. It then accepts Bearer tokens, and
-    /// the node checks the permission of each statement.
+    /// Whether the route runs statements for libSQL's clients. The node then checks the permission
+    /// of each statement.
     #[must_use]
     pub const fn is_hrana(&self) -> bool {
         matches!(self.endpoint, Endpoint::Hrana(_))
+    }
+
+    /// Whether the route accepts Bearer tokens, which are all that libSQL's tools can send.
+    pub(crate) fn accepts_bearer(&self) -> bool {
+        self.is_hrana() || self.endpoint == Endpoint::Dump
     }
 
     /// Whether `client` has the permissions for this route now.
@@ -136,7 +144,11 @@ impl Route {
     pub(crate) fn reveals_data(&self) -> bool {
         !matches!(
             self.endpoint,
-            Endpoint::HranaVersion | Endpoint::Metrics | Endpoint::OpenApi | Endpoint::Ready
+            Endpoint::Metrics
+                | Endpoint::OpenApi
+                | Endpoint::Probe
+                | Endpoint::Ready
+                | Endpoint::Version
         )
     }
 
@@ -173,7 +185,7 @@ const UNIFIED: Endpoint = Endpoint::Statements(RequestKind::Unified);
 
 /// All routes, in the order in which they are tried.
 #[rustfmt::skip]
-pub const ROUTES: [Route; 36] = [
+pub const ROUTES: [Route; 39] = [
     exact("/", &[], &[], Endpoint::Root),
     prefix("/console", &["GET", "HEAD"], &[Permission::Ui], Endpoint::Console),
     prefix("/db/execute", &["POST"], &[Permission::Execute], EXECUTE).json(),
@@ -184,9 +196,12 @@ pub const ROUTES: [Route; 36] = [
     hrana("/v3/cursor", Api::Cursor),
     hrana("/v1/execute", Api::Execute),
     hrana("/v1/batch", Api::Batch),
-    exact("/v1", &["GET"], &[], Endpoint::HranaVersion),
-    exact("/v2", &["GET"], &[], Endpoint::HranaVersion),
-    exact("/v3", &["GET"], &[], Endpoint::HranaVersion),
+    exact("/v1", &["GET"], &[], Endpoint::Probe),
+    exact("/v2", &["GET"], &[], Endpoint::Probe),
+    exact("/v3", &["GET"], &[], Endpoint::Probe),
+    exact("/health", &["GET"], &[], Endpoint::Probe),
+    exact("/version", &["GET"], &[], Endpoint::Version),
+    exact("/dump", &["GET"], &[Permission::Backup], Endpoint::Dump),
     prefix("/db/sql", &["GET", "POST"], &[Permission::Query], Endpoint::Sql).json(),
     prefix("/db/backup", &["GET"], &[Permission::Backup], Endpoint::Backup),
     exact(CHANGES, &["GET"], &[Permission::Changes], Endpoint::Changes).json(),

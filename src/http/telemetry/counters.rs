@@ -49,7 +49,7 @@ impl HttpCounter {
     /// requests.
     pub(crate) fn of(endpoint: Endpoint) -> Option<Self> {
         match endpoint {
-            Endpoint::Backup => Some(Self::Backups),
+            Endpoint::Backup | Endpoint::Dump => Some(Self::Backups),
             Endpoint::Boot => Some(Self::Boots),
             Endpoint::Hrana(_) => Some(Self::LibsqlRequests),
             Endpoint::Load => Some(Self::Loads),

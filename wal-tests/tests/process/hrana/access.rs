@@ -54,3 +54,38 @@ fn baton_belongs_to_its_authenticated_user() {
     let mut anonymous = Stream::new().with_token("");
     anonymous.execute(address, "SELECT * FROM t").unwrap();
 }
+
+#[test]
+fn dump_accepts_a_token_with_the_backup_permission() {
+    let users = [user("ann", &["all"]), user("bob", &["query", "execute"])];
+    let anonymous = json!({"username": "*", "perms": ["ready", "status"]});
+    let file = UsersFile::new(&json!([anonymous, users[0], users[1]]));
+    let cluster = start(2, &["-auth", file.text(), "-join-as", "ann"]);
+    let address = cluster.address(1);
+    let mut stream = Stream::new().with_user("bob", "bob-secret");
+    stream
+        .execute(address, "CREATE TABLE t AS SELECT 7 AS v")
+        .unwrap();
+    let get = |line, token| send(address, line, &[&format!("Authorization: Bearer {token}")]);
+    for token in ["", "ann:wrong", "bob:bob-secret"] {
+        assert_eq!(get("GET /dump", token).status, 401, "{token}");
+    }
+    let request = ureq::get(format!("http://{address}/dump"));
+    let response = request.header("Authorization", "Bearer ann:ann-secret");
+    let dump = response
+        .call()
+        .unwrap()
+        .body_mut()
+        .read_to_string()
+        .unwrap();
+    assert!(dump.ends_with("COMMIT;\n"), "{dump}");
+    let copy = rusqlite::Connection::open_in_memory().unwrap();
+    copy.execute_batch(&dump).unwrap();
+    assert_eq!(
+        copy.query_row("SELECT v FROM t", [], |row| row.get(0)),
+        Ok(7)
+    );
+    assert_eq!(get("GET /health", "").status, 200);
+    let version = concat!("wallaby ", env!("CARGO_PKG_VERSION"), "\n");
+    assert_eq!(get("GET /version", "").text(), version);
+}

@@ -15,7 +15,7 @@ const METHODS: [&str; 6] = ["GET", "POST", "PUT", "PATCH", "DELETE", "HEAD"];
 const CHALLENGE: Option<&str> = Some("Basic realm=\"rqlite\"");
 
 /// The permissions required for each path: rqlite's, plus those of Wallaby's own endpoints.
-const REQUIRED: [(&str, &[&str]); 36] = [
+const REQUIRED: [(&str, &[&str]); 39] = [
     ("/", &[]),
     ("/boot", &["load"]),
     ("/console", &["ui"]),
@@ -30,6 +30,8 @@ const REQUIRED: [(&str, &[&str]); 36] = [
     ("/db/sql", &["query"]),
     ("/debug/pprof", &["status"]),
     ("/debug/vars", &["status"]),
+    ("/dump", &["backup"]),
+    ("/health", &[]),
     ("/leader", &["leader-ops"]),
     ("/licenses", &["status"]),
     ("/metrics", &["status"]),
@@ -50,6 +52,7 @@ const REQUIRED: [(&str, &[&str]); 36] = [
     ("/v3", &[]),
     ("/v3/cursor", &["execute", "query"]),
     ("/v3/pipeline", &["execute", "query"]),
+    ("/version", &[]),
     ("/wallaby/history", &["status"]),
     ("/wallaby/image", &["backup"]),
 ];
