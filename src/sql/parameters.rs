@@ -59,7 +59,7 @@ pub(crate) fn bind(
 }
 
 /// Binds the arguments of a step. Unlike [`bind`], this rejects surplus positional arguments, and
-/// accepts names with their prefix.
+/// accepts names with their prefix. As on libSQL's server, EXPLAIN needs no arguments.
 ///
 /// # Errors
 ///
@@ -92,7 +92,8 @@ pub(crate) fn bind_exactly(
             }
         }
     }
-    let Some(position) = is_bound.iter().position(|is_bound| !is_bound) else {
+    let missing = is_bound.iter().position(|is_bound| !is_bound);
+    let Some(position) = missing.filter(|_| !prepared.is_explain()) else {
         return Ok(());
     };
     let name = prepared.parameter_name(position + 1);

@@ -74,6 +74,9 @@ pub(crate) fn treat(name: &str, value: Option<&str>, is_read_only: bool) -> Trea
     if name == "request_foreign_keys" {
         return Treatment::ForeignKeys(ForeignKeysPragma::Request(is_on(value)));
     }
+    if name == "writable_schema" && !is_on(value) {
+        return Treatment::Ignore;
+    }
     if let Some(&(name, reason)) = REJECTED.iter().find(|(rejected, _)| *rejected == name) {
         let value = value.to_owned();
         return Treatment::Reject(Denial::Pragma {

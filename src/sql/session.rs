@@ -5,6 +5,7 @@
 
 mod cascade;
 pub(crate) mod control;
+mod pragmas;
 pub(crate) mod progress;
 pub(crate) mod run;
 pub(crate) mod segment;

@@ -7,6 +7,7 @@ use rusqlite::{Connection, ffi};
 
 use super::cascade;
 use super::control::{BeginMode, Boundary};
+use super::pragmas;
 use super::progress::{Progress, SessionState, Stop};
 use super::segment::{Paging, Segment};
 use super::step::{Column, Execution, Step, StepAction, StepOutcome, StepResult, StepStatus};
@@ -16,7 +17,7 @@ use crate::pragmas::Flags;
 use crate::result_rows::RowFormat;
 use crate::result_space::ResultSpace;
 use crate::statement::{Executor, Scope, no_statement};
-use crate::tokens::{self, Keyword, Tokens};
+use crate::tokens::{self, Keyword};
 use crate::values::{Outcome, RequestKind, Statement, StatementResult};
 
 /// The kind of connection that runs a segment.
@@ -270,7 +271,7 @@ impl<'a> Run<'a> {
 
     fn execute(&mut self, offset: usize, step: &Step) -> Result<StepOutcome, Failure> {
         let may_read = self.segment.access.may_read;
-        let statement = substitute(step, self.is_in_transaction())?;
+        let statement = substitute(step, self.is_in_transaction(), may_read)?;
         if step.action == StepAction::Describe {
             if !may_read {
                 return Err(denied("query"));
@@ -411,7 +412,11 @@ fn denied(permission: &str) -> Failure {
 
 /// Returns the statement to run for `step`, which differs where SQLite's behaviour must be
 /// emulated, or the error that the step has without running.
-fn substitute(step: &Step, is_in_transaction: bool) -> Result<Cow<'_, Statement>, Failure> {
+fn substitute(
+    step: &Step,
+    is_in_transaction: bool,
+    may_read: bool,
+) -> Result<Cow<'_, Statement>, Failure> {
     let error = |message| Err(Failure::new(ffi::SQLITE_ERROR, message));
     let replacement = |sql: &str| {
         let (sql, parameters) = (sql.to_owned(), Vec::new());
@@ -426,17 +431,11 @@ fn substitute(step: &Step, is_in_transaction: bool) -> Result<Cow<'_, Statement>
         Keyword::Begin if step.begin_mode() == Some(BeginMode::ReadOnly) && step.is_single() => {
             replacement("BEGIN")
         }
-        // Applications set these when they connect. The authorizer ignores all others.
-        Keyword::Pragma if tokens::has_disallowed_pragma(sql) && step.is_single() => {
-            let mut tokens = Tokens::new(sql);
-            tokens.find(|token| token.is_word("PRAGMA"));
-            match tokens::pragma(tokens).map(|(name, ..)| name).as_deref() {
-                Some("journal_mode") => replacement("PRAGMA journal_mode"),
-                Some("query_only") => error(
-                    "PRAGMA query_only is not supported; use BEGIN TRANSACTION READONLY, or a user \
-                     without the `execute` permission",
-                ),
-                _ => Ok(Cow::Borrowed(&step.statement)),
+        // This includes a step that only describes, from which some drivers learn the columns.
+        _ if tokens::keyword(sql) == Keyword::Pragma && step.is_single() => {
+            match pragmas::replacement(sql, may_read)? {
+                Some(query) => replacement(&query),
+                None => Ok(Cow::Borrowed(&step.statement)),
             }
         }
         Keyword::Other if tokens::is_blank(sql) => Err(no_statement()),

@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 use wal_tests::cluster::ProcessCluster;
 
+use super::oracle::{Oracle, comparable, observed};
 use super::{Connection, client, rqlite, start};
 
 const SCHEMA: [&str; 2] = [
@@ -72,6 +73,46 @@ fn pragmas_belong_to_their_stream() {
     other.run(&["PRAGMA synchronous = OFF"]);
     assert!(other.execute("PRAGMA query_only = ON").is_err());
     other.run(&["INSERT INTO parent VALUES(1)"]);
+    cluster.assert_healthy_logs();
+}
+
+#[test]
+fn harmless_pragmas_respond_as_in_sqlite() {
+    let cluster = start(1, &[]);
+    let mut stream = Connection::new(&cluster, 0);
+    let dir = wal_tests::scratch::in_memory();
+    let oracle = Oracle::open(&dir.path().join("oracle.db"));
+    let statements = [
+        "PRAGMA journal_mode = WAL",
+        "PRAGMA query_only = 0",
+        "PRAGMA query_only('off')",
+        "PRAGMA query_only",
+        "PRAGMA writable_schema = off",
+        "PRAGMA busy_timeout = 5000",
+        "pragma main.BUSY_TIMEOUT(250);",
+        "PRAGMA busy_timeout = -1",
+        "PRAGMA wal_checkpoint(TRUNCATE)",
+        "PRAGMA wal_checkpoint",
+        "PRAGMA wal_autocheckpoint = 0",
+        "PRAGMA locking_mode = NORMAL",
+        "PRAGMA mmap_size = 0",
+        "PRAGMA cache_size = 100",
+        "EXPLAIN QUERY PLAN SELECT ?, :name",
+    ];
+    let expected = statements.map(|sql| comparable(oracle.execute(sql)));
+    for begin in ["SELECT 1", "BEGIN IMMEDIATE"] {
+        stream.run(&[begin]);
+        for (sql, expected) in statements.into_iter().zip(&expected) {
+            assert_eq!(&comparable(stream.execute(sql)), expected, "{sql}");
+            let describe = json!({"type": "describe", "sql": sql});
+            let described = observed(stream.stream.request(&stream.address, &describe));
+            assert_eq!(described[0], expected["columns"], "{sql}");
+        }
+        stream.fails("PRAGMA query_only = +1", "SQLITE_ERROR");
+        stream.fails("PRAGMA writable_schema = on", "SQLITE_AUTH");
+        stream.fails("SELECT ?", "ARGS_INVALID");
+    }
+    stream.run(&["CREATE TABLE t(v)", "COMMIT"]);
     cluster.assert_healthy_logs();
 }
 
