@@ -84,6 +84,7 @@ impl HttpConfig {
                 allow_origin: flags.http_allow_origin,
                 header_timeout: flags.http_header_timeout,
                 idle_timeout: flags.http_idle_timeout,
+                libsql_extended_codes: flags.libsql_extended_codes,
                 libsql_redirect: flags.libsql_redirect,
                 libsql_timeout: flags.libsql_timeout,
                 otlp,

@@ -69,6 +69,11 @@ pub(crate) struct HttpFlags {
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub(crate) libsql_redirect: bool,
+    /// Report a failed constraint to libSQL clients with its extended code, such as
+    /// `SQLITE_CONSTRAINT_UNIQUE`. Payload needs it to recognize a duplicate.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
+        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    pub(crate) libsql_extended_codes: bool,
     /// Log SQL requests slower than this, with the start of their SQL but no parameters; 0s
     /// disables the slow query log.
     #[arg(long, value_name = "DURATION", default_value = "500ms", value_parser = parse_duration)]

@@ -7,7 +7,7 @@
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response, StatusCode};
 
-use node::{ErrorCode, StepError};
+use node::{ErrorCode, StepError, StepOutcome, StepResult};
 
 use crate::encoding::json;
 use crate::hrana::baton::{STORED_BYTES_MAX, STORED_TEXTS_MAX};
@@ -108,8 +108,37 @@ const SQLITE_CODES: [&str; 26] = [
     "SQLITE_NOTADB",
 ];
 
-/// The name of an error code. Clients compare it with the names of SQLite's primary codes, so an
-/// extended code is reduced to its primary code.
+/// The names of the extended codes of `SQLITE_CONSTRAINT`, starting with 1 in the second byte.
+const CONSTRAINT_CODES: [&str; 12] = [
+    "SQLITE_CONSTRAINT_CHECK",
+    "SQLITE_CONSTRAINT_COMMITHOOK",
+    "SQLITE_CONSTRAINT_FOREIGNKEY",
+    "SQLITE_CONSTRAINT_FUNCTION",
+    "SQLITE_CONSTRAINT_NOTNULL",
+    "SQLITE_CONSTRAINT_PRIMARYKEY",
+    "SQLITE_CONSTRAINT_TRIGGER",
+    "SQLITE_CONSTRAINT_UNIQUE",
+    "SQLITE_CONSTRAINT_VTAB",
+    "SQLITE_CONSTRAINT_ROWID",
+    "SQLITE_CONSTRAINT_PINNED",
+    "SQLITE_CONSTRAINT_DATATYPE",
+];
+const SQLITE_CONSTRAINT: i32 = 19;
+
+/// Reduces the codes of failed constraints to `SQLITE_CONSTRAINT`, which libSQL's server sends and
+/// applications compare with. An error has only one code that clients pass on.
+pub(super) fn reduce_constraint_codes(results: &mut [StepResult]) {
+    for result in results {
+        if let StepOutcome::Failed(error) = &mut result.outcome
+            && matches!(error.code, ErrorCode::Sqlite(code) if code & 0xff == SQLITE_CONSTRAINT)
+        {
+            error.code = ErrorCode::Sqlite(SQLITE_CONSTRAINT);
+        }
+    }
+}
+
+/// The name of an error code. Clients compare it with the names of SQLite's primary codes, so only
+/// a constraint keeps its extended code; see [`reduce_constraint_codes`].
 pub(crate) fn code_name(code: ErrorCode) -> &'static str {
     match code {
         ErrorCode::Arguments => "ARGS_INVALID",
@@ -117,8 +146,12 @@ pub(crate) fn code_name(code: ErrorCode) -> &'static str {
         ErrorCode::NoStatement => "SQL_NO_STATEMENT",
         ErrorCode::OutcomeUnknown => "OUTCOME_UNKNOWN",
         ErrorCode::Sqlite(extended) => {
-            let position = usize::try_from((extended & 0xff) - 1).ok();
-            let name = position.and_then(|position| SQLITE_CODES.get(position));
+            let (names, number) = match extended & 0xff {
+                SQLITE_CONSTRAINT if extended > 0xff => (&CONSTRAINT_CODES[..], extended >> 8),
+                primary => (&SQLITE_CODES[..], primary),
+            };
+            let position = usize::try_from(number - 1).ok();
+            let name = position.and_then(|position| names.get(position));
             name.copied().unwrap_or("SQLITE_ERROR")
         }
         ErrorCode::TemporaryObjectLost => "TEMPORARY_OBJECT_LOST",

@@ -178,9 +178,13 @@ async fn run(
         let evicted = || error::step_response(&StepError::new(ErrorCode::BUSY, respond::EVICTED));
         context.unless_evicted(running).await.ok_or_else(evicted)?
     };
-    let served = served.map_err(|stale| {
+    let mut served = served.map_err(|stale| {
         error::response(StatusCode::BAD_REQUEST, "BATON_REUSED", &stale.to_string())
     })?;
+    // The later results of a cursor belong to queries, which violate no constraint.
+    if !server.options.libsql_extended_codes {
+        error::reduce_constraint_codes(&mut served.results);
+    }
     let (elapsed, results) = (started.elapsed(), &served.results);
     let has_written = held_write_lock || executions(results).any(|it| it.last_insert_id.is_some());
     // Only the request that ends a transaction waits for the quorum.

@@ -30,6 +30,8 @@ pub struct HttpOptions {
     pub header_timeout: Duration,
     /// How long a connection may stay open without a request.
     pub idle_timeout: Duration,
+    /// Whether libSQL's clients get SQLite's extended code for a failed constraint.
+    pub libsql_extended_codes: bool,
     /// Whether libSQL's clients are directed to the leader when they begin a write transaction.
     pub libsql_redirect: bool,
     /// The timeout of a libSQL request that has no `timeout` parameter.
@@ -65,6 +67,7 @@ impl Default for HttpOptions {
             connections_max: 4096,
             header_timeout: Duration::from_secs(5),
             idle_timeout: Duration::from_secs(120),
+            libsql_extended_codes: false,
             libsql_redirect: false,
             libsql_timeout: Duration::from_secs(30),
             otlp: None,

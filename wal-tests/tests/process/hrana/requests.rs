@@ -245,3 +245,26 @@ fn only_json_over_http_is_offered() {
     assert_eq!(response.status, 400);
     assert!(response.text().contains("an http:// or https:// URL"));
 }
+
+#[test]
+fn extended_codes_name_the_kind_of_constraint() {
+    let cluster = start(1, &["-libsql-extended-codes"]);
+    let (address, mut stream) = (cluster.address(0), Stream::new());
+    let table = "CREATE TABLE t(id INTEGER PRIMARY KEY, u INT UNIQUE NOT NULL CHECK (u > 0), \
+        parent INT REFERENCES t) STRICT";
+    for sql in [table, "INSERT INTO t VALUES(1, 1, 1)"] {
+        stream.execute(address, sql).unwrap();
+    }
+    for (values, code) in [
+        ("1, 2, 1", "SQLITE_CONSTRAINT_PRIMARYKEY"),
+        ("2, 1, 1", "SQLITE_CONSTRAINT_UNIQUE"),
+        ("2, NULL, 1", "SQLITE_CONSTRAINT_NOTNULL"),
+        ("2, 0, 1", "SQLITE_CONSTRAINT_CHECK"),
+        ("2, 2, 9", "SQLITE_CONSTRAINT_FOREIGNKEY"),
+        ("2, 2, 'x'", "SQLITE_CONSTRAINT_DATATYPE"),
+        ("2", "SQLITE_ERROR"),
+    ] {
+        let result = stream.execute(address, &format!("INSERT INTO t VALUES({values})"));
+        assert_eq!(result.unwrap_err().code(), Some(code));
+    }
+}
