@@ -10,6 +10,7 @@
 //! |---|---|
 //! | `record` | the changes and their encoding |
 //! | `catalog` | the columns of each table, and the effect of a schema change |
+//! | `selection` | what a change means to a consumer with a filter |
 //! | `spool` | the encoded changes of one transaction, in memory or in a file |
 //! | `recorder` | the state that SQLite's callbacks update and the commit gate takes |
 //! | `tracker` | drives the recorder from the statement executor |
@@ -20,5 +21,6 @@
 pub(crate) mod catalog;
 pub(crate) mod record;
 pub(crate) mod recorder;
+mod selection;
 pub(crate) mod spool;
 pub(crate) mod tracker;

@@ -6,8 +6,10 @@
 //!   "events":[{"op":"INSERT","table":"t","new_row_id":1,"after":{"id":1}}]}]}
 //! ```
 //!
-//! A message that stands for changes without row events also has the field `reset`.
+//! A message that stands for changes without row events also has the field `reset`, and
+//! `tables` unless it applies to the whole database.
 
+use std::collections::BTreeSet;
 use std::io::{self, BufWriter, Write};
 use std::ops::Range;
 use std::path::Path;
@@ -61,7 +63,31 @@ pub(super) struct Unsent {
 #[derive(Default)]
 struct OpenMessage {
     has_events: bool,
-    reset: Option<&'static str>,
+    reset: Option<Reset>,
+}
+
+/// The resets of one message.
+struct Reset {
+    /// The reason of the first one.
+    reason: &'static str,
+    /// Empty for the whole database.
+    tables: BTreeSet<String>,
+}
+
+impl OpenMessage {
+    /// Adds a reset of `tables`, or of the whole database if there are none.
+    fn add_reset(&mut self, reason: &'static str, tables: Vec<String>) {
+        let was_total = self.reset.as_ref().is_some_and(|it| it.tables.is_empty());
+        let is_total = was_total || tables.is_empty();
+        let reset = self.reset.get_or_insert(Reset {
+            reason,
+            tables: BTreeSet::new(),
+        });
+        reset.tables.extend(tables);
+        if is_total || reset.tables.len() > RESET_TABLES_MAX {
+            reset.tables.clear();
+        }
+    }
 }
 
 /// Adds messages to batches.
@@ -71,8 +97,9 @@ pub(super) struct Encoder<'a> {
 }
 
 impl Encoder<'_> {
-    /// Adds an event, unless it is a schema change or is filtered out. Large rows and commits are
-    /// spooled in `dir`. After an error the batch is unusable.
+    /// Adds an event, unless it is filtered out, or is a schema change that leaves the rows of each
+    /// table in place. Large rows and commits are spooled in `dir`. After an error the batch is
+    /// unusable.
     pub(super) async fn push(
         &self,
         batch: &mut Batch,
@@ -90,13 +117,15 @@ impl Encoder<'_> {
                     .add_row(event.change, self.options.row_ids_only, dir)
                     .await?;
             }
-            Change::Reset { reason, tables }
-                if tables.is_empty() || tables.iter().any(includes) =>
-            {
-                let message = self.message_of(batch, &event);
-                message.reset.get_or_insert(reason.name());
+            change => {
+                if let Some((reason, mut tables)) = change.reset_without_schema()
+                    && (tables.is_empty() || tables.iter().any(includes))
+                {
+                    tables.retain(includes);
+                    self.message_of(batch, &event)
+                        .add_reset(reason.name(), tables);
+                }
             }
-            _ => {}
         }
         if event.ends_commit {
             batch.finish_message();
@@ -106,7 +135,8 @@ impl Encoder<'_> {
 
     /// Adds a message which says that changes up to `index` were not delivered.
     pub(super) fn push_loss(&self, batch: &mut Batch, index: u64, now_us: u64, why: &'static str) {
-        self.message(batch, index, now_us).reset = Some(why);
+        self.message(batch, index, now_us)
+            .add_reset(why, Vec::new());
         batch.finish_message();
     }
 
@@ -198,8 +228,12 @@ impl Batch {
             return;
         };
         self.json.push(b']');
-        if let Some(reason) = message.reset {
+        if let Some(Reset { reason, tables }) = message.reset {
             write!(self.json, r#","reset":"{reason}""#).expect(INFALLIBLE);
+            if !tables.is_empty() {
+                self.json.extend_from_slice(br#","tables":"#);
+                serde_json::to_writer(&mut self.json, &tables).expect(INFALLIBLE);
+            }
         }
         self.json.push(b'}');
         let end = self.bytes();
@@ -320,4 +354,6 @@ impl fmt::Display for Lossy<'_> {
 /// A batch of this size accepts no further message. Spilling starts at twice the size, so that only
 /// a large commit or row is spooled.
 const BUFFER_BYTES: usize = 1 << 20;
+/// A reset of more tables is sent as one of the whole database.
+const RESET_TABLES_MAX: usize = 100;
 const INFALLIBLE: &str = "writing to a Vec cannot fail";

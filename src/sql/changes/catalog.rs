@@ -166,7 +166,12 @@ impl Catalog {
     pub(super) fn difference(&self, before: &Self) -> Option<Difference> {
         let (added, removed) = (self.without(before), before.without(self));
         let changed = || added.iter().chain(&removed);
-        let owners: BTreeSet<_> = changed().map(|object| object.owner.clone()).collect();
+        // A trigger spells its table as its own statement did, which may differ in case.
+        let mut by_kind: Vec<_> = changed().collect();
+        by_kind.sort_by_key(|object| object.kind);
+        let mut seen = BTreeSet::new();
+        by_kind.retain(|object| seen.insert(object.owner.to_ascii_lowercase()));
+        let owners: BTreeSet<_> = by_kind.iter().map(|it| it.owner.clone()).collect();
         Some(Difference {
             object: changed().map(|object| object.kind).min()?,
             tables: owners.into_iter().collect(),

@@ -91,16 +91,6 @@ impl Change {
         });
         bytes.sum()
     }
-
-    /// Whether the change affects a table whose name satisfies `is_selected`.
-    pub fn affects(&self, is_selected: impl Fn(&str) -> bool) -> bool {
-        match self {
-            Self::Row { table, .. } => is_selected(&table.name),
-            Self::Schema { tables, .. } | Self::Reset { tables, .. } => {
-                tables.is_empty() || tables.iter().any(|name| is_selected(name))
-            }
-        }
-    }
 }
 
 /// A kind of schema object. A change to one kind can also affect objects of the later kinds.
@@ -149,10 +139,15 @@ pub enum ResetReason {
     Vacuum = 1,
     /// The changes could not be captured.
     Other = 2,
+    /// A table was renamed, and the consumer cannot repeat that.
+    Rename,
+    /// A table was dropped, and the consumer receives no schema changes.
+    Drop,
 }
 
 impl ResetReason {
-    const ALL: [Self; 3] = [Self::Load, Self::Vacuum, Self::Other];
+    /// The other reasons depend on the consumer, and are never encoded.
+    const STORED: [Self; 3] = [Self::Load, Self::Vacuum, Self::Other];
 
     /// The name that consumers see.
     #[must_use]
@@ -161,6 +156,8 @@ impl ResetReason {
             Self::Load => "load",
             Self::Vacuum => "vacuum",
             Self::Other => "other",
+            Self::Rename => "rename",
+            Self::Drop => "drop",
         }
     }
 }
@@ -489,7 +486,7 @@ impl Fields<'_> {
                 ddl: self.name()?,
             },
             RESET => Change::Reset {
-                reason: *ResetReason::ALL.get(usize::from(self.byte()?))?,
+                reason: *ResetReason::STORED.get(usize::from(self.byte()?))?,
                 tables: self.list(Self::name)?,
             },
             _ => return None,

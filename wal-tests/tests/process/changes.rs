@@ -3,6 +3,7 @@
 mod consumers;
 mod messages;
 mod positions;
+mod renames;
 
 use std::io::{BufRead as _, BufReader, Lines};
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -90,7 +90,8 @@ impl CommitEvents {
         budget_bytes: &mut usize,
     ) -> Result<bool, FeedError> {
         let index = self.commit.index;
-        let is_selected = |name: &str| tables.iter().any(|it| it.eq_ignore_ascii_case(name));
+        let is_selected =
+            |name: &str| tables.is_empty() || tables.iter().any(|it| it.eq_ignore_ascii_case(name));
         while *budget_bytes > 0 {
             let buffered = self.decoder.len();
             let next = self
@@ -99,17 +100,17 @@ impl CommitEvents {
                 .map_err(|error| unreadable(index, &error))?;
             *budget_bytes = budget_bytes.saturating_sub(buffered - self.decoder.len());
             if let Some((transaction, change)) = next {
-                let is_selected = tables.is_empty() || change.affects(is_selected);
                 self.count(transaction);
-                if is_selected && self.decoded.events > self.skipped {
+                if self.decoded.events > self.skipped
+                    && let Some(change) = change.for_tables(is_selected)
+                {
                     events.extend(self.release(transaction));
                     self.held = Some(self.event(change));
                 }
             } else if !self.is_row_announced
                 && let Some((transaction, table)) = self.decoder.next_row()
             {
-                let is_selected = tables.is_empty() || is_selected(&table.name);
-                if is_selected && self.decoded.events >= self.skipped {
+                if is_selected(&table.name) && self.decoded.events >= self.skipped {
                     events.extend(self.release(transaction));
                     (self.is_row_announced, *budget_bytes) = (true, 0);
                 } else {
