@@ -23,7 +23,7 @@ pub use api::blocking::blocking;
 pub use api::bounded_queue::BoundedQueue;
 pub use api::changes::{
     ChangeEvent, ChangeOptions, ChangeStatus, Consumer, FeedError, FeedPosition, FeedRequest,
-    FeedStart, Gone, InvalidPosition,
+    FeedStart, Gone, InvalidPosition, LogSize, Retention,
 };
 pub use api::checks::{Check, Problem, Severity};
 pub use api::client::{Client, Revoked};

@@ -38,7 +38,7 @@ pub enum ChangesAction {
     Enable,
     /// Turn change data capture off. Consumers cannot resume across later writes.
     Disable,
-    /// Show whether capture is on, the retained log, and the consumers.
+    /// Show whether capture is on, the oldest change, the retention, and the consumers.
     Status,
 }
 
@@ -70,19 +70,41 @@ pub(crate) fn fetch_status(cluster: &Cluster) -> Result<Value, ClientError> {
     cluster.json("/status?key=changes")
 }
 
-/// One line that says whether capture is on.
+/// Says whether capture is on, and how far back the node's changes reach.
 pub(crate) fn summary(status: &Value) -> String {
-    match status["enabled_index"].as_u64() {
-        Some(index) => format!("Change data capture: on since index {index}"),
-        None => "Change data capture: off".to_owned(),
-    }
+    let Some(index) = status["enabled_index"].as_u64() else {
+        return "Change data capture: off".to_owned();
+    };
+    let oldest = status["oldest_change_time"].as_str();
+    let oldest = oldest.map(|time| format!("\nOldest available change: {time}"));
+    let oldest = oldest.unwrap_or_default();
+    format!("Change data capture: on since index {index}{oldest}")
+}
+
+/// The retention of a node, and its bounds.
+fn retention(status: &Value) -> String {
+    let number = |key: &str| status[key].as_u64().unwrap_or_default();
+    let entries = number("backlog_entries_max");
+    let Some(seconds) = status["retention_seconds"].as_u64() else {
+        let mib = number("retention_bytes") >> 20;
+        return format!("{mib} MiB, up to {entries} entries");
+    };
+    let age = match (seconds % 3600, seconds % 60) {
+        (0, _) => format!("{}h", seconds / 3600),
+        (_, 0) => format!("{}m", seconds / 60),
+        _ => format!("{seconds}s"),
+    };
+    let mib = number("backlog_bytes_max") >> 20;
+    format!("{age}, up to {mib} MiB or {entries} entries")
 }
 
 /// The retained log and the consumers of `node`, and the progress of the webhook.
 fn details(status: &Value, node: &str) -> String {
     let field = |key: &str| text(&status[key]);
     let mut lines = format!(
-        "Log of {node}: after index {}, last commit at index {}\nConsumers of this node: {}",
+        "Retention: {}\nLog of {node}: after index {}, last commit at index {}\n\
+         Consumers of this node: {}",
+        retention(status),
         field("retained_index"),
         field("commit_index"),
         field("consumers"),

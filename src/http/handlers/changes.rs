@@ -23,8 +23,9 @@ use http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode};
 use serde_json::json;
 
+use archive::timestamp;
 use node::{ChangeEvent, ChangeFeed, Consumer, Credentials, FeedError, FeedPosition};
-use node::{FeedRequest, FeedStart, RequestError};
+use node::{FeedRequest, FeedStart, Node, RequestError};
 
 use crate::encoding::changes::{FeedFormat, Notice};
 use crate::encoding::output::Output;
@@ -90,10 +91,11 @@ pub(crate) async fn feed(
     });
     let feed = match opening.await {
         Ok(feed) => feed,
-        Err(error) => return error_response(status(&error), &message(&error)),
+        Err(error) => return error_response(status(&error), &message(&server.node, &error)),
     };
     context.allow_slow_reading();
     let mut sender = FeedSender {
+        node: server.node.clone(),
         feed,
         format,
         follows,
@@ -104,7 +106,7 @@ pub(crate) async fn feed(
         last_sent: None,
     };
     if let Err(error) = sender.charge(&[]) {
-        return error_response(status(&error), &message(&error));
+        return error_response(status(&error), &message(&server.node, &error));
     }
     let chunks = stream::unfold(Some(sender), |sender| async move {
         let (chunk, sender) = sender?.next_chunk().await;
@@ -193,12 +195,19 @@ fn status(error: &FeedError) -> StatusCode {
     }
 }
 
-fn message(error: &FeedError) -> String {
+fn message(node: &Node, error: &FeedError) -> String {
     match error {
         FeedError::Request(RequestError::NotPermitted(_)) => {
             "the `changes` permission is missing; grant it in the -auth file of every node"
                 .to_owned()
         }
+        FeedError::Gone(_) => match node.change_status().ok().and_then(|it| it.oldest_time) {
+            Some(time) => {
+                let time = timestamp::text(time);
+                format!("{error}; the oldest change that this node retains was committed at {time}")
+            }
+            None => error.to_string(),
+        },
         _ => error.to_string(),
     }
 }
@@ -209,6 +218,7 @@ fn error_response(status: StatusCode, message: &str) -> Response<Body> {
 
 /// Turns a feed into the chunks of a response body.
 struct FeedSender {
+    node: Node,
     feed: ChangeFeed,
     format: FeedFormat,
     follows: bool,
@@ -248,7 +258,7 @@ impl FeedSender {
                     return (out, None);
                 }
                 Err(error) => {
-                    let (status, message) = (status(&error).as_u16(), &message(&error));
+                    let (status, message) = (status(&error).as_u16(), &message(&self.node, &error));
                     self.format
                         .notice(&mut out, Notice::Error { status, message }, position);
                     return (out, None);

@@ -171,7 +171,9 @@ components:
       description: Change data capture is off.
       content: {application/json: {schema: {$ref: '#/components/schemas/Error'}}}
     PositionGone:
-      description: The position is no longer available. Take a new backup.
+      description: >-
+        The position is no longer available. The message gives the time of the oldest change. Take
+        a new backup.
       content: {application/json: {schema: {$ref: '#/components/schemas/Error'}}}
     Failed:
       description: The operation failed; the message gives the reason.
@@ -273,7 +275,9 @@ components:
           schema:
             type: object
             required: [enabled]
-            properties: {enabled: {type: boolean}}
+            properties:
+              enabled: {type: boolean}
+              oldest_change_time: {type: [string, 'null'], format: date-time}
             additionalProperties: {type: [integer, 'null']}
     Nodes:
       description: The members, keyed by ID or, with ver=2, as an array.

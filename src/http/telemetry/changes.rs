@@ -4,20 +4,30 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use serde_json::{Value, json};
 
-use node::ChangeStatus;
+use archive::timestamp;
+use node::{ChangeStatus, Retention};
 
 /// The `changes` section of `/status`.
 pub(crate) fn section(status: &ChangeStatus) -> Value {
+    let (retention_seconds, retention_bytes) = match status.retention {
+        Retention::Time(age) => (Some(age.as_secs()), None),
+        Retention::Bytes(bytes) => (None, Some(bytes)),
+    };
     json!({
         "acknowledged_index": status.acknowledged_index,
-        "backlog_bytes": status.backlog_bytes,
+        "backlog_bytes": status.backlog.bytes,
+        "backlog_bytes_max": status.backlog_max.bytes,
+        "backlog_entries_max": status.backlog_max.entries,
         "commit_index": status.commit_index,
-        "consumer_lag_bytes": status.consumer_lag_bytes,
-        "consumer_lag_entries": status.consumer_lag_entries,
+        "consumer_lag_bytes": status.consumer_lag.bytes,
+        "consumer_lag_entries": status.consumer_lag.entries,
         "consumers": status.consumers,
         "enabled": status.enabled_index.is_some(),
         "enabled_index": status.enabled_index,
+        "oldest_change_time": status.oldest_time.map(timestamp::text),
         "retained_index": status.retained_index,
+        "retention_bytes": retention_bytes,
+        "retention_seconds": retention_seconds,
     })
 }
 
@@ -34,10 +44,13 @@ pub(crate) fn register(registry: &mut Registry, status: &ChangeStatus) {
     gauge(
         "cdc_consumer_lag_entries",
         help,
-        status.consumer_lag_entries,
+        status.consumer_lag.entries,
     );
     let help = "Size of the Raft entries that the slowest change feed on this node has not read";
-    gauge("cdc_consumer_lag_bytes", help, status.consumer_lag_bytes);
+    gauge("cdc_consumer_lag_bytes", help, status.consumer_lag.bytes);
     let help = "Size of the Raft entries that the webhook has not acknowledged";
-    gauge("cdc_backlog_bytes", help, status.backlog_bytes);
+    gauge("cdc_backlog_bytes", help, status.backlog.bytes);
+    let help = "Unix time of the oldest change in this node's log, or 0 if it has none";
+    let oldest_s = status.oldest_time.map_or(0, |time| time.0 / 1_000_000);
+    gauge("cdc_oldest_change_timestamp_seconds", help, oldest_s);
 }

@@ -5,30 +5,68 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use sql::Change;
-use wal::{ClusterId, DatabaseHash};
+use wal::{ClusterId, CommitTime, DatabaseHash};
 
 use super::auth::Credentials;
 use super::requests::RequestError;
 
 /// The configuration of change data capture on one node.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct ChangeOptions {
     /// Whether this node delivers changes to a webhook when it is the leader. It then enables
     /// capture, and retains its log for the receiver.
     pub has_webhook: bool,
-    /// The size of the log that is retained for consumers while capture is enabled.
-    pub retention_bytes: u64,
-    /// The maximum size of the log that is retained for the webhook's receiver or an open feed.
-    pub backlog_bytes_max: u64,
+    /// What is retained for consumers while capture is enabled.
+    pub retention: Retention,
+    /// The maximum size of the log that is retained by time, for the webhook's receiver, or for an
+    /// open feed. `None`: 1 GiB plus twice the size of the database.
+    pub backlog_bytes_max: Option<u64>,
 }
 
-impl Default for ChangeOptions {
+/// The part of the log that is retained for consumers which are not connected.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Retention {
+    /// The commits up to this age, within [`ChangeOptions::backlog_bytes_max`].
+    Time(Duration),
+    /// This many bytes of the latest entries, whatever their age.
+    Bytes(u64),
+}
+
+impl Default for Retention {
     fn default() -> Self {
+        Self::Time(Duration::from_secs(24 * 60 * 60))
+    }
+}
+
+/// The size of a part of the log. Its bytes take disk space, and its entries take memory.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LogSize {
+    /// The encoded size of the entries.
+    pub bytes: u64,
+    /// The number of entries.
+    pub entries: u64,
+}
+
+impl LogSize {
+    /// Whether either measure is greater than that of `limit`.
+    #[must_use]
+    pub const fn exceeds(self, limit: Self) -> bool {
+        self.bytes > limit.bytes || self.entries > limit.entries
+    }
+
+    /// Half of both measures.
+    #[must_use]
+    pub const fn half(self) -> Self {
         Self {
-            has_webhook: false,
-            retention_bytes: 128 << 20,
-            backlog_bytes_max: 1 << 30,
+            bytes: self.bytes / 2,
+            entries: self.entries / 2,
         }
+    }
+}
+
+impl fmt::Display for LogSize {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} MiB or {} entries", self.bytes >> 20, self.entries)
     }
 }
 
@@ -227,16 +265,20 @@ pub struct ChangeStatus {
     pub enabled_index: Option<u64>,
     /// This node's log starts after this index.
     pub retained_index: u64,
+    /// When the oldest change in this node's log was committed. `None` if it has none.
+    pub oldest_time: Option<CommitTime>,
+    /// What this node retains for consumers.
+    pub retention: Retention,
+    /// The bound on a retention by time, on the webhook's backlog and on the lag of an open feed.
+    pub backlog_max: LogSize,
     /// The index of the last commit that this node has applied.
     pub commit_index: u64,
     /// The replicated index up to which the webhook's receiver has all changes, if there is one.
     pub acknowledged_index: Option<u64>,
     /// The size of the log after `acknowledged_index`. Zero on a node without a webhook.
-    pub backlog_bytes: u64,
+    pub backlog: LogSize,
     /// The number of feeds that clients have open on this node.
     pub consumers: usize,
-    /// The number of log entries by which the slowest of them is behind.
-    pub consumer_lag_entries: u64,
-    /// The size of those entries.
-    pub consumer_lag_bytes: u64,
+    /// The size of the log that the slowest of them has not read.
+    pub consumer_lag: LogSize,
 }

@@ -14,6 +14,8 @@
 //! | 1/12 | cached replies |
 //! | 3/48 | queued writes, recent log entries, and a large transaction |
 //!
+//! The index of the log that is retained for change data capture takes up to 1/8 in addition.
+//!
 //! The archive, automatic backups and the webhook have no part of their own. They run on the leader
 //! alone, one step at a time, and the size of a step follows from the limit.
 
@@ -145,6 +147,12 @@ impl MemoryLimit {
     #[must_use]
     pub fn log_cache_bytes(self) -> usize {
         self.part(48, 16 << 20)
+    }
+
+    /// The number of log entries that may be retained for change data capture.
+    #[must_use]
+    pub fn retained_entries(self) -> u64 {
+        (self.part(8, usize::MAX) / raft::log::INDEX_ENTRY_BYTES) as u64
     }
 
     /// The part of a large transaction that is not in a spool file.

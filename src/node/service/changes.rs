@@ -16,5 +16,5 @@ mod commits;
 mod events;
 pub(crate) mod feed;
 mod log_page;
-mod retention;
+pub(super) mod retention;
 pub(super) mod setting;

@@ -1,8 +1,9 @@
 //! Purges the Raft log below the checkpoint record.
 //!
 //! A tail of the log is retained, so that lagging followers can catch up without a snapshot
-//! transfer. When disk space runs low, the tail is given up first. Entries that a reachable
-//! follower or the archive still needs are given up only when they would stop all writes.
+//! transfer. When disk space runs low, the tail and the retention of the change feed are given up
+//! first. Entries that a reachable follower or the archive still needs are given up only when they
+//! would stop all writes.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,6 +11,7 @@ use std::time::{Duration, Instant};
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
 
+use super::changes::retention::RetainedLog;
 use super::node::Inner;
 use mutants::{self, Bug};
 
@@ -72,19 +74,20 @@ async fn await_checkpoint(inner: &Inner) {
     }
 }
 
-/// The highest index that can be purged if a tail of `tail_bytes` is retained. A restart needs no
-/// entry below the checkpoint record at index `recorded`.
-fn purgeable(inner: &Inner, recorded: u64, tail_bytes: u64) -> u64 {
+/// The highest index that can be purged if the tail and the change feed may each take `bytes_max`.
+/// A restart needs no entry below the checkpoint record at index `recorded`.
+fn purgeable(inner: &Inner, recorded: u64, bytes_max: u64) -> u64 {
+    let tail_bytes = inner.cluster.options.log_tail_bytes.min(bytes_max);
     let keep = inner.cluster.log.index_of_tail(tail_bytes);
     let keep = keep.max(recorded.saturating_sub(TAIL_ENTRIES_MAX));
     let upto = recorded.min(keep.saturating_sub(1)).min(purge_limit(inner));
-    upto.min(inner.consumer_purge_limit())
+    upto.min(RetainedLog::of(inner).consumer_purge_limit(bytes_max))
 }
 
 /// Reports the checkpoint record to Raft as a snapshot, and purges the entries before the tail.
 async fn purge_old_entries(inner: &Inner, recorded: u64) {
     let (log, options) = (&inner.cluster.log, &inner.cluster.options);
-    let upto = purgeable(inner, recorded, options.log_tail_bytes);
+    let upto = purgeable(inner, recorded, u64::MAX);
     let purged = log.purged().map_or(0, |purged| purged.index);
     // Purging only a few entries is not worthwhile unless they are large.
     let large = log.bytes() > options.log_tail_bytes + 2 * options.log_segment_bytes;
@@ -100,12 +103,7 @@ async fn purge_old_entries(inner: &Inner, recorded: u64) {
 /// Shortens the log by `excess_bytes` if possible, and waits until its files are deleted.
 async fn purge_for_space(inner: &Inner, recorded: u64, excess_bytes: u64) {
     let (cluster, log) = (&inner.cluster, &inner.cluster.log);
-    let tail_bytes = log.bytes().saturating_sub(excess_bytes);
-    let upto = purgeable(
-        inner,
-        recorded,
-        tail_bytes.min(cluster.options.log_tail_bytes),
-    );
+    let upto = purgeable(inner, recorded, log.bytes().saturating_sub(excess_bytes));
     let has_purged = inner
         .purge_to(recorded, upto)
         .await
@@ -139,7 +137,7 @@ pub(super) fn purge_limit(inner: &Inner) -> u64 {
     // A reader that is too far behind loses its entries, unless they are retained for the others.
     let is_served = |index: &u64| log.bytes_between(*index, u64::MAX) <= bytes_max;
     let needed = needed_indexes(inner).into_iter().filter(is_served);
-    needed.fold(inner.webhook_purge_limit(), u64::min)
+    needed.fold(RetainedLog::of(inner).webhook_purge_limit(), u64::min)
 }
 
 /// The indexes after which snapshot receivers, reachable lagging followers and the archive need
@@ -180,6 +178,6 @@ const CHECKPOINT_WAIT: Duration = Duration::from_secs(2);
 const PURGE_ENTRIES_MIN: u64 = 64;
 /// The log's index takes 64 bytes of memory per entry, and the default tail would hold millions of
 /// small entries.
-const TAIL_ENTRIES_MAX: u64 = 100_000;
+pub(super) const TAIL_ENTRIES_MAX: u64 = 100_000;
 const SNAPSHOT_DELAY: Duration = Duration::from_millis(100);
 const PURGE_INTERVAL: Duration = Duration::from_secs(5);

@@ -109,7 +109,7 @@ impl Shared {
             let problems = [
                 self.blocked(),
                 self.lost(),
-                self.backlog(&status),
+                Self::backlog(&status),
                 self.lag(),
                 self.unacknowledged(waiting.1.elapsed()),
             ];
@@ -141,21 +141,16 @@ impl Shared {
         (at.elapsed() < LOSS_REPORTED).then(|| Problem::critical(cause, remedy))
     }
 
-    fn backlog(&self, status: &ChangeStatus) -> Option<Problem> {
-        let (bytes, max) = (
-            status.backlog_bytes,
-            self.node.options().changes.backlog_bytes_max,
-        );
-        if bytes <= max / 2 {
+    fn backlog(status: &ChangeStatus) -> Option<Problem> {
+        let (backlog, max) = (status.backlog, status.backlog_max);
+        if !backlog.exceeds(max.half()) {
             return None;
         }
-        let cause = format!(
-            "The webhook's backlog is {} MiB, and changes beyond {} MiB may be lost.",
-            bytes >> 20,
-            max >> 20
-        );
-        let remedy = "Check the receiver and the leader's -cdc-config, or raise -cdc-max-backlog.";
-        let problem = if bytes > max {
+        let cause =
+            format!("The webhook's backlog is {backlog}, and changes beyond {max} may be lost.");
+        let remedy = "Check the receiver and the leader's -cdc-config. Raise -cdc-max-backlog for \
+                      more bytes, or -memory-limit for more entries.";
+        let problem = if backlog.exceeds(max) {
             Problem::critical
         } else {
             Problem::warning

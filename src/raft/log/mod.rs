@@ -10,7 +10,7 @@
 //! | `files` | file system abstraction |
 //! | `format` | encoding of segment headers, batches and records |
 //! | `segment` | creating, preallocating, appending to and reading one segment file |
-//! | `table` | in-memory index of entry locations, and cache of recent entries |
+//! | `table` | in-memory index of entry locations and commit times, and cache of recent entries |
 //! | `recover`, `replay` | crash recovery: the decision table, and replay of the segments |
 //! | `queue` | submissions that are not yet written |
 //! | `writer`, `sync_times` | the log writer thread, and the timing of its recent batches |
@@ -40,7 +40,7 @@ use std::time::Instant;
 
 use prometheus_client::metrics::histogram::Histogram;
 use tokio::sync::watch;
-use wal::{ClusterId, Position};
+use wal::{ClusterId, CommitTime, Position};
 
 use crate::{Entry, log_id_of, position_of};
 use queue::Shared;
@@ -52,6 +52,7 @@ pub use format::{SegmentHeaderError, VERSION};
 pub use recover::RecoveryAction;
 pub use scanner::{ChecksumStatus, LogRecord, SegmentInfo, SegmentItem, SegmentScanner};
 pub use segment::SegmentName;
+pub use table::INDEX_ENTRY_BYTES;
 
 /// Maximum size of an encoded entry in bytes. Far above any real proposal, and well within the
 /// 32-bit length fields.
@@ -241,6 +242,17 @@ impl Log {
     /// this index retains that suffix.
     pub fn index_of_tail(&self, bytes: u64) -> u64 {
         self.shared.lock().table.index_of_tail(bytes)
+    }
+
+    /// Returns the first index of the transactions that were committed at or after `time`. Purging
+    /// below this index retains them. The result is approximate if a leader's clock has jumped.
+    pub fn index_since(&self, time: CommitTime) -> u64 {
+        self.shared.lock().table.index_since(time)
+    }
+
+    /// Returns the commit time of the first transaction that starts in the log after an index.
+    pub fn next_commit_time(&self, after_index: u64) -> Option<CommitTime> {
+        self.shared.lock().table.next_commit_time(after_index)
     }
 
     /// Returns the total size in bytes of the entries present in the given index range.

@@ -14,6 +14,7 @@ use super::recover::{Content, Durability, NextSegment, RecoveryAction, recovery_
 use super::segment::{Segment, SegmentFile, SegmentName};
 use super::table::{Location, Table};
 use super::{Corruption, LogError, LogIdentity, LogOptions};
+use crate::codec::ENTRY_HEADER_BYTES;
 
 /// An open segment file whose header has been validated.
 pub(super) struct OpenedSegment {
@@ -202,7 +203,8 @@ impl Replay {
                         offset: offset as u64,
                         chain: segment.chain,
                     };
-                    self.table.recover(log_id, body_bytes, location);
+                    let payload = record.body.get(ENTRY_HEADER_BYTES..).unwrap_or_default();
+                    self.table.recover(log_id, body_bytes, payload, location);
                     segment.highest_index = segment.highest_index.max(Some(log_id.index));
                 }
                 RecordSummary::Vote(vote) => self.table.metadata.vote = Some(vote),

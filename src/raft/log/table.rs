@@ -7,7 +7,8 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use wal::Position;
+use openraft::EntryPayload;
+use wal::{CommitTime, DeltaHeader, Position};
 
 use super::LogError;
 use super::format::LogMetadata;
@@ -36,8 +37,31 @@ struct Row {
     bytes: u32,
     /// The total size of the preceding entries, including purged ones. Only differences matter.
     offset: u64,
+    /// When the last transaction that starts at or before this entry was committed.
+    time: CommitTime,
     /// `None` until the entry is flushed. The entry stays in the cache until then.
-    location: Option<Location>,
+    segment: Option<Arc<SegmentFile>>,
+    /// The rest of the [`Location`], whose padding would make a row larger.
+    file_offset: u64,
+    chain: u32,
+}
+
+/// The memory that the index takes for each entry at most, because its capacity grows by doubling.
+pub const INDEX_ENTRY_BYTES: usize = 2 * size_of::<Row>();
+
+impl Row {
+    fn set_location(&mut self, location: Location) {
+        self.segment = Some(location.segment);
+        (self.file_offset, self.chain) = (location.offset, location.chain);
+    }
+
+    fn location(&self) -> Option<Location> {
+        Some(Location {
+            segment: Arc::clone(self.segment.as_ref()?),
+            offset: self.file_offset,
+            chain: self.chain,
+        })
+    }
 }
 
 /// The entries of the log.
@@ -47,6 +71,8 @@ pub(super) struct Table {
     /// Index of the first row.
     base: u64,
     rows: VecDeque<Row>,
+    /// The time of the last purged row, or zero if it is unknown.
+    purged_time: CommitTime,
     /// The most recent entries. The last one corresponds to the last row.
     cached: VecDeque<Entry>,
     cached_bytes: usize,
@@ -61,6 +87,7 @@ impl Table {
             metadata,
             base: metadata.next_index(),
             rows: VecDeque::new(),
+            purged_time: CommitTime::default(),
             cached: VecDeque::new(),
             cached_bytes: 0,
             cache_bytes_max,
@@ -74,34 +101,43 @@ impl Table {
     }
 
     /// Adds an entry found on disk. The caller has checked that it is contiguous with the log.
-    pub(super) fn recover(&mut self, log_id: LogId, bytes: u32, location: Location) {
-        self.push(
-            log_id,
-            Row {
-                offset: self.end_offset(),
-                leader_id: log_id.leader_id,
-                sequence: 0,
-                bytes,
-                location: Some(location),
-            },
-        );
+    pub(super) fn recover(
+        &mut self,
+        log_id: LogId,
+        bytes: u32,
+        payload: &[u8],
+        location: Location,
+    ) {
+        let mut row = self.next_row(log_id, bytes, payload);
+        row.set_location(location);
+        self.push(log_id, row);
     }
 
     /// Adds a submitted entry. The caller has checked that it is contiguous with the log.
     pub(super) fn append(&mut self, entry: Entry, bytes: u32, sequence: u64) {
-        let log_id = entry.log_id;
-        self.push(
-            log_id,
-            Row {
-                offset: self.end_offset(),
-                leader_id: log_id.leader_id,
-                sequence,
-                bytes,
-                location: None,
-            },
-        );
+        let payload = match &entry.payload {
+            EntryPayload::Normal(payload) => &payload.0[..],
+            _ => &[],
+        };
+        let row = self.next_row(entry.log_id, bytes, payload);
+        self.push(entry.log_id, Row { sequence, ..row });
         self.cached_bytes += bytes as usize;
         self.cached.push_back(entry);
+    }
+
+    fn next_row(&self, log_id: LogId, bytes: u32, payload: &[u8]) -> Row {
+        let previous = self.rows.back().map_or(self.purged_time, |last| last.time);
+        let first_chunk = DeltaHeader::peek(payload).filter(|header| header.chunk.is_first());
+        Row {
+            leader_id: log_id.leader_id,
+            sequence: 0,
+            bytes,
+            offset: self.end_offset(),
+            time: first_chunk.map_or(previous, |header| header.time),
+            segment: None,
+            file_offset: 0,
+            chain: 0,
+        }
     }
 
     fn end_offset(&self) -> u64 {
@@ -136,7 +172,9 @@ impl Table {
             if self.cached.len() == self.rows.len() {
                 self.evict_one();
             }
-            self.rows.pop_front();
+            if let Some(row) = self.rows.pop_front() {
+                self.purged_time = row.time;
+            }
             self.base += 1;
         }
         self.metadata.purge(log_id);
@@ -147,7 +185,7 @@ impl Table {
         if let Some(row) = self.row_index(log_id.index)
             && self.rows[row].sequence == sequence
         {
-            self.rows[row].location = Some(location);
+            self.rows[row].set_location(location);
         }
     }
 
@@ -157,7 +195,7 @@ impl Table {
         self.flushed = sequence;
         while self.cached_bytes + self.cached.len() * CACHE_OVERHEAD_BYTES > self.cache_bytes_max {
             let oldest = &self.rows[self.rows.len() - self.cached.len()];
-            if oldest.sequence > self.flushed || oldest.location.is_none() {
+            if oldest.sequence > self.flushed || oldest.segment.is_none() {
                 break;
             }
             self.evict_one();
@@ -230,6 +268,31 @@ impl Table {
         self.base + self.rows.partition_point(|row| row.offset < start) as u64
     }
 
+    /// The time of the first transaction that starts after index `after`.
+    pub(super) fn next_commit_time(&self, after: u64) -> Option<CommitTime> {
+        let (mut start, time) = match self.row_index(after) {
+            Some(row) => (row + 1, self.rows[row].time),
+            None if after < self.base => (0, self.purged_time),
+            None => return None,
+        };
+        // Millions of entries without a transaction can follow, and the caller holds the lock.
+        let mut end = self.rows.len();
+        while start < end {
+            let middle = start.midpoint(end);
+            if self.rows[middle].time == time {
+                start = middle + 1;
+            } else {
+                end = middle;
+            }
+        }
+        self.rows.get(start).map(|row| row.time)
+    }
+
+    /// First index of the first transaction that was committed at or after `time`.
+    pub(super) fn index_since(&self, time: CommitTime) -> u64 {
+        self.base + self.rows.partition_point(|row| row.time < time) as u64
+    }
+
     /// Returns the last entry of each leader in an inclusive index range. openraft's documentation
     /// says the first entry, but its own implementation and its callers use the last.
     pub(super) fn key_log_ids(&self, first: u64, last: u64) -> Vec<LogId> {
@@ -264,7 +327,7 @@ impl Table {
             let cached = row_index
                 .checked_sub(uncached)
                 .map(|row_offset| &self.cached[row_offset]);
-            plan.reads.push(match (cached, &row.location) {
+            plan.reads.push(match (cached, row.location()) {
                 (Some(entry), _) => Read::Cached(entry.clone()),
                 (None, Some(location)) => {
                     plan.from_disk = true;
@@ -273,7 +336,7 @@ impl Table {
                         index,
                     };
                     Read::Disk {
-                        location: location.clone(),
+                        location,
                         bytes: row.bytes,
                         log_id,
                     }

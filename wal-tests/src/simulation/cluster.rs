@@ -192,7 +192,7 @@ impl Cluster {
         options.log_segment_bytes = 256 << 10;
         options.log_tail_bytes = 64 << 10;
         options.log_catch_up_bytes = 256 << 10;
-        options.changes.retention_bytes = 256 << 10;
+        options.changes.retention = node::Retention::Bytes(256 << 10);
         options.is_archived = self.is_archived;
         options.checkpoint_wal_bytes = 128 << 10;
         options.checkpoint_entries = 200;

@@ -3,7 +3,7 @@
 use std::thread::sleep;
 use std::time::Duration;
 
-use node::{Check, NodeOptions, Problem, Severity};
+use node::{Check, NodeOptions, Problem, Retention, Severity};
 use ops::{Webhook, WebhookOptions};
 use wal_tests::in_process::InProcessCluster;
 use wal_tests::subprocess::simulated;
@@ -20,7 +20,7 @@ fn tune(options: &mut NodeOptions) {
     options.heartbeat = Some(Duration::from_millis(300));
     options.election = Some(Duration::from_secs(1));
     options.changes.has_webhook = true;
-    options.changes.retention_bytes = 0;
+    options.changes.retention = Retention::Bytes(0);
     options.log_segment_bytes = 1 << 20;
     options.log_tail_bytes = 0;
     options.log_catch_up_bytes = 0;

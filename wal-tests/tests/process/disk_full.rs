@@ -609,3 +609,24 @@ fn log_is_purged_for_a_transaction_that_needs_its_space() {
     assert_eq!(rows(&cluster, 2), 14);
     let _ = cluster.assert_identical();
 }
+
+#[test]
+fn retained_changes_are_purged_for_a_transaction_that_needs_their_space() {
+    let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &FLAGS);
+    let Some(_disk) = Disk::mount(cluster.data_dir(0), 160 << 20) else {
+        return;
+    };
+    cluster.start_all(&Formation::Join);
+    let (client, address) = (Client::new(TIMEOUT), cluster.address(0).to_owned());
+    let execute = |sql: &str| drop(client.execute_sql(&address, sql).expect_success());
+    let enabled = client.post(&address, "/db/changes/enable", "", b"");
+    assert_eq!(enabled.unwrap().status, 200);
+    create(&cluster, 0);
+    insert_rows(&cluster, 0, 5);
+    for _ in 0..32 {
+        execute("UPDATE t SET v = randomblob(100000)");
+    }
+    // This fits only without most of the 46 MiB of log that are retained.
+    execute(&LARGE_INSERT.replace("30", "15"));
+    assert_eq!(rows(&cluster, 0), 20);
+}

@@ -1,11 +1,19 @@
 //! How much of the log is retained for change data capture, and how far consumers are behind.
 //!
-//! Retention never delays a write. It is limited by size, and ends when the disk is almost full.
+//! Retention never delays a write. It is bounded in bytes for the sake of the disk, and in entries
+//! for the sake of memory, and it ends when the disk is almost full.
+
+use std::time::UNIX_EPOCH;
+
+use wal::CommitTime;
 
 use crate::api::RequestError;
-use crate::api::changes::ChangeStatus;
+use crate::api::changes::{ChangeStatus, LogSize, Retention};
 use crate::api::checks::Problem;
+use crate::cluster::Cluster;
 use crate::service::node::{Inner, Node};
+use crate::service::purge::TAIL_ENTRIES_MAX;
+use crate::store::capture_settings::Committed;
 use crate::store::disk_space::reserve;
 
 impl Node {
@@ -15,77 +23,121 @@ impl Node {
     ///
     /// `NotReady` or `OutOfService` if the node is not serving.
     pub fn change_status(&self) -> Result<ChangeStatus, RequestError> {
-        self.inner().map(|inner| inner.change_status())
+        self.inner().map(|inner| RetainedLog::of(inner).status())
     }
 }
 
-impl Inner {
-    fn change_status(&self) -> ChangeStatus {
-        let (log, settings) = (&self.cluster.log, self.capture_settings().committed());
+/// A node's log, and the readers of its changes at one point in time.
+pub(crate) struct RetainedLog<'a> {
+    cluster: &'a Cluster,
+    settings: Committed,
+    /// The index that each open feed has reached.
+    consumers: Vec<u64>,
+}
+
+impl<'a> RetainedLog<'a> {
+    pub(crate) fn of(inner: &'a Inner) -> Self {
+        Self {
+            cluster: &inner.cluster,
+            settings: inner.capture_settings().committed(),
+            consumers: inner.consumers.indexes(),
+        }
+    }
+
+    fn status(&self) -> ChangeStatus {
+        let (log, settings) = (&self.cluster.log, self.settings);
         let commit = self.cluster.applied_state.positions().data;
         let commit_index = commit.map_or(0, |commit| commit.index);
-        let consumers = self.consumers.indexes();
-        let slowest = consumers.iter().copied().fold(commit_index, u64::min);
+        let slowest = self.consumers.iter().copied().fold(commit_index, u64::min);
+        let backlog = self.webhook_index().map(|index| LogSize {
+            bytes: log.bytes_between(index, u64::MAX),
+            entries: commit_index.saturating_sub(index),
+        });
         ChangeStatus {
             enabled_index: settings.enabled_index,
             retained_index: log.purged().map_or(0, |purged| purged.index),
+            oldest_time: settings
+                .enabled_index
+                .and_then(|it| log.next_commit_time(it)),
+            retention: self.cluster.options.changes.retention,
+            backlog_max: self.backlog_max(),
             commit_index,
             acknowledged_index: settings.acknowledged_index,
-            backlog_bytes: self
-                .webhook_index()
-                .map_or(0, |it| log.bytes_between(it, u64::MAX)),
-            consumers: consumers.len(),
-            consumer_lag_entries: commit_index - slowest,
-            consumer_lag_bytes: log.bytes_between(slowest, commit_index),
+            backlog: backlog.unwrap_or_default(),
+            consumers: self.consumers.len(),
+            consumer_lag: LogSize {
+                bytes: log.bytes_between(slowest, commit_index),
+                entries: commit_index - slowest,
+            },
         }
     }
 
     /// The warning for a consumer that is about to lose its position.
-    pub(super) fn consumer_lag_problem(&self) -> Option<Problem> {
-        let options = &self.cluster.options;
-        let retention_bytes = options.changes.retention_bytes.max(options.log_tail_bytes);
-        let lag_bytes = self.change_status().consumer_lag_bytes;
-        (lag_bytes > retention_bytes / 2).then(|| {
+    pub(super) fn lag_problem(&self) -> Option<Problem> {
+        let status = self.status();
+        let (lag, mut retained) = (status.consumer_lag, status.backlog_max);
+        if let Retention::Bytes(bytes) = status.retention {
+            retained.bytes = bytes.max(self.cluster.options.log_tail_bytes);
+        }
+        lag.exceeds(retained.half()).then(|| {
             Problem::warning(
-                format!(
-                    "A consumer of /db/changes is {} MiB behind, and {} MiB are retained.",
-                    lag_bytes >> 20,
-                    retention_bytes >> 20
-                ),
-                "Make the consumer faster, or raise -cdc-retention on all nodes.",
+                format!("A consumer of /db/changes is {lag} behind, and {retained} are retained."),
+                "Make the consumer faster, or raise the retention on all nodes; see \
+                 `wallaby help changes`.",
             )
         })
     }
 
     /// The acknowledged index, if this node retains its log for the webhook.
     fn webhook_index(&self) -> Option<u64> {
-        let index = self.capture_settings().committed().acknowledged_index;
+        let index = self.settings.acknowledged_index;
         index.filter(|_| self.cluster.options.changes.has_webhook)
+    }
+
+    fn backlog_max(&self) -> LogSize {
+        let options = &self.cluster.options;
+        // VACUUM logs every page, and a migration logs the rows as well. No fixed size outlasts
+        // that for every database, although it takes only seconds.
+        let rewritten_bytes = self
+            .cluster
+            .database_bytes()
+            .min(options.transaction_bytes_max);
+        let default_bytes = BACKLOG_BYTES.saturating_add(rewritten_bytes.saturating_mul(2));
+        LogSize {
+            bytes: options.changes.backlog_bytes_max.unwrap_or(default_bytes),
+            entries: options.memory.retained_entries().max(TAIL_ENTRIES_MAX),
+        }
     }
 
     /// The highest index that can be purged without affecting the webhook's receiver.
     pub(crate) fn webhook_purge_limit(&self) -> u64 {
-        self.retain(
-            self.webhook_index(),
-            self.cluster.options.changes.backlog_bytes_max,
-        )
+        self.retain(self.webhook_index(), self.backlog_max().bytes)
     }
 
-    /// The highest index that can be purged without shortening the retention for consumers. An open
-    /// feed gets as much as the webhook, so that it survives a commit larger than the retention.
-    pub(crate) fn consumer_purge_limit(&self) -> u64 {
-        let enabled_index = self.capture_settings().committed().enabled_index;
-        let (options, slowest) = (
-            self.cluster.options.changes,
-            self.consumers.indexes().into_iter().min(),
-        );
-        let for_open_feeds = self.retain(slowest, options.backlog_bytes_max);
-        for_open_feeds.min(self.retain(enabled_index, options.retention_bytes))
+    /// The highest index that can be purged without shortening the retention for consumers to less
+    /// than `bytes_max`. An open feed gets as much as the webhook, whatever the retention.
+    pub(crate) fn consumer_purge_limit(&self, bytes_max: u64) -> u64 {
+        let (log, enabled_index) = (&self.cluster.log, self.settings.enabled_index);
+        let backlog_bytes = self.backlog_max().bytes.min(bytes_max);
+        let for_absent = match self.cluster.options.changes.retention {
+            Retention::Bytes(bytes) => self.retain(enabled_index, bytes.min(bytes_max)),
+            Retention::Time(age) => {
+                let since = UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(age);
+                let since = CommitTime(u64::try_from(since.as_micros()).unwrap_or(u64::MAX));
+                let expired = log.index_since(since).saturating_sub(1);
+                let free_bytes = self.cluster.disk_space.limits().log_free_bytes;
+                let share_bytes = free_bytes.saturating_add(log.bytes()) / SPACE_DIVISOR;
+                let index = enabled_index.map(|index| index.max(expired));
+                self.retain(index, backlog_bytes.min(share_bytes))
+            }
+        };
+        let slowest = self.consumers.iter().copied().min();
+        for_absent.min(self.retain(slowest, backlog_bytes))
     }
 
     /// The purge limit that retains the entries after `index`, up to `bytes_max` of the latest.
     fn retain(&self, index: Option<u64>, bytes_max: u64) -> u64 {
-        let (Some(index), cluster) = (index, &self.cluster) else {
+        let (Some(index), cluster) = (index, self.cluster) else {
             return u64::MAX;
         };
         // The log gives up as much as the disk lacks.
@@ -97,12 +149,14 @@ impl Inner {
             _ => bytes_max.min(cluster.log.bytes().saturating_sub(missing_bytes)),
         };
         let last = cluster.log.last().map_or(0, |last| last.index);
-        let by_count = last.saturating_sub(bytes_max / ENTRY_BYTES_MIN);
+        let by_count = last.saturating_sub(self.backlog_max().entries);
         let by_size = cluster.log.index_of_tail(bytes_max).saturating_sub(1);
         index.max(by_count).max(by_size)
     }
 }
 
-/// Less than any delta. The empty entries of strong reads count as this size, because they take
-/// more memory in the log's index than space on disk.
-const ENTRY_BYTES_MIN: u64 = 128;
+/// The default backlog of an empty database.
+const BACKLOG_BYTES: u64 = 1 << 30;
+/// Retention by time takes at most this fraction of the space that the log could use. Spill files
+/// and backups cannot make the log give up its space.
+const SPACE_DIVISOR: u64 = 3;

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::future::join_all;
 
+use super::retention::RetainedLog;
 use crate::api::auth::Credentials;
 use crate::api::checks::{Check, Problem};
 use crate::api::{LeaderError, RequestError};
@@ -105,7 +106,7 @@ pub(crate) async fn monitor(inner: Arc<Inner>) {
             _ => None,
         };
         reported.set(Check::ChangeCapture, problem);
-        reported.set(Check::ChangeLag, inner.consumer_lag_problem());
+        reported.set(Check::ChangeLag, RetainedLog::of(&inner).lag_problem());
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }

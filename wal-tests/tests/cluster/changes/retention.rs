@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use node::{FeedPosition, FeedStart, Gone};
+use node::{FeedPosition, FeedStart, Gone, NodeOptions, Retention};
 use wal_tests::in_process::InProcessCluster;
 use wal_tests::subprocess::simulated;
 
 use super::fixture::{
     assert_feed, commit, crash_all, drain, insert, large_insert, now, open, purge, read, read_from,
-    start,
+    set_capture, start,
 };
 use crate::in_flight::catch_up::wait_for_snapshot;
 use crate::in_flight::fixture::others;
@@ -177,23 +177,100 @@ fn setting_and_acknowledged_index_survive_restart_and_snapshot() {
     });
 }
 
+/// Asserts that the oldest time of each node is that of its first event. Returns the first rows.
+#[track_caller]
+fn assert_oldest_time(cluster: &InProcessCluster) -> Vec<i64> {
+    let status = |node| cluster.node(node).change_status().unwrap();
+    let first_rows = cluster.running().into_iter().map(|node| {
+        let delivery = read_from(cluster, node, FeedStart::Earliest);
+        // The feed also has what only a peer retains.
+        let longest = cluster.running().into_iter().map(status);
+        let oldest = longest.filter_map(|it| it.oldest_time).min().unwrap();
+        assert_eq!(oldest.0, delivery.events[0].time_us);
+        delivery.ids()[0]
+    });
+    first_rows.collect()
+}
+
+/// Checks a configuration that retains 5 MiB.
+fn assert_retained_up_to_size(tune: fn(&mut NodeOptions)) {
+    let (cluster, position) = start(tune);
+    fill(&cluster, 1, 150);
+    std::thread::sleep(PURGE_INTERVALS);
+    assert_feed(&cluster, position, &Vec::from_iter(1..=150));
+    fill(&cluster, 151, 500);
+    std::thread::sleep(PURGE_INTERVALS);
+    for (node, first) in assert_oldest_time(&cluster).into_iter().enumerate() {
+        let gone = read(&cluster, node, position).gone_after(&[]);
+        assert!(matches!(gone, Gone::Purged { .. }), "{gone:?}");
+        assert!(first <= 351 && first % 10 == 1, "starts at {first}");
+        let ids = read_from(&cluster, node, FeedStart::Earliest).ids();
+        assert_eq!(ids, Vec::from_iter(first..=500));
+    }
+}
+
 #[test]
 #[ignore = "long: cargo test-all"]
 fn log_is_retained_up_to_retention() {
     simulated(|| {
-        let (cluster, position) = start(|options| options.changes.retention_bytes = 5 << 20);
+        assert_retained_up_to_size(|it| it.changes.retention = Retention::Bytes(5 << 20));
+    });
+}
+
+#[test]
+#[ignore = "long: cargo test-all"]
+fn retention_by_time_is_bounded_by_size() {
+    simulated(|| assert_retained_up_to_size(|it| it.changes.backlog_bytes_max = Some(5 << 20)));
+}
+
+#[test]
+#[ignore = "long: cargo test-all"]
+fn changes_expire_by_age_across_a_restart() {
+    simulated(|| {
+        let age = Duration::from_secs(60);
+        let (mut cluster, position) = start(|options| {
+            options.changes.retention = Retention::Time(age);
+            // Rare heartbeats make simulated time cheap.
+            options.heartbeat = Some(Duration::from_millis(300));
+            options.election = Some(Duration::from_secs(1));
+        });
         fill(&cluster, 1, 150);
-        std::thread::sleep(PURGE_INTERVALS);
-        assert_feed(&cluster, position, &Vec::from_iter(1..=150));
-        fill(&cluster, 151, 500);
+        let middle = now(&cluster);
+        std::thread::sleep(age / 2);
+        fill(&cluster, 151, 300);
+        crash_all(&mut cluster);
+        assert_feed(&cluster, position, &Vec::from_iter(1..=300));
+        std::thread::sleep(age / 2 + PURGE_INTERVALS);
+        assert_eq!(assert_oldest_time(&cluster), [151; 3]);
+        assert_feed(&cluster, middle, &Vec::from_iter(151..=300));
+        let gone = read(&cluster, 0, position).gone_after(&[]);
+        assert!(matches!(gone, Gone::Purged { .. }), "{gone:?}");
+        // Without capture, nothing is retained for its age.
+        set_capture(&cluster, false);
+        let end = cluster.status(0).last_log_index;
+        fill(&cluster, 301, 600);
         std::thread::sleep(PURGE_INTERVALS);
         for node in 0..3 {
-            let gone = read(&cluster, node, position).gone_after(&[]);
-            assert!(matches!(gone, Gone::Purged { .. }), "{gone:?}");
-            let ids = read_from(&cluster, node, FeedStart::Earliest).ids();
-            assert!(ids[0] <= 351 && ids[0] % 10 == 1, "starts at {}", ids[0]);
-            assert_eq!(ids, Vec::from_iter(ids[0]..=500));
+            let status = cluster.node(node).change_status().unwrap();
+            assert!(status.retained_index > end, "{status:?}");
+            assert_eq!(status.oldest_time, None);
         }
+    });
+}
+
+/// The remaining chunks of a transaction are not an available change.
+#[test]
+fn oldest_time_skips_a_partly_purged_transaction() {
+    simulated(|| {
+        let (mut cluster, _) = start(|_| {});
+        let last = commit(&cluster, &large_insert(1, 40));
+        let next = insert(&cluster, 41);
+        for node in 0..3 {
+            purge(&cluster, node, next - last + 2, last - 2);
+        }
+        assert_eq!(assert_oldest_time(&cluster), [41; 3]);
+        crash_all(&mut cluster);
+        assert_eq!(assert_oldest_time(&cluster), [41; 3]);
     });
 }
 
@@ -203,8 +280,8 @@ fn log_is_retained_for_webhook_up_to_backlog_limit() {
     simulated(|| {
         let (cluster, _) = start(|options| {
             options.changes.has_webhook = true;
-            options.changes.retention_bytes = 0;
-            options.changes.backlog_bytes_max = 5 << 20;
+            options.changes.retention = Retention::Bytes(0);
+            options.changes.backlog_bytes_max = Some(5 << 20);
         });
         let acknowledged = insert(&cluster, 0);
         let position = now(&cluster);
@@ -214,7 +291,7 @@ fn log_is_retained_for_webhook_up_to_backlog_limit() {
         purge_all(&cluster, acknowledged - 1);
         for node in 0..3 {
             assert!(cluster.status(node).purged_index <= acknowledged);
-            assert!(cluster.node(node).change_status().unwrap().backlog_bytes > 1_500_000);
+            assert!(cluster.node(node).change_status().unwrap().backlog.bytes > 1_500_000);
         }
         assert_feed(&cluster, position, &Vec::from_iter(1..=150));
         // Writes do not wait for the webhook, and the log does not outgrow the limit.

@@ -3,9 +3,10 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
+use archive::timestamp;
 use serde_json::Value;
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::scratch;
+use wal_tests::{process, scratch};
 
 use super::{Feed, TABLE, capturing, ids, position, read, rejection, set_capture};
 use super::{response, wait_status, write};
@@ -182,9 +183,60 @@ fn purged_position_is_gone() {
     let (_, from) = read(&mut cluster, 0, "from=now");
     write(&mut cluster, &["INSERT INTO t(id) VALUES(1)"]);
     purge(&mut cluster);
-    assert!(rejection(&mut cluster, 0, &format!("from={from}"), 410).contains("backup"));
     write(&mut cluster, &["INSERT INTO t(id) VALUES(2)"]);
     assert_eq!(ids(&read(&mut cluster, 0, "from=start&tables=t").0), [2]);
+
+    let (events, _) = read(&mut cluster, 0, "from=start");
+    let address = cluster.address(0).to_owned();
+    let status = cluster.client().json(&address, "/status?key=changes");
+    let status = status.unwrap();
+    let oldest = status["oldest_change_time"].as_str().unwrap();
+    let oldest_ms = timestamp::parse(oldest).unwrap().0 / 1000;
+    assert_eq!(events[0]["source"]["ts_ms"], oldest_ms);
+    let message = rejection(&mut cluster, 0, &format!("from={from}"), 410);
+    assert!(
+        message.contains("backup") && message.ends_with(oldest),
+        "{message}"
+    );
+    for command in [&["status"][..], &["changes", "status"]] {
+        let output = process::run(&[command, &["-host", &address]].concat());
+        let output = String::from_utf8(output.stdout).unwrap();
+        let line = format!("\nOldest available change: {oldest}\n");
+        assert!(output.contains(&line), "{output}");
+    }
+}
+
+#[test]
+fn retention_is_a_time_or_a_size_within_bounds() {
+    for (flags, shown) in [
+        (&[][..], "24h, up to 1024 MiB or 196608 entries"),
+        (
+            &["-cdc-retention=64MiB"][..],
+            "64 MiB, up to 196608 entries",
+        ),
+        (
+            &["-cdc-retention=90m", "-cdc-max-backlog=2GiB"][..],
+            "90m, up to 2048 MiB or 196608 entries",
+        ),
+    ] {
+        let cluster = capturing(1, &[flags, &["-memory-limit=256MiB"]].concat());
+        let output = process::run(&["changes", "status", "-host", cluster.address(0)]);
+        let output = String::from_utf8(output.stdout).unwrap();
+        assert!(output.contains(&format!("Retention: {shown}")), "{output}");
+    }
+}
+
+/// A VACUUM logs the whole database, so the default bound grows with the database.
+#[test]
+fn default_retention_has_space_for_a_vacuum() {
+    let mut cluster = capturing(1, &[]);
+    write(
+        &mut cluster,
+        &["INSERT INTO t(v) VALUES(zeroblob(5000000))"],
+    );
+    wait_status(&mut cluster, 0, |status| {
+        status["backlog_bytes_max"].as_u64() > Some((1 << 30) + 10_000_000)
+    });
 }
 
 #[test]
