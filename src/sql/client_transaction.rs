@@ -10,6 +10,7 @@ use super::authorizer::SavepointAction;
 use super::control::Control;
 use super::counters::{ChangeCounters, CounterTracker};
 use super::denial::Denial;
+use super::dropped_tables::DeferredKeys;
 use super::failure::Failure;
 use super::values::{Outcome, StatementResult};
 
@@ -51,6 +52,8 @@ pub(crate) struct ClientTransaction {
     /// Whether SQLite's transaction contains nothing else, and its owner ends it together with this
     /// one. BEGIN then needs no savepoint, whose journal would copy every changed page.
     pub(crate) is_exclusive: bool,
+    /// Set once a session's transaction has dropped or renamed a table.
+    pub(crate) deferred_keys: Option<DeferredKeys>,
 }
 
 impl ClientTransaction {
@@ -132,6 +135,9 @@ impl ClientTransaction {
         if total_bytes > LEVELS_BYTES_MAX {
             let message = "too many savepoints are open; RELEASE those that are no longer needed";
             return Err(Failure::new(ffi::SQLITE_TOOBIG, message));
+        }
+        if !self.is_open() {
+            self.deferred_keys = None;
         }
         let has_savepoint = name.is_some() || !self.is_exclusive;
         if has_savepoint {

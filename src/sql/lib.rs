@@ -16,6 +16,7 @@
 //! | `writer`, `client_transaction`, `cancellation` | write batches |
 //! | `readers`, `reader`, `fast_path` | queries |
 //! | `session` | conditional steps, session state and interactive transactions |
+//! | `dropped_tables`, `alter_column` | the schema changes of migration tools |
 //! | `changes`, `schema_log` | capturing row and schema changes |
 //! | `statement`, `raw`, `values`, `result_rows` | statement execution and results |
 //! | `result_space`, `packed_rows`, `detached_rows` | the storage of results |
@@ -26,6 +27,7 @@
 //! This crate accesses the live database's files only through SQLite, and has no knowledge of other
 //! nodes.
 
+mod alter_column;
 mod authorizer;
 mod cancellation;
 mod changes;
@@ -34,6 +36,7 @@ mod control;
 mod counters;
 mod denial;
 mod detached_rows;
+mod dropped_tables;
 mod dump;
 mod extensions;
 mod failure;
@@ -42,12 +45,14 @@ mod functions;
 mod integrity;
 mod limits;
 mod load;
+mod orphans;
 mod packed_rows;
 mod parameters;
 mod patterns;
 mod pragmas;
 mod private;
 mod raw;
+mod read_only;
 mod reader;
 mod readers;
 mod rebuild;

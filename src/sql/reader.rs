@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
-use rusqlite::{Connection, OpenFlags};
+use rusqlite::Connection;
 
 use super::authorizer::Guard;
 use super::cancellation::CancelToken;
 use super::client_transaction::Savepoints;
 use super::raw;
+use super::read_only;
 use super::readers::ReadersOptions;
 use super::session::progress::{Progress, SessionState};
 use super::session::run::{ConnectionKind, Run};
@@ -50,16 +51,7 @@ impl Reader {
         page_check: Option<&Arc<PageCheck>>,
         shutdown: &Arc<AtomicBool>,
     ) -> Result<Self, SetupError> {
-        let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-        let connection = match page_check {
-            Some(page_check) => {
-                let opened = Connection::open_with_flags_and_vfs(&options.path, flags, pages::VFS)?;
-                pages::enable_verification(&opened, page_check)
-                    .map_err(|error| SetupError::Sqlite(error.to_string()))?;
-                opened
-            }
-            None => Connection::open_with_flags(&options.path, flags)?,
-        };
+        let connection = read_only::connect(&options.path, page_check)?;
         let guard = Guard::new(Arc::clone(shutdown));
         let cache_kib = PAGE_CACHE_KIB.min(options.limits.cache_bytes_max >> 10);
         let pragmas = format!("PRAGMA cache_size=-{cache_kib}; PRAGMA query_only=ON");

@@ -3,7 +3,6 @@
 //! A session owns no SQLite connection while it has no transaction. Its state is a small value that
 //! travels with each request, and is applied to whichever connection runs the next steps.
 
-mod cascade;
 pub(crate) mod control;
 mod pragmas;
 pub(crate) mod progress;

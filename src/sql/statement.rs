@@ -2,6 +2,7 @@
 //!
 //! A *text* is the SQL of one [`Statement`], and can contain several SQL statements.
 
+mod alteration;
 mod capture;
 mod inspection;
 mod suspension;
@@ -12,8 +13,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use pages::PageCheck;
 use rusqlite::{Connection, ffi};
 
+use super::alter_column::AlterColumn;
 use super::authorizer::{Guard, Mode};
 use super::cancellation::CancelToken;
 use super::changes::tracker::Tracker;
@@ -66,6 +69,8 @@ pub(crate) struct Executor {
     pub(crate) cache: StatementCache,
     /// Captures changes. Only the writer ever enables it.
     pub(crate) tracker: Tracker,
+    /// Verifies the pages that the writer reads through a second connection.
+    pub(crate) page_check: Option<Arc<PageCheck>>,
     /// The query that has returned a page, and has more rows.
     suspended: Option<Prepared>,
     pub(crate) settings: Settings,
@@ -123,6 +128,7 @@ impl Executor {
             undone: None,
             cache: StatementCache::new(limits.cache_bytes_max),
             tracker: Tracker::default(),
+            page_check: None,
             suspended: None,
             guard,
             settings,
@@ -304,22 +310,21 @@ impl Executor {
         let (mut offset, mut first_parameter, mut count) = (0, 0, 0);
         while offset < sql.len() && count < scope.statements_max {
             let keyword = tokens::keyword(sql.get(offset..).unwrap_or_default());
-            let mode = prepare_mode(keyword, scope.kind);
-            let (mut prepared, end) =
-                self.compile(connection, &terminated, offset, (keyword, mode))?;
-            if keyword == Keyword::Pragma && self.guard.has_ignored_database_list() {
-                prepared = Prepared::new(connection, DATABASES, 0)?.0;
+            if let Some(alter) = alter_column(keyword, sql, offset) {
+                offset += alter.sql.len();
+                let is_last = tokens::is_blank(&sql[offset..]);
+                self.begin_sub_statement(scope, is_last, count)?;
+                alteration::run(self, connection, &alter, scope)?;
+                (count, output) = (count + 1, self.written());
+                continue;
             }
+            let mode = prepare_mode(keyword, scope.kind);
+            let (prepared, end) = self.compile(connection, &terminated, offset, (keyword, mode))?;
             let compares_polygons = self.guard.compares_polygons();
             let begin = offset;
             offset = end.max(begin + 1);
             let is_last = tokens::is_blank(sql.get(end..).unwrap_or_default());
-            if scope.rows.is_session() && prepared.is_some() && !is_last {
-                return Err(many_statements());
-            }
-            if !self.has_open_transaction() {
-                self.statements_kept = Some(count);
-            }
+            self.begin_sub_statement(scope, is_last || prepared.is_none(), count)?;
             let is_open = scope.is_transaction || self.has_open_transaction();
             if let Some(pragma) = self.guard.take_foreign_keys_pragma() {
                 self.settings.apply(connection, pragma, is_open)?;
@@ -358,6 +363,22 @@ impl Executor {
         Ok(output)
     }
 
+    /// Admits the statement that follows `count` others of its text.
+    fn begin_sub_statement(
+        &mut self,
+        scope: Scope,
+        is_last: bool,
+        count: usize,
+    ) -> Result<(), Failure> {
+        if scope.rows.is_session() && !is_last {
+            return Err(many_statements());
+        }
+        if !self.has_open_transaction() {
+            self.statements_kept = Some(count);
+        }
+        Ok(())
+    }
+
     /// Compiles a statement. If it has too many function arguments, adjusts the limits for the rest
     /// of the text and retries.
     fn compile(
@@ -377,6 +398,12 @@ impl Executor {
             self.control.refresh_schema()?;
             self.guard.set_mode(mode);
             compiled = Prepared::new(connection, sql, offset);
+        }
+        if let Ok((prepared, _)) = &mut compiled
+            && keyword == Keyword::Pragma
+            && self.guard.has_ignored_database_list()
+        {
+            *prepared = Prepared::new(connection, DATABASES, 0)?.0;
         }
         if !compiled.as_ref().is_err_and(Limits::is_too_many_arguments)
             || self.default_limits.is_some()
@@ -546,6 +573,11 @@ fn prepare_mode(keyword: Keyword, kind: RequestKind) -> Mode {
     } else {
         run_mode(keyword, kind)
     }
+}
+
+/// The statement at `offset`, if it is an ALTER COLUMN that SQLite cannot compile.
+fn alter_column(keyword: Keyword, sql: &str, offset: usize) -> Option<AlterColumn<'_>> {
+    (keyword == Keyword::Define).then(|| AlterColumn::parse(sql.get(offset..)?))?
 }
 
 fn run_mode(keyword: Keyword, kind: RequestKind) -> Mode {

@@ -51,6 +51,55 @@ impl<'s> Tokens<'s> {
         self.is_in_block_comment
     }
 
+    /// The offset just past the last token.
+    pub(crate) const fn offset(&self) -> usize {
+        self.position
+    }
+
+    /// The offset of the next token.
+    pub(crate) fn next_offset(&self) -> usize {
+        self.sql.len() - self.rest_of_text().len()
+    }
+
+    /// The text from the next token on.
+    pub(crate) fn rest_of_text(&self) -> &'s str {
+        let mut tokens = self.clone();
+        tokens.skip_blank();
+        self.sql.get(tokens.position..).unwrap_or_default()
+    }
+
+    /// Skips the next token if it is this keyword, and returns whether it was.
+    pub(crate) fn skip_word(&mut self, word: &str) -> bool {
+        self.clone().next().is_some_and(|token| token.is_word(word)) && self.next().is_some()
+    }
+
+    /// Reads the name of an object, and the name of the schema before it, if any.
+    pub(crate) fn qualified_name(&mut self) -> Option<(Option<String>, String)> {
+        let first = self.name()?;
+        if !self.rest_of_text().starts_with('.') {
+            return Some((None, first));
+        }
+        self.next();
+        Some((Some(first), self.name()?))
+    }
+
+    /// Reads a name, and removes its quotes.
+    pub(crate) fn name(&mut self) -> Option<String> {
+        let quote = *self.rest_of_text().as_bytes().first()?;
+        let mut name = match self.next()? {
+            Token::Word(word) => return Some(word.to_owned()),
+            Token::Quoted(part) => part.to_owned(),
+            Token::Symbol(_) => return None,
+        };
+        while quote != b'[' && self.rest().first() == Some(&quote) {
+            name.push(char::from(quote));
+            if let Some(Token::Quoted(part)) = self.next() {
+                name.push_str(part);
+            }
+        }
+        Some(name)
+    }
+
     fn rest(&self) -> &'s [u8] {
         self.sql.as_bytes().get(self.position..).unwrap_or_default()
     }

@@ -27,6 +27,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use pages::PageCheck;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ffi};
 
@@ -216,6 +217,11 @@ impl Writer {
             foreign_keys_requested: None,
             keeps_temporary_objects: false,
         })
+    }
+
+    /// Verifies the pages that are read beside the write connection, which has its own check.
+    pub fn set_page_check(&mut self, page_check: &Arc<PageCheck>) {
+        self.executor.page_check = Some(Arc::clone(page_check));
     }
 
     /// Whether the last transaction was rolled back because a disk is full.

@@ -26,7 +26,7 @@ use crate::hrana::error::ProtocolError;
 pub(super) const STORED_TEXTS_MAX: usize = 128;
 pub(super) const STORED_BYTES_MAX: usize = 256 << 10;
 
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 const TAG_BYTES: usize = 32;
 
 /// The state of a stream between two requests. The default is a new stream.

@@ -83,6 +83,8 @@ checks! {
     Clock = "clock",
     /// Foreign key enforcement contradicts `-fk`.
     ForeignKeys = "foreign_keys",
+    /// A foreign key refers to a table that does not exist.
+    DanglingKeys = "dangling_keys",
     /// `-cdc-config` cannot enable change data capture.
     ChangeCapture = "cdc_capture",
     /// Deliveries to the webhook fail, lag, or have missed changes.

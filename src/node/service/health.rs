@@ -7,6 +7,7 @@
 //! Most checks name a known cause. `schema_read`, `write_wait` and `failure_rate` measure what
 //! clients experience, so that an unknown cause is reported too.
 
+mod dangling_keys;
 mod failure_rate;
 mod local;
 mod memory;

@@ -399,7 +399,8 @@ impl WriterThread {
         let gate = Box::new(QuorumGate(Arc::clone(&self.context.gate_state)));
         let options = self.context.database;
         let database = Database::open_with_page_check(options, lock, hashes, gate, page_check)?;
-        let writer = Writer::new(database.connection(), &self.context.writer)?;
+        let mut writer = Writer::new(database.connection(), &self.context.writer)?;
+        writer.set_page_check(page_check);
         // Set the pragmas before the readers, because callers check the readers first.
         let _ = self.context.watch_senders.pragmas.set(database.pragmas());
         let watched = Some(Arc::clone(page_check));

@@ -12,8 +12,6 @@ use crate::pragmas::Flags;
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct SessionState {
     pub(crate) foreign_keys: bool,
-    /// Whether the client has set `foreign_keys` itself.
-    pub(crate) has_set_foreign_keys: bool,
     /// The pragmas that differ from their defaults.
     pub(crate) flags: Flags,
     pub(crate) last_insert_id: i64,
@@ -26,7 +24,6 @@ impl Default for SessionState {
     fn default() -> Self {
         Self {
             foreign_keys: true,
-            has_set_foreign_keys: false,
             flags: Flags::default(),
             last_insert_id: 0,
             changes: 0,

@@ -5,13 +5,14 @@ use std::sync::atomic::Ordering;
 
 use rusqlite::{Connection, ffi};
 
-use super::cascade;
 use super::control::{BeginMode, Boundary};
 use super::pragmas;
 use super::progress::{Progress, SessionState, Stop};
 use super::segment::{Paging, Segment};
 use super::step::{Column, Execution, Step, StepAction, StepOutcome, StepResult, StepStatus};
+use crate::authorizer::Mode;
 use crate::counters::{ChangeCounters, Changes, SessionChanges};
+use crate::dropped_tables::Unenforced;
 use crate::failure::{Failure, check_space};
 use crate::pragmas::Flags;
 use crate::result_rows::RowFormat;
@@ -210,7 +211,7 @@ impl<'a> Run<'a> {
             }
         }
         let is_commit = result.is_ok() && step.boundary() != Some(Boundary::Rollback);
-        self.save_settings(step, result.is_ok())?;
+        self.save_settings(step)?;
         self.record(result.unwrap_or_else(|failure| StepOutcome::Failed(failure.into())));
         Ok(match is_held && !self.is_in_transaction() {
             true if is_commit => Some(Stop::Commit),
@@ -250,7 +251,7 @@ impl<'a> Run<'a> {
     }
 
     /// Copies the pragmas that `step` may have changed from the connection to the session.
-    fn save_settings(&mut self, step: &Step, is_ok: bool) -> Result<(), Failure> {
+    fn save_settings(&mut self, step: &Step) -> Result<(), Failure> {
         let (settings, deferral) = (&self.executor.settings, Flags::DEFER_FOREIGN_KEYS);
         let has_ended = !self.is_in_transaction()
             && step.action != StepAction::Describe
@@ -259,11 +260,6 @@ impl<'a> Run<'a> {
         if has_ended && self.state.flags.contains(deferral) {
             settings.set_flags(self.connection, deferral, true)?;
         }
-        self.state.has_set_foreign_keys |= is_ok
-            && !has_ended
-            && !self.is_in_transaction()
-            && step.action != StepAction::Describe
-            && tokens::sets_foreign_keys(&step.statement.sql);
         self.state.foreign_keys = settings.foreign_keys;
         self.state.flags = self.executor.guard.flags().changed;
         Ok(())
@@ -281,11 +277,9 @@ impl<'a> Run<'a> {
             return Ok(StepOutcome::Described(description));
         }
         let keyword = step.keyword();
-        if keyword == Keyword::Define && !self.state.has_set_foreign_keys && self.may_write() {
-            cascade::check_drop(self.connection, &statement.sql)?;
-        }
-        let outcome =
-            self.with_counters(keyword, |run| run.run_statement(offset, step, &statement));
+        let outcome = self.with_foreign_keys(keyword, &statement.sql, |run| {
+            run.with_counters(keyword, |run| run.run_statement(offset, step, &statement))
+        });
         let outcome = outcome.map_err(|failure| self.explain(failure))?;
         let mut execution = Execution {
             has_more: self.executor.is_suspended(),
@@ -354,6 +348,45 @@ impl<'a> Run<'a> {
                 Err(failure)
             }
         }
+    }
+
+    /// Runs `work`, which is the statement `sql`, under the rules of [`crate::dropped_tables`].
+    fn with_foreign_keys(
+        &mut self,
+        keyword: Keyword,
+        sql: &str,
+        work: impl FnOnce(&mut Self) -> Result<Outcome, Failure>,
+    ) -> Result<Outcome, Failure> {
+        let (connection, may_write) = (self.connection, self.may_write());
+        let executor = &mut *self.executor;
+        let is_candidate = keyword == Keyword::Define && executor.settings.foreign_keys;
+        let unenforced = is_candidate.then(|| Unenforced::of(sql)).flatten();
+        if let Some(unenforced) = &unenforced {
+            if may_write && executor.has_open_transaction() {
+                let keys = executor.transaction.deferred_keys.get_or_insert_default();
+                if let Unenforced::Drop(table) = unenforced {
+                    // Only statements that run on behalf of a client can be cancelled.
+                    executor.guard.set_running(Mode::Write);
+                    let noted = keys.before_drop(connection, executor.page_check.as_ref(), table);
+                    executor.guard.set_mode(Mode::Server);
+                    noted?;
+                }
+            }
+            executor.settings.enforce_foreign_keys(connection, false)?;
+        }
+        let result = work(self);
+        let executor = &mut *self.executor;
+        if unenforced.is_some() {
+            executor.settings.enforce_foreign_keys(connection, true)?;
+        }
+        // A query changes nothing, and resetting the count would abort it if it is suspended.
+        if (keyword.is_control() || !executor.was_read)
+            && executor.has_open_transaction()
+            && let Some(keys) = &mut executor.transaction.deferred_keys
+        {
+            keys.sample(connection)?;
+        }
+        result
     }
 
     /// Runs `work` with the session's change counters in place of the connection's.

@@ -4,12 +4,12 @@ use std::ffi::CString;
 
 use rusqlite::Connection;
 
-use super::{DATABASES, Executor, many_statements, no_statement, prepare_mode, terminate};
+use super::{Executor, alter_column, many_statements, no_statement, prepare_mode, terminate};
 use crate::authorizer::Mode;
 use crate::failure::Failure;
 use crate::raw::Prepared;
 use crate::session::step::{Column, Description};
-use crate::tokens::{self, Keyword};
+use crate::tokens;
 use crate::values::{RequestKind, Statement};
 
 impl Executor {
@@ -67,10 +67,15 @@ impl Executor {
             true => Mode::Server,
             false => Mode::Describe,
         };
-        let (mut prepared, end) = self.compile(connection, &terminate(sql)?, 0, (keyword, mode))?;
-        if keyword == Keyword::Pragma && self.guard.has_ignored_database_list() {
-            prepared = Prepared::new(connection, DATABASES, 0)?.0;
+        if alter_column(keyword, sql, 0).is_some() {
+            return Ok(Description {
+                parameters: Vec::new(),
+                columns: Vec::new(),
+                is_explain: false,
+                is_read_only: false,
+            });
         }
+        let (prepared, end) = self.compile(connection, &terminate(sql)?, 0, (keyword, mode))?;
         let prepared = prepared.ok_or_else(no_statement)?;
         if !tokens::is_blank(sql.get(end..).unwrap_or_default()) {
             return Err(many_statements());

@@ -3,7 +3,7 @@
 use rusqlite::{Connection, ffi};
 
 use super::{Executor, Scope};
-use crate::authorizer::SavepointAction;
+use crate::authorizer::{Mode, SavepointAction};
 use crate::client_transaction::Savepoints;
 use crate::failure::Failure;
 use crate::session::control::BeginMode;
@@ -39,8 +39,8 @@ impl Executor {
             _ if scope.is_transaction => Err(Failure::new(ffi::SQLITE_ERROR, EXPLICIT_END)),
             Keyword::Begin => self.transaction.begin(control, counters),
             Keyword::Commit => {
-                self.settings.check_foreign_keys(connection)?;
-                self.transaction.commit(control)
+                self.check_commit(connection)?;
+                self.transaction.commit(&mut self.control)
             }
             _ => self.transaction.rollback(control, counters),
         }
@@ -61,11 +61,22 @@ impl Executor {
                 let level = level.unwrap_or(0);
                 // Releasing the outermost savepoint is a COMMIT, unless a transaction encloses it.
                 if level == 0 && !scope.is_transaction {
-                    self.settings.check_foreign_keys(connection)?;
+                    self.check_commit(connection)?;
                 }
-                self.transaction.release(control, level)
+                self.transaction.release(&mut self.control, level)
             }
         }
+    }
+
+    /// Checks the deferred foreign keys of the client's transaction.
+    fn check_commit(&self, connection: &Connection) -> Result<(), Failure> {
+        let keys = self.transaction.deferred_keys.as_ref();
+        if let Some(keys) = keys.filter(|_| self.has_open_transaction()) {
+            // Only statements that run on behalf of a client can be cancelled.
+            self.guard.set_running(Mode::Write);
+            keys.check(connection, self.page_check.as_ref())?;
+        }
+        self.settings.check_foreign_keys(connection)
     }
 
     /// Returns whether the client has an explicit transaction open.

@@ -6,8 +6,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::failure_rate::FailureRate;
 use super::memory::MemoryMonitor;
-use super::schema_read;
 use super::write_wait::{WriteWait, is_writer_busy};
+use super::{dangling_keys, schema_read};
 use crate::api::checks::{Check, Problem};
 use crate::api::health_report::{ArchiveSummary, HealthReport};
 use crate::api::options::NodeOptions;
@@ -22,6 +22,7 @@ pub(crate) async fn monitor(inner: Arc<Inner>) {
     tokio::join!(
         monitor_storage(Arc::clone(&inner)),
         schema_read::monitor(&inner),
+        dangling_keys::monitor(&inner),
         monitor_requests(&inner),
     );
 }

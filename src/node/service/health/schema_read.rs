@@ -24,7 +24,7 @@ pub(super) async fn monitor(inner: &Inner) {
             tokio::time::sleep(INTERVAL / 10).await;
             continue;
         };
-        let mut reading = pin!(read(readers));
+        let mut reading = pin!(read(readers, &STATEMENTS));
         let result = match tokio::time::timeout(TIMEOUT, &mut reading).await {
             Ok(result) => result,
             Err(_) => {
@@ -36,6 +36,10 @@ pub(super) async fn monitor(inner: &Inner) {
         };
         match result {
             Ok(free_pages) => {
+                let free_pages = match free_pages {
+                    Some(Value::Integer(pages)) => pages.unsigned_abs(),
+                    _ => 0,
+                };
                 let page_size = cluster.watches.db_stats.borrow().page_size;
                 cluster
                     .disk_space
@@ -54,14 +58,14 @@ pub(super) async fn monitor(inner: &Inner) {
     }
 }
 
-/// Reads the schema, and returns the number of free pages or the message of the failure.
-async fn read(readers: &Readers) -> Result<u64, String> {
-    let statement = |sql: &str| Statement {
-        sql: sql.to_owned(),
+/// Runs queries, and returns the first value of the last one or the message of the failure.
+pub(super) async fn read(readers: &Readers, queries: &[&str]) -> Result<Option<Value>, String> {
+    let statement = |sql: &&str| Statement {
+        sql: (*sql).to_owned(),
         parameters: Vec::new(),
     };
     let request = Request {
-        statements: STATEMENTS.map(statement).into(),
+        statements: queries.iter().map(statement).collect(),
         transaction: false,
         kind: RequestKind::Query,
         statement_timeout: None,
@@ -80,10 +84,7 @@ async fn read(readers: &Readers) -> Result<u64, String> {
             _ => {}
         }
     }
-    match (reply.error, last_value) {
-        (None, Some(Value::Integer(free_pages))) => Ok(free_pages.unsigned_abs()),
-        (error, _) => Err(error.unwrap_or_else(|| "the query returned no result".to_owned())),
-    }
+    reply.error.map_or(Ok(last_value), Err)
 }
 
 fn problem(error: &str) -> Problem {

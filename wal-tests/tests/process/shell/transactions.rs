@@ -85,7 +85,7 @@ fn dot_commands_run_inside_the_transaction() {
 fn transaction_follows_the_foreign_key_setting_of_the_shell() {
     let schema = "CREATE TABLE c(a REFERENCES t(a) ON DELETE CASCADE);
                   INSERT INTO t VALUES(1); INSERT INTO c VALUES(1);";
-    let children = "BEGIN; DROP TABLE t; SELECT count(*) FROM c; ROLLBACK;";
+    let children = "BEGIN; DELETE FROM t; SELECT count(*) FROM c; ROLLBACK;";
     let script = format!(
         "{schema} {children} PRAGMA foreign_keys=OFF; {children} PRAGMA foreign_keys=ON; {children}"
     );

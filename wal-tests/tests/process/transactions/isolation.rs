@@ -146,44 +146,6 @@ fn foreign_keys_are_independent_of_other_clients() {
     cluster.assert_healthy_logs();
 }
 
-/// A driver may discard the stream on which a migration tool has turned foreign keys off.
-#[test]
-fn cascading_drop_needs_an_explicit_foreign_keys_setting() {
-    let cluster = start(2, &[]);
-    let family = [
-        "DROP TABLE IF EXISTS child",
-        "CREATE TABLE IF NOT EXISTS \"the \"\"parent\"(id INTEGER PRIMARY KEY)",
-        "CREATE TABLE child(parent REFERENCES [the \"parent] ON DELETE CASCADE)",
-        "REPLACE INTO [the \"parent] VALUES(1)",
-        "INSERT INTO child VALUES(1)",
-    ];
-    let drops = [
-        "DROP TABLE [the \"parent]",
-        "drop table if exists main.\"THE \"\"PARENT\"; -- rebuild",
-    ];
-    let count = "SELECT count(*) FROM child";
-    for (setting, remaining) in [("OFF", 1), ("ON", 0)] {
-        let mut stream = Connection::new(&cluster, 1);
-        stream.run_together(&family);
-        stream.fails("PRAGMA foreign_keys = OFF; SELECT 1", "SQL_MANY_STATEMENTS");
-        // Inside a transaction, the pragma has no effect.
-        for preparation in ["PRAGMA foreign_keys", "BEGIN", "PRAGMA foreign_keys = OFF"] {
-            stream.run(&[preparation]);
-            for sql in drops {
-                let message = stream.fails(sql, "SQLITE_CONSTRAINT");
-                assert!(message.contains("PRAGMA foreign_keys=OFF"), "{message}");
-            }
-        }
-        stream.run(&["COMMIT", &format!("PRAGMA foreign_keys = {setting}")]);
-        stream.switch_to(&cluster, 0).run(&[drops[0]]);
-        assert_eq!(stream.rows(count), json!([[remaining]]));
-    }
-    // Without rows that refer to the table, nothing can be lost.
-    let mut stream = Connection::new(&cluster, 0);
-    stream.run_together(&[&family[..4], &drops[..1]].concat());
-    cluster.assert_healthy_logs();
-}
-
 #[test]
 fn counters_belong_to_their_stream() {
     let cluster = start(2, &["-db-max-ro-conns", "1"]);

@@ -3,6 +3,7 @@
 mod differential;
 mod isolation;
 mod limits;
+mod migrations;
 mod oracle;
 mod permissions;
 mod read_only;

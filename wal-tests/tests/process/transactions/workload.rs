@@ -56,7 +56,7 @@ const WRITES: [&str; 25] = [
     "INSERT INTO extra(a) VALUES(#)",
 ];
 
-const SCHEMA_CHANGES: [&str; 11] = [
+const SCHEMA_CHANGES: [&str; 12] = [
     "CREATE TABLE extra(a)",
     "CREATE TABLE IF NOT EXISTS extra AS SELECT id AS a FROM parent ORDER BY id",
     "DROP TABLE extra",
@@ -67,6 +67,7 @@ const SCHEMA_CHANGES: [&str; 11] = [
     "CREATE UNIQUE INDEX extra_a ON extra(a)",
     "CREATE TRIGGER log_extra AFTER INSERT ON extra BEGIN INSERT INTO guarded VALUES(new.a); END",
     "DROP TRIGGER log_extra",
+    "ALTER TABLE renamed RENAME TO extra",
     "PRAGMA user_version = #",
 ];
 
