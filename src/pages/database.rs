@@ -27,6 +27,7 @@ use super::published::Published;
 use super::shim::{Gate, WriterState};
 use super::snapshot::{DatabaseSnapshot, SnapshotCounter, Source};
 use super::start_lock::StartLock;
+use super::unreadable_schema::with_any_schema;
 use super::vfs;
 use super::wal_index::{failed, read_header};
 
@@ -89,7 +90,8 @@ impl Database {
     }
 
     /// Opens a database prepared by [`Redo`](super::Redo), [`Installation`](super::Installation) or
-    /// [`create`](super::create), and allows other processes to read it.
+    /// [`create`](super::create), and allows other processes to read it. Its schema need not be
+    /// readable.
     ///
     /// # Errors
     ///
@@ -137,8 +139,10 @@ impl Database {
             .map_err(failed("lock the WAL-index"))?;
         lock.release()?;
         connection.busy_timeout(OPEN_TIMEOUT)?;
-        configure(&connection, &lock)?;
-        check_pages(&connection, &lock, page_size, page_count)?;
+        with_any_schema(&connection, || {
+            configure(&connection, &lock)?;
+            check_pages(&connection, &lock, page_size, page_count)
+        })?;
         // This connection keeps its locks from here on, so no other process can block it.
         connection.busy_timeout(Duration::ZERO)?;
         let wal = Arc::new(open_wal(&lock.wal_path())?);

@@ -51,6 +51,7 @@ mod spill;
 mod spooled_bytes;
 mod start_lock;
 mod temporary_file;
+mod unreadable_schema;
 mod vfs;
 mod wal_index;
 
@@ -81,4 +82,5 @@ pub use snapshot::DatabaseSnapshot;
 pub use spill::{SpillFile, SpillOptions, SpillUsage};
 pub use start_lock::StartLock;
 pub use temporary_file::take_temporary_file_error;
+pub use unreadable_schema::with_any_schema;
 pub use vfs::{NAME as VFS, enable_verification, take_corruption, take_full_reason};

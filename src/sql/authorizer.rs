@@ -17,12 +17,14 @@ use pages::HeapAccount;
 use parking_lot::{Mutex, MutexGuard};
 use rusqlite::ffi;
 
+use super::action::Action;
 use super::cancellation::CancelToken;
 use super::counters::{Changes, SessionChanges};
 use super::denial::Denial;
 use super::functions;
 use super::pragmas::{self, Flags, ForeignKeysPragma, Treatment};
 use super::run_time::RunTime;
+use super::shadow_protection::Protection;
 
 /// The privileges with which the connection currently runs statements.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -38,18 +40,6 @@ pub(crate) enum Mode {
     Read = 3,
     /// A client's statement that is only compiled. Pragmas take effect then, and so are ignored.
     Describe = 4,
-}
-
-/// The arguments of an authorizer callback (`sqlite3_set_authorizer`).
-pub(crate) struct Action<'a> {
-    /// The action code.
-    pub(crate) code: c_int,
-    /// The first argument; its meaning depends on the code.
-    pub(crate) first: Option<&'a [u8]>,
-    /// The second argument.
-    pub(crate) second: Option<&'a [u8]>,
-    /// The schema: `main`, `temp`, ...
-    pub(crate) database: Option<&'a [u8]>,
 }
 
 /// The result of an authorizer callback.
@@ -108,6 +98,7 @@ pub(crate) struct Guard {
     /// Is charged for the allocations between [`Self::start`] and [`Self::stop`].
     pub(crate) heap: HeapAccount,
     denial: Mutex<Option<Denial>>,
+    pub(crate) protection: Mutex<Protection>,
     savepoint: Mutex<Option<SavepointAction>>,
     foreign_keys_pragma: Mutex<Option<ForeignKeysPragma>>,
     flags: Mutex<FlagPragmas>,
@@ -145,6 +136,7 @@ impl Guard {
             mode: AtomicU8::new(Mode::Server as u8),
             heap: HeapAccount::open(),
             denial: Mutex::new(None),
+            protection: Mutex::default(),
             savepoint: Mutex::new(None),
             foreign_keys_pragma: Mutex::new(None),
             flags: Mutex::default(),
@@ -414,6 +406,13 @@ impl Guard {
                 Treatment::Flag { .. } if self.mode() == Mode::Describe => true,
                 Treatment::Flag { flag, is_default } => {
                     let mut flags = self.flags.lock();
+                    // Even this would cost the connection its built-in LIKE.
+                    if flag == Flags::CASE_SENSITIVE_LIKE
+                        && is_default
+                        && !flags.changed.contains(flag)
+                    {
+                        return true;
+                    }
                     flags.assigned.set(flag, true);
                     flags.changed.set(flag, !is_default);
                     false
@@ -444,6 +443,10 @@ impl Guard {
             Mode::Vacuum => {
                 let is_nameless = action.first.is_none_or(<[u8]>::is_empty);
                 return is_nameless.then_some(()).ok_or(Denial::VacuumInto);
+            }
+            Mode::Write if !matches!(action.code, ffi::SQLITE_READ | ffi::SQLITE_FUNCTION) => {
+                let is_running = self.is_running.load(Ordering::Relaxed);
+                self.protection.lock().check(action, is_running)?;
             }
             Mode::Write | Mode::Read | Mode::Describe => {}
         }

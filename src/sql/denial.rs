@@ -14,6 +14,12 @@ pub(crate) enum Denial {
         value: String,
         reason: &'static str,
     },
+    /// Starts with SQLite's message.
+    #[error(
+        "table {table} may not be modified: it is a shadow table, in which the virtual table \
+         {owner} stores its data; change {owner} instead"
+    )]
+    ShadowTable { table: String, owner: String },
     /// COMMIT or ROLLBACK without a BEGIN in the same request.
     #[error(
         "explicit transactions cannot span requests: send BEGIN and COMMIT within one request, or \

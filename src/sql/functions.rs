@@ -15,6 +15,7 @@ use rusqlite::{Connection, ffi};
 use super::authorizer::Guard;
 use super::failure::Failure;
 use super::limits::Limits;
+use super::patterns::PRODUCT_MAX;
 use super::raw::{self, Prepared};
 
 /// The cost model of a replaced function.
@@ -73,6 +74,12 @@ const SLOW_FUNCTIONS: [SlowFunction; 10] = [
         is_json: true,
         ..slow(c"json_patch", 2, 1 << 34)
     },
+];
+
+/// See [`restore_like`].
+const LIKE: [SlowFunction; 2] = [
+    slow(c"like", 2, PRODUCT_MAX.unsigned_abs()),
+    slow(c"like", 3, PRODUCT_MAX.unsigned_abs()),
 ];
 
 /// The per-connection state of a replaced function.
@@ -200,11 +207,29 @@ pub(crate) fn install(
     limits: &Limits,
     guard: &Arc<Guard>,
 ) -> Result<(), Failure> {
-    for slow in &SLOW_FUNCTIONS {
+    replace(connection, &SLOW_FUNCTIONS, limits.value_bytes_max, guard)
+}
+
+/// Gives LIKE its default behavior after `PRAGMA case_sensitive_like`. Whatever its value, that
+/// pragma replaces the built-in function for good, with one that is not marked as deterministic.
+/// The connection could then never again load a schema that has LIKE in an index or a generated
+/// column. SQLite uses no index for this replacement.
+pub(crate) fn restore_like(connection: &Connection, guard: &Arc<Guard>) -> Result<(), Failure> {
+    let value_bytes_max = connection.limit(Limit::SQLITE_LIMIT_LENGTH)?;
+    replace(connection, &LIKE, value_bytes_max, guard)
+}
+
+fn replace(
+    connection: &Connection,
+    functions: &'static [SlowFunction],
+    value_bytes_max: i32,
+    guard: &Arc<Guard>,
+) -> Result<(), Failure> {
+    for slow in functions {
         let delegate = Delegate {
             slow,
             guard: Arc::clone(guard),
-            value_bytes_max: limits.value_bytes_max,
+            value_bytes_max,
             evaluator: None,
         };
         raw::install_function(connection, Box::new(delegate))?;

@@ -12,6 +12,7 @@
 //! |---|---|
 //! | `pragmas`, `settings` | permitted pragmas and their scope |
 //! | `authorizer`, `denial`, `limits`, `functions`, `patterns` | access control and limits |
+//! | `shadow_tables`, `shadow_protection` | the read-only tables of virtual tables |
 //! | `run_time`, `schema_size` | the time limit of a user, and the memory of the schema |
 //! | `writer`, `client_transaction`, `cancellation` | write batches |
 //! | `readers`, `reader`, `fast_path` | queries |
@@ -27,6 +28,7 @@
 //! This crate accesses the live database's files only through SQLite, and has no knowledge of other
 //! nodes.
 
+mod action;
 mod alter_column;
 mod authorizer;
 mod cancellation;
@@ -65,6 +67,9 @@ mod schema_size;
 mod script;
 mod session;
 mod settings;
+mod shadow_dependents;
+mod shadow_protection;
+mod shadow_tables;
 mod splitter;
 mod statement;
 mod statement_cache;

@@ -103,4 +103,4 @@ pub(crate) const VALUE_BYTES_MAX: i32 = 1_000_000_000;
 /// The maximum product of pattern and value length. At a measured 5 ns per comparison, an
 /// adversarial input takes about twelve seconds. With a lower bound, the longest pattern that
 /// SQLite allows would itself exceed the value limit.
-const PRODUCT_MAX: i64 = 50_000 * 50_000;
+pub(crate) const PRODUCT_MAX: i64 = 50_000 * 50_000;

@@ -97,6 +97,8 @@ pub(crate) fn treat(name: &str, value: Option<&str>, is_read_only: bool) -> Trea
 pub(crate) struct Flags(u16);
 
 impl Flags {
+    /// `case_sensitive_like`.
+    pub(crate) const CASE_SENSITIVE_LIKE: Self = Self(1);
     /// `defer_foreign_keys`, which ends with its transaction.
     pub(crate) const DEFER_FOREIGN_KEYS: Self = Self(1 << 2);
 

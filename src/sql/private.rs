@@ -64,7 +64,6 @@ pub(super) fn open(
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let mut connection = Connection::open_with_flags(path, flags)?;
     for (option, is_on) in [
-        (DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true),
         (
             DbConfig::SQLITE_DBCONFIG_TRUSTED_SCHEMA,
             origin == Origin::Copied,

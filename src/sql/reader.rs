@@ -185,6 +185,11 @@ impl Reader {
         self.connection.is_autocommit() && !self.executor.is_suspended()
     }
 
+    /// Returns whether a client's pragma has left the connection unable to use indexes for LIKE.
+    pub(crate) fn has_replaced_like(&self) -> bool {
+        self.executor.settings.has_replaced_like.get()
+    }
+
     /// Runs the statements of a request. With `transaction`, they share one snapshot and stop at
     /// the first failure. Otherwise each runs independently.
     fn run(&mut self, request: &Request) -> Reply {

@@ -15,7 +15,9 @@ use super::pragmas::{self, Treatment};
 use super::run_time::time_limit_exceeded;
 use super::schema::{each_row, strings};
 use super::script::Script;
+use super::shadow_dependents;
 use super::temporary;
+use super::tokens::{self, Keyword};
 use super::validate::ValidationError;
 use super::violations::Violations;
 use pages::{Error, HeapAccount};
@@ -49,7 +51,7 @@ pub fn build(
         if is_over() {
             return Err(Failure::new(ffi::SQLITE_INTERRUPT, "interrupted"));
         }
-        let run = || each_row(&connection, &statement.sql, |_| Ok(()));
+        let run = || run_statement(&connection, &statement.sql);
         heap.charge(run).map_err(|failure: Failure| {
             let sql: String = statement
                 .sql
@@ -78,6 +80,18 @@ pub fn build(
         _ => summary.notices.extend(violations.notices()),
     }
     Ok(summary.notices)
+}
+
+fn run_statement(connection: &Connection, sql: &str) -> Result<(), Failure> {
+    each_row(connection, sql, |_| Ok::<_, Failure>(()))?;
+    if matches!(
+        tokens::keyword(sql),
+        Keyword::Define | Keyword::DefineVirtual
+    ) {
+        shadow_dependents::check(connection, "main")?;
+        shadow_dependents::check(connection, "temp")?;
+    }
+    Ok(())
 }
 
 fn from_dump_error(error: DumpError) -> ValidationError {

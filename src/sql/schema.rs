@@ -7,6 +7,7 @@ use rusqlite::{Connection, ffi};
 
 use super::failure::Failure;
 use super::raw::Prepared;
+use super::shadow_tables::{ShadowTables, suffixes};
 use super::values::Value;
 
 /// Quotes a name for use in SQL.
@@ -65,4 +66,48 @@ pub(super) fn text_of(row: &Prepared, column: usize) -> String {
 pub(super) fn table_names(connection: &Connection) -> Result<BTreeSet<String>, Failure> {
     let sql = "SELECT lower(name) FROM main.sqlite_schema WHERE type = 'table'";
     Ok(strings(connection, sql, &[])?.into_iter().collect())
+}
+
+/// Reads the shadow tables of the schema `main` or `temp`.
+pub(crate) fn shadow_tables(
+    connection: &Connection,
+    schema: &str,
+) -> Result<ShadowTables, Failure> {
+    let mut shadows = ShadowTables::default();
+    let virtual_tables = format!(
+        "SELECT name, sql FROM {schema}.sqlite_schema WHERE rootpage = 0 AND type = 'table'"
+    );
+    each_row(connection, virtual_tables, |row| {
+        let (owner, sql) = (text_of(row, 0), text_of(row, 1));
+        let names = match suffixes(&sql) {
+            Some(suffixes) => suffixes.iter().map(|it| format!("{owner}_{it}")).collect(),
+            None => marked_by_module(connection, schema, &owner)?,
+        };
+        for name in names {
+            shadows.insert(&name, &owner);
+        }
+        Ok::<_, Failure>(())
+    })?;
+    Ok(shadows)
+}
+
+/// The tables that the module of an extension claims for the virtual table `owner`.
+fn marked_by_module(
+    connection: &Connection,
+    schema: &str,
+    owner: &str,
+) -> Result<Vec<String>, Failure> {
+    let candidates = format!(
+        "SELECT name FROM {schema}.sqlite_schema \
+         WHERE type = 'table' AND substr(name, 1, length(?1)) = ?1 COLLATE NOCASE"
+    );
+    let mut marked = Vec::new();
+    for name in strings(connection, &candidates, &[&format!("{owner}_")])? {
+        let pragma = format!("PRAGMA {schema}.table_list({})", identifier(&name));
+        each_row(connection, pragma, |row| {
+            marked.extend((text_of(row, 2) == "shadow").then(|| name.clone()));
+            Ok::<_, Failure>(())
+        })?;
+    }
+    Ok(marked)
 }

@@ -1,5 +1,6 @@
 //! Applies per-request settings to a shared connection, and resets them afterwards.
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -8,6 +9,7 @@ use rusqlite::{Connection, ffi};
 
 use super::authorizer::{FlagPragmas, Guard, Mode};
 use super::failure::Failure;
+use super::functions;
 use super::pragmas::{Flags, ForeignKeysPragma};
 use super::raw;
 use super::session::progress::SessionState;
@@ -24,6 +26,8 @@ pub(crate) struct Settings {
     foreign_keys_requested: Option<bool>,
     /// The cluster's setting as changed by earlier requests of the uncommitted batch.
     pub(crate) foreign_keys_pending: Option<bool>,
+    /// Whether the connection has lost its built-in LIKE: see [`functions::restore_like`].
+    pub(crate) has_replaced_like: Cell<bool>,
 }
 
 impl Settings {
@@ -35,6 +39,7 @@ impl Settings {
             foreign_keys_set: Arc::clone(foreign_keys),
             foreign_keys_requested: None,
             foreign_keys_pending: None,
+            has_replaced_like: Cell::new(false),
         }
     }
 
@@ -91,11 +96,25 @@ impl Settings {
     /// run.
     pub(crate) fn reset_pragmas(&self, connection: &Connection) -> Result<(), Failure> {
         self.guard.set_mode(Mode::Server);
+        self.reset_like(connection)?;
         let assigned = self.guard.flags().assigned;
         for reset in assigned.statements(true) {
             connection.execute_batch(&reset)?;
         }
         *self.guard.flags() = FlagPragmas::default();
+        Ok(())
+    }
+
+    /// Resets `case_sensitive_like`, with which some schemas cannot be loaded.
+    pub(crate) fn reset_like(&self, connection: &Connection) -> Result<(), Failure> {
+        let like = Flags::CASE_SENSITIVE_LIKE;
+        if self.guard.flags().assigned.contains(like) {
+            self.has_replaced_like.set(true);
+            functions::restore_like(connection, &self.guard)?;
+            let mut flags = self.guard.flags();
+            flags.assigned.set(like, false);
+            flags.changed.set(like, false);
+        }
         Ok(())
     }
 

@@ -5,6 +5,8 @@
 mod alteration;
 mod capture;
 mod inspection;
+pub(crate) mod protection;
+mod schema_check;
 mod suspension;
 mod transactions;
 
@@ -16,6 +18,7 @@ use std::time::{Duration, Instant};
 use pages::PageCheck;
 use rusqlite::{Connection, ffi};
 
+use self::protection::ProtectionUpdater;
 use super::alter_column::AlterColumn;
 use super::authorizer::{Guard, Mode};
 use super::cancellation::CancelToken;
@@ -71,6 +74,11 @@ pub(crate) struct Executor {
     pub(crate) tracker: Tracker,
     /// Verifies the pages that the writer reads through a second connection.
     pub(crate) page_check: Option<Arc<PageCheck>>,
+    protection: ProtectionUpdater,
+    /// Whether the schema must be checked before the open transaction commits.
+    is_schema_unchecked: bool,
+    /// Whether a statement was retried with a higher limit on values since the flag was cleared.
+    has_used_longer_values: bool,
     /// The query that has returned a page, and has more rows.
     suspended: Option<Prepared>,
     pub(crate) settings: Settings,
@@ -129,6 +137,9 @@ impl Executor {
             cache: StatementCache::new(limits.cache_bytes_max),
             tracker: Tracker::default(),
             page_check: None,
+            protection: ProtectionUpdater::default(),
+            is_schema_unchecked: false,
+            has_used_longer_values: false,
             suspended: None,
             guard,
             settings,
@@ -261,6 +272,7 @@ impl Executor {
         scope: Scope,
         space: &mut ResultSpace,
     ) -> Result<StatementResult, Failure> {
+        self.update_protection(connection)?;
         let cached = (scope.statements_max > 0).then(|| self.cache.take(&statement.sql));
         let result = if let Some((sql, (keyword, mut prepared))) = cached.flatten() {
             let single = SubStatement {
@@ -388,16 +400,17 @@ impl Executor {
         offset: usize,
         (keyword, mode): (Keyword, Mode),
     ) -> Result<(Option<Prepared>, usize), Failure> {
+        self.update_protection(connection)?;
         if keyword == Keyword::Pragma {
             self.control.refresh_schema()?;
         }
         self.guard.set_mode(mode);
-        let mut compiled = Prepared::new(connection, sql, offset);
+        let mut compiled = protection::compile(connection, &self.guard, sql, offset);
         if compiled.as_ref().is_err_and(Failure::is_sql_error) {
             // SQLite reloads a stale schema only for some errors, such as a missing table.
             self.control.refresh_schema()?;
             self.guard.set_mode(mode);
-            compiled = Prepared::new(connection, sql, offset);
+            compiled = protection::compile(connection, &self.guard, sql, offset);
         }
         if let Ok((prepared, _)) = &mut compiled
             && keyword == Keyword::Pragma
@@ -412,7 +425,7 @@ impl Executor {
         }
         self.default_limits = Some(self.limits);
         self.limits = self.limits.for_many_arguments(connection)?;
-        Prepared::new(connection, sql, offset)
+        protection::compile(connection, &self.guard, sql, offset)
     }
 
     fn run_single(
@@ -473,6 +486,7 @@ impl Executor {
             && !self.guard.calls_functions()
         {
             result = patterns::with_longer_values(connection, &self.limits, &mut again);
+            self.has_used_longer_values = true;
         }
         let has_run = result.is_ok()
             || !single.is_cached
@@ -600,7 +614,7 @@ fn bind(
     bound.inspect_err(|_| prepared.reset())
 }
 
-fn terminate(sql: &str) -> Result<CString, Failure> {
+pub(crate) fn terminate(sql: &str) -> Result<CString, Failure> {
     CString::new(sql).map_err(|_| Failure::new(ffi::SQLITE_ERROR, "unrecognized token: \"\\0\""))
 }
 

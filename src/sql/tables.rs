@@ -2,7 +2,6 @@
 
 use std::path::{Path, PathBuf};
 
-use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ffi};
 
 use super::dump::{self, Object, Sink};
@@ -56,7 +55,8 @@ impl Tables {
     }
 
     /// Copies the tables with their indexes and triggers, within the open transaction of a
-    /// connection that does not enforce foreign keys.
+    /// connection that does not enforce foreign keys. Virtual tables are copied through their
+    /// shadow tables.
     pub(super) fn copy(&self, connection: &Connection, limits: Limits) -> Result<(), Failure> {
         let source = dump::open(&self.path, &self.extensions);
         let source = source.map_err(|error| Failure::new(ffi::SQLITE_IOERR, error.to_string()))?;
@@ -69,16 +69,12 @@ impl Tables {
                 format!("table {name} already exists, and replacing it was not requested");
             return Err(Failure::new(ffi::SQLITE_ERROR, message));
         }
-        // Virtual tables are copied through their shadow tables, which are otherwise read-only.
-        connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, false)?;
         // Newest first: opening a virtual table may require an older table.
-        let dropped = existing.iter().rev().try_for_each(|table| {
+        for table in existing.iter().rev() {
             let name = identifier(&table.display_name());
-            target.statement(format!("DROP TABLE IF EXISTS {name}").as_bytes())
-        });
-        let copied = dropped.and_then(|()| dump::export(&source, &self.names, &mut target));
-        connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
-        copied
+            target.statement(format!("DROP TABLE IF EXISTS {name}").as_bytes())?;
+        }
+        dump::export(&source, &self.names, &mut target)
     }
 
     /// The names of the selected tables.

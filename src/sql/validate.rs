@@ -5,6 +5,7 @@
 //! | file size | shorter than the header, one page, or the size that the header specifies |
 //! | page size | not a power of two from 512 to 65536 |
 //! | content | the b-tree structure is corrupt |
+//! | schema | it is too large, or an object would break a virtual table |
 //!
 //! Other findings of `PRAGMA integrity_check` are returned as notices, as are objects that need an
 //! application-defined function or collation. SQLite also opens such files, and only some
@@ -27,6 +28,7 @@ use super::integrity::{self, IntegrityError, Report};
 use super::private::{self, JournalMode, Origin};
 use super::rebuild;
 use super::schema_size::{self, SchemaTooLarge};
+use super::shadow_dependents;
 use super::violations::ForeignKeyError;
 use pages::{Error, HeapAccount};
 
@@ -51,6 +53,9 @@ pub enum ValidationError {
     /// The schema needs too much memory.
     #[error(transparent)]
     SchemaTooLarge(#[from] SchemaTooLarge),
+    /// An object of the schema would break a virtual table. Holds the error message.
+    #[error("{0}")]
+    UnsafeSchema(String),
     /// A UTF-16 database could not be converted to UTF-8.
     #[error(transparent)]
     Conversion(DumpError),
@@ -169,6 +174,10 @@ fn check_and_convert(
     };
     let connection = open()?;
     schema_size::check(&connection)?;
+    shadow_dependents::check(&connection, "main").map_err(|failure| match failure.code {
+        ffi::SQLITE_ERROR => ValidationError::UnsafeSchema(failure.message),
+        _ => failure.into(),
+    })?;
     let mut notices = notices(integrity::check(connection)?);
     if header.page_bytes == page_bytes && !header.is_utf16 {
         return Ok(ValidatedFile {

@@ -191,7 +191,7 @@ const SORTER_THREADS: u32 = 2;
 
 impl Writer {
     /// Configures `connection` for batches and installs the authorizer. Call this once per
-    /// connection, on the thread that will use it.
+    /// connection, on the thread that will use it. The schema need not be readable.
     ///
     /// # Errors
     ///
@@ -200,15 +200,17 @@ impl Writer {
         let guard = Guard::new(Arc::default());
         set_up(connection, &guard, &options.limits)?;
         options.extensions.load(connection)?;
-        // FULL makes SQLite call xSync at every commit, which is where the commit waits for Raft.
-        connection.execute_batch("PRAGMA synchronous=FULL")?;
         guard.heap.set_writer();
         // Only sorts that exceed the page cache have worker threads. The collation of an extension
         // might not be thread-safe.
         if options.extensions.names().is_empty() {
             connection.pragma_update(None, "threads", SORTER_THREADS)?;
         }
-        let mut executor = Executor::new(connection, guard, &options.foreign_keys, options.limits)?;
+        let mut executor = pages::with_any_schema(connection, || {
+            // FULL makes SQLite call xSync at every commit, where the commit waits for Raft.
+            connection.execute_batch("PRAGMA synchronous=FULL")?;
+            Executor::new(connection, guard, &options.foreign_keys, options.limits)
+        })?;
         executor.tracker = Tracker::new(&options.capture);
         Ok(Self {
             executor,
@@ -556,8 +558,6 @@ pub(crate) fn set_up(
 ) -> Result<(), SetupError> {
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DML, true)?;
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DDL, true)?;
-    // Only modules may write their shadow tables: a client could corrupt an index permanently.
-    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, false)?;
     connection.execute_batch("PRAGMA wal_autocheckpoint=0; PRAGMA temp_store=FILE")?;
     functions::install(connection, limits, guard)?;

@@ -10,7 +10,7 @@ use rusqlite::types::ValueRef;
 use super::record::{ObjectKind, TableLayout};
 use crate::failure::Failure;
 use crate::packed_rows;
-use crate::schema::{each_row, identifier, strings, text_of};
+use crate::schema::{each_row, identifier, shadow_tables, strings, text_of};
 use crate::tokens::{self, Keyword};
 use crate::values::Value;
 
@@ -123,6 +123,7 @@ impl Catalog {
             version: Some(version),
             ..Self::default()
         };
+        let shadows = shadow_tables(connection, "main")?;
         let query = "SELECT type, name, tbl_name, sql FROM main.sqlite_schema";
         each_row(connection, query, |row| {
             let [kind, name, owner, sql] = [0, 1, 2, 3].map(|column| text_of(row, column));
@@ -138,7 +139,9 @@ impl Catalog {
                 // A shadow table becomes an ordinary one if a load omits its virtual table.
                 Some(old) if !old.is_shadow_table() => Arc::clone(old),
                 _ => {
-                    let table = (kind == ObjectKind::Table).then(|| read_table(connection, &name));
+                    let is_ordinary =
+                        kind == ObjectKind::Table && shadows.owner(name.as_bytes()).is_none();
+                    let table = is_ordinary.then(|| read_table(connection, &name));
                     let table = table.transpose()?.flatten().map(Arc::new);
                     Arc::new(Object {
                         kind,
@@ -249,15 +252,15 @@ fn kind_of(type_name: &str, sql: &str) -> ObjectKind {
     }
 }
 
-/// Reads the columns of a table. Returns `None` for a shadow table. The pragmas are not used as
-/// table-valued functions, because a client's table can hide those.
+/// Reads the columns of a table. Returns `None` if SQLite does not know it. The pragmas are not
+/// used as table-valued functions, because a client's table can hide those.
 fn read_table(connection: &Connection, name: &str) -> Result<Option<Table>, Failure> {
     let (quoted, mut has_rowid, mut is_strict) = (identifier(name), None, false);
     each_row(
         connection,
         format!("PRAGMA main.table_list({quoted})"),
         |row| {
-            has_rowid = (text_of(row, 2) == "table").then(|| row.value(4) == Value::Integer(0));
+            has_rowid = Some(row.value(4) == Value::Integer(0));
             is_strict = row.value(5) == Value::Integer(1);
             Ok::<_, Failure>(())
         },

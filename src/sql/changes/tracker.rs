@@ -65,8 +65,9 @@ impl Tracker {
             return Ok(());
         }
         let table = raw::start_capture(connection, &self.capture)?;
+        let enlist = prepare(connection, format!("DELETE FROM main.{table} WHERE 0"));
         self.statements = Some(Statements {
-            enlist: prepare(connection, format!("DELETE FROM main.{table} WHERE 0"))?,
+            enlist: enlist.inspect_err(|_| raw::stop_capture(connection))?,
             schema_version: prepare(connection, "PRAGMA main.schema_version")?,
         });
         Ok(())

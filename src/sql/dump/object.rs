@@ -7,7 +7,7 @@ use rusqlite::Connection;
 
 use super::literal::{bytes, quoted};
 use crate::failure::Failure;
-use crate::schema::{each_row, text_of};
+use crate::schema::{each_row, shadow_tables, text_of};
 use crate::tokens::{Token, Tokens};
 
 /// The kind of a schema object.
@@ -45,14 +45,14 @@ impl Object {
         })?;
         let sql = "SELECT type, name, tbl_name, sql FROM main.sqlite_schema \
                    WHERE sql NOT NULL ORDER BY rowid";
-        let mut objects = Vec::new();
+        let (shadows, mut objects) = (shadow_tables(connection, "main")?, Vec::new());
         each_row(connection, sql, |row| {
             let [name, table, sql] = [1, 2, 3].map(|column| bytes(row.value(column)));
             let (form, has_rowid) = listed.get(&name).cloned().unwrap_or_default();
             let kind = match (text_of(row, 0).as_str(), form.as_str()) {
                 ("table", _) if name.to_ascii_lowercase().starts_with(b"sqlite_") => Kind::Internal,
                 ("table", "virtual") => Kind::Virtual,
-                ("table", "shadow") => Kind::Shadow,
+                ("table", _) if shadows.owner(&name).is_some() => Kind::Shadow,
                 ("table", _) => Kind::Table,
                 ("view", _) => Kind::View,
                 _ => Kind::IndexOrTrigger,
@@ -66,17 +66,6 @@ impl Object {
             });
             Ok::<(), Failure>(())
         })?;
-        // SQLite identifies shadow tables by name, and mistakes the external content table
-        // "x_content" for a shadow table of x.
-        let contents: Vec<_> = objects
-            .iter()
-            .filter_map(|it| it.option("content"))
-            .collect();
-        for object in objects.iter_mut().filter(|it| it.kind == Kind::Shadow) {
-            if contents.iter().any(|name| object.is_named(name)) {
-                object.kind = Kind::Table;
-            }
-        }
         Ok(objects)
     }
 

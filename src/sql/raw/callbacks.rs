@@ -6,7 +6,8 @@ use std::sync::Arc;
 use rusqlite::{Connection, ffi};
 
 use super::last_failure;
-use crate::authorizer::{Action, Decision, Guard};
+use crate::action::Action;
+use crate::authorizer::{Decision, Guard};
 use crate::counters::Changes;
 use crate::failure::Failure;
 
@@ -68,7 +69,7 @@ unsafe extern "C" fn authorize(
     first: *const c_char,
     second: *const c_char,
     database: *const c_char,
-    _accessor: *const c_char,
+    accessor: *const c_char,
 ) -> c_int {
     // SAFETY: the context is the guard that the connection keeps alive; the texts are null or
     // NUL-terminated and valid during this call.
@@ -85,6 +86,7 @@ unsafe extern "C" fn authorize(
         first,
         second,
         database,
+        is_in_trigger: !accessor.is_null(),
     }) {
         Decision::Allow => ffi::SQLITE_OK,
         Decision::Deny => ffi::SQLITE_DENY,

@@ -24,10 +24,10 @@ impl Connections {
         self.idle.lock().pop_back()
     }
 
-    /// Keeps a connection for another request, unless it would show that request a stale snapshot.
-    /// Closes the least recently used ones if there are too many.
+    /// Keeps a connection for another request, unless it would show that request a stale snapshot
+    /// or slow it down. Closes the least recently used ones if there are too many.
     pub(crate) fn put_back(&self, mut reader: Reader) {
-        if !reader.is_autocommit() {
+        if !reader.is_autocommit() || reader.has_replaced_like() {
             return;
         }
         self.measure(&mut reader);

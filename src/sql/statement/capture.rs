@@ -8,19 +8,33 @@ use crate::failure::{Failure, NO_SPACE};
 use crate::raw::Prepared;
 use crate::result_space::ResultSpace;
 use crate::schema::strings;
-use crate::schema_size;
+use crate::shadow_dependents;
 use crate::tokens::{Keyword, Token, Tokens};
 use crate::values::{RequestKind, Statement, StatementResult};
 
 impl Executor {
-    /// Applies the current capture setting to the connection. No transaction may be open.
+    /// Prepares for a write: applies the current capture setting. No transaction may be open.
     pub(crate) fn configure_capture(&mut self, connection: &Connection) -> Result<(), Failure> {
         self.guard.set_mode(Mode::Server);
+        self.protection.begin();
+        self.is_schema_unchecked = false;
         self.tracker.configure(connection, &mut self.cache)
     }
 
     /// Begins a transaction of the writer, and the recording of its changes.
     pub(crate) fn begin_write(&mut self, connection: &Connection) -> Result<(), Failure> {
+        self.begin_captured(connection).or_else(|failure| {
+            let schema = self.control.refresh_schema();
+            if !schema.is_err_and(|it| it.code & 0xff == ffi::SQLITE_CORRUPT) {
+                return Err(failure);
+            }
+            // Settings must commit although the schema is unreadable. Such a commit is a reset.
+            self.tracker.discard();
+            self.control.begin_immediate()
+        })
+    }
+
+    fn begin_captured(&mut self, connection: &Connection) -> Result<(), Failure> {
         self.configure_capture(connection)?;
         self.control.begin_immediate()?;
         self.tracker.begin(connection).inspect_err(|_| {
@@ -33,6 +47,7 @@ impl Executor {
     pub(crate) fn commit_write(&mut self, connection: &Connection) -> Result<(), Failure> {
         let mut commit = || {
             self.tracker.check()?;
+            self.check_schema_before_commit(connection)?;
             self.control.commit()?;
             if self.tracker.has_changes() {
                 self.control.begin_immediate()?;
@@ -64,20 +79,37 @@ impl Executor {
         }
         let (before, sql) = (self.schema_version(connection), prepared.sql());
         let verb = Tokens::new(&sql).find(|token| *token != Token::Symbol(b';'));
-        let may_grow = text.1.kind != RequestKind::Query
-            && verb.is_some_and(|verb| verb.is_word("CREATE") || verb.is_word("ALTER"));
+        let is_verb = |word| verb.is_some_and(|verb| verb.is_word(word));
+        let (is_create, commits_alone) = (is_verb("CREATE"), connection.is_autocommit());
+        let may_grow = is_create || is_verb("ALTER");
+        let is_checked =
+            text.1.kind != RequestKind::Query && (may_grow || commits_alone && is_verb("DROP"));
+        self.guard.protection.lock().check_definition(&sql)?;
         let counters = self.counters.current();
-        if may_grow {
+        if is_checked {
             self.control.open_savepoint()?;
         }
+        self.has_used_longer_values = false;
         let result = self.run_captured(connection, prepared, single, text, space);
+        self.protection.note_definition(single.keyword);
         let has_changed =
             result.is_ok() && (before.is_none() || self.schema_version(connection) != before);
-        if may_grow && !connection.is_autocommit() {
-            if has_changed && let Err(too_large) = schema_size::check(connection) {
-                self.control.undo_savepoint()?;
+        self.is_schema_unchecked |= has_changed && !is_create;
+        if is_checked && !connection.is_autocommit() {
+            let mut checked = match has_changed {
+                true => self.check_schema(connection, may_grow, commits_alone),
+                false => Ok(()),
+            };
+            if result.is_ok() && self.protection.watches_temp() {
+                checked = checked.and_then(|()| shadow_dependents::check(connection, "temp"));
+            }
+            if let Err(failure) = checked {
+                // SQLite rolls back the whole transaction after some errors.
+                if !connection.is_autocommit() {
+                    self.control.undo_savepoint()?;
+                }
                 self.counters.restore(counters);
-                return Err(too_large.into());
+                return Err(failure);
             }
             self.control.release_savepoint()?;
         }

@@ -15,10 +15,11 @@ use crate::cancellation::{CancelToken, Transition};
 use crate::failure::{Failure, NO_SPACE, explain_full};
 use crate::patterns;
 use crate::result_rows::RowFormat;
-use crate::schema::{each_row, table_names};
+use crate::schema::table_names;
 use crate::schema_size;
 use crate::script::{Script, Summary};
-use crate::statement::Scope;
+use crate::shadow_dependents;
+use crate::statement::{Scope, no_statement, protection, terminate};
 use crate::tables::Tables;
 use crate::temporary;
 use crate::tokens::{self, Keyword};
@@ -208,14 +209,20 @@ impl Writer {
     }
 
     /// Runs a statement that is too long for a request: a dump has two characters per BLOB byte.
-    fn apply_long_statement(&self, connection: &Connection, sql: &str) -> Result<(), Failure> {
+    fn apply_long_statement(&mut self, connection: &Connection, sql: &str) -> Result<(), Failure> {
+        self.executor.update_protection(connection)?;
+        let sql = terminate(sql)?;
         let (guard, limits) = (&self.executor.guard, &self.executor.limits);
-        guard.set_running(Mode::Write);
+        guard.set_mode(Mode::Write);
         let result = patterns::with_longer_values(connection, limits, || {
             // Not higher: SQLite silently reads a BLOB literal above the value limit as NULL.
             let value_bytes_max = connection.limit(Limit::SQLITE_LIMIT_LENGTH)?;
             connection.set_limit(Limit::SQLITE_LIMIT_SQL_LENGTH, value_bytes_max)?;
-            each_row(connection, sql, |_| Ok(()))
+            let (prepared, _) = protection::compile(connection, guard, &sql, 0)?;
+            let mut prepared = prepared.ok_or_else(no_statement)?;
+            guard.set_running(Mode::Write);
+            while prepared.step()? {}
+            Ok(())
         });
         guard.set_mode(Mode::Server);
         limits.set_all(connection).and(result)
@@ -229,13 +236,14 @@ impl Writer {
     ) -> Result<Summary, Failure> {
         let guard = &self.executor.guard;
         self.executor.tracker.record_load(tables.names());
-        // The file's schema is untrusted client SQL.
+        // The file's schema is untrusted client SQL. In this mode, it can write shadow tables.
         guard.set_running(Mode::Write);
         tables.copy(connection, self.executor.limits)?;
         // Virtual tables cache their shadow tables. Reloading the schema reopens them.
         guard.set_mode(Mode::Server);
         connection.execute_batch("PRAGMA writable_schema=RESET")?;
         schema_size::check(connection)?;
+        shadow_dependents::check(connection, "main")?;
         guard.set_running(Mode::Write);
         Ok(Summary {
             enforces_foreign_keys: foreign_keys,

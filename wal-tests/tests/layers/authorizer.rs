@@ -467,30 +467,6 @@ fn recompiled_statement_is_authorized_again() {
 }
 
 #[test]
-fn shadow_tables_are_read_only_for_clients() {
-    let texts = [
-        "CREATE VIRTUAL TABLE words USING fts5(a)",
-        "CREATE VIRTUAL TABLE boxes USING rtree(id, x0, x1)",
-        "INSERT INTO words VALUES ('some words')",
-        "INSERT INTO boxes VALUES (1, 2, 3)",
-    ];
-    let attacks = [
-        "UPDATE words_data SET block = x'00'",
-        "DELETE FROM words_content",
-        "INSERT INTO boxes_node VALUES (7, x'00')",
-        "DROP TABLE boxes_node",
-    ];
-    let texts: Vec<&str> = texts.into_iter().chain(attacks).collect();
-    for kind in [RequestKind::Execute, RequestKind::Unified] {
-        let replies = run(&WriterOptions::default(), kind, &texts);
-        for (sql, reply) in texts.iter().zip(&replies) {
-            let has_failed = matches!(only(reply), StatementResult::Failed(_));
-            assert_eq!(has_failed, attacks.contains(sql), "{sql}: {reply:?}");
-        }
-    }
-}
-
-#[test]
 fn database_list_hides_file_path() {
     use sql::Value;
 

@@ -10,7 +10,7 @@ use wal_tests::seed::{Random, seed};
 
 /// Pairs of a schema and an INSERT template for row `{n}`. Views and other derived objects follow
 /// the tables that they depend on.
-const KINDS: [(&str, &str); 12] = [
+const KINDS: [(&str, &str); 14] = [
     (
         "CREATE TABLE plain(id INTEGER PRIMARY KEY AUTOINCREMENT, v, w TEXT DEFAULT 'x;y'); \
          CREATE INDEX plain_v ON plain(v) WHERE v > 'b'; CREATE UNIQUE INDEX plain_w ON plain(w, id)",
@@ -60,6 +60,18 @@ const KINDS: [(&str, &str); 12] = [
          CREATE VIEW shown AS SELECT id, a || ' seen' AS a FROM texts; \
          CREATE VIRTUAL TABLE viewed USING fts5(a, content='shown', content_rowid='id')",
         "INSERT INTO texts VALUES({n}, '{w}')",
+    ),
+    (
+        "CREATE TABLE own_content(id INTEGER PRIMARY KEY, a); \
+         CREATE VIRTUAL TABLE own USING fts5(a, content='own_content', content_rowid='id'); \
+         CREATE TRIGGER own_insert AFTER INSERT ON own_content BEGIN \
+         INSERT INTO own(rowid, a) VALUES(new.id, new.a); END",
+        "INSERT INTO own_content VALUES({n}, '{w}')",
+    ),
+    (
+        "CREATE VIRTUAL TABLE own_sizes USING fts5(a, columnsize=0); \
+         CREATE TABLE own_sizes_docsize(v)",
+        "INSERT INTO own_sizes VALUES('{w}'); INSERT INTO own_sizes_docsize VALUES({v})",
     ),
     (
         "CREATE VIRTUAL TABLE boxes USING rtree(id, x0, x1, +note)",
@@ -124,7 +136,8 @@ fn content(path: &Path) -> Vec<String> {
     content.extend(all("PRAGMA integrity_check"));
     let names = "SELECT name, coalesce(sql, '') LIKE '%USING fts_(%' FROM sqlite_schema \
                  WHERE type IN ('table', 'view') AND name NOT LIKE 'sqlite_%' \
-                 AND name NOT IN (SELECT name FROM pragma_table_list WHERE type = 'shadow') ORDER BY name";
+                 AND (name IN ('own_content', 'own_sizes_docsize') OR name NOT IN \
+                 (SELECT name FROM pragma_table_list WHERE type = 'shadow')) ORDER BY name";
     let mut statement = database.prepare(names).unwrap();
     let names = statement
         .query_map((), |row| Ok((row.get(0)?, row.get(1)?)))

@@ -8,9 +8,10 @@ use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process;
 use wal_tests::scratch;
 
-/// Compiles the test extension against the headers of the bundled SQLite.
-fn compile(to: &Path) {
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("extension/twice.c");
+/// Compiles the test extension that is named like `to`, against the headers of the bundled SQLite.
+pub(crate) fn compile(to: &Path) {
+    let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("extension");
+    let source = sources.join(to.with_extension("c").file_name().unwrap());
     let compiled = Command::new("cc")
         .args(["-shared", "-fPIC", "-o"])
         .arg(to)

@@ -71,6 +71,7 @@ mod reverse_proxy;
 mod rolling_restart;
 mod runbook;
 mod running_statements;
+mod schemas;
 mod security;
 mod shell;
 mod shutdown;

@@ -1,9 +1,14 @@
 // Schema queries. All except OBJECTS take the name of a table or view as their parameter.
 
-// Omits shadow tables, which store the content of virtual tables.
-export const OBJECTS = `SELECT name, type FROM pragma_table_list
-  WHERE schema = 'main' AND type <> 'shadow' AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\'
-  ORDER BY type = 'view', name`;
+// Omits shadow tables, which store the content of virtual tables. SQLite also lists the external
+// content table of an index `f` as one, if it is named `f_content`.
+export const OBJECTS = `SELECT name, replace(type, 'shadow', 'table') AS type
+  FROM pragma_table_list AS t
+  WHERE schema = 'main' AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\'
+    AND (t.type <> 'shadow' OR EXISTS (SELECT 1 FROM sqlite_schema AS s
+      WHERE t.name = s.name || '_content' COLLATE NOCASE
+        AND replace(s.sql, ' ', '') LIKE '%content=%' || t.name || '%'))
+  ORDER BY t.type = 'view', name`;
 
 export const COLUMNS = `SELECT name, type, "notnull", dflt_value, pk, hidden
   FROM pragma_table_xinfo(?) ORDER BY cid`;

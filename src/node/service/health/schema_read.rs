@@ -91,7 +91,8 @@ fn problem(error: &str) -> Problem {
     Problem::critical(
         format!("The node cannot read the schema of its database: {error}."),
         "Cancel slow queries (see /statements), and check the node's memory, its disk and its \
-         limit on open files.",
+         limit on open files. If the schema is malformed, replace the database with a backup \
+         (wallaby import -replace).",
     )
 }
 

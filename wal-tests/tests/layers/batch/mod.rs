@@ -12,6 +12,7 @@ mod faults;
 mod fixture;
 mod isolation;
 mod random;
+mod schemas;
 mod statements;
 mod time;
 mod transactions;

@@ -25,9 +25,38 @@ const SCHEMA: &str = "
     CREATE TABLE child (id INTEGER PRIMARY KEY,
         p INTEGER REFERENCES parent(id) DEFERRABLE INITIALLY DEFERRED);
     CREATE TABLE strict_child (id INTEGER PRIMARY KEY, p INTEGER REFERENCES parent(id));
-    CREATE VIRTUAL TABLE words USING fts5(w);";
+    CREATE VIRTUAL TABLE words USING fts5(w);
+    CREATE TABLE notes_content (id INTEGER PRIMARY KEY, w);
+    CREATE TABLE notes_docsize (id INTEGER PRIMARY KEY, w);
+    CREATE TABLE t_data (id INTEGER PRIMARY KEY, w);";
 
-const TABLES: [&str; 7] = [
+/// The statements for tables that are named like shadow tables, whose index comes and goes, and the
+/// steps of their rebuild. `#` stands for a random number, and `~` for one of the tables.
+const LOOK_ALIKES: [&str; 16] = [
+    "CREATE VIRTUAL TABLE notes USING fts5(w, content='notes_content', columnsize=0)",
+    "CREATE VIRTUAL TABLE draft USING fts5(w, content=notes_content, columnsize=0)",
+    "ALTER TABLE draft RENAME TO notes",
+    "DROP TABLE notes",
+    "INSERT INTO notes(notes) VALUES ('rebuild')",
+    "SELECT rowid FROM notes('w#')",
+    "CREATE TRIGGER index_~ AFTER INSERT ON ~ BEGIN INSERT INTO words VALUES (new.w);END",
+    "DROP TRIGGER index_~",
+    "INSERT INTO ~ VALUES (#, 'w#')",
+    "INSERT INTO ~(w) VALUES ('w#')",
+    "REPLACE INTO ~ VALUES (#, 'w#')",
+    "UPDATE ~ SET w = 'w#' WHERE id > #",
+    "DELETE FROM ~ WHERE id = #",
+    "CREATE INDEX sorted_~ ON ~(w)",
+    "CREATE TABLE rebuilt (id INTEGER PRIMARY KEY, w DEFAULT #); \
+     INSERT INTO rebuilt SELECT * FROM ~; DROP TABLE ~; ALTER TABLE rebuilt RENAME TO ~",
+    "ALTER TABLE ~ RENAME TO old; CREATE TABLE ~ (id INTEGER PRIMARY KEY, w DEFAULT #); \
+     INSERT INTO ~ SELECT * FROM old; DROP TABLE old",
+];
+
+const TABLES: [&str; 10] = [
+    "notes_content",
+    "notes_docsize",
+    "t_data",
     "t",
     "log",
     "trap",
@@ -67,7 +96,7 @@ fn random_sql(random: &mut Random) -> String {
         "OR ROLLBACK",
         "OR ABORT",
     ][random.below(6)];
-    match random.number_below(20) {
+    match random.number_below(24) {
         0..=2 => format!("INSERT {or} INTO t VALUES ({a}, {b}, 'v{c}')"),
         3 => format!("INSERT {or} INTO t(u, v) VALUES ({a}, 'x'), ({b}, 'y'), ({a}, 'z')"),
         4 => format!("INSERT INTO t(u, v) VALUES ({b}, 'bad')"),
@@ -99,6 +128,10 @@ fn random_sql(random: &mut Random) -> String {
             ddl[usize::try_from(c).unwrap()].to_owned()
         }
         18 => "nonsense".to_owned(),
+        20.. => {
+            let (sql, table) = (random.pick(&LOOK_ALIKES), random.pick(&TABLES[..3]));
+            sql.replace('~', table).replace('#', &a.to_string())
+        }
         _ => format!("DELETE FROM child WHERE id < {a}"),
     }
 }
@@ -322,9 +355,16 @@ impl Oracle {
         let connection = &self.connection;
         for text in sql.trim_end_matches(';').split("; ") {
             let mut statement = connection.prepare(text).map_err(|error| message(&error))?;
-            let is_change = ["INSERT", "UPDATE", "DELETE", "WITH"]
-                .iter()
-                .any(|word| text.starts_with(word));
+            let is_change = [
+                "INSERT",
+                "REPLACE",
+                "UPDATE",
+                "DELETE",
+                "WITH",
+                "CREATE VIRTUAL",
+            ]
+            .iter()
+            .any(|word| text.starts_with(word));
             let wants_rows = statement.column_count() > 0
                 && (kind == RequestKind::Unified || !statement.readonly());
             // SAFETY: the connection is open and used by this thread alone.

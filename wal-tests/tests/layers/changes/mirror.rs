@@ -17,10 +17,12 @@ pub(super) struct Table {
 }
 
 impl Table {
-    /// Returns the tables whose rows are captured, by name.
+    /// Returns the tables whose rows are captured, by name. In these tests, `notes_content` is
+    /// external content, which SQLite mistakes for a shadow table.
     pub(super) fn all(connection: &Connection) -> BTreeMap<String, Self> {
         let sql = "SELECT name, wr FROM pragma_table_list
-            WHERE schema = 'main' AND type = 'table' AND name NOT GLOB 'sqlite_*'";
+            WHERE schema = 'main' AND name NOT GLOB 'sqlite_*'
+            AND (type = 'table' OR name = 'notes_content')";
         let table = |row: Vec<Value>| {
             let name = text(&row[0]);
             let has_rowid = row[1] == Value::Integer(0);

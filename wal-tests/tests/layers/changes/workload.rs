@@ -79,6 +79,11 @@ impl Workload {
             schema: vec![
                 "CREATE TABLE log(n, v0)".to_owned(),
                 "CREATE VIRTUAL TABLE words USING fts5(n)".to_owned(),
+                "CREATE TABLE notes_content(n, v0)".to_owned(),
+                "CREATE VIRTUAL TABLE notes USING fts5(n, content='notes_content')".to_owned(),
+                "CREATE TRIGGER note AFTER INSERT ON notes_content BEGIN \
+                 INSERT INTO notes(rowid, n) VALUES (new.rowid, new.n); END"
+                    .to_owned(),
             ],
             tables: Vec::new(),
         };
@@ -178,7 +183,7 @@ impl Workload {
         let (operation, row) = self.random.pick(operations);
         let time = self.random.pick(&["BEFORE", "AFTER"]);
         let target = table + 1 + self.random.below(TABLES - table);
-        let mut body = match self.random.below(6) {
+        let mut body = match self.random.below(7) {
             0 if (time, operation) == ("AFTER", "INSERT") => {
                 format!("UPDATE t{table} SET v1 = NULL WHERE k = new.k")
             }
@@ -187,6 +192,7 @@ impl Workload {
             3 if target < TABLES => format!("DELETE FROM t{target} WHERE n = {row}.n"),
             // FTS5 runs statements of its own inside the client's statement.
             4 => format!("INSERT INTO words VALUES ({row}.n)"),
+            5 => format!("INSERT INTO notes_content VALUES ({row}.n, {row}.v0)"),
             _ => format!("INSERT INTO log VALUES ({row}.n, {row}.v0)"),
         };
         let raise = match self.random.below(8) {
@@ -335,7 +341,7 @@ impl Workload {
     fn migration(&mut self) -> String {
         let (table, column) = (self.random.below(TABLES), self.random.below(ADDED.len()));
         let (extra, other) = self.random.pick(&[("x0", "x1"), ("x1", "x0")]);
-        match self.random.below(16) {
+        match self.random.below(19) {
             0..=3 => format!("ALTER TABLE t{table} ADD COLUMN {}", ADDED[column]),
             4 => format!("ALTER TABLE t{table} DROP COLUMN a{column}"),
             5 => format!("CREATE INDEX i{table} ON t{table}(v1) WHERE v1 > 0"),
@@ -345,6 +351,8 @@ impl Workload {
             10 => format!("ALTER TABLE {extra} RENAME TO {other}"),
             11 => format!("ALTER TABLE {extra} RENAME v0 TO v1"),
             12 => format!("DROP TABLE {extra}"),
+            16 => format!("INSERT INTO notes_content SELECT n, v0 FROM {extra}"),
+            17 | 18 => format!("INSERT INTO notes_content VALUES ({}, 1)", self.key()),
             13 => format!("DELETE FROM {extra} WHERE n % 3 = 0"),
             _ => format!("INSERT INTO {extra} VALUES ({}, 1)", self.key()),
         }

@@ -50,6 +50,26 @@ fn fixture(threads: usize, queue_max: usize) -> Fixture {
     }
 }
 
+#[test]
+fn like_pragma_does_not_break_later_queries() {
+    let fixture = fixture(1, 10);
+    let index = "CREATE INDEX i ON t(id) WHERE x LIKE 'o%'; CREATE INDEX n ON t(x COLLATE NOCASE)";
+    let like = "SELECT x FROM t WHERE x LIKE 'ON%'";
+    for value in ["ON", "OFF"] {
+        fixture.one(&format!("PRAGMA case_sensitive_like={value}"));
+    }
+    fixture.connection.execute_batch(index).unwrap();
+    let StatementResult::Rows(rows) = fixture.one(like) else {
+        panic!("{:?}", fixture.one(like));
+    };
+    assert_eq!(rows.values.len(), 1);
+    let StatementResult::Rows(plan) = fixture.one(&format!("EXPLAIN QUERY PLAN {like}")) else {
+        panic!("no plan");
+    };
+    let step = &plan.values.to_vec()[0][3];
+    assert!(matches!(step, Value::Text(it) if it.starts_with(b"SEARCH")));
+}
+
 impl Fixture {
     fn run(&self, request: Request) -> Reply {
         let (send, receive) = mpsc::channel();

@@ -260,7 +260,8 @@ fn assert_same_content(cluster: &ProcessCluster, path: &Path) {
     let schema = "SELECT name, type, sql FROM sqlite_schema WHERE name != 'unrelated' ORDER BY 1";
     let mut queries = vec![schema.to_owned(), "PRAGMA user_version".to_owned()];
     for object in session.oracle.execute(schema).unwrap().rows {
-        if object[1] == "table" {
+        // The oracle does not return blobs.
+        if object[1] == "table" && object[0] != "notes_data" {
             queries.push(format!("SELECT * FROM {}", object[0]));
         }
     }

@@ -5,7 +5,7 @@ use wal_tests::seed::Random;
 use super::oracle::Oracle;
 
 /// Tables with every kind of constraint and conflict resolution.
-pub(super) const SCHEMA: [&str; 12] = [
+pub(super) const SCHEMA: [&str; 15] = [
     "CREATE TABLE parent(id INTEGER PRIMARY KEY, name TEXT UNIQUE, score REAL)",
     "CREATE TABLE child(id INTEGER PRIMARY KEY AUTOINCREMENT, \
      parent INT REFERENCES parent ON DELETE CASCADE)",
@@ -21,6 +21,10 @@ pub(super) const SCHEMA: [&str; 12] = [
      WHEN 2 THEN RAISE(ABORT, 'two') WHEN 3 THEN RAISE(IGNORE) END; END",
     "CREATE TRIGGER countdown AFTER INSERT ON audit WHEN new.v > 5 BEGIN \
      INSERT INTO audit(v) VALUES(new.v - 1); END",
+    "CREATE TABLE notes_content(id INTEGER PRIMARY KEY, v)",
+    "CREATE VIRTUAL TABLE notes USING fts5(v, content='notes_content', content_rowid='id')",
+    "CREATE TRIGGER note AFTER INSERT ON notes_content BEGIN \
+     INSERT INTO audit(v) VALUES(new.v); END",
     "CREATE VIEW names AS SELECT name FROM parent",
     "CREATE TRIGGER add_name INSTEAD OF INSERT ON names BEGIN \
      INSERT INTO parent(name) VALUES(new.name); END",
@@ -28,7 +32,7 @@ pub(super) const SCHEMA: [&str; 12] = [
 
 // In a template, `#` stands for a random digit and `~` for a random conflict clause.
 
-const WRITES: [&str; 25] = [
+const WRITES: [&str; 27] = [
     "INSERT~ INTO parent VALUES(#, 'n#', #.5)",
     "INSERT~ INTO parent(name) VALUES('n#'), ('N#'), ('n#')",
     "INSERT~ INTO parent(id, name) VALUES(#, 'm#'), (#, 'm#') RETURNING id, name AS label",
@@ -54,6 +58,8 @@ const WRITES: [&str; 25] = [
     "REPLACE INTO pairs VALUES(#, changes() || ' ' || total_changes())",
     "INSERT INTO names VALUES('n#')",
     "INSERT INTO extra(a) VALUES(#)",
+    "INSERT~ INTO notes_content VALUES(#, #)",
+    "DELETE FROM notes_content WHERE id = #",
 ];
 
 const SCHEMA_CHANGES: [&str; 12] = [
@@ -71,11 +77,12 @@ const SCHEMA_CHANGES: [&str; 12] = [
     "PRAGMA user_version = #",
 ];
 
-const READS: [&str; 15] = [
+const READS: [&str; 16] = [
     "SELECT last_insert_rowid(), changes(), total_changes()",
     "SELECT changes(), total_changes(), last_insert_rowid()",
     "SELECT * FROM parent",
     "SELECT * FROM extra",
+    "SELECT rowid, v FROM notes",
     "SELECT name FROM names WHERE name LIKE 'n%' ORDER BY 1",
     "SELECT count(*), max(id) FROM child",
     "SELECT count(*), sum(v) FROM audit",

@@ -1,0 +1,58 @@
+//! Rejects the indexes, triggers and foreign keys that would break a virtual table.
+//!
+//! Modules do not expect them on their shadow tables. A unique index makes a module replace rows
+//! that it still needs. Any of them makes its writes open a savepoint, on which FTS5 writes again,
+//! until the stack overflows. Only the table with the content of a full-text index tolerates a
+//! plain index and foreign keys.
+
+use rusqlite::{Connection, ffi};
+
+use super::failure::Failure;
+use super::schema::{each_row, shadow_tables, text_of};
+use super::tokens::Tokens;
+
+/// Checks the schema `main` or `temp`. A foreign key can precede the table that it refers to, so
+/// checking only the latest definition would not do.
+pub(crate) fn check(connection: &Connection, schema: &str) -> Result<(), Failure> {
+    let shadows = shadow_tables(connection, schema)?;
+    if shadows.is_empty() {
+        return Ok(());
+    }
+    let objects = format!(
+        "SELECT type, name, tbl_name, sql FROM {schema}.sqlite_schema WHERE sql NOT NULL \
+         AND (type IN ('index', 'trigger') OR rootpage > 0 AND instr(upper(sql), 'REFERENCES'))"
+    );
+    each_row(connection, objects, |row| {
+        let [kind, name, table, sql] = [0, 1, 2, 3].map(|column| text_of(row, column));
+        let is_unique = Tokens::new(&sql)
+            .nth(1)
+            .is_some_and(|it| it.is_word("UNIQUE"));
+        let suits_content = kind != "trigger" && !is_unique;
+        let targets = if kind == "table" {
+            parents(&sql)
+        } else {
+            vec![table]
+        };
+        for target in targets {
+            if let Some(owner) = shadows.owner(target.as_bytes())
+                && !(suits_content && target.eq_ignore_ascii_case(&format!("{owner}_content")))
+            {
+                let message = format!(
+                    "{kind} {name} may not depend on {target}, in which the virtual table {owner} \
+                     stores its data; change or drop that {kind}"
+                );
+                return Err(Failure::new(ffi::SQLITE_ERROR, message));
+            }
+        }
+        Ok(())
+    })
+}
+
+/// The tables that the foreign keys of a table's definition refer to.
+fn parents(definition: &str) -> Vec<String> {
+    let (mut tokens, mut parents) = (Tokens::new(definition), Vec::new());
+    while tokens.any(|token| token.is_word("REFERENCES")) {
+        parents.extend(tokens.name());
+    }
+    parents
+}

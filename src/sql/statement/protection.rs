@@ -1,0 +1,125 @@
+//! The executor's part in protecting shadow tables: see [`crate::shadow_protection`].
+
+use std::ffi::CStr;
+use std::sync::atomic::Ordering;
+
+use rusqlite::{Connection, ffi};
+
+use crate::authorizer::{Guard, Mode};
+use crate::failure::Failure;
+use crate::raw::Prepared;
+use crate::schema::{prepare, shadow_tables, text_of};
+use crate::shadow_tables::ShadowTables;
+use crate::tokens::Keyword;
+
+/// Like [`Prepared::new`], but fails if the statement changes a shadow table. The guard must be in
+/// the client's mode, and its protection must be current.
+pub(crate) fn compile(
+    connection: &Connection,
+    guard: &Guard,
+    sql: &CStr,
+    offset: usize,
+) -> Result<(Option<Prepared>, usize), Failure> {
+    let attempt = || {
+        let compiled = Prepared::new(connection, sql, offset);
+        (compiled, guard.protection.lock().suspect.take())
+    };
+    if let (compiled, None) = attempt() {
+        return compiled;
+    }
+    // The modules are connected now, so whatever remains is the client's.
+    match attempt() {
+        (compiled, None) => compiled,
+        (_, Some(denial)) => Err(Failure::new(ffi::SQLITE_ERROR, denial.to_string())),
+    }
+}
+
+/// Keeps the protection of the write connection current. A transaction without schema changes
+/// pays for one read of the schema cookie.
+#[derive(Debug, Default)]
+pub(super) struct ProtectionUpdater {
+    due: Due,
+    /// The schema cookie at which the main schema was read, unless that has to be read again.
+    version: Option<String>,
+    read_version: Option<Prepared>,
+    watches_temp: bool,
+}
+
+/// When the schema cookie has to be compared.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+enum Due {
+    /// The connection only reads.
+    #[default]
+    Never,
+    NextTransaction,
+    NextStatement,
+    /// The transaction has changed the schema, and any statement may roll that back.
+    EveryStatement,
+}
+
+impl ProtectionUpdater {
+    /// Notes that the writer is between transactions, where other nodes can change the schema.
+    pub(super) fn begin(&mut self) {
+        if self.due == Due::EveryStatement {
+            // After a rollback, the same cookie can stand for another schema.
+            self.version = None;
+        }
+        self.due = Due::NextStatement;
+    }
+
+    /// Whether the temporary schema may have virtual tables.
+    pub(super) const fn watches_temp(&self) -> bool {
+        self.watches_temp
+    }
+
+    /// Notes that a statement may have changed a schema.
+    pub(super) fn note_definition(&mut self, keyword: Keyword) {
+        if self.due != Due::Never {
+            (self.due, self.version) = (Due::EveryStatement, None);
+            self.watches_temp |= keyword == Keyword::DefineVirtual;
+        }
+    }
+
+    /// Returns whether the protected tables have changed. Statements that were compiled before must
+    /// then be discarded, because SQLite would recompile them without [`compile`].
+    pub(super) fn update(
+        &mut self,
+        connection: &Connection,
+        guard: &Guard,
+    ) -> Result<bool, Failure> {
+        if matches!(self.due, Due::Never | Due::NextTransaction) {
+            return Ok(false);
+        }
+        guard.set_mode(Mode::Server);
+        let version = Some(self.read_version(connection)?);
+        let main = (version != self.version).then(|| shadow_tables(connection, "main"));
+        let main = main.transpose()?;
+        self.watches_temp &= guard.has_used_temp.load(Ordering::Relaxed);
+        let temp = match self.watches_temp {
+            true => shadow_tables(connection, "temp")?,
+            false => ShadowTables::default(),
+        };
+        self.version = version;
+        if self.due == Due::NextStatement {
+            self.due = Due::NextTransaction;
+        }
+        let mut protection = guard.protection.lock();
+        let mut has_changed = protection.temp != temp;
+        protection.temp = temp;
+        if let Some(main) = main {
+            has_changed |= protection.main != main;
+            protection.main = main;
+        }
+        Ok(has_changed)
+    }
+
+    fn read_version(&mut self, connection: &Connection) -> Result<String, Failure> {
+        let statement = match &mut self.read_version {
+            Some(statement) => statement,
+            empty => empty.insert(prepare(connection, "PRAGMA main.schema_version")?),
+        };
+        let version = statement.step().map(|_| text_of(statement, 0));
+        statement.reset();
+        version
+    }
+}

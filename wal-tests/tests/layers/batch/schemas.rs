@@ -1,0 +1,236 @@
+//! Only real shadow tables are read-only, and no request leaves a schema that cannot be loaded.
+
+use rusqlite::Connection;
+use sql::{Reply, StatementResult};
+
+use super::fixture::{Fixture, execute, results, transaction};
+
+const READ_ONLY: &str = "may not be modified";
+const UNLOADABLE: &str = "a new connection could not load the schema";
+
+/// Every suffix that a built-in module uses.
+const SUFFIXES: [&str; 11] = [
+    "config", "content", "data", "docsize", "idx", "node", "parent", "rowid", "segdir", "segments",
+    "stat",
+];
+
+const MODULES: [&str; 17] = [
+    "fts5(a)",
+    "fts5(content, columnsize)",
+    "FTS5(a, CONTENT = 'f_content')",
+    "'fts5'(a, content=other, columnsize=0)",
+    "fts5(a, cont='', col='0')",
+    "fts5(a, columnsize=0, columnsize=1)",
+    "fts5(a, tokenize=\"ascii separators ',content='\")",
+    "fts5(a, content='', contentless_unindexed=1)",
+    "fts5(a, b UNINDEXED, content='', contentless_unindexed=1)",
+    "fts4(a)",
+    "fts4(a, content=\"f_content\")",
+    "fts4(a, content=, matchinfo=fts3)",
+    "fts3(a, content=other)",
+    "fts3",
+    "rtree(id, x0, x1)",
+    "geopoly(a)",
+    "fts3tokenize(simple)",
+];
+
+#[track_caller]
+fn succeeds(fixture: &mut Fixture, sql: &str) {
+    let result = fixture.one(sql);
+    let has_failed = matches!(result, StatementResult::Failed(_));
+    assert!(!has_failed, "{sql}: {result:?}");
+}
+
+#[track_caller]
+fn fails(fixture: &mut Fixture, sql: &str, expected: &str) {
+    let reply = fixture.run(&[execute(&[sql])]).remove(0);
+    assert!(has_error(&reply, expected), "{sql}: {reply:?}");
+}
+
+fn has_error(reply: &Reply, expected: &str) -> bool {
+    format!("{reply:?}").contains(expected)
+}
+
+/// The statements that change the table `name`, which has the column `column`, and finally drop it.
+fn changes(name: &str, column: &str) -> [String; 8] {
+    [
+        format!("INSERT INTO {name}({column}) VALUES (99)"),
+        format!("WITH n AS (SELECT 1) UPDATE \"{name}\" SET {column} = 98"),
+        format!("SELECT 1; DELETE FROM {}", name.to_uppercase()),
+        format!("ALTER TABLE {name} ADD COLUMN added"),
+        format!("CREATE TRIGGER a AFTER INSERT ON {name} BEGIN SELECT 1; END"),
+        format!("CREATE TEMP TRIGGER b AFTER INSERT ON {name} BEGIN SELECT 1; END; DROP TRIGGER b"),
+        format!("ALTER TABLE {name} RENAME TO moved; ALTER TABLE moved RENAME TO {name}"),
+        format!("DROP TABLE main.{name}"),
+    ]
+}
+
+#[test]
+fn exactly_the_tables_that_a_module_creates_are_read_only() {
+    for module in MODULES {
+        let create = format!("CREATE VIRTUAL TABLE f USING {module}");
+        let plain = Connection::open_in_memory().unwrap();
+        plain.execute_batch(&create).unwrap();
+        let mut fixture = Fixture::plain("");
+        succeeds(&mut fixture, &create);
+        for suffix in SUFFIXES {
+            let name = format!("f_{suffix}");
+            let first_column = "SELECT name FROM pragma_table_info(?1)";
+            if let Ok(column) = plain.query_row(first_column, [&name], |it| it.get::<_, String>(0))
+            {
+                for sql in changes(&name, &column) {
+                    fails(&mut fixture, &sql, READ_ONLY);
+                }
+            } else if name == "f_stat" && (module == "fts3" || module.starts_with("fts3(")) {
+                // FTS3 creates this table on demand.
+                fails(&mut fixture, "CREATE TABLE f_stat(a)", READ_ONLY);
+            } else {
+                succeeds(&mut fixture, &format!("CREATE TABLE {name}(a)"));
+                for sql in changes(&name, "a") {
+                    succeeds(&mut fixture, &sql);
+                }
+            }
+        }
+        succeeds(&mut fixture, "DROP TABLE f");
+    }
+}
+
+#[test]
+fn modules_write_their_tables_whenever_they_connect() {
+    let mut fixture = Fixture::plain(
+        "CREATE VIRTUAL TABLE r USING rtree(id, x0, x1); CREATE VIRTUAL TABLE f USING fts5(a);
+         CREATE TABLE t(a); CREATE TRIGGER g AFTER INSERT ON t BEGIN
+         INSERT INTO r VALUES (NULL, 1, 2); INSERT INTO f VALUES ('word'); END",
+    );
+    for round in 0..3 {
+        for sql in ["INSERT INTO t VALUES (1)", "UPDATE r SET x1 = 3"] {
+            // ALTER TABLE disconnects all virtual tables.
+            succeeds(&mut fixture, "ALTER TABLE t RENAME a TO a");
+            succeeds(&mut fixture, sql);
+        }
+        let both = "SELECT count(*) FROM r UNION SELECT count(*) FROM f('word')";
+        assert_eq!(fixture.committed(both), [round + 1]);
+    }
+    succeeds(&mut fixture, "ALTER TABLE r RENAME TO q; VACUUM");
+    fails(&mut fixture, "VACUUM; DELETE FROM q_node", READ_ONLY);
+}
+
+#[test]
+fn triggers_and_cached_statements_cannot_write_shadow_tables() {
+    let mut fixture = Fixture::plain(
+        "CREATE TABLE f_data(id); CREATE TABLE p(id INTEGER PRIMARY KEY); INSERT INTO p VALUES (1);
+         CREATE TABLE c(p REFERENCES p ON DELETE CASCADE); INSERT INTO c VALUES (1);
+         CREATE TRIGGER g AFTER DELETE ON c BEGIN DELETE FROM f_data; END",
+    );
+    let (direct, parent) = ("DELETE FROM f_data", "DELETE FROM p WHERE id = 2");
+    succeeds(&mut fixture, direct);
+    let replace = "DROP TABLE f_data; CREATE VIRTUAL TABLE f USING fts5(a)";
+    succeeds(&mut fixture, replace);
+    fails(&mut fixture, direct, READ_ONLY);
+    fails(&mut fixture, "DELETE FROM c", READ_ONLY);
+    // The cached statement gains the trigger when SQLite recompiles it.
+    succeeds(&mut fixture, parent);
+    let reply = fixture.run(&[execute(&["PRAGMA request_foreign_keys=ON", parent])]);
+    assert!(has_error(&reply[0], READ_ONLY), "{reply:?}");
+    for body in [direct, "UPDATE OR FAIL 'F_DATA' SET id = 1"] {
+        let trigger = format!("CREATE TRIGGER h AFTER INSERT ON p BEGIN {body}; END");
+        fails(&mut fixture, &trigger, READ_ONLY);
+    }
+    let temporary = "CREATE VIRTUAL TABLE temp.v USING fts5(a); DELETE FROM v_data";
+    fails(&mut fixture, temporary, READ_ONLY);
+    succeeds(&mut fixture, "CREATE TABLE v_data(a); DELETE FROM v_data");
+    assert_eq!(fixture.committed("SELECT count(*) FROM f_data"), [2]);
+}
+
+#[test]
+fn nothing_may_depend_on_a_shadow_table_but_its_content() {
+    let mut fixture = Fixture::plain(
+        "CREATE VIRTUAL TABLE f USING fts5(a); CREATE VIRTUAL TABLE r USING rtree(id, x0, x1);
+         CREATE TABLE early(a REFERENCES g_data)",
+    );
+    for sql in [
+        "CREATE INDEX i ON f_data(block)",
+        "CREATE UNIQUE INDEX i ON r_rowid(nodeno)",
+        "CREATE UNIQUE INDEX i ON f_content(c0)",
+        "CREATE TABLE c(a, FOREIGN KEY (a) REFERENCES \"F_DATA\")",
+        "ALTER TABLE early ADD b REFERENCES f_idx",
+        "ALTER TABLE early ALTER a TO a REFERENCES f_data",
+        "CREATE VIRTUAL TABLE g USING fts5(a)",
+        "ALTER TABLE f RENAME TO g",
+        "CREATE VIRTUAL TABLE temp.v USING fts5(a); CREATE INDEX temp.i ON v_data(block)",
+    ] {
+        fails(&mut fixture, sql, "may not depend on");
+    }
+    succeeds(&mut fixture, "CREATE INDEX i ON f_content(c0)");
+    succeeds(&mut fixture, "CREATE TABLE c(a REFERENCES f_content)");
+    let insert = "INSERT INTO f VALUES ('word')";
+    fixture.run(&[execute(&["PRAGMA request_foreign_keys=ON", insert, insert])]);
+    assert_eq!(fixture.committed("SELECT count(*) FROM f('word')"), [2]);
+}
+
+#[test]
+fn protection_follows_rollbacks_and_other_writers() {
+    let mut fixture = Fixture::plain("CREATE VIRTUAL TABLE f USING fts5(a)");
+    let write = "DELETE FROM f_data";
+    let replaced = ["DROP TABLE f", "CREATE TABLE f_data(a)", write];
+    let texts = [&["SAVEPOINT s"], &replaced[..], &["ROLLBACK TO s", write]].concat();
+    let reply = fixture.run(&[transaction(&texts)]).remove(0);
+    let failed = |it: &StatementResult| matches!(it, StatementResult::Failed(_));
+    assert_eq!(results(&reply).iter().position(failed), Some(5));
+    // Another leader reuses the schema cookie of a transaction that was rolled back.
+    let undone = transaction(&["DROP TABLE f", "SELECT 1", "nonsense"]);
+    fixture.run(&[undone]);
+    let other = Connection::open(fixture.directory.path().join("db")).unwrap();
+    let create = "CREATE VIRTUAL TABLE g USING fts5(a)";
+    other.execute_batch(create).unwrap();
+    fails(&mut fixture, write, READ_ONLY);
+    fails(&mut fixture, "DELETE FROM g_data", READ_ONLY);
+}
+
+#[test]
+fn definition_beyond_the_default_limits_fails_alone() {
+    let call = format!("coalesce({}1)", "NULL, ".repeat(200));
+    let mut fixture = Fixture::plain("CREATE TABLE t(a)");
+    for definition in [
+        format!("CREATE VIEW v AS SELECT {call}"),
+        format!("VACUUM; CREATE TABLE u(a CHECK ({call}))"),
+        format!("ALTER TABLE t ADD COLUMN b AS ({call})"),
+        format!("SELECT {call}; CREATE TRIGGER g AFTER INSERT ON t BEGIN SELECT {call}; END"),
+    ] {
+        fails(&mut fixture, &definition, UNLOADABLE);
+    }
+    let harmless = format!("CREATE TABLE u AS SELECT {call} AS a; INSERT INTO t SELECT {call}");
+    succeeds(&mut fixture, &harmless);
+    let objects = "SELECT count(*) FROM sqlite_schema, t, u";
+    assert_eq!(fixture.committed(objects), [2]);
+}
+
+#[test]
+fn drop_that_leaves_an_orphan_fails_alone() {
+    // SQLite loads this schema, but DROP TABLE compares the name exactly, and leaves the index.
+    let mut fixture = Fixture::plain(
+        "CREATE TABLE log(a); CREATE TABLE t(a); CREATE INDEX i ON t(a); PRAGMA writable_schema=ON;
+         UPDATE sqlite_schema SET tbl_name = 'T' WHERE name = 'i'; PRAGMA writable_schema=RESET",
+    );
+    let insert = execute(&["INSERT INTO log VALUES (1)"]);
+    let replies = fixture.run(&[insert.clone(), execute(&["DROP TABLE t"]), insert]);
+    let has_failed = replies.iter().map(|reply| has_error(reply, UNLOADABLE));
+    assert!(has_failed.eq([false, true, false]), "{replies:?}");
+    fails(&mut fixture, "DROP TABLE t; VACUUM", UNLOADABLE);
+    assert_eq!(fixture.committed("SELECT count(*) FROM log"), [2]);
+    succeeds(&mut fixture, "DROP INDEX i; DROP TABLE t");
+}
+
+#[test]
+fn like_pragma_does_not_break_later_writes() {
+    let mut fixture = Fixture::plain("CREATE TABLE t(a); CREATE TABLE u(a)");
+    succeeds(&mut fixture, "PRAGMA case_sensitive_like=ON");
+    succeeds(&mut fixture, "CREATE INDEX i ON t(a) WHERE a LIKE 'x%'");
+    succeeds(&mut fixture, "PRAGMA case_sensitive_like=ON; DROP TABLE u");
+    succeeds(
+        &mut fixture,
+        "ALTER TABLE t ADD b AS (a LIKE 'x!_' ESCAPE '!')",
+    );
+    succeeds(&mut fixture, "INSERT INTO t SELECT 'X_' WHERE 'a' LIKE 'A'");
+    assert_eq!(fixture.committed("SELECT b FROM t WHERE a LIKE 'x%'"), [1]);
+}
