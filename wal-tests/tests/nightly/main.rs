@@ -14,6 +14,7 @@ mod hostile_load;
 mod large;
 mod load_large;
 mod low_memory;
+mod migrations;
 mod mixed_architectures;
 #[cfg(target_os = "linux")]
 mod mixed_load;

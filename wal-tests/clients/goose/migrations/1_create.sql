@@ -1,0 +1,7 @@
+-- +goose Up
+CREATE TABLE authors (id INTEGER PRIMARY KEY, name TEXT NOT NULL UNIQUE, likes INTEGER);
+CREATE TABLE posts (
+    id INTEGER PRIMARY KEY,
+    author_id INTEGER NOT NULL REFERENCES authors ON DELETE CASCADE,
+    title TEXT
+);
