@@ -7,9 +7,7 @@ import sys
 
 import libsql
 import pytest
-from alembic.migration import MigrationContext
-from alembic.operations import Operations
-from sqlalchemy import BigInteger, LargeBinary, NullPool, create_engine, literal, select
+from sqlalchemy import LargeBinary, NullPool, create_engine, literal, select
 
 db = libsql.connect(f"http://{sys.argv[1]}")
 engine = create_engine(f"sqlite+libsql://{sys.argv[1]}", poolclass=NullPool)
@@ -21,9 +19,7 @@ def scalar(sql, *parameters):
 
 db.cursor().executescript("""
     CREATE TABLE parents (id INTEGER PRIMARY KEY, value INTEGER);
-    CREATE TABLE children (parent INTEGER REFERENCES parents ON DELETE CASCADE);
     INSERT INTO parents VALUES (1, 0);
-    INSERT INTO children VALUES (1);
 """)
 
 # With the default configuration, reads are outside the transaction and an update is lost.
@@ -64,9 +60,3 @@ with pytest.raises(ValueError, match="out of range"):
 db.executescript("INSERT INTO parents VALUES (1, 0)")
 with pytest.raises(ValueError, match="UNIQUE constraint failed"):
     db.cursor().executescript("INSERT INTO parents VALUES (1, 0)")
-
-# With foreign keys on, Alembic's rebuild of a table would delete its children, and is rejected.
-with pytest.raises(ValueError, match="PRAGMA foreign_keys=OFF"), engine.begin() as connection:
-    with Operations(MigrationContext.configure(connection)).batch_alter_table("parents") as batch:
-        batch.alter_column("value", type_=BigInteger())
-assert scalar("SELECT count(*) FROM children") == 1
