@@ -22,6 +22,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use tokio::runtime::Handle;
 
 use super::Cluster;
+use crate::store::disk_space::UNOFFERED_BYTES;
 use crate::store::gate::Admission;
 use crate::store::reservation::{Offer, Reservation};
 
@@ -192,7 +193,7 @@ impl Voters {
         let error = if offers.all(|offer| offer.space.holds(required)) {
             QuorumSpaceError::Growth { nodes }
         } else {
-            let required_mib = required.all().div_ceil(1 << 20);
+            let required_mib = (required.all() + UNOFFERED_BYTES).div_ceil(1 << 20);
             QuorumSpaceError::Transaction {
                 required_mib,
                 nodes,

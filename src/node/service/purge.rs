@@ -103,7 +103,9 @@ async fn purge_old_entries(inner: &Inner, recorded: u64) {
 /// Shortens the log by `excess_bytes` if possible, and waits until its files are deleted.
 async fn purge_for_space(inner: &Inner, recorded: u64, excess_bytes: u64) {
     let (cluster, log) = (&inner.cluster, &inner.cluster.log);
-    let upto = purgeable(inner, recorded, log.bytes().saturating_sub(excess_bytes));
+    // The files are larger than their entries, because they are allocated in advance.
+    let entry_bytes = log.bytes_between(0, u64::MAX);
+    let upto = purgeable(inner, recorded, entry_bytes.saturating_sub(excess_bytes));
     let has_purged = inner
         .purge_to(recorded, upto)
         .await

@@ -441,7 +441,7 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// checkpoint record.
 const HEADROOM_BYTES: u64 = 4 << 20;
 /// A node offers less than it would accept, by another headroom.
-const UNOFFERED_BYTES: u64 = 2 * HEADROOM_BYTES;
+pub(crate) const UNOFFERED_BYTES: u64 = 2 * HEADROOM_BYTES;
 /// The working space is this fraction of a small disk, and half of the reserve on a large one.
 const WORKING_SPACE_DIVISOR: u64 = 8;
 /// The WAL, and the log that cannot be purged before its checkpoint, each take at most this
