@@ -109,6 +109,14 @@ impl Control {
         run(&self.guard, &mut self.release).inspect(|()| self.schema_log.release())
     }
 
+    /// Makes SQLite tell new virtual tables about a later rollback to a savepoint, which it does
+    /// only for those that have seen a savepoint open. FTS5 would otherwise keep its pending terms,
+    /// and fail the COMMIT by writing them to tables that no longer exist.
+    pub(crate) fn enlist_virtual_tables(&mut self) -> Result<(), Failure> {
+        self.open_savepoint()?;
+        self.release_savepoint()
+    }
+
     /// Rolls back to the innermost savepoint, which stays open.
     pub(crate) fn rollback_to_savepoint(&mut self) -> Result<(), Failure> {
         run(&self.guard, &mut self.rollback_to).inspect(|()| self.schema_log.roll_back_level())

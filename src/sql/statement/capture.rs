@@ -100,6 +100,9 @@ impl Executor {
                 true => self.check_schema(connection, may_grow, commits_alone),
                 false => Ok(()),
             };
+            if single.keyword == Keyword::DefineVirtual {
+                checked = checked.and_then(|()| self.control.enlist_virtual_tables());
+            }
             if result.is_ok() && self.protection.watches_temp() {
                 checked = checked.and_then(|()| shadow_dependents::check(connection, "temp"));
             }

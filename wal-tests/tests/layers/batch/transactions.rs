@@ -35,6 +35,43 @@ fn run(schema: &str, table: &[(&[&str], Vec<StatementResult>)]) -> Fixture {
 }
 
 #[test]
+fn rollback_discards_the_pending_terms_of_a_new_full_text_index() {
+    let external = "fts5(name, content=foo, columnsize=0)";
+    let rebuild = "INSERT INTO f(f) VALUES ('rebuild')";
+    let cases = [
+        ("f", external, rebuild),
+        ("f", "fts4(name, content=foo)", rebuild),
+        ("f", "fts5(name)", "INSERT INTO f VALUES ('a')"),
+        ("temp.f", "fts5(name)", "INSERT INTO f VALUES ('a')"),
+    ];
+    for (name, module, write) in cases {
+        let mut fixture = Fixture::plain(FOO);
+        fixture.one("INSERT INTO foo VALUES (1, 'a')");
+        let create = format!("CREATE VIRTUAL TABLE {name} USING {module}");
+        let insert = "INSERT INTO foo DEFAULT VALUES";
+        let replies = fixture.run(&[
+            transaction(&[&create, write, "nonsense"]),
+            execute(&["BEGIN", &create, write, "ROLLBACK", insert]),
+            execute(&[
+                "SAVEPOINT s",
+                &create,
+                write,
+                "ROLLBACK TO s",
+                insert,
+                "RELEASE s",
+            ]),
+        ]);
+        let syntax_error = failed("near \"nonsense\": syntax error");
+        assert_eq!(results(&replies[0]).pop(), Some(syntax_error), "{create}");
+        assert_eq!(
+            fixture.committed("SELECT id FROM foo"),
+            [1, 2, 3],
+            "{create}"
+        );
+    }
+}
+
+#[test]
 fn transaction_within_one_text() {
     let spanning = || vec![failed(SPANNING)];
     let left_open = || vec![failed(LEFT_OPEN)];
