@@ -88,8 +88,8 @@ fn run_statement(connection: &Connection, sql: &str) -> Result<(), Failure> {
         tokens::keyword(sql),
         Keyword::Define | Keyword::DefineVirtual
     ) {
-        shadow_dependents::check(connection, "main")?;
-        shadow_dependents::check(connection, "temp")?;
+        shadow_dependents::check_after(connection, "main", sql)?;
+        shadow_dependents::check_after(connection, "temp", sql)?;
     }
     Ok(())
 }

@@ -9,18 +9,34 @@ use rusqlite::{Connection, ffi};
 
 use super::failure::Failure;
 use super::schema::{each_row, shadow_tables, text_of};
-use super::tokens::Tokens;
+use super::tokens::{Keyword, Tokens, keyword};
 
-/// Checks the schema `main` or `temp`. A foreign key can precede the table that it refers to, so
-/// checking only the latest definition would not do.
+/// Checks all of the schema `main` or `temp`.
 pub(crate) fn check(connection: &Connection, schema: &str) -> Result<(), Failure> {
+    check_objects(connection, schema, "")
+}
+
+/// Checks what the statement `sql` can have changed. An ordinary CREATE adds one object. A virtual
+/// table or an ALTER can also affect older ones, because a foreign key may precede its parent.
+pub(crate) fn check_after(connection: &Connection, schema: &str, sql: &str) -> Result<(), Failure> {
+    let is_create = Tokens::new(sql)
+        .next()
+        .is_some_and(|it| it.is_word("CREATE"));
+    if is_create && keyword(sql) == Keyword::Define {
+        return check_objects(connection, schema, "ORDER BY rowid DESC LIMIT 1");
+    }
+    check(connection, schema)
+}
+
+fn check_objects(connection: &Connection, schema: &str, limit: &str) -> Result<(), Failure> {
     let shadows = shadow_tables(connection, schema)?;
     if shadows.is_empty() {
         return Ok(());
     }
     let objects = format!(
         "SELECT type, name, tbl_name, sql FROM {schema}.sqlite_schema WHERE sql NOT NULL \
-         AND (type IN ('index', 'trigger') OR rootpage > 0 AND instr(upper(sql), 'REFERENCES'))"
+         AND (type IN ('index', 'trigger') OR rootpage > 0 AND instr(upper(sql), 'REFERENCES')) \
+         {limit}"
     );
     each_row(connection, objects, |row| {
         let [kind, name, table, sql] = [0, 1, 2, 3].map(|column| text_of(row, column));

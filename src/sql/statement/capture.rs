@@ -97,14 +97,15 @@ impl Executor {
         self.is_schema_unchecked |= has_changed && !is_create;
         if is_checked && !connection.is_autocommit() {
             let mut checked = match has_changed {
-                true => self.check_schema(connection, may_grow, commits_alone),
+                true => self.check_schema(connection, may_grow.then_some(&sql), commits_alone),
                 false => Ok(()),
             };
             if single.keyword == Keyword::DefineVirtual {
                 checked = checked.and_then(|()| self.control.enlist_virtual_tables());
             }
             if result.is_ok() && self.protection.watches_temp() {
-                checked = checked.and_then(|()| shadow_dependents::check(connection, "temp"));
+                checked =
+                    checked.and_then(|()| shadow_dependents::check_after(connection, "temp", &sql));
             }
             if let Err(failure) = checked {
                 // SQLite rolls back the whole transaction after some errors.

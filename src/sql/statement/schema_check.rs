@@ -23,10 +23,11 @@ impl Executor {
     }
 
     /// Checks the schema that the last statement has left, unless that can wait for the commit.
+    /// `growth` is that statement, if it is a CREATE or an ALTER.
     pub(super) fn check_schema(
         &mut self,
         connection: &Connection,
-        may_grow: bool,
+        growth: Option<&str>,
         commits_alone: bool,
     ) -> Result<(), Failure> {
         if let Some(limits) = self.default_limits {
@@ -36,9 +37,9 @@ impl Executor {
         } else if self.has_used_longer_values || (commits_alone && self.is_schema_unchecked) {
             self.load_schema(connection)?;
         }
-        if may_grow {
+        if let Some(sql) = growth {
             schema_size::check(connection)?;
-            shadow_dependents::check(connection, "main")?;
+            shadow_dependents::check_after(connection, "main", sql)?;
         }
         Ok(())
     }
