@@ -125,7 +125,7 @@ pub(crate) fn save(
     saved
 }
 
-/// The Raft index and the feed position of the backup's last commit. `None` for an older node.
+/// The Raft index and the feed position of the backup's last commit.
 fn last_commit(response: &Response<Body>) -> Option<(u64, String)> {
     let header = |name: &str| response.headers().get(name)?.to_str().ok();
     let index = header("X-Wallaby-Raft-Index")?.parse().ok()?;

@@ -87,7 +87,7 @@ impl Connection {
                 let is_confirmed = self
                     .status(node, &cancel)
                     .is_some_and(|status| status.is_success());
-                // An older node without that endpoint cancels a read when its connection closes.
+                // If that request failed, the node still cancels a read whose connection closes.
                 self.close_all();
                 return Err(ClientError::Cancelled { is_confirmed });
             }

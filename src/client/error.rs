@@ -61,11 +61,8 @@ pub enum ClientError {
         is_additive: bool,
     },
     /// The node at this URL reports no status of change data capture.
-    #[error("{0} is still starting, or runs a version without change data capture")]
+    #[error("{0} is still starting; try again later")]
     NoChangeCapture(String),
-    /// The node at this URL is too old to report its health.
-    #[error("{0} runs a version without health checks; name an upgraded node with -host")]
-    NoHealthChecks(String),
     /// The connection failed after a write was sent and before its response arrived.
     #[error(
         "no response from {url}: {source}; outcome unknown: check whether the request took effect \
@@ -251,9 +248,6 @@ pub enum ShellError {
     /// `.import` must create the table, and the file has no header line.
     #[error("{} is empty; cannot create a table without column names", .0.display())]
     EmptyCsv(PathBuf),
-    /// The leader is too old to set foreign key enforcement per request.
-    #[error("the leader cannot set foreign_keys for one session; upgrade the cluster")]
-    ForeignKeysUnsupported,
     /// The arguments of `.import` are malformed.
     #[error("usage: .import [-skip N] FILE TABLE")]
     ImportUsage,
@@ -304,12 +298,6 @@ pub enum ShellError {
     /// A statement or a dot command was entered in an aborted transaction.
     #[error("the transaction is aborted; enter ROLLBACK to continue")]
     TransactionAborted,
-    /// The node at this URL is too old to keep a transaction open.
-    #[error(
-        "{0} runs a version without interactive transactions; upgrade the cluster, or load the \
-         script with `wallaby import`"
-    )]
-    TransactionsUnsupported(String),
     /// A temporary object would be discarded as soon as its statement ends.
     #[error("temporary objects last only until the end of a transaction; run BEGIN first")]
     TemporaryOutsideTransaction,
@@ -355,7 +343,6 @@ fn describe_rejection(url: &str, status: StatusCode, message: &str) -> String {
     let is_from_proxy = message.starts_with('<');
     match status {
         StatusCode::UNAUTHORIZED => {
-            // Older nodes send no explanation.
             let reason = if message.is_empty() || is_from_proxy {
                 "authentication required, or permission denied"
             } else {

@@ -39,8 +39,7 @@ pub fn run(flags: &StatusFlags) -> Result<(), ClientError> {
             let leader = members.iter().find(|member| member["leader"] == true);
             target = target.or_else(|| leader.and_then(index));
             let has_caught_up = target.is_some() && members.iter().all(|it| index(it) >= target);
-            // Waiting does not make an older version report its health.
-            health["status"].is_null() || (health["status"] == "ok" && has_caught_up)
+            health["status"] == "ok" && has_caught_up
         });
         let is_pending = status
             .as_ref()
@@ -65,7 +64,7 @@ pub fn run(flags: &StatusFlags) -> Result<(), ClientError> {
         Some("ok") => Ok(()),
         Some("pending") => Err(ClientError::HealthPending),
         Some(_) => Err(ClientError::Unhealthy),
-        None => Err(ClientError::NoHealthChecks(cluster.node())),
+        None => Err(ClientError::UnexpectedResponse(cluster.node())),
     }
 }
 

@@ -65,7 +65,7 @@ pub fn run(flags: &ChangesFlags) -> Result<(), ClientError> {
     Ok(())
 }
 
-/// Fetches the `changes` object of `/status`, which is empty on an older node.
+/// Fetches the `changes` object of `/status`, which is empty while the node starts.
 pub(crate) fn fetch_status(cluster: &Cluster) -> Result<Value, ClientError> {
     cluster.json("/status?key=changes")
 }

@@ -6,10 +6,9 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use serde_json::{Value, json};
-use ureq::http::StatusCode;
 
 use crate::address::percent_encode;
-use crate::{ClientError, Cluster, ShellError};
+use crate::{ClientError, Cluster};
 
 /// A connection to the database, which any node can continue. The default is a new one.
 #[derive(Default)]
@@ -89,12 +88,7 @@ impl Stream {
         let body = json!({ "baton": self.baton, "requests": requests });
         // No request takes effect twice: the cluster repeats its response to a COMMIT, and rejects
         // any other request that reuses the baton of a transaction.
-        let mut response = match cluster.post_idempotent(&path, &body) {
-            Err(ClientError::Rejected { url, status, .. }) if status == StatusCode::NOT_FOUND => {
-                return Err(ShellError::TransactionsUnsupported(url).into());
-            }
-            response => response?,
-        };
+        let mut response = cluster.post_idempotent(&path, &body)?;
         let Some(results) = response.get_mut("results").map(Value::take) else {
             return Err(ClientError::UnexpectedResponse(cluster.node()));
         };

@@ -309,11 +309,7 @@ impl Session {
 
     /// Applies `PRAGMA foreign_keys` to this session only.
     fn set_foreign_keys(&mut self, pragma: &str) -> Result<(), ClientError> {
-        let is_on = self.evaluate_foreign_keys(pragma)?;
-        if self.evaluate_foreign_keys(&format!("PRAGMA request_foreign_keys={is_on}"))? != is_on {
-            return Err(ShellError::ForeignKeysUnsupported.into());
-        }
-        self.foreign_keys = Some(is_on);
+        self.foreign_keys = Some(self.evaluate_foreign_keys(pragma)?);
         Ok(())
     }
 

@@ -26,7 +26,6 @@ pub(crate) mod kind {
     pub(crate) const FOREIGN_KEYS: u8 = 24;
     pub(crate) const CAPTURE: u8 = 25;
     pub(crate) const LOG_PAGE: u8 = 26;
-    pub(crate) const DELTA_VERSION: u8 = 30;
     pub(crate) const RESULT_ROWS: u8 = 40;
 }
 

@@ -183,9 +183,6 @@ pub enum RequestError {
 }
 
 /// Why an operation that only the leader can perform failed.
-///
-/// This is a wire format. bincode encodes it exactly like `Option<RequestError>`, which older nodes
-/// use, so the order of the variants must not change.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize, thiserror::Error)]
 pub(crate) enum LeaderError {
     /// The node is not the leader, or no longer is. Nothing was done, so the request can be routed
@@ -215,23 +212,4 @@ pub struct LoadOptions {
     /// Whether the database, or the selected tables, are replaced. By default a SQLite file and
     /// selected tables replace what exists, and SQL text is added to it.
     pub replace: Option<bool>,
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::api::message::encode;
-
-    #[test]
-    fn leader_error_is_encoded_like_the_option_of_older_nodes() {
-        assert_eq!(
-            encode(&LeaderError::NotLeader),
-            encode(&None::<RequestError>)
-        );
-        let error = RequestError::Unknown("reason".to_owned());
-        assert_eq!(
-            encode(&LeaderError::Rejected(error.clone())),
-            encode(&Some(error))
-        );
-    }
 }

@@ -18,7 +18,6 @@
 //! | `scrub` | background detection of corrupt pages |
 
 pub(crate) mod add_member;
-mod delta_version;
 pub(crate) mod disk_monitor;
 pub(crate) mod election;
 pub(crate) mod error;

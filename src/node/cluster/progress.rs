@@ -14,7 +14,6 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::Cluster;
-use super::delta_version::VERSION_OF_OLDER_NODES;
 use crate::api::MemberStatus;
 use crate::api::Progress;
 use crate::api::health_report::HealthReport;
@@ -43,8 +42,6 @@ pub(crate) struct ProgressReport {
 pub(crate) struct MembersProgress {
     polled: Mutex<BTreeMap<u64, PolledProgress>>,
     health: Mutex<BTreeMap<u64, PeerHealth>>,
-    /// The latest delta version that each responding member reads.
-    delta_versions: Mutex<BTreeMap<u64, Option<u32>>>,
 }
 
 /// The outcome of polling a member for its health.
@@ -52,21 +49,16 @@ pub(crate) struct MembersProgress {
 pub(crate) struct PeerHealth {
     /// Whether the last poll failed.
     pub(crate) is_unreachable: bool,
-    /// The last report; `None` before the first one, and for a version without health checks.
+    /// The last report; `None` before the first one.
     pub(crate) report: Option<HealthReport>,
 }
 
-/// The reply to a poll with the body [`WITH_HEALTH`].
+/// The reply to a poll; `None` from a node that has not started Raft.
 pub(crate) type ProgressWithHealth = Option<(ProgressReport, HealthReport)>;
 
-/// Requests the health report too. Older versions ignore the body and send their progress only.
-pub(crate) const WITH_HEALTH: &[u8] = &[1];
-
-/// Returns the bytes for which a poll asks the member to purge its log before it replies. They
-/// follow [`WITH_HEALTH`] in the body.
+/// Returns the bytes for which a poll asks the member to purge its log before it replies.
 pub(crate) fn purge_request(body: &[u8]) -> Option<u64> {
-    let bytes = body.strip_prefix(WITH_HEALTH)?.try_into().ok()?;
-    Some(u64::from_le_bytes(bytes))
+    body.try_into().ok().map(u64::from_le_bytes)
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -81,16 +73,10 @@ struct PolledProgress {
 
 impl MembersProgress {
     /// Records a member's report.
-    fn record(
-        &self,
-        id: u64,
-        progress: ProgressReport,
-        report: Option<HealthReport>,
-        committed: u64,
-    ) {
+    fn record(&self, id: u64, progress: ProgressReport, report: HealthReport, committed: u64) {
         let health = PeerHealth {
             is_unreachable: false,
-            report,
+            report: Some(report),
         };
         self.health.lock().insert(id, health);
         let at = SystemTime::now();
@@ -116,12 +102,6 @@ impl MembersProgress {
         let is_member = |id: u64| members.iter().any(|member| member.raft_id == id);
         self.polled.lock().retain(|id, _| is_member(*id));
         self.health.lock().retain(|id, _| is_member(*id));
-        self.delta_versions.lock().retain(|id, _| is_member(*id));
-    }
-
-    /// Returns the latest delta version that a member reads, or `None` if it is not responding.
-    pub(super) fn delta_version(&self, id: u64) -> Option<u32> {
-        self.delta_versions.lock().get(&id).copied().flatten()
     }
 
     /// Returns the outcome of the last health poll of a member.
@@ -222,8 +202,7 @@ impl Cluster {
     /// Polls one member and records its report or its failure to reply.
     pub(crate) async fn poll_progress(&self, member: &MemberStatus, timeout: Duration) {
         if member.raft_id != self.membership.raft_id() {
-            let body = Bytes::from_static(WITH_HEALTH);
-            self.poll_with(member, body, timeout).await;
+            self.poll_with(member, Bytes::new(), timeout).await;
         }
     }
 
@@ -232,7 +211,7 @@ impl Cluster {
         if member.raft_id == self.membership.raft_id() {
             return self.disk_space.purge_for(needed_bytes).await;
         }
-        let body = [WITH_HEALTH, &needed_bytes.to_le_bytes()].concat();
+        let body = needed_bytes.to_le_bytes().to_vec();
         self.poll_with(member, body.into(), PURGE_TIMEOUT + POLL_TIMEOUT)
             .await;
     }
@@ -242,20 +221,9 @@ impl Cluster {
         let committed = self.committed();
         let id = member.raft_id;
         let reply = peer.request(kind::PROGRESS, Priority::Control, body, timeout);
-        let version = async {
-            // A version without health checks would log a warning about each unknown request.
-            if self.progress.of(id).is_some() && self.progress.health(id).report.is_none() {
-                return Ok(VERSION_OF_OLDER_NODES);
-            }
-            self.delta_version_of(id, &member.raft_addr, timeout).await
-        };
-        let (reply, version) = tokio::join!(reply, version);
-        self.progress.delta_versions.lock().insert(id, version.ok());
-        let reply = reply.unwrap_or_default();
+        let reply = reply.await.unwrap_or_default();
         if let Ok(Some((progress, health))) = wire::decode::<ProgressWithHealth>(&reply) {
-            self.progress.record(id, progress, Some(health), committed);
-        } else if let Ok(Some(progress)) = wire::decode(&reply) {
-            self.progress.record(id, progress, None, committed);
+            self.progress.record(id, progress, health, committed);
         } else {
             // This includes a node that responds but has not started Raft, and so cannot vote.
             self.progress.record_failure(id);

@@ -10,8 +10,6 @@
 //!
 //! Voters that lack the space purge their logs before a transaction is rejected. A transaction that
 //! grows the database must also leave their working space intact; see `store/disk_space.rs`.
-//!
-//! The commit gate also asks here which delta version the members read; see `delta_version.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock, Weak, mpsc};
@@ -60,11 +58,6 @@ pub(crate) struct QuorumSpace {
 impl Admission for QuorumSpace {
     fn reserve(&self, required: Reservation, database_bytes: u64) -> Result<(), pages::SpaceError> {
         Ok(self.deduct(required, database_bytes)?)
-    }
-
-    fn all_read(&self, delta_version: u32) -> bool {
-        let cluster = self.node.get().and_then(Weak::upgrade);
-        cluster.is_some_and(|cluster| cluster.all_members_read(delta_version))
     }
 }
 

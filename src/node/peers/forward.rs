@@ -47,11 +47,10 @@ pub(crate) enum Operation {
     },
     /// Run these write requests in order, each independently of the others.
     ExecuteAll(Vec<(Request, Option<IdempotencyKey>)>),
-    /// Load `bytes` bytes of data, which follow on the stream. If `tables` is not empty, only those
-    /// tables of a SQLite file are loaded.
+    /// Load `bytes` bytes of data, which follow on the stream.
     Load {
         bytes: u64,
-        tables: Vec<String>,
+        options: LoadOptions,
         key: Option<IdempotencyKey>,
     },
     /// Return the index that a node must apply before it serves a linearizable read.
@@ -62,13 +61,6 @@ pub(crate) enum Operation {
     StepDown { to: Option<String>, wait: bool },
     /// Promote the named non-voter to a voter.
     Promote { name: String },
-    /// A load with options that `Load` cannot express. An older leader cannot decode it, and so
-    /// never ignores them.
-    LoadWith {
-        bytes: u64,
-        options: LoadOptions,
-        key: Option<IdempotencyKey>,
-    },
     /// Serve a session. The node that holds a read-only transaction receives this too.
     Session(Box<SessionOperation>),
     /// Change the setting of change data capture.
@@ -196,7 +188,7 @@ impl Operation {
                 SqlMode::Request(_) => (&[Query, Execute], "Request"),
             },
             Self::ExecuteAll(_) => (&[Execute], "Execute"),
-            Self::Load { .. } | Self::LoadWith { .. } => (&[Load], "load"),
+            Self::Load { .. } => (&[Load], "load"),
             Self::ReadIndex(purpose) => match purpose {
                 ReadPurpose::Backup => (&[Backup], "backup"),
                 ReadPurpose::Query => (&[Query], "query"),
@@ -224,11 +216,9 @@ impl Operation {
             Self::ReadIndex(_) | Self::Remove { .. } | Self::Promote { .. } | Self::Capture(_) => {
                 true
             }
-            Self::ExecuteAll(_)
-            | Self::Load { .. }
-            | Self::LoadWith { .. }
-            | Self::Session(_)
-            | Self::StepDown { .. } => false,
+            Self::ExecuteAll(_) | Self::Load { .. } | Self::Session(_) | Self::StepDown { .. } => {
+                false
+            }
         }
     }
 }

@@ -19,11 +19,9 @@
 //! | 13 | stream, bulk | a [`ForwardedRequest`] to load, then the data | [`ForwardedReply`] |
 //! | 14 | stream, data | batches of [`ForwardedRequest`] | batches of [`ForwardedReply`] |
 //! | 20 | request, data | `store::repair::RepairRequest` | page numbers and images |
-//! | 21 | request, control | empty | `cluster::progress::ProgressReport`, if available |
-//! | 21 | request, control | the byte 1 | `cluster::progress::ProgressWithHealth` |
-//! | 30 | request, control | empty | the latest delta version that the peer reads, a `u32` |
+//! | 21 | request, control | empty, or bytes to free | `cluster::progress::ProgressWithHealth` |
 //!
-//! Kinds 8, 10, 25 and 30 are the only ones that a peer without a cluster may send or receive.
+//! Kinds 8, 10 and 25 are the only ones that a peer without a cluster may send or receive.
 //!
 //! [`ForwardedReply`]: super::forward::LeaderAnswer
 //! [`ForwardedRequest`]: super::forward::LeaderCall

@@ -59,8 +59,7 @@ impl Node {
                 let reply = peer
                     .request(kind::ACTIVE_REQUESTS, Priority::Control, body, timeout)
                     .await;
-                // A stopped node has no clients, and an older version does not support this
-                // request.
+                // A stopped node has no clients.
                 let reply = reply.ok().filter(|reply| !reply.is_empty())?;
                 wire::decode::<Vec<ActiveRequestReport>>(&reply).ok()
             });

@@ -364,7 +364,7 @@ impl Inner {
                 let changed = Box::pin(self.change_capture(change, timeout)).await;
                 changed.map(|()| OperationResult::Change)
             }
-            Operation::Load { .. } | Operation::LoadWith { .. } => {
+            Operation::Load { .. } => {
                 let what = "the load request has no data stream".to_owned();
                 Err(LeaderError::Rejected(RequestError::InvalidInput(what)))
             }

@@ -23,7 +23,7 @@ use crate::api::counters::{Counters, NodeCounter};
 use crate::cluster::add_member::MemberChanges;
 use crate::cluster::join_auth::JoinAuthorizer;
 use crate::cluster::membership::Membership;
-use crate::cluster::progress::{ProgressWithHealth, WITH_HEALTH, purge_request};
+use crate::cluster::progress::{ProgressWithHealth, purge_request};
 use crate::cluster::validation::MessageValidator;
 use crate::peers::addresses::Addresses;
 use crate::peers::append_frame;
@@ -155,7 +155,6 @@ impl Peers {
                 let adopted: AdoptReply = to_wire(admitted).and_then(adopt);
                 return Ok(wire::encode(&adopted));
             }
-            kind::DELTA_VERSION => return Ok(wire::encode(&wal::DELTA_VERSION)),
             kind::CAPTURE => return Ok(wire::encode(&self.has_webhook)),
             _ if peer.cluster.is_none() => return Err(PeerError::NoCluster),
             _ => {}
@@ -228,7 +227,7 @@ impl Peers {
         }
     }
 
-    /// This node's progress, with its health if the peer's version asks for it.
+    /// This node's progress and health.
     async fn progress(&self, body: &[u8]) -> Vec<u8> {
         let inner = self.node.get().and_then(Weak::upgrade);
         if let Some(inner) = &inner {
@@ -236,9 +235,6 @@ impl Peers {
                 inner.cluster.disk_space.purge_for(needed_bytes).await;
             }
             inner.cluster.disk_space.refresh().await;
-        }
-        if !body.starts_with(WITH_HEALTH) {
-            return wire::encode(&inner.map(|inner| inner.cluster.progress_report()));
         }
         let reply: ProgressWithHealth =
             inner.map(|it| (it.cluster.progress_report(), it.health_report()));
@@ -315,11 +311,6 @@ impl Peers {
             }
             if let Ok(inner) = self.inner()
                 && let Err(error) = inner.check_joining_node(joining.raft_id, addr).await
-            {
-                return JoinReply::Rejected(error.to_string());
-            }
-            if let Ok(inner) = self.inner()
-                && let Err(error) = inner.cluster.check_version(joining.raft_id, addr).await
             {
                 return JoinReply::Rejected(error.to_string());
             }

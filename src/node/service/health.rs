@@ -122,9 +122,6 @@ impl Inner {
                 peer.report = Some(self.health_report());
             }
             let progress = cluster.progress_of(member.raft_id);
-            if member.leader && progress.is_some() && cluster.archive.is_some() {
-                peer.report.get_or_insert_with(observed::outdated_leader);
-            }
             let report = peer.report.unwrap_or_default();
             let pending = match (&progress, member.leader) {
                 (None, _) => vec![Check::Unreachable.name().to_owned()],

@@ -101,8 +101,7 @@ impl Node {
         caller: Option<Credentials>,
     ) -> BoxFuture<'_, Result<SqlResponse, RequestError>> {
         Box::pin(async move {
-            let content = upload.content()?;
-            if content == Content::Empty {
+            if upload.content()? == Content::Empty {
                 if options.replace == Some(true) || !options.tables.is_empty() {
                     return Err(RequestError::InvalidInput(
                         "the request body is empty".to_owned(),
@@ -133,7 +132,11 @@ impl Node {
                     }
                     Route::Remote { node, addr } => {
                         let (bytes, key) = (upload.bytes(), Some(key.get_or_generate(&inner.keys)));
-                        let work = load_operation(content, bytes, options.clone(), key);
+                        let work = Operation::Load {
+                            bytes,
+                            options: options.clone(),
+                            key,
+                        };
                         let request = ForwardedRequest::new(work, timeout, caller.clone());
                         let served = inner
                             .send_load(node, &addr, upload, &request)
@@ -304,17 +307,13 @@ impl Inner {
             Ok(client) => client,
             Err(rejected) => return Ok(Err(rejected)),
         };
-        let (bytes, options, key) = match forwarded.work {
-            Operation::Load { bytes, tables, key } => {
-                let replace = None;
-                (bytes, LoadOptions { tables, replace }, key)
-            }
-            Operation::LoadWith {
-                bytes,
-                options,
-                key,
-            } => (bytes, options, key),
-            _ => return Err(PeerError::NotALoad),
+        let Operation::Load {
+            bytes,
+            options,
+            key,
+        } = forwarded.work
+        else {
+            return Err(PeerError::NotALoad);
         };
         if self.cluster.leading().is_none() {
             return Ok(Err(LeaderError::NotLeader));
@@ -371,26 +370,6 @@ impl Inner {
         }
         Ok(finished)
     }
-}
-
-/// Builds the message that forwards a load. Uses the variant that older leaders understand whenever
-/// it is equivalent.
-fn load_operation(
-    content: Content,
-    bytes: u64,
-    options: LoadOptions,
-    key: Option<IdempotencyKey>,
-) -> Operation {
-    let default = content == Content::Database || !options.tables.is_empty();
-    if options.replace.is_some_and(|replace| replace != default) {
-        return Operation::LoadWith {
-            bytes,
-            options,
-            key,
-        };
-    }
-    let tables = options.tables;
-    Operation::Load { bytes, tables, key }
 }
 
 /// Sends the whole upload and finishes the stream.

@@ -95,7 +95,7 @@ impl StateMachine {
             EntryPayload::Normal(payload) if payload.0.is_empty() => Ok(self.pass(position, None)),
             EntryPayload::Normal(payload) => {
                 // Entries from peers are decoded and validated before they are appended. A decode
-                // error therefore means that an older version wrote the entry, or that it was
+                // error therefore means that another version wrote the entry, or that it was
                 // corrupted afterwards.
                 let delta = match Delta::decode(payload.0) {
                     Ok(delta) => delta,

@@ -26,7 +26,6 @@ use super::traced::ProposalTimes;
 use mutants::{self, Bug};
 use pages::{self, Captured, CommitDecision, DatabaseSnapshot, Gate};
 use sql::Capture;
-use wal::delta::VERSION_WITH_CHUNK_PATCHES;
 use wal::{Chunk, ClusterId, DeltaHeader, Fence, PageCount, PageSize, Position};
 
 /// What the gate must know about the other members before it proposes a transaction.
@@ -34,9 +33,6 @@ pub(crate) trait Admission: Send + Sync {
     /// Checks that the cluster has the disk space for a transaction, after which the database has
     /// `database_bytes`. May block.
     fn reserve(&self, required: Reservation, database_bytes: u64) -> Result<(), pages::SpaceError>;
-
-    /// Whether every member is known to read this version of the delta format.
-    fn all_read(&self, delta_version: u32) -> bool;
 }
 
 /// The combined outcome of the proposals of one batch.
@@ -295,8 +291,7 @@ impl GateState {
         let sequence = split.header.sequence;
         let chunks = self.proposer.begin(sequence, ticket);
         // A load must also succeed on a follower that cannot read its old pages.
-        let has_patches =
-            !transaction.replaces_database() && self.admission.all_read(VERSION_WITH_CHUNK_PATCHES);
+        let has_patches = !transaction.replaces_database();
         // Without a snapshot, the chunks merely have full page images.
         let base = has_patches.then(|| transaction.snapshot().ok()).flatten();
         split.with_chunks(base.as_ref(), |encoded| {

@@ -3,7 +3,7 @@
 //! | Line | Content |
 //! |---|---|
 //! | `member` | Raft ID (hexadecimal), `voter` or `learner`, Raft address; one line per member |
-//! | `directory` | The fingerprint of the data directory (hexadecimal); absent before version 0.2 |
+//! | `directory` | The fingerprint of the data directory (hexadecimal) |
 //! | last | The hexadecimal CRC-32 of the preceding lines |
 
 use std::collections::{BTreeMap, BTreeSet};

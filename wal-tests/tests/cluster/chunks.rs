@@ -206,15 +206,12 @@ fn large_transaction_waits_for_follower_snapshot() {
     });
 }
 
-/// A member that is down may come back with an older binary, which cannot read such patches.
 #[test]
-fn bulk_update_is_logged_as_patches_while_all_members_respond() {
+fn bulk_update_is_logged_as_patches() {
     simulated(|| {
         let mut cluster = start(3, 0);
         let leader = cluster.wait_leader();
         let logged_bytes = |cluster: &InProcessCluster| {
-            // Long enough for the leader to poll the members.
-            std::thread::sleep(Duration::from_secs(4));
             let before = cluster.status(leader).log_written;
             let _ = cluster.commit(leader, &["UPDATE counters SET n = n + 1"]);
             cluster.status(leader).log_written - before
@@ -224,7 +221,7 @@ fn bulk_update_is_logged_as_patches_while_all_members_respond() {
         cluster.wait_converged();
         let follower = (leader + 1) % 3;
         cluster.kill(follower);
-        assert!(logged_bytes(&cluster) > COUNTERS * 3000);
+        assert!(logged_bytes(&cluster) < COUNTERS * 100);
         cluster.start_node(follower);
         assert!(logged_bytes(&cluster) < COUNTERS * 100);
         let database = cluster.assert_identical();

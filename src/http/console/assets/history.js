@@ -8,16 +8,7 @@ import { duration } from "./units.js";
 let drawnAt = 0;
 
 export async function show() {
-  let history;
-  try {
-    history = await get("wallaby/history");
-  } catch (error) {
-    if (error.status !== 404) throw error;
-    // Older versions lack the endpoint.
-    find("history").hidden = true;
-    return;
-  }
-  const { every_s: every, points } = history;
+  const { every_s: every, points } = await get("wallaby/history");
   find("history").hidden = !points.length;
   const latest = points.at(-1)?.at;
   // Redrawing resets the hover position, so redraw only when there is a new point.

@@ -62,8 +62,7 @@ impl Node {
             let enabled_index = inner.capture_settings().committed().enabled_index;
             let enabled_index = enabled_index.filter(|index| *index <= applied.index());
             let enabled_index = match (confirmed, enabled_index) {
-                // An older leader cannot decode the request, and has no capture.
-                (Ok(()) | Err(RequestError::Failed(_)), None) => return Err(FeedError::Disabled),
+                (Ok(()), None) => return Err(FeedError::Disabled),
                 (confirmed, index) => confirmed.map(|()| index.unwrap_or(0))?,
             };
             let now = inner.feed_position_after(applied.data);

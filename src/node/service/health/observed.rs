@@ -1,7 +1,6 @@
 //! The checks that a node evaluates on behalf of members that cannot report the problem themselves.
 
 use crate::api::checks::{Check, Problem};
-use crate::api::health_report::HealthReport;
 use crate::api::{MemberStatus, Progress};
 
 /// Whether the voters that respond to this node are a majority.
@@ -57,19 +56,6 @@ pub(super) fn unreachable(
              permanently, {remedy}"
         ),
     )
-}
-
-/// Stands in for the report of an archiving leader whose version has no health checks.
-pub(super) fn outdated_leader() -> HealthReport {
-    let problem = Problem::warning(
-        "The leader runs an earlier version. That version does not report archive failures, and \
-         cannot continue an encrypted archive that this version has written.",
-        "Finish the upgrade, or make an upgraded node the leader with: wallaby leader move NODE",
-    );
-    HealthReport {
-        problems: [(Check::Archive.name().to_owned(), problem)].into(),
-        ..HealthReport::default()
-    }
 }
 
 /// The problems that show in a member's progress.
