@@ -1,9 +1,9 @@
 //! Encryption of objects in the age format (<https://age-encryption.org/v1>).
 //!
 //! A key file is an age identity file. The first identity encrypts and any of them decrypts, which
-//! allows key rotation. A line that is not an age identity is a plain secret, as earlier versions
-//! used: it decrypts their objects, and stands for the X25519 identity that HKDF-SHA-256 derives
-//! from it with the salt `wallaby archive age identity` and empty info.
+//! allows key rotation. A line that is not an age identity is a plain secret, such as a cluster
+//! key. It stands for the X25519 identity that HKDF-SHA-256 derives from it with the salt
+//! `wallaby archive age identity` and empty info.
 
 use std::io::{self, BufRead, Read, Write};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -19,14 +19,12 @@ use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::rand::SystemRandom;
 
 use crate::error::Error;
-use crate::legacy_encryption::{self, LegacyReader};
 
 /// The keys of an encrypted archive.
 #[derive(Clone)]
 pub struct ArchiveKey {
     /// Never empty.
     pairs: Arc<[KeyPair]>,
-    legacy_secret: Option<Vec<u8>>,
 }
 
 struct KeyPair {
@@ -81,7 +79,7 @@ impl ArchiveKey {
         if !lines.iter().any(|line| is_age(line)) {
             lines = vec![file];
         }
-        let (mut pairs, mut legacy_secret) = (Vec::new(), None);
+        let mut pairs = Vec::new();
         for line in lines {
             if is_age(line) {
                 pairs.push(KeyPair::parse(str::from_utf8(line).ok()?)?);
@@ -94,16 +92,12 @@ impl ArchiveKey {
                     .fill(&mut derived)
                     .ok()?;
                 pairs.push(KeyPair::parse(&encode_identity(&derived))?);
-                legacy_secret = Some(line.to_owned());
             } else {
                 return None;
             }
         }
         let pairs = pairs.into();
-        Some(Self {
-            pairs,
-            legacy_secret,
-        })
+        Some(Self { pairs })
     }
 
     /// The secret age identities, in the form that `age --identity` reads.
@@ -147,13 +141,11 @@ fn encode_identity(secret: &[u8; 32]) -> String {
     bech32::encode_upper::<Bech32>(prefix, secret).expect("32 bytes are within Bech32's limit")
 }
 
-/// Returns a reader of an object's plaintext. `object` appears in errors; `legacy_name` is the name
-/// that the legacy format derives its key from.
+/// Returns a reader of an object's plaintext. `object` appears in errors.
 pub(crate) fn decrypt<'a>(
     key: Option<&ArchiveKey>,
     mut stored: impl BufRead + 'a,
     object: &str,
-    legacy_name: &str,
 ) -> Result<Box<dyn Read + 'a>, Error> {
     let failed = |error| Error::reading(object, error);
     let mismatch = |what| Error::Key {
@@ -164,7 +156,8 @@ pub(crate) fn decrypt<'a>(
     stored.read_exact(&mut magic).map_err(failed)?;
     let stored = io::Cursor::new(magic).chain(stored);
     match (key, magic) {
-        (None, AGE_MAGIC | legacy_encryption::MAGIC) => Err(mismatch(KEY_MISSING)),
+        (_, OBSOLETE_MAGIC) => Err(Error::Obsolete(object.to_owned())),
+        (None, AGE_MAGIC) => Err(mismatch(KEY_MISSING)),
         (None, _) => Ok(Box::new(stored)),
         (Some(key), AGE_MAGIC) => {
             let identities = key.pairs.iter().map(|pair| &*pair.identity as _);
@@ -175,22 +168,13 @@ pub(crate) fn decrypt<'a>(
                 Err(error) => Err(Error::corrupt(object, &error)),
             }
         }
-        (Some(key), legacy_encryption::MAGIC) => {
-            let secret = key.legacy_secret.as_ref();
-            let secret = secret.ok_or_else(|| mismatch(KEY_WRONG))?;
-            match LegacyReader::new(stored, secret, legacy_name) {
-                Ok(reader) => Ok(Box::new(reader)),
-                Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                    Err(mismatch(KEY_WRONG))
-                }
-                Err(error) => Err(failed(error)),
-            }
-        }
         (Some(_), _) => Err(mismatch(KEY_UNEXPECTED)),
     }
 }
 
 const AGE_MAGIC: [u8; 8] = *b"age-encr";
+/// The encryption of builds before 0.2.0.
+const OBSOLETE_MAGIC: [u8; 8] = *b"\x89WALSE\n\x1a";
 const DERIVATION_SALT: &[u8] = b"wallaby archive age identity";
 const SECRET_BYTES_MIN: usize = 32;
 const KEY_MISSING: &str = "the object is encrypted; pass its key file with --archive-key";

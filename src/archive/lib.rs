@@ -32,7 +32,6 @@ mod cluster_name;
 mod encryption;
 mod error;
 mod http;
-mod legacy_encryption;
 pub mod log;
 pub mod ltx;
 mod multipart;

@@ -83,7 +83,6 @@ fn decode(store: &Store, name: Name, bytes: &[u8]) -> Result<Batch, Error> {
 }
 
 /// Lists the segments that overlap or touch the indexes `from..=to`, ordered by their start.
-/// Segments overlap each other where two leaders of an earlier version archived the same entries.
 ///
 /// # Errors
 ///

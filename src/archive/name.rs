@@ -35,13 +35,6 @@ pub enum Folder {
 pub enum Name {
     /// A batch without entries, which records the database state at this index.
     Anchor(u64),
-    /// A log object written before timelines existed.
-    LegacyLog {
-        /// The index that precedes the first entry.
-        after: u64,
-        /// The last index covered.
-        last: u64,
-    },
     /// A log object.
     Log {
         /// The index that precedes the first entry.
@@ -66,9 +59,7 @@ impl Name {
     pub const fn start(self) -> u64 {
         match self {
             Self::Anchor(index) | Self::Snapshot(index) => index,
-            Self::LegacyLog { after, .. }
-            | Self::Log { after, .. }
-            | Self::Incremental { after, .. } => after,
+            Self::Log { after, .. } | Self::Incremental { after, .. } => after,
         }
     }
 
@@ -77,7 +68,7 @@ impl Name {
     pub const fn end(self) -> u64 {
         match self {
             Self::Anchor(index) | Self::Snapshot(index) => index,
-            Self::LegacyLog { last, .. } | Self::Incremental { last, .. } => last,
+            Self::Incremental { last, .. } => last,
             Self::Log { after, .. } => after.saturating_add(1),
         }
     }
@@ -86,7 +77,7 @@ impl Name {
     #[must_use]
     pub const fn folder(self) -> Folder {
         match self {
-            Self::Anchor(_) | Self::LegacyLog { .. } | Self::Log { .. } => Folder::Log,
+            Self::Anchor(_) | Self::Log { .. } => Folder::Log,
             Self::Incremental { .. } => Folder::Incrementals,
             Self::Snapshot(_) => Folder::Snapshots,
         }
@@ -95,7 +86,6 @@ impl Name {
     pub(crate) fn file(self) -> String {
         match self {
             Self::Anchor(index) => format!("{index:016x}-{index:016x}.log"),
-            Self::LegacyLog { after, last } => format!("{after:016x}-{last:016x}.log"),
             Self::Log { after, sequence } => format!("{after:016x}.{sequence:016x}.log"),
             Self::Incremental { after, last } => format!("{:016x}-{last:016x}.ltx", after + 1),
             Self::Snapshot(index) => format!("{:016x}-{index:016x}.ltx", 1),
@@ -126,8 +116,7 @@ impl Folder {
                 sequence: last,
             },
             _ if first > last => return None,
-            Self::Log if first == last => Name::Anchor(last),
-            Self::Log => Name::LegacyLog { after: first, last },
+            Self::Log => Name::Anchor(last),
             Self::Incrementals => Name::Incremental {
                 after: first.checked_sub(1)?,
                 last,
@@ -136,6 +125,13 @@ impl Folder {
         };
         (name.file() == file).then_some(name)
     }
+}
+
+/// Whether a file is a log object of a build before 0.2.0, which is named by a range of indexes.
+pub(crate) fn is_obsolete(file: &str) -> bool {
+    let range = file.strip_suffix(".log").and_then(|it| it.split_once('-'));
+    let is_index = |text: &str| text.len() == 16 && u64::from_str_radix(text, 16).is_ok();
+    range.is_some_and(|(after, last)| is_index(after) && is_index(last) && after < last)
 }
 
 #[cfg(test)]
@@ -147,7 +143,6 @@ mod tests {
         let (after, last, sequence) = (0x1_0203, 0xab_cdef, 3);
         for name in [
             Name::Anchor(last),
-            Name::LegacyLog { after, last },
             Name::Log { after, sequence },
             Name::Incremental { after, last },
             Name::Snapshot(last),

@@ -22,7 +22,7 @@ use wal::CommitTime;
 use crate::address::{self, Backend, redact};
 use crate::encryption::{ArchiveKey, decrypt};
 use crate::error::Error;
-use crate::name::{Folder, Name, TimelineId};
+use crate::name::{Folder, Name, TimelineId, is_obsolete};
 use crate::objects::ObjectClient;
 
 /// A handle to an archive. Names refer to one timeline, initially the first. Cloning is cheap.
@@ -199,7 +199,8 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Store`] if the listing fails or times out.
+    /// Returns [`Error::Store`] if the listing fails or times out, and [`Error::Obsolete`] if it
+    /// finds a log object from before 0.2.0.
     pub fn list(&self, folder: Folder, starts: Range<u64>) -> Result<Vec<Name>, Error> {
         let (objects, path) = (&self.client.objects, self.folder_path(folder));
         let listed = if starts.start == 0 || folder == Folder::Snapshots {
@@ -208,9 +209,13 @@ impl Store {
             let offset = path.clone().join(format!("{:016x}", starts.start));
             objects.list_with_offset(Some(&path), &offset)
         };
+        let mut obsolete = None;
         let names = listed.try_filter_map(|object| {
-            let name = object.location.filename().and_then(|it| folder.parse(it));
-            std::future::ready(Ok(name))
+            let file = object.location.filename().unwrap_or_default();
+            if is_obsolete(file) {
+                obsolete = Some(self.display(&object.location));
+            }
+            std::future::ready(Ok(folder.parse(file)))
         });
         // Directories list in any order. Some object stores are unordered within a result page, so
         // the listing stops only after a whole page beyond the range.
@@ -223,7 +228,8 @@ impl Store {
         let names = names.try_filter(|name| std::future::ready(starts.contains(&name.start())));
         let mut names: Vec<Name> = self.listing(&path, names.try_collect())?;
         names.sort_unstable_by_key(|name| (name.start(), *name));
-        Ok(names)
+        // Ignoring such an object would silently end a restore early.
+        obsolete.map_or(Ok(names), |object| Err(Error::Obsolete(object)))
     }
 
     /// The stored size of an object in bytes, or `None` if it does not exist.
@@ -286,8 +292,7 @@ impl Store {
         let found = self.fetch(&self.path(name))?;
         let stored_us = u64::try_from(found.meta.last_modified.timestamp_micros());
         let stored = BufReader::with_capacity(64 << 10, Download::new(&self.client.runtime, found));
-        let legacy_name = format!("{}/{}", name.folder().path(false), name.file());
-        let reader = decrypt(self.key.as_ref(), stored, &self.key_of(name), &legacy_name)?;
+        let reader = decrypt(self.key.as_ref(), stored, &self.key_of(name))?;
         Ok((reader, CommitTime(stored_us.unwrap_or(0))))
     }
 

@@ -137,7 +137,7 @@ impl History {
             entries,
         };
         let name = match begin.index {
-            after if after < last => Name::LegacyLog { after, last },
+            after if after < last => Name::Log { after, sequence: 0 },
             _ => Name::Anchor(last),
         };
         self.store.put(name, &batch.encode()).unwrap();
@@ -318,28 +318,6 @@ fn entry_without_delta_restores_previous_state() {
     let after = history.pages.concat();
     assert!(history.restored(Target::Index(5)).unwrap() == after);
     assert!(history.restored(Target::Index(6)).is_err());
-}
-
-#[test]
-fn overlapping_log_objects_are_restorable() {
-    let mut history = History::new();
-    let (one, two) = (history.state, history.commit(1, 2_000_000, true));
-    history.archive_each(two.clone());
-    history.snapshot();
-    let (between, three) = (history.state, history.commit(1, 3_000_000, true));
-    let (position, delta) = three[0].clone();
-    let header = *Delta::decode(delta).unwrap().header();
-    history.state.follow(position, &header);
-    // The second leader's batch starts earlier and ends later, and the log continues from it.
-    history.archive(one, 3, [two, three].concat());
-    let last = history.commit(1, 4_000_000, true);
-    history.archive_each(last);
-    assert!(between.index == 2);
-    let expected = history.pages.concat();
-    assert!(history.restored(Target::Newest).unwrap() == expected);
-    // A scan that starts at the snapshot must find the batch that began before the snapshot.
-    let spans = history.spans();
-    assert_eq!((spans.len(), spans[0].last.index), (1, 4));
 }
 
 #[test]

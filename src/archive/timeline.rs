@@ -2,7 +2,7 @@
 //!
 //! A record is the unencrypted object `timelines/<number>.history`. Its first line is a [`Record`]
 //! as JSON, and its second line is the CRC-32 of the first in eight hexadecimal digits. Creating
-//! the record reserves the number. Archives of earlier versions are a timeline 1 without a record.
+//! the record reserves the number.
 
 use std::fmt;
 

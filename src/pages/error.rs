@@ -42,8 +42,11 @@ pub enum Error {
         /// The byte offset of the problem.
         offset: u64,
     },
-    /// A file was written by a newer version of Wallaby.
-    #[error("{} has unsupported format version {version}", file.display())]
+    /// A file was written by another version of Wallaby.
+    #[error(
+        "{} has unsupported format version {version}; use the version of Wallaby that wrote it",
+        file.display()
+    )]
     Unsupported {
         /// The path of the file.
         file: PathBuf,

@@ -46,8 +46,7 @@
 //! | | | per member | id u64; lengths of name, Raft and HTTP address, u32 each; the 3 strings |
 //! | | 1 | role | only in version 2, after each member: 0 voter, 1 read replica, 2 leaving |
 //!
-//! Version 1 is written whenever possible, so that releases that predate roles can still read the
-//! membership of a cluster that has only voters.
+//! Version 1 is written whenever it can express the roles.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -7,7 +7,7 @@
 //! | Offset | Size | Field | Meaning |
 //! |---|---|---|---|
 //! | 0 | 8 | magic | 89 57 41 4c 4c 44 0a 1a: not text, and altered by newline conversion |
-//! | 8 | 4 | version | 1 to 4; checked before any of the following fields |
+//! | 8 | 4 | version | 2 to 4; checked before any of the following fields |
 //! | 12 | 4 | flags | bit 0: the base position is present; other bits are zero |
 //! | 16 | 16 | cluster | cluster id, never zero |
 //! | 32 | 8 | origin | Raft id of the node that executed the batch |
@@ -44,10 +44,9 @@
 //! | 9 | 1 | more pages | number of pages after the first; zero except in a patch block |
 //! | 10 | 2 | reserved | zero |
 //!
-//! A delta has the lowest version that can express it, so that older nodes can read most deltas.
+//! A delta has the lowest version that can express it.
 //! Version 3 has no patches in a multi-chunk batch, and always has rows. Version 2 has no rows, and
-//! at least one page. Its earliest builds reject a delta with metadata or a commit time. Version 1
-//! also has no patch blocks and no metadata. It is still read but no longer written.
+//! at least one page.
 //!
 //! A page number never exceeds the page count and is never the lock-byte page. A patch block:
 //!
@@ -457,9 +456,6 @@ fn check_table(
     for bytes in entries {
         let reject = |reason: Violation| reason.at(offset);
         let entry = TableEntry::parse(bytes, header.page_size).map_err(reject)?;
-        if entry.stored == Stored::Patch && version == 1 {
-            return Err(reject(Violation::UnknownEncoding));
-        }
         if entry.stored == Stored::Patch && header.chunk != Chunk::WHOLE {
             if version < VERSION_WITH_CHUNK_PATCHES {
                 return Err(reject(Violation::PatchesInChunk));
@@ -553,13 +549,13 @@ pub(super) const MAGIC: [u8; 8] = [0x89, b'W', b'A', b'L', b'L', b'D', 0x0a, 0x1
 /// The maximum total size, in bytes, of the page images in a single-chunk batch, or in a chunk
 /// with patches.
 pub const IMAGE_BYTES_MAX: usize = 32 << 20;
-/// The latest delta format version. Older versions can still be read.
+/// The latest delta format version.
 pub const VERSION: u32 = 4;
 /// The first version in which a multi-chunk batch may have patches.
-pub const VERSION_WITH_CHUNK_PATCHES: u32 = 4;
+pub(super) const VERSION_WITH_CHUNK_PATCHES: u32 = 4;
 pub(super) const VERSION_WITH_ROWS: u32 = 3;
 pub(super) const VERSION_WITHOUT_ROWS: u32 = 2;
-const VERSIONS: RangeInclusive<u32> = 1..=VERSION;
+const VERSIONS: RangeInclusive<u32> = VERSION_WITHOUT_ROWS..=VERSION;
 pub(super) const FLAG_BASE: u32 = 1;
 pub(super) const ENCODING_RAW: u8 = 0;
 pub(super) const ENCODING_ZSTD: u8 = 1;

@@ -20,7 +20,10 @@ pub enum DeltaError {
     #[error("truncated delta")]
     Truncated,
     /// This build cannot read the delta's format version.
-    #[error("unsupported delta version {version}")]
+    #[error(
+        "unsupported delta version {version}; take a backup with the version of Wallaby that \
+         wrote it, and load that into a new cluster"
+    )]
     Unsupported {
         /// The version in the header.
         version: u32,

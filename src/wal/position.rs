@@ -23,8 +23,7 @@ impl fmt::Display for Position {
 }
 
 /// The commit time of a batch, in microseconds since the Unix epoch on the leader's clock.
-/// Timestamps decrease only after a large clock correction. Zero means unknown, and occurs in
-/// entries written by early versions.
+/// Timestamps decrease only after a large clock correction. Zero means unknown.
 #[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
 pub struct CommitTime(pub u64);
 

@@ -158,7 +158,7 @@ fn survey(
         if let Some(defect) = own.defects.last().filter(|_| own.needs_snapshot()) {
             Tag::create(&timeline.store, defect.index, TagKind::SnapshotRequest)?;
         }
-        // Archives of earlier versions lack the tag.
+        // The tag is missing if the leader failed right after it had uploaded the first snapshot.
         if let (None, Some(span)) = (timeline.tagged(TagKind::WindowStart), own.spans.first()) {
             Tag::create(&timeline.store, span.first.index, TagKind::WindowStart)?;
         }

@@ -220,8 +220,7 @@ pub(super) fn delta_row(delta: &Delta) -> Row {
         .with("bytes", delta.bytes().len())
 }
 
-/// Formats the commit time of a batch with millisecond precision. Returns `None` for entries from
-/// older versions, which have no timestamp.
+/// Formats the commit time of a batch with millisecond precision. Returns `None` if it is unknown.
 pub(super) fn time_text(time: CommitTime) -> Option<String> {
     let milliseconds = i64::try_from(time.0 / 1000).ok()?;
     (milliseconds > 0).then(|| date::from_integer(milliseconds))

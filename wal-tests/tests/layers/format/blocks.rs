@@ -216,7 +216,7 @@ fn patches_in_a_chunk_require_version_4() {
             .eq(pages.clone())
     );
     let without_patches = encode_patched(header, Encoding::Raw, &pages, &[true; 4]);
-    assert_eq!(without_patches[8], 2, "older nodes must be able to read it");
+    assert_eq!(without_patches[8], 2);
 }
 
 fn first_of_two(header: DeltaHeader) -> DeltaHeader {

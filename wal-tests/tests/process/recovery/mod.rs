@@ -3,10 +3,11 @@
 mod changes;
 mod clock;
 mod defects;
+mod encryption;
 mod fixture;
-mod formats;
 mod names;
 mod random;
 mod runbook;
 mod store_failures;
 mod timelines;
+mod upgrade;

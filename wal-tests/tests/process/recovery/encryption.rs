@@ -1,31 +1,13 @@
-//! Archives of earlier versions, and encryption with age.
+//! Encryption with age.
 
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 
 use wal_tests::process::run;
-use wal_tests::third_party::{Setup, copy};
+use wal_tests::third_party::Setup;
 
-use super::fixture::{
-    Archive, assert_contains, insert, printed, start, wait_healthy, wait_problem,
-};
-
-#[test]
-fn archives_from_before_timelines_restore_and_continue() {
-    let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("archives");
-    let key = format!("--archive-key={}", fixtures.join("key.txt").display());
-    for (folder, flags) in [("plain", &[][..]), ("encrypted", &[&*key])] {
-        let archive = Archive::new();
-        copy(&fixtures.join(folder), &archive.path("archive"));
-        assert_eq!(archive.restore(flags).unwrap().0, [1, 2, 3]);
-        let mut cluster = archive.start(1, flags);
-        insert(&mut cluster, 4);
-        archive.wait_rows(&mut cluster, flags, &[1, 2, 3, 4]);
-        wait_healthy(&mut cluster);
-        archive.run(&[&["verify"], flags].concat()).unwrap();
-    }
-}
+use super::fixture::{Archive, assert_contains, insert, printed, start, wait_problem};
 
 #[test]
 fn age_decrypts_archive_across_key_rotation() {
