@@ -5,12 +5,19 @@ use std::panic::resume_unwind;
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 
+use super::tasks::TaskGuard;
+
 /// Runs disk I/O or a long computation on the blocking thread pool and returns its result. A panic
 /// in `work` propagates to the caller.
 ///
 /// `work` continues if this future is dropped, as when a client disconnects. A permit, lease or
 /// lock that covers it must therefore be moved into `work`.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    let guard = TaskGuard::current();
+    let work = move || {
+        let _guard = guard;
+        work()
+    };
     match tokio::task::spawn_blocking(work).await {
         Ok(done) => done,
         Err(error) => match error.try_into_panic() {

@@ -29,6 +29,8 @@ pub(crate) mod requests;
 pub(crate) mod sampled;
 pub(crate) mod session;
 pub(crate) mod status;
+pub(crate) mod tasks;
+pub(crate) mod timers;
 
 pub use auth::{CredentialStore, Credentials, Permission};
 pub use bootstrap::{Discovery, DiscoveryResult, Recovery, RecoveryMember};

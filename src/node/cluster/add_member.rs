@@ -6,7 +6,7 @@
 //! every leader completes any unfinished change that it finds.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,6 +16,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use super::error::{MemberChangeError, ProposeError};
 use super::rounds;
 use crate::api::counters::{Counters, NodeCounter};
+use crate::api::tasks::Tasks;
 use crate::peers::quorum::Quorum;
 use crate::peers::wire::{self, Greeting, GreetingReply, JoinReply, JoinRequest, kind};
 use crate::store::Raft;
@@ -25,7 +26,8 @@ use transport::{Endpoint, Priority};
 
 /// Handles join requests and serializes membership changes.
 pub(crate) struct MemberChanges {
-    raft: Arc<OnceLock<Raft>>,
+    raft: Raft,
+    tasks: Tasks,
     quorum: Quorum,
     endpoint: Endpoint,
     raft_id: u64,
@@ -36,14 +38,16 @@ pub(crate) struct MemberChanges {
 
 impl MemberChanges {
     pub(crate) fn new(
-        raft: &Arc<OnceLock<Raft>>,
+        raft: &Raft,
+        tasks: &Tasks,
         quorum: &Quorum,
         endpoint: &Endpoint,
         raft_id: u64,
         counters: &Arc<Counters<NodeCounter>>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            raft: Arc::clone(raft),
+            raft: raft.clone(),
+            tasks: tasks.clone(),
             quorum: quorum.clone(),
             endpoint: endpoint.clone(),
             raft_id,
@@ -54,11 +58,7 @@ impl MemberChanges {
 
     /// Returns the reply to a join request if this node is not the leader.
     pub(crate) fn redirect_to_leader(&self) -> Option<JoinReply> {
-        match self.raft.get() {
-            None => Some(JoinReply::NotLeader(None)),
-            Some(raft) if !raft.is_leader() => Some(JoinReply::NotLeader(leader_addr(raft))),
-            Some(_) => None,
-        }
+        (!self.raft.is_leader()).then(|| JoinReply::NotLeader(leader_addr(&self.raft)))
     }
 
     /// Handles a join request. The change continues if the request is cancelled, and the request is
@@ -67,12 +67,10 @@ impl MemberChanges {
         if let Some(elsewhere) = self.redirect_to_leader() {
             return elsewhere;
         }
-        let Some(raft) = self.raft.get().cloned() else {
-            return JoinReply::NotLeader(None);
-        };
+        let (raft, tasks) = (self.raft.clone(), self.tasks.clone());
         let id = request.raft_id;
         let raft_handle = raft.clone();
-        let admitted = tokio::spawn(async move {
+        let admitted = tasks.run("add a member", async move {
             let started = {
                 let _guard = self.change_lock.lock().await;
                 self.begin_join(&raft, request).await?
@@ -99,8 +97,7 @@ impl MemberChanges {
 
     /// Returns whether `id` is a member that is not being removed.
     pub(crate) fn is_member(&self, id: u64) -> bool {
-        let config = self.raft.get().map(membership);
-        config.is_some_and(|config| active_member(&config, id).is_some())
+        active_member(&membership(&self.raft), id).is_some()
     }
 
     /// Performs the steps of a join that precede catch-up. Returns the final reply, or `None` if
@@ -255,7 +252,7 @@ impl MemberChanges {
     /// Returns the recorded address of the requesting member if another process replies there. The
     /// two then run on copies of one data directory, and the recorded one remains the member.
     pub(crate) async fn find_original(&self, request: &JoinRequest) -> Option<String> {
-        let config = membership(self.raft.get()?);
+        let config = membership(&self.raft);
         let known = config.get_node(&request.raft_id)?;
         let announced = Member::from(request.member.clone());
         if known.has_same_name_and_addrs(&announced) {
@@ -290,7 +287,7 @@ impl MemberChanges {
     /// Completes interrupted membership changes whenever this node is the leader: leaves a joint
     /// configuration, and removes members that are marked as leaving. Runs until Raft stops.
     pub(crate) async fn finish_changes(self: Arc<Self>) {
-        let Some(raft) = self.raft.get() else { return };
+        let raft = &self.raft;
         let mut metrics = raft.server_metrics();
         loop {
             let is_unfinished = {

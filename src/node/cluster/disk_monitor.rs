@@ -9,7 +9,8 @@ use std::time::Duration;
 use super::Cluster;
 use super::error::StepDownError;
 use crate::api::blocking::blocking;
-use crate::store::disk_space::{POLL_INTERVAL, reserve};
+use crate::api::timers::Timer;
+use crate::store::disk_space::reserve;
 use crate::store::members::membership;
 use crate::store::reservation::Offer;
 use raft::Entry;
@@ -23,7 +24,7 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
                 cluster.step_down_for_disk_space().await;
             }
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        Timer::DiskSpace.wait().await;
     }
 }
 

@@ -1,9 +1,9 @@
 //! Errors of membership changes and leadership transfer, and their mapping to request errors.
 
 use openraft::errors::{ClientWriteError, Fatal, RaftError};
-use tokio::task::JoinError;
 
 use super::rounds::ConfirmError;
+use crate::api::tasks::TaskStopped;
 use crate::api::{LeaderError, RequestError};
 use raft::TypeConfig;
 
@@ -48,7 +48,7 @@ pub(crate) enum MemberChangeError {
     #[error(transparent)]
     StepDown(#[from] StepDownError),
     #[error(transparent)]
-    Task(#[from] JoinError),
+    Task(#[from] TaskStopped),
     #[error(transparent)]
     Unconfirmed(#[from] ConfirmError),
 }
@@ -89,7 +89,7 @@ pub(crate) enum StepDownError {
     #[error(transparent)]
     Raft(#[from] Box<Fatal<TypeConfig>>),
     #[error(transparent)]
-    Task(#[from] JoinError),
+    Task(#[from] TaskStopped),
 }
 
 impl From<MemberChangeError> for LeaderError {

@@ -28,6 +28,7 @@ use super::Cluster;
 use super::relocation::duplicate_message;
 use super::split_brain;
 use crate::api::DiscoveryResult;
+use crate::api::timers::Timer;
 use crate::peers::wire::{self, ControlError, JoinReply, JoinRequest, kind};
 use crate::store::members::{is_fully_joined, membership};
 use raft::Role;
@@ -96,7 +97,7 @@ pub(crate) async fn maintain_membership(cluster: Arc<Cluster>) {
         attempts.may_join &= !cluster.membership.was_admitted();
         if state == MembershipState::Settled && cluster.has_leader_contact() {
             attempts.may_join = false;
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            Timer::Membership.wait().await;
             continue;
         }
         let should_join = match state {
@@ -118,7 +119,9 @@ pub(crate) async fn maintain_membership(cluster: Arc<Cluster>) {
         } else if state != (MembershipState::Absent { is_empty: true }) {
             cluster.check_membership(&mut attempts).await;
         }
-        cluster.wait_for_state_change(state, CHECK_INTERVAL).await;
+        cluster
+            .wait_for_state_change(state, Timer::Membership.period())
+            .await;
     }
     cluster.withdraw().await;
 }
@@ -180,7 +183,9 @@ impl Cluster {
                 tracing::info!("joined the cluster");
                 self.check_role();
                 // Wait for the new membership to be replicated to this node.
-                return self.wait_for_state_change(state, CHECK_INTERVAL).await;
+                return self
+                    .wait_for_state_change(state, Timer::Membership.period())
+                    .await;
             }
             Ok(JoinReply::CatchingUp) => return,
             // The cluster exists but has no leader. This does not count as an attempt.
@@ -397,7 +402,6 @@ const REMOVED_FOR_GOOD: &str = "removed from the cluster; because of -rejoin=fal
      again only with an empty data directory";
 /// Longer than the leader waits for the joining node to catch up before it replies.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
-const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Much shorter than the timeout of a request to an unresponsive address.
 const ADMISSION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Heartbeats arrive several times per second, and an election takes one or two seconds.

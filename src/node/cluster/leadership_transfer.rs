@@ -57,7 +57,8 @@ impl Cluster {
         }
         self.successor(to.as_deref())?;
         let cluster = Arc::clone(self);
-        let transfer = tokio::spawn(async move { cluster.transfer_to(to, timeout).await });
+        let transfer = async move { cluster.transfer_to(to, timeout).await };
+        let transfer = self.tasks.run("transfer leadership", transfer);
         if !wait {
             return Ok(());
         }

@@ -8,8 +8,8 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -28,7 +28,7 @@ use crate::peers::wire::{
 };
 use crate::store::Raft;
 use crate::store::identity::{Identity, random_u64};
-use crate::store::members::{leader_addr, membership};
+use crate::store::members::membership;
 use raft::{Member, Role};
 use transport::{Endpoint, Priority, TransportError};
 use wal::ClusterId;
@@ -57,7 +57,6 @@ pub(crate) struct Membership {
     identity: Mutex<Identity>,
     pub(crate) member: Member,
     pub(crate) search: ClusterSearch,
-    raft: Arc<OnceLock<Raft>>,
     /// The reasons for which peers rejected this node, by Raft address. Each is logged once.
     rejections: Mutex<BTreeMap<String, String>>,
     /// The error of the last greeting that received no reply.
@@ -66,7 +65,6 @@ pub(crate) struct Membership {
     /// with an empty data directory has a new Raft id at the same address.
     bootstrap_peers: Mutex<BTreeMap<String, BootstrapPeer>>,
     assigned: watch::Sender<Option<ClusterId>>,
-    health: Arc<Health>,
     /// Set when the entry that makes this node a member is applied. Polling the membership could
     /// miss a short period between admission and removal.
     admitted_flag: Arc<AtomicBool>,
@@ -86,8 +84,6 @@ impl Membership {
         identity: Identity,
         member: Member,
         search: ClusterSearch,
-        raft: Arc<OnceLock<Raft>>,
-        health: Arc<Health>,
     ) -> Arc<Self> {
         let assigned = watch::Sender::new(identity.cluster);
         Arc::new(Self {
@@ -95,12 +91,10 @@ impl Membership {
             identity: Mutex::new(identity),
             member,
             search,
-            raft,
             rejections: Mutex::default(),
             last_greeting_error: Mutex::default(),
             bootstrap_peers: Mutex::default(),
             assigned,
-            health,
             admitted_flag: Arc::default(),
         })
     }
@@ -115,7 +109,8 @@ impl Membership {
         self.admitted_flag.load(Ordering::Acquire)
     }
 
-    /// Replies to a greeting. Remembers a sender that wants to bootstrap, unless it is rejected.
+    /// Replies to a greeting, without the state of the replica. Remembers a sender that wants to
+    /// bootstrap, unless it is rejected.
     pub(crate) fn handle_greeting(
         &self,
         greeting: &Greeting,
@@ -144,7 +139,7 @@ impl Membership {
             raft_id: identity.raft_id,
             member: self.member.clone().into(),
             cluster: identity.cluster.map(|id| id.0),
-            leader: self.raft.get().and_then(leader_addr),
+            leader: None,
             bootstrap_expect: self.search.bootstrap_expect,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             rejection,
@@ -444,13 +439,19 @@ impl Membership {
 
     /// Fails the node if the `-join` addresses belong to another cluster; otherwise the flag would
     /// be silently ignored. Returns once a peer of this node's own cluster has replied.
-    pub(crate) async fn verify_join_targets(self: Arc<Self>, endpoint: Endpoint) {
+    pub(crate) async fn verify_join_targets(
+        &self,
+        endpoint: &Endpoint,
+        raft: &Raft,
+        health: &Health,
+    ) {
         let mut pause = JOIN_INTERVAL;
         while let Some(mine) = self.cluster() {
-            let member_addrs = self.member_addrs().await;
+            let config = membership(raft);
+            let member_addrs: Vec<_> = config.nodes().map(|(_, it)| it.raft_addr.clone()).collect();
             let (replies, members) = tokio::join!(
-                self.greet_all(&endpoint, &self.search.join),
-                self.greet_all(&endpoint, &member_addrs)
+                self.greet_all(endpoint, &self.search.join),
+                self.greet_all(endpoint, &member_addrs)
             );
             let is_replaced = replies.is_replaced || members.is_replaced;
             match replies.cluster() {
@@ -465,7 +466,8 @@ impl Membership {
                         return tracing::warn!(cluster = %mine, theirs = %theirs, reason);
                     }
                     let error = other_cluster(mine, theirs).to_string();
-                    return self.health.fail(if self.is_alone() {
+                    let is_alone = config.nodes().map(|(id, _)| *id).eq([self.raft_id()]);
+                    return health.fail(if is_alone {
                         format!("{SINGLE_NODE_CANNOT_JOIN} ({error})")
                     } else {
                         error
@@ -477,17 +479,6 @@ impl Membership {
             }
             pause = (pause * 2).min(CHECK_INTERVAL_MAX);
         }
-    }
-
-    /// The Raft addresses of all members, including this node.
-    async fn member_addrs(&self) -> Vec<String> {
-        let Some(raft) = self.raft.get() else {
-            return Vec::new();
-        };
-        // Raft's metrics are not valid until it has handled one request.
-        drop(raft.with_raft_state(|_| ()).await);
-        let config = membership(raft);
-        config.nodes().map(|(_, it)| it.raft_addr.clone()).collect()
     }
 
     async fn all_adopt(
@@ -530,12 +521,6 @@ impl Membership {
         let cluster = u128::from(random_u64()?) << 64 | u128::from(random_u64()?);
         self.assign_cluster(cluster, true)?;
         Ok(ClusterId(cluster))
-    }
-
-    /// Returns whether this node is the only member of its cluster.
-    fn is_alone(&self) -> bool {
-        let config = self.raft.get().map(membership);
-        config.is_some_and(|config| config.nodes().map(|(id, _)| *id).eq([self.raft_id()]))
     }
 
     /// Returns this node's cluster id, if it has one.

@@ -64,6 +64,7 @@ use crate::api::counters::{Counters, NodeCounter};
 use crate::api::health::Health;
 use crate::api::options::NodeOptions;
 use crate::api::status::ArchiveStatus;
+use crate::api::tasks::Tasks;
 use crate::peers::addresses::Addresses;
 use crate::peers::quorum::Quorum;
 use crate::peers::transfers::Transfers;
@@ -71,6 +72,7 @@ use crate::store::Raft;
 use crate::store::applied_state::AppliedStateTracker;
 use crate::store::disk_space::DiskSpace;
 use crate::store::in_flight::InFlight;
+use crate::store::members::MembershipView;
 use crate::store::repair::Repairs;
 use crate::store::transactions::Transactions;
 use crate::store::watches::Watches;
@@ -84,8 +86,10 @@ pub(crate) struct Cluster {
     pub(crate) options: NodeOptions,
     pub(crate) membership: Arc<Membership>,
     pub(crate) health: Arc<Health>,
+    pub(crate) tasks: Tasks,
     pub(crate) endpoint: Endpoint,
     pub(crate) raft: Raft,
+    pub(crate) view: MembershipView,
     pub(crate) log: Log,
     pub(crate) in_flight: Arc<InFlight>,
     /// The interactive transactions that this node holds.

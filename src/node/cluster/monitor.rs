@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
 
 use super::Cluster;
 use crate::api::counters::NodeCounter;
+use crate::api::timers::Timer;
 use crate::store::Raft;
 
 /// This node's current view of the leader.
@@ -42,6 +42,7 @@ pub(crate) async fn watch_leader(cluster: Arc<Cluster>) {
             let vote = metrics.vote.leader_id;
             (metrics.current_leader, vote.term, (vote.term, vote.node_id))
         };
+        cluster.view.update(&cluster.raft);
         let view = LeaderView { leader, vote };
         cluster.leader_view.send_if_modified(|known| {
             let is_new = *known != view;
@@ -75,7 +76,7 @@ pub(crate) async fn watch_peers(cluster: Arc<Cluster>) {
     let limit = cluster.options.election_timeout() * 4;
     let mut missed_checks: BTreeMap<u64, u32> = BTreeMap::new();
     loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        Timer::Health.wait().await;
         if cluster.health.failure().is_some() {
             return;
         }
@@ -118,7 +119,6 @@ impl Cluster {
     }
 }
 
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const MISSES_BEFORE_INFO: u32 = 2;
 /// Long enough that a normal restart does not cause a warning.
 const MISSES_BEFORE_WARNING: u32 = 30;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
 use parking_lot::Mutex;
@@ -17,6 +18,7 @@ use super::Cluster;
 use crate::api::MemberStatus;
 use crate::api::Progress;
 use crate::api::health_report::HealthReport;
+use crate::api::timers::Timer;
 use crate::peers::wire::{self, kind};
 use crate::store::disk_space::PURGE_TIMEOUT;
 use crate::store::reservation::{Offer, Reservation};
@@ -169,8 +171,10 @@ pub(crate) async fn poll_members(cluster: Arc<Cluster>) {
     while cluster.health.failure().is_none() {
         cluster.progress.retain(&cluster.known_members());
         // Concurrently, so that a dead member does not delay the reports of the others.
-        let next_poll = tokio::time::sleep(POLL_INTERVAL);
-        tokio::join!(cluster.poll_all_progress(POLL_TIMEOUT), next_poll);
+        tokio::join!(
+            cluster.poll_all_progress(POLL_TIMEOUT),
+            Timer::Progress.wait()
+        );
     }
 }
 
@@ -190,13 +194,9 @@ impl Cluster {
     }
 
     /// Polls all other members concurrently.
-    pub(crate) async fn poll_all_progress(self: &Arc<Self>, timeout: Duration) {
-        let mut polls = tokio::task::JoinSet::new();
-        for member in self.known_members() {
-            let cluster = Arc::clone(self);
-            polls.spawn(async move { cluster.poll_progress(&member, timeout).await });
-        }
-        while polls.join_next().await.is_some() {}
+    pub(crate) async fn poll_all_progress(&self, timeout: Duration) {
+        let members = self.known_members();
+        join_all(members.iter().map(|it| self.poll_progress(it, timeout))).await;
     }
 
     /// Polls one member and records its report or its failure to reply.
@@ -293,6 +293,4 @@ impl Cluster {
     }
 }
 
-/// Frequent enough for monitoring, and negligible compared with the heartbeats.
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);

@@ -19,8 +19,8 @@ impl Cluster {
             return Err(MemberChangeError::NotLeader);
         }
         let cluster = Arc::clone(self);
-        let promoted = tokio::spawn(async move { cluster.make_voter(&name).await });
-        match promoted.await? {
+        let promotion = async move { cluster.make_voter(&name).await };
+        match self.tasks.run("promote a member", promotion).await? {
             Err(_) if !self.raft.is_leader() => Err(MemberChangeError::NotLeader),
             result => result,
         }

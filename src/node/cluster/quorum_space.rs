@@ -12,16 +12,16 @@
 //! grows the database must also leave their working space intact; see `store/disk_space.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, OnceLock, Weak, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver as _;
-use tokio::runtime::Handle;
 
 use super::Cluster;
+use crate::store::Raft;
 use crate::store::disk_space::UNOFFERED_BYTES;
-use crate::store::gate::Admission;
+use crate::store::proposer::Consensus;
 use crate::store::reservation::{Offer, Reservation};
 
 /// A transaction was rejected because too few voters have the disk space for it.
@@ -49,76 +49,79 @@ struct Demand {
     database_bytes: u64,
 }
 
-/// Checks the voters' disk space on behalf of the writer thread.
-pub(crate) struct QuorumSpace {
-    pub(crate) runtime: Handle,
-    pub(crate) node: Arc<OnceLock<Weak<Cluster>>>,
-}
+impl Consensus for Cluster {
+    fn raft(&self) -> &Raft {
+        &self.raft
+    }
 
-impl Admission for QuorumSpace {
-    fn reserve(&self, required: Reservation, database_bytes: u64) -> Result<(), pages::SpaceError> {
-        Ok(self.deduct(required, database_bytes)?)
+    fn reserve(
+        self: Arc<Self>,
+        required: Reservation,
+        database_bytes: u64,
+    ) -> Result<(), pages::SpaceError> {
+        Ok(deduct(&self, required, database_bytes)?)
     }
 }
 
-impl QuorumSpace {
-    /// Deducts the space for a transaction from the voters' estimates, or rejects the transaction.
-    /// Blocks while voters are polled.
-    fn deduct(&self, required: Reservation, database_bytes: u64) -> Result<(), QuorumSpaceError> {
-        let Some(cluster) = self.node.get().and_then(Weak::upgrade) else {
-            return Ok(());
-        };
-        // Fast path: a node without room for a small write would have reported low space, and the
-        // full check would cost more than the write.
-        let is_small = required.log <= LARGE_BYTES;
-        if is_small
-            && cluster.disk_space.low_space_warning().is_none()
-            && cluster.progress.all_have_disk_space()
-        {
-            cluster.progress.spend(required);
-            return Ok(());
-        }
-        cluster.disk_space.measure();
-        let grows = database_bytes > cluster.database_bytes();
-        let demand = Demand {
-            required,
-            database_bytes: if grows { database_bytes } else { 0 },
-        };
-        let mut voters = Voters::known(&cluster, demand);
-        if !voters.has_quorum() && (voters.is_short() || !is_small) {
-            let asking = Arc::clone(&cluster);
-            self.block_on(async move { asking.poll_all_progress(POLL_TIMEOUT).await });
-            voters = Voters::known(&cluster, demand);
-        }
-        if voters.is_short() {
-            let (asking, mut short) = (Arc::clone(&cluster), cluster.known_members());
-            short.retain(|member| voters.without_space.contains_key(&member.raft_id));
-            self.block_on(async move {
-                let purges = short
-                    .iter()
-                    .map(|it| asking.purge_member(it, required.all()));
-                join_all(purges).await;
-            });
-            cluster.disk_space.measure();
-            voters = Voters::known(&cluster, demand);
-        }
-        if voters.is_short() {
-            return Err(voters.rejection(&cluster, required));
-        }
+/// Deducts the space for a transaction from the voters' estimates, or rejects the transaction.
+/// Blocks while voters are polled.
+fn deduct(
+    cluster: &Arc<Cluster>,
+    required: Reservation,
+    database_bytes: u64,
+) -> Result<(), QuorumSpaceError> {
+    // Fast path: a node without room for a small write would have reported low space, and the
+    // full check would cost more than the write.
+    let is_small = required.log <= LARGE_BYTES;
+    if is_small
+        && cluster.disk_space.low_space_warning().is_none()
+        && cluster.progress.all_have_disk_space()
+    {
         cluster.progress.spend(required);
-        Ok(())
+        return Ok(());
     }
-
-    fn block_on(&self, work: impl Future<Output = ()> + Send + 'static) {
-        let (done, finished) = mpsc::channel();
-        self.runtime.spawn(async move {
-            work.await;
-            // The send cannot fail, because the writer thread is waiting for it.
-            let _ = done.send(());
+    cluster.disk_space.measure();
+    let grows = database_bytes > cluster.database_bytes();
+    let demand = Demand {
+        required,
+        database_bytes: if grows { database_bytes } else { 0 },
+    };
+    let mut voters = Voters::known(cluster, demand);
+    if !voters.has_quorum() && (voters.is_short() || !is_small) {
+        let asking = Arc::clone(cluster);
+        block_on(cluster, async move {
+            asking.poll_all_progress(POLL_TIMEOUT).await;
         });
-        // An error means that the runtime, and with it Raft, has stopped.
-        let _ = finished.recv();
+        voters = Voters::known(cluster, demand);
     }
+    if voters.is_short() {
+        let (asking, mut short) = (Arc::clone(cluster), cluster.known_members());
+        short.retain(|member| voters.without_space.contains_key(&member.raft_id));
+        block_on(cluster, async move {
+            let purges = short
+                .iter()
+                .map(|it| asking.purge_member(it, required.all()));
+            join_all(purges).await;
+        });
+        cluster.disk_space.measure();
+        voters = Voters::known(cluster, demand);
+    }
+    if voters.is_short() {
+        return Err(voters.rejection(cluster, required));
+    }
+    cluster.progress.spend(required);
+    Ok(())
+}
+
+fn block_on(cluster: &Cluster, work: impl Future<Output = ()> + Send + 'static) {
+    let (done, finished) = mpsc::channel();
+    cluster.tasks.spawn("poll for disk space", async move {
+        work.await;
+        // The send cannot fail, because the writer thread is waiting for it.
+        let _ = done.send(());
+    });
+    // An error means that the replica is closing.
+    let _ = finished.recv();
 }
 
 /// The voters that are known to have, or to lack, the space for a transaction.

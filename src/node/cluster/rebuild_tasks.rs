@@ -1,12 +1,12 @@
 //! Background tasks that prepare for a rebuild from peers and detect when one is needed.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
 
 use super::Cluster;
 use crate::api::blocking::blocking;
+use crate::api::timers::Timer;
 use crate::store::hash_chain::RESTART_ADVICE;
 use crate::store::member_list::MemberList;
 use crate::store::members::is_fully_joined;
@@ -54,11 +54,11 @@ pub(crate) async fn persist_members(cluster: Arc<Cluster>) {
 pub(crate) async fn detect_lost_log_tail(cluster: Arc<Cluster>) {
     let (at_start, mut mismatches) = (cluster.log.last().map_or(0, |last| last.index), 0);
     for _ in 0..TAIL_CHECKS {
-        tokio::time::sleep(TAIL_CHECK_INTERVAL).await;
+        Timer::LogTail.wait().await;
         if cluster.raft.is_leader() {
             return;
         }
-        let Some(acknowledged) = cluster.repairs.acknowledged().await else {
+        let Some(acknowledged) = cluster.repairs.acknowledged(&cluster.raft).await else {
             continue;
         };
         let last = cluster.log.last().map_or(0, |last| last.index);
@@ -88,7 +88,6 @@ pub(crate) async fn detect_lost_log_tail(cluster: Arc<Cluster>) {
 }
 
 /// Allows a leader one minute to send the missing entries and update its matched index.
-const TAIL_CHECKS: u32 = 240;
-const TAIL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const TAIL_CHECKS: u32 = 300;
 /// The leader's matched index is slightly out of date, so one mismatch is not conclusive.
-const MISMATCHES_MIN: u32 = 4;
+const MISMATCHES_MIN: u32 = 5;

@@ -44,7 +44,8 @@ impl Cluster {
             return Err(MemberChangeError::NotLeader);
         }
         let cluster = Arc::clone(self);
-        let removal = tokio::spawn(async move { cluster.remove(&name, force).await });
+        let removal = async move { cluster.remove(&name, force).await };
+        let removal = self.tasks.run("remove a member", removal);
         let left = deadline.saturating_duration_since(Instant::now());
         match tokio::time::timeout(left, removal).await {
             Ok(removed) => removed?,
@@ -133,18 +134,9 @@ impl Cluster {
             return Ok(());
         }
         let voters = rest.len();
-        let probes: Vec<_> = rest
-            .into_iter()
-            .map(|member| {
-                let cluster = Arc::clone(self);
-                tokio::spawn(async move { cluster.probe(member, PROBE_TIMEOUT).await })
-            })
-            .collect();
-        let mut reachable = 0;
-        for reply in probes {
-            let is_reachable = reply.await.is_ok_and(|member| member.reachable);
-            reachable += usize::from(is_reachable);
-        }
+        let probes = rest.into_iter().map(|it| self.probe(it, PROBE_TIMEOUT));
+        let probed = futures_util::future::join_all(probes).await;
+        let reachable = probed.iter().filter(|member| member.reachable).count();
         if reachable * 2 > voters {
             return Ok(());
         }

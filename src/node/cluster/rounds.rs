@@ -7,16 +7,18 @@
 
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use openraft::ReadPolicy;
 use openraft::errors::{LinearizableReadError, RaftError};
 use tokio::sync::{mpsc, oneshot};
-use tokio::task::JoinSet;
 use tokio::time::sleep_until;
 
 use crate::api::counters::{Counters, NodeCounter};
+use crate::api::tasks::Tasks;
 use crate::peers::quorum::{Quorum, QuorumError};
 use crate::store::Raft;
 use mutants::{self, Bug};
@@ -43,50 +45,10 @@ where
     Q: Clone + Eq + Hash + Send + 'static,
     A: Clone + Send + 'static,
 {
-    /// Spawns the task that runs the rounds. `submit` performs one round.
-    pub(crate) fn start<F>(submit: impl Fn(Q) -> F + Send + 'static) -> Self
-    where
-        F: Future<Output = A> + Send + 'static,
-    {
-        let (sender, mut arriving) = mpsc::unbounded_channel::<(Q, oneshot::Sender<A>)>();
-        tokio::spawn(async move {
-            let mut queues: HashMap<Q, Queue<A>> = HashMap::new();
-            let (mut running, mut pacing) = (JoinSet::new(), Pacing::default());
-            loop {
-                let due_at = queues.values().filter_map(Queue::overlap_at).min();
-                tokio::select! {
-                    arrived = arriving.recv() => {
-                        let Some(first) = arrived else { return };
-                        let more = std::iter::from_fn(|| arriving.try_recv().ok());
-                        for (request, waiter) in std::iter::once(first).chain(more) {
-                            queues.entry(request).or_default().waiters.push(waiter);
-                        }
-                    }
-                    Some(Ok((request, took))) = running.join_next(), if !running.is_empty() => {
-                        pacing.record(took);
-                        queues.entry(request).and_modify(|queue| queue.running -= 1);
-                    }
-                    () = async { sleep_until(due_at.unwrap_or_else(Instant::now).into()).await },
-                        if due_at.is_some() => {}
-                }
-                queues.retain(|request, queue| {
-                    if let Some(waiters) = queue.begin_round(&pacing) {
-                        let (request, started) = (request.clone(), Instant::now());
-                        let round = submit(request.clone());
-                        running.spawn(async move {
-                            let reply = round.await;
-                            for waiter in waiters {
-                                // The send fails only if the caller has timed out or was cancelled.
-                                let _ = waiter.send(reply.clone());
-                            }
-                            (request, started.elapsed())
-                        });
-                    }
-                    queue.running > 0
-                });
-            }
-        });
-        Self(sender)
+    /// Returns the handle for callers, and the work that a task must run for them.
+    pub(crate) fn new() -> (Self, RoundRunner<Q, A>) {
+        let (sender, arriving) = mpsc::unbounded_channel();
+        (Self(sender), RoundRunner(arriving))
     }
 
     /// Returns the result of a round that begins after this call, or `None` on timeout.
@@ -94,6 +56,51 @@ where
         let (reply, wait) = oneshot::channel();
         self.0.send((request, reply)).ok()?;
         tokio::time::timeout(timeout, wait).await.ok()?.ok()
+    }
+}
+
+/// Performs the rounds that the callers of a [`Rounds`] wait for.
+pub(crate) struct RoundRunner<Q, A>(mpsc::UnboundedReceiver<(Q, oneshot::Sender<A>)>);
+
+impl<Q: Clone + Eq + Hash, A: Clone> RoundRunner<Q, A> {
+    /// Runs until the handle is dropped. `submit` performs one round.
+    pub(crate) async fn run<F: Future<Output = A>>(self, submit: impl Fn(Q) -> F) {
+        let Self(mut arriving) = self;
+        let mut queues: HashMap<Q, Queue<A>> = HashMap::new();
+        let (mut running, mut pacing) = (FuturesUnordered::new(), Pacing::default());
+        loop {
+            let due_at = queues.values().filter_map(Queue::overlap_at).min();
+            tokio::select! {
+                arrived = arriving.recv() => {
+                    let Some(first) = arrived else { return };
+                    let more = std::iter::from_fn(|| arriving.try_recv().ok());
+                    for (request, waiter) in std::iter::once(first).chain(more) {
+                        queues.entry(request).or_default().waiters.push(waiter);
+                    }
+                }
+                Some((request, took)) = running.next(), if !running.is_empty() => {
+                    pacing.record(took);
+                    queues.entry(request).and_modify(|queue| queue.running -= 1);
+                }
+                () = async { sleep_until(due_at.unwrap_or_else(Instant::now).into()).await },
+                    if due_at.is_some() => {}
+            }
+            queues.retain(|request, queue| {
+                if let Some(waiters) = queue.begin_round(&pacing) {
+                    let (request, started) = (request.clone(), Instant::now());
+                    let round = submit(request.clone());
+                    running.push(async move {
+                        let reply = round.await;
+                        for waiter in waiters {
+                            // The send fails only if the caller has timed out or was cancelled.
+                            let _ = waiter.send(reply.clone());
+                        }
+                        (request, started.elapsed())
+                    });
+                }
+                queue.running > 0
+            });
+        }
     }
 }
 
@@ -171,24 +178,27 @@ const OVERLAP_MAX: usize = 32;
 pub(crate) type Confirmations = Rounds<(), Option<Position>>;
 
 impl Confirmations {
-    /// Starts the ReadIndex rounds, each with the given timeout. Rounds fail until `raft` is set.
+    /// Starts the ReadIndex rounds, each with the given timeout.
     pub(crate) fn of(
-        raft: Arc<OnceLock<Raft>>,
+        tasks: &Tasks,
+        raft: Raft,
         quorum: Quorum,
         timeout: Duration,
         counters: Arc<Counters<NodeCounter>>,
     ) -> Self {
-        Self::start(move |()| {
-            let (raft, quorum, counters) =
-                (Arc::clone(&raft), quorum.clone(), Arc::clone(&counters));
+        let (rounds, runner) = Self::new();
+        let round = move |()| {
+            let (raft, quorum, counters) = (raft.clone(), quorum.clone(), Arc::clone(&counters));
             async move {
                 counters.count(NodeCounter::ReadIndexRounds);
-                let confirmed = confirmed(raft.get()?, &quorum, timeout).await;
+                let confirmed = confirmed(&raft, &quorum, timeout).await;
                 let unconfirmed =
                     |error: &ConfirmError| tracing::debug!(%error, "failed to confirm leadership");
                 confirmed.inspect_err(unconfirmed).ok()
             }
-        })
+        };
+        tasks.spawn("confirm leadership", runner.run(round));
+        rounds
     }
 
     /// Returns the read index and the confirmed leadership for a linearizable read that starts now,
@@ -236,9 +246,10 @@ mod tests {
     fn numbered() -> (Arc<Rounds<&'static str, usize>>, Arc<Semaphore>, Log) {
         let gate = Arc::new(Semaphore::new(0));
         let log = Log::default();
-        let rounds = {
+        let (rounds, runner) = Rounds::new();
+        tokio::spawn({
             let (gate, log) = (Arc::clone(&gate), Arc::clone(&log));
-            Rounds::start(move |request| {
+            runner.run(move |request| {
                 let gate = Arc::clone(&gate);
                 let number = {
                     let mut log = log.lock();
@@ -250,7 +261,7 @@ mod tests {
                     number
                 }
             })
-        };
+        });
         (Arc::new(rounds), gate, log)
     }
 

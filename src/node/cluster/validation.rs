@@ -26,7 +26,7 @@
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use openraft::EntryPayload;
@@ -38,8 +38,8 @@ use super::Cluster;
 use crate::peers::append_frame;
 use crate::peers::invalid_message::{InvalidMessage, Violation};
 use crate::peers::network::ReplyValidator;
-use crate::store::Raft;
 use crate::store::manifest::Manifest;
+use crate::store::members::MembershipView;
 use crate::store::reply_cache::is_valid_metadata;
 use raft::{Entry, LeaderId, LogId, Membership, StoredMembership, TypeConfig, Vote, log_id_of};
 use transport::PeerIdentity;
@@ -48,8 +48,7 @@ use wal::{ClusterId, Delta};
 /// Validates incoming Raft requests and replies.
 pub(crate) struct MessageValidator {
     raft_id: u64,
-    raft: Arc<OnceLock<Raft>>,
-    node: Arc<OnceLock<Weak<Cluster>>>,
+    view: MembershipView,
     /// The term in the last reply from each member.
     reply_terms: Mutex<BTreeMap<u64, u64>>,
     leader_log: Mutex<LeaderLog>,
@@ -65,25 +64,25 @@ struct LeaderLog {
     committed: Option<LogId>,
 }
 
-/// The local Raft state that messages are validated against.
+/// The local Raft state that a message is validated against.
+#[derive(Default)]
 struct LocalState {
     raft_id: u64,
     /// This node's current vote, or `None` before Raft has started.
     vote: Option<LeaderId>,
     committed: Option<LogId>,
     config: Arc<StoredMembership>,
+    /// The page size, or 0 if there is no database yet. Only a snapshot can change it.
+    page_bytes: u32,
+    /// Whether the sender is not a voter, while this node has a leader.
+    rejects_sender: bool,
 }
 
 impl MessageValidator {
-    pub(crate) fn new(
-        raft_id: u64,
-        raft: &Arc<OnceLock<Raft>>,
-        node: &Arc<OnceLock<Weak<Cluster>>>,
-    ) -> Arc<Self> {
+    pub(crate) fn new(raft_id: u64, view: &MembershipView) -> Arc<Self> {
         Arc::new(Self {
             raft_id,
-            raft: Arc::clone(raft),
-            node: Arc::clone(node),
+            view: view.clone(),
             reply_terms: Mutex::default(),
             leader_log: Mutex::default(),
             last_logged: Mutex::default(),
@@ -97,11 +96,12 @@ impl MessageValidator {
     /// Returns the violated rule and logs it, as do the other validation methods.
     pub(crate) fn candidate(
         &self,
+        cluster: &Cluster,
         peer: &PeerIdentity,
         vote: &Vote,
         last: Option<LogId>,
     ) -> Result<(), InvalidMessage> {
-        let local = self.local();
+        let local = LocalState::of(cluster, peer);
         let check = || {
             self.check_sender(&local, peer, vote)?;
             if vote.committed {
@@ -113,18 +113,27 @@ impl MessageValidator {
     }
 
     /// Validates the vote of a peer that claims to be the leader.
-    pub(crate) fn leader(&self, peer: &PeerIdentity, vote: &Vote) -> Result<(), InvalidMessage> {
-        self.log_failure(peer.node, self.check_leader(&self.local(), peer, vote))
+    pub(crate) fn leader(
+        &self,
+        cluster: &Cluster,
+        peer: &PeerIdentity,
+        vote: &Vote,
+    ) -> Result<(), InvalidMessage> {
+        self.log_failure(
+            peer.node,
+            self.check_leader(&LocalState::of(cluster, peer), peer, vote),
+        )
     }
 
     /// Validates an append request or heartbeat. A request from a stale leader is stripped of its
     /// entries and commit index, and openraft replies to it with the higher vote.
     pub(crate) fn append(
         &self,
+        cluster: &Cluster,
         peer: &PeerIdentity,
         request: &mut AppendEntriesRequest<TypeConfig>,
     ) -> Result<(), InvalidMessage> {
-        let local = self.local();
+        let local = LocalState::of(cluster, peer);
         if Some(request.vote.leader_id) < local.vote {
             // openraft would accept the commit index even though it rejects the request.
             request.leader_commit = None;
@@ -145,8 +154,7 @@ impl MessageValidator {
         }
         // Decoding reads every entry, so it runs before the lock is taken.
         let mut entries = request.entries.iter();
-        let page_bytes = self.page_bytes();
-        entries.try_for_each(|entry| check_entry(entry, peer.cluster, page_bytes))?;
+        entries.try_for_each(|entry| check_entry(entry, peer.cluster, local.page_bytes))?;
         self.leader_log
             .lock()
             .check_and_record(request, local.committed)
@@ -177,26 +185,6 @@ impl MessageValidator {
         self.log_failure(peer.node, check())
     }
 
-    fn local(&self) -> LocalState {
-        let raft_id = self.raft_id;
-        let Some(raft) = self.raft.get() else {
-            return LocalState {
-                raft_id,
-                vote: None,
-                committed: None,
-                config: Arc::default(),
-            };
-        };
-        let metrics = raft.metrics();
-        let metrics = metrics.borrow_watched();
-        LocalState {
-            raft_id,
-            vote: Some(metrics.vote.leader_id),
-            committed: metrics.local_committed,
-            config: Arc::clone(&metrics.membership_config),
-        }
-    }
-
     /// Checks that the sender is valid and that its vote is committed.
     fn check_leader(
         &self,
@@ -225,7 +213,7 @@ impl MessageValidator {
         self.term(local, leader.term)?;
         // A stale vote passes, so that openraft replies with the higher vote.
         let is_late = Some(leader) < local.vote;
-        if !is_late && local.is_non_voter(peer.node) && self.has_leader(local) {
+        if !is_late && local.rejects_sender {
             return invalid(Violation::NotAVoter, vote);
         }
         Ok(())
@@ -244,31 +232,6 @@ impl MessageValidator {
             }
         }
         invalid(Violation::TermTooHigh, term)
-    }
-
-    /// Returns the page size, or 0 if there is no database yet. Only a snapshot can change it.
-    fn page_bytes(&self) -> u32 {
-        let node = self.node.get().and_then(Weak::upgrade);
-        node.map_or(0, |cluster| cluster.watches.db_stats.borrow().page_size)
-    }
-
-    /// Returns whether this node is an acknowledged leader or has heard from its leader within an
-    /// election timeout. In both cases it would not grant a vote.
-    fn has_leader(&self, local: &LocalState) -> bool {
-        let Some(cluster) = self.node.get().and_then(Weak::upgrade) else {
-            return false;
-        };
-        let own = local.vote.filter(|vote| vote.node_id == self.raft_id);
-        let since_contact = match own {
-            Some(own) => {
-                let followed = cluster
-                    .quorum
-                    .last_acknowledged(own, local.config.membership());
-                followed.map(|at| at.elapsed())
-            }
-            None => cluster.contact.since_contact(),
-        };
-        since_contact.is_some_and(|elapsed| elapsed < cluster.options.election_timeout())
     }
 
     /// Logs a validation failure, rate-limited per kind of violation, and returns it.
@@ -296,7 +259,13 @@ impl MessageValidator {
 
 impl ReplyValidator for MessageValidator {
     fn validate_reply(&self, from: u64, sent: LeaderId, vote: &Vote) -> Result<(), InvalidMessage> {
-        let local = self.local();
+        let known = self.view.get();
+        let local = LocalState {
+            raft_id: self.raft_id,
+            vote: known.vote,
+            config: known.config,
+            ..LocalState::default()
+        };
         let leader = vote.leader_id;
         if leader.term <= TERM_MAX {
             self.reply_terms.lock().insert(from, leader.term);
@@ -314,6 +283,39 @@ impl ReplyValidator for MessageValidator {
 }
 
 impl LocalState {
+    fn of(cluster: &Cluster, sender: &PeerIdentity) -> Self {
+        let page_bytes = cluster.watches.db_stats.borrow().page_size;
+        let mut local = {
+            let metrics = cluster.raft.metrics();
+            let metrics = metrics.borrow_watched();
+            Self {
+                raft_id: metrics.id,
+                vote: Some(metrics.vote.leader_id),
+                committed: metrics.local_committed,
+                config: Arc::clone(&metrics.membership_config),
+                page_bytes,
+                rejects_sender: false,
+            }
+        };
+        local.rejects_sender = local.is_non_voter(sender.node) && local.has_leader(cluster);
+        local
+    }
+
+    /// Returns whether this node is an acknowledged leader or has heard from its leader within an
+    /// election timeout. In both cases it would not grant a vote.
+    fn has_leader(&self, cluster: &Cluster) -> bool {
+        let since_contact = match self.vote.filter(|vote| vote.node_id == self.raft_id) {
+            Some(own) => {
+                let followed = cluster
+                    .quorum
+                    .last_acknowledged(own, self.config.membership());
+                followed.map(|at| at.elapsed())
+            }
+            None => cluster.contact.since_contact(),
+        };
+        since_contact.is_some_and(|elapsed| elapsed < cluster.options.election_timeout())
+    }
+
     /// Returns the highest term that a majority of the voters has reported in replies.
     fn majority_term(&self, reply_terms: &BTreeMap<u64, u64>) -> u64 {
         let own = self.vote.map_or(0, |vote| vote.term);

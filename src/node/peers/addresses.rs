@@ -6,16 +6,15 @@
 //! address fails.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
-use openraft::async_runtime::WatchReceiver as _;
 use parking_lot::Mutex;
 
-use crate::store::Raft;
+use crate::store::members::MembershipView;
 
 /// The Raft addresses of the members.
 pub(crate) struct Addresses {
-    raft: Arc<OnceLock<Raft>>,
+    view: MembershipView,
     moved: Mutex<BTreeMap<u64, Move>>,
 }
 
@@ -27,9 +26,9 @@ struct Move {
 }
 
 impl Addresses {
-    pub(crate) fn new(raft: &Arc<OnceLock<Raft>>) -> Arc<Self> {
+    pub(crate) fn new(view: &MembershipView) -> Arc<Self> {
         Arc::new(Self {
-            raft: Arc::clone(raft),
+            view: view.clone(),
             moved: Mutex::default(),
         })
     }
@@ -62,9 +61,8 @@ impl Addresses {
     }
 
     fn recorded(&self, member: u64) -> Option<String> {
-        let metrics = self.raft.get()?.metrics();
-        let metrics = metrics.borrow_watched();
-        let member = metrics.membership_config.membership().get_node(&member);
+        let config = self.view.get().config;
+        let member = config.membership().get_node(&member);
         member.map(|member| member.raft_addr.clone())
     }
 }

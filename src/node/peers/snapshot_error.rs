@@ -56,8 +56,6 @@ pub(crate) enum SnapshotSendError {
 /// Why a node could not receive a snapshot. The sender is told the message text.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SnapshotReceiveError {
-    #[error("the node is still starting")]
-    Starting,
     #[error("the snapshot is from a later term than the sender's")]
     LaterTerm,
     #[error("the snapshot conflicts with a committed entry on this node")]

@@ -133,8 +133,9 @@ impl Node {
     /// Updates the archive status. Log entries after the last archived index are retained, within
     /// the size limit that also applies to lagging followers.
     pub fn update_archive_status(&self, note: impl FnOnce(&mut ArchiveStatus)) {
-        let cluster = self.inner().map(|inner| &inner.cluster).ok();
-        if let Some(archive) = cluster.and_then(|cluster| cluster.archive.as_ref()) {
+        if let Ok(inner) = self.inner()
+            && let Some(archive) = &inner.cluster.archive
+        {
             note(&mut archive.lock());
         }
     }

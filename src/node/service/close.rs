@@ -13,6 +13,7 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout, timeout_at};
 
 use super::node::{Inner, Node};
+use super::slot::SlotState;
 use crate::api::blocking::blocking;
 use crate::store::transaction::lost;
 use crate::store::writer_thread::Job;
@@ -40,11 +41,14 @@ impl Node {
                     ),
                 }
             }
-            if let Some(inner) = shell.inner.get() {
+            // A replica that is still opening must not enter its slot afterwards.
+            shell.tasks.close().await;
+            if let Some(inner) = shell.slot.get() {
                 inner.close(deadline).await;
             }
+            shell.slot.set(SlotState::Closed);
             shell.endpoint.close().await;
-            let runtime = shell.runtime.lock().take();
+            let runtime = self.runtime.lock().take();
             if let Some((runtime, _disk_watch)) = runtime {
                 // Running tasks hold the socket, and reopening the node needs its port. Tasks stop
                 // at their next await; only file I/O can take longer.
@@ -100,6 +104,7 @@ impl Inner {
         })
         .await;
         self.writes.close();
+        self.cluster.tasks.close().await;
     }
 }
 

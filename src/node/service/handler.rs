@@ -1,6 +1,6 @@
 //! Serves the requests and streams that this node receives from its peers.
 
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -15,17 +15,15 @@ use super::forward_stream;
 use super::install_snapshot::install;
 use super::node::Inner;
 use super::peer_error::PeerError;
+use super::slot::Slot;
 use crate::api::LeaderError;
 use crate::api::RequestError;
 use crate::api::auth::Permission;
 use crate::api::blocking::blocking;
 use crate::api::counters::{Counters, NodeCounter};
-use crate::cluster::add_member::MemberChanges;
 use crate::cluster::join_auth::JoinAuthorizer;
 use crate::cluster::membership::Membership;
 use crate::cluster::progress::{ProgressWithHealth, purge_request};
-use crate::cluster::validation::MessageValidator;
-use crate::peers::addresses::Addresses;
 use crate::peers::append_frame;
 use crate::peers::forward::{ForwardedReply, ForwardedRequest, Operation, SqlMode, encode_reply};
 use crate::peers::snapshot_error::SnapshotReceiveError;
@@ -36,9 +34,9 @@ use crate::peers::wire::{
     self, AdoptReply, AdoptRequest, AppendReply, Greeting, GreetingReply, JoinReply, JoinRequest,
     TransferMessage, TransferReply, VoteMessage, VoteReply, VoteResult, WireVote, kind,
 };
-use crate::store::Raft;
-use crate::store::hash_chain::{HashChain, HashConflict};
+use crate::store::hash_chain::HashConflict;
 use crate::store::manifest::Manifest;
+use crate::store::members::leader_addr;
 use crate::store::repair::RepairRequest;
 use raft::{TypeConfig, Vote, log_id_of};
 use transport::{BoxFuture, FRAME_BYTES_MAX, FrameReader, FrameWriter, Handler, PeerIdentity};
@@ -47,17 +45,10 @@ use transport::{BoxFuture, FRAME_BYTES_MAX, FrameReader, FrameWriter, Handler, P
 pub(crate) struct Peers {
     pub(crate) gate: JoinAuthorizer,
     pub(crate) membership: Arc<Membership>,
-    pub(crate) member_changes: Arc<MemberChanges>,
-    pub(crate) addresses: Arc<Addresses>,
-    pub(crate) hash_chain: Arc<HashChain>,
-    pub(crate) validator: Arc<MessageValidator>,
-    pub(crate) raft: Arc<OnceLock<Raft>>,
     pub(crate) counters: Arc<Counters<NodeCounter>>,
     pub(crate) snapshots: Arc<SnapshotReceiver>,
     pub(crate) has_webhook: bool,
-    /// Set when startup is complete. Weak, because the node owns the endpoint that owns this
-    /// handler.
-    pub(crate) node: Arc<OnceLock<Weak<Inner>>>,
+    pub(crate) slot: Arc<Slot>,
 }
 
 impl Handler for Shared {
@@ -89,16 +80,13 @@ impl Handler for Shared {
     ) -> BoxFuture<'static, ()> {
         let peers = Arc::clone(&self.0);
         Box::pin(async move {
-            let outcome = match (kind, peer.cluster, peers.raft.get()) {
-                (kind::APPEND, Some(_), Some(raft)) => {
-                    append(&peers, peer, raft, frames, replies).await
+            let outcome = match (kind, peer.cluster, peers.slot.get()) {
+                (kind::APPEND, Some(_), Some(inner)) => append(&inner, peer, frames, replies).await,
+                (kind::SNAPSHOT, Some(_), Some(inner)) => {
+                    receive_snapshot(&inner, &peer, &first, frames, replies).await
                 }
-                (kind::SNAPSHOT, Some(_), Some(_)) => {
-                    receive_snapshot(&peers, &peer, &first, frames, replies).await
-                }
-                (kind::LOAD, Some(_), Some(_)) => {
-                    let node = peers.node.get().and_then(Weak::upgrade);
-                    receive_load(node, &first, frames, replies).await
+                (kind::LOAD, Some(_), Some(inner)) => {
+                    receive_load(&inner, &first, frames, replies).await
                 }
                 (kind::FORWARD_STREAM, Some(_), Some(_)) => {
                     forward_stream::serve(frames, replies, |body| {
@@ -128,10 +116,7 @@ pub(crate) struct Shared(pub(crate) Arc<Peers>);
 
 impl Peers {
     fn inner(&self) -> Result<Arc<Inner>, PeerError> {
-        self.node
-            .get()
-            .and_then(Weak::upgrade)
-            .ok_or(PeerError::Starting)
+        self.slot.get().ok_or(PeerError::Starting)
     }
 
     async fn serve_request(
@@ -173,8 +158,14 @@ impl Peers {
             kind::VOTE | kind::PRE_VOTE => {
                 let message: VoteMessage = wire::decode(&body)?;
                 let last = message.last_log_id.map(Into::into);
-                match self.validator.candidate(peer, &message.vote.into(), last) {
-                    Ok(()) => Ok(wire::encode(&self.vote(kind, message).await)),
+                let Some(inner) = self.slot.get() else {
+                    return Ok(wire::encode(&VoteReply::None));
+                };
+                match inner
+                    .validator
+                    .candidate(&inner.cluster, peer, &message.vote.into(), last)
+                {
+                    Ok(()) => Ok(wire::encode(&Self::vote(&inner, kind, message).await)),
                     Err(_) => Ok(REJECTED),
                 }
             }
@@ -194,7 +185,7 @@ impl Peers {
             }
             kind::PROGRESS => Ok(self.progress(&body).await),
             kind::FOREIGN_KEYS => {
-                let inner = self.node.get().and_then(Weak::upgrade);
+                let inner = self.slot.get();
                 let is_set =
                     inner.is_some_and(|it| it.reply_cache.foreign_keys().is_set_since_start());
                 Ok(wire::encode(&is_set))
@@ -213,7 +204,10 @@ impl Peers {
             kind::PAGES => {
                 let wanted: RepairRequest = wire::decode(&body)?;
                 let inner = self.inner()?;
-                Ok(blocking(move || inner.cluster.repairs.serve(&wanted)).await)
+                Ok(
+                    blocking(move || inner.cluster.repairs.serve(&inner.cluster.raft, &wanted))
+                        .await,
+                )
             }
             kind::JOIN => {
                 let joining: JoinRequest = wire::decode(&body)?;
@@ -229,7 +223,7 @@ impl Peers {
 
     /// This node's progress and health.
     async fn progress(&self, body: &[u8]) -> Vec<u8> {
-        let inner = self.node.get().and_then(Weak::upgrade);
+        let inner = self.slot.get();
         if let Some(inner) = &inner {
             if let Some(needed_bytes) = purge_request(body) {
                 inner.cluster.disk_space.purge_for(needed_bytes).await;
@@ -247,7 +241,7 @@ impl Peers {
         if let Operation::Run { mode, .. } = &forwarded.work {
             self.counters.count(received(*mode));
         }
-        let result: ForwardedReply = match self.node.get().and_then(Weak::upgrade) {
+        let result: ForwardedReply = match self.slot.get() {
             Some(inner) => inner.serve_forwarded(forwarded).await,
             None => Err(LeaderError::NotLeader),
         };
@@ -276,6 +270,7 @@ impl Peers {
             None
         };
         GreetingReply {
+            leader: self.slot.get().and_then(|it| leader_addr(&it.cluster.raft)),
             catch_up: self.snapshots.transfers.catch_up(),
             ..self.membership.handle_greeting(greeting, rejected)
         }
@@ -286,19 +281,25 @@ impl Peers {
         if let Err(reason) = joining.member.check() {
             return JoinReply::Rejected(reason.to_string());
         }
-        if let Some(addr) = self.member_changes.find_original(&joining).await {
+        let Some(inner) = self.slot.get() else {
+            return JoinReply::NotLeader(None);
+        };
+        let member_changes = &inner.cluster.member_changes;
+        if let Some(addr) = member_changes.find_original(&joining).await {
             // Only the leader's membership is current enough to stop a node.
-            let elsewhere = self.member_changes.redirect_to_leader();
+            let elsewhere = member_changes.redirect_to_leader();
             return elsewhere.unwrap_or(JoinReply::Duplicate(addr));
         }
-        self.addresses
+        inner
+            .cluster
+            .addresses
             .record(joining.raft_id, &joining.member.raft_addr);
-        if let Some(elsewhere) = self.member_changes.redirect_to_leader() {
+        if let Some(elsewhere) = member_changes.redirect_to_leader() {
             return elsewhere;
         }
         // An existing member was authorized when it joined, and is already trusted with votes and
         // the log. It needs no permission to update its address or check its membership.
-        if !joining.is_returning && !self.member_changes.is_member(joining.raft_id) {
+        if !joining.is_returning && !member_changes.is_member(joining.raft_id) {
             let addr = &joining.member.raft_addr;
             let caller = joining.caller.as_ref();
             let one_of: &[Permission] = if joining.member.replica {
@@ -309,22 +310,17 @@ impl Peers {
             if let Err(reason) = self.gate.admit(addr, caller, one_of).await {
                 return JoinReply::Unauthorized(reason.to_string());
             }
-            if let Ok(inner) = self.inner()
-                && let Err(error) = inner.check_joining_node(joining.raft_id, addr).await
-            {
+            if let Err(error) = inner.check_joining_node(joining.raft_id, addr).await {
                 return JoinReply::Rejected(error.to_string());
             }
         }
-        Arc::clone(&self.member_changes).handle_join(joining).await
+        Arc::clone(member_changes).handle_join(joining).await
     }
 
-    async fn vote(&self, kind: u8, message: VoteMessage) -> VoteReply {
-        let raft = self.raft.get()?;
+    async fn vote(inner: &Inner, kind: u8, message: VoteMessage) -> VoteReply {
+        let raft = &inner.cluster.raft;
         // A pre-vote would promise a vote that this node cannot store.
-        if self
-            .inner()
-            .is_ok_and(|it| it.cluster.health.disk.is_log_hung())
-        {
+        if inner.cluster.health.disk.is_log_hung() {
             return None;
         }
         let mut request: VoteRequest<TypeConfig> =
@@ -344,19 +340,18 @@ impl Peers {
     }
 
     async fn transfer(&self, peer: &PeerIdentity, message: TransferMessage) -> TransferReply {
-        self.validator
-            .leader(peer, &message.from.into())
+        let inner = self.slot.get().ok_or("Raft is not running on this node")?;
+        inner
+            .validator
+            .leader(&inner.cluster, peer, &message.from.into())
             .map_err(|error| error.to_string())?;
-        let raft = self.raft.get().ok_or("Raft is not running on this node")?;
-        if let Ok(inner) = self.inner() {
-            inner.cluster.contact.record_transfer();
-            if let Some(reason) = inner.cluster.health.disk.describe() {
-                return Err(reason);
-            }
+        inner.cluster.contact.record_transfer();
+        if let Some(reason) = inner.cluster.health.disk.describe() {
+            return Err(reason);
         }
         let last = message.last_log_id.map(Into::into);
         let request = TransferLeaderRequest::new(message.from.into(), message.to, last);
-        match raft.handle_transfer_leader(request).await {
+        match inner.cluster.raft.handle_transfer_leader(request).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(rejected)) => Err(rejected.to_string()),
             Err(fatal) => Err(fatal.to_string()),
@@ -366,7 +361,7 @@ impl Peers {
     /// Decodes and validates an append or heartbeat frame. Returns the reply to send instead if the
     /// request must not reach openraft.
     async fn validate_append(
-        &self,
+        inner: &Inner,
         peer: &PeerIdentity,
         frame: &Bytes,
     ) -> Result<AppendEntriesRequest<TypeConfig>, AppendReply> {
@@ -374,18 +369,15 @@ impl Peers {
             tracing::warn!(peer = %peer.addr, %error, "rejected a malformed append frame");
             AppendReply::Rejected
         })?;
-        let validated = self.validator.append(peer, &mut request);
+        let cluster = &inner.cluster;
+        let validated = inner.validator.append(cluster, peer, &mut request);
         validated.map_err(|_| AppendReply::Rejected)?;
-        if let Some(HashConflict { entry, base }) = self.hash_chain.find_conflict(&request) {
+        if let Some(HashConflict { entry, base }) = inner.hash_chain.find_conflict(&request) {
             return Err(AppendReply::BaseMismatch {
                 entry: log_id_of(entry).into(),
                 base: log_id_of(base).into(),
             });
         }
-        let Some(node) = self.node.get().and_then(Weak::upgrade) else {
-            return Ok(request);
-        };
-        let cluster = &node.cluster;
         // Raft could not reply, and the leader's repeated requests would pile up in its queue.
         if cluster.health.disk.is_log_hung() {
             let leader = request.vote.leader_id;
@@ -399,16 +391,16 @@ impl Peers {
     }
 
     async fn heartbeat(&self, peer: &PeerIdentity, body: &Bytes) -> Result<AppendReply, PeerError> {
-        let Some(raft) = self.raft.get() else {
+        let Some(inner) = self.slot.get() else {
             return Ok(AppendReply::Stopped);
         };
-        let request = match self.validate_append(peer, body).await {
+        let request = match Self::validate_append(&inner, peer, body).await {
             Ok(request) => request,
             Err(reply) => return Ok(reply),
         };
         let (last, prev) = (append_frame::last(&request), request.prev_log_id);
-        let message = LeaderMessage::now(&request, &self.node);
-        let Ok(response) = raft.append_entries(request).await else {
+        let message = LeaderMessage::now(&request, &inner);
+        let Ok(response) = inner.cluster.raft.append_entries(request).await else {
             return Ok(AppendReply::Stopped);
         };
         let reply = match response {
@@ -421,7 +413,7 @@ impl Peers {
             }
             AppendEntriesResponse::HigherVote(vote) => AppendReply::HigherVote(vote.into()),
         };
-        message.accepted(&self.node, reply);
+        message.accepted(&inner, reply);
         Ok(reply)
     }
 }
@@ -434,14 +426,12 @@ struct LeaderMessage {
 }
 
 impl LeaderMessage {
-    fn now(request: &AppendEntriesRequest<TypeConfig>, node: &OnceLock<Weak<Inner>>) -> Self {
+    fn now(request: &AppendEntriesRequest<TypeConfig>, inner: &Inner) -> Self {
         let at = Instant::now();
-        if let Some(inner) = node.get().and_then(Weak::upgrade) {
-            inner
-                .cluster
-                .contact
-                .record_contact(at, request.vote.leader_id);
-        }
+        inner
+            .cluster
+            .contact
+            .record_contact(at, request.vote.leader_id);
         Self {
             at,
             committed: request.leader_commit.map_or(0, |id| id.index),
@@ -449,10 +439,9 @@ impl LeaderMessage {
     }
 
     /// Records contact with the leader, unless Raft rejected the sender as leader.
-    fn accepted(self, node: &OnceLock<Weak<Inner>>, reply: AppendReply) {
+    fn accepted(self, inner: &Inner, reply: AppendReply) {
         let from_leader = matches!(reply, AppendReply::Conflict(_) | AppendReply::Matching(_));
-        let inner = node.get().and_then(Weak::upgrade);
-        if let Some(inner) = inner.filter(|_| from_leader) {
+        if from_leader {
             let applied = inner.cluster.applied_state.positions().index();
             inner
                 .cluster
@@ -473,13 +462,12 @@ fn received(mode: SqlMode) -> NodeCounter {
 
 /// Serves one append stream until either side closes it.
 async fn append(
-    peers: &Arc<Peers>,
+    inner: &Arc<Inner>,
     peer: PeerIdentity,
-    raft: &Raft,
     frames: FrameReader,
     mut replies: FrameWriter,
 ) -> Result<(), PeerError> {
-    let (arriving, node) = (Arc::clone(peers), &peers.node);
+    let arriving = Arc::clone(inner);
     // The reply to a rejected frame. It ends the stream, after the replies to all earlier frames.
     let rejected = Arc::<OnceLock<AppendReply>>::default();
     let rejecting = Arc::clone(&rejected);
@@ -490,10 +478,10 @@ async fn append(
         move |state| async move {
             let (mut frames, note, arriving, rejecting) = state;
             let frame = frames.next().await.ok().flatten()?;
-            match arriving.validate_append(&peer, &frame).await {
+            match Peers::validate_append(&arriving, &peer, &frame).await {
                 Ok(request) => {
                     // If the receiver is gone, no more replies are sent.
-                    let _ = note.send(LeaderMessage::now(&request, &arriving.node));
+                    let _ = note.send(LeaderMessage::now(&request, &arriving));
                     Some((request, (frames, note, arriving, rejecting)))
                 }
                 Err(reply) => {
@@ -503,7 +491,7 @@ async fn append(
             }
         },
     );
-    let results = raft.stream_append(requests);
+    let results = inner.cluster.raft.stream_append(requests);
     pin_mut!(results);
     while let Some(result) = results.next().await {
         let reply = match result {
@@ -513,7 +501,7 @@ async fn append(
             Err(_fatal) => AppendReply::Stopped,
         };
         if let Ok(message) = messages.try_recv() {
-            message.accepted(node, reply);
+            message.accepted(inner, reply);
         }
         replies.send(&wire::encode(&reply), &[]).await?;
     }
@@ -527,22 +515,22 @@ async fn append(
 /// Receives the pages of a snapshot that differ from the local database, installs the snapshot
 /// through Raft, and sends the result to the leader.
 async fn receive_snapshot(
-    peers: &Peers,
+    inner: &Inner,
     peer: &PeerIdentity,
     first: &Bytes,
     mut frames: FrameReader,
     mut replies: FrameWriter,
 ) -> Result<(), PeerError> {
     let vote: WireVote = wire::decode(first)?;
-    let transfer = peers.snapshots.transfers.begin(peer.node, false);
+    let transfer = inner.snapshots.transfers.begin(peer.node, false);
     let vote = vote.into();
-    let reply = receive_and_install(peers, peer, vote, &transfer, &mut frames, &mut replies).await;
+    let reply = receive_and_install(inner, peer, vote, &transfer, &mut frames, &mut replies).await;
     match &reply {
         Ok(_) => {
             let bytes = transfer.bytes();
             tracing::info!(bytes, "finished receiving and installing a snapshot");
             // The spool is left over if Raft already had everything that the snapshot contains.
-            peers.snapshots.remove_stale_spool(Duration::ZERO).await;
+            inner.snapshots.remove_stale_spool(Duration::ZERO).await;
         }
         Err(what) => tracing::warn!(%what, "failed to receive or install a snapshot"),
     }
@@ -553,45 +541,34 @@ async fn receive_snapshot(
 }
 
 async fn receive_and_install(
-    peers: &Peers,
+    inner: &Inner,
     peer: &PeerIdentity,
     vote: Vote,
     transfer: &Transfer,
     frames: &mut FrameReader,
     replies: &mut FrameWriter,
 ) -> Result<WireVote, SnapshotReceiveError> {
-    let raft = peers.raft.get().ok_or(SnapshotReceiveError::Starting)?;
-    peers.validator.leader(peer, &vote)?;
-    let node = peers.node.get().and_then(Weak::upgrade);
-    let node = node.ok_or(SnapshotReceiveError::Starting)?;
-    let (writer_thread, reply_cache) = (
-        Arc::clone(&node.writer_thread),
-        Arc::clone(&node.reply_cache),
-    );
-    drop(node);
-    let validate = |manifest: &Manifest| peers.validator.snapshot(peer, &vote, manifest);
-    let arriving = peers.snapshots.receive(
-        (&writer_thread, &reply_cache),
+    inner.validator.leader(&inner.cluster, peer, &vote)?;
+    let validate = |manifest: &Manifest| inner.validator.snapshot(peer, &vote, manifest);
+    let arriving = inner.snapshots.receive(
+        (&inner.writer_thread, &inner.reply_cache),
         transfer,
         frames,
         replies,
         validate,
     );
-    install(raft, vote, arriving.await?).await
+    install(&inner.cluster.raft, vote, arriving.await?).await
 }
 
 /// Serves a load that another node forwards on behalf of its client.
 async fn receive_load(
-    node: Option<Arc<Inner>>,
+    inner: &Arc<Inner>,
     first: &Bytes,
     frames: FrameReader,
     mut replies: FrameWriter,
 ) -> Result<(), PeerError> {
     let forwarded = wire::decode(first)?;
-    let reply = match node {
-        Some(inner) => inner.receive_load(forwarded, frames).await?,
-        None => Err(LeaderError::NotLeader),
-    };
+    let reply = Arc::clone(inner).receive_load(forwarded, frames).await?;
     replies.send(&wire::encode(&reply), &[]).await?;
     replies.finish();
     Ok(())

@@ -16,6 +16,7 @@ mod schema_read;
 mod write_wait;
 
 use std::cmp::Reverse;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::node::{Inner, Node};
@@ -70,7 +71,7 @@ impl Node {
     }
 
     /// The running node, or why it takes no part in a cluster and cannot speak for one.
-    fn as_member(&self) -> Result<&Inner, Problem> {
+    fn as_member(&self) -> Result<Arc<Inner>, Problem> {
         let membership = &self.shell.membership;
         let cause = match self.inner() {
             Ok(inner) if inner.cluster.role_of(membership.raft_id()).is_some() => return Ok(inner),

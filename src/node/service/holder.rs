@@ -15,6 +15,7 @@ use crate::api::active_requests;
 use crate::api::client::Client;
 use crate::api::disk_health::DiskHealth;
 use crate::api::session::{TransactionHandle, TransactionId, TransactionOwner};
+use crate::api::timers::Timer;
 use crate::api::{LeaderError, RequestError};
 use crate::cluster::resignation::is_acting_leader;
 use crate::peers::session::{Continuation, SessionOperation, SessionReply};
@@ -34,7 +35,7 @@ use wal::Position;
 pub(super) async fn expire_transactions(inner: Arc<Inner>) {
     let cluster = &inner.cluster;
     loop {
-        tokio::time::sleep(EXPIRY_INTERVAL).await;
+        Timer::Transactions.wait().await;
         let wal_bytes = cluster.watches.db_stats.borrow().wal_bytes;
         let growth_bytes_max = cluster.options.snapshot_wal_bytes_max;
         cluster.transactions.expire(wal_bytes, growth_bytes_max);
@@ -364,7 +365,6 @@ fn locked(wait: Duration) -> StepError {
     StepError::new(ErrorCode::BUSY, message)
 }
 
-const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
 /// For a handle up to this age, a commit would still be in the reply cache, which keeps it for a
 /// minute. The difference allows for clock skew.
 const RESOLUTION_WINDOW: Duration = Duration::from_secs(50);

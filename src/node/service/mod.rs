@@ -2,7 +2,7 @@
 //!
 //! | Modules | Responsibility |
 //! |---|---|
-//! | `node`, `routing` | the [`Node`] handle; routing requests to the leader |
+//! | `node`, `slot`, `routing` | the [`Node`] handle; its replica; routing to the leader |
 //! | `read`, `read_index` | read consistency levels |
 //! | `session`, `holder` | sessions on the receiving node; their steps on the node that runs them |
 //! | `forward`, `forward_stream` | forwarding requests to the leader |
@@ -62,6 +62,7 @@ mod restore_leader;
 mod restoring;
 mod routing;
 pub(crate) mod session;
+mod slot;
 pub(crate) mod sqlite_info;
 pub(crate) mod status;
 mod tasks;

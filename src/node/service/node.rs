@@ -12,6 +12,7 @@ use super::disk_usage::DiskSample;
 use super::forward_stream::WriteForwarder;
 use super::read_index::ReadIndexBatcher;
 use super::routing::{NoLeaderPolicy, RequestKey, Route};
+use super::slot::{Slot, SlotState};
 use super::sqlite_info::SqliteInfo;
 use crate::api::active_requests::{self, ActiveRequests};
 use crate::api::auth::Credentials;
@@ -24,12 +25,14 @@ use crate::api::idempotency_key::{IdempotencyKey, KeyGenerator};
 use crate::api::options::NodeOptions;
 use crate::api::outcomes::{Outcomes, RequestClass};
 use crate::api::sampled::Sampled;
+use crate::api::tasks::Tasks;
 use crate::api::{
     Freshness, LeaderError, Level, ReadRequest, RequestError, SqlResponse, WriteRequest,
 };
 use crate::cluster::Cluster;
 use crate::cluster::membership::Membership;
 use crate::cluster::resignation::is_acting_leader;
+use crate::cluster::validation::MessageValidator;
 use crate::peers::append_feed::AwaitedIndex;
 use crate::peers::forward::{ForwardedRequest, Operation, ReadGuarantees, ReadPurpose, SqlMode};
 use crate::peers::large_results::LargeResults;
@@ -49,7 +52,10 @@ use transport::Endpoint;
 /// A handle to a running node. Clones refer to the same node.
 #[derive(Clone)]
 pub struct Node {
-    pub(crate) shell: Arc<Shell>,
+    pub(super) shell: Arc<Shell>,
+    /// Runs Raft and QUIC, isolated from the load of HTTP clients. The watch stops with it. Its
+    /// tasks refer to the shell, which therefore cannot own it.
+    pub(super) runtime: Arc<parking_lot::Mutex<Option<(tokio::runtime::Runtime, DiskWatch)>>>,
 }
 
 /// The state that exists from startup, even before the node belongs to a cluster.
@@ -62,9 +68,10 @@ pub(crate) struct Shell {
     pub(crate) endpoint: Endpoint,
     pub(crate) disk_space: Arc<DiskSpace>,
     pub(crate) active_requests: Arc<ActiveRequests>,
-    pub(crate) inner: OnceLock<Arc<Inner>>,
-    /// Runs Raft and QUIC, isolated from the load of HTTP clients. The watch stops with it.
-    pub(crate) runtime: parking_lot::Mutex<Option<(tokio::runtime::Runtime, DiskWatch)>>,
+    pub(crate) snapshots: Arc<SnapshotReceiver>,
+    pub(crate) slot: Arc<Slot>,
+    /// The tasks that outlive a replica, or precede it.
+    pub(crate) tasks: Tasks,
 }
 
 /// The state of a node that belongs to a cluster.
@@ -101,6 +108,7 @@ pub(crate) struct Inner {
     pub(crate) awaits_restore: AtomicBool,
     pub(crate) leader_restore: LeaderRestore,
     pub(crate) hash_chain: Arc<HashChain>,
+    pub(crate) validator: Arc<MessageValidator>,
     pub(crate) consumers: Consumers,
     pub(crate) large_results: LargeResults,
     /// Whether an older member has prevented the leader from enabling capture for its webhook.
@@ -256,21 +264,25 @@ impl Node {
         &self.shell.options.http_adv_addr
     }
 
-    pub(crate) fn inner(&self) -> Result<&Arc<Inner>, RequestError> {
+    pub(crate) fn inner(&self) -> Result<Arc<Inner>, RequestError> {
         let health = &self.shell.health;
         if let Some(reason) = health.failure().or_else(|| health.removal_reason()) {
             return Err(RequestError::OutOfService(reason));
         }
-        let missing = || {
-            let reason = "this node does not belong to a cluster yet".to_owned();
-            RequestError::NotReady(self.shell.disk_space.start_blocked().unwrap_or(reason))
-        };
-        let inner = self.shell.inner.get().ok_or_else(missing)?;
-        if inner.cluster.is_closing.load(Ordering::Acquire) {
-            let reason = "this node is shutting down".to_owned();
-            return Err(RequestError::OutOfService(reason));
+        match self.shell.slot.state() {
+            SlotState::Open(inner) if !inner.cluster.is_closing.load(Ordering::Acquire) => {
+                Ok(inner)
+            }
+            SlotState::Open(_) | SlotState::Closed => {
+                let reason = "this node is shutting down".to_owned();
+                Err(RequestError::OutOfService(reason))
+            }
+            SlotState::Opening => {
+                let reason = "this node does not belong to a cluster yet".to_owned();
+                let blocked = self.shell.disk_space.start_blocked();
+                Err(RequestError::NotReady(blocked.unwrap_or(reason)))
+            }
         }
-        Ok(inner)
     }
 
     /// Executes a request on the leader. A forwarded write gets an idempotency key, so that it can

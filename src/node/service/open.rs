@@ -1,25 +1,26 @@
 //! Node startup: takes the data directory, finds the cluster, runs recovery, and starts Raft.
+//!
+//! Each step is built from the values of the earlier ones: a claimed directory, an endpoint,
+//! recovered files, and a replica. Clients and peers learn of the replica last, through its slot.
 
 mod assemble;
 
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use super::handler::{Peers, Shared};
-use super::node::{Inner, Node, Shell};
-use crate::api::active_requests::ActiveRequests;
+use super::node::{Node, Shell};
+use super::slot::{Slot, SlotState};
 use crate::api::audit::AuditLog;
 use crate::api::authorizer::Authorizer;
 use crate::api::blocking::blocking;
-use crate::api::counters::{Counters, NodeCounter};
 use crate::api::error::Error;
 use crate::api::health::Health;
 use crate::api::options::NodeOptions;
-use crate::cluster::Cluster;
-use crate::cluster::add_member::MemberChanges;
+use crate::api::tasks::Tasks;
 use crate::cluster::join::maintain_membership;
 use crate::cluster::join_auth::JoinAuthorizer;
 use crate::cluster::listen::listen;
@@ -27,48 +28,19 @@ use crate::cluster::membership::{BootstrapAction, Membership};
 use crate::cluster::recover_cluster::recover_from_peers_file;
 use crate::cluster::relocation;
 use crate::cluster::search::ClusterSearch;
-use crate::cluster::validation::MessageValidator;
-use crate::peers::addresses::Addresses;
-use crate::peers::append_feed::AwaitedIndex;
-use crate::peers::quorum::Quorum;
 use crate::peers::snapshot_receiver::SnapshotReceiver;
-use crate::store::Raft;
 use crate::store::data_dir::take_data_dir;
 use crate::store::disk_space::{BlockedOperation, DiskSpace};
 use crate::store::disk_watch::DiskWatch;
-use crate::store::hash_chain::HashChain;
 use crate::store::identity::Identity;
 use crate::store::rebuild;
 use crate::store::recovery::{Recovered, recover};
+use assemble::Assembly;
 use pages::SpillOptions;
 use pages::assert_version;
 use sql::{STACK_BYTES, set_temp_directory};
 use transport::BoxFuture;
-use transport::Endpoint;
 use wal::ClusterId;
-
-/// The state shared by components that start at different times.
-struct Assembly {
-    options: NodeOptions,
-    authorizer: Arc<Authorizer>,
-    membership: Arc<Membership>,
-    health: Arc<Health>,
-    counters: Arc<Counters<NodeCounter>>,
-    endpoint: Endpoint,
-    disk_space: Arc<DiskSpace>,
-    raft: Arc<OnceLock<Raft>>,
-    handler_node: Arc<OnceLock<Weak<Inner>>>,
-    cluster: Arc<OnceLock<Weak<Cluster>>>,
-    snapshots: Arc<SnapshotReceiver>,
-    member_changes: Arc<MemberChanges>,
-    addresses: Arc<Addresses>,
-    hash_chain: Arc<HashChain>,
-    validator: Arc<MessageValidator>,
-    awaited: AwaitedIndex,
-    active_requests: Arc<ActiveRequests>,
-    quorum: Quorum,
-    raft_id: u64,
-}
 
 impl Node {
     /// Opens the data directory and starts the node. If the node must first find a cluster, the
@@ -127,8 +99,8 @@ impl Node {
         let started = started.await;
         match started {
             Ok((shell, disk_watch)) => {
-                *shell.runtime.lock() = Some((runtime, disk_watch));
-                Ok(Self { shell })
+                let runtime = Arc::new(Mutex::new(Some((runtime, disk_watch))));
+                Ok(Self { shell, runtime })
             }
             Err(error) => {
                 // Dropping the runtime would block this async worker until its threads exit. The
@@ -149,182 +121,134 @@ async fn start(options: NodeOptions, health: Arc<Health>) -> Result<Arc<Shell>, 
     let member = identity.member(&options);
     let endpoint = listen(&options, &identity)?;
     relocation::check_original_stopped(&options, identity.raft_id, &endpoint).await?;
-    let raft = Arc::new(OnceLock::new());
-    let counters = Arc::<Counters<NodeCounter>>::default();
-    let (assigned, raft_id) = (identity.cluster, identity.raft_id);
-    let membership = Membership::new(
-        options.data_dir.clone(),
-        identity,
-        member,
-        ClusterSearch::of(&options),
-        Arc::clone(&raft),
-        Arc::clone(&health),
-    );
-    let (handler_node, cluster) = (Arc::new(OnceLock::new()), Arc::default());
-    let addresses = Addresses::new(&raft);
-    let hash_chain = HashChain::new(&options.data_dir, &health, &raft);
-    let validator = MessageValidator::new(raft_id, &raft, &cluster);
-    let quorum = Quorum::default();
-    let member_changes = MemberChanges::new(&raft, &quorum, &endpoint, raft_id, &counters);
-    let authorizer = Arc::new(Authorizer::new(&options, audit_log(&handler_node)));
+    let assigned = identity.cluster;
+    let search = ClusterSearch::of(&options);
+    let (slot, counters) = (Arc::default(), Arc::default());
     let snapshots = SnapshotReceiver::new(options.data_dir.clone(), Arc::clone(&counters));
-    let snapshots = Arc::new(snapshots);
-    endpoint.serve(Arc::new(Shared(Arc::new(Peers {
-        gate: JoinAuthorizer::new(Arc::clone(&authorizer)),
-        membership: Arc::clone(&membership),
-        member_changes: Arc::clone(&member_changes),
-        addresses: Arc::clone(&addresses),
-        hash_chain: Arc::clone(&hash_chain),
-        has_webhook: options.changes.has_webhook,
-        validator: Arc::clone(&validator),
-        raft: Arc::clone(&raft),
-        counters: Arc::clone(&counters),
-        snapshots: Arc::clone(&snapshots),
-        node: Arc::clone(&handler_node),
-    }))));
-    let assembly = Assembly {
+    let shell = Arc::new(Shell {
+        authorizer: Arc::new(Authorizer::new(&options, audit_log(&slot))),
+        membership: Membership::new(options.data_dir.clone(), identity, member, search),
         disk_space: Arc::new(DiskSpace::new(&options)),
+        active_requests: Arc::default(),
+        snapshots: Arc::new(snapshots),
+        tasks: Tasks::new(&health),
         options,
-        authorizer,
-        membership,
         health,
         counters,
         endpoint,
-        raft,
-        handler_node,
-        cluster,
-        snapshots,
-        member_changes,
-        addresses,
-        hash_chain,
-        validator,
-        awaited: AwaitedIndex::default(),
-        active_requests: Arc::default(),
-        quorum,
-        raft_id,
-    };
-    let shell = assembly.shell();
-    assembly.launch(&shell, assigned).await?;
+        slot,
+    });
+    shell.endpoint.serve(Arc::new(Shared(Arc::new(Peers {
+        gate: JoinAuthorizer::new(Arc::clone(&shell.authorizer)),
+        membership: Arc::clone(&shell.membership),
+        has_webhook: shell.options.changes.has_webhook,
+        counters: Arc::clone(&shell.counters),
+        snapshots: Arc::clone(&shell.snapshots),
+        slot: Arc::clone(&shell.slot),
+    }))));
+    launch(&shell, assigned).await?;
     Ok(shell)
 }
 
-/// Creates the audit log. `node` is set later, when startup is complete.
-fn audit_log(node: &Arc<OnceLock<Weak<Inner>>>) -> AuditLog {
-    let node = Arc::clone(node);
+/// Creates the audit log, whose events have the applied index of the replica in `slot`.
+fn audit_log(slot: &Arc<Slot>) -> AuditLog {
+    // The replica writes to the audit log, and must not keep itself alive through it.
+    let slot = Arc::downgrade(slot);
     AuditLog::new(move || {
-        let inner = node.get().and_then(Weak::upgrade);
+        let inner = slot.upgrade().and_then(|slot| slot.get());
         inner.map_or(0, |inner| inner.cluster.applied_state.positions().index())
     })
 }
 
-impl Assembly {
-    /// The part of the node that exists before it has a cluster.
-    fn shell(&self) -> Arc<Shell> {
-        Arc::new(Shell {
-            options: self.options.clone(),
-            authorizer: Arc::clone(&self.authorizer),
-            membership: Arc::clone(&self.membership),
-            health: Arc::clone(&self.health),
-            counters: Arc::clone(&self.counters),
-            endpoint: self.endpoint.clone(),
-            disk_space: Arc::clone(&self.disk_space),
-            active_requests: Arc::clone(&self.active_requests),
-            inner: OnceLock::new(),
-            runtime: Mutex::new(None),
-        })
-    }
-
-    /// Completes startup now, or in the background if the node must wait for a cluster or for disk
-    /// space.
-    async fn launch(self, shell: &Arc<Shell>, assigned: Option<ClusterId>) -> Result<(), Error> {
-        let recovered = match assigned {
-            Some(cluster) => Some(self.recover(cluster).await),
-            None => None,
-        };
-        let waits = matches!(&recovered, Some(Err(error)) if error.is_disk_full());
-        let me = &self.membership.member.raft_addr;
-        if !waits && (self.membership.search.is_alone(me) || assigned.is_some()) {
-            let ran = match recovered.transpose() {
-                Ok(recovered) => self.run(shell, recovered).await,
-                Err(error) => Err(error),
-            };
-            if ran.is_err() {
-                // Another attempt may follow, and needs the port.
-                shell.endpoint.close().await;
-            }
-            return ran;
+/// Opens the replica now, or in the background if the node must wait for a cluster or for disk
+/// space.
+async fn launch(shell: &Arc<Shell>, assigned: Option<ClusterId>) -> Result<(), Error> {
+    let recovered = match assigned {
+        Some(cluster) => Some(recover_files(shell, cluster).await),
+        None => None,
+    };
+    let waits = matches!(&recovered, Some(Err(error)) if error.is_disk_full());
+    let me = &shell.membership.member.raft_addr;
+    if !waits && (shell.membership.search.is_alone(me) || assigned.is_some()) {
+        let opened = async { open_replica(shell, recovered.transpose()?).await }.await;
+        if opened.is_err() {
+            // Another attempt may follow, and needs the port.
+            shell.endpoint.close().await;
         }
-        let shell = Arc::clone(shell);
-        tokio::spawn(async move {
+        return opened;
+    }
+    let (tasks, shell) = (&shell.tasks, Arc::clone(shell));
+    tasks.spawn("open", async move {
+        let opening = async {
             let recovered = match assigned {
-                Some(cluster) => self.recover_when_space_available(cluster).await.map(Some),
-                None => Ok(None),
+                Some(cluster) => Some(recover_when_space_available(&shell, cluster).await?),
+                None => None,
             };
-            let ran = match recovered {
-                Ok(recovered) => self.run(&shell, recovered).await,
-                Err(error) => Err(error),
-            };
-            if let Err(error) = ran {
-                shell.health.fail(error.to_string());
-            }
-        });
-        Ok(())
-    }
-
-    /// Finds the cluster, runs recovery if it has not run yet, and starts Raft.
-    async fn run(self, shell: &Arc<Shell>, recovered: Option<Recovered>) -> Result<(), Error> {
-        let pristine = recovered
-            .as_ref()
-            .is_none_or(|recovered| recovered.log.last().is_none());
-        let (cluster, settled) = self
-            .membership
-            .find_or_bootstrap(&self.endpoint, pristine)
-            .await?;
-        let recovered = match recovered {
-            Some(recovered) => recovered,
-            None => self.recover(cluster).await?,
+            open_replica(&shell, recovered).await
         };
-        self.endpoint.assign(cluster)?;
-        let last = recovered.log.last().map_or(0, |last| last.index);
-        relocation::check_up_to_date(&self.options, self.raft_id, &self.endpoint, last).await?;
-        let inner = self.assemble(cluster, recovered).await?;
-        if let BootstrapAction::Initialize(members) = settled {
-            tracing::info!(%cluster, members = members.len(), "starting a new cluster");
-            let initialised = inner.cluster.raft.initialize(members).await;
-            initialised.map_err(|error| Error::Raft(error.to_string()))?;
-        } else if !self.options.join.is_empty() {
-            let endpoint = self.endpoint.clone();
-            tokio::spawn(Arc::clone(&self.membership).verify_join_targets(endpoint));
+        if let Err(error) = opening.await {
+            shell.health.fail(error.to_string());
         }
-        tokio::spawn(maintain_membership(Arc::clone(&inner.cluster)));
-        if shell.inner.set(inner).is_err() {
-            unreachable!("a node is assembled once");
-        }
-        Ok(())
-    }
+    });
+    Ok(())
+}
 
-    /// Retries recovery while the disk is full. This is safe, because it is equivalent to
-    /// restarting the process.
-    async fn recover_when_space_available(&self, cluster: ClusterId) -> Result<Recovered, Error> {
-        loop {
-            self.disk_space.wait_to_start().await;
-            match self.recover(cluster).await {
-                Err(error) if error.is_disk_full() => {}
-                recovered => {
-                    self.disk_space.set_blocked(BlockedOperation::Start, None);
-                    return recovered;
-                }
+/// Finds the cluster, runs recovery if it has not run yet, starts Raft, and fills the slot.
+async fn open_replica(shell: &Shell, recovered: Option<Recovered>) -> Result<(), Error> {
+    let (options, endpoint, membership) = (&shell.options, &shell.endpoint, &shell.membership);
+    let pristine = recovered.as_ref().is_none_or(|it| it.log.last().is_none());
+    let (id, settled) = membership.find_or_bootstrap(endpoint, pristine).await?;
+    let recovered = match recovered {
+        Some(recovered) => recovered,
+        None => recover_files(shell, id).await?,
+    };
+    endpoint.assign(id)?;
+    let last = recovered.log.last().map_or(0, |last| last.index);
+    relocation::check_up_to_date(options, membership.raft_id(), endpoint, last).await?;
+    let inner = Assembly::new(shell).assemble(id, recovered).await?;
+    shell.slot.set(SlotState::Open(Arc::clone(&inner)));
+    let (tasks, cluster) = (&inner.cluster.tasks, Arc::clone(&inner.cluster));
+    if let BootstrapAction::Initialize(members) = settled {
+        tracing::info!(cluster = %id, members = members.len(), "starting a new cluster");
+        let initialised = cluster.raft.initialize(members).await;
+        initialised.map_err(|error| Error::Raft(error.to_string()))?;
+    } else if !options.join.is_empty() {
+        tasks.spawn("verify -join", async move {
+            let (endpoint, raft, health) = (&cluster.endpoint, &cluster.raft, &cluster.health);
+            cluster
+                .membership
+                .verify_join_targets(endpoint, raft, health)
+                .await;
+        });
+    }
+    tasks.spawn("join", maintain_membership(Arc::clone(&inner.cluster)));
+    Ok(())
+}
+
+/// Retries recovery while the disk is full. This is safe, because it is equivalent to restarting
+/// the process.
+async fn recover_when_space_available(
+    shell: &Shell,
+    cluster: ClusterId,
+) -> Result<Recovered, Error> {
+    loop {
+        shell.disk_space.wait_to_start().await;
+        match recover_files(shell, cluster).await {
+            Err(error) if error.is_disk_full() => {}
+            recovered => {
+                shell.disk_space.set_blocked(BlockedOperation::Start, None);
+                return recovered;
             }
         }
     }
+}
 
-    async fn recover(&self, cluster: ClusterId) -> Result<Recovered, Error> {
-        self.disk_space.check_start()?;
-        let (mut options, raft_id) = (self.options.clone(), self.raft_id);
-        // Manual cluster recovery has already been performed.
-        options.recovery = None;
-        blocking(move || recover(&options, cluster, raft_id)).await
-    }
+async fn recover_files(shell: &Shell, cluster: ClusterId) -> Result<Recovered, Error> {
+    shell.disk_space.check_start()?;
+    let (mut options, raft_id) = (shell.options.clone(), shell.membership.raft_id());
+    // Manual cluster recovery has already been performed.
+    options.recovery = None;
+    blocking(move || recover(&options, cluster, raft_id)).await
 }
 
 /// Raft and QUIC. A third thread would mostly be woken to find no work, at each commit.

@@ -13,6 +13,7 @@ use openraft::async_runtime::WatchReceiver as _;
 
 use super::changes::retention::RetainedLog;
 use super::node::Inner;
+use crate::api::timers::Timer;
 use mutants::{self, Bug};
 
 /// Purges after each checkpoint record, and when disk space is needed.
@@ -32,12 +33,8 @@ pub(super) async fn run(inner: Arc<Inner>) {
             .borrow_and_update()
             .as_ref()
             .map(|it| it.applied.index);
-        let mut wait = PURGE_INTERVAL;
         if mutants::is(Bug::PurgedBeforeRecord) {
-            (upto, wait) = (
-                Some(cluster.applied_state.positions().index()),
-                SNAPSHOT_DELAY,
-            );
+            upto = Some(cluster.applied_state.positions().index());
         }
         match (
             upto,
@@ -52,8 +49,8 @@ pub(super) async fn run(inner: Arc<Inner>) {
             biased;
             changed = recorded.changed() => if changed.is_err() { return },
             () = requests.arrived() => {}
-            // A node that needed the log may have left or caught up.
-            () = tokio::time::sleep(wait) => {}
+            () = Timer::Purge.wait() => {}
+            () = tokio::time::sleep(SNAPSHOT_DELAY), if mutants::is(Bug::PurgedBeforeRecord) => {}
         }
     }
 }
@@ -182,4 +179,3 @@ const PURGE_ENTRIES_MIN: u64 = 64;
 /// small entries.
 pub(super) const TAIL_ENTRIES_MAX: u64 = 100_000;
 const SNAPSHOT_DELAY: Duration = Duration::from_millis(100);
-const PURGE_INTERVAL: Duration = Duration::from_secs(5);

@@ -6,7 +6,7 @@
 //! so a read costs the leader very little. A request carries the caller's credentials, because the
 //! leader also authorizes it; only reads with equal credentials share a request.
 
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::node::{Inner, Node};
@@ -16,7 +16,7 @@ use crate::api::RequestError;
 use crate::api::auth::Credentials;
 use crate::api::counters::NodeCounter;
 use crate::cluster::monitor::LeaderView;
-use crate::cluster::rounds::Rounds;
+use crate::cluster::rounds::{RoundRunner, Rounds};
 use crate::peers::forward::{ForwardedRequest, Operation, OperationResult, ReadPurpose};
 use mutants::{self, Bug};
 use raft::position_of;
@@ -31,20 +31,11 @@ pub(crate) struct ReadIndexKey {
 
 /// Batches this node's ReadIndex requests to the leader.
 pub(crate) type ReadIndexBatcher = Rounds<ReadIndexKey, Result<Position, LeaderError>>;
+pub(super) type ReadIndexRunner = RoundRunner<ReadIndexKey, Result<Position, LeaderError>>;
 
-impl ReadIndexBatcher {
-    /// Creates the batcher. `node` is set later, when startup is complete.
-    pub(crate) fn of(node: Arc<OnceLock<Weak<Inner>>>) -> Self {
-        Self::start(move |index_key| {
-            let inner = node.get().and_then(Weak::upgrade);
-            async move {
-                match inner {
-                    Some(inner) => inner.request_read_index(index_key).await,
-                    None => Err(LeaderError::NotLeader),
-                }
-            }
-        })
-    }
+/// Sends the requests that a [`ReadIndexBatcher`] has collected.
+pub(super) async fn send_requests(inner: Arc<Inner>, runner: ReadIndexRunner) {
+    runner.run(|key| inner.request_read_index(key)).await;
 }
 
 impl Node {

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use super::node::Inner;
 use crate::api::checks::Check;
+use crate::api::timers::Timer;
 
 /// Which voter is waiting to restore the database.
 enum Restorer {
@@ -40,7 +41,7 @@ pub(super) async fn is_restore_requested(inner: &Inner) -> bool {
 pub(super) async fn monitor(inner: Arc<Inner>) {
     let cluster = &inner.cluster;
     while cluster.applied_state.positions().data.is_none() {
-        tokio::time::sleep(INTERVAL).await;
+        Timer::Restore.wait().await;
     }
     while inner.cluster_awaits_restore() {
         let restorer = find_restorer(&inner).await;
@@ -59,7 +60,7 @@ pub(super) async fn monitor(inner: Arc<Inner>) {
             }
             _ => {}
         }
-        tokio::time::sleep(INTERVAL).await;
+        Timer::Restore.wait().await;
     }
     inner.leader_restore.is_over.store(true, Ordering::Release);
 }
@@ -87,7 +88,6 @@ async fn find_restorer(inner: &Inner) -> Restorer {
     restorer
 }
 
-const INTERVAL: Duration = Duration::from_millis(200);
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 const STARTUP_INTERVAL: Duration = Duration::from_millis(20);
 /// All voters have just taken part in the bootstrap. One that dies now must not block the cluster.

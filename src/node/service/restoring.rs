@@ -64,13 +64,13 @@ impl Node {
 
     /// Returns `NotReady` while a restore is pending.
     pub fn check_restored(&self) -> Result<(), RequestError> {
-        let inner = self.shell.inner.get();
+        let inner = self.shell.slot.get();
         inner.map_or(Ok(()), |inner| inner.check_restored())
     }
 
     /// Records that this node no longer waits for a restore.
     pub fn mark_restored(&self) {
-        if let Some(inner) = self.shell.inner.get() {
+        if let Some(inner) = self.shell.slot.get() {
             inner.awaits_restore.store(false, Ordering::Release);
         }
     }

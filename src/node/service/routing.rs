@@ -112,7 +112,7 @@ impl Node {
             let attempted = match route {
                 Some(route) => {
                     was_accepted |= matches!(route, Route::Local);
-                    attempt(Arc::clone(inner), route, left).await
+                    attempt(Arc::clone(&inner), route, left).await
                 }
                 None => Err(LeaderError::NotLeader),
             };

@@ -167,7 +167,7 @@ impl Node {
             {
                 // The caller repeats the request while its writes are still waiting.
                 let work = SessionOperation::Preempt;
-                drop(remote::send(Arc::clone(inner), route, work, timeout, None).await);
+                drop(remote::send(inner, route, work, timeout, None).await);
             }
         })
     }

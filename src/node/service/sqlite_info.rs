@@ -25,7 +25,7 @@ impl Node {
     /// a reader thread, and returns only the version if all are busy.
     pub async fn sqlite_info(&self) -> SqliteInfo {
         let mut info = self.query_sqlite_info().await;
-        if let Some(inner) = self.shell.inner.get() {
+        if let Some(inner) = self.shell.slot.get() {
             let is_on = inner.reply_cache.foreign_keys().is_on();
             let pragmas = info.readers.iter_mut().chain(&mut info.writer);
             for (_, value) in pragmas.filter(|(name, _)| name == "foreign_keys") {
@@ -41,7 +41,7 @@ impl Node {
             version: library_version(),
             ..SqliteInfo::default()
         };
-        let Some(inner) = self.shell.inner.get() else {
+        let Some(inner) = self.shell.slot.get() else {
             return info;
         };
         if let Some(known) = inner.sqlite_info.get() {

@@ -40,7 +40,7 @@ impl Node {
     /// Updates the parts of [`Self::status`] that are read from the disk, unless they are recent.
     /// Returns promptly even if the disk hangs.
     pub async fn measure_disk(&self) {
-        if let Some(inner) = self.shell.inner.get() {
+        if let Some(inner) = self.shell.slot.get() {
             inner.sample_disk().await;
         }
     }
@@ -65,7 +65,7 @@ impl Node {
             database_path: database_path(&shell.options.data_dir),
             ..NodeStatus::default()
         };
-        if let Some(inner) = shell.inner.get() {
+        if let Some(inner) = shell.slot.get() {
             inner.fill(&mut status);
         }
         // A node that hears from a leader is a member, so earlier join rejections are obsolete.
@@ -81,7 +81,7 @@ impl Node {
     #[must_use]
     pub fn is_join_overdue(&self) -> bool {
         let (shell, search) = (&self.shell, &self.shell.membership.search);
-        let is_outside = match shell.inner.get() {
+        let is_outside = match shell.slot.get() {
             None => shell.membership.cluster().is_none(),
             Some(inner) => {
                 let config = crate::store::members::membership(&inner.cluster.raft);
@@ -94,7 +94,7 @@ impl Node {
     /// Returns the latency and batch size histograms as (metric name, help text, histogram).
     #[must_use]
     pub fn histograms(&self) -> Vec<(&'static str, &'static str, Histogram)> {
-        let Some(inner) = self.shell.inner.get() else {
+        let Some(inner) = self.shell.slot.get() else {
             return Vec::new();
         };
         let stages = &inner.stages;
@@ -126,8 +126,10 @@ impl Node {
     /// events dropped in that time. Empty unless the `traces` option is set.
     #[must_use]
     pub fn traced(&self) -> (VecDeque<TracedStage>, u64) {
-        let inner = self.shell.inner.get();
-        let traced = inner.and_then(|inner| inner.stages.traced.as_ref());
+        let inner = self.shell.slot.get();
+        let traced = inner
+            .as_ref()
+            .and_then(|inner| inner.stages.traced.as_ref());
         traced.map(|traced| traced.0.take()).unwrap_or_default()
     }
 
@@ -139,18 +141,8 @@ impl Node {
         let Ok(inner) = self.inner() else {
             return Vec::new();
         };
-        let mut probes = Vec::new();
-        for member in inner.cluster.known_members() {
-            let inner = std::sync::Arc::clone(inner);
-            probes.push(tokio::spawn(async move {
-                inner.cluster.probe(member, timeout).await
-            }));
-        }
-        let mut members = Vec::new();
-        for probe in probes {
-            members.extend(probe.await);
-        }
-        members
+        let members = inner.cluster.known_members().into_iter();
+        futures_util::future::join_all(members.map(|it| inner.cluster.probe(it, timeout))).await
     }
 
     /// The status of this node after its removal, when it no longer knows the other members.
@@ -201,7 +193,7 @@ impl Node {
     #[must_use]
     pub fn is_replica(&self) -> bool {
         let shell = &self.shell;
-        shell.inner.get().map_or(shell.options.replica, |inner| {
+        shell.slot.get().map_or(shell.options.replica, |inner| {
             let role = inner.cluster.role_of(shell.membership.raft_id());
             role == Some(MemberRole::Replica)
         })

@@ -2,13 +2,14 @@
 //! fatal errors.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
 
-use super::health;
 use super::node::Inner;
+use super::{health, holder};
+use crate::api::timers::Timer;
 use crate::cluster::disk_monitor;
+use crate::cluster::election;
 use crate::cluster::monitor;
 use crate::cluster::progress;
 use crate::cluster::reaping::reap;
@@ -26,38 +27,49 @@ use wal::{
     PageSize,
 };
 
-/// Spawns the tasks. They stop when the node's runtime shuts down.
+/// Starts the tasks that run for as long as the replica is open.
 pub(crate) fn start(inner: &Arc<Inner>, origin: Origin, was_closed: bool) {
-    let cluster = &inner.cluster;
-    tokio::spawn(rebuild_tasks::persist_members(Arc::clone(cluster)));
-    tokio::spawn(rebuild_tasks::detect_lost_log_tail(Arc::clone(cluster)));
-    tokio::spawn(repair_task::run(
-        Arc::clone(&cluster.repairs),
+    let tasks = &inner.cluster.tasks;
+    let (replica, cluster) = (|| Arc::clone(inner), || Arc::clone(&inner.cluster));
+    let repair = repair_task::run(
+        Arc::clone(&inner.cluster.repairs),
         Arc::clone(&inner.writer_thread),
-        Arc::clone(&cluster.health),
-    ));
-    tokio::spawn(scrub::run(Arc::clone(cluster), was_closed));
-    tokio::spawn(create_database(Arc::clone(inner), origin));
-    tokio::spawn(super::foreign_keys::monitor(Arc::clone(inner)));
-    tokio::spawn(super::restore_leader::monitor(Arc::clone(inner)));
-    tokio::spawn(super::holder::expire_transactions(Arc::clone(inner)));
-    tokio::spawn(super::changes::setting::monitor(Arc::clone(inner)));
-    tokio::spawn(super::purge::run(Arc::clone(inner)));
-    tokio::spawn(expire_snapshot_spools(Arc::clone(inner)));
-    tokio::spawn(watch_log(Arc::clone(inner)));
-    tokio::spawn(watch_raft(Arc::clone(inner)));
-    tokio::spawn(crate::cluster::election::watch_lease(Arc::clone(cluster)));
-    tokio::spawn(monitor::watch_leader(Arc::clone(cluster)));
-    tokio::spawn(monitor::watch_peers(Arc::clone(cluster)));
-    tokio::spawn(reap(Arc::clone(cluster)));
-    tokio::spawn(progress::poll_members(Arc::clone(cluster)));
-    tokio::spawn(health::monitor(Arc::clone(inner)));
-    tokio::spawn(futures_util::future::join(
-        disk_monitor::run(Arc::clone(cluster)),
-        resignation::run(Arc::clone(cluster)),
-    ));
-    tokio::spawn(stop_raft_on_failure(Arc::clone(inner)));
-    tokio::spawn(keep_connections(Arc::clone(inner)));
+        Arc::clone(&inner.cluster.health),
+    );
+    let member_changes = Arc::clone(&inner.cluster.member_changes);
+    tasks.spawn("save members", rebuild_tasks::persist_members(cluster()));
+    tasks.spawn(
+        "check log tail",
+        rebuild_tasks::detect_lost_log_tail(cluster()),
+    );
+    tasks.spawn("repair pages", repair);
+    tasks.spawn("scrub", scrub::run(cluster(), was_closed));
+    tasks.spawn("create database", create_database(replica(), origin));
+    tasks.spawn("foreign keys", super::foreign_keys::monitor(replica()));
+    tasks.spawn("await restore", super::restore_leader::monitor(replica()));
+    tasks.spawn(
+        "expire transactions",
+        holder::expire_transactions(replica()),
+    );
+    tasks.spawn(
+        "capture setting",
+        super::changes::setting::monitor(replica()),
+    );
+    tasks.spawn("purge", super::purge::run(replica()));
+    tasks.spawn("expire spools", expire_snapshot_spools(replica()));
+    tasks.spawn("watch log", watch_log(replica()));
+    tasks.spawn("watch Raft", watch_raft(replica()));
+    tasks.spawn("watch lease", election::watch_lease(cluster()));
+    tasks.spawn("watch leader", monitor::watch_leader(cluster()));
+    tasks.spawn("watch peers", monitor::watch_peers(cluster()));
+    tasks.spawn("finish member changes", member_changes.finish_changes());
+    tasks.spawn("reap", reap(cluster()));
+    tasks.spawn("poll members", progress::poll_members(cluster()));
+    tasks.spawn("check health", health::monitor(replica()));
+    tasks.spawn("watch disk space", disk_monitor::run(cluster()));
+    tasks.spawn("resign", resignation::run(cluster()));
+    tasks.spawn("stop Raft", stop_raft_on_failure(replica()));
+    tasks.spawn("connect", keep_connections(replica()));
 }
 
 /// Keeps a connection open to every member. Followers do not talk to each other until the leader
@@ -77,7 +89,7 @@ async fn keep_connections(inner: Arc<Inner>) {
             }
         });
         futures_util::future::join_all(connecting).await;
-        tokio::time::sleep(CONNECT_INTERVAL).await;
+        Timer::Connections.wait().await;
     }
 }
 
@@ -149,7 +161,7 @@ async fn propose_genesis(inner: &Inner, origin: Origin, leader: LeaderId) {
 /// Deletes the spool of an interrupted snapshot transfer that has not been resumed.
 async fn expire_snapshot_spools(inner: Arc<Inner>) {
     loop {
-        tokio::time::sleep(SPOOL_EXPIRY_INTERVAL).await;
+        Timer::Spools.wait().await;
         // A node without a database still needs the snapshot.
         if inner.cluster.applied_state.positions().data.is_some() {
             inner.snapshots.remove_stale_spool(SPOOL_RETENTION).await;
@@ -206,7 +218,3 @@ async fn stop_raft_on_failure(inner: Arc<Inner>) {
         tracing::warn!(%error, "Raft did not shut down cleanly");
     }
 }
-
-/// How often to reconnect. Each attempt to reach a stopped node costs a few packets.
-const CONNECT_INTERVAL: Duration = Duration::from_millis(500);
-const SPOOL_EXPIRY_INTERVAL: Duration = Duration::from_secs(60);

@@ -22,6 +22,7 @@ use parking_lot::Mutex;
 use crate::api::error::Error;
 use crate::api::options::NodeOptions;
 use crate::api::sampled::Sampled;
+use crate::api::timers::Timer;
 use crate::store::purge_requests::PurgeRequests;
 use crate::store::reservation::{FreeSpace, Reservation, Reservations};
 use crate::store::scratch::free_bytes;
@@ -376,7 +377,7 @@ impl DiskSpace {
         while self.data_free_bytes() < bytes {
             self.purge_requests.request(bytes);
             self.set_blocked(BlockedOperation::Apply, Some(bytes));
-            tokio::time::sleep(POLL_INTERVAL).await;
+            Timer::DiskSpace.wait().await;
             self.refresh().await;
         }
         self.set_blocked(BlockedOperation::Apply, None);
@@ -435,8 +436,6 @@ pub(crate) const fn reserve(options: &NodeOptions) -> u64 {
 const SEGMENTS_RESERVED: u64 = 4;
 /// Space for SQLite's WAL between two checkpoints, and for spool files.
 const BYTES_RESERVED: u64 = 16 << 20;
-/// At 500 MB/s, about a third of the reserve can be used up between two polls.
-pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Space that transactions must leave free for votes, membership changes, log preallocation and the
 /// checkpoint record.
 const HEADROOM_BYTES: u64 = 4 << 20;

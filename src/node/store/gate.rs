@@ -28,13 +28,6 @@ use pages::{self, Captured, CommitDecision, DatabaseSnapshot, Gate};
 use sql::Capture;
 use wal::{Chunk, ClusterId, DeltaHeader, Fence, PageCount, PageSize, Position};
 
-/// What the gate must know about the other members before it proposes a transaction.
-pub(crate) trait Admission: Send + Sync {
-    /// Checks that the cluster has the disk space for a transaction, after which the database has
-    /// `database_bytes`. May block.
-    fn reserve(&self, required: Reservation, database_bytes: u64) -> Result<(), pages::SpaceError>;
-}
-
 /// The combined outcome of the proposals of one batch.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(crate) struct BatchOutcome {
@@ -62,7 +55,6 @@ pub(crate) struct GateState {
     pub(crate) stages: Arc<Stages>,
     /// The database hashes recorded in the log.
     pub(crate) hash_chain: Arc<HashChain>,
-    admission: Box<dyn Admission>,
     pub(crate) entry_bytes_max: usize,
     /// The row changes of the transaction that is committing.
     pub(crate) capture: Arc<Capture>,
@@ -94,7 +86,6 @@ impl GateState {
         applied_state: Arc<AppliedStateTracker>,
         proposer: Arc<Proposer>,
         hash_chain: Arc<HashChain>,
-        admission: Box<dyn Admission>,
         entry_bytes_max: usize,
         capture: Arc<Capture>,
     ) -> Arc<Self> {
@@ -106,7 +97,6 @@ impl GateState {
             applied_state,
             proposer,
             hash_chain,
-            admission,
             entry_bytes_max,
             capture,
             pinned_snapshots: Arc::default(),
@@ -192,7 +182,9 @@ impl Gate for QuorumGate {
         let rows = row_units(self.0.capture.pending_bytes(), page_size);
         let required = Reservation::of(pages as u64 + rows, page_size);
         let database_bytes = u64::from(page_count.0) * u64::from(page_size.bytes());
-        self.0.admission.reserve(required, database_bytes)
+        let ticket = self.0.state.lock().ticket.clone();
+        // Without a batch, the commit is discarded.
+        ticket.map_or(Ok(()), |it| it.consensus.reserve(required, database_bytes))
     }
 
     fn commit(&mut self, transaction: &Captured<'_>) -> CommitDecision {

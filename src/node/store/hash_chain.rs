@@ -22,15 +22,14 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use openraft::EntryPayload;
 use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 
-use super::members::membership;
+use super::members::MembershipView;
 use crate::api::health::Health;
-use crate::store::Raft;
 use crate::store::rebuild;
 use raft::{TypeConfig, position_of};
 use wal::{DatabaseHash, DeltaHeader, Position};
@@ -62,7 +61,7 @@ pub(crate) struct HashChain {
     last_logged: Mutex<Option<HashConflict>>,
     dir: PathBuf,
     health: Arc<Health>,
-    raft: Arc<OnceLock<Raft>>,
+    view: MembershipView,
 }
 
 /// An entry whose `hash_before` differs from the hash after its base.
@@ -87,14 +86,14 @@ pub(crate) struct Diverged {
 }
 
 impl HashChain {
-    pub(crate) fn new(dir: &Path, health: &Arc<Health>, raft: &Arc<OnceLock<Raft>>) -> Arc<Self> {
+    pub(crate) fn new(dir: &Path, health: &Arc<Health>, view: &MembershipView) -> Arc<Self> {
         Arc::new(Self {
             known: Mutex::default(),
             peer_conflicts: Mutex::default(),
             last_logged: Mutex::default(),
             dir: dir.to_owned(),
             health: Arc::clone(health),
-            raft: Arc::clone(raft),
+            view: view.clone(),
         })
     }
 
@@ -186,9 +185,7 @@ impl HashChain {
     /// Records on the leader that `peer` reported a conflict. Stops this node if a majority of
     /// voters has reported the same entry.
     pub(crate) fn report_conflict(&self, peer: u64, conflict: HashConflict) {
-        let Some(raft) = self.raft.get() else { return };
-        let config = membership(raft);
-        let voters: Vec<u64> = config.voter_ids().collect();
+        let voters: Vec<u64> = self.view.get().config.membership().voter_ids().collect();
         let count = {
             let mut peer_conflicts = self.peer_conflicts.lock();
             if peer_conflicts.insert(peer, conflict) != Some(conflict) {

@@ -1,11 +1,43 @@
 //! Queries on the cluster membership recorded in the Raft log.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use openraft::async_runtime::WatchReceiver as _;
+use parking_lot::Mutex;
 
 use super::Raft;
-use raft::{Member, Membership, Role};
+use raft::{LeaderId, Member, Membership, Role, StoredMembership};
+
+/// A copy of Raft's membership and vote, for the parts that Raft itself is built from: its network
+/// and its state machine. It is empty until Raft starts, and then follows it with a short delay.
+#[derive(Clone, Default)]
+pub(crate) struct MembershipView(Arc<Mutex<KnownMembership>>);
+
+/// The content of a [`MembershipView`].
+#[derive(Clone, Default)]
+pub(crate) struct KnownMembership {
+    pub(crate) config: Arc<StoredMembership>,
+    pub(crate) leader: Option<u64>,
+    pub(crate) vote: Option<LeaderId>,
+}
+
+impl MembershipView {
+    pub(crate) fn get(&self) -> KnownMembership {
+        self.0.lock().clone()
+    }
+
+    /// Copies the current state of `raft`.
+    pub(crate) fn update(&self, raft: &Raft) {
+        let metrics = raft.server_metrics();
+        let metrics = metrics.borrow_watched();
+        *self.0.lock() = KnownMembership {
+            config: Arc::clone(&metrics.membership_config),
+            leader: metrics.current_leader,
+            vote: Some(metrics.vote.leader_id),
+        };
+    }
+}
 
 /// The leader's Raft address, if it is known.
 pub(crate) fn leader_addr(raft: &Raft) -> Option<String> {

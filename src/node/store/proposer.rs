@@ -1,25 +1,41 @@
 //! Proposes deltas to Raft in order, under a single leader term, with a bounded number of chunks in
 //! flight.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use openraft::errors::{ClientWriteError, ForwardReason};
 use openraft::raft::ClientWriteResult;
-use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc};
 
 use super::in_flight::{Discard, InFlight};
+use super::reservation::Reservation;
 use super::stages::{Stage, Stages};
 use super::waiters::Waiters;
+use crate::api::tasks::Tasks;
 use crate::store::Raft;
 use raft::{LeaderId, Payload, ProposalResponder, TypeConfig};
+
+/// What the commit gate needs from the cluster. Raft is built on top of the writer thread, so the
+/// gate receives this with each batch.
+pub(crate) trait Consensus: Send + Sync {
+    fn raft(&self) -> &Raft;
+
+    /// Checks that the cluster has the disk space for a transaction, after which the database has
+    /// `database_bytes`. May block.
+    fn reserve(
+        self: Arc<Self>,
+        required: Reservation,
+        database_bytes: u64,
+    ) -> Result<(), pages::SpaceError>;
+}
 
 /// The leadership under which a batch is executed and proposed, and the batch's waiters.
 #[derive(Clone)]
 pub(crate) struct Ticket {
+    pub(crate) consensus: Arc<dyn Consensus>,
     /// Raft rejects the proposal unless this is still the current leader.
     pub(crate) leader: LeaderId,
     /// Notified if the outcome becomes unknown while the proposal is still in flight.
@@ -28,41 +44,33 @@ pub(crate) struct Ticket {
 
 /// Submits proposals on behalf of the writer thread.
 pub(crate) struct Proposer {
-    runtime: Handle,
-    raft: OnceLock<Raft>,
+    tasks: Tasks,
     pub(crate) in_flight: Arc<InFlight>,
     pub(crate) stages: Arc<Stages>,
 }
 
 impl Proposer {
-    pub(crate) fn new(runtime: Handle, in_flight: Arc<InFlight>, stages: Arc<Stages>) -> Arc<Self> {
+    pub(crate) fn new(tasks: Tasks, in_flight: Arc<InFlight>, stages: Arc<Stages>) -> Arc<Self> {
         Arc::new(Self {
-            runtime,
-            raft: OnceLock::new(),
+            tasks,
             in_flight,
             stages,
         })
     }
 
-    /// Supplies the Raft handle, which is created after the proposer. Must be called only once.
-    pub(crate) fn connect(&self, raft: Raft) {
-        assert!(self.raft.set(raft).is_ok(), "Raft is connected only once");
-    }
-
     /// Proposes a single-chunk transaction directly from the writer thread. An intermediate task
     /// would cost two more wake-ups: one for the proposal and one for the outcome.
     pub(crate) fn propose_whole(self: &Arc<Self>, sequence: u64, ticket: Ticket, chunk: Bytes) {
-        let Some(raft) = self.raft.get() else {
-            return self.reject(sequence, "this node has just started");
-        };
+        let consensus = Arc::clone(&ticket.consensus);
         let (proposer, leader) = (Arc::clone(self), ticket.leader);
         let outcome = ProposalResponder::with_callback(move |outcome| {
             proposer.conclude(sequence, &ticket, outcome);
         });
-        let proposal = raft.write(Payload(chunk)).with_leader(leader);
+        let proposal = consensus.raft().write(Payload(chunk)).with_leader(leader);
         // This returns immediately unless thousands of messages are queued for Raft.
         let proposed = self
-            .runtime
+            .tasks
+            .runtime()
             .block_on(proposal.responder(outcome).into_future());
         if let Err(fatal) = proposed {
             self.reject(sequence, &format!("Raft has stopped: {fatal}"));
@@ -73,9 +81,10 @@ impl Proposer {
     /// channel.
     pub(crate) fn begin(self: &Arc<Self>, sequence: u64, ticket: Ticket) -> mpsc::Sender<Bytes> {
         let (chunks, queue) = mpsc::channel(1);
-        let proposer = Arc::clone(self);
-        self.runtime
-            .spawn(async move { proposer.run(sequence, ticket, queue).await });
+        self.tasks.spawn(
+            "propose chunks",
+            Arc::clone(self).run(sequence, ticket, queue),
+        );
         chunks
     }
 
@@ -94,9 +103,7 @@ impl Proposer {
                 .acquire_owned()
                 .await
                 .expect("the window is never closed");
-            let Some(raft) = self.raft.get() else {
-                return self.reject(sequence, "this node has just started");
-            };
+            let raft = ticket.consensus.raft();
             let outcome = loop {
                 let (responder, mut outcome) = ProposalResponder::channel();
                 let proposal = raft
@@ -123,7 +130,7 @@ impl Proposer {
                     Some(known) => break Some(known.ok()),
                     None => {
                         let (proposer, ticket) = (Arc::clone(&self), ticket.clone());
-                        tokio::spawn(async move {
+                        self.tasks.spawn("await a chunk", async move {
                             proposer.conclude(sequence, &ticket, outcome.await.ok());
                             drop(permit);
                         });

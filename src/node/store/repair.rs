@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 use super::applied_state::AppliedStateTracker;
+use super::members::MembershipView;
 use super::page_history::Images;
 use super::page_history::logged_images;
 use super::snapshot::{REPAIR_POLL_INTERVAL, REPAIR_WAIT_TIMEOUT};
@@ -36,7 +37,7 @@ use wal::{PageHash, PageNumber, PageSize};
 pub(crate) struct Repairs {
     pub(crate) endpoint: Endpoint,
     pub(crate) raft_id: u64,
-    pub(crate) raft: Arc<OnceLock<Raft>>,
+    view: MembershipView,
     pub(crate) applied_state: Arc<AppliedStateTracker>,
     pub(crate) log: Log,
     runtime: tokio::runtime::Handle,
@@ -74,14 +75,14 @@ impl Repairs {
     pub(crate) fn new(
         endpoint: Endpoint,
         raft_id: u64,
-        raft: Arc<OnceLock<Raft>>,
+        view: MembershipView,
         applied_state: Arc<AppliedStateTracker>,
         log: Log,
     ) -> Arc<Self> {
         Arc::new(Self {
             endpoint,
             raft_id,
-            raft,
+            view,
             applied_state,
             log,
             runtime: tokio::runtime::Handle::current(),
@@ -156,10 +157,7 @@ impl Repairs {
     /// The Raft IDs and addresses of the other members, with the leader first.
     fn peers(&self) -> Vec<(u64, String)> {
         let state = self.applied_state.state();
-        let leader = self
-            .raft
-            .get()
-            .and_then(|raft| raft.metrics().borrow_watched().current_leader);
+        let leader = self.view.get().leader;
         let mut peers: Vec<_> = state
             .membership
             .membership()
@@ -256,7 +254,7 @@ impl Repairs {
     }
 
     /// Builds the reply to a peer's request. Blocks.
-    pub(crate) fn serve(&self, wanted: &RepairRequest) -> Vec<u8> {
+    pub(crate) fn serve(&self, raft: &Raft, wanted: &RepairRequest) -> Vec<u8> {
         match wanted {
             RepairRequest::Applied => self
                 .applied_state
@@ -265,13 +263,13 @@ impl Repairs {
                 .to_le_bytes()
                 .to_vec(),
             RepairRequest::Missing(pages) => self.missing_pages(pages),
-            RepairRequest::Matched(node) => self.matched(*node).unwrap_or_default(),
+            RepairRequest::Matched(node) => Self::matched(raft, *node).unwrap_or_default(),
             RepairRequest::Pages(pages) => self.matching_pages(pages),
         }
     }
 
-    fn matched(&self, node: u64) -> Option<Vec<u8>> {
-        let metrics = self.raft.get()?.metrics();
+    fn matched(raft: &Raft, node: u64) -> Option<Vec<u8>> {
+        let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
         let matched = metrics.replication.as_ref()?.get(&node).copied().flatten();
         let matched = matched.map_or(0, |matched| matched.index);
@@ -280,9 +278,9 @@ impl Repairs {
 
     /// Asks the leader for this node's match index. Returns `None` unless the leader replies in
     /// this node's current term.
-    pub(crate) async fn acknowledged(&self) -> Option<u64> {
+    pub(crate) async fn acknowledged(&self, raft: &Raft) -> Option<u64> {
         let (leader, term) = {
-            let metrics = self.raft.get()?.metrics();
+            let metrics = raft.metrics();
             let metrics = metrics.borrow_watched();
             (metrics.current_leader?, metrics.current_term)
         };

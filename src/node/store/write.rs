@@ -24,7 +24,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 pub(crate) use activity::Executing;
 
 use super::group_commit::GroupCommitDelay;
-use super::proposer::Ticket;
+use super::proposer::{Consensus, Ticket};
 use super::reply_cache::{CacheLookup, ReplyCache};
 use super::stages::{Stage, Stages};
 use super::waiters::{Waiter, Waiters, deliver, respond};
@@ -59,7 +59,7 @@ enum NoResult {
 }
 
 /// The write path's view of this node's leadership.
-pub(crate) trait Leadership: Send + Sync {
+pub(crate) trait Leadership: Consensus {
     /// The current leader ID if this node is the leader and ready to execute writes.
     fn leading(&self) -> Option<LeaderId>;
 
@@ -142,6 +142,10 @@ impl BatchSource for WriteQueue {
 
     fn is_leader(&self, leader: LeaderId) -> bool {
         self.leadership.is_leader(leader)
+    }
+
+    fn consensus(&self) -> Arc<dyn Consensus> {
+        Arc::clone(&self.leadership) as _
     }
 }
 
@@ -409,6 +413,7 @@ impl WriteQueue {
     ) {
         self.stages.add(Stage::Grouped, requests.len() as u64);
         let ticket = Ticket {
+            consensus: self.consensus(),
             leader,
             waiters: Waiters::new(waiters),
         };
@@ -502,6 +507,7 @@ impl WriteQueue {
         let _cancel_on_drop = cancel_token.as_ref().map(CancelToken::drop_guard);
         let (waiter, result) = Waiter::new(None, key, None);
         let ticket = Ticket {
+            consensus: self.consensus(),
             leader,
             waiters: Waiters::new(vec![waiter]),
         };

@@ -32,7 +32,7 @@ use recorder::Recorder;
 
 use super::chunks::StagedChunks;
 use super::gate::{BatchOutcome, GateState, QuorumGate};
-use super::proposer::Ticket;
+use super::proposer::{Consensus, Ticket};
 use super::received_snapshot::ReceivedSnapshot;
 use super::repair::Repairs;
 use super::reply_cache::ReplyCache;
@@ -116,6 +116,9 @@ pub(crate) trait BatchSource: Send + Sync {
 
     /// Whether this node still leads as `leader`.
     fn is_leader(&self, leader: LeaderId) -> bool;
+
+    /// The cluster to which the commits are proposed.
+    fn consensus(&self) -> Arc<dyn Consensus>;
 }
 
 /// Executes requests as one transaction. Returns `None` if the database does not exist yet.

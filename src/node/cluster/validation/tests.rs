@@ -31,13 +31,13 @@ fn local(term: u64, voters: &[u64]) -> LocalState {
     LocalState {
         raft_id: 1,
         vote: Some(leader(term, 2)),
-        committed: None,
         config: Arc::new(config),
+        ..LocalState::default()
     }
 }
 
 fn validator() -> Arc<MessageValidator> {
-    MessageValidator::new(1, &Arc::default(), &Arc::default())
+    MessageValidator::new(1, &MembershipView::default())
 }
 
 #[test]

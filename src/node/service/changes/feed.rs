@@ -87,7 +87,7 @@ impl Node {
                 registration,
             };
             let _turn = inner.consumers.turn_to_read().await;
-            feed.check_start(inner, now).await?;
+            feed.check_start(&inner, now).await?;
             Ok(feed)
         })
     }
@@ -102,7 +102,7 @@ impl Node {
             Consumer::Client(caller) => (ReadPurpose::Changes, caller.clone()),
             Consumer::Webhook => (ReadPurpose::Readiness, None),
         };
-        check_permission(self.inner()?, consumer)?;
+        check_permission(&*self.inner()?, consumer)?;
         let key = ReadIndexKey { purpose, caller };
         self.catch_up_with_leader(&key, timeout, Instant::now() + timeout)
             .await
@@ -166,7 +166,7 @@ impl ChangeFeed {
             if self.position.index >= self.end_index {
                 return Ok(None);
             }
-            let inner = Arc::clone(self.node.inner()?);
+            let inner = self.node.inner()?;
             self.confirm().await?;
             self.wait_for_commit(&inner).await?;
             let _turn = inner.consumers.turn_to_read().await;

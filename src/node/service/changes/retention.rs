@@ -23,7 +23,7 @@ impl Node {
     ///
     /// `NotReady` or `OutOfService` if the node is not serving.
     pub fn change_status(&self) -> Result<ChangeStatus, RequestError> {
-        self.inner().map(|inner| RetainedLog::of(inner).status())
+        self.inner().map(|inner| RetainedLog::of(&inner).status())
     }
 }
 

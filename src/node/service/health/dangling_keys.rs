@@ -3,10 +3,9 @@
 //! DROP TABLE is not blocked by such references, and libSQL's protocol cannot carry a warning. A
 //! rebuild leaves them for a moment, so only a schema that has stopped changing is checked.
 
-use std::time::Duration;
-
 use super::schema_read::read;
 use crate::api::checks::{Check, Problem};
+use crate::api::timers::Timer;
 use crate::service::node::Inner;
 use sql::Value;
 
@@ -14,7 +13,7 @@ pub(super) async fn monitor(inner: &Inner) {
     let cluster = &inner.cluster;
     let (mut seen, mut checked) = (None, None);
     while cluster.health.failure().is_none() {
-        tokio::time::sleep(INTERVAL).await;
+        Timer::DanglingKeys.wait().await;
         // The schema is the same everywhere, and `schema_read` reports failures.
         let (Ok(readers), Some(_)) = (inner.readers(), cluster.leading()) else {
             if checked.take().is_some() {
@@ -55,4 +54,3 @@ const FIRST_DANGLING: &str = "SELECT \
     WHERE child.type = 'table' \
     AND lower(fk.\"table\") NOT IN (SELECT lower(name) FROM sqlite_schema WHERE type = 'table') \
     LIMIT 1";
-const INTERVAL: Duration = Duration::from_secs(2);

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::failure_rate::FailureRate;
 use super::memory::MemoryMonitor;
@@ -12,6 +12,7 @@ use crate::api::checks::{Check, Problem};
 use crate::api::health_report::{ArchiveSummary, HealthReport};
 use crate::api::options::NodeOptions;
 use crate::api::outcomes::RequestClass;
+use crate::api::timers::Timer;
 use crate::api::{ArchiveStatus, MemberRole};
 use crate::service::node::Inner;
 
@@ -39,7 +40,7 @@ async fn monitor_requests(inner: &Inner) {
         let problems = [&mut reads, &mut writes].map(|rate| rate.sample(&health.outcomes));
         let worst = problems.into_iter().flatten().max_by_key(|it| it.severity);
         health.reported.set(Check::RequestFailures, worst);
-        tokio::time::sleep(SAMPLE_INTERVAL).await;
+        Timer::Health.wait().await;
     }
 }
 
@@ -78,7 +79,7 @@ async fn monitor_storage(inner: Arc<Inner>) {
             flag.remember(&cluster.options.backups, leader.as_ref())
                 .await;
         }
-        tokio::time::sleep(SAMPLE_INTERVAL).await;
+        Timer::Health.wait().await;
     }
 }
 
@@ -270,7 +271,6 @@ fn stalled(applied: u64) -> Problem {
     )
 }
 
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Ordinary queries delay checkpoints briefly.
 const BLOCKED_SAMPLES_MAX: u64 = 5;
 /// Applying one large transaction can take many seconds.

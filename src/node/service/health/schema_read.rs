@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use crate::api::checks::{Check, Problem};
+use crate::api::timers::Timer;
 use crate::service::node::Inner;
 use sql::{CancelToken, Readers, Request, RequestKind, Statement, StatementResult, Value};
 
@@ -21,7 +22,7 @@ pub(super) async fn monitor(inner: &Inner) {
     while cluster.health.failure().is_none() {
         // The check is pending until the database exists.
         let Ok(readers) = inner.readers() else {
-            tokio::time::sleep(INTERVAL / 10).await;
+            tokio::time::sleep(Timer::Health.period() / 10).await;
             continue;
         };
         let mut reading = pin!(read(readers, &STATEMENTS));
@@ -54,7 +55,7 @@ pub(super) async fn monitor(inner: &Inner) {
                 }
             }
         }
-        tokio::time::sleep(INTERVAL).await;
+        Timer::Health.wait().await;
     }
 }
 
@@ -100,7 +101,6 @@ const STATEMENTS: [&str; 2] = [
     "SELECT count(sql) FROM sqlite_schema",
     "PRAGMA freelist_count",
 ];
-const INTERVAL: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// A page may be under repair, or memory short for a moment.
 const FAILURES_MIN: u32 = 3;

@@ -6,34 +6,40 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
-use super::Assembly;
 use crate::api::blocking::blocking;
 use crate::api::consumers::Consumers;
 use crate::api::error::Error;
+use crate::api::health::Health;
 use crate::api::idempotency_key::KeyGenerator;
 use crate::api::sampled::Sampled;
+use crate::api::tasks::Tasks;
 use crate::cluster::Cluster;
+use crate::cluster::add_member::MemberChanges;
 use crate::cluster::leader_contact::LeaderContact;
 use crate::cluster::progress::MembersProgress;
-use crate::cluster::quorum_space::QuorumSpace;
 use crate::cluster::raft_config::raft_config;
 use crate::cluster::rounds::Confirmations;
+use crate::cluster::validation::MessageValidator;
+use crate::peers::addresses::Addresses;
+use crate::peers::append_feed::AwaitedIndex;
 use crate::peers::large_results::LargeResults;
 use crate::peers::network::Network;
 use crate::peers::network::ReplyValidator;
+use crate::peers::quorum::Quorum;
 use crate::peers::snapshot_sender::SnapshotSender;
 use crate::service::backup::BACKUPS_MAX;
 use crate::service::backup_flags::BackupFlag;
 use crate::service::forward_stream::WriteForwarder;
-use crate::service::node::Inner;
-use crate::service::read_index::ReadIndexBatcher;
+use crate::service::node::{Inner, Shell};
+use crate::service::read_index::{self, ReadIndexBatcher};
 use crate::service::tasks;
 use crate::store::Raft;
 use crate::store::applied_state::AppliedStateTracker;
 use crate::store::apply::StateMachine;
 use crate::store::gate::{GateState, Origin};
+use crate::store::hash_chain::HashChain;
 use crate::store::identity::random_u64;
-use crate::store::in_flight::InFlight;
+use crate::store::members::MembershipView;
 use crate::store::proposer::Proposer;
 use crate::store::recovery::{Recovered, reconcile};
 use crate::store::repair::Repairs;
@@ -50,7 +56,38 @@ use raft::log::Log;
 use sql::{Limits, ReadersOptions, WriterOptions};
 use wal::ClusterId;
 
-impl Assembly {
+/// The parts of a replica that precede Raft, because its network or its state machine uses them.
+pub(super) struct Assembly<'a> {
+    shell: &'a Shell,
+    health: Arc<Health>,
+    tasks: Tasks,
+    view: MembershipView,
+    addresses: Arc<Addresses>,
+    hash_chain: Arc<HashChain>,
+    validator: Arc<MessageValidator>,
+    awaited: AwaitedIndex,
+    quorum: Quorum,
+    raft_id: u64,
+}
+
+impl<'a> Assembly<'a> {
+    pub(super) fn new(shell: &'a Shell) -> Self {
+        let (view, raft_id) = (MembershipView::default(), shell.membership.raft_id());
+        let health = Arc::clone(&shell.health);
+        Self {
+            shell,
+            tasks: Tasks::new(&health),
+            addresses: Addresses::new(&view),
+            hash_chain: HashChain::new(&shell.options.data_dir, &health, &view),
+            validator: MessageValidator::new(raft_id, &view),
+            awaited: AwaitedIndex::default(),
+            quorum: Quorum::default(),
+            health,
+            view,
+            raft_id,
+        }
+    }
+
     /// Starts the writer thread, Raft and the background tasks on top of the recovered state.
     pub(super) async fn assemble(
         &self,
@@ -60,19 +97,16 @@ impl Assembly {
         if let (Some(data), Some(hashes)) = (from.fence.last_data, &from.hashes) {
             self.hash_chain.record(data, hashes.sum());
         }
-        let in_flight = Arc::new(InFlight::default());
-        let stages = Arc::new(Stages::new(self.options.traces));
+        let stages = Arc::new(Stages::new(self.shell.options.traces));
         let clock = Arc::clone(from.reply_cache.clock());
         let applied_state = AppliedStateTracker::new(from.fence, from.membership.clone(), clock);
         let applied_state = Arc::new(applied_state);
-        let runtime = tokio::runtime::Handle::current();
-        let proposer = Proposer::new(runtime, Arc::clone(&in_flight), Arc::clone(&stages));
         let origin = Origin {
             cluster,
             node: self.raft_id,
             epoch: random_u64()?,
         };
-        let gate_state = self.gate_state(origin, &applied_state, &proposer, &from.reply_cache);
+        let gate_state = self.gate_state(origin, &applied_state, &stages, &from.reply_cache);
         let pinned_snapshots = Arc::clone(&gate_state.pinned_snapshots);
         let (log, reply_cache) = (from.log.clone(), Arc::clone(&from.reply_cache));
         let was_closed = from.was_closed;
@@ -84,45 +118,46 @@ impl Assembly {
             .await?;
         let machine = self.machine(&gate, &writer, &log, &reply_cache, &watches, &repairs);
         let raft = self.start_raft(&writer, log.clone(), machine).await?;
-        proposer.connect(raft.clone());
+        let (read_index_batcher, read_index_runner) = ReadIndexBatcher::new();
         let cluster = self.build_cluster(raft, log, &gate, watches, repairs);
         let leadership = Arc::clone(&cluster) as Arc<dyn Leadership>;
         let inner = Arc::new(Inner {
             writes: WriteQueue::new(
                 &writer,
                 leadership,
-                &self.options,
+                &self.shell.options,
                 &reply_cache,
                 &stages,
                 &self.health,
             ),
             cluster,
-            authorizer: Arc::clone(&self.authorizer),
+            authorizer: Arc::clone(&self.shell.authorizer),
             writer_thread: writer,
             stages,
-            active_requests: Arc::clone(&self.active_requests),
+            active_requests: Arc::clone(&self.shell.active_requests),
             keys: KeyGenerator::new(random_u64()?, random_u64()?),
             reply_cache,
-            read_index_batcher: ReadIndexBatcher::of(Arc::clone(&self.handler_node)),
+            read_index_batcher,
             forwarder: WriteForwarder::default(),
             transaction_forwarder: WriteForwarder::default(),
             awaited: self.awaited.clone(),
-            backup_flags: BackupFlag::load(&self.options.data_dir),
+            backup_flags: BackupFlag::load(&self.shell.options.data_dir),
             disk_sample: Sampled::default(),
             sqlite_info: OnceLock::new(),
             pinned_snapshots,
-            snapshots: Arc::clone(&self.snapshots),
+            snapshots: Arc::clone(&self.shell.snapshots),
             backups: Arc::new(Semaphore::new(BACKUPS_MAX)),
             loads: Arc::new(Semaphore::new(1)),
-            awaits_restore: AtomicBool::new(self.options.awaits_restore),
+            awaits_restore: AtomicBool::new(self.shell.options.awaits_restore),
             leader_restore: Default::default(),
             hash_chain: Arc::clone(&self.hash_chain),
-            consumers: Consumers::new(self.options.memory.reading_feeds()),
-            large_results: LargeResults::new(self.options.memory.result_pieces()),
+            validator: Arc::clone(&self.validator),
+            consumers: Consumers::new(self.shell.options.memory.reading_feeds()),
+            large_results: LargeResults::new(self.shell.options.memory.result_pieces()),
             webhook_start: Default::default(),
         });
-        drop(self.handler_node.set(Arc::downgrade(&inner)));
-        tokio::spawn(Arc::clone(&self.member_changes).finish_changes());
+        let requests = read_index::send_requests(Arc::clone(&inner), read_index_runner);
+        self.tasks.spawn("request read index", requests);
         tasks::start(&inner, origin, was_closed);
         Ok(inner)
     }
@@ -135,55 +170,68 @@ impl Assembly {
         watches: Watches,
         repairs: Arc<Repairs>,
     ) -> Arc<Cluster> {
-        let cluster = Arc::new(Cluster {
-            options: self.options.clone(),
-            membership: Arc::clone(&self.membership),
+        let (endpoint, counters) = (&self.shell.endpoint, &self.shell.counters);
+        let member_changes = MemberChanges::new(
+            &raft,
+            &self.tasks,
+            &self.quorum,
+            endpoint,
+            self.raft_id,
+            counters,
+        );
+        let confirmations = Confirmations::of(
+            &self.tasks,
+            raft.clone(),
+            self.quorum.clone(),
+            self.shell.options.election_timeout() * 2,
+            Arc::clone(counters),
+        );
+        Arc::new(Cluster {
+            options: self.shell.options.clone(),
+            membership: Arc::clone(&self.shell.membership),
             health: Arc::clone(&self.health),
-            endpoint: self.endpoint.clone(),
+            endpoint: self.shell.endpoint.clone(),
+            tasks: self.tasks.clone(),
             raft,
+            view: self.view.clone(),
             log,
             in_flight: Arc::clone(&gate_state.in_flight),
-            transactions: Transactions::new(self.options.transactions, &self.counters),
+            transactions: Transactions::new(self.shell.options.transactions, &self.shell.counters),
             applied_state: Arc::clone(&gate_state.applied_state),
-            counters: Arc::clone(&self.counters),
-            confirmations: self.confirmations(),
+            counters: Arc::clone(&self.shell.counters),
+            confirmations,
             leader_view: watch::Sender::default(),
             quorum: self.quorum.clone(),
             watches,
-            member_changes: Arc::clone(&self.member_changes),
+            member_changes,
             addresses: Arc::clone(&self.addresses),
             contact: LeaderContact::default(),
-            disk_space: Arc::clone(&self.disk_space),
+            disk_space: Arc::clone(&self.shell.disk_space),
             progress: MembersProgress::default(),
             transfer_term: AtomicU64::new(0),
-            archive: self.options.is_archived.then(Mutex::default),
+            archive: self.shell.options.is_archived.then(Mutex::default),
             repairs,
-            transfers: Arc::clone(&self.snapshots.transfers),
+            transfers: Arc::clone(&self.shell.snapshots.transfers),
             is_closing: AtomicBool::new(false),
-        });
-        drop(self.cluster.set(Arc::downgrade(&cluster)));
-        cluster
+        })
     }
 
     fn gate_state(
         &self,
         origin: Origin,
         applied_state: &Arc<AppliedStateTracker>,
-        proposer: &Arc<Proposer>,
+        stages: &Arc<Stages>,
         reply_cache: &ReplyCache,
     ) -> Arc<GateState> {
-        let capture = reply_cache.capture_settings().create_capture(&self.options);
-        let quorum_space = QuorumSpace {
-            runtime: tokio::runtime::Handle::current(),
-            node: Arc::clone(&self.cluster),
-        };
+        let capture = reply_cache
+            .capture_settings()
+            .create_capture(&self.shell.options);
         GateState::new(
             origin,
             Arc::clone(applied_state),
-            Arc::clone(proposer),
+            Proposer::new(self.tasks.clone(), Arc::default(), Arc::clone(stages)),
             Arc::clone(&self.hash_chain),
-            Box::new(quorum_space),
-            self.options.entry_bytes_max,
+            self.shell.options.entry_bytes_max,
             capture,
         )
     }
@@ -207,32 +255,23 @@ impl Assembly {
             hash_chain: Arc::clone(&self.hash_chain),
             reply_cache: Arc::clone(reply_cache),
             stages: Arc::clone(&gate_state.stages),
-            disk_space: Arc::clone(&self.disk_space),
+            disk_space: Arc::clone(&self.shell.disk_space),
             recorded: watches.recorded.clone(),
-            dir: self.options.data_dir.clone(),
+            dir: self.shell.options.data_dir.clone(),
             repairs: Arc::clone(repairs),
-            spool_bytes_max: self.options.spool_bytes_max,
+            spool_bytes_max: self.shell.options.spool_bytes_max,
             chunks: None,
-            counters: Arc::clone(&self.counters),
-            admitted_flag: self.membership.admitted_flag(),
+            counters: Arc::clone(&self.shell.counters),
+            admitted_flag: self.shell.membership.admitted_flag(),
             last_at_startup: log.last(),
         }
     }
 
-    fn confirmations(&self) -> Confirmations {
-        Confirmations::of(
-            Arc::clone(&self.raft),
-            self.quorum.clone(),
-            self.options.election_timeout() * 2,
-            Arc::clone(&self.counters),
-        )
-    }
-
     fn repairs(&self, applied_state: &Arc<AppliedStateTracker>, log: &Log) -> Arc<Repairs> {
         Repairs::new(
-            self.endpoint.clone(),
+            self.shell.endpoint.clone(),
             self.raft_id,
-            Arc::clone(&self.raft),
+            self.view.clone(),
             Arc::clone(applied_state),
             log.clone(),
         )
@@ -244,7 +283,7 @@ impl Assembly {
         from: Recovered,
         repairs: Arc<Repairs>,
     ) -> Result<(Arc<WriterHandle>, Watches), Error> {
-        let options = &self.options;
+        let options = &self.shell.options;
         let recorded = from.recorded.map(|applied| DurableCheckpoint {
             applied,
             membership: from.membership,
@@ -283,8 +322,8 @@ impl Assembly {
             log: from.log,
             reply_cache: from.reply_cache,
             health: Arc::clone(&self.health),
-            disk_space: Arc::clone(&self.disk_space),
-            counters: Arc::clone(&self.counters),
+            disk_space: Arc::clone(&self.shell.disk_space),
+            counters: Arc::clone(&self.shell.counters),
             checkpoint_wal_bytes: options.checkpoint_wal_bytes,
             checkpoint_entries: options.checkpoint_entries,
             dir: options.data_dir.clone(),
@@ -307,32 +346,30 @@ impl Assembly {
         machine: StateMachine,
     ) -> Result<Raft, Error> {
         let network = Network {
-            endpoint: self.endpoint.clone(),
+            endpoint: self.shell.endpoint.clone(),
             addresses: Arc::clone(&self.addresses),
             hash_chain: Arc::clone(&self.hash_chain),
             validator: Arc::clone(&self.validator) as Arc<dyn ReplyValidator>,
             snapshots: SnapshotSender {
                 writer_thread: Arc::clone(writer_thread),
                 reply_cache: Arc::clone(&machine.reply_cache),
-                transfers: Arc::clone(&self.snapshots.transfers),
-                counters: Arc::clone(&self.counters),
+                transfers: Arc::clone(&self.shell.snapshots.transfers),
+                counters: Arc::clone(&self.shell.counters),
             },
-            heartbeat_interval: self.options.heartbeat(),
-            lease: self.options.election_timeout(),
+            heartbeat_interval: self.shell.options.heartbeat(),
+            lease: self.shell.options.election_timeout(),
             awaited: self.awaited.clone(),
             quorum: self.quorum.clone(),
             health: Arc::clone(&self.health),
         };
-        let config = Arc::new(raft_config(&self.options)?);
+        let config = Arc::new(raft_config(&self.shell.options)?);
         let raft = Raft::new(self.raft_id, config, network, log, machine).await;
         let raft = raft.map_err(|error| Error::Raft(error.to_string()))?;
         // Raft's metrics are empty until its core has served one request, and the validation of
         // peer messages depends on them.
         let started = raft.with_raft_state(|_| ()).await;
         started.map_err(|error| Error::Raft(error.to_string()))?;
-        if self.raft.set(raft.clone()).is_err() {
-            unreachable!("Raft is started once");
-        }
+        self.view.update(&raft);
         Ok(raft)
     }
 }

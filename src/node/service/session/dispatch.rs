@@ -110,7 +110,7 @@ impl Runner {
         }
         let mut slot = None;
         loop {
-            let inner = self.node.inner()?;
+            let inner = &self.node.inner()?;
             let (reply, held) = self.run_on_reader(inner, deadline).await?;
             let Some(held) = held else {
                 return Ok((reply, None));
@@ -243,7 +243,7 @@ impl Runner {
             }
         };
         let caller = || self.owner.caller.clone();
-        let inner = self.node.inner()?;
+        let inner = &self.node.inner()?;
         let reply = if let Some(node) = handle.reader {
             let reply = send_to_member(
                 inner,
@@ -285,11 +285,11 @@ impl Runner {
 
     /// Rolls a transaction back in the background. If that fails, its limits end it.
     pub(super) fn release(&self, handle: TransactionHandle) {
-        let Ok(inner) = self.node.inner().cloned() else {
+        let Ok(inner) = self.node.inner() else {
             return;
         };
         let (work, timeout) = (SessionOperation::Abort(handle.id), self.timeout);
-        tokio::spawn(async move {
+        inner.cluster.tasks.clone().spawn("roll back", async move {
             match (handle.reader, inner.route()) {
                 (Some(node), _) => drop(send_to_member(&inner, node, work, timeout, None).await),
                 (None, Some(route)) => drop(send(inner, route, work, timeout, None).await),

@@ -29,7 +29,7 @@ impl Node {
     ) -> BoxFuture<'_, Result<[u8; 32], RequestError>> {
         Box::pin(async move {
             // A node that is shutting down still authenticates, so that it can report a step error.
-            let inner = self.shell.inner.get();
+            let inner = self.shell.slot.get();
             match inner.and_then(|it| it.reply_cache.session_secret()) {
                 Some(secret) => Ok(secret),
                 None => {

@@ -246,6 +246,7 @@ impl WriterThread {
         };
         let (id, gate_state) = (holder.transaction.id, &self.context.gate_state);
         gate_state.open(Ticket {
+            consensus: holder.queue.consensus(),
             leader: holder.leader,
             waiters: Waiters::default(),
         });

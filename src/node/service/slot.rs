@@ -1,0 +1,44 @@
+//! The place through which clients and peers reach a replica.
+//!
+//! A replica enters its slot as the last step of opening, when all its parts exist. Nothing in a
+//! replica refers to the slot, so emptying it releases the replica.
+
+use std::sync::Arc;
+
+use parking_lot::RwLock;
+
+use super::node::Inner;
+
+/// Holds a replica while it is open.
+#[derive(Default)]
+pub(crate) struct Slot(RwLock<SlotState>);
+
+/// The stage of a replica's life.
+#[derive(Clone, Default)]
+pub(crate) enum SlotState {
+    /// The node is looking for its cluster, or recovering its files.
+    #[default]
+    Opening,
+    Open(Arc<Inner>),
+    Closed,
+}
+
+impl Slot {
+    pub(crate) fn state(&self) -> SlotState {
+        self.0.read().clone()
+    }
+
+    /// The replica, if it is open.
+    pub(crate) fn get(&self) -> Option<Arc<Inner>> {
+        match self.state() {
+            SlotState::Open(inner) => Some(inner),
+            SlotState::Opening | SlotState::Closed => None,
+        }
+    }
+
+    pub(crate) fn set(&self, state: SlotState) {
+        // Dropping a replica closes files, which must not happen under the lock.
+        let previous = std::mem::replace(&mut *self.0.write(), state);
+        drop(previous);
+    }
+}
