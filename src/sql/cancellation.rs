@@ -49,6 +49,14 @@ impl CancelToken {
         Self { shared }
     }
 
+    /// Creates a token for a request that may commit at any time.
+    #[must_use]
+    pub fn uncancellable() -> Self {
+        let token = Self::default();
+        token.make_uncancellable();
+        token
+    }
+
     pub(crate) fn time_limit(&self) -> Option<Duration> {
         self.shared.time_limit
     }

@@ -122,4 +122,6 @@ pub use values::{
     Outcome, Parameter, Reply, Request, RequestKind, Rows, Statement, StatementResult, Value,
 };
 pub use violations::ForeignKeyError;
-pub use writer::{BatchResult, Import, SetupError, SqlCommit, Write, Writer, WriterOptions};
+pub use writer::{
+    BatchResult, Import, Member, SetupError, SqlCommit, Write, Writer, WriterOptions,
+};

@@ -125,30 +125,41 @@ pub enum SqlCommit {
 /// Receives the replies of a batch and its last effective `PRAGMA foreign_keys`.
 type BeforeCommit<'a> = &'a dyn Fn(&[Reply], Option<bool>);
 
-/// The requests of a batch and their cancellation tokens. A request without a token always runs.
+/// One request of a batch.
+#[derive(Clone, Copy, Debug)]
+pub struct Member<'a> {
+    program: &'a Write,
+    cancel_token: Option<&'a CancelToken>,
+}
+
+impl<'a> Member<'a> {
+    /// A request without a token always runs.
+    #[must_use]
+    pub const fn new(program: &'a Write, cancel_token: Option<&'a CancelToken>) -> Self {
+        Self {
+            program,
+            cancel_token,
+        }
+    }
+
+    fn is_cancelled(self) -> bool {
+        self.cancel_token.is_some_and(CancelToken::is_cancelled)
+    }
+}
+
 #[derive(Clone, Copy)]
 struct Batch<'a> {
-    requests: &'a [Write],
-    cancel_tokens: &'a [CancelToken],
+    requests: &'a [Member<'a>],
     /// Called with the replies just before the COMMIT.
     before_commit: BeforeCommit<'a>,
 }
 
-impl<'a> Batch<'a> {
+impl Batch<'_> {
     fn head(self, requests: usize) -> Self {
         Self {
             requests: &self.requests[..requests],
             ..self
         }
-    }
-
-    fn cancel_token(self, number: usize) -> Option<&'a CancelToken> {
-        self.cancel_tokens.get(number)
-    }
-
-    fn is_cancelled(self, number: usize) -> bool {
-        self.cancel_token(number)
-            .is_some_and(CancelToken::is_cancelled)
     }
 }
 
@@ -272,27 +283,25 @@ impl Writer {
     /// the batch is empty.
     pub fn run(&mut self, connection: &Connection, batch: &[Request]) -> BatchResult {
         let writes: Vec<_> = batch.iter().cloned().map(Write::from).collect();
-        self.run_cancellable(connection, &writes, &[], &|_, _| {})
+        let members: Vec<_> = writes.iter().map(|it| Member::new(it, None)).collect();
+        self.run_cancellable(connection, &members, &|_, _| {})
     }
 
-    /// Like [`Self::run`], with cancellation. `cancel_tokens` is in request order, and requests
-    /// beyond its end cannot be cancelled. The reply to a cancelled request is an error.
+    /// Like [`Self::run`], with cancellation. The reply to a cancelled request is an error.
     /// `before_commit` is called with the replies just before the COMMIT, except for a request that
     /// runs alone.
     pub fn run_cancellable(
         &mut self,
         connection: &Connection,
-        requests: &[Write],
-        cancel_tokens: &[CancelToken],
+        requests: &[Member<'_>],
         before_commit: BeforeCommit<'_>,
     ) -> BatchResult {
         let batch = Batch {
             requests,
-            cancel_tokens,
             before_commit,
         };
         self.foreign_keys_requested = None;
-        let end = match requests.iter().position(Write::runs_alone) {
+        let end = match requests.iter().position(|it| it.program.runs_alone()) {
             Some(0) => self.run_standalone(connection, batch.head(1)),
             end => self.run_batch(connection, batch.head(end.unwrap_or(requests.len()))),
         };
@@ -439,20 +448,20 @@ impl Writer {
         let mut replies = Vec::with_capacity(batch.requests.len());
         // A request may be preempted only if an earlier request is waiting for the commit.
         let mut has_run = false;
-        for (number, request) in batch.requests.iter().enumerate() {
+        for (number, member) in batch.requests.iter().enumerate() {
             // Temporary objects can be discarded only between transactions.
             let has_used_temp = self.executor.guard.has_used_temp.load(Ordering::Relaxed);
             if has_run && (has_used_temp || started.elapsed() >= self.batch_time_max) {
                 break;
             }
-            if batch.is_cancelled(number) {
+            if member.is_cancelled() {
                 if !skips.requests.contains_key(&number) {
                     skips.add(number, Skip::Request(cancelled_reply()));
                 }
                 replies.push(cancelled_reply());
                 continue;
             }
-            let cancel_token = batch.cancel_token(number);
+            let (request, cancel_token) = (member.program, member.cancel_token);
             self.executor.set_cancel_token(cancel_token);
             self.executor.control.schema_log.request = number;
             let overrun = started + self.batch_time_max * OVERRUN_FACTOR;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::audit::AuditEvent;
-use super::auth::{Credentials, Permission};
+use super::auth::{Credentials, Permission, address_group};
 use super::authorizer::Authorizer;
 use super::logins::LoginError;
 use sql::CancelToken;
@@ -27,6 +27,32 @@ pub(super) struct Login {
     pub(super) error: Option<LoginError>,
     /// The time limit on the node that forwarded the request.
     pub(super) forwarded_time_limit: Option<Duration>,
+}
+
+/// Identifies the clients between which resources are shared fairly. The default is that of the
+/// node's own work.
+#[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
+pub(crate) struct ClientKey {
+    pub(crate) user: UserKey,
+    address: Option<IpAddr>,
+}
+
+/// A hash of the name of an authenticated user. All anonymous clients have the same.
+#[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
+pub(crate) struct UserKey(Option<u64>);
+
+impl ClientKey {
+    pub(crate) fn new(user: Option<&str>, address: Option<IpAddr>) -> Self {
+        Self {
+            user: UserKey(user.map(|name| xxhash_rust::xxh3::xxh3_64(name.as_bytes()))),
+            address: address.map(address_group),
+        }
+    }
+
+    /// The key of the client that the current task serves.
+    pub(crate) fn current() -> Self {
+        CURRENT.try_with(Client::key).unwrap_or_default()
+    }
 }
 
 impl Client {
@@ -60,6 +86,10 @@ impl Client {
         let has_users = self.0.authorizer.has_credential_store();
         let caller = self.caller().filter(|_| has_users)?;
         Some(&caller.username)
+    }
+
+    pub(crate) fn key(&self) -> ClientKey {
+        ClientKey::new(self.user(), self.address())
     }
 
     /// Why the client's credentials were not accepted.

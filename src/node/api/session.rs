@@ -86,17 +86,6 @@ pub(crate) struct TransactionOwner {
     pub(crate) caller: Option<Credentials>,
 }
 
-impl TransactionOwner {
-    /// Whether both have the same user or, without users, the same address.
-    pub(crate) fn is_same_client(&self, other: &Self) -> bool {
-        match (&self.caller, &other.caller) {
-            (Some(own), Some(other)) => own.username == other.username,
-            (None, None) => self.client == other.client,
-            _ => false,
-        }
-    }
-}
-
 /// A random value that all nodes of a cluster share, and that no client learns.
 pub(crate) type SessionSecret = [u8; 32];
 

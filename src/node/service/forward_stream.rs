@@ -16,9 +16,9 @@
 //! [`ForwardedReply`]: crate::peers::forward::ForwardedReply
 //! [`ForwardedRequest`]: crate::peers::forward::ForwardedRequest
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
@@ -30,6 +30,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::yield_now;
 
 use super::peer_error::PeerError;
+use crate::api::client::ClientKey;
 use crate::peers::wire::kind;
 use transport::{FrameReader, FrameWriter, Peer, Priority, TransportError};
 
@@ -44,7 +45,12 @@ pub(crate) struct MalformedFrame;
 
 /// Forwards writes to the current leader.
 #[derive(Default)]
-pub(crate) struct WriteForwarder(Mutex<Option<LeaderStream>>);
+pub(crate) struct WriteForwarder {
+    stream: Mutex<Option<LeaderStream>>,
+    /// The permits of each client that has outstanding writes. Without them, one client could fill
+    /// the stream, and the writes of others would never reach the leader's fair queue.
+    shares: Mutex<BTreeMap<ClientKey, Weak<Semaphore>>>,
+}
 
 /// The stream to one leader.
 #[derive(Clone)]
@@ -109,6 +115,8 @@ impl WriteForwarder {
         let stream = self.stream(peer, node);
         let claim = Claim::default();
         let exchange = async {
+            let share = self.share(ClientKey::current());
+            let _own_permit = share.acquire().await;
             let _permit = stream.permits.acquire().await;
             let number = stream.numbers.fetch_add(1, Ordering::Relaxed);
             let (reply, reply_channel) = oneshot::channel();
@@ -142,10 +150,23 @@ impl WriteForwarder {
         }
     }
 
+    fn share(&self, client: ClientKey) -> Arc<Semaphore> {
+        let mut shares = self.shares.lock();
+        shares
+            .get(&client)
+            .and_then(Weak::upgrade)
+            .unwrap_or_else(|| {
+                shares.retain(|_, share| share.strong_count() > 0);
+                let share = Arc::new(Semaphore::new(CLIENT_WRITES_MAX));
+                shares.insert(client, Arc::downgrade(&share));
+                share
+            })
+    }
+
     /// Returns the stream to `node`, opening it if necessary. The stream to a previous leader
     /// closes once its outstanding writes are done.
     fn stream(&self, peer: &Peer, node: u64) -> LeaderStream {
-        let mut stream = self.0.lock();
+        let mut stream = self.stream.lock();
         let is_same = |stream: &&LeaderStream| {
             stream.node == node && stream.addr == peer.addr() && !stream.commands.is_closed()
         };
@@ -413,7 +434,9 @@ const BODY_BYTES_MAX: usize = 64 << 10;
 /// No more items are added to a frame of this size.
 const FRAME_BYTES: usize = 1 << 20;
 /// The maximum number of outstanding writes per stream. Further writes wait.
-const WRITES_MAX: usize = 1024;
+const WRITES_MAX: usize = 4 * CLIENT_WRITES_MAX;
+/// The same for one client: enough for a full batch.
+const CLIENT_WRITES_MAX: usize = 1024;
 
 #[cfg(test)]
 mod tests {

@@ -23,7 +23,8 @@ use crate::store::reply_cache::CacheLookup;
 use crate::store::transaction::{
     Ending, Location, SegmentGuard, Transaction, TransactionJob, cancelled, lost,
 };
-use crate::store::writer_thread::{Begin, Job};
+use crate::store::write::batch::Begin;
+use crate::store::writer_thread::Job;
 use mutants::{self, Bug};
 use sql::{
     ErrorCode, HeldReader, Reply, Savepoints, Segment, StepError, StepOutcome, StepsError,

@@ -8,6 +8,7 @@
 //! | Modules | Responsibility |
 //! |---|---|
 //! | `write`, `group_commit`, `waiters` | write queue, batching and results |
+//! | `fairness` | sharing the writer and the read connections between clients |
 //! | `writer_thread`, `watches` | all database writes, including checkpoints |
 //! | `gate`, `in_flight`, `proposer` | proposing a batch and waiting for its outcome |
 //! | `apply`, `applied_state`, `chunks` | applying committed entries |
@@ -39,6 +40,7 @@ pub(crate) mod commit_clock;
 pub(crate) mod data_dir;
 pub(crate) mod disk_space;
 pub(crate) mod disk_watch;
+mod fairness;
 mod foreign_keys;
 pub(crate) mod gate;
 pub(crate) mod group_commit;

@@ -46,7 +46,7 @@ use crate::api::session::SessionSecret;
 use crate::store::capture_settings::{self, CaptureSettings, CaptureUpdate};
 use crate::store::commit_clock::CommitClock;
 use crate::store::foreign_keys::ForeignKeys;
-use sql::{Outcome, Reply, StatementResult, Write};
+use sql::{Outcome, Reply, StatementResult};
 use wal::{ClusterId, CommitTime, Delta};
 
 /// The result of looking up an idempotency key.
@@ -408,27 +408,24 @@ pub(crate) fn is_traced(metadata: &[u8]) -> bool {
     MetadataReader(metadata).any(|cached| cached.key.is_traced())
 }
 
-/// Builds the metadata of a batch: one cached reply for each write that has a key.
+/// Builds the metadata of a batch: one cached reply for each write that has a key. A write is
+/// given by its key, whether it is atomic, and its reply.
 ///
 /// A request that was rejected as a whole is omitted, because nothing of it ran. A failed
 /// transaction is omitted if its reply is too long, because an entry without a reply implies that
 /// the write took effect.
-pub(crate) fn batch_metadata(
-    keys: &[Option<IdempotencyKey>],
-    requests: &[Write],
-    replies: &[Reply],
+pub(crate) fn batch_metadata<'a>(
+    writes: impl IntoIterator<Item = (Option<IdempotencyKey>, bool, &'a Reply)>,
 ) -> Vec<u8> {
     let mut metadata = Vec::new();
-    for (number, (key, reply)) in keys.iter().zip(replies).enumerate() {
+    for (key, is_atomic, reply) in writes {
         let (Some(key), None) = (key, &reply.error) else {
             continue;
         };
         let failed = |outcome: &Outcome| matches!(outcome.result, StatementResult::Failed(_));
-        let is_transaction =
-            matches!(requests.get(number), Some(Write::Request(it)) if it.transaction);
         match encode_reply(reply) {
-            None if is_transaction && reply.outcomes.iter().any(failed) => {}
-            encoded => put(&mut metadata, *key, encoded.as_deref()),
+            None if is_atomic && reply.outcomes.iter().any(failed) => {}
+            encoded => put(&mut metadata, key, encoded.as_deref()),
         }
     }
     metadata

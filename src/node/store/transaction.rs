@@ -20,7 +20,7 @@ use super::transactions::{ReaderSlot, Transactions};
 use crate::api::LeaderError;
 use crate::api::active_requests::ActiveRequestReport;
 use crate::api::auth::Permission;
-use crate::api::client::{self, Client};
+use crate::api::client::{self, Client, ClientKey};
 use crate::api::idempotency_key::IdempotencyKey;
 use crate::api::message;
 use crate::api::session::{TransactionId, TransactionOwner};
@@ -109,6 +109,10 @@ impl Transaction {
         }
     }
 
+    pub(crate) fn client_key(&self) -> ClientKey {
+        self.client.as_ref().map(Client::key).unwrap_or_default()
+    }
+
     /// Calls `inspect` with the location, which cannot change meanwhile.
     pub(crate) fn with_location<T>(&self, inspect: impl FnOnce(&mut Location) -> T) -> T {
         inspect(&mut self.state.lock().location)
@@ -154,7 +158,7 @@ impl Transaction {
     pub(crate) fn demote(&self, open: impl FnOnce(ReaderSlot) -> Option<ReadTransaction>) -> bool {
         let slot = |registry: Arc<Transactions>| {
             let free = registry.free_reader_slot();
-            free.or_else(|| registry.evict_reader(&self.owner))
+            free.or_else(|| registry.evict_reader(self.client_key()))
         };
         let Some(reader) = self.registry.upgrade().and_then(slot).and_then(open) else {
             return false;

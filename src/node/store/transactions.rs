@@ -8,8 +8,10 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use super::fairness::largest_holder;
 use super::transaction::{Ending, Location, Transaction, lost, revoked, timed_out};
 use crate::api::RequestError;
+use crate::api::client::ClientKey;
 use crate::api::counters::{Counters, NodeCounter};
 use crate::api::session::{TransactionId, TransactionLimits, TransactionOwner};
 use sql::{ErrorCode, HeldReader};
@@ -121,7 +123,7 @@ impl Transactions {
     /// `Busy` at the deadline, or if too many requests wait.
     pub(crate) async fn wait_reader_slot(
         &self,
-        owner: &TransactionOwner,
+        client: ClientKey,
         deadline: Instant,
     ) -> Result<ReaderSlot, RequestError> {
         let busy = |reason| {
@@ -130,15 +132,18 @@ impl Transactions {
                  (-transaction-max-readers), and {reason}; try again later"
             ))
         };
-        let waiter = self.reader_waiters.try_acquire();
-        let _waiter = waiter.map_err(|_| busy("too many wait (-transaction-max-waiters)"))?;
+        let Ok(_waiter) = self.reader_waiters.try_acquire() else {
+            // Those that wait may all belong to the client that holds the slots.
+            let evicted = self.evict_reader(client);
+            return evicted.ok_or_else(|| busy("too many wait (-transaction-max-waiters)"));
+        };
         let mut freed = pin!(Arc::clone(&self.reader_slots).acquire_owned());
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             if let Ok(slot) = tokio::time::timeout(left.min(EVICT_AFTER), &mut freed).await {
                 return Ok(slot.expect("the semaphore is never closed"));
             }
-            if let Some(slot) = self.evict_reader(owner) {
+            if let Some(slot) = self.evict_reader(client) {
                 return Ok(slot);
             }
             if left <= EVICT_AFTER {
@@ -149,7 +154,7 @@ impl Transactions {
 
     /// Takes the slot of a reader that has exceeded the idle timeout, or else of the client that
     /// has the most. Neither abandoned readers nor one client can therefore block new readers.
-    pub(crate) fn evict_reader(&self, owner: &TransactionOwner) -> Option<ReaderSlot> {
+    pub(crate) fn evict_reader(&self, newcomer: ClientKey) -> Option<ReaderSlot> {
         let evict = |reader: &Transaction, error| {
             let slot = reader.with_location(|location| match location {
                 Location::Reader(reader) => reader.slot.take(),
@@ -164,14 +169,10 @@ impl Transactions {
                 "it was idle while all read connections were in use (-transaction-max-readers)";
             return evict(idlest, timed_out(reason));
         }
-        let count = |owner: &TransactionOwner| {
-            let owned = readers.iter().filter(|it| it.owner.is_same_client(owner));
-            owned.count()
-        };
-        let victim = readers
-            .iter()
-            .max_by_key(|it| (count(&it.owner), it.idle()));
-        let victim = victim.filter(|it| count(&it.owner) > count(owner) + 1);
+        let holdings = readers.iter().map(|it| (it.client_key(), 1));
+        let client = largest_holder(holdings, newcomer, 1)?;
+        let owned = readers.iter().filter(|it| it.client_key() == client);
+        let victim = owned.max_by_key(|it| it.idle());
         let reason = "its client held most of the read connections (-transaction-max-readers)";
         evict(victim?, lost(reason))
     }

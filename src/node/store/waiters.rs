@@ -1,183 +1,104 @@
-//! The client requests that wait for a batch, and the delivery of their results.
+//! The clients that wait for a write, and the delivery of their results.
 
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::sync::oneshot;
 
-use crate::api::LeaderError;
-use crate::api::RequestError;
 use crate::api::client::Client;
 use crate::api::idempotency_key::IdempotencyKey;
+use crate::api::{LeaderError, RequestError};
 use mutants::{self, Bug};
 use sql::{CancelToken, Reply};
 
-/// The result of one write in a batch.
-pub(crate) struct WriteResult {
-    pub(crate) reply: Reply,
-    pub(crate) raft_index: Option<u64>,
-}
+/// The reply to a write, with the index of its log entry if it has one.
+pub(crate) type WriteResult = Result<(Reply, Option<u64>), LeaderError>;
 
-/// The sending side of one request's result.
+/// The client's side of one write.
 pub(crate) struct Waiter {
-    done: oneshot::Sender<Result<WriteResult, LeaderError>>,
-    /// `None` if the request cannot be cancelled.
-    cancel_token: Option<CancelToken>,
-    key: Option<IdempotencyKey>,
-    client: Option<Client>,
-    _permit: Option<Arc<OwnedSemaphorePermit>>,
+    pub(crate) key: Option<IdempotencyKey>,
+    /// The writes of a pipeline share one token.
+    pub(crate) cancel_token: CancelToken,
+    pub(crate) client: Option<Client>,
     /// The runtime on which the client awaits the result.
-    runtime: Handle,
+    pub(crate) runtime: Handle,
+    /// The first result is the one that counts. It comes from the writer thread, or from the
+    /// proposer if the outcome becomes unknown while the proposal is still in flight.
+    done: Mutex<Option<oneshot::Sender<WriteResult>>>,
 }
 
 impl Waiter {
-    /// Creates a waiter bound to the current runtime, and the receiver for its result.
+    /// Creates a waiter for the current client, and the receiver for its result.
     pub(crate) fn new(
-        cancel_token: Option<CancelToken>,
         key: Option<IdempotencyKey>,
-        permit: Option<Arc<OwnedSemaphorePermit>>,
-    ) -> (Self, oneshot::Receiver<Result<WriteResult, LeaderError>>) {
+        cancel_token: &CancelToken,
+    ) -> (Arc<Self>, oneshot::Receiver<WriteResult>) {
         let (done, receiver) = oneshot::channel();
         let waiter = Self {
-            done,
-            cancel_token,
             key,
+            cancel_token: cancel_token.clone(),
             client: Client::current(),
-            _permit: permit,
             runtime: Handle::current(),
+            done: Mutex::new(Some(done)),
         };
-        (waiter, receiver)
+        (Arc::new(waiter), receiver)
     }
 
-    /// The runtime on which the client awaits the result.
-    pub(crate) fn runtime(&self) -> &Handle {
-        &self.runtime
+    pub(crate) fn has_result(&self) -> bool {
+        self.done.lock().is_none()
+    }
+
+    /// Whether both belong to one pipeline.
+    pub(crate) fn is_pipelined_with(&self, other: &Self) -> bool {
+        self.cancel_token.is_same(&other.cancel_token)
+    }
+
+    pub(crate) fn respond(&self, result: WriteResult) {
+        if let Some(done) = self.done.lock().take() {
+            // The client may have disconnected.
+            let _ = done.send(result);
+        }
     }
 }
 
-/// The waiters of a running batch, in request order.
-///
-/// The caller that removes a waiter must deliver its result. That is the writer thread when the
-/// batch ends, or the proposer if the outcome becomes unknown while the proposal is still in
-/// flight.
+/// The waiters of one transaction, in request order.
 #[derive(Clone, Default)]
-pub(crate) struct Waiters(Arc<Mutex<Vec<Waiter>>>);
+pub(crate) struct Waiters(pub(crate) Arc<[Arc<Waiter>]>);
 
 impl Waiters {
-    pub(crate) fn new(waiters: Vec<Waiter>) -> Self {
-        Self(Arc::new(Mutex::new(waiters)))
-    }
-
-    /// The cancellation tokens of the requests, up to the first request that has none.
-    pub(crate) fn cancel_tokens(&self) -> Vec<CancelToken> {
-        self.with(|waiters| {
-            let cancel_tokens = waiters
-                .iter()
-                .map_while(|waiter| waiter.cancel_token.clone());
-            cancel_tokens.collect()
-        })
-    }
-
-    /// The idempotency keys of the requests.
-    pub(crate) fn keys(&self) -> Vec<Option<IdempotencyKey>> {
-        self.with(|waiters| waiters.iter().map(|waiter| waiter.key).collect())
-    }
-
-    /// The clients of the requests.
-    pub(crate) fn clients(&self) -> Vec<Option<Client>> {
-        self.with(|waiters| waiters.iter().map(|waiter| waiter.client.clone()).collect())
-    }
-
-    /// Removes the waiter at offset `number`.
-    pub(crate) fn take_one(&self, number: usize) -> Vec<Waiter> {
-        self.with(|waiters| waiters.drain(number..=number).collect())
-    }
-
-    /// Removes the first `count` waiters.
-    pub(crate) fn take(&self, count: usize) -> Vec<Waiter> {
-        self.with(|waiters| {
-            let later = waiters.split_off(count.min(waiters.len()));
-            std::mem::replace(waiters, later)
-        })
-    }
-
-    /// Removes the leading waiters that were submitted together with `one`. Pipelined writes must
-    /// commit in order, so none of them may run after an earlier one was rejected.
-    pub(crate) fn take_same_client(&self, one: Option<&Waiter>) -> Vec<Waiter> {
-        let Some(cancel_token) = one.and_then(|waiter| waiter.cancel_token.as_ref()) else {
-            return Vec::new();
+    /// Sends each waiter its reply, with one task per runtime. Sent from outside a runtime, every
+    /// reply would wake a runtime thread, which costs more than the delivery itself.
+    pub(crate) fn deliver(&self, replies: Vec<Reply>, raft_index: Option<u64>) {
+        let send = move |results: Vec<(Arc<Waiter>, Reply)>| {
+            for (waiter, reply) in results {
+                waiter.respond(Ok((reply, raft_index)));
+            }
         };
-        let cancel_tokens = self.cancel_tokens();
-        let together = cancel_tokens
-            .iter()
-            .take_while(|other| other.is_same(cancel_token));
-        self.take(together.count())
+        let mut results: Vec<_> = self.0.iter().cloned().zip(replies).collect();
+        while results.len() > 1 {
+            let runtime = results[0].0.runtime.clone();
+            let (here, elsewhere) = results
+                .into_iter()
+                .partition(|(waiter, _)| waiter.runtime.id() == runtime.id());
+            results = elsewhere;
+            runtime.spawn(async move { send(here) });
+        }
+        send(results);
     }
 
-    /// Removes all waiters.
-    pub(crate) fn take_all(&self) -> Vec<Waiter> {
-        self.with(std::mem::take)
+    /// Sends the same error to all waiters.
+    pub(crate) fn fail(&self, error: &LeaderError) {
+        for waiter in self.0.iter() {
+            waiter.respond(Err(error.clone()));
+        }
     }
 
-    /// Tells all waiters that the outcome of the batch is unknown.
+    /// Tells all waiters that the transaction may or may not have committed.
     pub(crate) fn report_unknown(&self, reason: &str) {
-        respond(self.take_all(), || {
-            Err(LeaderError::Rejected(unknown_outcome(reason)))
+        self.fail(&match mutants::is(Bug::UnknownReportedAsRejected) {
+            true => RequestError::NotCommitted(reason.to_owned()).into(),
+            false => RequestError::Unknown(reason.to_owned()).into(),
         });
     }
-
-    fn with<T>(&self, work: impl FnOnce(&mut Vec<Waiter>) -> T) -> T {
-        work(&mut self.0.lock())
-    }
-}
-
-/// Sends each waiter its reply.
-pub(crate) fn deliver(waiters: Vec<Waiter>, replies: Vec<Reply>, raft_index: Option<u64>) {
-    let written = |reply| Ok(WriteResult { reply, raft_index });
-    send(
-        waiters
-            .into_iter()
-            .zip(replies.into_iter().map(written))
-            .collect(),
-    );
-}
-
-/// Sends the same result to all waiters.
-pub(crate) fn respond(waiters: Vec<Waiter>, result: impl Fn() -> Result<WriteResult, LeaderError>) {
-    send(
-        waiters
-            .into_iter()
-            .map(|waiter| (waiter, result()))
-            .collect(),
-    );
-}
-
-/// Delivers results with one task per runtime. Sent from outside a runtime, every result would wake
-/// a runtime thread, which costs more than the delivery itself.
-fn send(mut results: Vec<(Waiter, Result<WriteResult, LeaderError>)>) {
-    while results.len() > 1 {
-        let runtime = results[0].0.runtime.clone();
-        let (here, elsewhere) = results
-            .into_iter()
-            .partition(|(waiter, _)| waiter.runtime.id() == runtime.id());
-        results = elsewhere;
-        runtime.spawn(async move { send_now(here) });
-    }
-    send_now(results);
-}
-
-/// A failed send means that the client has disconnected, and is ignored.
-fn send_now(results: Vec<(Waiter, Result<WriteResult, LeaderError>)>) {
-    for (waiter, result) in results {
-        let _ = waiter.done.send(result);
-    }
-}
-
-/// The error for a batch that may or may not have committed.
-pub(crate) fn unknown_outcome(reason: &str) -> RequestError {
-    if mutants::is(Bug::UnknownReportedAsRejected) {
-        return RequestError::NotCommitted(reason.to_owned());
-    }
-    RequestError::Unknown(reason.to_owned())
 }

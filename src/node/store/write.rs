@@ -1,62 +1,41 @@
-//! The leader's write queue, which executes and proposes requests one batch at a time.
+//! The leader's write queue, from which the writer thread takes one batch at a time.
 //!
 //! While one batch waits for the quorum, the next one fills. This is group commit: all writes that
 //! arrive meanwhile, or during the group-commit delay (see [`GroupCommitDelay`]), share one SQLite
 //! transaction, one log entry, one fsync and one round trip.
 //!
-//! The writer thread takes batches from the queue and delivers the results itself, because thread
-//! wake-ups dominate the cost of a small write. If the requests are slow, the writer splits them
-//! into several time-bounded batches, so that early requests do not wait long for later ones.
-//!
-//! Interactive transactions wait here too, in arrival order. Each has the writer to itself. One
-//! batch runs between two transactions, so that neither kind of write starves.
+//! The writer thread delivers the results itself, because thread wake-ups dominate the cost of a
+//! small write. A batch is bounded in time, and the requests that it has not started by then return
+//! to the queue. Interactive transactions wait here too, and each has the writer to itself. See
+//! [`lanes`] for the order.
 
-mod activity;
-mod conclude;
+pub(crate) mod batch;
+mod lanes;
 
-use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::time::timeout_at;
 
-pub(crate) use activity::Executing;
+use batch::{Batch, Begin, Executed, Outcome, Pending, Turn, waiters_of};
+use lanes::Lanes;
 
 use super::group_commit::GroupCommitDelay;
 use super::proposer::{Consensus, Ticket};
-use super::reply_cache::{CacheLookup, ReplyCache};
 use super::stages::{Stage, Stages};
-use super::waiters::{Waiter, Waiters, deliver, respond};
-use super::writer_thread::{BatchSource, Begin, Job, Load, LoadKind, RunBatch, WriterHandle};
-use crate::api::LeaderError;
+use super::waiters::{Waiter, Waiters, WriteResult};
+use super::writer_thread::{Job, Load, LoadKind, WriterHandle};
 use crate::api::active_requests;
-use crate::api::client;
+use crate::api::client::{self, ClientKey};
 use crate::api::health::Health;
 use crate::api::idempotency_key::IdempotencyKey;
-use crate::api::{NodeOptions, RequestError, SqlResponse};
+use crate::api::{LeaderError, NodeOptions, RequestError, SqlResponse};
+use mutants::{self, Bug};
 use raft::LeaderId;
-use sql::{CancelToken, Reply, SqlCommit, Write};
+use sql::{CancelToken, Reply, Write};
 use transport::BoxFuture;
-
-/// Requests that were submitted together and join the same batch. Usually there is only one.
-struct QueuedWrite {
-    requests: Vec<Write>,
-    bytes: usize,
-    since: Instant,
-    /// Cancels all of the requests together.
-    cancel_token: CancelToken,
-    /// One for each request.
-    waiters: Vec<Waiter>,
-}
-
-/// Why the wait for a write's result ended without one.
-#[derive(Clone, Copy)]
-enum NoResult {
-    TimedOut,
-    /// This node gave up leadership because its disk hangs.
-    Resigned,
-}
 
 /// The write path's view of this node's leadership.
 pub(crate) trait Leadership: Consensus {
@@ -73,88 +52,54 @@ pub(crate) trait Leadership: Consensus {
 
 /// The entry point of the write path.
 pub(crate) struct WriteQueue {
-    state: Mutex<WaitingWrites>,
+    state: Mutex<State>,
     /// The writer thread waits on this during the group-commit delay.
     batch_ready: Condvar,
     /// One permit for each byte that may be queued. Beyond that, writes are rejected.
     capacity: Arc<Semaphore>,
     bytes_max: usize,
     writer_thread: Arc<WriterHandle>,
-    leadership: Arc<dyn Leadership>,
-    /// The election timeout.
+    pub(super) leadership: Arc<dyn Leadership>,
     election_timeout: Duration,
-    reply_cache: Arc<ReplyCache>,
     stages: Arc<Stages>,
     health: Arc<Health>,
 }
 
 #[derive(Default)]
-struct WaitingWrites {
-    writes: VecDeque<QueuedWrite>,
-    /// The transactions that wait for the write lock, each with its share of the queue's capacity
-    /// and the time of its arrival.
-    begins: VecDeque<(Begin, OwnedSemaphorePermit, Instant)>,
-    /// When the running batch started, and its remaining waiters.
+struct State {
+    lanes: Lanes,
+    /// When the running batch started, and its waiters.
     running: Option<(Instant, Waiters)>,
-    /// Whether a transaction has begun since the last batch.
-    is_batch_due: bool,
     /// Whether a `Job::Writes` is queued or running on the writer thread.
     is_scheduled: bool,
     is_closed: bool,
     delay: GroupCommitDelay,
 }
 
-impl BatchSource for WriteQueue {
-    /// Runs on the writer thread.
-    fn run_next(self: Arc<Self>, run: &mut RunBatch<'_>) -> Option<(LeaderId, Begin)> {
-        let begin = self.state.lock().take_begin();
-        if let Some(begin) = begin {
-            self.schedule_next(self.state.lock());
-            let Some(leader) = self.leadership.leading() else {
-                begin.job.finish(Err(LeaderError::NotLeader));
-                return None;
-            };
-            return Some((leader, begin));
-        }
-        self.delay_batch();
-        let started = Instant::now();
-        let (requests, waiters, completed) = self.state.lock().take_batch();
-        if !requests.is_empty() {
-            match self.leadership.leading() {
-                Some(leader) => self.run_batch(leader, requests, waiters, run),
-                None => respond(waiters, || Err(LeaderError::NotLeader)),
-            }
-        }
-        self.stages.record_batch(completed, started.elapsed());
-        let mut state = self.state.lock();
-        state.running = None;
-        let waiting = state.writes.len();
-        state
-            .delay
-            .record_batch(completed, waiting, started.elapsed());
-        self.schedule_next(state);
-        None
-    }
-
-    fn has_waiters(&self) -> bool {
-        self.waiting() > 0
-    }
-
-    fn is_leader(&self, leader: LeaderId) -> bool {
-        self.leadership.is_leader(leader)
-    }
-
-    fn consensus(&self) -> Arc<dyn Consensus> {
-        Arc::clone(&self.leadership) as _
-    }
+/// The state of the write queue at one moment, for the health checks.
+pub(crate) struct Activity {
+    /// Since when the oldest write has been waiting for another. A write counts even if its client
+    /// has given up, or else impatient clients would hide a writer that is stuck.
+    pub(crate) waiting_since: Option<Instant>,
+    /// Whether a batch is executing or committing.
+    pub(crate) has_batch: bool,
+    pub(crate) executing: Option<Executing>,
 }
 
+/// The request whose statements are running.
+pub(crate) struct Executing {
+    /// When its batch started.
+    pub(crate) since: Instant,
+    pub(crate) cancel_token: CancelToken,
+    pub(crate) key: Option<IdempotencyKey>,
+}
+
+/// The clients' side of the queue.
 impl WriteQueue {
     pub(crate) fn new(
         writer_thread: &Arc<WriterHandle>,
         leadership: Arc<dyn Leadership>,
         options: &NodeOptions,
-        reply_cache: &Arc<ReplyCache>,
         stages: &Arc<Stages>,
         health: &Arc<Health>,
     ) -> Arc<Self> {
@@ -167,7 +112,6 @@ impl WriteQueue {
             writer_thread: Arc::clone(writer_thread),
             leadership,
             election_timeout: options.election_timeout(),
-            reply_cache: Arc::clone(reply_cache),
             stages: Arc::clone(stages),
             health: Arc::clone(health),
         })
@@ -177,13 +121,10 @@ impl WriteQueue {
     pub(crate) fn close(&self) {
         let mut state = self.state.lock();
         state.is_closed = true;
-        let writes = (
-            std::mem::take(&mut state.writes),
-            std::mem::take(&mut state.begins),
-        );
+        let lanes = std::mem::take(&mut state.lanes);
         drop(state);
         self.batch_ready.notify_one();
-        drop(writes);
+        drop(lanes);
     }
 
     /// Queues a write and waits for its result. Fails immediately if the queue is full.
@@ -191,305 +132,48 @@ impl WriteQueue {
     /// A timeout or a dropped future cancels the write, unless it may already have committed.
     pub(crate) async fn write(
         self: &Arc<Self>,
-        write: Write,
+        program: Write,
         key: Option<IdempotencyKey>,
         timeout: Duration,
-    ) -> Result<(Reply, Option<u64>), LeaderError> {
-        let mut written = self.write_all(vec![(write, key)], timeout).await?;
-        let missing = || RequestError::NotCommitted("the request was not executed".to_owned());
-        match written.pop().ok_or_else(missing)? {
+    ) -> WriteResult {
+        let mut written = self.write_all(vec![(program, key)], timeout).await?;
+        match written.pop().expect("each write has a result") {
             // Clients expect a JSON error for a failed write.
             Err(LeaderError::Rejected(RequestError::Busy(reason))) => Err(not_committed(reason)),
             written => written,
         }
     }
 
-    /// Queues writes that run in order in one batch, and waits for their results. Each write
-    /// succeeds or fails on its own, but they are cancelled together.
+    /// Queues a pipeline, and waits for its results. The writes run in order, and each succeeds or
+    /// fails on its own, but they are cancelled together.
     pub(crate) async fn write_all(
         self: &Arc<Self>,
-        keyed: Vec<(Write, Option<IdempotencyKey>)>,
+        writes: Vec<(Write, Option<IdempotencyKey>)>,
         timeout: Duration,
-    ) -> Result<Vec<Result<(Reply, Option<u64>), LeaderError>>, LeaderError> {
-        let (requests, keys): (Vec<_>, Vec<_>) = keyed.into_iter().unzip();
-        let bytes = requests.iter().map(Write::weight).sum::<usize>();
-        let permit = Arc::new(self.reserve(bytes)?);
+    ) -> Result<Vec<WriteResult>, LeaderError> {
         let cancel_token = client::cancel_token();
         // If the client disconnects, this future is dropped and the guard cancels the writes.
         let _cancel_on_drop = cancel_token.drop_guard();
         active_requests::set_running_locally(&cancel_token);
-        let waiter = |key| Waiter::new(Some(cancel_token.clone()), key, Some(Arc::clone(&permit)));
-        let (waiters, receivers): (Vec<_>, Vec<_>) = keys.into_iter().map(waiter).unzip();
-        let since = Instant::now();
-        let queued = QueuedWrite {
-            requests,
-            bytes,
-            since,
-            cancel_token: cancel_token.clone(),
-            waiters,
-        };
-        if !self.push(queued) {
-            return Err(LeaderError::NotLeader);
-        }
-        let deadline = tokio::time::Instant::from_std(since) + timeout;
-        let count = receivers.len();
+        let (count, deadline) = (writes.len(), Instant::now() + timeout);
         let mut written = Vec::with_capacity(count);
-        for mut receiver in receivers {
-            let mut result = self.wait(deadline, &mut receiver).await;
-            if matches!(result, Err(NoResult::TimedOut)) && cancel_token.is_uncancellable() {
-                result = self.wait(deadline + COMMIT_GRACE_PERIOD, receiver).await;
-            }
-            let one = match result {
-                Ok(Ok(written)) => written.map(|written| (written.reply, written.raft_index)),
-                // This node is shutting down, and the next leader can run the write.
-                Ok(Err(_)) if cancel_token.cancel() => Err(LeaderError::NotLeader),
-                Ok(Err(_)) => Err(unknown("the node stopped while the write was in progress")),
-                // The writes are cancelled together, so none of the others will run.
-                Err(cause) if cancel_token.cancel() => return Err(self.cancelled(cause, timeout)),
-                Err(cause) => {
-                    // The remaining writes share the token. Their results may now say that they
-                    // were skipped because of this timeout, which the client must not take as
-                    // final.
-                    written.resize(count, Err(self.undecided(cause, timeout)));
+        for receiver in self.push(writes, &cancel_token)? {
+            match self.wait(receiver, &cancel_token, deadline, timeout).await {
+                Ok(result) => written.push(result),
+                // The remaining writes share the token. Their results may now say that they were
+                // skipped because of this timeout, which the client must not take as final.
+                Err(error) if cancel_token.is_uncancellable() => {
+                    written.resize(count, Err(error));
                     break;
                 }
-            };
-            written.push(one);
+                Err(error) => return Err(error),
+            }
         }
         Ok(written)
     }
 
-    /// Waits for a result until the deadline, or until this node resigns.
-    async fn wait<T>(
-        &self,
-        deadline: tokio::time::Instant,
-        result: impl Future<Output = T>,
-    ) -> Result<T, NoResult> {
-        tokio::select! {
-            biased;
-            result = tokio::time::timeout_at(deadline, result) => {
-                result.map_err(|_| NoResult::TimedOut)
-            }
-            () = self.health.disk.wait_resigned() => Err(NoResult::Resigned),
-        }
-    }
-
-    /// The error for a write that has no result and was cancelled in time.
-    fn cancelled(&self, cause: NoResult, timeout: Duration) -> LeaderError {
-        let late = format!("the request did not finish within {timeout:?}");
-        match (cause, self.health.disk.describe()) {
-            (NoResult::Resigned, _) => LeaderError::NotLeader,
-            (NoResult::TimedOut, Some(hung)) => not_committed(format!("on the leader, {hung}")),
-            (NoResult::TimedOut, None) => not_committed(late),
-        }
-    }
-
-    /// The error for a write that has no result and may still commit.
-    fn undecided(&self, cause: NoResult, timeout: Duration) -> LeaderError {
-        match (cause, self.health.disk.describe()) {
-            (NoResult::Resigned, _) => unknown("the leader stepped down because its disk is hung"),
-            (NoResult::TimedOut, Some(hung)) => unknown(format!("on the leader, {hung}")),
-            (NoResult::TimedOut, None) => {
-                unknown(format!("no reply from a quorum within {timeout:?}"))
-            }
-        }
-    }
-
-    fn reserve(&self, bytes: usize) -> Result<OwnedSemaphorePermit, RequestError> {
-        let permits = u32::try_from(bytes.min(self.bytes_max)).expect("capped by the queue");
-        let acquire = || Arc::clone(&self.capacity).try_acquire_many_owned(permits);
-        let permit = acquire().or_else(|_| {
-            // The writes of clients that have gone stay queued while the writer is busy.
-            let mut state = self.state.lock();
-            state.writes.retain(|it| !it.cancel_token.is_cancelled());
-            state.begins.retain(|(it, ..)| !it.is_cancelled());
-            acquire()
-        });
-        let reason = || format!("more than {} MiB are queued", self.bytes_max >> 20);
-        permit.map_err(|_| RequestError::Overloaded(reason()))
-    }
-
-    /// Queues a transaction for the write lock, unless `waiters_max` are waiting already.
-    pub(crate) fn begin(self: &Arc<Self>, begin: Begin, waiters_max: usize) {
-        let permit = self.reserve(begin.job.segment.weight());
-        let mut state = self.state.lock();
-        if state.begins.len() >= waiters_max {
-            state.begins.retain(|(begin, ..)| !begin.is_cancelled());
-        }
-        let rejection = match permit {
-            Err(error) => error.into(),
-            Ok(_) if state.is_closed => LeaderError::NotLeader,
-            Ok(_) if state.begins.len() >= waiters_max => {
-                let reason = format!("-transaction-max-waiters is {waiters_max}");
-                RequestError::Overloaded(reason).into()
-            }
-            Ok(permit) => {
-                state.begins.push_back((begin, permit, Instant::now()));
-                if !state.is_scheduled {
-                    self.schedule_next(state);
-                }
-                return;
-            }
-        };
-        drop(state);
-        begin.job.finish(Err(rejection));
-    }
-
-    /// The number of writes and transactions that wait for the writer.
-    pub(crate) fn waiting(&self) -> usize {
-        let state = self.state.lock();
-        let writes = state
-            .writes
-            .iter()
-            .filter(|it| !it.cancel_token.is_cancelled());
-        let begins = state.begins.iter().filter(|(it, ..)| !it.is_cancelled());
-        writes.count() + begins.count()
-    }
-
-    /// Queues the write. Returns `false` if the queue is closed.
-    fn push(self: &Arc<Self>, queued: QueuedWrite) -> bool {
-        let mut state = self.state.lock();
-        if state.is_closed {
-            return false;
-        }
-        state.writes.push_back(queued);
-        let is_complete = state.delay.is_complete(state.writes.len());
-        let is_scheduled = std::mem::replace(&mut state.is_scheduled, true);
-        drop(state);
-        if is_complete {
-            self.batch_ready.notify_one();
-        }
-        if !is_scheduled {
-            self.schedule();
-        }
-        true
-    }
-
-    /// Submits a job for the next batch, behind the jobs that are already queued.
-    fn schedule(self: &Arc<Self>) {
-        let batches = Arc::clone(self);
-        self.writer_thread.submit(Job::Writes(batches));
-    }
-
-    /// Applies the group-commit delay, if any.
-    fn delay_batch(&self) {
-        let mut state = self.state.lock();
-        let waiting = state.writes.len();
-        // The writes of waiting transactions cannot join the batch.
-        let limit = state.begins.is_empty().then(|| state.delay.begin(waiting));
-        let Some(limit) = limit.flatten() else {
-            return;
-        };
-        let started = Instant::now();
-        let is_missing = |state: &mut WaitingWrites| {
-            !state.is_closed && state.delay.is_incomplete(state.writes.len())
-        };
-        // The batch runs whether it filled up or the delay expired.
-        let _ = self
-            .batch_ready
-            .wait_while_for(&mut state, is_missing, limit);
-        let arrived = state.writes.len().saturating_sub(waiting);
-        state
-            .delay
-            .record_delay(waiting, arrived, started.elapsed());
-    }
-
-    /// Schedules the next batch or transaction, if any is queued.
-    fn schedule_next(self: &Arc<Self>, mut state: MutexGuard<'_, WaitingWrites>) {
-        state.is_scheduled = !state.writes.is_empty() || !state.begins.is_empty();
-        let is_scheduled = state.is_scheduled;
-        drop(state);
-        if is_scheduled {
-            self.schedule();
-        }
-    }
-
-    fn run_batch(
-        self: &Arc<Self>,
-        leader: LeaderId,
-        mut requests: Vec<Write>,
-        waiters: Vec<Waiter>,
-        run: &mut RunBatch<'_>,
-    ) {
-        self.stages.add(Stage::Grouped, requests.len() as u64);
-        let ticket = Ticket {
-            consensus: self.consensus(),
-            leader,
-            waiters: Waiters::new(waiters),
-        };
-        let started = Instant::now();
-        self.state.lock().running = Some((started, ticket.waiters.clone()));
-        loop {
-            let repeated = self.reply_from_cache(&ticket.waiters, &mut requests);
-            if requests.is_empty() {
-                return;
-            }
-            let cancel_tokens = ticket.waiters.cancel_tokens();
-            let Some(mut end) = run(requests, &cancel_tokens, &ticket) else {
-                return respond(ticket.waiters.take_all(), || Err(LeaderError::NotLeader));
-            };
-            requests = std::mem::take(&mut end.rest);
-            requests.extend(repeated);
-            // A rejected transaction has no valid replies, so all waiters receive the error.
-            let waiters = match end.sql_commit {
-                SqlCommit::Done => ticket.waiters.take(end.replies.len()),
-                SqlCommit::Rejected { .. } => {
-                    requests.clear();
-                    ticket.waiters.take_all()
-                }
-            };
-            // Each pipelined write has a time limit of its own, so together they have none.
-            let must_yield = !requests.is_empty() && started.elapsed() >= PIPELINE_TIME_MAX;
-            if end.rejection.is_some() || must_yield {
-                let left_out = ticket.waiters.take_same_client(waiters.last());
-                requests.drain(..left_out.len());
-                let reason = "an earlier pipelined write was not committed, or took too long";
-                respond(left_out, || Err(not_committed(reason)));
-            }
-            self.conclude(leader, waiters, end);
-        }
-    }
-
-    /// Resolves and removes the requests whose idempotency key is already in the reply cache.
-    ///
-    /// If a key occurs twice in the batch, returns the requests from the second occurrence on. They
-    /// must wait until the first occurrence is decided.
-    fn reply_from_cache(&self, waiters: &Waiters, requests: &mut Vec<Write>) -> Vec<Write> {
-        let (mut offset, mut seen_keys) = (0, HashSet::new());
-        let keys = waiters.keys();
-        // Do not run requests whose waiters were already told that the outcome is unknown.
-        requests.truncate(keys.len());
-        for key in keys {
-            let Some(key) = key else {
-                offset += 1;
-                continue;
-            };
-            let result = match self
-                .reply_cache
-                .lookup_request(key, requests[offset].runs_alone())
-            {
-                CacheLookup::Miss if !seen_keys.insert(key.id) => {
-                    return requests.split_off(offset);
-                }
-                CacheLookup::Miss => {
-                    offset += 1;
-                    continue;
-                }
-                CacheLookup::Hit(reply, index) => Ok((reply, index)),
-                CacheLookup::Rejected(rejection) => Err(LeaderError::Rejected(rejection)),
-            };
-            requests.remove(offset);
-            let waiter = waiters.take_one(offset);
-            match result {
-                Ok((reply, index)) => deliver(waiter, vec![reply], Some(index)),
-                Err(rejection) => respond(waiter, || Err(rejection.clone())),
-            }
-        }
-        Vec::new()
-    }
-
-    /// Runs a load as a batch of its own. It bypasses the queue, but the writer thread still
-    /// serializes it with other batches.
+    /// Runs a load as a transaction of its own. It bypasses the queue, but the writer thread still
+    /// serializes it with batches.
     pub(crate) async fn write_alone(
         self: &Arc<Self>,
         leader: LeaderId,
@@ -497,98 +181,359 @@ impl WriteQueue {
         key: Option<IdempotencyKey>,
         timeout: Duration,
         deadline: Instant,
-    ) -> Result<(Reply, Option<u64>), LeaderError> {
+    ) -> WriteResult {
         self.stages.add(Stage::Grouped, 1);
-        // Replacing the database cannot be cancelled, because the copy may commit at any time.
         let cancel_token = match &load.kind {
-            LoadKind::Import(_, cancel_token) => Some(cancel_token.clone()),
-            LoadKind::Database { .. } => None,
+            LoadKind::Import(_, cancel_token) => cancel_token.clone(),
+            // The copy may commit at any time.
+            LoadKind::Database { .. } => CancelToken::uncancellable(),
         };
-        let _cancel_on_drop = cancel_token.as_ref().map(CancelToken::drop_guard);
-        let (waiter, result) = Waiter::new(None, key, None);
-        let ticket = Ticket {
-            consensus: self.consensus(),
-            leader,
-            waiters: Waiters::new(vec![waiter]),
+        let _cancel_on_drop = cancel_token.drop_guard();
+        let (waiter, receiver) = Waiter::new(key, &cancel_token);
+        let waiters = Waiters([waiter].into());
+        let (ticket, queue) = (self.ticket(leader, waiters), Arc::clone(self));
+        self.writer_thread.submit(Job::Load {
+            load,
+            ticket,
+            queue,
+        });
+        self.wait(receiver, &cancel_token, deadline, timeout)
+            .await?
+    }
+
+    /// Queues a transaction for the write lock, of which at most `waiters_max` may wait.
+    pub(crate) fn begin(self: &Arc<Self>, begin: Begin, waiters_max: usize) {
+        let client = begin.job.guard.transaction.client_key();
+        let is_full = |lanes: &Lanes| lanes.begins() >= waiters_max;
+        let full = || overloaded(format!("-transaction-max-waiters is {waiters_max}"));
+        let mut state = self.state.lock();
+        if is_full(&state.lanes) {
+            state.lanes.remove_cancelled();
+        }
+        if is_full(&state.lanes) {
+            state.lanes.evict_begin(client, &full());
+        }
+        let reserved = match is_full(&state.lanes) {
+            true => Err(full()),
+            false => self.reserve(&mut state, client, begin.job.segment.weight()),
         };
-        let waiters = ticket.waiters.clone();
-        // Use a separate task, because the client may disconnect while the proposal is in flight.
-        let queue = Arc::clone(self);
-        tokio::spawn(async move {
-            let (done, end) = oneshot::channel();
-            queue.writer_thread.submit(Job::Load { load, ticket, done });
-            match end.await {
-                Ok(Some(end)) => queue.conclude(leader, waiters.take_all(), end),
-                Ok(None) => respond(waiters.take_all(), || Err(LeaderError::NotLeader)),
-                Err(_) => {
-                    let reason = "the node is stopping";
-                    respond(waiters.take_all(), || Err(unknown(reason)));
+        match reserved {
+            Ok(permit) => {
+                state.lanes.push_begin(begin, permit);
+                self.schedule(state);
+            }
+            Err(error) => begin.job.finish(Err(error)),
+        }
+    }
+
+    /// The number of writes and transactions that wait for the writer.
+    pub(crate) fn waiting(&self) -> usize {
+        self.state.lock().lanes.waiting()
+    }
+
+    pub(crate) fn activity(&self) -> Activity {
+        let state = self.state.lock();
+        let (oldest, running) = (state.lanes.oldest(), state.running.clone());
+        drop(state);
+        let mut activity = Activity {
+            waiting_since: oldest,
+            has_batch: running.is_some(),
+            executing: None,
+        };
+        let Some((since, Waiters(waiters))) = running else {
+            return activity;
+        };
+        let mut waiters = waiters.iter().filter(|it| !it.has_result());
+        let is_running = |it: &CancelToken| it.has_started() && !it.is_uncancellable();
+        if let Some(running) = waiters.clone().find(|it| is_running(&it.cancel_token)) {
+            if waiters.any(|other| !other.is_pipelined_with(running)) {
+                activity.waiting_since = Some(oldest.map_or(since, |it| it.min(since)));
+            }
+            activity.executing = Some(Executing {
+                since,
+                cancel_token: running.cancel_token.clone(),
+                key: running.key,
+            });
+        }
+        activity
+    }
+
+    /// Queues a pipeline for the current client, and returns a receiver for each result.
+    fn push(
+        self: &Arc<Self>,
+        writes: Vec<(Write, Option<IdempotencyKey>)>,
+        cancel_token: &CancelToken,
+    ) -> Result<Vec<oneshot::Receiver<WriteResult>>, LeaderError> {
+        if writes.is_empty() {
+            return Ok(Vec::new());
+        }
+        let (client, since) = (ClientKey::current(), Instant::now());
+        let bytes = writes.iter().map(|(program, _)| program.weight()).sum();
+        let mut state = self.state.lock();
+        let mut reserved = self.reserve(&mut state, client, bytes)?;
+        let pending = |(program, key): (Write, _)| {
+            let (waiter, receiver) = Waiter::new(key, cancel_token);
+            let permit = reserved.split(program.weight().min(reserved.num_permits()));
+            let permit = permit.expect("no more is taken than is left");
+            let pending = Pending {
+                program,
+                waiter,
+                client,
+                since,
+                permit,
+            };
+            (pending, receiver)
+        };
+        let (pipeline, receivers) = writes.into_iter().map(pending).unzip();
+        state.lanes.push_write(pipeline);
+        self.schedule(state);
+        Ok(receivers)
+    }
+
+    /// Reserves capacity, if necessary at the expense of a client that has queued more.
+    fn reserve(
+        &self,
+        state: &mut State,
+        client: ClientKey,
+        bytes: usize,
+    ) -> Result<OwnedSemaphorePermit, LeaderError> {
+        if state.is_closed {
+            return Err(LeaderError::NotLeader);
+        }
+        let bytes = bytes.min(self.bytes_max);
+        let permits = u32::try_from(bytes).expect("capped by the queue");
+        let acquire = || Arc::clone(&self.capacity).try_acquire_many_owned(permits);
+        acquire().or_else(|_| {
+            let full = overloaded(format!("more than {} MiB are queued", self.bytes_max >> 20));
+            state.lanes.remove_cancelled();
+            loop {
+                match acquire() {
+                    Ok(permit) => return Ok(permit),
+                    Err(_) if state.lanes.evict_bytes(client, bytes, &full) => {}
+                    Err(_) => return Err(full),
                 }
             }
-        });
-        match self.wait(deadline.into(), result).await {
-            Ok(Ok(written)) => written.map(|written| (written.reply, written.raft_index)),
-            Ok(Err(_)) => {
-                let reason = "the node stopped while the write was in progress";
-                Err(unknown(reason))
-            }
-            Err(cause) if cancel_token.is_some_and(|cancel_token| cancel_token.cancel()) => {
-                Err(self.cancelled(cause, timeout))
-            }
-            Err(cause) => Err(self.undecided(cause, timeout)),
+        })
+    }
+
+    /// Has the writer thread take a turn, behind its other jobs, if anything is queued.
+    fn schedule(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
+        let is_due = !state.is_scheduled && state.lanes.writes() + state.lanes.begins() > 0;
+        let is_complete = state.delay.is_complete(state.lanes.writes());
+        state.is_scheduled |= is_due;
+        drop(state);
+        if is_complete {
+            self.batch_ready.notify_one();
         }
+        if is_due {
+            self.writer_thread.submit(Job::Writes(Arc::clone(self)));
+        }
+    }
+
+    /// Waits for the result of a write. If there is none by the deadline, or when this node resigns
+    /// or stops, cancels the write and returns what its client can be told.
+    async fn wait(
+        &self,
+        mut receiver: oneshot::Receiver<WriteResult>,
+        cancel_token: &CancelToken,
+        deadline: Instant,
+        timeout: Duration,
+    ) -> Result<WriteResult, LeaderError> {
+        let received = async {
+            match timeout_at(deadline.into(), &mut receiver).await {
+                Err(_) if cancel_token.is_uncancellable() => {
+                    timeout_at((deadline + COMMIT_GRACE_PERIOD).into(), receiver).await
+                }
+                received => received,
+            }
+        };
+        let disk = &self.health.disk;
+        let interruption = tokio::select! {
+            biased;
+            received = received => match received {
+                Ok(Ok(result)) => return Ok(result),
+                Ok(Err(_)) => Some("the node stopped while the write was in progress"),
+                Err(_) => None,
+            },
+            () = disk.wait_resigned() => Some("the leader stepped down because its disk is hung"),
+        };
+        let hung = disk.describe().map(|hung| format!("on the leader, {hung}"));
+        let late = |what| hung.unwrap_or_else(|| format!("{what} within {timeout:?}"));
+        Err(match (interruption, cancel_token.cancel()) {
+            // The next leader can run the write.
+            (Some(_), true) => LeaderError::NotLeader,
+            (Some(reason), false) => RequestError::Unknown(reason.to_owned()).into(),
+            (None, true) => not_committed(late("the request did not finish")),
+            (None, false) => RequestError::Unknown(late("no reply from a quorum")).into(),
+        })
     }
 }
 
-impl WaitingWrites {
-    /// Takes the next transaction, unless it is the turn of a batch.
-    fn take_begin(&mut self) -> Option<Begin> {
-        if std::mem::take(&mut self.is_batch_due) && !self.writes.is_empty() {
-            return None;
+/// The writer thread's side of the queue.
+impl WriteQueue {
+    /// Takes the next transaction or batch. A batch must be ended with [`Self::end_batch`].
+    pub(super) fn next_turn(self: &Arc<Self>) -> Option<Turn> {
+        let mut state = self.state.lock();
+        if let Some(begin) = state.lanes.take_begin() {
+            self.end_turn(state);
+            let Some(leader) = self.leadership.leading() else {
+                begin.job.finish(Err(LeaderError::NotLeader));
+                return None;
+            };
+            return Some(Turn::Begin(leader, begin));
         }
-        let mut begins = std::iter::from_fn(|| self.begins.pop_front());
-        let (begin, ..) = begins.find(|(begin, ..)| !begin.is_cancelled())?;
-        self.is_batch_due = true;
-        Some(begin)
+        self.delay_batch(&mut state);
+        let (requests, since) = (state.lanes.take_writes(), Instant::now());
+        let waiters = waiters_of(&requests);
+        state.running = Some((since, waiters.clone()));
+        drop(state);
+        let Some(leader) = self.leadership.leading() else {
+            waiters.fail(&LeaderError::NotLeader);
+            self.end_turn(self.state.lock());
+            return None;
+        };
+        Some(Turn::Batch(Batch {
+            leader,
+            requests,
+            since,
+            charged_until: since,
+            completed: 0,
+        }))
     }
 
-    /// Takes queued writes up to the batch limits, and returns their requests, their waiters and
-    /// the number of writes. A request that cannot share a transaction (VACUUM) forms its own
-    /// batch.
-    fn take_batch(&mut self) -> (Vec<Write>, Vec<Waiter>, usize) {
-        let (mut bytes, mut requests, mut waiters) = (0, Vec::new(), Vec::new());
-        let mut writes = 0;
-        while let Some(write) = self.writes.front() {
-            let alone = write.requests.iter().any(Write::runs_alone);
-            let full =
-                requests.len() >= BATCH_REQUESTS_MAX || bytes + write.bytes > BATCH_BYTES_MAX;
-            if !requests.is_empty() && (alone || full) {
-                break;
-            }
-            let write = self.writes.pop_front().expect("there is a first one");
-            if write.cancel_token.is_cancelled() {
-                continue;
-            }
-            bytes += write.bytes;
-            writes += 1;
-            requests.extend(write.requests);
-            waiters.extend(write.waiters);
-            if alone {
-                break;
-            }
+    /// The ticket with which the gate proposes the commits of one transaction.
+    pub(super) fn ticket(&self, leader: LeaderId, waiters: Waiters) -> Ticket {
+        Ticket {
+            consensus: Arc::clone(&self.leadership) as _,
+            leader,
+            waiters,
         }
-        (requests, waiters, writes)
+    }
+
+    /// Responds to the requests of `batch` that were executed, and charges their clients. Only the
+    /// requests that have started and were preempted stay in the batch, or they would never finish.
+    pub(super) fn conclude(&self, batch: &mut Batch, executed: Executed) {
+        let (count, now) = (executed.replies.len(), Instant::now());
+        let (ran, rest) = batch.requests.split_at(count);
+        self.stages.add(Stage::Grouped, count as u64);
+        let is_stepwise = matches!(ran, [only] if only.program.runs_alone());
+        let is_pipelined = |a: &Pending, b: &Pending| a.waiter.is_pipelined_with(&b.waiter);
+        batch.completed += ran.chunk_by(is_pipelined).count();
+        // A pipeline commits in order. Each of its writes has a time limit of its own, so together
+        // they have none.
+        let has_failed = matches!(
+            executed.outcome,
+            Outcome::NotCommitted(_) | Outcome::Unknown(_)
+        );
+        let must_stop = has_failed || now - batch.since >= PIPELINE_TIME_MAX;
+        let last = ran.last().filter(|_| must_stop);
+        let is_left_out = |it: &&Pending| last.is_some_and(|last| is_pipelined(last, it));
+        let left_out = rest.iter().take_while(is_left_out).count();
+        let has_started = |it: &&Pending| it.waiter.cancel_token.has_started();
+        let kept = left_out + rest[left_out..].iter().take_while(has_started).count();
+
+        let mut state = self.state.lock();
+        let time = now - std::mem::replace(&mut batch.charged_until, now);
+        for own in ran.chunk_by(|a, b| a.client == b.client) {
+            let share = time.mul_f64(own.len() as f64 / count as f64);
+            state.lanes.usage.charge(own[0].client, share, now);
+        }
+        let unstarted = batch.requests.split_off(count + kept);
+        if !state.is_closed {
+            state.lanes.put_back(unstarted);
+        }
+        drop(state);
+
+        self.respond(batch.leader, batch.take(count), executed, is_stepwise);
+        if left_out > 0 {
+            let reason = "an earlier pipelined write was not committed, or took too long";
+            batch.take(left_out).fail(&not_committed(reason));
+        }
+    }
+
+    /// Ends the turn of a batch whose requests all have an outcome, or have returned to the queue.
+    pub(super) fn end_batch(self: &Arc<Self>, batch: &Batch) {
+        let (completed, elapsed) = (batch.completed, batch.since.elapsed());
+        self.stages.record_batch(completed, elapsed);
+        let mut state = self.state.lock();
+        let waiting = state.lanes.writes();
+        state.delay.record_batch(completed, waiting, elapsed);
+        self.end_turn(state);
+    }
+
+    /// Charges `client` for a transaction that has had the write lock from `since` until now.
+    pub(super) fn end_transaction(&self, client: ClientKey, since: Instant) {
+        self.state.lock().lanes.release(client, since);
+    }
+
+    /// Tells the waiters of a transaction its outcome.
+    ///
+    /// Without a log entry, nothing proves that this node is still the leader, and the replies may
+    /// be stale. They wait until a new heartbeat round confirms the leadership. The same applies to
+    /// a request that `is_stepwise`, which may end with reads after a committed write.
+    pub(super) fn respond(
+        &self,
+        leader: LeaderId,
+        waiters: Waiters,
+        Executed { replies, outcome }: Executed,
+        is_stepwise: bool,
+    ) {
+        let index = match outcome {
+            Outcome::Committed(index) if is_stepwise => Some(index),
+            Outcome::Committed(index) => return waiters.deliver(replies, Some(index)),
+            Outcome::NothingWritten => None,
+            Outcome::NotCommitted(error) => return waiters.fail(&error),
+            Outcome::Unknown(reason) => return waiters.report_unknown(&reason),
+        };
+        let Some(runtime) = waiters.0.first().map(|it| it.runtime.clone()) else {
+            return;
+        };
+        let (leadership, timeout) = (Arc::clone(&self.leadership), self.election_timeout * 2);
+        runtime.spawn(async move {
+            // The node may have been deposed and re-elected, which changes its leader ID.
+            if mutants::is(Bug::EmptyBatchUnconfirmed)
+                || (leadership.confirm(timeout).await && leadership.leading() == Some(leader))
+            {
+                waiters.deliver(replies, index);
+            } else if index.is_some() {
+                waiters.report_unknown("leadership could not be confirmed after a partial commit");
+            } else {
+                waiters.fail(&LeaderError::NotLeader);
+            }
+        });
+    }
+
+    fn end_turn(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
+        (state.running, state.is_scheduled) = (None, false);
+        self.schedule(state);
+    }
+
+    /// Applies the group-commit delay, if any.
+    fn delay_batch(&self, state: &mut MutexGuard<'_, State>) {
+        let waiting = state.lanes.writes();
+        // The writes of waiting transactions cannot join the batch.
+        let limit = (state.lanes.begins() == 0).then(|| state.delay.begin(waiting));
+        let Some(limit) = limit.flatten() else {
+            return;
+        };
+        let started = Instant::now();
+        let is_missing =
+            |state: &mut State| !state.is_closed && state.delay.is_incomplete(state.lanes.writes());
+        // The batch runs whether it filled up or the delay expired.
+        let _ = self.batch_ready.wait_while_for(state, is_missing, limit);
+        let arrived = state.lanes.writes().saturating_sub(waiting);
+        let delayed = started.elapsed();
+        state.delay.record_delay(waiting, arrived, delayed);
     }
 }
 
 /// The error for a write that definitely did not commit.
-fn not_committed(reason: impl Into<String>) -> LeaderError {
-    LeaderError::Rejected(RequestError::NotCommitted(reason.into()))
+pub(super) fn not_committed(reason: impl Into<String>) -> LeaderError {
+    RequestError::NotCommitted(reason.into()).into()
 }
 
-/// The error for a write that may or may not have committed.
-fn unknown(reason: impl Into<String>) -> LeaderError {
-    LeaderError::Rejected(RequestError::Unknown(reason.into()))
+fn overloaded(reason: String) -> LeaderError {
+    RequestError::Overloaded(reason).into()
 }
 
 /// Builds the response of the node that executed a request.
@@ -600,58 +545,8 @@ pub(crate) fn served(reply: Reply, raft_index: Option<u64>, served_by: &str) -> 
     }
 }
 
-/// Enough for thousands of clients. SQLite executes a batch of this size in about a millisecond.
-const BATCH_REQUESTS_MAX: usize = 1024;
-/// Maximum request bytes per batch, which keeps its changed pages near the size of one log entry.
-const BATCH_BYTES_MAX: usize = 4 << 20;
 /// Extra wait for a write that has already executed when it times out. Its batch will end soon, and
 /// a definite outcome is worth the delay.
 const COMMIT_GRACE_PERIOD: Duration = Duration::from_millis(300);
 /// After this time, the remaining writes of a pipeline go back to their sender, which retries them.
 const PIPELINE_TIME_MAX: Duration = Duration::from_secs(1);
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use sql::{Request, RequestKind};
-
-    /// A write with `count` pipelined requests.
-    fn queued(count: usize) -> QueuedWrite {
-        let request = Request {
-            statements: Vec::new(),
-            transaction: false,
-            kind: RequestKind::Execute,
-            statement_timeout: None,
-            qualify_columns: false,
-        };
-        let requests = vec![Write::from(request); count];
-        let waiters = requests
-            .iter()
-            .map(|_| Waiter::new(None, None, None).0)
-            .collect();
-        QueuedWrite {
-            bytes: 1,
-            since: Instant::now(),
-            cancel_token: CancelToken::default(),
-            requests,
-            waiters,
-        }
-    }
-
-    #[tokio::test]
-    async fn pipelined_requests_count_as_one_write() {
-        let mut state = WaitingWrites::default();
-        state.writes.extend([queued(128), queued(1)]);
-        let (requests, waiters, writes) = state.take_batch();
-        assert_eq!((requests.len(), waiters.len(), writes), (129, 129, 2));
-        state
-            .delay
-            .record_batch(writes, 1, Duration::from_millis(1));
-        assert_eq!(
-            state.delay.begin(3),
-            None,
-            "two writes completed and one is queued"
-        );
-        assert!(state.delay.begin(2).is_some());
-    }
-}

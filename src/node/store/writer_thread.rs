@@ -25,57 +25,36 @@ use tokio::sync::oneshot;
 
 pub use checkpoint_error::CheckpointError;
 use checkpoints::CheckpointState;
-pub(crate) use interactive::Begin;
 use interactive::Holder;
 pub(crate) use load::{Load, LoadKind};
 use recorder::Recorder;
 
 use super::chunks::StagedChunks;
-use super::gate::{BatchOutcome, GateState, QuorumGate};
-use super::proposer::{Consensus, Ticket};
+use super::gate::{GateState, QuorumGate};
+use super::proposer::Ticket;
 use super::received_snapshot::ReceivedSnapshot;
 use super::repair::Repairs;
 use super::reply_cache::ReplyCache;
 use super::snapshot::PinnedSnapshot;
 use super::transaction::{TransactionJob, lost};
 use super::watches::{DatabaseStats, WatchSenders};
+use super::write::WriteQueue;
+use crate::api::CheckpointResult;
 use crate::api::counters::{Counters, NodeCounter};
 use crate::api::error::Error;
 use crate::api::health::Health;
-use crate::api::{CheckpointResult, RequestError};
 use crate::store::disk_space::DiskSpace;
 use pages::{Database, DatabaseOptions, PageCheck, PageHashes, StartLock};
-use raft::LeaderId;
 use raft::log::Log;
-use sql::{
-    CancelToken, Readers, ReadersOptions, Reply, STACK_BYTES, SqlCommit, Write, Writer,
-    WriterOptions,
-};
+use sql::{Readers, ReadersOptions, STACK_BYTES, Writer, WriterOptions};
 use wal::{Delta, PageNumber, Position};
-
-/// The result of executing a batch.
-pub(crate) struct BatchResult {
-    /// One reply per executed request. Meaningful only if `sql_commit` is `Done`.
-    pub(crate) replies: Vec<Reply>,
-    /// The requests that have not been executed yet. The writer ends a batch early when its time
-    /// budget is used up, or when too many requests have forced a rollback.
-    pub(crate) rest: Vec<Write>,
-    /// Whether SQLite committed.
-    pub(crate) sql_commit: SqlCommit,
-    /// The outcome of the batch's proposals.
-    pub(crate) batch_outcome: BatchOutcome,
-    /// Whether the batch was a single request whose statements were committed one by one.
-    pub(crate) is_stepwise: bool,
-    /// Why the requests were not executed: a corrupt page (`Corrupt`) or a full disk (`Busy`).
-    pub(crate) rejection: Option<RequestError>,
-}
 
 /// A job for the writer thread. The result, if any, is sent to `done`.
 pub(crate) enum Job {
     /// Checkpoint as far as possible, then stop.
     Close { done: oneshot::Sender<()> },
     /// Run the next batch of queued writes, or begin the next interactive transaction.
-    Writes(Arc<dyn BatchSource>),
+    Writes(Arc<WriteQueue>),
     /// Continue the interactive transaction that holds the write lock.
     Steps(Box<TransactionJob>),
     /// Checkpoint as far as possible now.
@@ -86,7 +65,7 @@ pub(crate) enum Job {
     Load {
         load: Load,
         ticket: Ticket,
-        done: oneshot::Sender<Option<BatchResult>>,
+        queue: Arc<WriteQueue>,
     },
     /// Serve the queued snapshot requests.
     PinSnapshot,
@@ -104,26 +83,6 @@ pub(crate) enum Job {
         done: oneshot::Sender<Result<(), Error>>,
     },
 }
-
-/// Supplies batches of writes to the writer thread.
-pub(crate) trait BatchSource: Send + Sync {
-    /// Executes the next batch with `run` and delivers the results, or returns the transaction that
-    /// is to begin instead.
-    fn run_next(self: Arc<Self>, run: &mut RunBatch<'_>) -> Option<(LeaderId, Begin)>;
-
-    /// Whether any client waits for the writer.
-    fn has_waiters(&self) -> bool;
-
-    /// Whether this node still leads as `leader`.
-    fn is_leader(&self, leader: LeaderId) -> bool;
-
-    /// The cluster to which the commits are proposed.
-    fn consensus(&self) -> Arc<dyn Consensus>;
-}
-
-/// Executes requests as one transaction. Returns `None` if the database does not exist yet.
-pub(crate) type RunBatch<'a> =
-    dyn FnMut(Vec<Write>, &[CancelToken], &Ticket) -> Option<BatchResult> + 'a;
 
 /// The configuration and shared state of the writer thread.
 pub(crate) struct WriterContext {
@@ -293,26 +252,23 @@ impl WriterThread {
     /// A failed send means that the caller has stopped waiting, and is ignored.
     fn work(&mut self, job: Job) {
         match job {
-            Job::Writes(batches) => {
-                let next = Arc::clone(&batches).run_next(&mut |requests, cancel_tokens, ticket| {
-                    let end = self.run_batch(requests, cancel_tokens, ticket);
-                    self.publish_stats();
-                    end
-                });
-                if let Some((leader, begin)) = next {
-                    self.begin_transaction(batches, leader, begin);
-                }
+            Job::Writes(queue) => {
+                self.take_turn(queue);
                 self.checkpoint_when_due();
             }
             Job::Steps(job) => {
                 self.run_steps(*job);
                 self.checkpoint_when_due();
             }
-            Job::Load { load, ticket, done } => {
-                let end = self.run_load(&load, &ticket);
+            Job::Load {
+                load,
+                ticket,
+                queue,
+            } => {
+                let executed = self.run_load(&load, &ticket);
                 drop(load);
                 self.publish_stats();
-                let _ = done.send(end);
+                queue.respond(ticket.leader, ticket.waiters, executed, false);
                 self.checkpoint_when_due();
             }
             Job::Checkpoint { done } => self.checkpoint_now(done),

@@ -1,13 +1,12 @@
 //! Runs requests that contain a VACUUM and therefore cannot share a transaction.
 
-use std::slice;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use rusqlite::{Connection, ffi};
 
 use super::{
-    Batch, BatchResult, SqlCommit, Write, Writer, cancelled_reply, reject_request, scope_of,
+    Batch, BatchResult, Member, SqlCommit, Write, Writer, cancelled_reply, reject_request, scope_of,
 };
 use crate::cancellation::{CancelToken, Transition};
 use crate::run_time::time_limit_exceeded;
@@ -44,10 +43,11 @@ impl Writer {
     /// batches. The request commits in steps, so it is uncancellable from the start. A cancellation
     /// still skips the texts that have not started.
     fn run_texts(&mut self, connection: &Connection, batch: Batch<'_>) -> BatchResult {
-        let [Write::Request(request)] = batch.requests else {
-            unreachable!("the caller passes one request");
+        let member = batch.requests[0];
+        let Write::Request(request) = member.program else {
+            unreachable!("only such a request runs alone");
         };
-        let cancel_token = batch.cancel_token(0);
+        let cancel_token = member.cancel_token;
         let mut reply = Reply::default();
         let rejected = reject_request(&self.executor, request);
         let is_cancelled =
@@ -64,7 +64,7 @@ impl Writer {
         let both_lack_it = |a: &Statement, b: &Statement| !has_vacuum(a) && !has_vacuum(b);
         let exceeded = || limit.filter(|limit| started.elapsed() >= *limit);
         for statements in request.statements.chunk_by(both_lack_it) {
-            if batch.is_cancelled(0) || exceeded().is_some() {
+            if member.is_cancelled() || exceeded().is_some() {
                 reply.error = exceeded().map(|limit| time_limit_exceeded(limit).message);
                 break;
             }
@@ -82,9 +82,8 @@ impl Writer {
                     ..request.clone()
                 });
                 let single = Batch {
-                    requests: slice::from_ref(&single),
+                    requests: &[Member::new(&single, cancel_token)],
                     before_commit: &|_, _| {},
-                    ..batch
                 };
                 let mut end = self.run_batch(connection, single);
                 let step_reply = end.replies.pop().unwrap_or_default();

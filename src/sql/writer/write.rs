@@ -37,6 +37,12 @@ impl Write {
         matches!(self, Self::Request(request) if Writer::runs_alone(request))
     }
 
+    /// Whether a failed statement undoes the whole write.
+    #[must_use]
+    pub const fn is_atomic(&self) -> bool {
+        matches!(self, Self::Request(request) if request.transaction)
+    }
+
     /// Returns the approximate memory use of the write in bytes.
     #[must_use]
     pub fn weight(&self) -> usize {

@@ -40,13 +40,13 @@ const HOLD: Duration = Duration::from_millis(800);
 const MEMORY_BYTES_MAX: u64 = 256 << 20;
 
 /// A client with its own loopback address.
-struct GreedyClient {
+pub(crate) struct GreedyClient {
     address: Ipv4Addr,
     runtime: tokio::runtime::Runtime,
 }
 
 impl GreedyClient {
-    fn new(number: u8) -> Self {
+    pub(crate) fn new(number: u8) -> Self {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         Self {
             address: Ipv4Addr::new(127, 0, 0, number),
@@ -55,7 +55,7 @@ impl GreedyClient {
     }
 
     /// Opens a new connection and sends as much of `bytes` as the node accepts.
-    fn send(&self, node: SocketAddr, bytes: &[u8]) -> TcpStream {
+    pub(crate) fn send(&self, node: SocketAddr, bytes: &[u8]) -> TcpStream {
         let connecting = async {
             let socket = TcpSocket::new_v4().unwrap();
             socket.bind((self.address, 0).into()).unwrap();

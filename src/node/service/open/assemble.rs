@@ -126,7 +126,6 @@ impl<'a> Assembly<'a> {
                 &writer,
                 leadership,
                 &self.shell.options,
-                &reply_cache,
                 &stages,
                 &self.health,
             ),

@@ -121,7 +121,8 @@ impl Runner {
             }
             // A waiting request holds no connection. Its steps have only read, and run again.
             drop((reply, held));
-            slot = Some(Box::pin(transactions.wait_reader_slot(&self.owner, deadline)).await?);
+            slot =
+                Some(Box::pin(transactions.wait_reader_slot(self.client.key(), deadline)).await?);
         }
     }
 

@@ -287,7 +287,7 @@ mod tests {
     use super::super::{CacheLookup, DIRECTORY, ReplyCache, batch_metadata};
     use super::*;
     use crate::api::RequestError;
-    use sql::{Outcome, Reply, Request, RequestKind, StatementResult};
+    use sql::{Outcome, Reply, StatementResult};
     use wal::CommitTime;
 
     fn reply(last_insert_id: i64) -> Reply {
@@ -309,7 +309,7 @@ mod tests {
     }
 
     fn insert(reply_cache: &ReplyCache, name: u32) {
-        let metadata = batch_metadata(&[Some(key(name))], &[], &[reply(name.into())]);
+        let metadata = batch_metadata([(Some(key(name)), false, &reply(name.into()))]);
         assert!(metadata.len() <= 40, "{} bytes in the log", metadata.len());
         reply_cache.insert(name.into(), &metadata, None);
     }
@@ -344,20 +344,9 @@ mod tests {
         let mut long = reply(1);
         long.outcomes = vec![long.outcomes[0].clone(); 1000];
         long.outcomes[999].result = StatementResult::Failed("no such table: t".to_owned());
-        let mut request = Request {
-            statements: Vec::new(),
-            transaction: true,
-            kind: RequestKind::Execute,
-            statement_timeout: None,
-            qualify_columns: false,
-        };
-        let metadata = |request: &Request| {
-            let (keys, replies) = ([Some(key(1))], [long.clone()]);
-            batch_metadata(&keys, &[request.clone().into()], &replies)
-        };
-        assert!(metadata(&request).is_empty(), "it was rolled back");
-        request.transaction = false;
-        reply_cache.insert(9, &metadata(&request), None);
+        let metadata = |is_atomic| batch_metadata([(Some(key(1)), is_atomic, &long)]);
+        assert!(metadata(true).is_empty(), "it was rolled back");
+        reply_cache.insert(9, &metadata(false), None);
         let lookup = reply_cache.lookup(key(1));
         assert!(matches!(
             lookup,

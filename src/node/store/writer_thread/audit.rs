@@ -6,14 +6,13 @@ use crate::store::gate::BatchOutcome;
 use crate::store::in_flight::Discard;
 use sql::SchemaChanges;
 
-/// Logs the changes of a batch, unless it is known that it did not commit. `clients` has one entry
-/// for each request.
-pub(super) fn schema_changes(
+/// Logs the changes of a batch, unless it is known that it did not commit. `client` returns the
+/// client of the request with a given number.
+pub(super) fn schema_changes<'a>(
     changes: &SchemaChanges,
-    clients: &[Option<Client>],
+    client: impl Fn(usize) -> Option<&'a Client>,
     outcome: &BatchOutcome,
 ) {
-    let client = |request: usize| clients.get(request).and_then(Option::as_ref);
     for change in &changes.recorded {
         let kind = match change.is_destructive {
             true => AuditKind::Destruction,

@@ -1,84 +1,82 @@
 //! Executes batches on the writer thread, and retries them after corrupt pages are repaired.
 
 use std::cell::Cell;
+use std::sync::Arc;
 
-use super::super::gate::BatchOutcome;
-use super::super::proposer::Ticket;
-use super::super::repair::wait_for_repair;
-use super::super::reply_cache::batch_metadata;
-use super::{BatchResult, DatabaseState, WriterThread, audit};
-use crate::api::RequestError;
+use super::{DatabaseState, WriterThread, audit};
+use crate::api::{LeaderError, RequestError};
+use crate::store::gate::BatchOutcome;
+use crate::store::in_flight::Discard;
+use crate::store::proposer::Ticket;
+use crate::store::repair::wait_for_repair;
+use crate::store::reply_cache::batch_metadata;
+use crate::store::write::batch::{Executed, Outcome, Pending, Turn, waiters_of};
+use crate::store::write::{WriteQueue, not_committed};
 use pages::CorruptPage;
-use sql::{CancelToken, Reply, SqlCommit, Write};
+use sql::{BatchResult, Member, Reply, SqlCommit};
+
+/// The error is a corrupt page that a transaction has read before it proposed anything.
+pub(super) type Attempt = Result<Executed, CorruptPage>;
 
 impl WriterThread {
-    /// Executes a batch.
-    ///
-    /// A batch that hits a corrupt page is not committed, and runs again once the page is repaired.
-    /// If repair fails, the requests run one by one, so that only those that need the page are
-    /// rejected.
-    pub(super) fn run_batch(
-        &mut self,
-        mut requests: Vec<Write>,
-        cancel_tokens: &[CancelToken],
-        ticket: &Ticket,
-    ) -> Option<BatchResult> {
-        let mut rest = Vec::new();
-        for _ in 0..REPAIR_ATTEMPTS_MAX {
-            let (end, corruption) = self.attempt(&requests, cancel_tokens, ticket)?;
-            let Some(corruption) = corruption.filter(|_| nothing_proposed(&end.batch_outcome))
-            else {
-                return Some(with_rest(end, requests, rest));
-            };
-            if wait_for_repair(&self.context.repairs, corruption) {
-                continue;
+    /// Runs the next batch of `queue`, or begins its next transaction.
+    pub(super) fn take_turn(&mut self, queue: Arc<WriteQueue>) {
+        let mut batch = match queue.next_turn() {
+            Some(Turn::Batch(batch)) => batch,
+            Some(Turn::Begin(leader, begin)) => {
+                return self.begin_transaction(queue, leader, *begin);
             }
-            if requests.len() == 1 {
-                let end = BatchResult {
-                    replies: vec![Reply::default()],
-                    sql_commit: SqlCommit::Done,
-                    rejection: Some(RequestError::Corrupt(
-                        self.context.repairs.explain(corruption),
-                    )),
-                    ..end
-                };
-                return Some(with_rest(end, requests, rest));
-            }
-            rest.splice(0..0, requests.split_off(1));
-        }
-        let end = BatchResult {
-            replies: vec![Reply::default(); requests.len()],
-            rest: Vec::new(),
-            sql_commit: SqlCommit::Done,
-            batch_outcome: BatchOutcome::default(),
-            is_stepwise: false,
-            rejection: Some(RequestError::Corrupt(
-                "the leader keeps finding corrupt pages".to_owned(),
-            )),
+            None => return,
         };
-        Some(with_rest(end, requests, rest))
+        while let ready @ 1.. = batch.reply_from_cache(&self.context.reply_cache) {
+            let executed = self.with_repairs(ready, |thread, count| {
+                let requests = &batch.requests[..count];
+                thread.attempt(queue.ticket(batch.leader, waiters_of(requests)), requests)
+            });
+            self.publish_stats();
+            queue.conclude(&mut batch, executed);
+        }
+        queue.end_batch(&batch);
     }
 
-    fn attempt(
+    /// Calls `attempt` for the first `count` requests, and again after each corrupt page that they
+    /// need has been repaired. If a repair fails, only the first request runs, so that just those
+    /// requests are rejected that need the page.
+    pub(super) fn with_repairs(
         &mut self,
-        requests: &[Write],
-        cancel_tokens: &[CancelToken],
-        ticket: &Ticket,
-    ) -> Option<(BatchResult, Option<CorruptPage>)> {
+        mut count: usize,
+        attempt: impl Fn(&mut Self, usize) -> Attempt,
+    ) -> Executed {
+        let mut reason = "the leader keeps finding corrupt pages".to_owned();
+        for _ in 0..REPAIR_ATTEMPTS_MAX {
+            match attempt(self, count) {
+                Ok(executed) => return executed,
+                Err(page) if wait_for_repair(&self.context.repairs, page) => {}
+                Err(_) if count > 1 => count = 1,
+                Err(page) => {
+                    reason = self.context.repairs.explain(page);
+                    break;
+                }
+            }
+        }
+        Executed::rejected(count, RequestError::Corrupt(reason))
+    }
+
+    /// Runs the first of `requests`, and as many more as fit, as one transaction.
+    fn attempt(&mut self, ticket: Ticket, requests: &[Pending]) -> Attempt {
         let DatabaseState::Open(open) = &mut self.state else {
-            return None;
+            return Ok(Executed::rejected(requests.len(), LeaderError::NotLeader));
         };
-        let is_stepwise = matches!(requests, [request] if request.runs_alone());
+        let is_stepwise = matches!(requests, [request] if request.program.runs_alone());
         // Clear any corruption that earlier work found on this connection.
         let _ = open.database.take_corruption();
-        self.context.gate_state.open(ticket.clone());
+        self.context.gate_state.open(ticket);
         let connection = open.database.connection();
-        let cancel_tokens = &cancel_tokens[..cancel_tokens.len().min(requests.len())];
-        // The waiters may be gone by the end of the batch.
-        let (keys, clients) = (ticket.waiters.keys(), ticket.waiters.clients());
         let is_set = Cell::new(false);
         let annotate = |replies: &[Reply], foreign_keys| {
-            let mut metadata = batch_metadata(&keys, requests, replies);
+            let cached = requests.iter().zip(replies);
+            let cached = cached.map(|(it, reply)| (it.waiter.key, it.program.is_atomic(), reply));
+            let mut metadata = batch_metadata(cached);
             let reply_cache = &self.context.reply_cache;
             is_set.set(
                 reply_cache.add_session_secret(&mut metadata)
@@ -88,14 +86,10 @@ impl WriterThread {
             self.context.gate_state.annotate(metadata);
         };
         let writer = &mut open.writer;
-        let mut end = writer.run_cancellable(connection, requests, cancel_tokens, &annotate);
-        let no_space = end
-            .replies
-            .first()
-            .filter(|_| writer.ran_out_of_space() && !is_stepwise);
-        let rejection = no_space
-            .and_then(|reply| reply.error.clone())
-            .map(RequestError::Busy);
+        let members = requests.iter();
+        let members = members.map(|it| Member::new(&it.program, Some(&it.waiter.cancel_token)));
+        let mut end = writer.run_cancellable(connection, &members.collect::<Vec<_>>(), &annotate);
+        let is_full = writer.ran_out_of_space() && !is_stepwise;
         if is_stepwise || self.context.gate_state.has_metadata() {
             // After a failed COMMIT the metadata still reports the rolled-back requests as
             // successful. A stepwise request has no metadata yet.
@@ -103,43 +97,67 @@ impl WriterThread {
         }
         // A write that changed nothing could change something when retried, so its idempotency key
         // must be committed anyway.
-        let is_named = keys.iter().flatten().any(|key| !key.is_generated());
+        let mut keys = requests.iter().filter_map(|it| it.waiter.key);
+        let is_named = keys.any(|key| !key.is_generated());
         if (is_named || is_set.get())
             && end.sql_commit == SqlCommit::Done
             && self.context.gate_state.has_metadata()
         {
             end.sql_commit = writer.touch(connection);
         }
-        let changes = writer.take_schema_changes();
-        let corruption = open.database.take_corruption();
-        let end = BatchResult {
-            replies: end.replies,
-            rest: Vec::new(),
-            sql_commit: end.sql_commit,
-            batch_outcome: self.context.gate_state.close(),
-            is_stepwise,
-            rejection,
-        };
-        audit::schema_changes(&changes, &clients, &end.batch_outcome);
-        Some((end, corruption))
+        if end.sql_commit != SqlCommit::Done {
+            end.replies.resize(requests.len(), Reply::default());
+        }
+        let (changes, corruption) = (
+            writer.take_schema_changes(),
+            open.database.take_corruption(),
+        );
+        let proposals = self.context.gate_state.close();
+        let client = |number: usize| requests.get(number)?.waiter.client.as_ref();
+        audit::schema_changes(&changes, client, &proposals);
+        judge(end, proposals, corruption, is_full)
     }
 }
 
-/// Whether the batch made no proposal.
-pub(super) fn nothing_proposed(batch_outcome: &BatchOutcome) -> bool {
-    batch_outcome.committed.is_none() && batch_outcome.discarded.is_none()
-}
-
-/// Fills `end.rest` with the requests that have no reply, followed by those in `left_out`.
-fn with_rest(end: BatchResult, mut requests: Vec<Write>, left_out: Vec<Write>) -> BatchResult {
-    let mut rest = match end.sql_commit {
-        SqlCommit::Done => requests.split_off(end.replies.len().min(requests.len())),
-        // Every waiter receives the error, so no request remains to be run.
-        SqlCommit::Rejected { .. } => return end,
+/// Derives the outcome of a transaction from what SQLite and the gate report. `is_full` means that
+/// it was rolled back for lack of disk space.
+pub(super) fn judge(
+    BatchResult {
+        replies,
+        sql_commit,
+    }: BatchResult,
+    proposals: BatchOutcome,
+    corruption: Option<CorruptPage>,
+    is_full: bool,
+) -> Attempt {
+    if let Some(page) = corruption.filter(|_| proposals == BatchOutcome::default()) {
+        return Err(page);
+    }
+    let first = replies.first().filter(|_| is_full);
+    if let Some(reason) = first.and_then(|reply| reply.error.clone()) {
+        return Ok(Executed::rejected(
+            replies.len(),
+            RequestError::Busy(reason),
+        ));
+    }
+    let unknown = |reason: &str| Outcome::Unknown(reason.to_owned());
+    let outcome = match (sql_commit, proposals.committed, proposals.discarded) {
+        (SqlCommit::Done, Some(position), None) => Outcome::Committed(position.index),
+        (SqlCommit::Done, None, None) => Outcome::NothingWritten,
+        (_, None, None) => Outcome::NotCommitted(not_committed("SQLite rolled back the batch")),
+        (_, None, Some(Discard::NotCommitted(reason))) => {
+            tracing::debug!(reason, "batch was not committed; rerouting its requests");
+            Outcome::NotCommitted(LeaderError::NotLeader)
+        }
+        (_, None, Some(Discard::Unknown(reason))) => Outcome::Unknown(reason),
+        // Only a request that contains VACUUM can be partly committed.
+        (_, Some(_), None) => unknown("only part of the request was committed"),
+        (_, Some(_), Some(_)) => {
+            unknown("leadership was lost between two statements of the request")
+        }
     };
-    rest.extend(left_out);
-    BatchResult { rest, ..end }
+    Ok(Executed { replies, outcome })
 }
 
 /// Maximum number of page repairs that one batch waits for.
-pub(super) const REPAIR_ATTEMPTS_MAX: usize = 16;
+const REPAIR_ATTEMPTS_MAX: usize = 16;

@@ -15,46 +15,30 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use super::{BatchSource, DatabaseState, Job, WriterThread, audit};
+use super::{DatabaseState, Job, WriterThread, audit};
 use crate::api::counters::NodeCounter;
 use crate::store::in_flight::Discard;
-use crate::store::proposer::Ticket;
 use crate::store::reply_cache::{REPLY_BYTES_MAX, batch_metadata};
 use crate::store::transaction::{
     Ending, ReadTransaction, Transaction, TransactionJob, cancelled, lost, timed_out,
 };
 use crate::store::waiters::Waiters;
+use crate::store::write::WriteQueue;
+use crate::store::write::batch::Begin;
 use mutants::{self, Bug};
 use raft::LeaderId;
 use sql::{
-    ErrorCode, Progress, Reply, Savepoints, SessionState, SqlCommit, StepError, StepOutcome,
-    StepResult, Stop,
+    ErrorCode, Progress, Reply, SessionState, SqlCommit, StepError, StepOutcome, StepResult, Stop,
 };
-use wal::Position;
-
-/// A transaction that waits for the write lock, with the steps to run once it has the lock.
-pub(crate) struct Begin {
-    pub(crate) job: TransactionJob,
-    /// For a demoted transaction, its levels and the last data entry in its snapshot.
-    pub(crate) resumed: Option<(Savepoints, Position)>,
-    /// The limit for one pause between requests while others wait.
-    pub(crate) idle_timeout: Duration,
-    /// The limit for the sum of those pauses.
-    pub(crate) hold_timeout: Duration,
-}
-
-impl Begin {
-    pub(crate) fn is_cancelled(&self) -> bool {
-        self.job.guard.cancel_token.is_cancelled()
-    }
-}
 
 /// The transaction that holds the write lock.
 pub(super) struct Holder {
     transaction: Arc<Transaction>,
     /// The only leadership under which the transaction can commit.
     leader: LeaderId,
-    queue: Arc<dyn BatchSource>,
+    queue: Arc<WriteQueue>,
+    /// When it got the lock.
+    since: Instant,
     state: SessionState,
     idle_timeout: Duration,
     hold_timeout: Duration,
@@ -91,7 +75,7 @@ impl WriterThread {
             return postponed.map_or_else(|| queue.recv_timeout(self.step_timeout()), Ok);
         }
         let is_waiting = |job: &Job| match job {
-            Job::Writes(queue) => queue.has_waiters(),
+            Job::Writes(queue) => queue.waiting() > 0,
             job => matches!(job, Job::Load { .. }),
         };
         let (has_waiters, since) = (self.postponed.iter().any(is_waiting), Instant::now());
@@ -120,7 +104,7 @@ impl WriterThread {
         holder.idle_current += blocked.unwrap_or_default();
         if holder.transaction.ending().is_some() {
             self.release_write_lock();
-        } else if !holder.queue.is_leader(holder.leader) {
+        } else if !holder.queue.leadership.is_leader(holder.leader) {
             self.abort_transaction(lost(LEADER_CHANGED));
         } else if let Some(reason) = holder.exceeded_limit() {
             let (owner, age) = (
@@ -165,7 +149,7 @@ impl WriterThread {
     /// Gives the write lock to a transaction, and runs its first steps.
     pub(super) fn begin_transaction(
         &mut self,
-        queue: Arc<dyn BatchSource>,
+        queue: Arc<WriteQueue>,
         leader: LeaderId,
         begin: Begin,
     ) {
@@ -190,6 +174,7 @@ impl WriterThread {
             transaction,
             leader,
             queue,
+            since: Instant::now(),
             state,
             idle_timeout: begin.idle_timeout,
             hold_timeout: begin.hold_timeout,
@@ -245,23 +230,20 @@ impl WriterThread {
             return Ending::Aborted(cancelled());
         };
         let (id, gate_state) = (holder.transaction.id, &self.context.gate_state);
-        gate_state.open(Ticket {
-            consensus: holder.queue.consensus(),
-            leader: holder.leader,
-            waiters: Waiters::default(),
-        });
+        gate_state.open(holder.queue.ticket(holder.leader, Waiters::default()));
         let keys = [id.commit_key(), id.results_key(job.sequence, &job.segment)].map(Some);
         // Without cached results, a retry learns only that the transaction committed.
         let fits =
             progress.result_bytes <= REPLY_BYTES_MAX && !self.context.reply_cache.is_half_full();
         let results = fits.then(|| progress.clone().into());
         let replies: Vec<_> = std::iter::once(Reply::default()).chain(results).collect();
-        let mut metadata = batch_metadata(&keys, &[], &replies);
+        let cached = keys.into_iter().zip(&replies);
+        let mut metadata = batch_metadata(cached.map(|(key, reply)| (key, false, reply)));
         self.context.reply_cache.add_capture_settings(&mut metadata);
         gate_state.annotate(metadata);
         let committed = open.writer.commit_interactive(open.database.connection());
-        let (outcome, client) = (gate_state.close(), holder.transaction.client.clone());
-        audit::schema_changes(&open.writer.take_schema_changes(), &[client], &outcome);
+        let (outcome, client) = (gate_state.close(), holder.transaction.client.as_ref());
+        audit::schema_changes(&open.writer.take_schema_changes(), |_| client, &outcome);
         match (committed, outcome.discarded) {
             (_, Some(Discard::Unknown(_))) => Ending::Unknown,
             (_, Some(Discard::NotCommitted(_))) => Ending::Aborted(lost(LEADER_CHANGED)),
@@ -282,7 +264,10 @@ impl WriterThread {
     }
 
     fn release_write_lock(&mut self) {
-        self.holder = None;
+        if let Some(holder) = self.holder.take() {
+            let client = holder.transaction.client_key();
+            holder.queue.end_transaction(client, holder.since);
+        }
         if let DatabaseState::Open(open) = &mut self.state {
             open.writer.end_interactive(open.database.connection());
         }

@@ -5,17 +5,15 @@ use std::sync::Arc;
 
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::super::gate::BatchOutcome;
 use super::super::proposer::Ticket;
-use super::super::repair::wait_for_repair;
 use super::super::reply_cache::{CacheLookup, batch_metadata};
 use super::super::scratch::Scratch;
 use super::super::upload::Upload;
-use super::batches::{REPAIR_ATTEMPTS_MAX, nothing_proposed};
-use super::{BatchResult, DatabaseState, WriterThread, audit};
-use crate::api::RequestError;
+use super::batches::{Attempt, judge};
+use super::{DatabaseState, WriterThread, audit};
+use crate::api::LeaderError;
 use crate::api::audit::AuditKind;
-use pages::CorruptPage;
+use crate::store::write::batch::{Executed, Outcome};
 use sql::{CancelToken, Import, Reply, SqlCommit};
 
 /// A load that is ready to be applied.
@@ -48,51 +46,28 @@ impl LoadKind {
 
 impl WriterThread {
     /// Runs a load, and runs it again after each corrupt page that it needs has been repaired.
-    pub(super) fn run_load(&mut self, load: &Load, ticket: &Ticket) -> Option<BatchResult> {
+    pub(super) fn run_load(&mut self, load: &Load, ticket: &Ticket) -> Executed {
         // An earlier attempt may have committed while this one was being prepared.
-        let key = ticket.waiters.keys().first().copied().flatten();
-        if let Some(CacheLookup::Hit(reply, _)) =
-            key.map(|key| self.context.reply_cache.lookup(key))
-        {
-            return Some(batch_result(
-                vec![reply],
-                SqlCommit::Done,
-                BatchOutcome::default(),
-            ));
-        }
-        let mut attempts = 0;
-        loop {
-            let (end, corruption) = self.attempt_load(&load.kind, ticket)?;
-            let Some(corruption) = corruption.filter(|_| nothing_proposed(&end.batch_outcome))
-            else {
-                return Some(end);
-            };
-            attempts += 1;
-            if attempts == REPAIR_ATTEMPTS_MAX
-                || !wait_for_repair(&self.context.repairs, corruption)
-            {
-                let rejection = Some(RequestError::Corrupt(
-                    self.context.repairs.explain(corruption),
-                ));
-                return Some(BatchResult { rejection, ..end });
-            }
+        let key = ticket.waiters.0[0].key;
+        match key.map(|key| self.context.reply_cache.lookup(key)) {
+            Some(CacheLookup::Hit(reply, _)) => Executed {
+                replies: vec![reply],
+                outcome: Outcome::NothingWritten,
+            },
+            _ => self.with_repairs(1, |thread, _| thread.attempt_load(&load.kind, ticket)),
         }
     }
 
-    fn attempt_load(
-        &mut self,
-        kind: &LoadKind,
-        ticket: &Ticket,
-    ) -> Option<(BatchResult, Option<CorruptPage>)> {
+    fn attempt_load(&mut self, kind: &LoadKind, ticket: &Ticket) -> Attempt {
         let DatabaseState::Open(open) = &mut self.state else {
-            return None;
+            return Ok(Executed::rejected(1, LeaderError::NotLeader));
         };
         let _ = open.database.take_corruption();
-        let (gate_state, keys) = (&self.context.gate_state, ticket.waiters.keys());
-        let client = ticket.waiters.clients().pop().flatten();
+        let (gate_state, waiter) = (&self.context.gate_state, &ticket.waiters.0[0]);
+        let (key, client) = (waiter.key, waiter.client.as_ref());
         gate_state.open(ticket.clone());
         let annotate = |replies: &[Reply]| {
-            let mut metadata = batch_metadata(&keys, &[], replies);
+            let mut metadata = batch_metadata(replies.iter().map(|reply| (key, false, reply)));
             self.context.reply_cache.add_load_marker(&mut metadata);
             gate_state.annotate(metadata);
         };
@@ -115,7 +90,7 @@ impl WriterThread {
                     .writer
                     .import(connection, import, cancel_token, &annotate);
                 // A load that changed nothing must still record its idempotency key.
-                let is_named = keys.iter().flatten().any(|key| !key.is_generated());
+                let is_named = key.is_some_and(|key| !key.is_generated());
                 let is_done = end.sql_commit == SqlCommit::Done
                     && end.replies.iter().all(|reply| reply.error.is_none());
                 if is_named && is_done && gate_state.has_metadata() {
@@ -124,29 +99,10 @@ impl WriterThread {
                 (end, open.database.take_corruption())
             }
         };
-        let mut end = batch_result(end.replies, end.sql_commit, gate_state.close());
-        let outcome = &end.batch_outcome;
-        audit::record(client.as_ref(), AuditKind::Load, kind.action(), outcome);
-        audit::schema_changes(&open.writer.take_schema_changes(), &[client], outcome);
-        if matches!(kind, LoadKind::Import(..)) && open.writer.ran_out_of_space() {
-            let error = end.replies.first().and_then(|reply| reply.error.clone());
-            end.rejection = error.map(RequestError::Busy);
-        }
-        Some((end, corruption))
-    }
-}
-
-fn batch_result(
-    replies: Vec<Reply>,
-    sql_commit: SqlCommit,
-    batch_outcome: BatchOutcome,
-) -> BatchResult {
-    BatchResult {
-        replies,
-        rest: Vec::new(),
-        sql_commit,
-        batch_outcome,
-        is_stepwise: false,
-        rejection: None,
+        let proposals = gate_state.close();
+        audit::record(client, AuditKind::Load, kind.action(), &proposals);
+        audit::schema_changes(&open.writer.take_schema_changes(), |_| client, &proposals);
+        let is_full = matches!(kind, LoadKind::Import(..)) && open.writer.ran_out_of_space();
+        judge(end, proposals, corruption, is_full)
     }
 }

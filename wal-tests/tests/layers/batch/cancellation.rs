@@ -6,7 +6,7 @@ use rusqlite::Connection;
 use sql::{CancelToken, Request, RequestKind};
 
 use crate::batch::fixture::{
-    FOO, Fixture, execute, results, statement, transaction, writes, written,
+    FOO, Fixture, execute, members, results, statement, transaction, writes, written,
 };
 
 /// Writes until it is interrupted.
@@ -68,8 +68,7 @@ fn cancelled_request_rolls_back_only_itself() {
         let canceller = cancel_when_running(&cancel_tokens[1]);
         let end = fixture.writer.run_cancellable(
             &fixture.connection,
-            &writes(&batch),
-            &cancel_tokens,
+            &members(&writes(&batch), &cancel_tokens),
             &|_, _| {},
         );
         assert!(
@@ -112,8 +111,7 @@ fn error_is_discarded_with_conflicting_row() {
     };
     let run = fixture.writer.run_cancellable(
         &fixture.connection,
-        &writes(&batch),
-        &cancel_tokens,
+        &members(&writes(&batch), &cancel_tokens),
         &|_, _| {},
     );
     assert_eq!(
@@ -143,8 +141,7 @@ fn many_cancellations_need_bounded_reruns() {
     let canceller = cancel_when_running(&cancel_tokens[1]);
     let end = fixture.writer.run_cancellable(
         &fixture.connection,
-        &writes(&batch),
-        &cancel_tokens,
+        &members(&writes(&batch), &cancel_tokens),
         &|_, _| {},
     );
     assert!(canceller.join().unwrap());
@@ -172,8 +169,7 @@ fn request_cancelled_before_start_does_not_run() {
         let cancel_tokens = [cancel_token.clone()];
         let end = fixture.writer.run_cancellable(
             &fixture.connection,
-            &writes(&batch),
-            &cancel_tokens,
+            &members(&writes(&batch), &cancel_tokens),
             &|_, _| {},
         );
         assert_eq!(end.replies.len(), 1);
@@ -205,8 +201,7 @@ fn partially_committed_request_cannot_be_undone() {
     let cancel_tokens = [cancel_token];
     let end = fixture.writer.run_cancellable(
         &fixture.connection,
-        &writes(&batch),
-        &cancel_tokens,
+        &members(&writes(&batch), &cancel_tokens),
         &|_, _| {},
     );
     assert!(

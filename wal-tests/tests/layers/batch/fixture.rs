@@ -192,3 +192,12 @@ const LONG_BATCH_TIME: Duration = Duration::from_secs(60);
 pub(crate) fn writes(requests: &[Request]) -> Vec<sql::Write> {
     requests.iter().cloned().map(Into::into).collect()
 }
+
+/// Pairs writes with tokens. Those beyond the last token cannot be cancelled.
+pub(crate) fn members<'a>(
+    writes: &'a [sql::Write],
+    cancel_tokens: &'a [sql::CancelToken],
+) -> Vec<sql::Member<'a>> {
+    let member = |(number, write)| sql::Member::new(write, cancel_tokens.get(number));
+    writes.iter().enumerate().map(member).collect()
+}

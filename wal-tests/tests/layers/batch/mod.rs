@@ -9,7 +9,7 @@
 mod aborts;
 mod cancellation;
 mod faults;
-mod fixture;
+pub(crate) mod fixture;
 mod isolation;
 mod random;
 mod schemas;

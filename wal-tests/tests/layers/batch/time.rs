@@ -8,7 +8,7 @@ use std::time::Duration;
 use rusqlite::functions::FunctionFlags;
 use sql::{CancelToken, Request};
 
-use crate::batch::fixture::{FOO, Fixture, execute, results, writes, written};
+use crate::batch::fixture::{FOO, Fixture, execute, members, results, writes, written};
 
 /// A batch whose requests can count their own runs and cancel each other.
 struct CountingBatch {
@@ -62,8 +62,11 @@ impl CountingBatch {
         let batch: Vec<Request> = (0..4).map(insert).collect();
         let connection = &self.fixture.connection;
         let writer = &mut self.fixture.writer;
-        let end =
-            writer.run_cancellable(connection, &writes(&batch), &self.cancel_tokens, &|_, _| {});
+        let end = writer.run_cancellable(
+            connection,
+            &members(&writes(&batch), &self.cancel_tokens),
+            &|_, _| {},
+        );
         assert_eq!(end.replies.len(), 4);
         [0, 1, 2, 3].map(|request| self.runs[request].load(Ordering::Relaxed))
     }
@@ -134,10 +137,11 @@ fn endless_request_does_not_block_earlier_ones() {
             cancel_token.cancel()
         });
         let connection = &fixture.connection;
-        let end =
-            fixture
-                .writer
-                .run_cancellable(connection, &writes(&batch), &cancel_tokens, &|_, _| {});
+        let end = fixture.writer.run_cancellable(
+            connection,
+            &members(&writes(&batch), &cancel_tokens),
+            &|_, _| {},
+        );
         assert!(
             !cancel_tokens[1].is_cancelled(),
             "only the watchdog ended the batch"

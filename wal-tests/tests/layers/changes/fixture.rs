@@ -85,8 +85,11 @@ impl Leader {
     /// Runs a prefix of `batch` as one group commit.
     pub(super) fn run(&mut self, batch: &[Write]) -> BatchResult {
         let connection = self.database.connection();
-        self.writer
-            .run_cancellable(connection, batch, &[], &|_, _| {})
+        self.writer.run_cancellable(
+            connection,
+            &crate::batch::fixture::members(batch, &[]),
+            &|_, _| {},
+        )
     }
 
     /// Runs an interactive transaction, one statement per request, until it ends.

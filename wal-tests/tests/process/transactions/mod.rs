@@ -1,6 +1,7 @@
 //! The behaviour of interactive transactions and of libSQL streams, as clients observe it.
 
 mod differential;
+mod fairness;
 mod isolation;
 mod limits;
 mod migrations;

@@ -1,0 +1,119 @@
+//! What the writer thread takes from the queue, and what it reports back.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::sync::OwnedSemaphorePermit;
+
+use crate::api::LeaderError;
+use crate::api::client::ClientKey;
+use crate::store::reply_cache::{CacheLookup, ReplyCache};
+use crate::store::transaction::TransactionJob;
+use crate::store::waiters::{Waiter, Waiters};
+use raft::LeaderId;
+use sql::{Reply, Savepoints, Write};
+use wal::Position;
+
+/// The next use of the writer.
+pub(crate) enum Turn {
+    Batch(Batch),
+    Begin(LeaderId, Box<Begin>),
+}
+
+/// A write request, with all that is needed to run it and to respond to it.
+pub(crate) struct Pending {
+    pub(crate) program: Write,
+    pub(crate) waiter: Arc<Waiter>,
+    pub(super) client: ClientKey,
+    pub(super) since: Instant,
+    /// Its share of the queue's capacity, in bytes.
+    pub(super) permit: OwnedSemaphorePermit,
+}
+
+/// A transaction that waits for the write lock, with the steps to run once it has the lock.
+pub(crate) struct Begin {
+    pub(crate) job: TransactionJob,
+    /// For a demoted transaction, its levels and the last data entry in its snapshot.
+    pub(crate) resumed: Option<(Savepoints, Position)>,
+    /// The limit for one pause between requests while others wait.
+    pub(crate) idle_timeout: Duration,
+    /// The limit for the sum of those pauses.
+    pub(crate) hold_timeout: Duration,
+}
+
+/// Requests that share one SQLite transaction, as far as its time budget allows.
+pub(crate) struct Batch {
+    /// The only leadership under which they can commit.
+    pub(crate) leader: LeaderId,
+    /// The requests that have no outcome yet.
+    pub(crate) requests: Vec<Pending>,
+    pub(super) since: Instant,
+    /// Until when its time has been charged to clients.
+    pub(super) charged_until: Instant,
+    /// The number of writes that have an outcome. A pipeline counts as one.
+    pub(super) completed: usize,
+}
+
+/// What became of a transaction.
+#[derive(Debug)]
+pub(crate) enum Outcome {
+    /// A quorum has committed it at this log index.
+    Committed(u64),
+    /// It ran and changed nothing, so it has no log entry.
+    NothingWritten,
+    /// It has had no effect, and never will.
+    NotCommitted(LeaderError),
+    /// It may have had an effect, or may still have one, for this reason.
+    Unknown(String),
+}
+
+/// The result of running the first requests of a batch, or a load.
+pub(crate) struct Executed {
+    /// One for each request that `outcome` applies to. They are valid only if it succeeded.
+    pub(crate) replies: Vec<Reply>,
+    pub(crate) outcome: Outcome,
+}
+
+impl Executed {
+    /// The result if `count` requests are not committed.
+    pub(crate) fn rejected(count: usize, error: impl Into<LeaderError>) -> Self {
+        Self {
+            replies: vec![Reply::default(); count],
+            outcome: Outcome::NotCommitted(error.into()),
+        }
+    }
+}
+
+impl Batch {
+    /// Responds to the requests whose idempotency key is in the reply cache, and removes them.
+    /// Returns how many of the others can run now: the second request with some key, and all after
+    /// it, must wait until the first one is decided.
+    pub(crate) fn reply_from_cache(&mut self, reply_cache: &ReplyCache) -> usize {
+        let (mut ready, mut is_repeated, mut seen_keys) = (0, false, HashSet::new());
+        self.requests.retain(|it| {
+            if let Some(key) = it.waiter.key.filter(|_| !is_repeated) {
+                match reply_cache.lookup_request(key, it.program.runs_alone()) {
+                    CacheLookup::Miss => is_repeated = !seen_keys.insert(key.id),
+                    CacheLookup::Hit(reply, index) => it.waiter.respond(Ok((reply, Some(index)))),
+                    CacheLookup::Rejected(error) => it.waiter.respond(Err(error.into())),
+                }
+            }
+            // This includes a request that was told that the outcome of its batch is unknown.
+            let is_pending = !it.waiter.has_result();
+            ready += usize::from(is_pending && !is_repeated);
+            is_pending
+        });
+        ready
+    }
+
+    /// Removes the first `count` requests, and returns their waiters.
+    pub(super) fn take(&mut self, count: usize) -> Waiters {
+        Waiters(self.requests.drain(..count).map(|it| it.waiter).collect())
+    }
+}
+
+/// The waiters of `requests`.
+pub(crate) fn waiters_of(requests: &[Pending]) -> Waiters {
+    Waiters(requests.iter().map(|it| Arc::clone(&it.waiter)).collect())
+}
