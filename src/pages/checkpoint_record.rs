@@ -37,6 +37,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use bytes::Buf as _;
 use mutants::Bug;
 use wal::{Checksum, DatabaseHash, PageCount, PageSize, Position, Salts};
 
@@ -312,12 +313,12 @@ impl CheckpointRecord {
     /// version.
     pub fn decode(bytes: &[u8], path: &Path) -> Result<Self, Error> {
         let corrupt = |what, offset| Error::corrupt(what, path, offset);
-        let mut fields = Fields { bytes, at: 0 };
         let short = || corrupt("truncated record", bytes.len() as u64);
-        if fields.take::<4>().ok_or_else(short)? != MAGIC {
+        let (magic, mut rest) = bytes.split_first_chunk().ok_or_else(short)?;
+        if *magic != MAGIC {
             return Err(corrupt("not a checkpoint record", 0));
         }
-        let version = fields.u32().ok_or_else(short)?;
+        let version = rest.try_get_u32_le().map_err(|_| short())?;
         if version != VERSION {
             return Err(Error::Unsupported {
                 file: PathBuf::from(path),
@@ -331,91 +332,42 @@ impl CheckpointRecord {
         if crc32fast::hash(summed) != u32::from_le_bytes(*checksum) {
             return Err(corrupt("checksum mismatch", summed.len() as u64));
         }
-        fields.bytes = summed;
-        fields.record(corrupt)?.ok_or_else(short)
-    }
-}
-
-/// A cursor over the fields of an encoded record.
-struct Fields<'a> {
-    bytes: &'a [u8],
-    at: usize,
-}
-
-impl Fields<'_> {
-    fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
-        let field = *self.bytes.get(self.at..)?.first_chunk::<N>()?;
-        self.at += N;
-        Some(field)
-    }
-
-    fn u32(&mut self) -> Option<u32> {
-        self.take().map(u32::from_le_bytes)
-    }
-
-    fn u64(&mut self) -> Option<u64> {
-        self.take().map(u64::from_le_bytes)
-    }
-
-    fn position(&mut self) -> Option<Position> {
-        Some(Position {
-            term: self.u64()?,
-            node: self.u64()?,
-            index: self.u64()?,
-        })
-    }
-
-    /// Decodes the fields after the version. Returns `None` if the input is truncated.
-    fn record(
-        &mut self,
-        corrupt: impl Fn(&'static str, u64) -> Error,
-    ) -> Result<Option<CheckpointRecord>, Error> {
-        let Some(flags) = self.u32() else {
-            return Ok(None);
-        };
-        let page_size = self.u32().and_then(PageSize::new);
+        let (mut fields, membership) = summed[8..].split_at(HEAD_BYTES - 8);
+        let flags = fields.get_u32_le();
+        let page_size = PageSize::new(fields.get_u32_le());
         let page_size = page_size.ok_or_else(|| corrupt("invalid page size", 12))?;
         if flags & !(FLAG_DATA | FLAG_CLOSED | FLAG_OVERLAY) != 0 {
             return Err(corrupt("unknown flags", 8));
         }
-        let record = self.after_page_size(flags, page_size);
-        let extra = record.is_some() && self.at != self.bytes.len();
-        if extra {
-            return Err(corrupt(
-                "trailing bytes after the membership",
-                self.at as u64,
-            ));
+        let page_count = PageCount(fields.get_u32_le());
+        let membership_bytes = fields.get_u32_le() as usize;
+        if membership_bytes > membership.len() {
+            return Err(short());
         }
-        Ok(record)
-    }
-
-    fn after_page_size(&mut self, flags: u32, page_size: PageSize) -> Option<CheckpointRecord> {
-        let page_count = PageCount(self.u32()?);
-        let membership_bytes = self.u32()? as usize;
-        let hash = DatabaseHash(self.take().map(u128::from_le_bytes)?);
-        let applied = self.position()?;
-        let data = self.position()?;
+        if membership_bytes < membership.len() {
+            let end = (HEAD_BYTES + membership_bytes) as u64;
+            return Err(corrupt("trailing bytes after the membership", end));
+        }
+        let hash = DatabaseHash(fields.get_u128_le());
+        let [applied, data] = [(); 2].map(|()| Position {
+            term: fields.get_u64_le(),
+            node: fields.get_u64_le(),
+            index: fields.get_u64_le(),
+        });
         let stamp = FileStamp {
-            bytes: self.u64()?,
-            modified: (
-                self.take().map(i64::from_le_bytes)?,
-                self.take().map(i64::from_le_bytes)?,
-            ),
-            inode: self.u64()?,
+            bytes: fields.get_u64_le(),
+            modified: (fields.get_i64_le(), fields.get_i64_le()),
+            inode: fields.get_u64_le(),
         };
         let overlay = Overlay {
-            salts: Salts(self.take()?),
-            frames: self.u32()?,
+            salts: Salts(fields.get_u64_le().to_le_bytes()),
+            frames: fields.get_u32_le(),
             checksum: Checksum {
-                s0: self.u32()?,
-                s1: self.u32()?,
+                s0: fields.get_u32_le(),
+                s1: fields.get_u32_le(),
             },
         };
-        let membership = self
-            .bytes
-            .get(self.at..self.at.checked_add(membership_bytes)?)?;
-        self.at += membership_bytes;
-        Some(CheckpointRecord {
+        Ok(Self {
             applied,
             data: (flags & FLAG_DATA != 0).then_some(data),
             membership: membership.to_vec(),

@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Buf as _;
 use ring::hmac;
 
 use node::Session;
@@ -95,16 +96,16 @@ impl Stream {
     #[must_use]
     pub fn decode(mut payload: &[u8]) -> Option<Self> {
         let rest = &mut payload;
-        if take(rest)? != [VERSION] {
+        if rest.try_get_u8() != Ok(VERSION) {
             return None;
         }
         let mut stream = Self {
-            sequence: u64::from_le_bytes(take(rest)?),
+            sequence: rest.try_get_u64_le().ok()?,
             session: Session::decode(take_string(rest)?)?,
             stored: BTreeMap::new(),
         };
         while !rest.is_empty() {
-            let id = i32::from_le_bytes(take(rest)?);
+            let id = rest.try_get_i32_le().ok()?;
             let sql = str::from_utf8(take_string(rest)?).ok()?;
             stream.stored.insert(id, sql.to_owned());
         }
@@ -118,11 +119,7 @@ fn put_string(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
-    rest.split_off(..N)?.try_into().ok()
-}
-
 fn take_string<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let length = usize::try_from(u32::from_le_bytes(take(rest)?)).ok()?;
+    let length = usize::try_from(rest.try_get_u32_le().ok()?).ok()?;
     rest.split_off(..length)
 }

@@ -15,7 +15,7 @@
 //! payload section. A payload is the encoded delta, which is neither copied nor parsed here.
 //! Integers are little-endian. The enclosing transport frame carries the CRC.
 
-use bytes::{Buf as _, Bytes};
+use bytes::{Buf as _, Bytes, TryGetError};
 use openraft::EntryPayload;
 use openraft::raft::AppendEntriesRequest;
 
@@ -30,7 +30,7 @@ pub(crate) enum AppendFrameError {
     #[error("append frame has an invalid header length")]
     InvalidHeaderLength,
     #[error("append frame has a truncated header")]
-    TruncatedHeader,
+    TruncatedHeader(#[from] TryGetError),
     #[error("append frame has a truncated payload")]
     TruncatedPayload,
     #[error("append frame has an oversized inline entry")]
@@ -81,35 +81,38 @@ pub(crate) fn decode(frame: &Bytes) -> Result<AppendEntriesRequest<TypeConfig>, 
     if frame.len() < FIXED_BYTES {
         return Err(AppendFrameError::TooShort);
     }
-    let header_bytes = u32::from_le_bytes(frame[..4].try_into().expect("4 bytes")) as usize;
+    let header_bytes = (&frame[..]).get_u32_le() as usize;
     if header_bytes < FIXED_BYTES || header_bytes > frame.len() {
         return Err(AppendFrameError::InvalidHeaderLength);
     }
     let mut payloads = frame.slice(header_bytes..);
-    let mut header = Header(frame.slice(4..header_bytes));
-    let count = header.u32()?;
+    let mut header = frame.slice(4..header_bytes);
+    let count = header.try_get_u32_le()?;
     let leader_id = LeaderId {
-        term: header.u64()?,
-        node_id: header.u64()?,
+        term: header.try_get_u64_le()?,
+        node_id: header.try_get_u64_le()?,
     };
     let vote = Vote {
         leader_id,
-        committed: header.u8()? != 0,
+        committed: header.try_get_u8()? != 0,
     };
-    let prev_log_id = header.optional_log_id()?;
-    let leader_commit = header.optional_log_id()?;
+    let prev_log_id = decode_log_id(&mut header)?;
+    let leader_commit = decode_log_id(&mut header)?;
     // Each entry takes at least 5 bytes (kind and length), which bounds the allocation.
-    let mut entries = Vec::with_capacity((count as usize).min(header.0.len() / 5));
+    let mut entries = Vec::with_capacity((count as usize).min(header.len() / 5));
     for _ in 0..count {
-        let kind = header.u8()?;
-        let length = header.u32()? as usize;
+        let kind = header.try_get_u8()?;
+        let length = header.try_get_u32_le()? as usize;
         entries.push(match kind {
             KIND_INLINE if length > INLINE_BYTES_MAX => {
                 return Err(AppendFrameError::EntryTooLarge);
             }
-            KIND_INLINE => decode_entry(header.take(length)?)?,
+            KIND_INLINE if length > header.len() => {
+                return Err(AppendFrameError::InvalidHeaderLength);
+            }
+            KIND_INLINE => decode_entry(header.split_to(length))?,
             KIND_PAYLOAD => {
-                let log_id = header.log_id()?;
+                let log_id = decode_id(&mut header)?;
                 if length > payloads.len() {
                     return Err(AppendFrameError::TruncatedPayload);
                 }
@@ -119,7 +122,7 @@ pub(crate) fn decode(frame: &Bytes) -> Result<AppendEntriesRequest<TypeConfig>, 
             _ => return Err(AppendFrameError::UnknownEntryKind(kind)),
         });
     }
-    if !payloads.is_empty() || !header.0.is_empty() {
+    if !payloads.is_empty() || !header.is_empty() {
         return Err(AppendFrameError::TrailingBytes);
     }
     // openraft and the log require consecutive indexes and would stop the node otherwise.
@@ -182,42 +185,17 @@ fn encode_id(header: &mut Vec<u8>, id: LogId) {
     header.extend_from_slice(&id.index.to_le_bytes());
 }
 
-/// The unread remainder of the header.
-struct Header(Bytes);
+fn decode_id(header: &mut Bytes) -> Result<LogId, TryGetError> {
+    let (term, node_id) = (header.try_get_u64_le()?, header.try_get_u64_le()?);
+    Ok(LogId::new(
+        LeaderId { term, node_id },
+        header.try_get_u64_le()?,
+    ))
+}
 
-impl Header {
-    fn take(&mut self, length: usize) -> Result<Bytes, AppendFrameError> {
-        if length > self.0.len() {
-            return Err(AppendFrameError::TruncatedHeader);
-        }
-        Ok(self.0.split_to(length))
-    }
-
-    fn u8(&mut self) -> Result<u8, AppendFrameError> {
-        Ok(self.take(1)?.get_u8())
-    }
-
-    fn u32(&mut self) -> Result<u32, AppendFrameError> {
-        Ok(self.take(4)?.get_u32_le())
-    }
-
-    fn u64(&mut self) -> Result<u64, AppendFrameError> {
-        Ok(self.take(8)?.get_u64_le())
-    }
-
-    fn log_id(&mut self) -> Result<LogId, AppendFrameError> {
-        let leader = LeaderId {
-            term: self.u64()?,
-            node_id: self.u64()?,
-        };
-        Ok(LogId::new(leader, self.u64()?))
-    }
-
-    fn optional_log_id(&mut self) -> Result<Option<LogId>, AppendFrameError> {
-        let present = self.u8()? != 0;
-        let id = self.log_id()?;
-        Ok(present.then_some(id))
-    }
+fn decode_log_id(header: &mut Bytes) -> Result<Option<LogId>, TryGetError> {
+    let is_present = header.try_get_u8()? != 0;
+    Ok(is_present.then_some(decode_id(header)?))
 }
 
 const KIND_INLINE: u8 = 0;

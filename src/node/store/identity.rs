@@ -20,6 +20,8 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
+use bytes::Buf as _;
+
 use crate::api::error::{Error, REBUILD};
 use crate::api::options::NodeOptions;
 use mutants::{self, Bug};
@@ -130,7 +132,8 @@ impl Identity {
         if bytes.len() < HEAD_BYTES + 4 || bytes[..8] != MAGIC {
             return Err(corrupt("not an identity file"));
         }
-        let version = u32::from_le_bytes(bytes[8..12].try_into().expect("4 bytes"));
+        let mut fields = &bytes[8..];
+        let version = fields.get_u32_le();
         if version != VERSION {
             return Err(Error::Configuration(format!(
                 "{} has unsupported format version {version} (expected {VERSION}); use the \
@@ -142,16 +145,15 @@ impl Identity {
         if crc32fast::hash(body).to_le_bytes() != crc {
             return Err(corrupt("checksum mismatch"));
         }
-        let name_bytes = u32::from_le_bytes(bytes[12..16].try_into().expect("4 bytes"));
+        let name_bytes = fields.get_u32_le();
         let name = &body[HEAD_BYTES..];
         if name.len() as u64 != u64::from(name_bytes) || name.len() > NAME_BYTES_MAX {
             return Err(corrupt("invalid name length"));
         }
         let name = String::from_utf8(name.to_vec()).map_err(|_| corrupt("name is not UTF-8"))?;
-        let raft_id = u64::from_le_bytes(bytes[16..24].try_into().expect("8 bytes"));
-        let cluster = u128::from_le_bytes(bytes[24..40].try_into().expect("16 bytes"));
+        let (raft_id, cluster) = (fields.get_u64_le(), fields.get_u128_le());
         let cluster = (cluster != 0).then_some(ClusterId(cluster));
-        let is_bootstrapper = match u32::from_le_bytes(bytes[40..44].try_into().expect("4 bytes")) {
+        let is_bootstrapper = match fields.get_u32_le() {
             0 => false,
             1 => true,
             _ => return Err(corrupt("unknown flags")),

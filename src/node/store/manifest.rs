@@ -16,6 +16,7 @@
 //! Integers are little-endian. The manifest has both `applied` and `data` because a node that
 //! starts from a snapshot must make the same fence decisions as a node that applied every entry.
 
+use bytes::Buf as _;
 use raft::StoredMembership;
 use raft::codec::{CodecError, decode_membership, encode_membership};
 use wal::{DatabaseHash, PageCount, PageSize, Position};
@@ -96,7 +97,8 @@ impl Manifest {
         if bytes.len() < HEAD_BYTES + 4 || bytes[..8] != MAGIC {
             return Err(ManifestError::BadMagic);
         }
-        let version = u32_at(bytes, 8);
+        let mut fields = &bytes[8..];
+        let version = fields.get_u32_le();
         if version != VERSION {
             return Err(ManifestError::UnsupportedVersion(version));
         }
@@ -104,23 +106,22 @@ impl Manifest {
         if crc32fast::hash(body).to_le_bytes() != crc {
             return Err(ManifestError::ChecksumMismatch);
         }
+        let (page_bytes, page_count) = (fields.get_u32_le(), fields.get_u32_le());
         let membership = &body[HEAD_BYTES..];
-        if membership.len() as u64 != u64::from(u32_at(bytes, 20)) {
+        if membership.len() as u64 != u64::from(fields.get_u32_le()) {
             return Err(ManifestError::MembershipLength);
         }
         let membership = decode_membership(membership)?;
         Ok(Self {
-            applied: decode_position(bytes, 24).ok_or(ManifestError::NoAppliedEntry)?,
-            data: decode_position(bytes, 48),
+            applied: decode_position(&mut fields).ok_or(ManifestError::NoAppliedEntry)?,
+            data: decode_position(&mut fields),
             membership,
-            page_size: PageSize::new(u32_at(bytes, 12)).ok_or(ManifestError::InvalidPageSize)?,
-            page_count: match u32_at(bytes, 16) {
+            page_size: PageSize::new(page_bytes).ok_or(ManifestError::InvalidPageSize)?,
+            page_count: match page_count {
                 0 => return Err(ManifestError::NoPages),
                 count => PageCount(count),
             },
-            hash: DatabaseHash(u128::from_le_bytes(
-                bytes[72..88].try_into().expect("16 bytes"),
-            )),
+            hash: DatabaseHash(fields.get_u128_le()),
         })
     }
 }
@@ -137,21 +138,9 @@ fn encode_position(bytes: &mut Vec<u8>, position: Option<Position>) {
 }
 
 /// Raft IDs are never zero, so a zero node ID encodes `None`.
-fn decode_position(bytes: &[u8], offset: usize) -> Option<Position> {
-    let node = u64_at(bytes, offset + 8);
-    (node != 0).then(|| Position {
-        term: u64_at(bytes, offset),
-        node,
-        index: u64_at(bytes, offset + 16),
-    })
-}
-
-fn u32_at(bytes: &[u8], offset: usize) -> u32 {
-    u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("4 bytes"))
-}
-
-fn u64_at(bytes: &[u8], offset: usize) -> u64 {
-    u64::from_le_bytes(bytes[offset..offset + 8].try_into().expect("8 bytes"))
+fn decode_position(fields: &mut &[u8]) -> Option<Position> {
+    let [term, node, index] = [(); 3].map(|()| fields.get_u64_le());
+    (node != 0).then_some(Position { term, node, index })
 }
 
 const MAGIC: [u8; 8] = [0x8e, b'W', b'L', b'B', b'S', b'N', b'\n', 0x1a];
