@@ -46,6 +46,9 @@ pub(crate) enum HttpFileError {
     UnknownJoinUser { username: String, file: PathBuf },
     #[error(transparent)]
     Tls(#[from] TlsError),
+    /// The TLS files for the OpenTelemetry collector are unusable.
+    #[error(transparent)]
+    OtlpTls(#[from] node::ClientTlsError),
     #[error("-auth: {0}")]
     Users(#[from] UsersError),
 }
@@ -103,8 +106,8 @@ impl HttpConfig {
     pub(crate) fn load(&self) -> Result<LoadedHttpConfig, HttpFileError> {
         let users = self.auth.as_deref().map(Users::open).transpose()?;
         let tls = self.tls.clone().map(Tls::open).transpose()?;
-        if let Some(otlp) = &self.options.otlp {
-            otlp.check()?;
+        if let Some(tls) = self.options.otlp.as_ref().and_then(|it| it.tls.as_ref()) {
+            tls.config()?;
         }
         let join_as = match &self.join_as {
             None => None,

@@ -5,7 +5,8 @@ use client::switch;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use wallaby_http::{OtlpOptions, OtlpTls};
+use node::ClientTls;
+use wallaby_http::OtlpOptions;
 
 use crate::cli::address::check_host_port;
 use crate::cli::config_error::ConfigError;
@@ -75,10 +76,11 @@ impl OtlpFlags {
         Ok(Some(OtlpOptions {
             endpoint,
             interval: self.otlp_interval,
-            tls: (!self.otlp_insecure).then_some(OtlpTls {
-                authorities: self.otlp_ca_cert,
+            tls: (!self.otlp_insecure).then_some(ClientTls {
+                ca_file: self.otlp_ca_cert,
                 identity,
                 verifies: !self.otlp_no_verify,
+                setting_names: ["-otlp-ca-cert", "-otlp-cert", "-otlp-key"],
             }),
         }))
     }

@@ -27,5 +27,5 @@ pub use handlers::queue::QueueOptions;
 pub use server::options::HttpOptions;
 pub use server::serve::serve;
 pub use server::tls::{Tls, TlsError, TlsOptions};
-pub use telemetry::otlp::{OtlpOptions, OtlpTls};
+pub use telemetry::otlp::OtlpOptions;
 pub use telemetry::report::Report;

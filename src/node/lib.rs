@@ -83,6 +83,6 @@ pub use sql::{
     split_statements,
 };
 pub use transport::{
-    CertificateOptions, ClusterKey, CommonNameClientVerifier, FileWatcher, NoServerVerification,
-    pem, system_root_store,
+    CertificateOptions, ClientTls, ClientTlsError, ClusterKey, CommonNameClientVerifier,
+    FileWatcher, pem,
 };

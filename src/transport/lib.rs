@@ -11,6 +11,7 @@
 //! | `pki`, `pem` | certificates supplied by the operator, and PEM files |
 //! | `reload`, `file_watcher` | reloading certificate files when they change |
 //! | `tls`, `verifiers`, `trust` | TLS settings for each [`Security`] mode; peer verification |
+//! | `client_tls` | TLS settings for services outside the cluster |
 //! | `frame` | the frame format |
 //! | `stream` | reading and writing frames on a QUIC stream |
 //! | `hello` | the handshake on the first stream of each connection |
@@ -33,6 +34,7 @@
 mod alert;
 mod certificate;
 mod client;
+mod client_tls;
 mod congestion;
 mod dial;
 mod endpoint;
@@ -55,6 +57,7 @@ mod trust;
 mod verifiers;
 
 pub use client::Peer;
+pub use client_tls::{ClientTls, ClientTlsError};
 pub use endpoint::{Endpoint, EndpointOptions, PeerIdentity, Security};
 pub use error::TransportError;
 pub use file_watcher::FileWatcher;
@@ -64,8 +67,8 @@ pub use hello::{DialerRole, Hello, HelloReply, HelloVerdict, VERSION as PROTOCOL
 pub use key::{ClusterKey, KeyError};
 pub use limits::{FRAME_BYTES_MAX, FRAME_HEADER_BYTES};
 pub use misdirected::MisdirectedDial;
-pub use pki::{CertificateOptions, system_root_store};
+pub use pki::CertificateOptions;
 pub use server::{BoxFuture, Handler};
 pub use sockets::{Resolver, Sockets, SystemSockets};
 pub use stream::{FrameReader, FrameWriter};
-pub use verifiers::{CommonNameClientVerifier, NoServerVerification};
+pub use verifiers::CommonNameClientVerifier;

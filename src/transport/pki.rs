@@ -181,8 +181,7 @@ fn no_verifier(error: &impl std::fmt::Display) -> TransportError {
 }
 
 /// Loads the operating system's root certificates, which are also rqlited's default.
-#[must_use]
-pub fn system_root_store() -> RootCertStore {
+pub(crate) fn system_root_store() -> RootCertStore {
     let found = rustls_native_certs::load_native_certs();
     for error in found.errors {
         tracing::warn!(%error, "cannot load some of the system's root certificates");

@@ -113,7 +113,7 @@ impl ServerCertVerifier for CommonNameServerVerifier {
 
 /// Accepts every certificate; still checks that the server holds its private key.
 #[derive(Debug)]
-pub struct NoServerVerification(pub Arc<CryptoProvider>);
+pub(crate) struct NoServerVerification(pub(crate) Arc<CryptoProvider>);
 
 impl ServerCertVerifier for NoServerVerification {
     fn verify_server_cert(

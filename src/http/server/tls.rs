@@ -44,15 +44,14 @@ pub enum TlsError {
         /// Why the file is unusable.
         source: pem::PemError,
     },
-    /// The certificate and key were rejected, usually because they do not match. Holds the prefix
-    /// of their flags.
-    #[error("-{0}-cert and -{0}-key cannot be used: {1}")]
-    Settings(&'static str, rustls::Error),
+    /// The certificate and key were rejected, usually because they do not match.
+    #[error("-http-cert and -http-key cannot be used: {0}")]
+    Settings(rustls::Error),
 }
 
 impl TlsError {
     /// Returns a function that wraps an error about the file that `flag` names.
-    pub(crate) fn of_file(flag: &'static str, file: &Path) -> impl FnOnce(pem::PemError) -> Self {
+    fn of_file(flag: &'static str, file: &Path) -> impl FnOnce(pem::PemError) -> Self {
         let file = file.to_owned();
         move |source| Self::File { flag, file, source }
     }
@@ -134,7 +133,6 @@ impl fmt::Debug for Tls {
 }
 
 fn server_config(options: &TlsOptions) -> Result<ServerConfig, TlsError> {
-    let settings = |error: rustls::Error| TlsError::Settings("http", error);
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let chain = pem::certificates(&options.certificate)
         .map_err(TlsError::of_file("http-cert", &options.certificate))?;
@@ -142,7 +140,7 @@ fn server_config(options: &TlsOptions) -> Result<ServerConfig, TlsError> {
         pem::private_key(&options.key).map_err(TlsError::of_file("http-key", &options.key))?;
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
-        .map_err(settings)?;
+        .map_err(TlsError::Settings)?;
     let builder = match (&options.client_ca, options.verify_client) {
         (Some(file), true) => {
             let verifier = client_verifier(options, file, provider)?;
@@ -150,7 +148,9 @@ fn server_config(options: &TlsOptions) -> Result<ServerConfig, TlsError> {
         }
         _ => builder.with_no_client_auth(),
     };
-    let mut config = builder.with_single_cert(chain, key).map_err(settings)?;
+    let mut config = builder
+        .with_single_cert(chain, key)
+        .map_err(TlsError::Settings)?;
     config.alpn_protocols = vec![H2.to_vec(), HTTP_1_1.to_vec()];
     Ok(config)
 }

@@ -1,7 +1,7 @@
 //! The URL and the TLS settings of a webhook's receiver.
 
 use std::fmt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use base64::Engine as _;
@@ -13,8 +13,7 @@ use rustls::pki_types::ServerName;
 use serde::Deserialize;
 use url::{Position, Url};
 
-use node::pem::{self, PemError};
-use node::{NoServerVerification, system_root_store};
+use node::{ClientTls, ClientTlsError};
 
 /// An HTTP or HTTPS receiver. Its `Debug` output omits secrets.
 #[derive(Clone)]
@@ -46,22 +45,12 @@ pub enum EndpointError {
     /// Only one half of the client's identity is set.
     #[error("either both tls.cert_file and tls.key_file must be set, or neither")]
     IncompleteIdentity,
-    /// A PEM file is unusable.
-    #[error("tls.{field}: {}: {source}", file.display())]
-    File {
-        /// The field that names the file.
-        field: &'static str,
-        /// The file.
-        file: PathBuf,
-        /// The cause.
-        source: PemError,
-    },
     /// The name to verify is neither a host name nor an IP address.
     #[error("{0:?} is not a valid TLS server name; set tls.server_name to a host name")]
     ServerName(String),
-    /// The key does not belong to the certificate, or is not supported.
-    #[error("invalid TLS settings: {0}")]
-    Tls(#[from] rustls::Error),
+    /// A file is unusable, or the key does not belong to the certificate.
+    #[error(transparent)]
+    Tls(#[from] ClientTlsError),
 }
 
 impl Endpoint {
@@ -140,38 +129,14 @@ pub(super) struct Tls {
 }
 
 impl TlsOptions {
-    fn config(&self) -> Result<ClientConfig, EndpointError> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
-            .with_safe_default_protocol_versions()?;
-        let builder = if self.insecure_skip_verify {
-            let verifier = Arc::new(NoServerVerification(provider));
-            builder
-                .dangerous()
-                .with_custom_certificate_verifier(verifier)
-        } else if self.ca_cert_file.is_empty() {
-            builder.with_root_certificates(system_root_store())
-        } else {
-            let roots = read("ca_cert_file", &self.ca_cert_file, pem::root_store)?;
-            builder.with_root_certificates(roots)
+    fn config(&self) -> Result<ClientConfig, ClientTlsError> {
+        let path = |file: &str| (!file.is_empty()).then(|| PathBuf::from(file));
+        let tls = ClientTls {
+            ca_file: path(&self.ca_cert_file),
+            identity: path(&self.cert_file).zip(path(&self.key_file)),
+            verifies: !self.insecure_skip_verify,
+            setting_names: ["tls.ca_cert_file", "tls.cert_file", "tls.key_file"],
         };
-        if self.cert_file.is_empty() {
-            return Ok(builder.with_no_client_auth());
-        }
-        let chain = read("cert_file", &self.cert_file, pem::certificates)?;
-        let key = read("key_file", &self.key_file, pem::private_key)?;
-        Ok(builder.with_client_auth_cert(chain, key)?)
+        tls.config()
     }
-}
-
-fn read<T>(
-    field: &'static str,
-    file: &str,
-    parse: fn(&Path) -> Result<T, PemError>,
-) -> Result<T, EndpointError> {
-    parse(Path::new(file)).map_err(|source| EndpointError::File {
-        field,
-        file: file.into(),
-        source,
-    })
 }

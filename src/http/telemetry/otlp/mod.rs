@@ -13,4 +13,4 @@ mod options;
 pub(crate) use disabled::{Exporter, RequestTracer, TracedRequest};
 #[cfg(feature = "otlp")]
 pub(crate) use export::{Exporter, RequestTracer, TracedRequest};
-pub use options::{OtlpOptions, OtlpTls};
+pub use options::OtlpOptions;

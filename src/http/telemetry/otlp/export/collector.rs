@@ -22,6 +22,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 use super::values::attribute;
+use crate::server::tls::H2;
 use crate::telemetry::otlp::OtlpOptions;
 
 const NAME: &str = "wallaby";
@@ -171,7 +172,8 @@ async fn connect(options: OtlpOptions) -> Result<TokioIo<Box<dyn Stream>>, tower
     };
     let (host, _) = options.endpoint.rsplit_once(':').unwrap_or_default();
     let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())?;
-    let config = node::blocking(move || tls.config()).await?;
+    let mut config = node::blocking(move || tls.config()).await?;
+    config.alpn_protocols = vec![H2.to_vec()];
     let connector = TlsConnector::from(Arc::new(config));
     Ok(TokioIo::new(Box::new(
         connector.connect(name, stream).await?,
