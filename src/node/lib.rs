@@ -75,6 +75,7 @@ pub mod files {
     pub use crate::store::spool::{INCOMING, INSTALLING, IncomingPages, TrailerError};
 }
 
+pub use pages::SpooledBytes;
 pub use sql::{
     Change, Column, Condition, Description, ErrorCode, Execution, ExtensionError, Extensions,
     ObjectKind, Outcome, PackedRows, Parameter, Reply, Request, RequestKind, ResetReason, RowImage,

@@ -26,6 +26,9 @@ use super::spooled_bytes::SpooledBytes;
 /// The frame headers for which capacity is kept between transactions.
 const KEPT_HEADERS_MAX: usize = 64 * 1024;
 /// The size of one read from the spool file.
+/// The buffer is kept between transactions, so it must be small. This size still makes each write
+/// to the file large.
+const MEMORY_BYTES_MAX: usize = 4 << 20;
 const READ_BYTES: usize = 64 * 1024;
 
 /// The pages changed by a transaction that is waiting for its commit decision.
@@ -216,6 +219,8 @@ pub enum FullReason {
 
 impl Frames {
     pub(super) fn new(page_size: PageSize, limits: Limits) -> Self {
+        let mut path = limits.dir;
+        path.push("capture.spool");
         Self {
             page_size,
             transaction_bytes_max: limits.transaction_bytes_max,
@@ -223,7 +228,7 @@ impl Frames {
             end: 0,
             frame_first: 1,
             headers: Vec::new(),
-            bytes: SpooledBytes::new(limits.dir, limits.spool_bytes_max),
+            bytes: SpooledBytes::new(path, limits.spool_bytes_max.min(MEMORY_BYTES_MAX)),
             full_reason: None,
         }
     }
@@ -269,7 +274,7 @@ impl Frames {
         }
         self.track_write(bytes, offset)?;
         self.bytes
-            .write(bytes, offset - self.begin)
+            .write_at(bytes, offset - self.begin)
             .map_err(|error| {
                 if matches!(
                     error.kind(),
@@ -330,7 +335,7 @@ impl Frames {
         if offset < self.begin || offset + bytes.len() as u64 > self.end {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        self.bytes.read(bytes, offset - self.begin)
+        self.bytes.read_at(bytes, offset - self.begin)
     }
 
     /// Reads the page image of a buffered frame.

@@ -80,6 +80,7 @@ pub use redo::Redo;
 pub use shim::{CommitDecision, Gate, SpaceError};
 pub use snapshot::DatabaseSnapshot;
 pub use spill::{SpillFile, SpillOptions, SpillUsage};
+pub use spooled_bytes::SpooledBytes;
 pub use start_lock::StartLock;
 pub use temporary_file::take_temporary_file_error;
 pub use unreadable_schema::with_any_schema;

@@ -23,6 +23,7 @@ use super::install::hashes_of;
 use super::overlay::{self, Overlay};
 use super::page_hashes::PageHashes;
 use super::page_order::PageOrder;
+use super::spooled_bytes::SpooledBytes;
 use super::start_lock::StartLock;
 
 /// A redo recovery in progress, holding the start lock.
@@ -50,7 +51,7 @@ impl Redo {
         Ok(Self {
             current_hash: record.hash,
             main: record.page_count,
-            changed: ChangedPages::new(record.page_size),
+            changed: ChangedPages::new(&lock),
             hashes,
             lock,
         })
@@ -68,7 +69,7 @@ impl Redo {
         Ok(Self {
             current_hash: hashes.sum(),
             main: hashes.page_count(),
-            changed: ChangedPages::new(page_size),
+            changed: ChangedPages::new(&lock),
             hashes,
             lock,
         })
@@ -312,54 +313,33 @@ impl Redo {
 
 /// The latest version of each changed page, stored in a spool file.
 struct ChangedPages {
-    page_size: PageSize,
-    /// The offset of each page in the spool file, in pages.
+    /// The offset of each page in the spool.
     pages: BTreeMap<PageNumber, u64>,
-    slots: u64,
-    file: Option<File>,
+    spool: SpooledBytes,
 }
 
 impl ChangedPages {
-    const fn new(page_size: PageSize) -> Self {
+    fn new(lock: &StartLock) -> Self {
         Self {
-            page_size,
             pages: BTreeMap::new(),
-            slots: 0,
-            file: None,
+            spool: SpooledBytes::new(lock.dir().join(SPOOL_NAME), 0),
         }
     }
 
     /// Reads a page, or returns `false` if the page has not been changed.
     fn read(&self, page: PageNumber, image: &mut [u8]) -> std::io::Result<bool> {
-        let (Some(slot), Some(file)) = (self.pages.get(&page), &self.file) else {
-            return Ok(false);
-        };
-        file.read_exact_at(image, slot * u64::from(self.page_size.bytes()))?;
-        Ok(true)
+        let offset = self.pages.get(&page);
+        offset.map_or(Ok(false), |offset| {
+            self.spool.read_at(image, *offset).map(|()| true)
+        })
     }
 
     fn write(&mut self, lock: &StartLock, page: PageNumber, image: &[u8]) -> Result<(), Error> {
-        let path = lock.dir().join(SPOOL_NAME);
-        let failed = |e| Error::io("write", &path, e);
-        if self.file.is_none() {
-            let file = OpenOptions::new()
-                .create(true)
-                .truncate(true)
-                .read(true)
-                .write(true)
-                .mode(0o600)
-                .open(&path)
-                .map_err(failed)?;
-            std::fs::remove_file(&path).map_err(failed)?;
-            self.file = Some(file);
-        }
-        let slot = *self.pages.entry(page).or_insert_with(|| {
-            self.slots += 1;
-            self.slots - 1
-        });
-        let file = self.file.as_ref().expect("opened above");
-        let offset = slot * u64::from(self.page_size.bytes());
-        file.write_all_at(image, offset).map_err(failed)
+        let offset = self.pages.get(&page).copied().unwrap_or(self.spool.len());
+        let written = self.spool.write_at(image, offset);
+        written.map_err(|e| Error::io("write", &lock.dir().join(SPOOL_NAME), e))?;
+        self.pages.insert(page, offset);
+        Ok(())
     }
 
     /// Drops the pages beyond `count`. If the database grows again, they count as new pages.

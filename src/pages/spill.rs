@@ -360,7 +360,7 @@ pub(super) fn unlinked_file(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-fn on_disk<T>(call: impl FnOnce() -> T) -> T {
+pub(super) fn on_disk<T>(call: impl FnOnce() -> T) -> T {
     disk_call(DiskTarget::Temporary, call)
 }
 

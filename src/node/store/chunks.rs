@@ -8,16 +8,14 @@
 //! first chunk, so the log delivers them all again.
 
 use std::borrow::Cow;
-use std::fs::{self, File};
-use std::io::{self, BufReader, BufWriter, Read as _, Seek as _, SeekFrom, Write as _};
-use std::os::unix::fs::FileExt as _;
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
 use super::snapshot::PageImage;
 use crate::api::blocking::blocking_in_place;
-use pages::{DiskTarget, disk_call};
+use pages::SpooledBytes;
 use wal::{Chunk, DatabaseHash, Delta, DeltaError, PageNumber, Stored};
 
 /// The chunks received so far, in order.
@@ -28,7 +26,7 @@ pub(crate) struct StagedChunks {
     chunks: Vec<ChunkLocation>,
     pages: usize,
     has_patches: bool,
-    spool: Option<File>,
+    spool: SpooledBytes,
 }
 
 enum ChunkLocation {
@@ -39,13 +37,13 @@ enum ChunkLocation {
 impl StagedChunks {
     pub(crate) fn new(dir: PathBuf, memory_bytes_max: u64) -> Self {
         Self {
+            spool: SpooledBytes::new(dir.join(SPOOL_NAME), 0),
             dir,
             memory_bytes_max,
             bytes: 0,
             chunks: Vec::new(),
             pages: 0,
             has_patches: false,
-            spool: None,
         }
     }
 
@@ -69,16 +67,8 @@ impl StagedChunks {
             self.chunks.push(ChunkLocation::Memory(chunk));
             return Ok(());
         }
-        let write = || -> io::Result<u64> {
-            if self.spool.is_none() {
-                self.spool = Some(nameless_file(&self.dir, SPOOL_NAME)?);
-            }
-            let spool = self.spool.as_mut().expect("opened above");
-            let offset = spool.seek(SeekFrom::End(0))?;
-            spool.write_all(chunk.bytes())?;
-            Ok(offset)
-        };
-        let offset = blocking_in_place(|| disk_call(DiskTarget::Temporary, write))?;
+        let offset = self.spool.len();
+        blocking_in_place(|| self.spool.write_all(chunk.bytes()))?;
         self.chunks.push(ChunkLocation::Spool { offset, bytes });
         Ok(())
     }
@@ -89,13 +79,7 @@ impl StagedChunks {
             ChunkLocation::Memory(delta) => Ok(delta.clone()),
             ChunkLocation::Spool { offset, bytes } => {
                 let mut encoded = vec![0; *bytes];
-                let spool = self
-                    .spool
-                    .as_ref()
-                    .expect("a spooled chunk has a spool file");
-                let read = disk_call(DiskTarget::Temporary, || {
-                    spool.read_exact_at(&mut encoded, *offset)
-                });
+                let read = self.spool.read_at(&mut encoded, *offset);
                 read.map_err(spool_error("read", &self.dir))?;
                 Ok(Delta::decode(Bytes::from(encoded))?)
             }
@@ -180,7 +164,9 @@ pub(crate) fn has_patches(earlier: Option<&StagedChunks>, last: &Delta) -> bool 
 /// large as the transaction's pages, which is what the disk space reservation assumes.
 struct PatchedPages<'a> {
     dir: &'a Path,
-    reader: BufReader<File>,
+    spool: SpooledBytes,
+    /// The offset of the next page to read.
+    offset: u64,
 }
 
 impl<'a> PatchedPages<'a> {
@@ -189,9 +175,7 @@ impl<'a> PatchedPages<'a> {
         chunks: impl Iterator<Item = Result<Delta, pages::Error>>,
         mut old: impl FnMut(PageNumber, &mut [u8]) -> Result<(), pages::Error>,
     ) -> Result<Self, pages::Error> {
-        let file = disk_call(DiskTarget::Temporary, || nameless_file(dir, SPOOL_NAME));
-        let mut file = file.map_err(spool_error("create", dir))?;
-        let mut writer = BufWriter::with_capacity(BUFFER_BYTES, &file);
+        let mut spool = SpooledBytes::new(dir.join(SPOOL_NAME), BUFFER_BYTES);
         for chunk in chunks {
             let chunk = chunk?;
             if chunk.is_self_contained() {
@@ -200,21 +184,21 @@ impl<'a> PatchedPages<'a> {
             for (page, is_patch) in chunk.pages(&mut old).zip(patch_flags(&chunk)) {
                 let (_, image) = page?;
                 if is_patch {
-                    disk_call(DiskTarget::Temporary, || writer.write_all(&image))
-                        .map_err(spool_error("write", dir))?;
+                    spool.write_all(&image).map_err(spool_error("write", dir))?;
                 }
             }
         }
-        disk_call(DiskTarget::Temporary, || writer.flush()).map_err(spool_error("write", dir))?;
-        drop(writer);
-        file.rewind().map_err(spool_error("read", dir))?;
-        let reader = BufReader::with_capacity(BUFFER_BYTES, file);
-        Ok(Self { dir, reader })
+        Ok(Self {
+            dir,
+            spool,
+            offset: 0,
+        })
     }
 
     fn next(&mut self, page_bytes: usize) -> Result<Vec<u8>, pages::Error> {
         let mut image = vec![0; page_bytes];
-        let read = disk_call(DiskTarget::Temporary, || self.reader.read_exact(&mut image));
+        let read = self.spool.read_at(&mut image, self.offset);
+        self.offset += page_bytes as u64;
         read.map(|()| image).map_err(spool_error("read", self.dir))
     }
 }
@@ -234,19 +218,6 @@ type AllPages<'a> = Box<dyn Iterator<Item = Result<PageImage<'a>, pages::Error>>
 fn owned(page: Result<PageImage<'_>, DeltaError>) -> Result<PageImage<'static>, pages::Error> {
     let (number, image) = page?;
     Ok((number, Cow::Owned(image.into_owned())))
-}
-
-/// Creates and unlinks a file, so that it is deleted when its last descriptor closes.
-fn nameless_file(dir: &Path, name: &str) -> io::Result<File> {
-    let path = dir.join(name);
-    let file = File::options()
-        .read(true)
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .open(&path)?;
-    fs::remove_file(&path)?;
-    Ok(file)
 }
 
 const BUFFER_BYTES: usize = 256 << 10;

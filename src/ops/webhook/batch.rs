@@ -20,9 +20,9 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use node::{Change, ChangeEvent, Value};
+use node::{Change, ChangeEvent, SpooledBytes, Value};
 
-use super::body::{Body, Spool};
+use super::body::{self, Body};
 use super::config::WebhookOptions;
 
 /// A batch under construction.
@@ -30,7 +30,7 @@ use super::config::WebhookOptions;
 pub(super) struct Batch {
     /// The JSON before the first message.
     envelope: Vec<u8>,
-    spool: Spool,
+    spool: SpooledBytes,
     /// The messages' JSON after the spooled part.
     json: Vec<u8>,
     /// The message that has been started and not finished.
@@ -195,12 +195,15 @@ impl Batch {
         if self.json.len() < 2 * BUFFER_BYTES && (ids_only || !is_large(&change)) {
             return row(&mut self.json, &change, ids_only);
         }
+        if self.spool.is_empty() {
+            self.spool = body::spool(dir);
+        }
         let (spool, json) = (mem::take(&mut self.spool), mem::take(&mut self.json));
-        let mut out = BufWriter::with_capacity(BUFFER_BYTES / 4, spool.writer(dir));
+        let mut out = BufWriter::with_capacity(BUFFER_BYTES / 4, spool);
         let spill = move || {
             out.write_all(&json)?;
             row(&mut out, &change, ids_only)?;
-            io::Result::Ok(out.into_inner()?.spool)
+            io::Result::Ok(out.into_inner()?)
         };
         self.spool = node::blocking(spill).await?;
         Ok(())
@@ -211,7 +214,7 @@ impl Batch {
         let whole = Body {
             range: 0..self.bytes(),
             envelope: self.envelope.into(),
-            spool: self.spool,
+            spool: self.spool.into(),
             tail: Bytes::from(self.json),
         };
         let messages = self.messages;
@@ -220,7 +223,7 @@ impl Batch {
 
     /// The size of the messages.
     fn bytes(&self) -> u64 {
-        self.spool.bytes() + self.json.len() as u64
+        self.spool.len() + self.json.len() as u64
     }
 
     fn finish_message(&mut self) {

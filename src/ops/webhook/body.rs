@@ -1,83 +1,40 @@
 //! The body of a webhook request. A large body is spooled to an unlinked file, so that a commit of
 //! any size is sent with a `Content-Length`, and can be sent again, in bounded memory.
 
-use std::fs::File;
 use std::io::{self, Write};
 use std::ops::Range;
-use std::os::unix::fs::FileExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
 
-/// The spooled start of a batch's messages.
-#[derive(Clone, Default)]
-pub(super) struct Spool {
-    file: Option<Arc<File>>,
-    bytes: u64,
-}
+use node::SpooledBytes;
 
 /// A complete body. Cloning it is cheap.
 #[derive(Clone)]
 pub(super) struct Body {
     /// The JSON before the first message.
     pub(super) envelope: Bytes,
-    pub(super) spool: Spool,
+    pub(super) spool: Arc<SpooledBytes>,
     /// What follows the spooled part.
     pub(super) tail: Bytes,
     /// The bytes of the spool and the tail that hold this body's messages.
     pub(super) range: Range<u64>,
 }
 
-impl Spool {
-    pub(super) const fn bytes(&self) -> u64 {
-        self.bytes
-    }
-
-    /// Returns a blocking writer that appends to the file, which is created in `dir` on first use.
-    pub(super) fn writer(self, dir: &Path) -> SpoolWriter {
-        let dir = dir.to_owned();
-        SpoolWriter { spool: self, dir }
-    }
-
-    /// Reads the chunk that starts at `offset`, up to `end`. Blocks.
-    fn chunk(&self, offset: u64, end: u64) -> io::Result<Bytes> {
-        let rest = usize::try_from(end.min(self.bytes) - offset).unwrap_or(usize::MAX);
-        let mut chunk = vec![0; rest.min(CHUNK_BYTES)];
-        if let Some(file) = &self.file {
-            file.read_exact_at(&mut chunk, offset)?;
-        }
-        Ok(chunk.into())
-    }
+/// Returns a spool for the start of a batch's messages, with its file in `dir`.
+pub(super) fn spool(dir: &Path) -> SpooledBytes {
+    // A failed write to the Raft log would take the node out of service.
+    SpooledBytes::new(dir.join("webhook.spool"), 0).with_disk_reserve(RESERVED_BYTES)
 }
 
-/// Appends to a spool.
-pub(super) struct SpoolWriter {
-    pub(super) spool: Spool,
-    dir: PathBuf,
-}
-
-impl Write for SpoolWriter {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let Self { spool, dir } = self;
-        // A failed write to the Raft log would take the node out of service.
-        let disk = rustix::fs::statvfs(&*dir)?;
-        if disk.f_bavail.saturating_mul(disk.f_frsize) < RESERVED_BYTES + bytes.len() as u64 {
-            return Err(io::ErrorKind::StorageFull.into());
-        }
-        let file = match &spool.file {
-            Some(file) => file,
-            None => spool.file.insert(Arc::new(tempfile::tempfile_in(dir)?)),
-        };
-        file.write_all_at(bytes, spool.bytes)?;
-        spool.bytes += bytes.len() as u64;
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
+/// Reads the chunk that starts at `offset`, up to `end`. Blocks.
+fn chunk(spool: &SpooledBytes, offset: u64, end: u64) -> io::Result<Bytes> {
+    let rest = usize::try_from(end.min(spool.len()) - offset).unwrap_or(usize::MAX);
+    let mut chunk = vec![0; rest.min(CHUNK_BYTES)];
+    spool.read_at(&mut chunk, offset)?;
+    Ok(chunk.into())
 }
 
 impl Body {
@@ -89,8 +46,8 @@ impl Body {
         let (offsets, rest) = (self.spooled_offsets(), [self.unspooled(), Bytes::from(END)]);
         let (spool, end) = (self.spool, self.range.end);
         let spooled = stream::iter(offsets).then(move |offset| {
-            let spool = spool.clone();
-            node::blocking(move || spool.chunk(offset, end))
+            let spool = Arc::clone(&spool);
+            node::blocking(move || chunk(&spool, offset, end))
         });
         let envelope = stream::iter([Ok(self.envelope)]);
         envelope.chain(spooled).chain(stream::iter(rest.map(Ok)))
@@ -101,7 +58,7 @@ impl Body {
         let mut out = io::stdout().lock();
         out.write_all(&self.envelope)?;
         for offset in self.spooled_offsets() {
-            out.write_all(&self.spool.chunk(offset, self.range.end)?)?;
+            out.write_all(&chunk(&self.spool, offset, self.range.end)?)?;
         }
         out.write_all(&self.unspooled())?;
         writeln!(out, "{END}")?;
@@ -110,12 +67,12 @@ impl Body {
 
     /// The offsets of the chunks that are in the spool.
     fn spooled_offsets(&self) -> impl Iterator<Item = u64> + Send + use<> {
-        (self.range.start..self.range.end.min(self.spool.bytes)).step_by(CHUNK_BYTES)
+        (self.range.start..self.range.end.min(self.spool.len())).step_by(CHUNK_BYTES)
     }
 
     fn unspooled(&self) -> Bytes {
         let [start, end] = [self.range.start, self.range.end].map(|offset| {
-            let in_tail = offset.saturating_sub(self.spool.bytes);
+            let in_tail = offset.saturating_sub(self.spool.len());
             usize::try_from(in_tail).expect("the tail is in memory")
         });
         self.tail.slice(start..end)

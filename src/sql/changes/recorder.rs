@@ -69,7 +69,7 @@ impl Capture {
         let recorded = recorded.filter(|it| it.state.failure.is_none());
         Some(recorded.map_or_else(
             || {
-                let mut reset = Recording::new(Arc::default(), 0);
+                let mut reset = Recording::new(Arc::default(), RowSpool::default(), 0);
                 RecordWriter::reset(reset.output(), ResetReason::Other, &[]);
                 reset.spool
             },
@@ -105,7 +105,8 @@ pub(crate) type Image<'a, 'v> = (
 impl Recorder {
     /// Starts the recording of a transaction.
     pub(super) fn begin(&mut self, catalog: Arc<Catalog>) -> &mut Recording {
-        let recording = Recording::new(catalog, self.limits.change_bytes_max);
+        let spool = RowSpool::new(&self.dir, self.limits);
+        let recording = Recording::new(catalog, spool, self.limits.change_bytes_max);
         self.deleted_bytes_surplus = 0;
         self.transaction.insert(recording)
     }
@@ -140,7 +141,7 @@ impl Recorder {
             && !recording.is_paused
         {
             let appended = append(recording);
-            let stored = appended.and_then(|()| recording.spool.enforce(&self.dir, self.limits));
+            let stored = appended.and_then(|()| recording.spool.enforce(self.limits.bytes_max));
             recording.state.failure = stored.err();
         }
     }
@@ -171,7 +172,7 @@ impl Recorder {
             && let Some(savepoint) = recording.savepoints.get(depth)
             && !mutants::is(Bug::RolledBackRowsPublished)
         {
-            recording.spool.truncate(savepoint.bytes);
+            recording.spool.0.truncate(savepoint.bytes);
             recording.tables.truncate(savepoint.tables);
             recording.state = savepoint.state.clone();
         }
@@ -220,9 +221,9 @@ struct Savepoint {
 }
 
 impl Recording {
-    pub(super) fn new(catalog: Arc<Catalog>, change_bytes_max: usize) -> Self {
+    pub(super) fn new(catalog: Arc<Catalog>, spool: RowSpool, change_bytes_max: usize) -> Self {
         Self {
-            spool: RowSpool::default(),
+            spool,
             tables: Vec::new(),
             change_bytes_max,
             savepoints: Vec::new(),
@@ -241,9 +242,9 @@ impl Recording {
     /// The buffer for the record of the next change.
     pub(super) fn output(&mut self) -> &mut Vec<u8> {
         if std::mem::take(&mut self.state.starts_transaction) {
-            RecordWriter::begin(&mut self.spool.tail);
+            RecordWriter::begin(self.spool.0.tail_mut());
         }
-        &mut self.spool.tail
+        self.spool.0.tail_mut()
     }
 
     pub(super) fn row(
