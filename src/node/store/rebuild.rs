@@ -77,7 +77,7 @@ pub(crate) fn begin(options: &mut NodeOptions, corruption: &Error) -> Result<(),
         )));
     }
     let seconds = SystemTime::now().duration_since(UNIX_EPOCH);
-    let quarantine = format!("damaged-{}", seconds.unwrap_or_default().as_secs());
+    let quarantine = format!("corrupt-{}", seconds.unwrap_or_default().as_secs());
     let plan = RebuildPlan {
         raft_id: random_u64()?,
         quarantine,
@@ -232,8 +232,10 @@ impl RebuildPlan {
             _ => return None,
         };
         // Accept only names that `begin` generates, which cannot escape the data directory.
-        let is_ours = quarantine.strip_prefix("damaged-")?;
-        if raft_id == 0 || !is_ours.bytes().all(|byte| byte.is_ascii_digit()) {
+        // The second prefix is that of version 0.2.
+        let (prefix, seconds) = quarantine.split_once('-')?;
+        let is_ours = matches!(prefix, "corrupt" | "damaged");
+        if raft_id == 0 || !is_ours || !seconds.bytes().all(|byte| byte.is_ascii_digit()) {
             return None;
         }
         let peers = lines.map(|line| line.strip_prefix("peer ").map(str::to_owned));
@@ -345,7 +347,7 @@ mod tests {
 
     #[test]
     fn plan_rejects_paths_outside_data_directory() {
-        for quarantine in ["..", "damaged-1/../..", "/tmp"] {
+        for quarantine in ["..", "corrupt-1/../..", "/tmp"] {
             let text = format!("to 1\naside {quarantine}\nmoving\n");
             assert_eq!(RebuildPlan::parse(&text), None);
         }

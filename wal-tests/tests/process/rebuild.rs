@@ -89,7 +89,7 @@ fn assert_rebuilt(cluster: &mut ProcessCluster, node: usize, old: &Value) {
     assert_eq!(voters(cluster, other).len(), 3);
     let names = std::fs::read_dir(cluster.data_dir(node)).unwrap();
     let names = names.map(|entry| entry.unwrap().file_name().into_string().unwrap());
-    assert!(names.filter(|name| name.starts_with("damaged-")).count() > 0);
+    assert!(names.filter(|name| name.starts_with("corrupt-")).count() > 0);
     write(cluster, other, 3);
     cluster.assert_identical();
 }
