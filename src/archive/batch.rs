@@ -1,13 +1,13 @@
 //! The format of a log object: a batch of deltas from the Raft log, and the database state that
 //! precedes them.
 //!
-//! All integers are little-endian. Layout of version 1:
+//! All integers are little-endian. The layout:
 //!
 //! | Offset | Size | Field | Meaning |
 //! |---|---|---|---|
 //! | 0 | 8 | magic | 89 57 41 4c 41 52 0a 1a |
-//! | 8 | 4 | version | 1 |
-//! | 12 | 4 | reserved | zero |
+//! | 8 | 4 | version | 2; 1 has no settings |
+//! | 12 | 4 | s | the length of the settings, in bytes; zero in version 1 |
 //! | 16 | 16 | cluster | the id of the cluster that wrote the log |
 //! | 32 | 8 | begin | the index that precedes the first entry |
 //! | 40 | 8 | last | the last index covered; equal to `begin` in an anchor |
@@ -16,13 +16,16 @@
 //! | 88 | 8 | time | the timestamp of that commit, in microseconds since the Unix epoch |
 //! | 96 | 4 | length | the uncompressed size of the entries, in bytes |
 //! | 100 | 4 | checksum | CRC-32 of all other bytes of the object |
-//! | 104 | | entries | one Zstandard frame (RFC 8878) |
+//! | 104 | s | settings | the [`Settings`] at `begin` that a restore keeps |
+//! | 104 + s | | entries | one Zstandard frame (RFC 8878) |
 //!
 //! Each entry consists of its position (term, node, index; 24 bytes), a length (4 bytes), and the
 //! encoded [`delta`](wal::delta) from the Raft log. Entries without a delta are omitted.
 
 use bytes::{Buf as _, Bytes};
-use wal::{ClusterId, CommitTime, DatabaseHash, DeltaHeader, FenceDecision, Position};
+use wal::{
+    ClusterId, CommitTime, DatabaseHash, Delta, DeltaHeader, FenceDecision, Position, Settings,
+};
 
 use crate::error::Error;
 use crate::state::State;
@@ -44,7 +47,13 @@ impl Batch {
         let mut state = self.begin.mid_log();
         self.entries.iter().filter_map(move |(position, delta)| {
             let decision = state.follow(*position, &DeltaHeader::peek(delta)?);
-            (decision == FenceDecision::Accept).then_some(state)
+            if decision != FenceDecision::Accept {
+                return None;
+            }
+            let metadata = Delta::peek_metadata(delta).unwrap_or_default();
+            let carried = Settings::from_metadata(metadata, position.index);
+            state = state.with_settings(carried.ok().flatten());
+            Some(state)
         })
     }
 
@@ -93,8 +102,13 @@ impl Batch {
         );
         let mut bytes = Vec::with_capacity(HEADER_BYTES);
         bytes.extend_from_slice(&MAGIC);
-        bytes.extend_from_slice(&VERSION.to_le_bytes());
-        bytes.extend_from_slice(&[0; 4]);
+        let (version, mut body) = match self.begin.settings {
+            Some(settings) => (VERSION, settings.encode()),
+            None => (VERSION_WITHOUT_SETTINGS, Vec::new()),
+        };
+        bytes.extend_from_slice(&version.to_le_bytes());
+        let length = u32::try_from(body.len()).expect("a few short fields");
+        bytes.extend_from_slice(&length.to_le_bytes());
         bytes.extend_from_slice(&self.begin.cluster.0.to_le_bytes());
         bytes.extend_from_slice(&self.begin.index.to_le_bytes());
         bytes.extend_from_slice(&self.last.to_le_bytes());
@@ -105,10 +119,10 @@ impl Batch {
         bytes.extend_from_slice(&length.to_le_bytes());
         let frame = zstd::bulk::compress(&entries, ZSTD_LEVEL);
         drop(entries);
-        let frame = frame.expect("in-memory compression at a valid level does not fail");
-        let checksum = checksum(&bytes, &frame);
+        body.extend(frame.expect("in-memory compression at a valid level does not fail"));
+        let checksum = checksum(&bytes, &body);
         bytes.extend_from_slice(&checksum.to_le_bytes());
-        bytes.extend_from_slice(&frame);
+        bytes.extend_from_slice(&body);
         bytes
     }
 
@@ -125,20 +139,27 @@ impl Batch {
     /// unsupported version.
     pub fn decode(key: &str, bytes: &[u8]) -> Result<Self, Error> {
         let corrupt = |what: &str| Error::corrupt(key, &what);
-        let (head, frame) = bytes
+        let (head, body) = bytes
             .split_at_checked(HEADER_BYTES)
             .filter(|(head, _)| head[..8] == MAGIC)
             .ok_or_else(|| corrupt("invalid or truncated header"))?;
         let mut fields = &head[8..];
         let version = fields.get_u32_le();
-        if version != VERSION {
+        if version != VERSION && version != VERSION_WITHOUT_SETTINGS {
             let what = format!("unsupported format version {version}");
             return Err(corrupt(&what));
         }
         let sum = u32::from_le_bytes(head[100..].try_into().expect("four bytes"));
-        if checksum(&head[..100], frame) != sum || fields.get_u32_le() != 0 {
+        if checksum(&head[..100], body) != sum {
             return Err(corrupt("checksum mismatch"));
         }
+        let (settings, frame) = body
+            .split_at_checked(fields.get_u32_le() as usize)
+            .ok_or_else(|| corrupt("invalid header"))?;
+        let settings = (version == VERSION).then(|| Settings::decode(settings));
+        let settings = settings
+            .transpose()
+            .map_err(|it| Error::corrupt(key, &it))?;
         let cluster = ClusterId(fields.get_u128_le());
         let (begin, last) = (fields.get_u64_le(), fields.get_u64_le());
         let data = take_position(&mut fields);
@@ -154,7 +175,7 @@ impl Batch {
         let entries = split(entries.into()).ok_or_else(|| corrupt("an entry is truncated"))?;
         let data = (data != NO_POSITION).then_some(data);
         Ok(Self {
-            begin: State::at(cluster, begin, data, hash, time),
+            begin: State::at(cluster, begin, data, hash, time).with_settings(settings),
             last,
             entries,
         })
@@ -191,15 +212,16 @@ fn take_position(bytes: &mut impl bytes::Buf) -> Position {
     }
 }
 
-fn checksum(head: &[u8], frame: &[u8]) -> u32 {
+fn checksum(head: &[u8], body: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(head);
-    hasher.update(frame);
+    hasher.update(body);
     hasher.finalize()
 }
 
 const MAGIC: [u8; 8] = [0x89, b'W', b'A', b'L', b'A', b'R', 0x0a, 0x1a];
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
+const VERSION_WITHOUT_SETTINGS: u32 = 1;
 const HEADER_BYTES: usize = 104;
 const ENTRY_HEADER_BYTES: usize = 28;
 /// Encodes `None`. It cannot be a real position, because Raft ids are never zero.
@@ -228,8 +250,12 @@ mod tests {
         };
         let data = Some(at(7));
         let (hash, time) = (DatabaseHash(5), CommitTime(6));
+        let settings = Some(Settings {
+            capture_index: Some(2),
+            ..Settings::default()
+        });
         Batch {
-            begin: State::at(ClusterId(1), 8, data, hash, time),
+            begin: State::at(ClusterId(1), 8, data, hash, time).with_settings(settings),
             last: 20,
             entries: vec![(at(9), Bytes::from_static(b"nine")), (at(12), Bytes::new())],
         }

@@ -203,6 +203,9 @@ impl Database {
             }
         }
         self.state.index = batch.last.clamp(self.state.index, index);
+        self.state = self
+            .state
+            .with_settings(batch.state_at(self.state.index).settings);
         Ok(self)
     }
 

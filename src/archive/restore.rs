@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use wal::{CommitTime, DatabaseHash};
+use wal::{CommitTime, DatabaseHash, Settings};
 
 use crate::catalog::Catalog;
 use crate::error::Error;
@@ -22,6 +22,8 @@ pub struct Restored {
     pub time: CommitTime,
     /// The database hash, which matches the one that the cluster recorded.
     pub hash: DatabaseHash,
+    /// The settings that a restore keeps, which the file lacks. `None` if none were archived.
+    pub settings: Option<Settings>,
     /// The file size.
     pub bytes: u64,
     /// Messages that the operator must see: skipped objects, or doubts about a target time.
@@ -82,6 +84,7 @@ pub fn restore(
         index,
         time: state.time,
         hash: state.hash,
+        settings: state.settings,
         bytes,
         warnings,
     })

@@ -3,9 +3,10 @@
 use bytes::Bytes;
 use wal::{
     Chunk, ClusterId, CommitTime, DatabaseHash, DeltaHeader, Fence, FenceDecision, Position,
+    Settings,
 };
 
-/// A database state, without its pages. It advances by reading delta headers only.
+/// A database state, without its pages. It advances without reading the pages of deltas.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct State {
     /// The cluster that wrote the log.
@@ -16,6 +17,8 @@ pub struct State {
     pub hash: DatabaseHash,
     /// The timestamp of the last commit.
     pub time: CommitTime,
+    /// The settings that a restore keeps. `None` if version 0.2 has archived the state.
+    pub settings: Option<Settings>,
     fence: Fence,
     /// Whether a chunked transaction may have started before the fence did.
     is_mid_log: bool,
@@ -36,8 +39,24 @@ impl State {
             index,
             hash,
             time,
+            settings: None,
             fence: Fence::at(None, data),
             is_mid_log: false,
+        }
+    }
+
+    /// Adds the settings that belong to the database. The others, such as the session secret and
+    /// the webhook's progress, belong to the history of one cluster.
+    #[must_use]
+    pub fn with_settings(self, settings: Option<Settings>) -> Self {
+        let kept = settings.map(|it| Settings {
+            foreign_keys: it.foreign_keys,
+            capture_index: it.capture_index,
+            ..Settings::default()
+        });
+        Self {
+            settings: kept.or(self.settings),
+            ..self
         }
     }
 

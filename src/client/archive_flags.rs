@@ -170,6 +170,10 @@ pub(crate) fn restored_json(restored: &Restored) -> Value {
         "time": timestamp::text(restored.time),
         "bytes": restored.bytes,
         "hash": restored.hash.to_string(),
+        "settings": restored.settings.map(|it| json!({
+            "foreign_keys": it.foreign_keys,
+            "change_capture": it.capture_index.is_some(),
+        })),
     })
 }
 

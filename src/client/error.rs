@@ -52,6 +52,16 @@ pub enum ClientError {
         /// The I/O error.
         source: io::Error,
     },
+    /// A restore has loaded the data, but could not turn on a setting of the archived state.
+    #[error("the data is restored, but a setting is not. {name}: {cause}. Run `{command}`")]
+    SettingNotRestored {
+        /// The setting.
+        name: &'static str,
+        /// Why the request failed.
+        cause: String,
+        /// The command that turns the setting on.
+        command: &'static str,
+    },
     /// The cluster rejected the content of a loaded file.
     #[error("{message}{}", if *is_additive { ADDITIVE_LOAD_HINT } else { "" })]
     Load {

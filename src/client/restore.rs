@@ -3,7 +3,9 @@
 
 use std::path::{Path, PathBuf};
 
-use archive::{Catalog, ClusterName, Depth, Store, Target, TimelineId, Window, timestamp};
+use archive::{
+    Catalog, ClusterName, Depth, Restored, Store, Target, TimelineId, Window, timestamp,
+};
 use serde_json::{Value, json};
 
 use crate::archive_flags::{
@@ -77,7 +79,15 @@ fn restore(flags: &RestoreFlags) -> Result<Value, ClientError> {
         } else {
             to
         };
-        return restore_to_file(&catalog, timeline, target, file);
+        let restored = restore_to_file(&catalog, timeline, target, file)?;
+        for setting in Setting::on_in(&restored) {
+            let (name, command) = (setting.name, setting.command);
+            print_line(format_args!(
+                "{name} was on; after loading this file, run `{command}`"
+            ));
+        }
+        let file = file.display().to_string();
+        return Ok(json!({ "file": file, "restored": restored_json(&restored) }));
     }
     let cluster = Cluster::new(&flags.cluster)?;
     if flags.point.source.cluster_name.is_none() {
@@ -85,11 +95,14 @@ fn restore(flags: &RestoreFlags) -> Result<Value, ClientError> {
     }
     let directory = flags.point.scratch_dir()?;
     let file = directory.path().join("restored.db");
-    let mut restored = restore_to_file(&catalog, timeline, target, &file)?;
+    let restored = restore_to_file(&catalog, timeline, target, &file)?;
     let mut loaded = load_backup(&cluster, &file, flags.tables.as_deref(), flags.yes)?;
+    if flags.tables.is_none() {
+        Setting::on_in(&restored).try_for_each(|setting| setting.turn_on(&cluster))?;
+    }
     // The temporary file is about to be deleted.
     loaded["file"] = Value::Null;
-    loaded["restored"] = restored["restored"].take();
+    loaded["restored"] = restored_json(&restored);
     Ok(loaded)
 }
 
@@ -115,7 +128,7 @@ fn restore_to_file(
     timeline: Option<TimelineId>,
     target: Target,
     file: &Path,
-) -> Result<Value, ClientError> {
+) -> Result<Restored, ClientError> {
     let restored =
         with_spinner(|progress| archive::restore(catalog, timeline, target, file, progress))?;
     print_line(format_args!(
@@ -128,7 +141,61 @@ fn restore_to_file(
         restored.hash
     ));
     restored.warnings.iter().for_each(warn);
-    Ok(json!({ "file": file.display().to_string(), "restored": restored_json(&restored) }))
+    Ok(restored)
+}
+
+/// A replicated setting that an archive has, and a database file lacks.
+struct Setting {
+    name: &'static str,
+    command: &'static str,
+    status_key: &'static str,
+    path: &'static str,
+    statements: &'static [&'static str],
+}
+
+impl Setting {
+    fn on_in(restored: &Restored) -> impl Iterator<Item = Self> + use<> {
+        let settings = restored.settings.unwrap_or_default();
+        let foreign_keys = (settings.foreign_keys == Some(true)).then_some(Self {
+            name: "Foreign key enforcement",
+            command: "curl HOST/db/execute --json '[\"PRAGMA foreign_keys=ON\"]'",
+            status_key: "store.db_conf.fk_constraints",
+            path: "/db/execute",
+            statements: &["PRAGMA foreign_keys=ON"],
+        });
+        let capture = settings.capture_index.map(|_| Self {
+            name: "Change data capture",
+            command: "wallaby changes enable",
+            status_key: "changes.enabled",
+            path: "/db/changes/enable",
+            statements: &[],
+        });
+        foreign_keys.into_iter().chain(capture)
+    }
+
+    fn turn_on(&self, cluster: &Cluster) -> Result<(), ClientError> {
+        // The user needs no further permission if the setting is known to be on.
+        let status = cluster.json(&format!("/status?key={}", self.status_key));
+        if status.is_ok_and(|is_on| is_on == true) {
+            return Ok(());
+        }
+        let (name, command) = (self.name, self.command);
+        let cause = match cluster.post_idempotent(self.path, &json!(self.statements)) {
+            Ok(reply) => reply["error"].as_str().map(str::to_owned),
+            Err(error) => Some(error.to_string()),
+        };
+        if let Some(cause) = cause {
+            return Err(ClientError::SettingNotRestored {
+                name,
+                cause,
+                command,
+            });
+        }
+        print_line(format_args!(
+            "{name} is on, as it was in the archived state"
+        ));
+        Ok(())
+    }
 }
 
 /// Lists one timeline, or all that have not expired. Problems are warnings here; `verify` fails.

@@ -131,10 +131,9 @@ impl Context {
         let snapshot = self.runtime.block_on(self.node.snapshot_reader())?;
         let (applied, manifest) = (self.node.applied_state()?, snapshot.manifest());
         let (index, data, hash) = (manifest.applied.index, manifest.data, manifest.hash);
-        Ok((
-            snapshot,
-            State::at(applied.cluster, index, data, hash, applied.time),
-        ))
+        let state = State::at(applied.cluster, index, data, hash, applied.time);
+        let state = state.with_settings(manifest.settings);
+        Ok((snapshot, state))
     }
 }
 

@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use std::path::Path;
 use std::time::Duration;
 
-use archive::{BackupStore, Catalog, ClusterName, Store, Tag, TagKind, Target};
+use archive::{BackupStore, Catalog, ClusterName, Restored, Store, Tag, TagKind, Target};
 use tokio::runtime::Handle;
 
 use super::auto_backup::ownership::Label;
@@ -114,27 +114,28 @@ impl Task {
         );
         ClusterName::check(self.recorded_name()?.as_ref(), self.name.as_ref())?;
         match &self.source {
-            RestoreSource::File(path) => self.load(File::open(path)?, watchdog)?,
-            RestoreSource::BackupStore(backup_store) => self.load(backup_store.get()?, watchdog)?,
+            RestoreSource::File(path) => self.load(File::open(path)?, None, watchdog)?,
+            RestoreSource::BackupStore(store) => self.load(store.get()?, None, watchdog)?,
             RestoreSource::Archive(store) => {
-                self.load(
-                    self.download(&Catalog::load(&store.cached())?, &watchdog)?,
-                    watchdog,
-                )?;
+                let (file, restored) =
+                    self.download(&Catalog::load(&store.cached())?, &watchdog)?;
+                self.load(file, Some(&restored), watchdog)?;
             }
             RestoreSource::OwnArchive(store) => {
                 let catalog = Catalog::load(&store.cached())?;
                 if catalog.is_empty() {
                     tracing::info!("the archive is empty; starting with an empty database");
                     // The load tells the other nodes that the restore is over.
-                    return self.load(&*Node::empty_database(), watchdog);
+                    return self.load(&*Node::empty_database(), None, watchdog);
                 }
-                let file = self.download(&catalog, &watchdog)?;
+                let (file, restored) = self.download(&catalog, &watchdog)?;
                 self.record_branch_point(&catalog)?;
-                self.load(file, watchdog)?;
+                self.load(file, Some(&restored), watchdog)?;
             }
         }
-        tracing::info!("the database is restored");
+        let foreign_keys = self.node.status().foreign_keys;
+        let change_capture = self.node.change_status()?.enabled_index.is_some();
+        tracing::info!(foreign_keys, change_capture, "the database is restored");
         Ok(())
     }
 
@@ -152,7 +153,11 @@ impl Task {
     }
 
     /// Restores the default timeline into a file that is deleted when it is closed.
-    fn download(&self, catalog: &Catalog, watchdog: &Watchdog) -> Result<File, AutoRestoreError> {
+    fn download(
+        &self,
+        catalog: &Catalog,
+        watchdog: &Watchdog,
+    ) -> Result<(File, Restored), AutoRestoreError> {
         let path = self.node.options().data_dir.join(SCRATCH);
         let restored = archive::restore(catalog, None, Target::Newest, &path, &mut |_| {
             watchdog.reset();
@@ -164,7 +169,7 @@ impl Task {
         }
         let (timeline, last_commit) = (restored.timeline, archive::timestamp::text(restored.time));
         tracing::info!(%timeline, last_commit, "downloaded the archived database");
-        Ok(file?)
+        Ok((file?, restored))
     }
 
     /// Tells the leader that starts this cluster's timeline, possibly another node, its parent.
@@ -179,8 +184,13 @@ impl Task {
         Ok(())
     }
 
-    /// Loads a backup in one transaction.
-    fn load(&self, mut backup: impl Read, watchdog: Watchdog) -> Result<(), AutoRestoreError> {
+    /// Loads a backup in one transaction, together with the settings if it comes from an archive.
+    fn load(
+        &self,
+        mut backup: impl Read,
+        restored: Option<&Restored>,
+        watchdog: Watchdog,
+    ) -> Result<(), AutoRestoreError> {
         let mut upload = self.runtime.block_on(self.node.upload())?;
         let mut chunk = vec![0; 1 << 20];
         loop {
@@ -197,9 +207,10 @@ impl Task {
         if upload.content()? == Content::Empty {
             return Err(AutoRestoreError::Empty);
         }
+        let settings = restored.and_then(|it| it.settings);
         let reply = self
             .runtime
-            .block_on(self.node.restore(upload, LOAD_TIMEOUT))?
+            .block_on(self.node.restore(upload, settings, LOAD_TIMEOUT))?
             .reply;
         let failed = reply.outcomes.into_iter().find_map(|it| match it.result {
             StatementResult::Failed(error) => Some(error),

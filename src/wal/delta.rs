@@ -31,7 +31,7 @@
 //! | 156 | 4 | header checksum | CRC-32 of bytes 0..156 and the page table |
 //! | 160 | 12 n | page table | see below; no duplicate pages; ascending in a multi-chunk batch |
 //! | 160 + 12 n | | payload | the data of each entry, in table order |
-//! | | | metadata | opaque bytes from the layer above |
+//! | | | metadata | the `settings` record, if it changes, and cached replies |
 //! | | | rows | for change data capture, see `delta_rows`; the delta ends here |
 //!
 //! A page table entry describes one page, or a block of 1 to 64 pages stored as patches:
@@ -242,6 +242,14 @@ impl Delta {
     pub fn peek_rows_bytes(bytes: &[u8]) -> Option<usize> {
         let section_bytes = u32_at(bytes.get(..HEADER_BYTES)?, 140) as usize;
         delta_rows::content_bytes(&bytes[bytes.len().checked_sub(section_bytes)?..])
+    }
+
+    /// Returns the metadata of an encoded delta, like [`Self::peek_len`].
+    #[must_use]
+    pub fn peek_metadata(bytes: &[u8]) -> Option<&[u8]> {
+        let head = bytes.get(..HEADER_BYTES)?;
+        let end = bytes.len().checked_sub(u32_at(head, 140) as usize)?;
+        bytes.get(end.checked_sub(u32_at(head, 144) as usize)?..end)
     }
 
     /// Returns a copy of this delta with a different cluster id.

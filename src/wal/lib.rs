@@ -31,6 +31,7 @@ mod leb128;
 mod page;
 pub mod patch;
 mod position;
+mod settings;
 mod walker;
 
 pub use delta::{Chunk, Delta, DeltaHeader, Encoding, VERSION as DELTA_VERSION};
@@ -44,4 +45,5 @@ pub use index::IndexHeader;
 pub use leb128::VarintError;
 pub use page::{PageCount, PageNumber, PageSize};
 pub use position::{ClusterId, CommitTime, Position};
+pub use settings::{SessionSecret, Settings, SettingsError};
 pub use walker::{End, Stop, Transaction, TransactionFrame, Transactions, Walker};

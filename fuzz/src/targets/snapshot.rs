@@ -1,5 +1,5 @@
-//! Fuzzes snapshot transfer frames, including the manifest: every accepted frame survives an encode
-//! and decode round trip.
+//! Fuzzes snapshot transfer frames, including the manifest and its settings record: every accepted
+//! frame survives an encode and decode round trip.
 //!
 //! The first byte selects the page size, and whether checksums are recomputed before decoding.
 
@@ -68,7 +68,7 @@ fn repair(frame: &mut [u8], size: PageSize) {
 /// Encodes the manifest (`store/manifest.rs`) of a nine-page database.
 pub(crate) fn manifest(page_size: u32) -> Vec<u8> {
     let membership = codec::encode_membership(&StoredMembership::default());
-    let mut bytes = vec![0x8e, b'W', b'L', b'B', b'S', b'N', b'\n', 0x1a, 1, 0, 0, 0];
+    let mut bytes = vec![0x8e, b'W', b'L', b'B', b'S', b'N', b'\n', 0x1a, 2, 0, 0, 0];
     bytes.extend_from_slice(&page_size.to_le_bytes());
     bytes.extend_from_slice(&9_u32.to_le_bytes());
     let length = u32::try_from(membership.len()).expect("short");
@@ -78,6 +78,12 @@ pub(crate) fn manifest(page_size: u32) -> Vec<u8> {
     }
     bytes.extend_from_slice(&77_u128.to_le_bytes());
     bytes.extend_from_slice(&membership);
+    // Each field of the settings (`wal/settings.rs`), and one of a later release.
+    bytes.extend_from_slice(&[1, 1, 1, 7, 0, 200, 2, 9, 9]);
+    for (tag, length) in [(2, 8), (3, 8), (4, 8), (5, 32), (6, 8), (8, 8)] {
+        bytes.extend_from_slice(&[tag, length]);
+        bytes.extend(1..=length);
+    }
     let checksum = crc32fast::hash(&bytes);
     bytes.extend_from_slice(&checksum.to_le_bytes());
     bytes

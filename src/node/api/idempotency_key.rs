@@ -17,6 +17,10 @@ pub struct IdempotencyKey {
 }
 
 impl IdempotencyKey {
+    /// Lower IDs mark settings in the metadata of a delta. A client could choose a key with such a
+    /// hash.
+    pub(crate) const ID_MIN: u128 = 16;
+
     /// Creates the key for a write from the client's key `name` and the request's `content`. Each
     /// user has a separate namespace.
     #[must_use]
@@ -25,7 +29,7 @@ impl IdempotencyKey {
         let mut hasher = Xxh3::new();
         content.iter().for_each(|part| hasher.update(part));
         Self {
-            id: xxh3_128(&[caller.as_bytes(), &[0], name].concat()),
+            id: xxh3_128(&[caller.as_bytes(), &[0], name].concat()).max(Self::ID_MIN),
             content: hasher.digest().max(1),
         }
     }

@@ -5,8 +5,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 /// The kinds of peer requests and streams. `peers::wire` documents their payloads, except for
-/// `ACTIVE_REQUESTS` (`service::active_requests`), `FOREIGN_KEYS` (`service::foreign_keys`),
-/// `RESULT_ROWS` (`peers::large_results`), and `CAPTURE` and `LOG_PAGE` (`service::changes`).
+/// `ACTIVE_REQUESTS` (`service::active_requests`),
+/// `RESULT_ROWS` (`peers::large_results`), and `LOG_PAGE` (`service::changes`).
 pub(crate) mod kind {
     pub(crate) const VOTE: u8 = 1;
     pub(crate) const PRE_VOTE: u8 = 2;
@@ -23,8 +23,6 @@ pub(crate) mod kind {
     pub(crate) const PAGES: u8 = 20;
     pub(crate) const PROGRESS: u8 = 21;
     pub(crate) const ACTIVE_REQUESTS: u8 = 22;
-    pub(crate) const FOREIGN_KEYS: u8 = 24;
-    pub(crate) const CAPTURE: u8 = 25;
     pub(crate) const LOG_PAGE: u8 = 26;
     pub(crate) const RESULT_ROWS: u8 = 40;
 }

@@ -86,9 +86,6 @@ pub(crate) struct TransactionOwner {
     pub(crate) caller: Option<Credentials>,
 }
 
-/// A random value that all nodes of a cluster share, and that no client learns.
-pub(crate) type SessionSecret = [u8; 32];
-
 impl Session {
     /// Whether the session is outside a transaction.
     #[must_use]

@@ -63,17 +63,33 @@ pub(crate) enum Operation {
     Promote { name: String },
     /// Serve a session. The node that holds a read-only transaction receives this too.
     Session(Box<SessionOperation>),
-    /// Change the setting of change data capture.
-    Capture(CaptureChange),
+    /// Change the replicated settings, or ask any member how it relates to them.
+    Settings(SettingsRequest),
 }
 
-/// A change to the setting of change data capture.
-#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
-pub(crate) enum CaptureChange {
-    Enable,
-    Disable,
-    /// Enable it for a member that has a webhook. No client can request this.
+/// A request that concerns the replicated settings.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub(crate) enum SettingsRequest {
+    /// Enable or disable change data capture. Clients can request only this.
+    Capture(bool),
+    /// Enable capture for a member that has a webhook.
     StartWebhook,
+    /// Enforce foreign keys again, if the leader has `-fk` and all voters have restarted.
+    RestoreForeignKeys,
+    /// Return the session secret, creating it if necessary.
+    CreateSecret,
+    /// Change nothing. Every member serves this.
+    Report,
+}
+
+/// The state of the member that has served a [`SettingsRequest`].
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+pub(crate) struct SettingsReply {
+    pub(crate) has_webhook: bool,
+    /// Whether a client has set `PRAGMA foreign_keys` since the member started.
+    pub(crate) has_seen_pragma: bool,
+    /// Only if it was requested. The requester may be unable to apply the entry that has it.
+    pub(crate) session_secret: Option<[u8; 32]>,
 }
 
 /// How statements are run: as writes, as reads, or as a mix of both.
@@ -117,6 +133,7 @@ pub(crate) enum OperationResult {
     Session(SessionReply),
     /// Results whose spilled rows must still be fetched; see [`super::large_results`].
     Detached(Box<(Results, Ticket, RowsLayout)>),
+    Settings(SettingsReply),
 }
 
 /// The variants of [`OperationResult`] that can have spilled rows.
@@ -199,8 +216,8 @@ impl Operation {
             Self::Remove { .. } => (&[Remove], "remove node"),
             Self::StepDown { .. } => (&[LeaderOps], "stepdown"),
             Self::Promote { .. } => (&[Join], "promote"),
-            Self::Capture(CaptureChange::StartWebhook) => (&[], "changes"),
-            Self::Capture(_) => (&[Permission::ChangesAdmin], "changes"),
+            Self::Settings(SettingsRequest::Capture(_)) => (&[Permission::ChangesAdmin], "changes"),
+            Self::Settings(_) => (&[], "settings"),
             Self::Session(work) if matches!(**work, SessionOperation::Batch { .. }) => {
                 (&[Execute], "Execute")
             }
@@ -213,7 +230,7 @@ impl Operation {
     pub(crate) fn is_idempotent(&self) -> bool {
         match self {
             Self::Run { mode, .. } => matches!(mode, SqlMode::Query(_)),
-            Self::ReadIndex(_) | Self::Remove { .. } | Self::Promote { .. } | Self::Capture(_) => {
+            Self::ReadIndex(_) | Self::Remove { .. } | Self::Promote { .. } | Self::Settings(_) => {
                 true
             }
             Self::ExecuteAll(_) | Self::Load { .. } | Self::Session(_) | Self::StepDown { .. } => {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::api::idempotency_key::IdempotencyKey;
-use crate::api::session::{SessionSecret, TransactionHandle, TransactionId, TransactionOwner};
+use crate::api::session::{TransactionHandle, TransactionId, TransactionOwner};
 use sql::{Access, Progress, Segment, StepError};
 
 /// What a session asks of another node.
@@ -35,10 +35,6 @@ pub(crate) enum SessionOperation {
     },
     /// Roll a transaction back, unless it is being committed.
     Abort(TransactionId),
-    /// Return the session secret, creating it if necessary.
-    Secret,
-    /// Return the session secret if the node has it.
-    KnownSecret,
     /// Roll back the transaction that holds the write lock, unless it is being committed.
     Preempt,
 }
@@ -68,16 +64,15 @@ pub(crate) enum SessionReply {
     Committed,
     /// The transaction is open, but the handle has been used before.
     Stale,
-    Secret(Option<SessionSecret>),
 }
 
 impl SessionOperation {
     /// Whether the operation may have to wait until another client's transaction ends.
     pub(crate) fn waits_for_writer(&self) -> bool {
         match self {
-            Self::Batch { .. } | Self::Begin { .. } | Self::Secret => true,
+            Self::Batch { .. } | Self::Begin { .. } => true,
             Self::Continue { continuation, .. } => *continuation == Continuation::Write,
-            Self::Abort(_) | Self::KnownSecret | Self::Preempt => false,
+            Self::Abort(_) | Self::Preempt => false,
         }
     }
 

@@ -13,7 +13,7 @@ use crate::store::disk_space::reserve;
 use crate::store::scratch::{Scratch, check_space_with_reserve};
 use pages::{AutoVacuum, genesis_page};
 use raft::position_of;
-use wal::{ClusterId, CommitTime, DeltaHeader, PageSize, Position};
+use wal::{ClusterId, CommitTime, DeltaHeader, PageSize, Position, Settings};
 
 /// The deltas of a contiguous range of the log.
 #[derive(Debug)]
@@ -39,6 +39,8 @@ pub struct AppliedState {
     pub time: CommitTime,
     /// Whether that timestamp is implausibly far ahead of this node's clock.
     pub is_clock_skewed: bool,
+    /// The replicated settings, which may include those of the next entry.
+    pub settings: Settings,
 }
 
 impl Node {
@@ -100,6 +102,7 @@ impl Node {
             data: reached.data,
             time: applied_state.clock.last(),
             is_clock_skewed: applied_state.clock.is_skewed(),
+            settings: inner.settings.get(),
         })
     }
 

@@ -151,7 +151,7 @@ impl Node {
             .membership
             .cluster()
             .ok_or(RequestError::LeaderNotFound)?;
-        let started_empty = reached.data.is_none() || inner.reply_cache.started_empty(cluster);
+        let started_empty = reached.data.is_none() || inner.settings.get().started_empty(cluster);
         Ok((cluster, reached.index(), started_empty))
     }
 

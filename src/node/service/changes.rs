@@ -6,7 +6,6 @@
 //! | `commits` | finds the deltas that took effect |
 //! | `events` | turns the rows of one commit into events |
 //! | `feed` | the stream of events for one consumer |
-//! | `setting` | enabling and disabling capture; acknowledgements of the webhook |
 //! | `retention` | how much of the log is kept, and how far the consumers are behind |
 //!
 //! Invariant: each commit names the commit before it, and a feed checks that link. A consumer
@@ -17,4 +16,3 @@ mod events;
 pub(crate) mod feed;
 mod log_page;
 pub(super) mod retention;
-pub(super) mod setting;

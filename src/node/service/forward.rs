@@ -360,9 +360,10 @@ impl Inner {
                 let served = Box::pin(self.serve_session(*work, timeout)).await;
                 served.map(OperationResult::Session)
             }
-            Operation::Capture(change) => {
-                let changed = Box::pin(self.change_capture(change, timeout)).await;
-                changed.map(|()| OperationResult::Change)
+            Operation::Settings(request) => {
+                let restored = self.check_restored();
+                let served = Box::pin(self.settings_leader.serve(request, restored, timeout)).await;
+                served.map(OperationResult::Settings)
             }
             Operation::Load { .. } => {
                 let what = "the load request has no data stream".to_owned();
@@ -378,7 +379,7 @@ impl Inner {
         timeout: Duration,
     ) -> Result<Vec<Result<WriteSummary, RequestError>>, LeaderError> {
         self.check_restored()?;
-        self.apply_flags().await?;
+        self.settings_leader.apply_flags().await?;
         let deadline = Instant::now() + timeout;
         let mut summaries = Vec::with_capacity(requests.len());
         let mut requests = requests.into_iter().peekable();

@@ -47,7 +47,6 @@ pub(crate) struct Peers {
     pub(crate) membership: Arc<Membership>,
     pub(crate) counters: Arc<Counters<NodeCounter>>,
     pub(crate) snapshots: Arc<SnapshotReceiver>,
-    pub(crate) has_webhook: bool,
     pub(crate) slot: Arc<Slot>,
 }
 
@@ -140,7 +139,6 @@ impl Peers {
                 let adopted: AdoptReply = to_wire(admitted).and_then(adopt);
                 return Ok(wire::encode(&adopted));
             }
-            kind::CAPTURE => return Ok(wire::encode(&self.has_webhook)),
             _ if peer.cluster.is_none() => return Err(PeerError::NoCluster),
             _ => {}
         }
@@ -184,12 +182,6 @@ impl Peers {
                 Ok(inner.large_results.serve(request).await)
             }
             kind::PROGRESS => Ok(self.progress(&body).await),
-            kind::FOREIGN_KEYS => {
-                let inner = self.slot.get();
-                let is_set =
-                    inner.is_some_and(|it| it.reply_cache.foreign_keys().is_set_since_start());
-                Ok(wire::encode(&is_set))
-            }
             kind::LOG_PAGE => {
                 let (request, inner) = (wire::decode(&body)?, self.inner()?);
                 let page = blocking(move || inner.read_log_page(request)).await;
@@ -309,9 +301,6 @@ impl Peers {
             };
             if let Err(reason) = self.gate.admit(addr, caller, one_of).await {
                 return JoinReply::Unauthorized(reason.to_string());
-            }
-            if let Err(error) = inner.check_joining_node(joining.raft_id, addr).await {
-                return JoinReply::Rejected(error.to_string());
             }
         }
         Arc::clone(member_changes).handle_join(joining).await

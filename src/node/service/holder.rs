@@ -110,12 +110,6 @@ impl Inner {
                 holder.inspect(|holder| holder.abort(error.clone()));
                 Ok(SessionReply::Failed(error))
             }
-            SessionOperation::Secret => Box::pin(self.create_secret(timeout))
-                .await
-                .map(SessionReply::Secret),
-            SessionOperation::KnownSecret => {
-                Ok(SessionReply::Secret(self.reply_cache.session_secret()))
-            }
         }
     }
 

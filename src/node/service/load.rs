@@ -40,6 +40,7 @@ use raft::LeaderId;
 use sql::{Reply, RequestKind, StatementResult, Value};
 use transport::BoxFuture;
 use transport::{FrameReader, FrameWriter, Priority};
+use wal::Settings;
 
 /// Why a node is not the leader of a single-node cluster. rqlite defines the messages of the first
 /// two variants.
@@ -183,7 +184,7 @@ impl Inner {
         timeout: Duration,
     ) -> Result<SqlResponse, LeaderError> {
         let permit = self.acquire_load_permit(key)?;
-        self.load_with_permit(permit, upload, options, key, timeout)
+        self.load_with_permit(permit, upload, options, None, key, timeout)
             .await
     }
 
@@ -213,17 +214,21 @@ impl Inner {
         (leader, permit): (LeaderId, OwnedSemaphorePermit),
         upload: &Arc<Upload>,
         options: &LoadOptions,
+        archived: Option<Settings>,
         key: Option<IdempotencyKey>,
         timeout: Duration,
     ) -> Result<SqlResponse, LeaderError> {
-        self.apply_flags().await?;
+        // The archive recognizes a restore only if it is the first commit.
+        if self.check_restored().is_ok() {
+            self.settings_leader.apply_flags().await?;
+        }
         let deadline = Instant::now() + timeout;
         let cancel_token = client::cancel_token();
         let _cancel_on_drop = cancel_token.drop_guard();
         let preparation = Preparation {
             upload: Arc::clone(upload),
             options: options.clone(),
-            foreign_keys: self.reply_cache.foreign_keys().is_on(),
+            foreign_keys: self.settings.enforces_foreign_keys(),
             is_empty: self.is_empty(deadline).await,
             page_bytes: self.cluster.watches.db_stats.borrow().page_size,
             bytes_max: self.cluster.options.transaction_bytes_max,
@@ -235,9 +240,10 @@ impl Inner {
         let prepared = blocking(move || preparation.run(permit));
         let prepared = tokio::time::timeout_at(deadline.into(), prepared).await;
         let late = |_| format!("the request did not finish within {timeout:?}");
-        let (load, notices) = prepared
+        let (mut load, notices) = prepared
             .map_err(late)
             .map_err(RequestError::NotCommitted)??;
+        load.archived = archived;
         let is_database = matches!(load.kind, LoadKind::Database { .. });
         let written = self
             .writes

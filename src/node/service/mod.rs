@@ -10,13 +10,13 @@
 //! | `backup`, `load`, `preparation` | backups and bulk loads |
 //! | `maintenance`, `purge` | manual checkpoints; purging the log |
 //! | `archiving` | the interface used by the archiver |
-//! | `changes` | change data capture: the feed, its setting and its retention |
+//! | `changes` | change data capture: the feed and its retention |
 //! | `restoring`, `restore_leader` | waiting for `-auto-restore` |
 //! | `open`, `tasks`, `close`, `offline` | startup, background tasks, shutdown, offline recovery |
 //! | `status`, `disk_usage`, `sqlite_info` | status reporting |
 //! | `active_requests` | listing and cancelling requests across the cluster |
 //! | `health`, `backup_flags` | health checks |
-//! | `foreign_keys` | restores `-fk` after a restart |
+//! | `settings`, `settings_leader` | changing the replicated settings, for clients and for flags |
 //! | `decoders` | entry points for the fuzz targets |
 //!
 //! Long-running methods of [`Node`] return boxed futures. An `async fn` would be compiled again,
@@ -41,7 +41,6 @@ mod close;
 #[doc(hidden)]
 pub mod decoders;
 mod disk_usage;
-mod foreign_keys;
 mod forward;
 mod forward_stream;
 mod handler;
@@ -62,6 +61,8 @@ mod restore_leader;
 mod restoring;
 mod routing;
 pub(crate) mod session;
+mod settings;
+mod settings_leader;
 mod slot;
 pub(crate) mod sqlite_info;
 pub(crate) mod status;

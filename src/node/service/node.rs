@@ -12,6 +12,7 @@ use super::disk_usage::DiskSample;
 use super::forward_stream::WriteForwarder;
 use super::read_index::ReadIndexBatcher;
 use super::routing::{NoLeaderPolicy, RequestKey, Route};
+use super::settings_leader::SettingsLeader;
 use super::slot::{Slot, SlotState};
 use super::sqlite_info::SqliteInfo;
 use crate::api::active_requests::{self, ActiveRequests};
@@ -41,6 +42,7 @@ use crate::store::disk_space::DiskSpace;
 use crate::store::disk_watch::DiskWatch;
 use crate::store::hash_chain::HashChain;
 use crate::store::reply_cache::ReplyCache;
+use crate::store::settings::SettingsStore;
 use crate::store::snapshot::SnapshotRegistry;
 use crate::store::stages::Stages;
 use crate::store::write::{WriteQueue, served};
@@ -86,6 +88,8 @@ pub(crate) struct Inner {
     pub(crate) keys: KeyGenerator,
     /// The cached replies to writes that have an idempotency key.
     pub(crate) reply_cache: Arc<ReplyCache>,
+    pub(crate) settings: Arc<SettingsStore>,
+    pub(super) settings_leader: SettingsLeader,
     pub(crate) read_index_batcher: ReadIndexBatcher,
     pub(crate) forwarder: WriteForwarder,
     /// Forwards the steps of open transactions. Writes that wait for such a transaction could fill
@@ -111,9 +115,6 @@ pub(crate) struct Inner {
     pub(crate) validator: Arc<MessageValidator>,
     pub(crate) consumers: Consumers,
     pub(crate) large_results: LargeResults,
-    /// Whether an older member has prevented the leader from enabling capture for its webhook.
-    /// Writes wait for the lock, so that none of them overtakes the first attempt.
-    pub(crate) webhook_start: tokio::sync::Mutex<bool>,
 }
 
 /// What this node knows about a pending restore on the leader.
@@ -346,28 +347,7 @@ impl Inner {
             return Err(LeaderError::NotLeader);
         }
         self.check_restored()?;
-        self.apply_flags().await
-    }
-
-    /// Brings the replicated settings in line with `-fk` and `-cdc-config`, before a write.
-    pub(super) async fn apply_flags(&self) -> Result<(), LeaderError> {
-        self.start_webhook().await?;
-        self.restore_foreign_keys().await
-    }
-
-    /// Commits the settings that have been proposed to the reply cache, with a write that is empty.
-    pub(super) async fn commit_settings(&self, timeout: Duration) -> Result<(), LeaderError> {
-        let empty = Request {
-            statements: Vec::new(),
-            transaction: false,
-            kind: sql::RequestKind::Execute,
-            statement_timeout: None,
-            qualify_columns: false,
-        };
-        self.writes
-            .write(empty.into(), None, timeout)
-            .await
-            .map(drop)
+        self.settings_leader.apply_flags().await
     }
 
     /// Serves a write on the leader.

@@ -141,7 +141,6 @@ async fn start(options: NodeOptions, health: Arc<Health>) -> Result<Arc<Shell>, 
     shell.endpoint.serve(Arc::new(Shared(Arc::new(Peers {
         gate: JoinAuthorizer::new(Arc::clone(&shell.authorizer)),
         membership: Arc::clone(&shell.membership),
-        has_webhook: shell.options.changes.has_webhook,
         counters: Arc::clone(&shell.counters),
         snapshots: Arc::clone(&shell.snapshots),
         slot: Arc::clone(&shell.slot),

@@ -117,6 +117,7 @@ impl Preparation {
     fn into_load(self, kind: LoadKind, files: Vec<Scratch>, permit: OwnedSemaphorePermit) -> Load {
         Load {
             kind,
+            archived: None,
             _files: (self.upload, files),
             _permit: permit,
         }

@@ -16,16 +16,19 @@ use crate::api::blocking::blocking;
 use crate::api::{LeaderError, LoadOptions, RequestError, SqlResponse};
 use crate::peers::forward::ReadPurpose;
 use crate::store::upload::Upload;
+use wal::Settings;
 
 const PENDING: &str = "the database is being restored (-auto-restore); see the leader's log";
 
 impl Node {
     /// Loads a backup if this node is the leader and the database has never been modified. The load
     /// is never forwarded, because the next leader may already have restored the backup and
-    /// acknowledged writes.
+    /// acknowledged writes. The same commit turns on foreign keys and change data capture if they
+    /// are on in `archived`.
     pub async fn restore(
         &self,
         upload: Upload,
+        archived: Option<Settings>,
         timeout: Duration,
     ) -> Result<SqlResponse, RequestError> {
         let inner = self.inner()?;
@@ -41,7 +44,7 @@ impl Node {
         let upload = Arc::new(upload);
         let options = LoadOptions::default();
         let loaded = inner
-            .load_with_permit(permit, &upload, &options, None, timeout)
+            .load_with_permit(permit, &upload, &options, archived, None, timeout)
             .await;
         let served = loaded.map_err(LeaderError::into_request_error)?;
         // No client receives the notices, which include foreign key violations.
@@ -87,7 +90,7 @@ impl Inner {
     pub(super) fn cluster_awaits_restore(&self) -> bool {
         !self.leader_restore.is_over.load(Ordering::Acquire)
             && self.page_count() <= 1
-            && self.reply_cache.awaits_restore()
+            && self.settings.get().awaits_restore
     }
 
     /// Rejects a read while this node awaits a restore whose data has not arrived.

@@ -6,7 +6,6 @@
 
 mod dispatch;
 mod remote;
-mod secret;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -213,7 +212,7 @@ impl Runner {
                 Ok((SessionReply::Stale, _)) if self.is_rolling_back() => {
                     self.fail(cancelled());
                 }
-                Ok((SessionReply::Stale | SessionReply::Secret(_), _)) => return Err(StaleSession),
+                Ok((SessionReply::Stale, _)) => return Err(StaleSession),
                 Ok((SessionReply::Failed(error), _)) => self.fail(error),
                 Err(error) => self.fail(self.step_error(&error)),
             }

@@ -26,7 +26,7 @@ impl Node {
     pub async fn sqlite_info(&self) -> SqliteInfo {
         let mut info = self.query_sqlite_info().await;
         if let Some(inner) = self.shell.slot.get() {
-            let is_on = inner.reply_cache.foreign_keys().is_on();
+            let is_on = inner.settings.enforces_foreign_keys();
             let pragmas = info.readers.iter_mut().chain(&mut info.writer);
             for (_, value) in pragmas.filter(|(name, _)| name == "foreign_keys") {
                 *value = u8::from(is_on).to_string();

@@ -302,7 +302,7 @@ impl Inner {
         status.log_bytes = self.cluster.log.bytes();
         status.log_written = self.cluster.log.written();
         status.log_cut_off = self.cluster.log.truncated_entries();
-        status.foreign_keys = self.reply_cache.foreign_keys().is_on();
+        status.foreign_keys = self.settings.enforces_foreign_keys();
         status.start_blocked = status
             .start_blocked
             .take()

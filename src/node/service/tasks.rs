@@ -19,12 +19,11 @@ use crate::cluster::scrub;
 use crate::peers::snapshot_receiver::SPOOL_RETENTION;
 use crate::store::gate::Origin;
 use crate::store::repair_task;
-use crate::store::reply_cache::genesis_metadata;
 use pages::{AutoVacuum, genesis_page};
 use raft::{LeaderId, Payload, ProposalResponder};
 use wal::{
     Chunk, DatabaseHash, DeltaHeader, DeltaWriter, Encoding, PageCount, PageHash, PageNumber,
-    PageSize,
+    PageSize, Settings,
 };
 
 /// Starts the tasks that run for as long as the replica is open.
@@ -45,15 +44,11 @@ pub(crate) fn start(inner: &Arc<Inner>, origin: Origin, was_closed: bool) {
     tasks.spawn("repair pages", repair);
     tasks.spawn("scrub", scrub::run(cluster(), was_closed));
     tasks.spawn("create database", create_database(replica(), origin));
-    tasks.spawn("foreign keys", super::foreign_keys::monitor(replica()));
+    tasks.spawn("follow flags", super::settings::follow_flags(replica()));
     tasks.spawn("await restore", super::restore_leader::monitor(replica()));
     tasks.spawn(
         "expire transactions",
         holder::expire_transactions(replica()),
-    );
-    tasks.spawn(
-        "capture setting",
-        super::changes::setting::monitor(replica()),
     );
     tasks.spawn("purge", super::purge::run(replica()));
     tasks.spawn("expire spools", expire_snapshot_spools(replica()));
@@ -147,7 +142,7 @@ async fn propose_genesis(inner: &Inner, origin: Origin, leader: LeaderId) {
         time: inner.cluster.applied_state.clock.now(),
     };
     let mut delta = DeltaWriter::new(header, Encoding::Raw);
-    delta.set_metadata(&genesis_metadata(origin.cluster, awaits_restore));
+    delta.set_metadata(&Settings::genesis(origin.cluster, awaits_restore).to_metadata(&[]));
     delta.push(PageNumber::FIRST, &image);
     let (responder, outcome) = ProposalResponder::channel();
     let proposal = inner.cluster.raft.write(Payload(delta.finish()));

@@ -30,6 +30,7 @@ use super::received_snapshot::ReceivedSnapshot;
 use super::repair::Repairs;
 use super::reply_cache::{self, ReplyCache};
 use super::reservation::Reservation;
+use super::settings::SettingsStore;
 use super::stages::{Stage, Stages};
 use super::writer_thread::{Job, WriterHandle};
 use crate::api::counters::{Counters, NodeCounter};
@@ -64,6 +65,7 @@ pub(crate) struct StateMachine {
     pub(crate) origin: Origin,
     pub(crate) hash_chain: Arc<HashChain>,
     pub(crate) reply_cache: Arc<ReplyCache>,
+    pub(crate) settings: Arc<SettingsStore>,
     pub(crate) stages: Arc<Stages>,
     pub(crate) disk_space: Arc<DiskSpace>,
     pub(crate) recorded: watch::Receiver<Option<DurableCheckpoint>>,
@@ -160,9 +162,10 @@ impl StateMachine {
         let mut fence = self.applied_state.state().fence;
         let verdict = fence.evaluate(header, position);
         if verdict == FenceDecision::Accept {
-            // The hash and the cached replies must be recorded before the next batch can start.
+            // All of this must be recorded before the next batch can start.
             self.hash_chain.record(position, after);
-            self.reply_cache.insert_from_delta(position.index, &delta);
+            self.reply_cache.insert(position.index, delta.metadata());
+            self.settings.apply(position.index, &delta);
         }
         // A leftover chunk of an earlier, discarded proposal from this node does not affect the
         // current proposal. Any delta that changes the database does: it invalidates the proposal's

@@ -3,7 +3,7 @@
 //! A commit carries the leader's wall-clock time. Small differences between the clocks of
 //! successive leaders are absorbed, so timestamps normally never decrease. If the previous commit
 //! lies far in the future, the current clock wins: otherwise one wrong timestamp would freeze all
-//! later ones. The last timestamp is persisted in the [reply cache](super::reply_cache).
+//! later ones. The last timestamp is persisted with the [settings](super::settings).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::UNIX_EPOCH;

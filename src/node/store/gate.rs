@@ -19,13 +19,13 @@ use super::in_flight::{Discard, InFlight, ProposalOutcome, Signal};
 use super::proposer::{Proposer, Ticket};
 use super::reply_cache;
 use super::reservation::Reservation;
+use super::settings::SettingsStore;
 use super::snapshot::{PinnedSnapshot, SnapshotRegistry};
 use super::split::{Split, row_units};
 use super::stages::{Stage, Stages};
 use super::traced::ProposalTimes;
 use mutants::{self, Bug};
 use pages::{self, Captured, CommitDecision, DatabaseSnapshot, Gate};
-use sql::Capture;
 use wal::{Chunk, ClusterId, DeltaHeader, Fence, PageCount, PageSize, Position};
 
 /// The combined outcome of the proposals of one batch.
@@ -56,8 +56,7 @@ pub(crate) struct GateState {
     /// The database hashes recorded in the log.
     pub(crate) hash_chain: Arc<HashChain>,
     pub(crate) entry_bytes_max: usize,
-    /// The row changes of the transaction that is committing.
-    pub(crate) capture: Arc<Capture>,
+    pub(crate) settings: Arc<SettingsStore>,
     /// The snapshots that are currently pinned.
     pub(crate) pinned_snapshots: Arc<SnapshotRegistry>,
     state: Mutex<BatchState>,
@@ -87,7 +86,7 @@ impl GateState {
         proposer: Arc<Proposer>,
         hash_chain: Arc<HashChain>,
         entry_bytes_max: usize,
-        capture: Arc<Capture>,
+        settings: Arc<SettingsStore>,
     ) -> Arc<Self> {
         let state = Mutex::new(BatchState::default());
         Arc::new(Self {
@@ -98,7 +97,7 @@ impl GateState {
             proposer,
             hash_chain,
             entry_bytes_max,
-            capture,
+            settings,
             pinned_snapshots: Arc::default(),
             state,
         })
@@ -179,7 +178,7 @@ impl Gate for QuorumGate {
         page_size: PageSize,
     ) -> Result<(), pages::SpaceError> {
         self.0.settle();
-        let rows = row_units(self.0.capture.pending_bytes(), page_size);
+        let rows = row_units(self.0.settings.capture.pending_bytes(), page_size);
         let required = Reservation::of(pages as u64 + rows, page_size);
         let database_bytes = u64::from(page_count.0) * u64::from(page_size.bytes());
         let ticket = self.0.state.lock().ticket.clone();
@@ -241,7 +240,7 @@ impl GateState {
         let metadata = std::mem::take(&mut self.state.lock().metadata);
         let (header, rows) = (
             self.header(transaction, sequence, base),
-            self.capture.take(),
+            self.settings.capture.take(),
         );
         let split = Split::new(transaction, header, metadata, rows, self.entry_bytes_max);
         if split.of == 1 {
@@ -354,7 +353,7 @@ impl GateState {
             let _ = done.send(
                 match self
                     .pinned_snapshots
-                    .pin(&image, self.applied_state.state())
+                    .pin(&image, self.applied_state.state(), &self.settings)
                 {
                     Ok(snapshot) => Some(snapshot),
                     Err(error) => {

@@ -1,9 +1,9 @@
-//! The snapshot manifest: the log position, membership, size and hash of a snapshot.
+//! The snapshot manifest: the log position, membership, settings, size and hash of a snapshot.
 //!
 //! | Offset | Size | Field | Meaning |
 //! |---|---|---|---|
 //! | 0 | 8 | magic | `8E 57 4C 42 53 4E 0A 1A` |
-//! | 8 | 4 | version | 1 |
+//! | 8 | 4 | version | 2; 1 has no settings |
 //! | 12 | 4 | page size | bytes |
 //! | 16 | 4 | page count | |
 //! | 20 | 4 | membership length | bytes, at most 1 MiB |
@@ -11,7 +11,8 @@
 //! | 48 | 24 | data | last accepted data entry; all zero if none |
 //! | 72 | 16 | hash | database hash |
 //! | 88 | n | membership | encoded as in the log |
-//! | 88+n | 4 | CRC-32 | of all preceding bytes |
+//! | 88+n | s | settings | see [`Settings`] |
+//! | 88+n+s | 4 | CRC-32 | of all preceding bytes |
 //!
 //! Integers are little-endian. The manifest has both `applied` and `data` because a node that
 //! starts from a snapshot must make the same fence decisions as a node that applied every entry.
@@ -19,7 +20,7 @@
 use bytes::Buf as _;
 use raft::StoredMembership;
 use raft::codec::{CodecError, decode_membership, encode_membership};
-use wal::{DatabaseHash, PageCount, PageSize, Position};
+use wal::{DatabaseHash, PageCount, PageSize, Position, Settings, SettingsError};
 
 /// Describes a snapshot, both on the wire and in the spool file.
 #[derive(Clone, Debug, PartialEq)]
@@ -30,6 +31,8 @@ pub struct Manifest {
     pub data: Option<Position>,
     /// The membership at `applied`.
     pub membership: StoredMembership,
+    /// The settings at `applied`. `None` in a spool that version 0.2 has left.
+    pub settings: Option<Settings>,
     /// The page size of the database.
     pub page_size: PageSize,
     /// The number of pages in the database.
@@ -62,6 +65,9 @@ pub enum ManifestError {
     /// The page count is zero.
     #[error("snapshot manifest has no pages")]
     NoPages,
+    /// The settings could not be decoded.
+    #[error(transparent)]
+    Settings(#[from] SettingsError),
     /// The manifest has another format version.
     #[error("unsupported snapshot version {0}; expected {VERSION}")]
     UnsupportedVersion(u32),
@@ -74,7 +80,8 @@ impl Manifest {
         let membership = encode_membership(&self.membership);
         let mut bytes = Vec::with_capacity(HEAD_BYTES + membership.len() + 4);
         bytes.extend_from_slice(&MAGIC);
-        bytes.extend_from_slice(&VERSION.to_le_bytes());
+        let version = self.settings.map_or(VERSION_WITHOUT_SETTINGS, |_| VERSION);
+        bytes.extend_from_slice(&version.to_le_bytes());
         bytes.extend_from_slice(&self.page_size.bytes().to_le_bytes());
         bytes.extend_from_slice(&self.page_count.0.to_le_bytes());
         let membership_bytes = u32::try_from(membership.len()).expect("memberships are small");
@@ -83,6 +90,7 @@ impl Manifest {
         encode_position(&mut bytes, self.data);
         bytes.extend_from_slice(&self.hash.0.to_le_bytes());
         bytes.extend_from_slice(&membership);
+        bytes.extend(self.settings.iter().flat_map(Settings::encode));
         let crc = crc32fast::hash(&bytes);
         bytes.extend_from_slice(&crc.to_le_bytes());
         bytes
@@ -99,7 +107,7 @@ impl Manifest {
         }
         let mut fields = &bytes[8..];
         let version = fields.get_u32_le();
-        if version != VERSION {
+        if version != VERSION && version != VERSION_WITHOUT_SETTINGS {
             return Err(ManifestError::UnsupportedVersion(version));
         }
         let (body, crc) = bytes.split_at(bytes.len() - 4);
@@ -107,15 +115,17 @@ impl Manifest {
             return Err(ManifestError::ChecksumMismatch);
         }
         let (page_bytes, page_count) = (fields.get_u32_le(), fields.get_u32_le());
-        let membership = &body[HEAD_BYTES..];
-        if membership.len() as u64 != u64::from(fields.get_u32_le()) {
-            return Err(ManifestError::MembershipLength);
-        }
+        let (membership, settings) = body[HEAD_BYTES..]
+            .split_at_checked(fields.get_u32_le() as usize)
+            .filter(|(_, settings)| version == VERSION || settings.is_empty())
+            .ok_or(ManifestError::MembershipLength)?;
+        let settings = (version == VERSION).then(|| Settings::decode(settings));
         let membership = decode_membership(membership)?;
         Ok(Self {
             applied: decode_position(&mut fields).ok_or(ManifestError::NoAppliedEntry)?,
             data: decode_position(&mut fields),
             membership,
+            settings: settings.transpose()?,
             page_size: PageSize::new(page_bytes).ok_or(ManifestError::InvalidPageSize)?,
             page_count: match page_count {
                 0 => return Err(ManifestError::NoPages),
@@ -144,7 +154,8 @@ fn decode_position(fields: &mut &[u8]) -> Option<Position> {
 }
 
 const MAGIC: [u8; 8] = [0x8e, b'W', b'L', b'B', b'S', b'N', b'\n', 0x1a];
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
+const VERSION_WITHOUT_SETTINGS: u32 = 1;
 const HEAD_BYTES: usize = 88;
 
 #[cfg(test)]
@@ -164,6 +175,7 @@ mod tests {
                 index: 2,
             }),
             membership: StoredMembership::default(),
+            settings: Some(Settings::genesis(wal::ClusterId(5), true)),
             page_size: PageSize::DEFAULT,
             page_count: PageCount(9),
             hash: DatabaseHash(77),
@@ -174,7 +186,7 @@ mod tests {
     fn manifest_round_trips() {
         assert_eq!(Manifest::decode(&example().encode()), Ok(example()));
         let mut without_data = example();
-        without_data.data = None;
+        (without_data.data, without_data.settings) = (None, None);
         assert_eq!(Manifest::decode(&without_data.encode()), Ok(without_data));
     }
 

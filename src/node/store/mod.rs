@@ -12,7 +12,7 @@
 //! | `writer_thread`, `watches` | all database writes, including checkpoints |
 //! | `gate`, `in_flight`, `proposer` | proposing a batch and waiting for its outcome |
 //! | `apply`, `applied_state`, `chunks` | applying committed entries |
-//! | `split`, `capture_settings` | dividing a commit into deltas; change data capture |
+//! | `split` | dividing a commit into deltas |
 //! | `hash_chain`, `rebuild` | detecting divergence; rebuilding a node from its peers |
 //! | `repair`, `repair_task`, `page_history` | repairing corrupt pages |
 //! | `snapshot`, `manifest`, `spool`, `received_snapshot` | reading and receiving snapshots |
@@ -22,7 +22,7 @@
 //! | `data_dir`, `identity`, `members` | node identity and membership |
 //! | `recovery`, `redo_start`, `replay` | crash recovery |
 //! | `reply_cache` | cached replies for idempotency keys |
-//! | `commit_clock`, `foreign_keys` | commit timestamps and replicated settings |
+//! | `commit_clock`, `settings` | commit timestamps and replicated settings |
 //! | `stages`, `traced` | write metrics and tracing |
 //!
 //! Invariants:
@@ -34,14 +34,12 @@
 
 pub(crate) mod applied_state;
 pub(crate) mod apply;
-pub(crate) mod capture_settings;
 pub(crate) mod chunks;
 pub(crate) mod commit_clock;
 pub(crate) mod data_dir;
 pub(crate) mod disk_space;
 pub(crate) mod disk_watch;
 mod fairness;
-mod foreign_keys;
 pub(crate) mod gate;
 pub(crate) mod group_commit;
 pub(crate) mod hash_chain;
@@ -63,6 +61,7 @@ pub(crate) mod replay;
 pub(crate) mod reply_cache;
 pub(crate) mod reservation;
 pub(crate) mod scratch;
+pub(crate) mod settings;
 pub(crate) mod snapshot;
 mod split;
 pub(crate) mod spool;

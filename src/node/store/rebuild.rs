@@ -288,13 +288,14 @@ pub(super) fn load(dir: &Path, name: &str) -> Result<Option<String>, Error> {
 
 pub(super) const PLAN_FILE: &str = "rebuild";
 /// The durable state that a rebuild moves aside.
-const QUARANTINED_FILES: [&str; 7] = [
+const QUARANTINED_FILES: [&str; 8] = [
     "log",
     "checkpoint",
     "pages.hash",
     "db.sqlite",
     "db.sqlite-wal",
     "db.sqlite-shm",
+    crate::store::settings::FILE,
     crate::store::spool::INSTALLING,
 ];
 /// Far larger than the member list of any cluster.

@@ -19,6 +19,7 @@ use super::applied_state::AppliedLogState;
 use super::redo_start::RedoStart;
 use super::replay::Replay;
 use super::reply_cache::ReplyCache;
+use super::settings::SettingsStore;
 use super::spool::Spool;
 use super::watched_files::Watched;
 use crate::api::blocking::blocking;
@@ -34,6 +35,7 @@ use wal::{ClusterId, DatabaseHash, DeltaHeader, Fence, PageNumber, Position};
 pub(crate) struct Recovered {
     pub(crate) log: Log,
     pub(crate) reply_cache: Arc<ReplyCache>,
+    pub(crate) settings: Arc<SettingsStore>,
     /// Held until the database is opened.
     pub(crate) lock: StartLock,
     /// `None` if the database does not exist yet.
@@ -83,9 +85,10 @@ pub(crate) fn recover(
 ) -> Result<Recovered, Error> {
     let dir = &options.data_dir;
     let log = open_log(options, LogIdentity { cluster, node })?;
-    let mut reply_cache = ReplyCache::open(dir, options.foreign_keys)?;
+    let mut reply_cache = ReplyCache::open(dir)?;
     reply_cache.bytes_max = options.memory.reply_cache_bytes();
     let reply_cache = Arc::new(reply_cache);
+    let settings = Arc::new(SettingsStore::open(options)?);
     let record = CheckpointRecord::load(dir)?;
     let pending = pending_spool(dir, record.as_ref())?;
     let mut lock = StartLock::acquire(dir, options.open_timeout)?;
@@ -96,11 +99,11 @@ pub(crate) fn recover(
     let force_verify = last_copy || pending.is_some();
     let record = match (pending, record) {
         (Some(spool), record) => {
-            lock = install(lock, &spool, record.as_ref())?;
+            lock = install(lock, &spool, record.as_ref(), &settings)?;
             CheckpointRecord::load(dir)?.expect("the installation was recorded")
         }
         (None, Some(record)) => record,
-        (None, None) => return without_database(lock, log, reply_cache),
+        (None, None) => return without_database(lock, log, reply_cache, settings),
     };
     let start = RedoStart::find(lock, &record, &log, options, force_verify)?;
     let mut replay = Replay {
@@ -108,6 +111,7 @@ pub(crate) fn recover(
         chunks: None,
         covered: start.covered,
         reply_cache: &reply_cache,
+        settings: &settings,
     };
     let (mut redo, mut corrupted) = (start.redo, start.corrupted);
     replay.run(&log, &mut redo, options)?;
@@ -127,11 +131,13 @@ pub(crate) fn recover(
     }
     let encoded = encode_membership(&membership);
     reply_cache.sync()?;
+    settings.sync()?;
     let (lock, hashes) = redo.finish(applied, fence.last_data, &encoded)?;
     remove_installed(dir)?;
     Ok(Recovered {
         log,
         reply_cache,
+        settings,
         lock,
         hashes: Some(hashes),
         fence,
@@ -243,6 +249,7 @@ fn without_database(
     lock: StartLock,
     log: Log,
     reply_cache: Arc<ReplyCache>,
+    settings: Arc<SettingsStore>,
 ) -> Result<Recovered, Error> {
     if log.purged().is_some() {
         return Err(Error::Corrupt {
@@ -261,6 +268,7 @@ fn without_database(
     Ok(Recovered {
         log,
         reply_cache,
+        settings,
         lock,
         hashes: None,
         fence: Fence::default(),
@@ -277,6 +285,7 @@ fn install(
     lock: StartLock,
     spool: &Spool,
     record: Option<&CheckpointRecord>,
+    settings: &SettingsStore,
 ) -> Result<StartLock, Error> {
     let manifest = spool.manifest();
     tracing::info!(applied = %manifest.applied, "resuming an interrupted snapshot installation");
@@ -295,6 +304,8 @@ fn install(
     let (lock, mut hashes) = installation.finish()?;
     let (applied, data) = (manifest.applied, manifest.data);
     let membership = encode_membership(&manifest.membership);
+    settings.install_snapshot(manifest);
+    settings.sync()?;
     CheckpointRecord::save(&lock, &mut hashes, applied, data, &membership)?;
     Ok(lock)
 }

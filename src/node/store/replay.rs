@@ -5,6 +5,7 @@ use openraft::EntryPayload;
 use super::applied_state::AppliedLogState;
 use super::chunks::{StagedChunks, all_pages, first_hash};
 use super::reply_cache::ReplyCache;
+use super::settings::SettingsStore;
 use crate::api::error::{Error, REBUILD};
 use crate::api::options::NodeOptions;
 use pages::{Change, Redo};
@@ -20,6 +21,7 @@ pub(super) struct Replay<'a> {
     /// Index of the last entry that the main file already contains.
     pub(super) covered: u64,
     pub(super) reply_cache: &'a ReplyCache,
+    pub(super) settings: &'a SettingsStore,
 }
 
 impl Replay<'_> {
@@ -89,7 +91,8 @@ impl Replay<'_> {
             .state
             .change(|state| state.fence.evaluate(delta.header(), position));
         if verdict == FenceDecision::Accept {
-            self.reply_cache.insert_from_delta(position.index, &delta);
+            self.reply_cache.insert(position.index, delta.metadata());
+            self.settings.apply(position.index, &delta);
         }
         match verdict {
             FenceDecision::Reject => self.chunks = None,

@@ -16,25 +16,20 @@
 //! | 2 | length | of the reply; 2^16 - 1 if it was too long to cache, and nothing follows |
 //! | | reply | a [`Reply`] without timings, encoded as in control messages |
 //!
-//! Cluster-wide settings (`PRAGMA foreign_keys`) use the same format and never expire: a reserved
-//! ID, the value as content, and no reply. The last commit timestamp is stored that way too, but
-//! never in a delta. A node adds it when it syncs or exports the cache, so that it survives a log
-//! purge. The secret that authenticates session state is a setting whose reply is the secret.
-//! The settings of change data capture are described by [`CaptureUpdate`].
+//! The [`Settings`] record may precede them. Its ID is one that no write has, and it is not cached.
 //!
 //! A batch that changes nothing still gets a log entry if a client supplied a key, because a retry
 //! of the write could change something.
 
 mod journal;
+pub(super) mod legacy_settings;
 mod ttl_cache;
 
 use std::fs;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 
 use ttl_cache::{Found, TtlCache};
 
@@ -42,12 +37,8 @@ use crate::api::RequestError;
 use crate::api::error::Error;
 use crate::api::idempotency_key::IdempotencyKey;
 use crate::api::message;
-use crate::api::session::SessionSecret;
-use crate::store::capture_settings::{self, CaptureSettings, CaptureUpdate};
-use crate::store::commit_clock::CommitClock;
-use crate::store::foreign_keys::ForeignKeys;
 use sql::{Outcome, Reply, StatementResult};
-use wal::{ClusterId, CommitTime, Delta};
+use wal::Settings;
 
 /// The result of looking up an idempotency key.
 #[derive(Debug)]
@@ -60,124 +51,28 @@ pub(crate) enum CacheLookup {
     Rejected(RequestError),
 }
 
-/// A node's cached replies and replicated settings.
+/// A node's cached replies.
 pub(crate) struct ReplyCache {
     /// The memory limit for the replies to each kind of key. There is none by default.
     pub(crate) bytes_max: usize,
     named: TtlCache,
     generated: TtlCache,
-    /// Cluster-wide settings, which never expire.
-    settings: TtlCache,
-    /// The state of the webhook, which changes every second. An entry expires only when a later
-    /// one is inserted, so the latest is never lost.
-    webhook: TtlCache,
-    capture_settings: CaptureSettings,
-    foreign_keys: ForeignKeys,
-    clock: Arc<CommitClock>,
-    /// The session secret that the next batch commits, unless the cluster has one by then.
-    proposed_secret: Mutex<Option<SessionSecret>>,
 }
 
 impl ReplyCache {
-    /// Opens the cache in `data_dir`. `foreign_keys` applies unless a client has set the pragma.
-    /// Blocks.
+    /// Opens the cache in `data_dir`. Blocks.
     ///
     /// # Errors
     ///
     /// `Corrupt` if a journal is corrupt, and `Io` if it cannot be read or created.
-    pub(crate) fn open(data_dir: &Path, foreign_keys: bool) -> Result<Self, Error> {
+    pub(crate) fn open(data_dir: &Path) -> Result<Self, Error> {
         let dir = data_dir.join(DIRECTORY);
         fs::create_dir_all(&dir).map_err(Error::io(format!("create {}", dir.display())))?;
-        let settings = TtlCache::open(&dir, "settings", Duration::MAX)?;
-        let foreign_keys = ForeignKeys::new(foreign_keys, settings.latest(FOREIGN_KEYS).map(is_on));
-        let generated = TtlCache::open(&dir, "drawn", GENERATED_KEY_TTL)?;
-        let clock = Arc::<CommitClock>::default();
-        clock.observe(CommitTime(generated.latest(TIME).unwrap_or(0)));
-        let webhook = TtlCache::open(&dir, "webhook", CLIENT_KEY_TTL)?;
-        let named = TtlCache::open(&dir, "named", CLIENT_KEY_TTL)?;
-        let capture_settings = CaptureSettings::default();
-        for (cache, id) in [
-            (&settings, capture_settings::CAPTURE),
-            (&webhook, capture_settings::WEBHOOK),
-        ] {
-            // An older version stores an unknown setting like a client's key.
-            let stored = cache.latest_with_index(id);
-            if let Some((content, index)) = stored.or_else(|| named.latest_with_index(id))
-                && let Some(update) = CaptureUpdate::decode(id, content)
-            {
-                if stored.is_none() {
-                    let metadata = capture_metadata(&[update]);
-                    cache.insert(index, &MetadataReader(&metadata).collect::<Vec<_>>());
-                }
-                capture_settings.apply(update, index);
-            }
-        }
         Ok(Self {
             bytes_max: usize::MAX,
-            webhook,
-            capture_settings,
-            named,
-            generated,
-            settings,
-            foreign_keys,
-            clock,
-            proposed_secret: Mutex::default(),
+            named: TtlCache::open(&dir, "named", CLIENT_KEY_TTL)?,
+            generated: TtlCache::open(&dir, "drawn", GENERATED_KEY_TTL)?,
         })
-    }
-
-    /// Whether the cluster enforces foreign keys.
-    pub(crate) fn foreign_keys(&self) -> &ForeignKeys {
-        &self.foreign_keys
-    }
-
-    /// The settings of change data capture.
-    pub(crate) fn capture_settings(&self) -> &CaptureSettings {
-        &self.capture_settings
-    }
-
-    /// Adds the proposed capture settings to a commit's metadata. Returns whether there were any.
-    pub(crate) fn add_capture_settings(&self, metadata: &mut Vec<u8>) -> bool {
-        let updates = self.capture_settings.pending();
-        metadata.extend(capture_metadata(&updates));
-        !updates.is_empty()
-    }
-
-    /// The timestamp of the last commit.
-    pub(crate) fn clock(&self) -> &Arc<CommitClock> {
-        &self.clock
-    }
-
-    /// Adds a batch's `PRAGMA foreign_keys` to its metadata. Returns whether anything was added.
-    pub(crate) fn add_foreign_keys_setting(
-        &self,
-        metadata: &mut Vec<u8>,
-        requested: Option<bool>,
-    ) -> bool {
-        let Some(is_on) = requested.filter(|is_on| self.foreign_keys.request(*is_on)) else {
-            return false;
-        };
-        let key = IdempotencyKey {
-            id: FOREIGN_KEYS,
-            content: if is_on { ON } else { OFF },
-        };
-        put(metadata, key, Some(&[]));
-        true
-    }
-
-    /// The cluster's session secret, if this node has applied it.
-    pub(crate) fn session_secret(&self) -> Option<SessionSecret> {
-        match self.settings.find(SESSION_SECRET) {
-            Found::Hit { reply, .. } => reply[..].try_into().ok(),
-            Found::Miss | Found::KeyReused => None,
-        }
-    }
-
-    /// Stores the secret that the leader has sent. A node lacks it if it applied the secret's entry
-    /// before it was upgraded.
-    pub(crate) fn import_session_secret(&self, secret: SessionSecret) {
-        let mut metadata = Vec::new();
-        put(&mut metadata, SESSION_SECRET, Some(&secret));
-        self.insert(NO_ENTRY, &metadata, None);
     }
 
     /// Whether optional replies should be omitted, to leave capacity for those of forwarded writes.
@@ -189,40 +84,6 @@ impl ReplyCache {
     /// commits of transactions. If the leader fails, such a write has an unknown outcome.
     pub(crate) fn is_crowded(&self) -> bool {
         self.generated.unexpired_bytes() > self.bytes_max / 4 * 3
-    }
-
-    /// Makes the next batch commit `secret`, unless the cluster already has one.
-    pub(crate) fn propose_session_secret(&self, secret: SessionSecret) {
-        *self.proposed_secret.lock() = Some(secret);
-    }
-
-    /// Adds the proposed session secret to a batch's metadata. Returns whether anything was added.
-    pub(crate) fn add_session_secret(&self, metadata: &mut Vec<u8>) -> bool {
-        let proposed = *self.proposed_secret.lock();
-        let Some(secret) = proposed.filter(|_| self.session_secret().is_none()) else {
-            return false;
-        };
-        put(metadata, SESSION_SECRET, Some(&secret));
-        true
-    }
-
-    /// Whether `cluster` created its database empty, and has never loaded data into it.
-    pub(crate) fn started_empty(&self, cluster: ClusterId) -> bool {
-        self.settings.latest(ORIGIN) == Some(origin(cluster))
-    }
-
-    /// Whether the database was created for `-auto-restore`, and nothing has been loaded since.
-    pub(crate) fn awaits_restore(&self) -> bool {
-        let created = self.settings.latest(RESTORE);
-        created.is_some() && created == self.settings.latest(ORIGIN)
-    }
-
-    /// Marks in the metadata of a load that the database now contains imported data.
-    pub(crate) fn add_load_marker(&self, metadata: &mut Vec<u8>) {
-        let (id, content) = (ORIGIN, LOADED);
-        if self.settings.latest(id) != Some(content) {
-            put(metadata, IdempotencyKey { id, content }, Some(&[]));
-        }
     }
 
     /// Looks up a key. The result is authoritative only on the leader, which has applied all
@@ -256,97 +117,31 @@ impl ReplyCache {
         self.lookup(key)
     }
 
-    /// Stores the metadata and timestamp of the committed delta at `index`.
-    pub(crate) fn insert_from_delta(&self, index: u64, delta: &Delta) {
-        self.clock.observe(delta.header().time);
-        // A node lacks the setting if it received it before it was upgraded, and has let it expire.
-        if let Some(base) = delta.header().base
-            && Delta::peek_rows_bytes(delta.bytes()).is_some()
-            && !self.capture_settings.includes(&[CaptureUpdate::Enable])
-        {
-            self.insert(
-                base.index,
-                &capture_metadata(&[CaptureUpdate::Enable]),
-                None,
-            );
-        }
-        self.insert(index, delta.metadata(), Some(delta.header().time));
-    }
-
-    /// Stores the cached replies and settings in `metadata` under log index `index`.
-    fn insert(&self, index: u64, metadata: &[u8], time: Option<CommitTime>) {
-        if metadata.is_empty() {
-            return;
-        }
-        let (mut named, mut generated) = (Vec::new(), Vec::new());
-        for cached in MetadataReader(metadata) {
-            if let Some(update) = CaptureUpdate::decode(cached.key.id, cached.key.content) {
-                match cached.key.id {
-                    capture_settings::WEBHOOK => self.webhook.insert(index, &[cached]),
-                    _ => self.settings.insert(index, &[cached]),
-                }
-                self.capture_settings.apply(update, index);
-                continue;
-            }
-            match cached.key {
-                IdempotencyKey { id, content } if id == FOREIGN_KEYS => {
-                    self.settings.insert(index, &[cached]);
-                    self.foreign_keys.apply(is_on(content), index, time);
-                }
-                IdempotencyKey {
-                    id: ORIGIN | RESTORE,
-                    ..
-                }
-                | SESSION_SECRET => self.settings.insert(index, &[cached]),
-                IdempotencyKey { id, content } if id == TIME => {
-                    self.clock.observe(CommitTime(content));
-                    generated.push(cached);
-                }
-                key if key.is_generated() => generated.push(cached),
-                _ => named.push(cached),
-            }
-        }
+    /// Stores the cached replies in the metadata of the committed delta at `index`.
+    pub(crate) fn insert(&self, index: u64, metadata: &[u8]) {
+        let (generated, named): (Vec<_>, Vec<_>) = MetadataReader(metadata)
+            .filter(|cached| cached.key.id >= IdempotencyKey::ID_MIN)
+            .partition(|cached| cached.key.is_generated());
         self.named.insert(index, &named);
         self.generated.insert(index, &generated);
     }
 
     /// Makes all cached entries durable. Blocks.
     pub(crate) fn sync(&self) -> Result<(), Error> {
-        self.store_commit_time();
         self.named.sync()?;
-        self.settings.sync()?;
-        self.webhook.sync()?;
         self.generated.sync()
     }
 
     /// Exports the whole cache for a snapshot, in chunks that each fit into a frame. Blocks.
     pub(crate) fn export_chunks(&self) -> Result<Vec<Bytes>, Error> {
-        self.store_commit_time();
         let mut chunks = self.named.export_chunks()?;
-        chunks.extend(self.settings.export_chunks()?);
-        chunks.extend(self.webhook.export_chunks()?);
         chunks.extend(self.generated.export_chunks()?);
         Ok(chunks)
     }
 
-    /// Stores the last commit timestamp, which the next start needs if the log has no later commit.
-    /// It may expire as soon as a later commit exists.
-    fn store_commit_time(&self) {
-        let time = self.clock.last().0;
-        if self.generated.latest(TIME).unwrap_or(0) == time {
-            return;
-        }
-        let (id, content) = (TIME, time);
-        let mut metadata = Vec::new();
-        put(&mut metadata, IdempotencyKey { id, content }, Some(&[]));
-        // Bypasses the clock, which may have advanced in the meantime.
-        self.generated
-            .insert(NO_ENTRY, &MetadataReader(&metadata).collect::<Vec<_>>());
-    }
-
     /// Imports a chunk that a peer produced with [`Self::export_chunks`].
     pub(crate) fn import_chunk(&self, chunk: &[u8]) {
-        journal::read(chunk, |index, metadata| self.insert(index, metadata, None));
+        journal::read(chunk, |index, metadata| self.insert(index, metadata));
     }
 
     fn cache(&self, key: IdempotencyKey) -> &TtlCache {
@@ -400,7 +195,7 @@ impl<'a> Iterator for MetadataReader<'a> {
 pub(crate) fn is_valid_metadata(bytes: &[u8]) -> bool {
     let mut metadata = MetadataReader(bytes);
     metadata.by_ref().for_each(drop);
-    metadata.0.is_empty()
+    metadata.0.is_empty() && Settings::from_metadata(bytes, 0).is_ok()
 }
 
 /// Whether any write in the batch with this metadata is traced.
@@ -448,52 +243,6 @@ fn put(metadata: &mut Vec<u8>, key: IdempotencyKey, encoded: Option<&[u8]>) {
     metadata.extend_from_slice(&length.to_le_bytes());
     metadata.extend_from_slice(encoded.unwrap_or_default());
 }
-
-fn capture_metadata(updates: &[CaptureUpdate]) -> Vec<u8> {
-    let mut metadata = Vec::new();
-    for (id, content) in updates.iter().map(|update| update.encode()) {
-        put(&mut metadata, IdempotencyKey { id, content }, Some(&[]));
-    }
-    metadata
-}
-
-/// The metadata of the genesis entry, which creates an empty database.
-pub(crate) fn genesis_metadata(cluster: ClusterId, awaits_restore: bool) -> Vec<u8> {
-    let (content, mut metadata) = (origin(cluster), Vec::new());
-    for id in std::iter::once(ORIGIN).chain(awaits_restore.then_some(RESTORE)) {
-        put(&mut metadata, IdempotencyKey { id, content }, Some(&[]));
-    }
-    metadata
-}
-
-/// Always odd, and so neither zero nor [`LOADED`].
-fn origin(cluster: ClusterId) -> u64 {
-    xxhash_rust::xxh3::xxh3_64(&cluster.0.to_le_bytes()) | 1
-}
-
-fn is_on(content: u64) -> bool {
-    content == ON
-}
-
-/// The ID of the `PRAGMA foreign_keys` setting. It cannot collide with a write's key: client keys
-/// are hashes, and generated keys have no content.
-const FOREIGN_KEYS: u128 = 1;
-/// The ID of the last commit timestamp.
-const TIME: u128 = 2;
-/// The id of the setting that records where the database came from: a hash of the id of the cluster
-/// that created it empty, or [`LOADED`]. Databases of earlier versions have none.
-const ORIGIN: u128 = 4;
-const LOADED: u64 = 2;
-/// The id of the setting that records that the database was created for `-auto-restore`. Its value
-/// is the initial value of [`ORIGIN`].
-const RESTORE: u128 = 5;
-/// The key of the setting that holds the session secret.
-const SESSION_SECRET: IdempotencyKey = IdempotencyKey { id: 6, content: 1 };
-// The IDs 7 and 8 belong to `capture_settings`.
-/// The index for values that belong to no log entry. Journals reserve zero for sync markers.
-const NO_ENTRY: u64 = 1;
-const OFF: u64 = 1;
-const ON: u64 = 2;
 
 /// The cache's subdirectory in the data directory.
 pub(crate) const DIRECTORY: &str = "receipts";

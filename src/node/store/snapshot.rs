@@ -13,9 +13,10 @@ use parking_lot::{Mutex, RwLock};
 
 use super::applied_state::AppliedLogState;
 use super::manifest::Manifest;
+use super::settings::SettingsStore;
 use crate::api::blocking::blocking;
 use pages::{DatabaseSnapshot, RepairState};
-use wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize};
+use wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize, Settings};
 
 /// A page number and its content, as passed to redo and injection.
 pub(crate) type PageImage<'a> = (PageNumber, Cow<'a, [u8]>);
@@ -27,6 +28,7 @@ pub(crate) struct PinnedSnapshot {
     image: Arc<RwLock<Option<DatabaseSnapshot>>>,
     is_released: AtomicBool,
     state: AppliedLogState,
+    settings: Settings,
     page_size: PageSize,
     page_count: PageCount,
     hash: DatabaseHash,
@@ -47,6 +49,7 @@ impl SnapshotRegistry {
         &self,
         image: impl FnOnce() -> Result<DatabaseSnapshot, E>,
         state: AppliedLogState,
+        settings: &SettingsStore,
     ) -> Result<PinnedSnapshot, E> {
         let started = Instant::now();
         let image = image()?;
@@ -60,6 +63,7 @@ impl SnapshotRegistry {
         Ok(PinnedSnapshot {
             image,
             is_released: AtomicBool::new(false),
+            settings: settings.export(state.fence.last_applied.map_or(0, |it| it.index)),
             state,
             page_size,
             page_count,
@@ -105,6 +109,7 @@ impl PinnedSnapshot {
             applied: self.state.fence.materialized()?,
             data: self.state.fence.last_data,
             membership: self.state.materialized_membership().clone(),
+            settings: Some(self.settings),
             page_size: self.page_size,
             page_count: self.page_count,
             hash: self.hash,

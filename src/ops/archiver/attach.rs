@@ -47,6 +47,9 @@ pub(super) fn attach(
             && history::can_continue(context, &state)?
         {
             tracing::info!(timeline = %timeline.id(), index = state.index, "archiving resumed");
+            // Version 0.2 did not archive the settings. The current ones are the best substitute.
+            let current = context.node.applied_state()?.settings;
+            let state = state.with_settings(state.settings.or(Some(current)));
             return Ok((Session::resume(timeline, state, head.next)?, None));
         }
     }

@@ -17,6 +17,7 @@ use crate::api::consumers::Registration;
 use crate::peers::forward::ReadPurpose;
 use crate::service::node::{Inner, Node};
 use crate::service::read_index::ReadIndexKey;
+use crate::service::settings::request_webhook_start;
 use transport::BoxFuture;
 use wal::Position;
 
@@ -51,7 +52,7 @@ impl Node {
             let registration = match request.consumer {
                 Consumer::Client(_) => {
                     // After a failure, capture is reported as disabled below.
-                    drop(inner.request_webhook_start().await);
+                    drop(request_webhook_start(&inner).await);
                     Some(inner.consumers.register()?)
                 }
                 Consumer::Webhook => None,
@@ -59,7 +60,7 @@ impl Node {
             let confirmed = self.confirm_feed(&request.consumer, request.timeout).await;
             let applied = inner.cluster.applied_state.positions();
             // The setting becomes visible shortly before its entry counts as applied.
-            let enabled_index = inner.capture_settings().committed().enabled_index;
+            let enabled_index = inner.settings.get().capture_index;
             let enabled_index = enabled_index.filter(|index| *index <= applied.index());
             let enabled_index = match (confirmed, enabled_index) {
                 (Ok(()), None) => return Err(FeedError::Disabled),
@@ -257,7 +258,7 @@ impl ChangeFeed {
         if applied.borrow().data.is_some_and(|data| data.index > index) {
             return Ok(());
         }
-        if inner.capture_settings().committed().enabled_index.is_none() {
+        if inner.settings.get().capture_index.is_none() {
             return Err(FeedError::Disabled);
         }
         let committed = applied.wait_for(|it| it.data.is_some_and(|data| data.index > index));

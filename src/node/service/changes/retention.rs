@@ -5,7 +5,7 @@
 
 use std::time::UNIX_EPOCH;
 
-use wal::CommitTime;
+use wal::{CommitTime, Settings};
 
 use crate::api::RequestError;
 use crate::api::changes::{ChangeStatus, LogSize, Retention};
@@ -13,7 +13,6 @@ use crate::api::checks::Problem;
 use crate::cluster::Cluster;
 use crate::service::node::{Inner, Node};
 use crate::service::purge::TAIL_ENTRIES_MAX;
-use crate::store::capture_settings::Committed;
 use crate::store::disk_space::reserve;
 
 impl Node {
@@ -30,7 +29,7 @@ impl Node {
 /// A node's log, and the readers of its changes at one point in time.
 pub(crate) struct RetainedLog<'a> {
     cluster: &'a Cluster,
-    settings: Committed,
+    settings: Settings,
     /// The index that each open feed has reached.
     consumers: Vec<u64>,
 }
@@ -39,7 +38,7 @@ impl<'a> RetainedLog<'a> {
     pub(crate) fn of(inner: &'a Inner) -> Self {
         Self {
             cluster: &inner.cluster,
-            settings: inner.capture_settings().committed(),
+            settings: inner.settings.get(),
             consumers: inner.consumers.indexes(),
         }
     }
@@ -54,15 +53,15 @@ impl<'a> RetainedLog<'a> {
             entries: commit_index.saturating_sub(index),
         });
         ChangeStatus {
-            enabled_index: settings.enabled_index,
+            enabled_index: settings.capture_index,
             retained_index: log.purged().map_or(0, |purged| purged.index),
             oldest_time: settings
-                .enabled_index
+                .capture_index
                 .and_then(|it| log.next_commit_time(it)),
             retention: self.cluster.options.changes.retention,
             backlog_max: self.backlog_max(),
             commit_index,
-            acknowledged_index: settings.acknowledged_index,
+            acknowledged_index: settings.webhook_index,
             backlog: backlog.unwrap_or_default(),
             consumers: self.consumers.len(),
             consumer_lag: LogSize {
@@ -73,7 +72,7 @@ impl<'a> RetainedLog<'a> {
     }
 
     /// The warning for a consumer that is about to lose its position.
-    pub(super) fn lag_problem(&self) -> Option<Problem> {
+    pub(crate) fn lag_problem(&self) -> Option<Problem> {
         let status = self.status();
         let (lag, mut retained) = (status.consumer_lag, status.backlog_max);
         if let Retention::Bytes(bytes) = status.retention {
@@ -90,7 +89,7 @@ impl<'a> RetainedLog<'a> {
 
     /// The acknowledged index, if this node retains its log for the webhook.
     fn webhook_index(&self) -> Option<u64> {
-        let index = self.settings.acknowledged_index;
+        let index = self.settings.webhook_index;
         index.filter(|_| self.cluster.options.changes.has_webhook)
     }
 
@@ -117,7 +116,7 @@ impl<'a> RetainedLog<'a> {
     /// The highest index that can be purged without shortening the retention for consumers to less
     /// than `bytes_max`. An open feed gets as much as the webhook, whatever the retention.
     pub(crate) fn consumer_purge_limit(&self, bytes_max: u64) -> u64 {
-        let (log, enabled_index) = (&self.cluster.log, self.settings.enabled_index);
+        let (log, enabled_index) = (&self.cluster.log, self.settings.capture_index);
         let backlog_bytes = self.backlog_max().bytes.min(bytes_max);
         let for_absent = match self.cluster.options.changes.retention {
             Retention::Bytes(bytes) => self.retain(enabled_index, bytes.min(bytes_max)),

@@ -14,6 +14,7 @@ use crate::api::options::NodeOptions;
 use crate::api::outcomes::RequestClass;
 use crate::api::timers::Timer;
 use crate::api::{ArchiveStatus, MemberRole};
+use crate::service::changes::retention::RetainedLog;
 use crate::service::node::Inner;
 
 /// Evaluates the checks that need file access or several samples. It also makes sure that changes
@@ -40,6 +41,8 @@ async fn monitor_requests(inner: &Inner) {
         let problems = [&mut reads, &mut writes].map(|rate| rate.sample(&health.outcomes));
         let worst = problems.into_iter().flatten().max_by_key(|it| it.severity);
         health.reported.set(Check::RequestFailures, worst);
+        let lag = RetainedLog::of(inner).lag_problem();
+        health.reported.set(Check::ChangeLag, lag);
         Timer::Health.wait().await;
     }
 }

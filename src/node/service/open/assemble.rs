@@ -32,6 +32,7 @@ use crate::service::backup_flags::BackupFlag;
 use crate::service::forward_stream::WriteForwarder;
 use crate::service::node::{Inner, Shell};
 use crate::service::read_index::{self, ReadIndexBatcher};
+use crate::service::settings_leader::SettingsLeader;
 use crate::service::tasks;
 use crate::store::Raft;
 use crate::store::applied_state::AppliedStateTracker;
@@ -44,6 +45,7 @@ use crate::store::proposer::Proposer;
 use crate::store::recovery::{Recovered, reconcile};
 use crate::store::repair::Repairs;
 use crate::store::reply_cache::ReplyCache;
+use crate::store::settings::SettingsStore;
 use crate::store::stages::Stages;
 use crate::store::transactions::Transactions;
 use crate::store::watches::DurableCheckpoint;
@@ -98,7 +100,7 @@ impl<'a> Assembly<'a> {
             self.hash_chain.record(data, hashes.sum());
         }
         let stages = Arc::new(Stages::new(self.shell.options.traces));
-        let clock = Arc::clone(from.reply_cache.clock());
+        let clock = Arc::clone(&from.settings.clock);
         let applied_state = AppliedStateTracker::new(from.fence, from.membership.clone(), clock);
         let applied_state = Arc::new(applied_state);
         let origin = Origin {
@@ -106,29 +108,30 @@ impl<'a> Assembly<'a> {
             node: self.raft_id,
             epoch: random_u64()?,
         };
-        let gate_state = self.gate_state(origin, &applied_state, &stages, &from.reply_cache);
-        let pinned_snapshots = Arc::clone(&gate_state.pinned_snapshots);
+        let gate = self.gate_state(origin, &applied_state, &stages, &from.settings);
         let (log, reply_cache) = (from.log.clone(), Arc::clone(&from.reply_cache));
         let was_closed = from.was_closed;
         let repairs = self.repairs(&applied_state, &log);
         reconcile(log.clone(), from.fence.last_applied).await?;
-        let gate = Arc::clone(&gate_state);
         let (writer, watches) = self
-            .start_writer_thread(gate_state, from, Arc::clone(&repairs))
+            .start_writer_thread(Arc::clone(&gate), from, Arc::clone(&repairs))
             .await?;
         let machine = self.machine(&gate, &writer, &log, &reply_cache, &watches, &repairs);
         let raft = self.start_raft(&writer, log.clone(), machine).await?;
         let (read_index_batcher, read_index_runner) = ReadIndexBatcher::new();
         let cluster = self.build_cluster(raft, log, &gate, watches, repairs);
         let leadership = Arc::clone(&cluster) as Arc<dyn Leadership>;
+        let writes = WriteQueue::new(
+            &writer,
+            leadership,
+            &self.shell.options,
+            &stages,
+            &self.health,
+        );
         let inner = Arc::new(Inner {
-            writes: WriteQueue::new(
-                &writer,
-                leadership,
-                &self.shell.options,
-                &stages,
-                &self.health,
-            ),
+            settings: Arc::clone(&gate.settings),
+            settings_leader: SettingsLeader::new(&gate.settings, &cluster, &writes),
+            writes,
             cluster,
             authorizer: Arc::clone(&self.shell.authorizer),
             writer_thread: writer,
@@ -143,7 +146,7 @@ impl<'a> Assembly<'a> {
             backup_flags: BackupFlag::load(&self.shell.options.data_dir),
             disk_sample: Sampled::default(),
             sqlite_info: OnceLock::new(),
-            pinned_snapshots,
+            pinned_snapshots: Arc::clone(&gate.pinned_snapshots),
             snapshots: Arc::clone(&self.shell.snapshots),
             backups: Arc::new(Semaphore::new(BACKUPS_MAX)),
             loads: Arc::new(Semaphore::new(1)),
@@ -153,7 +156,6 @@ impl<'a> Assembly<'a> {
             validator: Arc::clone(&self.validator),
             consumers: Consumers::new(self.shell.options.memory.reading_feeds()),
             large_results: LargeResults::new(self.shell.options.memory.result_pieces()),
-            webhook_start: Default::default(),
         });
         let requests = read_index::send_requests(Arc::clone(&inner), read_index_runner);
         self.tasks.spawn("request read index", requests);
@@ -220,18 +222,15 @@ impl<'a> Assembly<'a> {
         origin: Origin,
         applied_state: &Arc<AppliedStateTracker>,
         stages: &Arc<Stages>,
-        reply_cache: &ReplyCache,
+        settings: &Arc<SettingsStore>,
     ) -> Arc<GateState> {
-        let capture = reply_cache
-            .capture_settings()
-            .create_capture(&self.shell.options);
         GateState::new(
             origin,
             Arc::clone(applied_state),
             Proposer::new(self.tasks.clone(), Arc::default(), Arc::clone(stages)),
             Arc::clone(&self.hash_chain),
             self.shell.options.entry_bytes_max,
-            capture,
+            Arc::clone(settings),
         )
     }
 
@@ -253,6 +252,7 @@ impl<'a> Assembly<'a> {
             origin: gate_state.origin,
             hash_chain: Arc::clone(&self.hash_chain),
             reply_cache: Arc::clone(reply_cache),
+            settings: Arc::clone(&gate_state.settings),
             stages: Arc::clone(&gate_state.stages),
             disk_space: Arc::clone(&self.shell.disk_space),
             recorded: watches.recorded.clone(),
@@ -296,7 +296,7 @@ impl<'a> Assembly<'a> {
             ..Limits::default()
         };
         limit_heap(options.heap_bytes_max);
-        let foreign_keys = &from.reply_cache.foreign_keys().enforced;
+        let foreign_keys = &from.settings.foreign_keys;
         let context = WriterContext {
             database: DatabaseOptions {
                 spool_bytes_max: usize::try_from(options.spool_bytes_max).unwrap_or(usize::MAX),
@@ -306,7 +306,7 @@ impl<'a> Assembly<'a> {
                 foreign_keys: Arc::clone(foreign_keys),
                 limits,
                 extensions: options.extensions.clone(),
-                capture: Arc::clone(&gate_state.capture),
+                capture: Arc::clone(&from.settings.capture),
                 ..WriterOptions::default()
             },
             readers: ReadersOptions {

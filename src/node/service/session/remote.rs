@@ -44,18 +44,6 @@ pub(super) async fn send_to_member(
     if node == inner.cluster.membership.raft_id() {
         return inner.serve_session(work, timeout).await.ok();
     }
-    send_to_peer(inner, node, work, timeout, caller).await
-}
-
-/// Like [`send_to_member`], for a member other than this node. [`Inner::serve_session`] calls
-/// this variant, because the other one would make it recursive.
-pub(super) async fn send_to_peer(
-    inner: &Inner,
-    node: u64,
-    work: SessionOperation,
-    timeout: Duration,
-    caller: Option<Credentials>,
-) -> Option<SessionReply> {
     let mut members = inner.cluster.known_members().into_iter();
     let member = members.find(|member| member.raft_id == node)?;
     let peer = inner.cluster.endpoint.peer(&member.raft_addr, Some(node));

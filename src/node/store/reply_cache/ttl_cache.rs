@@ -73,18 +73,11 @@ impl TtlCache {
                 number,
                 ..Generation::default()
             };
-            let recovered = journal::recover(&path, |index, metadata| {
+            recover(&path, |index, metadata| {
                 for cached in MetadataReader(metadata) {
                     generation.put(index, cached);
                 }
-            });
-            if !recovered.map_err(Error::io(format!("read {}", path.display())))? {
-                return Err(Error::Corrupt {
-                    what: "cached replies for idempotency keys are missing".to_owned(),
-                    file: path,
-                    advice: ADVICE,
-                });
-            }
+            })?;
             journals.insert(number, Journal::open(path)?);
             generations.push(generation);
         }
@@ -117,19 +110,6 @@ impl TtlCache {
                 reply: entry.reply.clone(),
             },
         }
-    }
-
-    /// The content field of the newest entry with this ID.
-    pub(super) fn latest(&self, id: u128) -> Option<u64> {
-        self.latest_with_index(id).map(|(content, _)| content)
-    }
-
-    /// Like [`Self::latest`], with the log index of the entry.
-    pub(super) fn latest_with_index(&self, id: u128) -> Option<(u64, u64)> {
-        let state = self.state.lock();
-        let generations = [&state.young, &state.old].into_iter();
-        let mut entry = generations.filter_map(|generation| generation.entries.get(&id));
-        entry.next().map(|entry| (entry.content, entry.index))
     }
 
     /// Whether new keys must be rejected. Committed replies are inserted regardless.
@@ -257,12 +237,24 @@ impl Generation {
     }
 }
 
-fn path(dir: &Path, name: &str, number: u64) -> PathBuf {
+/// Calls `each` with the index and metadata of every frame in a journal.
+pub(super) fn recover(path: &Path, each: impl FnMut(u64, &[u8])) -> Result<(), Error> {
+    if journal::recover(path, each).map_err(Error::io(format!("read {}", path.display())))? {
+        return Ok(());
+    }
+    Err(Error::Corrupt {
+        what: "cached replies for idempotency keys are missing".to_owned(),
+        file: path.to_owned(),
+        advice: ADVICE,
+    })
+}
+
+pub(super) fn path(dir: &Path, name: &str, number: u64) -> PathBuf {
     dir.join(format!("{name}.{number}"))
 }
 
 /// The generation numbers of the existing journals, in ascending order.
-fn numbers(dir: &Path, name: &str) -> Result<Vec<u64>, Error> {
+pub(super) fn numbers(dir: &Path, name: &str) -> Result<Vec<u64>, Error> {
     let listing = || format!("list {}", dir.display());
     let begin = format!("{name}.");
     let mut numbers = Vec::new();
@@ -288,7 +280,6 @@ mod tests {
     use super::*;
     use crate::api::RequestError;
     use sql::{Outcome, Reply, StatementResult};
-    use wal::CommitTime;
 
     fn reply(last_insert_id: i64) -> Reply {
         let result = StatementResult::Written {
@@ -311,7 +302,7 @@ mod tests {
     fn insert(reply_cache: &ReplyCache, name: u32) {
         let metadata = batch_metadata([(Some(key(name)), false, &reply(name.into()))]);
         assert!(metadata.len() <= 40, "{} bytes in the log", metadata.len());
-        reply_cache.insert(name.into(), &metadata, None);
+        reply_cache.insert(name.into(), &metadata);
     }
 
     fn is_done(reply_cache: &ReplyCache, name: u32) -> bool {
@@ -340,13 +331,13 @@ mod tests {
     #[test]
     fn oversized_reply_is_recorded_unless_rolled_back() {
         let dir = tempfile::tempdir().unwrap();
-        let reply_cache = ReplyCache::open(dir.path(), false).unwrap();
+        let reply_cache = ReplyCache::open(dir.path()).unwrap();
         let mut long = reply(1);
         long.outcomes = vec![long.outcomes[0].clone(); 1000];
         long.outcomes[999].result = StatementResult::Failed("no such table: t".to_owned());
         let metadata = |is_atomic| batch_metadata([(Some(key(1)), is_atomic, &long)]);
         assert!(metadata(true).is_empty(), "it was rolled back");
-        reply_cache.insert(9, &metadata(false), None);
+        reply_cache.insert(9, &metadata(false));
         let lookup = reply_cache.lookup(key(1));
         assert!(matches!(
             lookup,
@@ -355,26 +346,9 @@ mod tests {
     }
 
     #[test]
-    fn last_commit_time_survives_restart_and_export() {
-        let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let reply_cache = ReplyCache::open(here.path(), false).unwrap();
-        let tomorrow = CommitTime(reply_cache.clock().now().0 + 86_400_000_000);
-        reply_cache.clock().observe(tomorrow);
-        reply_cache.sync().unwrap();
-        let copied = ReplyCache::open(there.path(), false).unwrap();
-        for chunk in reply_cache.export_chunks().unwrap() {
-            copied.import_chunk(&chunk);
-        }
-        assert_eq!(copied.clock().last(), tomorrow);
-        drop(reply_cache);
-        let reply_cache = ReplyCache::open(here.path(), false).unwrap();
-        assert_eq!(reply_cache.clock().last(), tomorrow);
-    }
-
-    #[test]
     fn replies_survive_restart_and_expire_after_two_generations() {
         let dir = tempfile::tempdir().unwrap();
-        let reply_cache = ReplyCache::open(dir.path(), false).unwrap();
+        let reply_cache = ReplyCache::open(dir.path()).unwrap();
         insert(&reply_cache, 2_000_000_000);
         assert!(is_done(&reply_cache, 2_000_000_000) && !is_done(&reply_cache, 1));
         let other =
@@ -386,13 +360,13 @@ mod tests {
         ));
         reply_cache.sync().unwrap();
         let copy = tempfile::tempdir().unwrap();
-        let copied = ReplyCache::open(copy.path(), false).unwrap();
+        let copied = ReplyCache::open(copy.path()).unwrap();
         for chunk in reply_cache.export_chunks().unwrap() {
             copied.import_chunk(&chunk);
         }
         assert!(is_done(&copied, 2_000_000_000));
         drop(reply_cache);
-        let reply_cache = ReplyCache::open(dir.path(), false).unwrap();
+        let reply_cache = ReplyCache::open(dir.path()).unwrap();
         for age in 0..3 {
             assert_eq!(is_done(&reply_cache, 2_000_000_000), age < 2);
             reply_cache.named.state.lock().since -= Duration::from_secs(601);

@@ -21,6 +21,7 @@ fn manifest() -> Manifest {
         index: 4,
     };
     Manifest {
+        settings: None,
         applied,
         data: Some(applied),
         membership: StoredMembership::default(),

@@ -73,16 +73,13 @@ impl WriterThread {
         self.context.gate_state.open(ticket);
         let connection = open.database.connection();
         let is_set = Cell::new(false);
-        let annotate = |replies: &[Reply], foreign_keys| {
+        let annotate = |replies: &[Reply], foreign_keys: Option<bool>| {
             let cached = requests.iter().zip(replies);
             let cached = cached.map(|(it, reply)| (it.waiter.key, it.program.is_atomic(), reply));
             let mut metadata = batch_metadata(cached);
-            let reply_cache = &self.context.reply_cache;
-            is_set.set(
-                reply_cache.add_session_secret(&mut metadata)
-                    | reply_cache.add_capture_settings(&mut metadata)
-                    | reply_cache.add_foreign_keys_setting(&mut metadata, foreign_keys),
-            );
+            let settings = &self.context.gate_state.settings;
+            let pragma = foreign_keys.and_then(|is_on| settings.pragma(is_on));
+            is_set.set(settings.annotate(&mut metadata, pragma));
             self.context.gate_state.annotate(metadata);
         };
         let writer = &mut open.writer;

@@ -241,6 +241,7 @@ impl WriterThread {
         if open.database.recorded_frames()? < at.wal_frames && !at.complete {
             // Recovery does not replay the entries that a record covers.
             self.context.reply_cache.sync()?;
+            self.context.gate_state.settings.sync()?;
             open.database
                 .draft_overlay(materialized, data, &encoded)?
                 .save()?;

@@ -60,7 +60,7 @@ impl WriterThread {
         let membership = encode_membership(&self.materialized_membership());
         let lock = self.take_lock()?;
         // The checkpoint record of the new database covers the entry's settings.
-        self.context.reply_cache.sync()?;
+        self.context.gate_state.settings.sync()?;
         let create = || pages::create(&lock, &image, position, Some(position), &membership);
         let hashes = disk_call(DiskTarget::Database, create)?;
         if hashes.sum() != delta.header().hash_after {
@@ -84,6 +84,7 @@ impl WriterThread {
         tracing::debug!("the received snapshot is ready to install");
         drop(now);
         let manifest = spool.manifest().clone();
+        self.context.gate_state.settings.install_snapshot(&manifest);
         let mut pages = spool.pages();
         if let DatabaseState::Open(open) = &mut self.state {
             let hash_before = open.database.hash();

@@ -239,7 +239,7 @@ impl WriterThread {
         let replies: Vec<_> = std::iter::once(Reply::default()).chain(results).collect();
         let cached = keys.into_iter().zip(&replies);
         let mut metadata = batch_metadata(cached.map(|(key, reply)| (key, false, reply)));
-        self.context.reply_cache.add_capture_settings(&mut metadata);
+        gate_state.settings.annotate(&mut metadata, None);
         gate_state.annotate(metadata);
         let committed = open.writer.commit_interactive(open.database.connection());
         let (outcome, client) = (gate_state.close(), holder.transaction.client.as_ref());

@@ -8,6 +8,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::super::proposer::Ticket;
 use super::super::reply_cache::{CacheLookup, batch_metadata};
 use super::super::scratch::Scratch;
+use super::super::settings::Change;
 use super::super::upload::Upload;
 use super::batches::{Attempt, judge};
 use super::{DatabaseState, WriterThread, audit};
@@ -15,10 +16,13 @@ use crate::api::LeaderError;
 use crate::api::audit::AuditKind;
 use crate::store::write::batch::{Executed, Outcome};
 use sql::{CancelToken, Import, Reply, SqlCommit};
+use wal::Settings;
 
 /// A load that is ready to be applied.
 pub(crate) struct Load {
     pub(crate) kind: LoadKind,
+    /// The settings of the archive that the data comes from.
+    pub(crate) archived: Option<Settings>,
     /// The files that it reads. They are deleted when it is dropped.
     pub(crate) _files: (Arc<Upload>, Vec<Scratch>),
     /// Keeps other loads out until this one has ended, even if its client has disconnected.
@@ -54,21 +58,22 @@ impl WriterThread {
                 replies: vec![reply],
                 outcome: Outcome::NothingWritten,
             },
-            _ => self.with_repairs(1, |thread, _| thread.attempt_load(&load.kind, ticket)),
+            _ => self.with_repairs(1, |thread, _| thread.attempt_load(load, ticket)),
         }
     }
 
-    fn attempt_load(&mut self, kind: &LoadKind, ticket: &Ticket) -> Attempt {
+    fn attempt_load(&mut self, load: &Load, ticket: &Ticket) -> Attempt {
         let DatabaseState::Open(open) = &mut self.state else {
             return Ok(Executed::rejected(1, LeaderError::NotLeader));
         };
         let _ = open.database.take_corruption();
         let (gate_state, waiter) = (&self.context.gate_state, &ticket.waiters.0[0]);
+        let (kind, change) = (&load.kind, Change::load(load.archived));
         let (key, client) = (waiter.key, waiter.client.as_ref());
         gate_state.open(ticket.clone());
         let annotate = |replies: &[Reply]| {
             let mut metadata = batch_metadata(replies.iter().map(|reply| (key, false, reply)));
-            self.context.reply_cache.add_load_marker(&mut metadata);
+            gate_state.settings.annotate(&mut metadata, Some(change));
             gate_state.annotate(metadata);
         };
         let (end, corruption) = match kind {

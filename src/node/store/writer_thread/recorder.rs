@@ -10,6 +10,7 @@ use std::thread::JoinHandle;
 use tokio::sync::{oneshot, watch};
 
 use super::super::reply_cache::ReplyCache;
+use super::super::settings::SettingsStore;
 use super::{CheckpointError, WriterContext};
 use crate::api::CheckpointResult;
 use crate::api::counters::{Counters, NodeCounter};
@@ -60,6 +61,7 @@ impl Recorder {
             pending: Arc::clone(&pending),
             health: Arc::clone(&context.health),
             reply_cache: Arc::clone(&context.reply_cache),
+            settings: Arc::clone(&context.gate_state.settings),
             counters: Arc::clone(&context.counters),
             recorded: context.watch_senders.recorded.clone(),
         };
@@ -123,6 +125,7 @@ struct RecorderThread {
     pending: Arc<Pending>,
     health: Arc<Health>,
     reply_cache: Arc<ReplyCache>,
+    settings: Arc<SettingsStore>,
     counters: Arc<Counters<NodeCounter>>,
     recorded: watch::Sender<Option<DurableCheckpoint>>,
 }
@@ -176,9 +179,9 @@ impl RecorderThread {
     }
 
     fn try_save(&self, draft: RecordDraft, spool: Option<PathBuf>) -> Result<(), Error> {
-        // Sync the cached replies first, because recovery does not replay entries that the record
-        // covers.
+        // These come first, because recovery does not replay entries that the record covers.
         self.reply_cache.sync()?;
+        self.settings.sync()?;
         draft.save()?;
         if let Some(spool) = spool {
             tracing::debug!("the checkpoint record covers the received snapshot");

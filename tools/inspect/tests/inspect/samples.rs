@@ -95,6 +95,7 @@ fn spool() -> Vec<u8> {
         index: 40,
     };
     let manifest = Manifest {
+        settings: None,
         applied,
         data: Some(applied),
         membership: StoredMembership::default(),

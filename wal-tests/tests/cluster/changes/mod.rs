@@ -15,6 +15,7 @@ use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT, request};
 use wal_tests::subprocess::simulated;
 
 use crate::fence::append_copies;
+use crate::in_flight::catch_up::wait_for_snapshot;
 use crate::in_flight::fixture::others;
 use crate::transactions::fixture::Connection;
 use fixture::{
@@ -175,6 +176,56 @@ fn commits_without_capture_are_reported() {
 }
 
 /// The only survivor lacks a commit that a consumer has read, and reuses its index.
+#[test]
+fn settings_survive_snapshot_rebuild_and_recovery() {
+    simulated(|| {
+        let (mut cluster, _) = start(|_| {});
+        let leader = cluster.wait_leader();
+        let [behind, third] = others(leader);
+        let settings =
+            |cluster: &InProcessCluster, node| cluster.node(node).applied_state().unwrap().settings;
+        cluster.stop(behind);
+        let end = cluster.status(leader).last_log_index;
+        let secret = cluster.at(
+            third,
+            |it| async move { it.session_secret(WAIT_TIMEOUT).await },
+        );
+        let secret = cluster.join(secret).unwrap();
+        commit(&cluster, "PRAGMA foreign_keys=ON");
+        let expected = settings(&cluster, leader);
+        assert_eq!(expected.session_secret.map(|it| it.0), Some(secret));
+        assert!(expected.foreign_keys == Some(true) && expected.capture_index.is_some());
+        purge(&cluster, leader, 0, end + 2);
+        cluster.start_node(behind);
+        wait_for_snapshot(&cluster, behind, end);
+        assert_eq!(settings(&cluster, behind), expected, "after a snapshot");
+
+        cluster.stop(third);
+        std::fs::write(cluster.options(third).data_dir.join("settings"), "WBST....").unwrap();
+        cluster.start_node(third);
+        cluster.wait_ready();
+        cluster.wait_converged();
+        assert_eq!(settings(&cluster, third), expected, "after a rebuild");
+
+        for node in 0..3 {
+            cluster.kill(node);
+        }
+        let options = cluster.options(behind);
+        let file = options.data_dir.join("peers.json");
+        std::fs::write(&file, "").unwrap();
+        let members = vec![RecoveryMember {
+            name: options.name.clone().unwrap(),
+            raft_addr: options.advertised_raft_addr().to_owned(),
+            voter: true,
+        }];
+        options.recovery = Some(Recovery { members, file });
+        cluster.start_node(behind);
+        cluster.wait_leader();
+        assert_eq!(settings(&cluster, behind), expected, "after a recovery");
+        assert!(cluster.status(behind).foreign_keys);
+    });
+}
+
 #[test]
 fn position_lost_in_recovery_is_rejected() {
     simulated(|| {

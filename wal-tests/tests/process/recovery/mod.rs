@@ -8,6 +8,7 @@ mod fixture;
 mod names;
 mod random;
 mod runbook;
+mod settings;
 mod store_failures;
 mod timelines;
 mod upgrade;

@@ -1,0 +1,50 @@
+//! Reads the settings of version 0.2, which stored each as a cached reply with a reserved ID: in
+//! the metadata of deltas, and in the journals `settings`, `webhook` and `drawn`.
+
+use std::path::Path;
+
+use super::{DIRECTORY, MetadataReader, ttl_cache};
+use crate::api::error::Error;
+use wal::{CommitTime, SessionSecret, Settings};
+
+/// The settings in the journals of a data directory. Blocks.
+pub(in crate::store) fn read(data_dir: &Path) -> Result<Settings, Error> {
+    let (dir, mut settings) = (data_dir.join(DIRECTORY), Settings::default());
+    for name in ["settings", "webhook", "drawn"] {
+        for number in ttl_cache::numbers(&dir, name)? {
+            ttl_cache::recover(&ttl_cache::path(&dir, name, number), |index, metadata| {
+                settings = apply(settings, index, CommitTime(0), metadata);
+            })?;
+        }
+    }
+    Ok(settings)
+}
+
+/// The settings after the entry at `index`, which has this timestamp and metadata.
+pub(in crate::store) fn apply(
+    mut it: Settings,
+    index: u64,
+    time: CommitTime,
+    metadata: &[u8],
+) -> Settings {
+    for cached in MetadataReader(metadata) {
+        match (cached.key.id, cached.key.content) {
+            (1, value) => (it.foreign_keys, it.foreign_keys_time) = (Some(value == ON), time),
+            (2, time) => it.last_commit = CommitTime(time),
+            (4, LOADED) => (it.created_by, it.awaits_restore) = (None, false),
+            (4, cluster) => it.created_by = Some(cluster),
+            (5, cluster) => it.awaits_restore = it.created_by == Some(cluster),
+            (6, _) => it.session_secret = cached.reply().try_into().ok().map(SessionSecret),
+            (7, value) => it.capture_index = (value == ON).then_some(index),
+            (8, value @ INDEX_ZERO..) => it.webhook_index = Some(value - INDEX_ZERO),
+            (8, value) => it.webhook_index = (value == ON).then_some(index),
+            _ => {}
+        }
+    }
+    it
+}
+
+const ON: u64 = 2;
+const LOADED: u64 = 2;
+/// The value that stands for an acknowledged index of zero.
+const INDEX_ZERO: u64 = 3;

@@ -1,0 +1,332 @@
+//! The owner of this node's copy of the replicated [`Settings`].
+//!
+//! There is one way to change them. A [`Change`] is proposed on the leader, and the writer thread
+//! adds the resulting record to its next commit. The fence accepts that commit only on the state
+//! that the record was derived from. Every node then publishes the record as it applies the entry.
+//!
+//! The file `settings` is saved before each checkpoint record. It may be ahead of that record,
+//! which is harmless because redo passes through the same records again. Its layout:
+//!
+//! | Offset | Size | Field | Meaning |
+//! |---|---|---|---|
+//! | 0 | 4 | magic | `WBST` |
+//! | 4 | n | record | see [`Settings`] |
+//! | 4+n | 4 | checksum | CRC-32 of all preceding bytes, little-endian |
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use super::commit_clock::CommitClock;
+use super::disk_space::reserve;
+use super::identity::write_durably;
+use super::manifest::Manifest;
+use super::reply_cache::legacy_settings;
+use crate::api::error::{Error, REBUILD};
+use crate::api::options::NodeOptions;
+use pages::{DiskTarget, disk_call};
+use sql::{Capture, CaptureLimits};
+use wal::{CommitTime, Delta, SessionSecret, Settings};
+
+/// A change to the settings.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum Change {
+    /// A client's `PRAGMA foreign_keys`.
+    ForeignKeys(bool, CommitTime),
+    /// Restores `-fk`, unless a client has set the pragma again since this time.
+    RestoreForeignKeys(CommitTime),
+    EnableCapture,
+    /// Also forgets the webhook.
+    DisableCapture,
+    /// Enables capture. Delivery starts after the entry that carries this change.
+    StartWebhook,
+    /// The webhook's receiver has everything up to this index.
+    Acknowledge(u64),
+    /// Has no effect if there is a secret.
+    CreateSecret(SessionSecret),
+    /// Data is loaded. What was on in its archive is turned on, and nothing is turned off.
+    Load {
+        foreign_keys: bool,
+        capture: bool,
+    },
+}
+
+impl Change {
+    /// The change for a load, with the settings of the archive that it comes from, if any.
+    pub(crate) fn load(archived: Option<Settings>) -> Self {
+        let archived = archived.unwrap_or_default();
+        Self::Load {
+            foreign_keys: archived.foreign_keys == Some(true),
+            capture: archived.capture_index.is_some(),
+        }
+    }
+
+    fn applied_to(self, mut it: Settings) -> Settings {
+        let start = |index: Option<u64>| index.or(Some(Settings::THIS_ENTRY));
+        match self {
+            Self::ForeignKeys(is_on, time) => {
+                (it.foreign_keys, it.foreign_keys_time) = (Some(is_on), time);
+            }
+            Self::RestoreForeignKeys(time) if time != it.foreign_keys_time => {}
+            Self::RestoreForeignKeys(_) => it.foreign_keys = Some(true),
+            Self::EnableCapture => it.capture_index = start(it.capture_index),
+            Self::DisableCapture => (it.capture_index, it.webhook_index) = (None, None),
+            Self::StartWebhook => {
+                it.capture_index = start(it.capture_index);
+                it.webhook_index = start(it.webhook_index);
+            }
+            Self::Acknowledge(index) => it.webhook_index = it.webhook_index.map(|it| it.max(index)),
+            Self::CreateSecret(secret) => it.session_secret = it.session_secret.or(Some(secret)),
+            Self::Load {
+                foreign_keys,
+                capture,
+            } => {
+                (it.created_by, it.awaits_restore) = (None, false);
+                it.foreign_keys = foreign_keys.then_some(true).or(it.foreign_keys);
+                it.capture_index = start(it.capture_index)
+                    .filter(|_| capture)
+                    .or(it.capture_index);
+            }
+        }
+        it
+    }
+}
+
+/// The committed settings, the changes that wait for a commit, and the state that follows them.
+pub(crate) struct SettingsStore {
+    /// The timestamp of the last commit.
+    pub(crate) clock: Arc<CommitClock>,
+    /// The capture of the write connection.
+    pub(crate) capture: Arc<Capture>,
+    /// Whether the SQL connections enforce foreign keys.
+    pub(crate) foreign_keys: Arc<AtomicBool>,
+    committed: watch::Sender<Settings>,
+    /// The index of the last change, and the settings before it. Locked while publishing.
+    replaced: Mutex<(u64, Settings)>,
+    proposed: Mutex<Vec<Change>>,
+    /// The content of the file. Locked during disk I/O.
+    saved: Mutex<Option<Settings>>,
+    dir: PathBuf,
+    /// The value of `-fk`.
+    foreign_keys_flag: bool,
+    started: CommitTime,
+    /// The time of the last pragma before the start, which a wrong clock may put after it.
+    earlier_pragma: CommitTime,
+    /// Whether this process has executed `PRAGMA foreign_keys=OFF`, which may yet commit.
+    has_turned_off: AtomicBool,
+}
+
+/// Withdraws a change when it is dropped, so that a failed request has no effect later.
+pub(crate) struct Proposal<'a>(&'a SettingsStore, Change);
+
+impl Drop for Proposal<'_> {
+    fn drop(&mut self) {
+        let mut proposed = self.0.proposed.lock();
+        if let Some(offset) = proposed.iter().position(|it| *it == self.1) {
+            proposed.remove(offset);
+        }
+    }
+}
+
+impl SettingsStore {
+    /// Reads the settings in the data directory, whose reply cache must exist. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// `Corrupt` if the file is corrupt, and `Io` if it cannot be read.
+    pub(crate) fn open(options: &NodeOptions) -> Result<Self, Error> {
+        let dir = &options.data_dir;
+        let saved = read(&dir.join(FILE))?;
+        let stored = saved.map_or_else(|| legacy_settings::read(dir), Ok)?;
+        let limits = CaptureLimits {
+            // An update has two images of its row.
+            bytes_max: options.transaction_bytes_max.saturating_mul(2),
+            change_bytes_max: options.memory.change_bytes(),
+            disk_reserve_bytes: reserve(options),
+            ..CaptureLimits::default()
+        };
+        let store = Self {
+            clock: Arc::default(),
+            capture: Arc::new(Capture::new(dir.clone(), limits)),
+            foreign_keys: Arc::new(stored.foreign_keys.unwrap_or(options.foreign_keys).into()),
+            committed: watch::Sender::default(),
+            replaced: Mutex::default(),
+            proposed: Mutex::default(),
+            saved: Mutex::new(saved),
+            dir: dir.clone(),
+            foreign_keys_flag: options.foreign_keys,
+            started: CommitClock::default().now(),
+            earlier_pragma: stored.foreign_keys_time,
+            has_turned_off: false.into(),
+        };
+        store.capture.set_enabled(stored.capture_index.is_some());
+        store.install(0, stored);
+        Ok(store)
+    }
+
+    /// The committed settings. A change is visible shortly before its entry counts as applied.
+    pub(crate) fn get(&self) -> Settings {
+        *self.committed.borrow()
+    }
+
+    /// Subscribes to the committed settings.
+    pub(crate) fn watch(&self) -> watch::Receiver<Settings> {
+        self.committed.subscribe()
+    }
+
+    /// Whether committing `change` would have no effect.
+    pub(crate) fn includes(&self, change: Change) -> bool {
+        let committed = self.get();
+        change.applied_to(committed) == committed
+    }
+
+    /// Makes commits carry `change` until the result is dropped.
+    pub(crate) fn propose(&self, change: Change) -> Proposal<'_> {
+        self.proposed.lock().push(change);
+        Proposal(self, change)
+    }
+
+    /// Makes commits carry an acknowledgement until the next one replaces it.
+    pub(crate) fn propose_acknowledgement(&self, index: u64) {
+        let mut proposed = self.proposed.lock();
+        proposed.retain(|it| !matches!(it, Change::Acknowledge(_)));
+        proposed.push(Change::Acknowledge(index));
+    }
+
+    /// Adds the settings to a commit's metadata if the proposed changes, or the commit's `own`,
+    /// have an effect. Returns whether they have. Runs on the writer thread.
+    pub(super) fn annotate(&self, metadata: &mut Vec<u8>, own: Option<Change>) -> bool {
+        let (committed, proposed) = (self.get(), self.proposed.lock());
+        let changes = proposed.iter().chain(&own);
+        let next = changes.fold(committed, |settings, change| change.applied_to(settings));
+        if next != committed {
+            *metadata = next.to_metadata(metadata);
+        }
+        next != committed
+    }
+
+    /// The change for a `PRAGMA foreign_keys` that this node has executed. A pragma that changes
+    /// nothing is replicated once per process, for [`Self::has_seen_pragma`].
+    pub(super) fn pragma(&self, is_on: bool) -> Option<Change> {
+        self.has_turned_off.fetch_or(!is_on, Ordering::AcqRel);
+        let is_known = self.get().foreign_keys == Some(is_on) && self.is_pragma_recent();
+        (!is_known).then(|| Change::ForeignKeys(is_on, self.clock.now()))
+    }
+
+    /// Whether foreign keys are enforced.
+    pub(crate) fn enforces_foreign_keys(&self) -> bool {
+        self.foreign_keys.load(Ordering::Acquire)
+    }
+
+    /// Whether a client has turned enforcement off although this node has `-fk`.
+    pub(crate) fn contradicts_flag(&self) -> bool {
+        self.foreign_keys_flag && !self.enforces_foreign_keys()
+    }
+
+    /// Whether a client set `PRAGMA foreign_keys` while this process was running.
+    pub(crate) fn has_seen_pragma(&self) -> bool {
+        self.has_turned_off.load(Ordering::Acquire) || self.is_pragma_recent()
+    }
+
+    fn is_pragma_recent(&self) -> bool {
+        let time = self.get().foreign_keys_time;
+        time >= self.started && time != self.earlier_pragma
+    }
+
+    /// Applies the delta at `index`, which the fence has accepted.
+    pub(super) fn apply(&self, index: u64, delta: &Delta) {
+        let (metadata, time) = (delta.metadata(), delta.header().time);
+        self.clock.observe(time);
+        // A malformed record is rejected before its entry is appended.
+        let carried = Settings::from_metadata(metadata, index).ok().flatten();
+        let legacy = || legacy_settings::apply(self.get(), index, time, metadata);
+        self.publish(index, carried.unwrap_or_else(legacy));
+    }
+
+    /// Takes the settings of a snapshot. Version 0.2 has stored those of its snapshots on receipt.
+    pub(super) fn install_snapshot(&self, manifest: &Manifest) {
+        if let Some(settings) = manifest.settings {
+            self.install(manifest.applied.index, settings);
+        }
+    }
+
+    /// Replaces the settings with a copy from [`Self::export`] that covers the log up to `index`.
+    fn install(&self, index: u64, mut settings: Settings) {
+        self.clock
+            .observe(std::mem::take(&mut settings.last_commit));
+        self.publish(index, settings);
+    }
+
+    /// The settings after the applied entry at `index`, for use without the log.
+    pub(super) fn export(&self, index: u64) -> Settings {
+        // Only the entry that is being applied can be ahead.
+        let replaced = self.replaced.lock();
+        let is_ahead = replaced.0 > index;
+        Settings {
+            last_commit: self.clock.last(),
+            ..if is_ahead { replaced.1 } else { self.get() }
+        }
+    }
+
+    fn publish(&self, index: u64, settings: Settings) {
+        let (mut replaced, old) = (self.replaced.lock(), self.get());
+        if settings == old {
+            return;
+        }
+        *replaced = (index, old);
+        let is_on = settings.foreign_keys.unwrap_or(self.foreign_keys_flag);
+        if self.foreign_keys.swap(is_on, Ordering::AcqRel) != is_on {
+            let value = if is_on { "ON" } else { "OFF" };
+            tracing::info!(index, "PRAGMA foreign_keys is now {value} for all clients");
+        }
+        let is_enabled = settings.capture_index.is_some();
+        if self.capture.is_enabled() != is_enabled {
+            self.capture.set_enabled(is_enabled);
+            tracing::info!(
+                index,
+                is_enabled,
+                "the change data capture setting has changed"
+            );
+        }
+        self.committed.send_replace(settings);
+    }
+
+    /// Makes the settings durable. Recovery does not replay the entries that a checkpoint record
+    /// covers, so this must precede the saving of one. Blocks.
+    pub(super) fn sync(&self) -> Result<(), Error> {
+        let (mut saved, settings) = (self.saved.lock(), self.export(u64::MAX));
+        if *saved != Some(settings) {
+            let mut bytes = [&MAGIC[..], &settings.encode()].concat();
+            bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
+            disk_call(DiskTarget::Checkpoint, || {
+                write_durably(&self.dir, FILE, &bytes)
+            })?;
+            *saved = Some(settings);
+        }
+        Ok(())
+    }
+}
+
+fn read(path: &Path) -> Result<Option<Settings>, Error> {
+    let bytes = match std::fs::read(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        read => read.map_err(Error::io(format!("read {}", path.display())))?,
+    };
+    let record = bytes
+        .split_last_chunk()
+        .filter(|(body, checksum)| crc32fast::hash(body).to_le_bytes() == **checksum)
+        .and_then(|(body, _)| Settings::decode(body.strip_prefix(&MAGIC)?).ok());
+    record.map(Some).ok_or_else(|| Error::Corrupt {
+        what: "checksum mismatch in the replicated settings".to_owned(),
+        file: path.to_owned(),
+        advice: REBUILD,
+    })
+}
+
+/// The name of the file in the data directory.
+pub(super) const FILE: &str = "settings";
+const MAGIC: [u8; 4] = *b"WBST";

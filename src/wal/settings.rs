@@ -1,0 +1,185 @@
+//! The settings record: the replicated state of a database that is not in its pages.
+//!
+//! A commit that changes a setting carries the whole new record, so the record takes effect with
+//! the commit's pages or not at all. The same encoding is stored in the data directory, in snapshot
+//! manifests and in the archive. It is a sequence of fields, each with a tag (1 byte), a length
+//! (1 byte) and a little-endian value. A field with its default value is omitted.
+//!
+//! | Tag | Length | Field of [`Settings`] |
+//! |---|---|---|
+//! | 1 | 1 | `foreign_keys`: 0 or 1 |
+//! | 2 | 8 | `foreign_keys_time` |
+//! | 3 | 8 | `capture_index` |
+//! | 4 | 8 | `webhook_index` |
+//! | 5 | 32 | `session_secret` |
+//! | 6 | 8 | `created_by` |
+//! | 7 | 0 | `awaits_restore` |
+//! | 8 | 8 | `last_commit` |
+//!
+//! A later release adds tags. The decoder skips those that it does not know, and the next change by
+//! such a leader drops them. A release may therefore rely on a tag only if all members know it.
+//!
+//! In a delta, the metadata starts with 24 zero bytes, the record's length (2 bytes) and the
+//! record. That is the layout of a cached reply, with a key that no write has.
+
+use std::fmt;
+
+use super::position::{ClusterId, CommitTime};
+
+/// The settings of a database, as of one log entry.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub struct Settings {
+    /// The last `PRAGMA foreign_keys` of a client. Without one, each node follows its `-fk`.
+    pub foreign_keys: Option<bool>,
+    /// When that pragma was executed; zero if unknown.
+    pub foreign_keys_time: CommitTime,
+    /// The entry that enabled change data capture. All later commits have their changes.
+    pub capture_index: Option<u64>,
+    /// The webhook's receiver has everything up to this index. `None` if there is no webhook.
+    pub webhook_index: Option<u64>,
+    /// Created when the first session needs it.
+    pub session_secret: Option<SessionSecret>,
+    /// Identifies the cluster that created the database empty. `None` once data has been loaded.
+    pub created_by: Option<u64>,
+    /// Whether the database was created for `-auto-restore`, and nothing has been loaded since.
+    pub awaits_restore: bool,
+    /// The timestamp of the last commit. It is set only in copies that replace the log: in the data
+    /// directory and in a snapshot.
+    pub last_commit: CommitTime,
+}
+
+/// The key with which all nodes authenticate encoded sessions.
+#[derive(Clone, Copy, Eq, PartialEq)]
+pub struct SessionSecret(pub [u8; 32]);
+
+impl fmt::Debug for SessionSecret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("SessionSecret(..)")
+    }
+}
+
+/// Why a settings record could not be decoded.
+#[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
+pub enum SettingsError {
+    /// The record ends within a field.
+    #[error("the settings record is truncated")]
+    Truncated,
+    /// The field with this tag has the wrong length or an impossible value.
+    #[error("invalid field {0} in the settings record")]
+    InvalidField(u8),
+}
+
+impl Settings {
+    /// Stands for the index of the entry that carries the record, which its proposer cannot know.
+    pub const THIS_ENTRY: u64 = u64::MAX;
+
+    /// The settings of a database that `cluster` creates.
+    #[must_use]
+    pub fn genesis(cluster: ClusterId, awaits_restore: bool) -> Self {
+        Self {
+            created_by: Some(fingerprint(cluster)),
+            awaits_restore,
+            ..Self::default()
+        }
+    }
+
+    /// Whether `cluster` created the database empty, and has never loaded data into it.
+    #[must_use]
+    pub fn started_empty(&self, cluster: ClusterId) -> bool {
+        self.created_by == Some(fingerprint(cluster))
+    }
+
+    /// Encodes the record.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        let number = |value: Option<u64>| value.map(|it| it.to_le_bytes().to_vec());
+        let time = |time: CommitTime| number(Some(time.0).filter(|it| *it > 0));
+        let fields = [
+            (1, self.foreign_keys.map(|is_on| vec![is_on.into()])),
+            (2, time(self.foreign_keys_time)),
+            (3, number(self.capture_index)),
+            (4, number(self.webhook_index)),
+            (5, self.session_secret.map(|secret| secret.0.to_vec())),
+            (6, number(self.created_by)),
+            (7, self.awaits_restore.then(Vec::new)),
+            (8, time(self.last_commit)),
+        ];
+        let mut bytes = Vec::new();
+        for (tag, value) in fields {
+            if let Some(value) = value {
+                bytes.extend([tag, u8::try_from(value.len()).expect("at most 32 bytes")]);
+                bytes.extend(value);
+            }
+        }
+        bytes
+    }
+
+    /// Decodes a record.
+    ///
+    /// # Errors
+    ///
+    /// See [`SettingsError`].
+    pub fn decode(mut bytes: &[u8]) -> Result<Self, SettingsError> {
+        let mut settings = Self::default();
+        while !bytes.is_empty() {
+            let (&[tag, length], rest) =
+                bytes.split_first_chunk().ok_or(SettingsError::Truncated)?;
+            let field = rest.split_at_checked(length.into());
+            let (value, rest) = field.ok_or(SettingsError::Truncated)?;
+            let invalid = SettingsError::InvalidField(tag);
+            let number = value.try_into().map(u64::from_le_bytes).or(Err(invalid));
+            match (tag, value) {
+                (1, [byte @ (0 | 1)]) => settings.foreign_keys = Some(*byte == 1),
+                (2, _) => settings.foreign_keys_time = CommitTime(number?),
+                (3, _) => settings.capture_index = Some(number?),
+                (4, _) => settings.webhook_index = Some(number?),
+                (5, _) => {
+                    let secret = value.try_into().or(Err(invalid))?;
+                    settings.session_secret = Some(SessionSecret(secret));
+                }
+                (6, _) => settings.created_by = Some(number?),
+                (7, []) => settings.awaits_restore = true,
+                (8, _) => settings.last_commit = CommitTime(number?),
+                (1 | 7, _) => return Err(invalid),
+                _ => {}
+            }
+            bytes = rest;
+        }
+        Ok(settings)
+    }
+
+    /// Returns the metadata of a delta that carries this record, followed by `replies`.
+    #[must_use]
+    pub fn to_metadata(&self, replies: &[u8]) -> Vec<u8> {
+        let record = self.encode();
+        let length = u16::try_from(record.len()).expect("a few short fields");
+        [&MARKER[..], &length.to_le_bytes(), &record, replies].concat()
+    }
+
+    /// Returns the record in the metadata of the delta at `index`, if there is one.
+    ///
+    /// # Errors
+    ///
+    /// See [`SettingsError`].
+    pub fn from_metadata(metadata: &[u8], index: u64) -> Result<Option<Self>, SettingsError> {
+        let Some(rest) = metadata.strip_prefix(&MARKER) else {
+            return Ok(None);
+        };
+        let (length, rest) = rest.split_first_chunk().ok_or(SettingsError::Truncated)?;
+        let record = rest.get(..u16::from_le_bytes(*length).into());
+        let mut settings = Self::decode(record.ok_or(SettingsError::Truncated)?)?;
+        for field in [&mut settings.capture_index, &mut settings.webhook_index] {
+            if *field == Some(Self::THIS_ENTRY) {
+                *field = Some(index);
+            }
+        }
+        Ok(Some(settings))
+    }
+}
+
+/// The low bit is set because version 0.2 gave even values other meanings.
+fn fingerprint(cluster: ClusterId) -> u64 {
+    xxhash_rust::xxh3::xxh3_64(&cluster.0.to_le_bytes()) | 1
+}
+
+const MARKER: [u8; 24] = [0; 24];
