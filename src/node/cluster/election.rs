@@ -5,11 +5,16 @@
 //! and then the sum of the other two would make every failover slow. This task replaces the further
 //! wait with a short random delay. openraft's own timer remains for everything else: the first
 //! election after a start, and an election that has failed.
+//!
+//! That timer ticks five times per heartbeat, which is most of what an idle follower does. It is
+//! therefore stopped while the lease is valid.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::future::{Either, select};
 use openraft::async_runtime::WatchReceiver as _;
 
 use super::Cluster;
@@ -18,8 +23,11 @@ use crate::store::identity::random_u64;
 /// Runs until Raft stops.
 pub(crate) async fn watch_lease(cluster: Arc<Cluster>) {
     let lease = cluster.options.election_timeout();
+    let mut leader_view = cluster.leader_view.subscribe();
     loop {
-        let silence = cluster.leader_silence();
+        let silence = leader_silence(&cluster);
+        let is_following = silence.is_some_and(|silence| silence < lease);
+        cluster.raft.runtime_config().tick(!is_following);
         // Requests are pre-votes, so they cannot disturb a leader that the others still follow.
         if silence.is_some_and(|silence| (lease..lease * 2).contains(&silence))
             && cluster.raft.trigger().elect(true).await.is_err()
@@ -29,19 +37,21 @@ pub(crate) async fn watch_lease(cluster: Arc<Cluster>) {
         let left = silence.map_or(lease / 2, |silence| lease.saturating_sub(silence));
         // The minimum lets the other followers' leases expire too.
         let sixty_fourths = 2 + u32::try_from(random_u64().unwrap_or(0) % 8).unwrap_or(0);
-        tokio::time::sleep(left + lease * sixty_fourths / 64).await;
+        let mut pause = pin!(tokio::time::sleep(left + lease * sixty_fourths / 64));
+        // A node that leadership is transferred to must send heartbeats at once.
+        while let Either::Right(_) = select(&mut pause, pin!(leader_view.changed())).await {
+            cluster.raft.runtime_config().tick(true);
+        }
     }
 }
 
-impl Cluster {
-    /// How long the leader that this node follows has been silent. `None` if this node follows no
-    /// leader, or must not start an election.
-    fn leader_silence(&self) -> Option<Duration> {
-        let metrics = self.raft.server_metrics();
-        let vote = metrics.borrow_watched().vote;
-        let is_serving =
-            !self.is_closing.load(Ordering::Acquire) && self.health.removal_reason().is_none();
-        let silence = self.contact.since_contact_with(vote.leader_id.node_id);
-        silence.filter(|_| vote.committed && is_serving)
-    }
+/// How long the leader that this node follows has been silent. `None` if this node follows no
+/// leader, or must not start an election.
+fn leader_silence(cluster: &Cluster) -> Option<Duration> {
+    let metrics = cluster.raft.server_metrics();
+    let vote = metrics.borrow_watched().vote;
+    let is_serving =
+        !cluster.is_closing.load(Ordering::Acquire) && cluster.health.removal_reason().is_none();
+    let silence = cluster.contact.since_contact_with(vote.leader_id.node_id);
+    silence.filter(|_| vote.committed && is_serving)
 }

@@ -28,13 +28,15 @@ pub(crate) fn listen(options: &NodeOptions, identity: &Identity) -> Result<Endpo
              cluster node and read or modify the database"
         );
     }
+    let idle_timeout = options.election_timeout().max(IDLE_MIN);
     let opened = EndpointOptions {
         bind,
         security,
         node: identity.raft_id,
         cluster: identity.cluster,
-        keep_alive: options.heartbeat(),
-        idle_timeout: options.election_timeout().max(IDLE_MIN),
+        // A lost keep-alive is retransmitted, so a few per timeout are enough.
+        keep_alive: idle_timeout / 4,
+        idle_timeout,
         connect_timeout: options.connect_timeout,
     };
     let endpoint = Endpoint::bind_over(options.sockets.as_ref(), &opened)?;
