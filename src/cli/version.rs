@@ -10,7 +10,10 @@ use std::io::Write;
 pub(crate) fn run() -> std::io::Result<()> {
     let (version, sqlite) = (env!("CARGO_PKG_VERSION"), pages::library_version());
     let commit = option_env!("WALLABY_COMMIT").unwrap_or("unknown");
-    let (protocol, log) = (transport::PROTOCOL_VERSION, raft::log::VERSION);
+    let (protocol, log) = (
+        transport::VersionRange::SUPPORTED.newest().0,
+        raft::log::VERSION,
+    );
     let delta = wal::DELTA_VERSION;
     let text = format!(
         "wallaby {version}\ncommit {commit}\nsqlite {sqlite}\nopenraft {OPENRAFT_VERSION}\n\

@@ -31,19 +31,45 @@ use super::frame::Role;
 use super::hello::{self, Hello};
 use super::limits::{DATA_REQUESTS_MAX, LONG_STREAMS_MAX};
 use super::stream::{FrameReader, FrameWriter};
+use super::stream_header::{DatabaseId, StreamHeader};
 use super::trust::Side;
+use super::version::ProtocolVersion;
 use super::{PeerIdentity, TransportError};
 
-/// A cheap handle to a peer. Handles with the same address and node id share one connection.
+/// A cheap handle to a replica on a peer. Handles with the same address and node id share one
+/// connection.
 #[derive(Clone)]
 pub struct Peer {
     endpoint: Arc<Inner>,
     link: Arc<Link>,
+    header: StreamHeader,
 }
 
 impl Peer {
-    pub(super) const fn new(endpoint: Arc<Inner>, link: Arc<Link>) -> Self {
-        Self { endpoint, link }
+    pub(super) fn new(endpoint: Arc<Inner>, link: Arc<Link>) -> Self {
+        let header = StreamHeader {
+            database: DatabaseId::DEFAULT,
+            from: endpoint.node,
+            to: link.expected,
+        };
+        Self {
+            endpoint,
+            link,
+            header,
+        }
+    }
+
+    /// A handle on the same connection whose requests and streams carry `header`.
+    #[must_use]
+    pub fn with_header(self, header: StreamHeader) -> Self {
+        Self { header, ..self }
+    }
+
+    /// The protocol version of the open connection. Without one, the newest that this node offers.
+    #[must_use]
+    pub fn version(&self) -> ProtocolVersion {
+        let newest = self.endpoint.versions.newest();
+        self.remote().map_or(newest, |remote| remote.version)
     }
 
     /// The address passed to `Endpoint::peer`.
@@ -92,16 +118,38 @@ impl Peer {
         body: Bytes,
         deadline: Duration,
     ) -> Result<Bytes, TransportError> {
+        let reply = self.request_with(kind, priority, |_| body, deadline);
+        Ok(reply.await?.0)
+    }
+
+    /// Like [`Peer::request`], for a body that depends on the protocol version of the connection.
+    /// Returns that version with the reply.
+    ///
+    /// # Errors
+    /// As for [`Peer::request`].
+    pub async fn request_with(
+        &self,
+        kind: u8,
+        priority: Priority,
+        body: impl FnOnce(ProtocolVersion) -> Bytes,
+        deadline: Duration,
+    ) -> Result<(Bytes, ProtocolVersion), TransportError> {
         let mut sending = false;
         let exchange = async {
-            let (mut writer, mut reader, _permit) = self.open_for_request(priority).await?;
+            let _permit = self.admit_request(priority).await;
+            let (live, send, recv) = self.open().await?;
+            let version = live.identity.version;
+            let mut writer = FrameWriter::new(send, self.link.addr.clone());
+            let mut reader = FrameReader::new(recv, self.link.addr.clone(), &[Role::Reply]);
+            writer.set_priority(priority);
             sending = true;
+            let header = self.header.encode();
             writer
-                .send_as(Role::Request, kind, priority, &[], &[body])
+                .send_as(Role::Request, kind, priority, &header, &[body(version)])
                 .await?;
             writer.finish();
             match reader.next().await? {
-                Some(reply) => Ok(reply),
+                Some(reply) => Ok((reply, version)),
                 None => Err(TransportError::Closed {
                     addr: self.link.addr.to_string(),
                     reason: "the stream ended without a reply".to_owned(),
@@ -139,6 +187,21 @@ impl Peer {
         priority: Priority,
         first: Bytes,
     ) -> Result<(FrameWriter, FrameReader), TransportError> {
+        let (writer, reader, _) = self.open_stream_with(kind, priority, |_| first).await?;
+        Ok((writer, reader))
+    }
+
+    /// Like [`Peer::open_stream`], for frames that depend on the protocol version of the
+    /// connection. Returns that version with the stream.
+    ///
+    /// # Errors
+    /// As for [`Peer::open_stream`].
+    pub async fn open_stream_with(
+        &self,
+        kind: u8,
+        priority: Priority,
+        first: impl FnOnce(ProtocolVersion) -> Bytes,
+    ) -> Result<(FrameWriter, FrameReader, ProtocolVersion), TransportError> {
         let (live, send, recv) = self.open().await?;
         let Ok(permit) = live.long_streams.clone().try_acquire_owned() else {
             let addr = self.link.addr.to_string();
@@ -149,27 +212,20 @@ impl Peer {
         let mut writer = FrameWriter::new(send, addr.clone()).with_permit(permit.clone());
         let reader = FrameReader::new(recv, addr.clone(), &[Role::Body]).with_permit(permit);
         writer.set_priority(priority);
+        let (header, version) = (self.header.encode(), live.identity.version);
         writer
-            .send_as(Role::Open, kind, priority, &[], &[first])
+            .send_as(Role::Open, kind, priority, &header, &[first(version)])
             .await?;
-        Ok((writer, reader))
+        Ok((writer, reader, version))
     }
 
-    async fn open_for_request(
-        &self,
-        priority: Priority,
-    ) -> Result<(FrameWriter, FrameReader, Option<OwnedSemaphorePermit>), TransportError> {
-        let permit = match priority {
+    async fn admit_request(&self, priority: Priority) -> Option<OwnedSemaphorePermit> {
+        match priority {
             Priority::Control => None,
             Priority::Bulk | Priority::Data => {
                 self.link.data_requests.clone().acquire_owned().await.ok()
             }
-        };
-        let (_, send, recv) = self.open().await?;
-        let writer = FrameWriter::new(send, self.link.addr.clone());
-        let reader = FrameReader::new(recv, self.link.addr.clone(), &[Role::Reply]);
-        writer.set_priority(priority);
-        Ok((writer, reader, permit))
+        }
     }
 
     /// Opens a stream. If the connection turns out to be dead, reconnects once. This is safe
@@ -325,6 +381,7 @@ struct Live {
 async fn connect(endpoint: Arc<Inner>, link: Arc<Link>, sender: watch::Sender<Outcome>) {
     loop {
         let hello = Hello {
+            versions: endpoint.versions,
             cluster: endpoint.cluster(),
             node: endpoint.node,
             expected: link.expected,
@@ -350,6 +407,9 @@ async fn connect(endpoint: Arc<Inner>, link: Arc<Link>, sender: watch::Sender<Ou
             &outcome
         {
             endpoint.log_rejection(&link.addr, &error.to_string());
+        }
+        if let Err(error @ TransportError::VersionMismatch { .. }) = &outcome {
+            endpoint.report_version_mismatch(&link.addr, error.clone());
         }
         *state = match &outcome {
             Ok(live) => LinkState::Up(live.clone()),

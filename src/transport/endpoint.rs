@@ -5,7 +5,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, RwLock};
 use quinn::{ConnectionId, ConnectionIdGenerator, IdleTimeout, TransportConfig, VarInt};
@@ -26,6 +26,7 @@ use super::server::{self, Handler};
 use super::sockets::{Resolver, Sockets, SystemSockets};
 use super::tls::{BoxError, Tls};
 use super::trust::{Side, Trust, chain_of};
+use super::version::{ProtocolVersion, VersionRange};
 use super::{ClusterKey, TransportError, limits};
 
 /// Options for [`Endpoint::bind`].
@@ -35,8 +36,10 @@ pub struct EndpointOptions {
     pub bind: SocketAddr,
     /// How peers are authenticated.
     pub security: Security,
-    /// This node's Raft id, not zero.
+    /// This node's id, not zero: the Raft id of its replica of the default database.
     pub node: u64,
+    /// The protocol versions that this node offers.
+    pub versions: VersionRange,
     /// This node's cluster; `None` until it is assigned to one.
     pub cluster: Option<ClusterId>,
     /// Idle time after which a connection sends a keep-alive packet.
@@ -63,13 +66,15 @@ pub enum Security {
 /// The identity of a peer, as established by TLS and the hello.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct PeerIdentity {
-    /// The peer's Raft id.
+    /// The peer's node id.
     pub node: u64,
     /// The cluster of both nodes. `None` marks the connection as *unassigned*: at least one node
     /// had no cluster yet, so the connection may be used only for discovery and joining.
     pub cluster: Option<ClusterId>,
     /// The source address of the peer's packets.
     pub addr: SocketAddr,
+    /// The protocol version of the connection.
+    pub version: ProtocolVersion,
 }
 
 /// A node's QUIC endpoint. Clones are cheap and refer to the same endpoint.
@@ -140,7 +145,7 @@ impl Endpoint {
 
     /// Returns a handle to the peer at `addr` (`host:port`, resolved at every connection attempt).
     /// If `node` is set, any other node at that address is rejected. Calls with equal arguments
-    /// share one connection.
+    /// share one connection. The handle addresses the node's replica of the default database.
     #[must_use]
     pub fn peer(&self, addr: &str, node: Option<u64>) -> Peer {
         let mut links = self.inner.links.lock();
@@ -186,6 +191,14 @@ impl Endpoint {
         *self.inner.misdirected.lock()
     }
 
+    /// The last [`TransportError::VersionMismatch`] with a peer, whichever side dialed, if it is
+    /// at most ten seconds old.
+    #[must_use]
+    pub fn version_mismatch(&self) -> Option<TransportError> {
+        let (error, at) = self.inner.version_mismatch.lock().clone()?;
+        (at.elapsed() < limits::VERSION_MISMATCH_TTL).then_some(error)
+    }
+
     /// Whether packets have arrived for a connection that does not exist, such as one to an earlier
     /// process at this address. They are not authenticated.
     #[must_use]
@@ -221,6 +234,8 @@ impl Endpoint {
 pub(super) struct Inner {
     pub(super) runtime: Handle,
     pub(super) node: u64,
+    pub(super) versions: VersionRange,
+    version_mismatch: Mutex<Option<(TransportError, Instant)>>,
     pub(super) connect_timeout: Duration,
     pub(super) resolver: Resolver,
     pub(super) role: Mutex<DialerRole>,
@@ -295,6 +310,8 @@ impl Inner {
         let inner = Self {
             runtime,
             node: options.node,
+            versions: options.versions,
+            version_mismatch: Mutex::default(),
             connect_timeout: options.connect_timeout,
             resolver: sockets.resolver(),
             role: Mutex::default(),
@@ -455,6 +472,12 @@ impl Inner {
         added
             .ok()
             .map(|_| CountedRequest(&self.request_bytes, bytes))
+    }
+
+    /// Logs a [`TransportError::VersionMismatch`], and keeps it for the health check.
+    pub(super) fn report_version_mismatch(&self, addr: &str, error: TransportError) {
+        self.log_rejection(addr, &error.to_string());
+        *self.version_mismatch.lock() = Some((error, Instant::now()));
     }
 
     /// Logs a rejected connection, subject to rate limiting.

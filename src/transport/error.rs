@@ -9,6 +9,8 @@ use wal::ClusterId;
 
 use super::alert::{self, is_tls};
 use super::key::KeyError;
+use super::stream_header::StreamRejection;
+use super::version::VersionRange;
 
 /// An error of the transport layer.
 ///
@@ -88,7 +90,7 @@ pub enum TransportError {
         /// The peer's address.
         addr: String,
     },
-    /// One side rejected the other, for example for a wrong cluster, node id or protocol version.
+    /// One side rejected the other, for example for a wrong cluster or node id.
     /// Nothing was delivered, and a retry fails until the configuration changes.
     #[error("connection to {addr} rejected: {reason}")]
     Rejected {
@@ -108,6 +110,27 @@ pub enum TransportError {
         addr: String,
         /// What failed, and what to do.
         reason: String,
+    },
+    /// The peer did not accept the stream's header. Nothing on that stream was delivered.
+    #[error("{addr} rejected the request: {reason}")]
+    StreamRejected {
+        /// The peer's address.
+        addr: String,
+        /// What is wrong with the header.
+        reason: StreamRejection,
+    },
+    /// The two nodes have no protocol version in common. Nothing was delivered.
+    #[error(
+        "the node at {addr} runs an incompatible release of Wallaby: it uses protocol {theirs}, \
+         and this node uses {ours}"
+    )]
+    VersionMismatch {
+        /// The peer's address.
+        addr: String,
+        /// The versions that this node offers.
+        ours: VersionRange,
+        /// The versions that the peer offers.
+        theirs: VersionRange,
     },
     /// No reply arrived before the timeout. The peer may have acted on the request.
     #[error("request to {addr} timed out after {after:?}")]
@@ -152,6 +175,8 @@ impl TransportError {
             | Self::Overloaded { .. }
             | Self::Rejected { .. }
             | Self::Security { .. }
+            | Self::StreamRejected { .. }
+            | Self::VersionMismatch { .. }
             | Self::TooLong { .. }
             | Self::Unreachable { .. } => true,
         }
@@ -230,6 +255,15 @@ impl TransportError {
         if code == CloseCode::Overloaded.into() {
             return Self::Overloaded { addr };
         }
+        let is_sent_as = |reason: &StreamRejection| code == CloseCode::from(*reason).into();
+        let rejections = [
+            StreamRejection::UnknownDatabase,
+            StreamRejection::WrongReplica,
+            StreamRejection::WrongSender,
+        ];
+        if let Some(reason) = rejections.into_iter().find(is_sent_as) {
+            return Self::StreamRejected { addr, reason };
+        }
         let reason = if code == CloseCode::Corrupt.into() {
             "the peer received corrupt data".to_owned()
         } else {
@@ -253,6 +287,20 @@ pub(super) enum CloseCode {
     Rejected = 3,
     /// The node was assigned to a cluster, so the connection must be reopened.
     Reassigned = 4,
+    /// This code and the next two are the variants of [`StreamRejection`].
+    UnknownDatabase = 5,
+    WrongReplica = 6,
+    WrongSender = 7,
+}
+
+impl From<StreamRejection> for CloseCode {
+    fn from(rejection: StreamRejection) -> Self {
+        match rejection {
+            StreamRejection::UnknownDatabase => Self::UnknownDatabase,
+            StreamRejection::WrongReplica => Self::WrongReplica,
+            StreamRejection::WrongSender => Self::WrongSender,
+        }
+    }
 }
 
 impl From<CloseCode> for VarInt {

@@ -24,7 +24,9 @@ use bytes::{Bytes, BytesMut};
 use mutants::Bug;
 
 use super::TransportError;
-use super::limits::{FRAME_BYTES_MAX, FRAME_HEADER_BYTES, HELLO_BYTES_MAX, READ_BYTES_MAX};
+use super::limits::{
+    FRAME_BYTES_MAX, FRAME_HEADER_BYTES, HELLO_BYTES_MAX, READ_BYTES_MAX, STREAM_HEADER_BYTES,
+};
 
 /// The send priority of a stream. Priorities are strict: no data of a lower priority is sent while
 /// data of a higher priority is pending.
@@ -81,7 +83,8 @@ impl Role {
     pub const fn bytes_max(self) -> u32 {
         match self {
             Self::Hello | Self::HelloReply => HELLO_BYTES_MAX,
-            Self::Body | Self::Open | Self::Reply | Self::Request => FRAME_BYTES_MAX,
+            Self::Body | Self::Reply => FRAME_BYTES_MAX,
+            Self::Open | Self::Request => FRAME_BYTES_MAX + STREAM_HEADER_BYTES,
         }
     }
 

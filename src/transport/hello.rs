@@ -1,5 +1,6 @@
-//! The hello handshake, which checks protocol version, cluster id and node ids on the first stream
-//! of each connection.
+//! The hello handshake on the first stream of each connection. It negotiates the protocol version,
+//! and checks the cluster id and the ids of the two nodes. Databases and replicas are named per
+//! stream instead; see `stream_header`.
 //!
 //! The dialer sends a `Hello` frame and the acceptor replies with a `HelloReply` frame. All fields
 //! are little-endian.
@@ -9,26 +10,27 @@
 //! | Offset | Size | Field | Meaning |
 //! |---|---|---|---|
 //! | 0 | 8 | magic | 0x89 `wallby` 0x0a |
-//! | 8 | 4 | version | 2 |
+//! | 8 | 4 | version | the newest protocol version that the dialer offers |
 //! | 12 | 1 | role | see [`DialerRole`] |
-//! | 13 | 3 | reserved | zero |
+//! | 13 | 1 | older | the number of versions before that one which it offers too |
+//! | 14 | 2 | reserved | zero |
 //! | 16 | 16 | cluster | the dialer's cluster id; zero: not assigned to one yet |
-//! | 32 | 8 | node | the dialer's Raft id, not zero |
-//! | 40 | 8 | expected | the Raft id that the dialer wants to reach; zero: any node |
+//! | 32 | 8 | node | the dialer's node id, not zero |
+//! | 40 | 8 | expected | the node id that the dialer wants to reach; zero: any node |
 //!
 //! Reply:
 //!
 //! | Offset | Size | Field | Meaning |
 //! |---|---|---|---|
 //! | 0 | 8 | magic | as above |
-//! | 8 | 4 | version | the acceptor's protocol version |
+//! | 8 | 4 | version | the newest protocol version that the acceptor offers |
 //! | 12 | 1 | verdict | see [`HelloVerdict`] |
-//! | 13 | 3 | reserved | zero |
+//! | 13 | 1 | older | the number of versions before that one which it offers too |
+//! | 14 | 2 | reserved | zero |
 //! | 16 | 16 | cluster | the acceptor's cluster id; zero: not assigned |
-//! | 32 | 8 | node | the acceptor's Raft id, not zero |
+//! | 32 | 8 | node | the acceptor's node id, not zero |
 //!
-//! Magic, version and verdict keep their offsets in every version so that a version mismatch can be
-//! reported. A decoder checks the version first and reads no further if it is unsupported.
+//! Both messages have this layout in every version, so that any two releases can report a mismatch.
 
 use std::sync::Arc;
 
@@ -37,16 +39,19 @@ use wal::ClusterId;
 use super::frame::Priority;
 use super::frame::Role;
 use super::stream::{FrameReader, FrameWriter};
+use super::version::{ProtocolVersion, VersionRange};
 use super::{PeerIdentity, TransportError};
 
 /// The dialer's handshake message.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Hello {
+    /// The protocol versions that the dialer offers.
+    pub versions: VersionRange,
     /// The dialer's cluster; `None`: not assigned to one yet.
     pub cluster: Option<ClusterId>,
-    /// The dialer's Raft id.
+    /// The dialer's node id.
     pub node: u64,
-    /// The Raft id that the dialer wants to reach; `None`: any node.
+    /// The node id that the dialer wants to reach; `None`: any node.
     pub expected: Option<u64>,
     /// The dialer's role in its cluster.
     pub role: DialerRole,
@@ -71,7 +76,8 @@ impl Hello {
     pub fn encode(&self) -> [u8; HELLO_BYTES] {
         let mut bytes = [0; HELLO_BYTES];
         bytes[..8].copy_from_slice(&MAGIC);
-        bytes[8..12].copy_from_slice(&VERSION.to_le_bytes());
+        bytes[8..12].copy_from_slice(&self.versions.newest().0.to_le_bytes());
+        bytes[13] = self.versions.older();
         bytes[12] = self.role as u8;
         bytes[16..32].copy_from_slice(&cluster_number(self.cluster).to_le_bytes());
         bytes[32..40].copy_from_slice(&self.node.to_le_bytes());
@@ -82,13 +88,11 @@ impl Hello {
     /// Decodes a hello.
     ///
     /// # Errors
-    /// The verdict to send: [`HelloVerdict::VersionUnsupported`] or [`HelloVerdict::Malformed`].
+    /// [`HelloVerdict::Malformed`] if the bytes are not a valid hello.
     pub fn decode(bytes: &[u8]) -> Result<Self, HelloVerdict> {
-        if version_of(bytes).ok_or(HelloVerdict::Malformed)? != VERSION {
-            return Err(HelloVerdict::VersionUnsupported);
-        }
         let bytes: &[u8; HELLO_BYTES] = bytes.try_into().map_err(|_| HelloVerdict::Malformed)?;
         let hello = Self {
+            versions: versions_of(bytes).ok_or(HelloVerdict::Malformed)?,
             cluster: cluster_at_16(bytes),
             node: number_at(bytes, 32),
             expected: Some(number_at(bytes, 40)).filter(|node| *node != 0),
@@ -99,44 +103,51 @@ impl Hello {
                 _ => return Err(HelloVerdict::Malformed),
             },
         };
-        if bytes[13..16] != [0; 3] || hello.node == 0 {
+        if bytes[14..16] != [0; 2] || hello.node == 0 {
             return Err(HelloVerdict::Malformed);
         }
         Ok(hello)
     }
 
-    /// Validates the hello against this node's identity. `certified` is the Raft id in the dialer's
-    /// certificate, or `None` in a cluster without a key.
-    #[must_use]
+    /// Validates the hello against this node's identity, and returns the negotiated version.
+    /// `certified` is the node id in the dialer's certificate, or `None` without a cluster key.
+    ///
+    /// # Errors
+    /// The verdict that rejects the hello.
     pub fn validate(
         &self,
         certified: Option<u64>,
         own_node: u64,
         own_cluster: Option<ClusterId>,
-    ) -> HelloVerdict {
+        own_versions: VersionRange,
+    ) -> Result<ProtocolVersion, HelloVerdict> {
         if certified.is_some_and(|node| node != self.node) {
-            return HelloVerdict::CertificateMismatch;
+            return Err(HelloVerdict::CertificateMismatch);
         }
+        let version = self.versions.negotiate(own_versions);
+        let version = version.ok_or(HelloVerdict::VersionUnsupported)?;
         if let (Some(theirs), Some(ours)) = (self.cluster, own_cluster)
             && theirs != ours
         {
-            return HelloVerdict::ClusterMismatch;
+            return Err(HelloVerdict::ClusterMismatch);
         }
         if self.expected.is_some_and(|node| node != own_node) {
-            return HelloVerdict::NodeMismatch;
+            return Err(HelloVerdict::NodeMismatch);
         }
-        HelloVerdict::Accepted
+        Ok(version)
     }
 }
 
 /// The acceptor's handshake message.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct HelloReply {
+    /// The protocol versions that the acceptor offers.
+    pub versions: VersionRange,
     /// Whether the dialer is accepted.
     pub verdict: HelloVerdict,
     /// The acceptor's cluster; `None`: not assigned to one yet.
     pub cluster: Option<ClusterId>,
-    /// The acceptor's Raft id.
+    /// The acceptor's node id.
     pub node: u64,
 }
 
@@ -146,7 +157,8 @@ impl HelloReply {
     pub fn encode(&self) -> [u8; REPLY_BYTES] {
         let mut bytes = [0; REPLY_BYTES];
         bytes[..8].copy_from_slice(&MAGIC);
-        bytes[8..12].copy_from_slice(&VERSION.to_le_bytes());
+        bytes[8..12].copy_from_slice(&self.versions.newest().0.to_le_bytes());
+        bytes[13] = self.versions.older();
         bytes[12] = self.verdict as u8;
         bytes[16..32].copy_from_slice(&cluster_number(self.cluster).to_le_bytes());
         bytes[32..].copy_from_slice(&self.node.to_le_bytes());
@@ -156,19 +168,16 @@ impl HelloReply {
     /// Decodes a reply.
     ///
     /// # Errors
-    /// [`HelloVerdict::VersionUnsupported`] if the peer uses another protocol version, and
     /// [`HelloVerdict::Malformed`] if the bytes are not a valid reply.
     pub fn decode(bytes: &[u8]) -> Result<Self, HelloVerdict> {
-        if version_of(bytes).ok_or(HelloVerdict::Malformed)? != VERSION {
-            return Err(HelloVerdict::VersionUnsupported);
-        }
         let bytes: &[u8; REPLY_BYTES] = bytes.try_into().map_err(|_| HelloVerdict::Malformed)?;
         let reply = Self {
+            versions: versions_of(bytes).ok_or(HelloVerdict::Malformed)?,
             verdict: HelloVerdict::from_byte(bytes[12]).ok_or(HelloVerdict::Malformed)?,
             cluster: cluster_at_16(bytes),
             node: number_at(bytes, 32),
         };
-        if bytes[13..16] != [0; 3] || reply.node == 0 {
+        if bytes[14..16] != [0; 2] || reply.node == 0 {
             return Err(HelloVerdict::Malformed);
         }
         Ok(reply)
@@ -186,7 +195,7 @@ pub enum HelloVerdict {
     NodeMismatch = 2,
     /// The Raft id in the certificate differs from the id in the hello.
     CertificateMismatch = 3,
-    /// The nodes use different protocol versions.
+    /// The nodes have no protocol version in common.
     VersionUnsupported = 4,
     /// The message is not a valid hello.
     Malformed = 5,
@@ -227,7 +236,8 @@ impl HelloVerdict {
 /// Performs the dialer's side of the handshake: sends the hello and validates the reply.
 ///
 /// # Errors
-/// [`TransportError::Rejected`] if either side rejects the other, or a connection error.
+/// [`TransportError::VersionMismatch`], [`TransportError::Rejected`] if either side rejects the
+/// other for another reason, or a connection error.
 pub(super) async fn offer(
     connection: &quinn::Connection,
     addr: &Arc<str>,
@@ -256,9 +266,24 @@ pub(super) async fn offer(
                 .map_or(error, |reason| TransportError::connecting(addr, &reason)));
         }
     };
+    let (reply, version) = validate_reply(&reply, addr, hello, certified)?;
+    Ok(PeerIdentity {
+        node: reply.node,
+        cluster: hello.cluster.and(reply.cluster),
+        addr: canonical(connection),
+        version,
+    })
+}
+
+fn validate_reply(
+    reply: &[u8],
+    addr: &str,
+    hello: Hello,
+    certified: Option<u64>,
+) -> Result<(HelloReply, ProtocolVersion), TransportError> {
     let rejected =
         |side: &str, verdict: HelloVerdict, cluster: Option<ClusterId>| TransportError::Rejected {
-            addr: addr.to_string(),
+            addr: addr.to_owned(),
             reason: format!("{} (detected {side})", verdict.reason()),
             cluster: cluster.filter(|_| {
                 matches!(
@@ -268,7 +293,14 @@ pub(super) async fn offer(
             }),
             is_replaced: verdict == HelloVerdict::ClusterReplaced,
         };
-    let reply = HelloReply::decode(&reply).map_err(|verdict| rejected("locally", verdict, None))?;
+    let reply = HelloReply::decode(reply).map_err(|verdict| rejected("locally", verdict, None))?;
+    if hello.versions.negotiate(reply.versions).is_none() {
+        return Err(TransportError::VersionMismatch {
+            addr: addr.to_owned(),
+            ours: hello.versions,
+            theirs: reply.versions,
+        });
+    }
     if reply.verdict != HelloVerdict::Accepted {
         let theirs = reply.cluster.map_or_else(String::new, |cluster| {
             format!(", which is node {:x} of cluster {cluster}", reply.node)
@@ -278,25 +310,20 @@ pub(super) async fn offer(
     }
     // An untrusted peer could accept any hello, so the dialer validates the reply as well.
     let mirrored = Hello {
+        versions: reply.versions,
         cluster: reply.cluster,
         node: reply.node,
         expected: None,
         role: DialerRole::Other,
     };
-    let verdict = match mirrored.validate(certified, hello.node, hello.cluster) {
-        HelloVerdict::Accepted if hello.expected.is_some_and(|node| node != reply.node) => {
+    let verdict = match mirrored.validate(certified, hello.node, hello.cluster, hello.versions) {
+        Ok(_) if hello.expected.is_some_and(|node| node != reply.node) => {
             HelloVerdict::NodeMismatch
         }
-        verdict => verdict,
+        Ok(version) => return Ok((reply, version)),
+        Err(verdict) => verdict,
     };
-    if verdict != HelloVerdict::Accepted {
-        return Err(rejected("locally", verdict, reply.cluster));
-    }
-    Ok(PeerIdentity {
-        node: reply.node,
-        cluster: hello.cluster.and(reply.cluster),
-        addr: canonical(connection),
-    })
+    Err(rejected("locally", verdict, reply.cluster))
 }
 
 /// Waits for the dialer's hello on an accepted connection.
@@ -343,9 +370,9 @@ pub(super) fn canonical(connection: &quinn::Connection) -> std::net::SocketAddr 
     std::net::SocketAddr::new(addr.ip().to_canonical(), addr.port())
 }
 
-fn version_of(bytes: &[u8]) -> Option<u32> {
-    let rest = bytes.strip_prefix(&MAGIC)?;
-    Some(u32::from_le_bytes(*rest.first_chunk()?))
+fn versions_of(bytes: &[u8]) -> Option<VersionRange> {
+    let newest = bytes.strip_prefix(&MAGIC)?.first_chunk()?;
+    VersionRange::new(u32::from_le_bytes(*newest), *bytes.get(13)?)
 }
 
 fn cluster_number(cluster: Option<ClusterId>) -> u128 {
@@ -366,7 +393,5 @@ fn number_at<const N: usize>(bytes: &[u8; N], offset: usize) -> u64 {
 
 /// As in PNG, the non-ASCII byte and the newline detect a transfer in text mode.
 const MAGIC: [u8; 8] = *b"\x89wallby\n";
-/// The version of the peer protocol. Peers with a different version are rejected.
-pub const VERSION: u32 = 2;
 const HELLO_BYTES: usize = 48;
 const REPLY_BYTES: usize = 40;

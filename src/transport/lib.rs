@@ -15,6 +15,8 @@
 //! | `frame` | the frame format |
 //! | `stream` | reading and writing frames on a QUIC stream |
 //! | `hello` | the handshake on the first stream of each connection |
+//! | `version` | protocol versions, which the handshake negotiates |
+//! | `stream_header` | the database and the replicas that each request or stream names |
 //! | `sockets` | socket factory, replaceable in simulations |
 //! | `endpoint` | the socket, its options and the local identity |
 //! | `client` | [`Peer`]: one outgoing connection per peer, reopened after a failure |
@@ -22,7 +24,8 @@
 //! | `limits` | resource limits and how they are derived |
 //!
 //! Invariants:
-//! * No request reaches the handler until both TLS and the hello have accepted the peer.
+//! * No request reaches the handler until both TLS and the hello have accepted the peer, and its
+//!   stream header names a replica of this node.
 //! * Each request has its own QUIC stream, which avoids head-of-line blocking.
 //!   [`Priority::Control`] is sent before data, and data before bulk.
 //! * A length from a peer is checked against its limit before any allocation, and buffers grow only
@@ -52,9 +55,11 @@ mod reload;
 mod server;
 mod sockets;
 mod stream;
+mod stream_header;
 mod tls;
 mod trust;
 mod verifiers;
+mod version;
 
 pub use client::Peer;
 pub use client_tls::{ClientTls, ClientTlsError};
@@ -63,7 +68,7 @@ pub use error::TransportError;
 pub use file_watcher::FileWatcher;
 pub use frame::Priority;
 pub use frame::{Decoder, Frame, Header, Progress, Role, encode_header};
-pub use hello::{DialerRole, Hello, HelloReply, HelloVerdict, VERSION as PROTOCOL_VERSION};
+pub use hello::{DialerRole, Hello, HelloReply, HelloVerdict};
 pub use key::{ClusterKey, KeyError};
 pub use limits::{FRAME_BYTES_MAX, FRAME_HEADER_BYTES};
 pub use misdirected::MisdirectedDial;
@@ -71,4 +76,6 @@ pub use pki::CertificateOptions;
 pub use server::{BoxFuture, Handler};
 pub use sockets::{Resolver, Sockets, SystemSockets};
 pub use stream::{FrameReader, FrameWriter};
+pub use stream_header::{DatabaseId, PeerReplica, StreamHeader, StreamRejection};
 pub use verifiers::CommonNameClientVerifier;
+pub use version::{ProtocolVersion, VersionRange};

@@ -5,11 +5,14 @@ use std::time::Duration;
 /// Size of a frame header in bytes.
 pub const FRAME_HEADER_BYTES: usize = 16;
 
+/// Size of a stream header in bytes. It does not count toward [`FRAME_BYTES_MAX`].
+pub(super) const STREAM_HEADER_BYTES: u32 = 32;
+
 /// Maximum payload of a request, reply or stream frame, in bytes. A transaction chunk is 2 MiB by
 /// default; the largest messages are forwarded HTTP requests and their responses.
 pub const FRAME_BYTES_MAX: u32 = 64 << 20;
 
-/// Maximum payload of a hello or its reply, in bytes. Version 1 needs 48.
+/// Maximum payload of a hello or its reply, in bytes. The hello needs 48.
 pub(super) const HELLO_BYTES_MAX: u32 = 256;
 
 /// Maximum bytes per read from a stream.
@@ -78,6 +81,9 @@ pub(super) const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Burst size for these messages: enough for one per node of a misconfigured cluster.
 pub(super) const REJECTION_LOG_BURST: u32 = 32;
+
+/// How long a version mismatch is reported. Members and joining nodes dial several times in it.
+pub(super) const VERSION_MISMATCH_TTL: Duration = Duration::from_secs(10);
 
 /// How long a duplicate message is suppressed. A rejected peer retries every second.
 pub(super) const REJECTION_LOG_REPEAT: Duration = Duration::from_secs(60);

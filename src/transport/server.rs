@@ -18,6 +18,7 @@ use super::limits::{
 };
 use super::misdirected::MisdirectedDial;
 use super::stream::{FrameReader, FrameWriter};
+use super::stream_header::{PeerReplica, StreamHeader};
 use super::trust::Side;
 use super::{PeerIdentity, TransportError};
 
@@ -28,13 +29,13 @@ pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 /// `await` if the peer cancels or the connection closes.
 pub trait Handler: Send + Sync + 'static {
     /// Handles a request and returns the reply.
-    fn request(&self, peer: PeerIdentity, kind: u8, body: Bytes) -> BoxFuture<'static, Bytes>;
+    fn request(&self, peer: PeerReplica, kind: u8, body: Bytes) -> BoxFuture<'static, Bytes>;
 
     /// Handles a long-lived stream whose opening payload is `first`. The stream is reset when the
     /// future completes, so call [`FrameWriter::finish`] to ensure that sent frames are delivered.
     fn stream(
         &self,
-        peer: PeerIdentity,
+        peer: PeerReplica,
         kind: u8,
         first: Bytes,
         frames: FrameReader,
@@ -101,7 +102,6 @@ impl Session {
         match timeout(limit.max(LINGER), self.handshake(&connection, &addr)).await {
             Ok(Ok((peer, _registration))) => self.serve(&connection, peer, &addr).await,
             Ok(Err(HandshakeError::Rejected(verdict))) => {
-                self.endpoint.log_rejection(&addr, verdict.reason());
                 connection.close(CloseCode::Rejected.into(), verdict.reason().as_bytes());
             }
             Ok(Err(HandshakeError::Lost(error))) => {
@@ -121,19 +121,17 @@ impl Session {
         let (hello, writer) = hello::receive(connection, addr)
             .await
             .map_err(HandshakeError::Lost)?;
-        let node = self.endpoint.node;
+        let (node, versions) = (self.endpoint.node, self.endpoint.versions);
         let certified = self.endpoint.certified(connection);
         let peer_cluster = hello.ok().and_then(|hello| hello.cluster);
-        let mut verdict = HelloVerdict::Malformed;
+        let mut validated = Err(HelloVerdict::Malformed);
         let (cluster, registration) = self.endpoint.register(connection, peer_cluster, |cluster| {
-            verdict = match &hello {
-                Ok(hello) => hello.validate(certified, node, cluster),
-                Err(verdict) => *verdict,
-            };
-            verdict == HelloVerdict::Accepted
+            validated = hello.and_then(|hello| hello.validate(certified, node, cluster, versions));
+            validated.is_ok()
         });
-        if let (Ok(hello), HelloVerdict::ClusterMismatch | HelloVerdict::NodeMismatch) =
-            (&hello, verdict)
+        let mut verdict = validated.err().unwrap_or(HelloVerdict::Accepted);
+        if let Ok(hello) = &hello
+            && verdict != HelloVerdict::CertificateMismatch
             && let Some(dial) = MisdirectedDial::of(hello, node, hello::canonical(connection))
         {
             *self.endpoint.misdirected.lock() = Some(dial);
@@ -143,13 +141,26 @@ impl Session {
         {
             verdict = HelloVerdict::ClusterReplaced;
         }
+        match (hello, verdict) {
+            (_, HelloVerdict::Accepted) => {}
+            (Ok(hello), HelloVerdict::VersionUnsupported) => {
+                let error = TransportError::VersionMismatch {
+                    addr: hello::canonical(connection).to_string(),
+                    ours: versions,
+                    theirs: hello.versions,
+                };
+                self.endpoint.report_version_mismatch(addr, error);
+            }
+            _ => self.endpoint.log_rejection(addr, verdict.reason()),
+        }
         let reply = HelloReply {
+            versions,
             verdict,
             cluster,
             node,
         };
         let sent = hello::send_reply(writer, reply).await;
-        let (Ok(hello), Some(registration)) = (hello, registration) else {
+        let (Ok(hello), Ok(version), Some(registration)) = (hello, validated, registration) else {
             return Err(HandshakeError::Rejected(verdict));
         };
         sent.map_err(HandshakeError::Lost)?;
@@ -160,6 +171,7 @@ impl Session {
             node: hello.node,
             cluster: hello.cluster.and(cluster),
             addr: hello::canonical(connection),
+            version,
         };
         Ok((peer, registration))
     }
@@ -209,7 +221,7 @@ impl Exchange {
                 }
             }
             Ok(None) => {}
-            Err(error) => self.failed(writer, &error),
+            Err(error) => writer.reset(self.failed(&error)),
         }
     }
 
@@ -219,13 +231,13 @@ impl Exchange {
             writer.reset(CloseCode::Overloaded);
             return;
         };
-        let body = match reader.next().await {
-            Ok(body) => body.unwrap_or_default(),
-            Err(error) => return self.failed(writer, &error),
+        let (peer, body) = match self.read_first(&mut reader).await {
+            Ok(accepted) => accepted,
+            Err(code) => return writer.reset(code),
         };
         let abandoned = writer.abandoned();
         let reply = tokio::select! {
-            reply = self.handler.request(self.peer, header.kind, body) => reply,
+            reply = self.handler.request(peer, header.kind, body) => reply,
             () = abandoned => return,
         };
         let sent = writer
@@ -248,24 +260,48 @@ impl Exchange {
             writer.reset(CloseCode::Overloaded);
             return;
         };
-        let first = match reader.next().await {
-            Ok(first) => first.unwrap_or_default(),
-            Err(error) => return self.failed(writer, &error),
+        let (peer, first) = match self.read_first(&mut reader).await {
+            Ok(accepted) => accepted,
+            Err(code) => {
+                reader.stop(code);
+                return writer.reset(code);
+            }
         };
         reader.expect_body();
         let abandoned = writer.abandoned();
         tokio::select! {
-            () = self.handler.stream(self.peer, header.kind, first, reader, writer) => {}
+            () = self.handler.stream(peer, header.kind, first, reader, writer) => {}
             () = abandoned => {}
         }
     }
 
-    /// Handles a failure to read the first frame of a stream.
-    fn failed(&self, writer: FrameWriter, error: &TransportError) {
-        if matches!(error, TransportError::Corrupt { .. }) {
-            self.endpoint
-                .log_rejection(&self.peer.addr.to_string(), &error.to_string());
-            writer.reset(CloseCode::Corrupt);
+    /// Reads the first frame and validates its stream header. Returns the sender and the rest of
+    /// the payload, or the code with which to reset the stream.
+    async fn read_first(
+        &self,
+        reader: &mut FrameReader,
+    ) -> Result<(PeerReplica, Bytes), CloseCode> {
+        let payload = reader.next().await.map_err(|error| self.failed(&error))?;
+        let mut payload = payload.unwrap_or_default();
+        let header = StreamHeader::take(&mut payload).map_err(|error| self.failed(&error))?;
+        match header.validate(self.peer, self.endpoint.node) {
+            Ok(peer) => Ok((peer, payload)),
+            Err(rejection) => {
+                let reason = format!("invalid stream header: {rejection}");
+                self.endpoint
+                    .log_rejection(&self.peer.addr.to_string(), &reason);
+                Err(rejection.into())
+            }
         }
+    }
+
+    /// Handles a failure to read the first frame. Returns the code with which to reset the stream.
+    fn failed(&self, error: &TransportError) -> CloseCode {
+        if !matches!(error, TransportError::Corrupt { .. }) {
+            return CloseCode::Cancelled;
+        }
+        self.endpoint
+            .log_rejection(&self.peer.addr.to_string(), &error.to_string());
+        CloseCode::Corrupt
     }
 }

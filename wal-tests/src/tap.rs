@@ -18,7 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::watch;
 use transport::{
-    BoxFuture, Endpoint, EndpointOptions, FrameReader, FrameWriter, Handler, Peer, PeerIdentity,
+    BoxFuture, Endpoint, EndpointOptions, FrameReader, FrameWriter, Handler, Peer, PeerReplica,
     Priority, Security, TransportError,
 };
 use wal::ClusterId;
@@ -134,11 +134,11 @@ impl Tap {
 struct ProxyHandler(Arc<Proxy>);
 
 impl Handler for ProxyHandler {
-    fn request(&self, peer: PeerIdentity, kind: u8, body: Bytes) -> BoxFuture<'static, Bytes> {
+    fn request(&self, peer: PeerReplica, kind: u8, body: Bytes) -> BoxFuture<'static, Bytes> {
         let proxy = Arc::clone(&self.0);
         Box::pin(async move {
             let body = proxy.pass(Direction::In, kind, 0, body).await;
-            let to = proxy.as_peer(peer.node);
+            let to = proxy.as_peer(peer.raft_id);
             match to.request(kind, priority(kind), body, TIMEOUT).await {
                 Ok(reply) => proxy.pass(Direction::Out, kind, 0, reply).await,
                 // Never reply, so that the peer sees an unresponsive node.
@@ -149,7 +149,7 @@ impl Handler for ProxyHandler {
 
     fn stream(
         &self,
-        peer: PeerIdentity,
+        peer: PeerReplica,
         kind: u8,
         first: Bytes,
         frames: FrameReader,
@@ -157,7 +157,7 @@ impl Handler for ProxyHandler {
     ) -> BoxFuture<'static, ()> {
         let proxy = Arc::clone(&self.0);
         Box::pin(async move {
-            let to = proxy.as_peer(peer.node);
+            let to = proxy.as_peer(peer.raft_id);
             let Ok((writer, reader)) = to.open_stream(kind, priority(kind), first).await else {
                 return;
             };
@@ -230,6 +230,7 @@ fn endpoint(cluster: ClusterId, node: u64) -> Endpoint {
         security: Security::Loopback,
         node,
         cluster: Some(cluster),
+        versions: transport::VersionRange::SUPPORTED,
         keep_alive: Duration::from_millis(200),
         idle_timeout: Duration::from_secs(2),
         connect_timeout: Duration::from_secs(1),

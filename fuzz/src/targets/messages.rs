@@ -98,6 +98,7 @@ pub(crate) fn samples() -> Vec<Sample> {
     let mut samples = Vec::new();
     let exact = [
         Hello {
+            versions: transport::VersionRange::SUPPORTED,
             cluster: None,
             node: 7,
             expected: Some(8),
@@ -106,6 +107,7 @@ pub(crate) fn samples() -> Vec<Sample> {
         .encode()
         .to_vec(),
         HelloReply {
+            versions: transport::VersionRange::SUPPORTED,
             verdict: transport::HelloVerdict::Accepted,
             cluster: Some(wal::ClusterId(3)),
             node: 9,

@@ -35,6 +35,8 @@ checks! {
     Leader = "leader",
     /// A member does not respond.
     Unreachable = "unreachable",
+    /// A peer runs a release that has no protocol version in common with the node's.
+    ProtocolVersion = "protocol_version",
     /// The node cannot read the schema of its database.
     SchemaRead = "schema_read",
     /// A write has been waiting for too long.

@@ -7,7 +7,7 @@ use super::recover_cluster::recovered_from;
 use crate::api::error::Error;
 use crate::api::options::NodeOptions;
 use crate::store::identity::Identity;
-use transport::{ClusterKey, Endpoint, EndpointOptions, Security};
+use transport::{ClusterKey, Endpoint, EndpointOptions, Security, VersionRange};
 
 /// Binds the node's Raft address.
 pub(crate) fn listen(options: &NodeOptions, identity: &Identity) -> Result<Endpoint, Error> {
@@ -33,6 +33,7 @@ pub(crate) fn listen(options: &NodeOptions, identity: &Identity) -> Result<Endpo
         bind,
         security,
         node: identity.raft_id,
+        versions: VersionRange::SUPPORTED,
         cluster: identity.cluster,
         // A lost keep-alive is retransmitted, so a few per timeout are enough.
         keep_alive: idle_timeout / 4,

@@ -405,6 +405,9 @@ impl Membership {
                 }
                 Err(error) => {
                     tracing::debug!(addr, %error, "peer is not reachable yet");
+                    if matches!(error, TransportError::VersionMismatch { .. }) {
+                        self.record_rejection(addr, Some(&error.to_string()));
+                    }
                     *self.last_greeting_error.lock() = Some(error);
                 }
             }

@@ -42,7 +42,7 @@ use crate::store::manifest::Manifest;
 use crate::store::members::MembershipView;
 use crate::store::reply_cache::is_valid_metadata;
 use raft::{Entry, LeaderId, LogId, Membership, StoredMembership, TypeConfig, Vote, log_id_of};
-use transport::PeerIdentity;
+use transport::PeerReplica;
 use wal::{ClusterId, Delta};
 
 /// Validates incoming Raft requests and replies.
@@ -97,7 +97,7 @@ impl MessageValidator {
     pub(crate) fn candidate(
         &self,
         cluster: &Cluster,
-        peer: &PeerIdentity,
+        peer: &PeerReplica,
         vote: &Vote,
         last: Option<LogId>,
     ) -> Result<(), InvalidMessage> {
@@ -109,18 +109,18 @@ impl MessageValidator {
             }
             last.map_or(Ok(()), |last| log_id(vote.leader_id, &last))
         };
-        self.log_failure(peer.node, check())
+        self.log_failure(peer.raft_id, check())
     }
 
     /// Validates the vote of a peer that claims to be the leader.
     pub(crate) fn leader(
         &self,
         cluster: &Cluster,
-        peer: &PeerIdentity,
+        peer: &PeerReplica,
         vote: &Vote,
     ) -> Result<(), InvalidMessage> {
         self.log_failure(
-            peer.node,
+            peer.raft_id,
             self.check_leader(&LocalState::of(cluster, peer), peer, vote),
         )
     }
@@ -130,7 +130,7 @@ impl MessageValidator {
     pub(crate) fn append(
         &self,
         cluster: &Cluster,
-        peer: &PeerIdentity,
+        peer: &PeerReplica,
         request: &mut AppendEntriesRequest<TypeConfig>,
     ) -> Result<(), InvalidMessage> {
         let local = LocalState::of(cluster, peer);
@@ -139,13 +139,13 @@ impl MessageValidator {
             request.leader_commit = None;
             request.entries.clear();
         }
-        self.log_failure(peer.node, self.check_append(&local, peer, request))
+        self.log_failure(peer.raft_id, self.check_append(&local, peer, request))
     }
 
     fn check_append(
         &self,
         local: &LocalState,
-        peer: &PeerIdentity,
+        peer: &PeerReplica,
         request: &AppendEntriesRequest<TypeConfig>,
     ) -> Result<(), InvalidMessage> {
         self.check_leader(local, peer, &request.vote)?;
@@ -154,7 +154,7 @@ impl MessageValidator {
         }
         // Decoding reads every entry, so it runs before the lock is taken.
         let mut entries = request.entries.iter();
-        entries.try_for_each(|entry| check_entry(entry, peer.cluster, local.page_bytes))?;
+        entries.try_for_each(|entry| check_entry(entry, peer.host.cluster, local.page_bytes))?;
         self.leader_log
             .lock()
             .check_and_record(request, local.committed)
@@ -163,7 +163,7 @@ impl MessageValidator {
     /// Validates the manifest of an incoming snapshot.
     pub(crate) fn snapshot(
         &self,
-        peer: &PeerIdentity,
+        peer: &PeerReplica,
         vote: &Vote,
         manifest: &Manifest,
     ) -> Result<(), InvalidMessage> {
@@ -182,14 +182,14 @@ impl MessageValidator {
             }
             check_membership(manifest.membership.membership())
         };
-        self.log_failure(peer.node, check())
+        self.log_failure(peer.raft_id, check())
     }
 
     /// Checks that the sender is valid and that its vote is committed.
     fn check_leader(
         &self,
         local: &LocalState,
-        peer: &PeerIdentity,
+        peer: &PeerReplica,
         vote: &Vote,
     ) -> Result<(), InvalidMessage> {
         self.check_sender(local, peer, vote)?;
@@ -203,11 +203,11 @@ impl MessageValidator {
     fn check_sender(
         &self,
         local: &LocalState,
-        peer: &PeerIdentity,
+        peer: &PeerReplica,
         vote: &Vote,
     ) -> Result<(), InvalidMessage> {
         let leader = vote.leader_id;
-        if leader.node_id != peer.node || leader.node_id == self.raft_id {
+        if leader.node_id != peer.raft_id || leader.node_id == self.raft_id {
             return invalid(Violation::WrongSender, vote);
         }
         self.term(local, leader.term)?;
@@ -283,7 +283,7 @@ impl ReplyValidator for MessageValidator {
 }
 
 impl LocalState {
-    fn of(cluster: &Cluster, sender: &PeerIdentity) -> Self {
+    fn of(cluster: &Cluster, sender: &PeerReplica) -> Self {
         let page_bytes = cluster.watches.db_stats.borrow().page_size;
         let mut local = {
             let metrics = cluster.raft.metrics();
@@ -297,7 +297,7 @@ impl LocalState {
                 rejects_sender: false,
             }
         };
-        local.rejects_sender = local.is_non_voter(sender.node) && local.has_leader(cluster);
+        local.rejects_sender = local.is_non_voter(sender.raft_id) && local.has_leader(cluster);
         local
     }
 

@@ -220,8 +220,11 @@ async fn run_stream(peer: Peer, mut commands: mpsc::UnboundedReceiver<Command>) 
     };
     let sent = std::mem::take(&mut *waiters.lock());
     for reply in sent.into_values() {
-        // The leader may or may not have executed the write.
-        let _ = reply.send(Err(closed(&peer, &error.to_string())));
+        let _ = reply.send(Err(match error {
+            TransportError::StreamRejected { .. } => error.clone(),
+            // The leader may or may not have executed the write.
+            _ => closed(&peer, &error.to_string()),
+        }));
     }
     commands.close();
     while let Ok(command) = commands.try_recv() {
@@ -441,7 +444,7 @@ const CLIENT_WRITES_MAX: usize = 1024;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use transport::{BoxFuture, Endpoint, EndpointOptions, Handler, PeerIdentity, Security};
+    use transport::{BoxFuture, Endpoint, EndpointOptions, Handler, PeerReplica, Security};
 
     fn frame(items: &[Item]) -> Bytes {
         let (mut frame, bodies) = encode(items);
@@ -454,6 +457,7 @@ mod tests {
             bind: "127.0.0.1:0".parse().expect("an address"),
             security: Security::Loopback,
             node,
+            versions: transport::VersionRange::SUPPORTED,
             cluster: None,
             keep_alive: LONG,
             idle_timeout: LONG,
@@ -485,13 +489,13 @@ mod tests {
     struct UnresponsiveLeader;
 
     impl Handler for UnresponsiveLeader {
-        fn request(&self, _: PeerIdentity, _: u8, _: Bytes) -> BoxFuture<'static, Bytes> {
+        fn request(&self, _: PeerReplica, _: u8, _: Bytes) -> BoxFuture<'static, Bytes> {
             Box::pin(std::future::pending())
         }
 
         fn stream(
             &self,
-            _: PeerIdentity,
+            _: PeerReplica,
             _: u8,
             _: Bytes,
             frames: FrameReader,
@@ -514,6 +518,22 @@ mod tests {
         let reply = forwarder.request(&peer, 2, Bytes::from_static(b"write"), 10 * SHORT);
         let error = reply.await.expect_err("the leader never replies");
         assert!(!error.nothing_was_delivered(), "{error}");
+    }
+
+    #[tokio::test]
+    async fn write_to_a_replaced_replica_is_reported_as_undelivered() {
+        let (leader, endpoint) = (endpoint(2), endpoint(1));
+        leader.serve(Arc::new(UnresponsiveLeader));
+        let peer = endpoint.peer(&leader.local_addr().to_string(), Some(2));
+        let peer = peer.with_header(transport::StreamHeader {
+            database: transport::DatabaseId::DEFAULT,
+            from: 1,
+            to: Some(3),
+        });
+        let forwarder = WriteForwarder::default();
+        let reply = forwarder.request(&peer, 3, Bytes::from_static(b"write"), LONG);
+        let error = reply.await.expect_err("the leader has no such replica");
+        assert!(error.nothing_was_delivered(), "{error}");
     }
 
     #[test]

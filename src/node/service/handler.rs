@@ -39,7 +39,7 @@ use crate::store::manifest::Manifest;
 use crate::store::members::leader_addr;
 use crate::store::repair::RepairRequest;
 use raft::{TypeConfig, Vote, log_id_of};
-use transport::{BoxFuture, FRAME_BYTES_MAX, FrameReader, FrameWriter, Handler, PeerIdentity};
+use transport::{BoxFuture, FRAME_BYTES_MAX, FrameReader, FrameWriter, Handler, PeerReplica};
 
 /// The state behind the transport's handler. It is created before Raft starts.
 pub(crate) struct Peers {
@@ -51,18 +51,18 @@ pub(crate) struct Peers {
 }
 
 impl Handler for Shared {
-    fn request(&self, peer: PeerIdentity, kind: u8, body: Bytes) -> BoxFuture<'static, Bytes> {
+    fn request(&self, peer: PeerReplica, kind: u8, body: Bytes) -> BoxFuture<'static, Bytes> {
         let peers = Arc::clone(&self.0);
         Box::pin(async move {
             match peers.serve_request(&peer, kind, body).await {
                 Ok(reply) => Bytes::from(reply),
                 // A peer that has just started sends requests too early, and retries them.
-                Err(error) if peer.cluster.is_none() => {
-                    tracing::debug!(peer = %peer.addr, kind, %error, "rejected a peer's request");
+                Err(error) if peer.host.cluster.is_none() => {
+                    tracing::debug!(peer = %peer.host.addr, kind, %error, "rejected a peer's request");
                     Bytes::new()
                 }
                 Err(error) => {
-                    tracing::warn!(peer = %peer.addr, kind, %error, "rejected a peer's request");
+                    tracing::warn!(peer = %peer.host.addr, kind, %error, "rejected a peer's request");
                     Bytes::new()
                 }
             }
@@ -71,7 +71,7 @@ impl Handler for Shared {
 
     fn stream(
         &self,
-        peer: PeerIdentity,
+        peer: PeerReplica,
         kind: u8,
         first: Bytes,
         frames: FrameReader,
@@ -79,7 +79,7 @@ impl Handler for Shared {
     ) -> BoxFuture<'static, ()> {
         let peers = Arc::clone(&self.0);
         Box::pin(async move {
-            let outcome = match (kind, peer.cluster, peers.slot.get()) {
+            let outcome = match (kind, peer.host.cluster, peers.slot.get()) {
                 (kind::APPEND, Some(_), Some(inner)) => append(&inner, peer, frames, replies).await,
                 (kind::SNAPSHOT, Some(_), Some(inner)) => {
                     receive_snapshot(&inner, &peer, &first, frames, replies).await
@@ -104,7 +104,7 @@ impl Handler for Shared {
                 _ => Err(PeerError::StreamRejected),
             };
             if let Err(error) = outcome {
-                tracing::debug!(peer = %peer.addr, kind, %error, "a peer's stream ended early");
+                tracing::debug!(peer = %peer.host.addr, kind, %error, "a peer's stream ended early");
             }
         })
     }
@@ -120,7 +120,7 @@ impl Peers {
 
     async fn serve_request(
         &self,
-        peer: &PeerIdentity,
+        peer: &PeerReplica,
         kind: u8,
         body: Bytes,
     ) -> Result<Vec<u8>, PeerError> {
@@ -133,13 +133,13 @@ impl Peers {
             kind::ADOPT => {
                 let adoption: AdoptRequest = wire::decode(&body)?;
                 let caller = adoption.caller.as_ref();
-                let addr = peer.addr.to_string();
+                let addr = peer.host.addr.to_string();
                 let admitted = self.gate.admit(&addr, caller, &[Permission::Join]).await;
                 let adopt = |()| to_wire(self.membership.adopt(adoption.cluster));
                 let adopted: AdoptReply = to_wire(admitted).and_then(adopt);
                 return Ok(wire::encode(&adopted));
             }
-            _ if peer.cluster.is_none() => return Err(PeerError::NoCluster),
+            _ if peer.host.cluster.is_none() => return Err(PeerError::NoCluster),
             _ => {}
         }
         self.serve_member_request(peer, kind, body).await
@@ -148,7 +148,7 @@ impl Peers {
     /// Serves the requests that are accepted only from a peer that belongs to a cluster.
     async fn serve_member_request(
         &self,
-        peer: &PeerIdentity,
+        peer: &PeerReplica,
         kind: u8,
         body: Bytes,
     ) -> Result<Vec<u8>, PeerError> {
@@ -204,7 +204,7 @@ impl Peers {
             kind::JOIN => {
                 let joining: JoinRequest = wire::decode(&body)?;
                 self.counters.count(NodeCounter::JoinsReceived);
-                if joining.raft_id != peer.node {
+                if joining.raft_id != peer.raft_id {
                     return Err(PeerError::JoinIdMismatch);
                 }
                 Ok(wire::encode(&self.handle_join(joining).await))
@@ -328,7 +328,7 @@ impl Peers {
         })
     }
 
-    async fn transfer(&self, peer: &PeerIdentity, message: TransferMessage) -> TransferReply {
+    async fn transfer(&self, peer: &PeerReplica, message: TransferMessage) -> TransferReply {
         let inner = self.slot.get().ok_or("Raft is not running on this node")?;
         inner
             .validator
@@ -351,11 +351,11 @@ impl Peers {
     /// request must not reach openraft.
     async fn validate_append(
         inner: &Inner,
-        peer: &PeerIdentity,
+        peer: &PeerReplica,
         frame: &Bytes,
     ) -> Result<AppendEntriesRequest<TypeConfig>, AppendReply> {
         let mut request = append_frame::decode(frame).map_err(|error| {
-            tracing::warn!(peer = %peer.addr, %error, "rejected a malformed append frame");
+            tracing::warn!(peer = %peer.host.addr, %error, "rejected a malformed append frame");
             AppendReply::Rejected
         })?;
         let cluster = &inner.cluster;
@@ -379,7 +379,7 @@ impl Peers {
         Ok(request)
     }
 
-    async fn heartbeat(&self, peer: &PeerIdentity, body: &Bytes) -> Result<AppendReply, PeerError> {
+    async fn heartbeat(&self, peer: &PeerReplica, body: &Bytes) -> Result<AppendReply, PeerError> {
         let Some(inner) = self.slot.get() else {
             return Ok(AppendReply::Stopped);
         };
@@ -452,7 +452,7 @@ fn received(mode: SqlMode) -> NodeCounter {
 /// Serves one append stream until either side closes it.
 async fn append(
     inner: &Arc<Inner>,
-    peer: PeerIdentity,
+    peer: PeerReplica,
     frames: FrameReader,
     mut replies: FrameWriter,
 ) -> Result<(), PeerError> {
@@ -505,13 +505,13 @@ async fn append(
 /// through Raft, and sends the result to the leader.
 async fn receive_snapshot(
     inner: &Inner,
-    peer: &PeerIdentity,
+    peer: &PeerReplica,
     first: &Bytes,
     mut frames: FrameReader,
     mut replies: FrameWriter,
 ) -> Result<(), PeerError> {
     let vote: WireVote = wire::decode(first)?;
-    let transfer = inner.snapshots.transfers.begin(peer.node, false);
+    let transfer = inner.snapshots.transfers.begin(peer.raft_id, false);
     let vote = vote.into();
     let reply = receive_and_install(inner, peer, vote, &transfer, &mut frames, &mut replies).await;
     match &reply {
@@ -531,7 +531,7 @@ async fn receive_snapshot(
 
 async fn receive_and_install(
     inner: &Inner,
-    peer: &PeerIdentity,
+    peer: &PeerReplica,
     vote: Vote,
     transfer: &Transfer,
     frames: &mut FrameReader,

@@ -21,7 +21,7 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use transport::{
-    BoxFuture, Endpoint, EndpointOptions, FrameReader, FrameWriter, Handler, Peer, PeerIdentity,
+    BoxFuture, Endpoint, EndpointOptions, FrameReader, FrameWriter, Handler, Peer, PeerReplica,
     Priority, Security,
 };
 
@@ -106,6 +106,7 @@ fn endpoint(node: u64) -> io::Result<Endpoint> {
         security: Security::Loopback,
         node,
         cluster: None,
+        versions: transport::VersionRange::SUPPORTED,
         keep_alive: Duration::from_millis(100),
         idle_timeout: TIMEOUT,
         connect_timeout: TIMEOUT,
@@ -142,7 +143,7 @@ impl Disk {
 struct Follower(Disk);
 
 impl Handler for Follower {
-    fn request(&self, _: PeerIdentity, _: u8, body: Bytes) -> BoxFuture<'static, Bytes> {
+    fn request(&self, _: PeerReplica, _: u8, body: Bytes) -> BoxFuture<'static, Bytes> {
         let disk = self.0.clone();
         Box::pin(async move {
             // Never reply after a failed write, because a reply acknowledges durability.
@@ -155,7 +156,7 @@ impl Handler for Follower {
 
     fn stream(
         &self,
-        _: PeerIdentity,
+        _: PeerReplica,
         _: u8,
         _: Bytes,
         _: FrameReader,

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use node::files::Manifest;
 use raft::{Member, Membership, StoredMembership, log_id_of};
-use transport::{Endpoint, EndpointOptions, Priority, Security};
+use transport::{Endpoint, EndpointOptions, Priority, Security, VersionRange};
 use wal::{ClusterId, DatabaseHash, PageCount, PageSize, Position};
 use wal_tests::in_process::InProcessCluster;
 use wal_tests::seed::{Random, seed};
@@ -40,12 +40,17 @@ struct Attacker {
 
 impl Attacker {
     fn new(cluster: &InProcessCluster, node: u64) -> Self {
+        Self::offering(cluster, node, VersionRange::SUPPORTED)
+    }
+
+    fn offering(cluster: &InProcessCluster, node: u64, versions: VersionRange) -> Self {
         let id = u128::from_str_radix(&cluster.status(0).cluster_id, 16).unwrap();
         let options = EndpointOptions {
             bind: SocketAddr::from(([127, 0, 0, 1], 0)),
             security: Security::Loopback,
             node,
             cluster: Some(ClusterId(id)),
+            versions,
             keep_alive: Duration::from_millis(200),
             idle_timeout: Duration::from_secs(2),
             connect_timeout: Duration::from_secs(1),
@@ -321,6 +326,30 @@ fn malformed_entry_is_not_appended() {
         assert_eq!(replies, [REJECTED]);
         assert_eq!(cluster.status(other).last_log_index, last.index);
         assert_alive(&mut cluster);
+    });
+}
+
+#[test]
+fn incompatible_peer_fails_a_health_check() {
+    simulated(|| {
+        let (mut cluster, leader, _) = start();
+        let finding = |cluster: &InProcessCluster| {
+            let mut findings = cluster.node(leader).health().findings.into_iter();
+            findings.find(|finding| finding.check == "protocol_version")
+        };
+        assert!(finding(&cluster).is_none());
+        let old = Attacker::offering(&cluster, UNKNOWN_ID, VersionRange::new(1, 0).unwrap());
+        assert_eq!(old.call(&mut cluster, leader, VOTE, Vec::new()), None);
+        let cause = finding(&cluster).unwrap().problem.cause;
+        assert!(cause.contains("it uses protocol version 1,"), "{cause}");
+        assert!(
+            cause.contains(&old.endpoint.local_addr().to_string()),
+            "{cause}"
+        );
+        cluster.wait("the check to recover", |cluster| match finding(cluster) {
+            Some(finding) => Err(finding.problem.cause),
+            None => Ok(()),
+        });
     });
 }
 

@@ -102,6 +102,7 @@ impl Inner {
         // Peers take `auto_restore` to mean that this node can perform the restore.
         let restores = self.awaits_restore.load(Ordering::Acquire);
         let awaits_peer = !restores && self.cluster_awaits_restore();
+        let mismatch = cluster.endpoint.version_mismatch();
         // These conditions are logged where they arise.
         let derived = [
             (Check::ArchiveLag, unarchived_ms.and_then(archive_lag)),
@@ -113,6 +114,10 @@ impl Inner {
                 cluster.disk_space.shortage().as_deref().map(disk_space),
             ),
             (Check::ReplicationLag, snapshot),
+            (
+                Check::ProtocolVersion,
+                mismatch.as_ref().map(version_mismatch),
+            ),
         ];
         let mut problems = cluster.health.reported.evaluate();
         for (check, problem) in derived {
@@ -222,6 +227,13 @@ fn peer_restore_pending() -> Problem {
         "The node is not serving until a voter with -auto-restore has restored the database.",
         "Make sure that this voter is running, or load a backup with `wallaby restore -yes`. To \
          start with an empty database, run all voters without -auto-restore.",
+    )
+}
+
+fn version_mismatch(error: &transport::TransportError) -> Problem {
+    Problem::warning(
+        format!("A connection was rejected, because {error}."),
+        "Run the same release on all nodes. See: wallaby help upgrade",
     )
 }
 

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use transport::{FRAME_BYTES_MAX, PeerIdentity, Priority, Security, TransportError};
+use transport::{FRAME_BYTES_MAX, PeerIdentity, Priority, Security, TransportError, VersionRange};
 
 use crate::transport::probe::{
     ABORT_STREAM, ALICE, BOB, CLUSTER, ECHO, ECHO_STREAM, HANG, TIMEOUT, UNREAD_STREAM, echo, key,
@@ -23,12 +23,14 @@ async fn request_gets_reply_and_peers_are_identified() {
             node: BOB,
             cluster: Some(CLUSTER),
             addr: bob.local_addr(),
+            version: VersionRange::SUPPORTED.newest(),
         };
         assert_eq!(peer.remote(), Some(remote));
         let seen = PeerIdentity {
             node: ALICE,
             cluster: Some(CLUSTER),
             addr: alice.local_addr(),
+            version: VersionRange::SUPPORTED.newest(),
         };
         assert_eq!(observed.peers(), [seen, seen]);
     }

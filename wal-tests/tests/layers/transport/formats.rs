@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use transport::{
     Decoder, FRAME_HEADER_BYTES, Frame, Header, Hello, HelloReply, HelloVerdict, Priority,
-    Progress, Role, TransportError, encode_header,
+    Progress, Role, TransportError, VersionRange, encode_header,
 };
 use wal::ClusterId;
 use wal_tests::seed::{Random, seed};
@@ -176,30 +176,36 @@ fn decoding_is_independent_of_read_boundaries() {
 
 // The hello handshake.
 
+fn versions() -> VersionRange {
+    VersionRange::new(4, 1).unwrap()
+}
+
 #[test]
 fn hello_and_reply_match_golden_bytes() {
     let hello = Hello {
+        versions: versions(),
         cluster: Some(ClusterId(0x0102)),
         node: 3,
         expected: Some(4),
         role: transport::DialerRole::Leader,
     };
     let mut golden = b"\x89wallby\n".to_vec();
-    golden.extend_from_slice(&[2, 0, 0, 0]); // version
-    golden.extend_from_slice(&[2, 0, 0, 0]); // role, reserved
+    golden.extend_from_slice(&[4, 0, 0, 0]); // version
+    golden.extend_from_slice(&[2, 1, 0, 0]); // role, older, reserved
     golden.extend_from_slice(&[2, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]); // cluster
     golden.extend_from_slice(&[3, 0, 0, 0, 0, 0, 0, 0]); // node
     golden.extend_from_slice(&[4, 0, 0, 0, 0, 0, 0, 0]); // expected
     assert_eq!(hello.encode()[..], golden);
     assert_eq!(Hello::decode(&golden), Ok(hello));
     let reply = HelloReply {
+        versions: versions(),
         verdict: HelloVerdict::NodeMismatch,
         cluster: None,
         node: 5,
     };
     let mut golden = b"\x89wallby\n".to_vec();
-    golden.extend_from_slice(&[2, 0, 0, 0]); // version
-    golden.extend_from_slice(&[2, 0, 0, 0]); // verdict, reserved
+    golden.extend_from_slice(&[4, 0, 0, 0]); // version
+    golden.extend_from_slice(&[2, 1, 0, 0]); // verdict, older, reserved
     golden.extend_from_slice(&[0; 16]); // cluster
     golden.extend_from_slice(&[5, 0, 0, 0, 0, 0, 0, 0]); // node
     assert_eq!(reply.encode()[..], golden);
@@ -207,14 +213,16 @@ fn hello_and_reply_match_golden_bytes() {
 }
 
 #[test]
-fn malformed_hello_and_future_version_are_detected() {
+fn malformed_hello_is_detected() {
     let hello = Hello {
+        versions: versions(),
         cluster: None,
         node: u64::MAX,
         expected: None,
         role: transport::DialerRole::Other,
     };
     let reply = HelloReply {
+        versions: versions(),
         verdict: HelloVerdict::Accepted,
         cluster: Some(ClusterId(u128::MAX)),
         node: 1,
@@ -246,17 +254,28 @@ fn malformed_hello_and_future_version_are_detected() {
             assert_ne!(other, reply);
         }
     }
-    // Version 3 may have any length and any fields after the version.
-    let mut future = hello_bytes[..13].to_vec();
-    future[8] = 3;
-    assert_eq!(
-        Hello::decode(&future),
-        Err(HelloVerdict::VersionUnsupported)
-    );
-    assert_eq!(
-        HelloReply::decode(&future),
-        Err(HelloVerdict::VersionUnsupported)
-    );
+    // The range would include version 0.
+    let mut too_wide = hello_bytes;
+    too_wide[13] = 4;
+    assert_eq!(Hello::decode(&too_wide), Err(HelloVerdict::Malformed));
+}
+
+#[test]
+fn stream_header_matches_golden_bytes() {
+    let header = transport::StreamHeader {
+        database: transport::DatabaseId(0x0102),
+        from: 3,
+        to: Some(4),
+    };
+    let mut golden = [0; 32];
+    (golden[0], golden[1], golden[16], golden[24]) = (2, 1, 3, 4);
+    assert_eq!(header.encode(), golden);
+    let mut payload = Bytes::from([&golden[..], b"body"].concat());
+    for length in 0..golden.len() {
+        assert!(transport::StreamHeader::take(&mut payload.slice(..length)).is_err());
+    }
+    assert_eq!(transport::StreamHeader::take(&mut payload), Ok(header));
+    assert_eq!(payload, "body");
 }
 
 #[test]
@@ -264,12 +283,16 @@ fn hello_validates_certificate_cluster_and_node() {
     let (alice, bob) = (0xa11ce, 0xb0b);
     let (ours, others) = (Some(ClusterId(1)), Some(ClusterId(2)));
     let hello = Hello {
+        versions: versions(),
         cluster: ours,
         node: alice,
         expected: Some(bob),
         role: transport::DialerRole::Voter,
     };
-    let validate = |certified, node, cluster| hello.validate(certified, node, cluster);
+    let validate = |certified, node, cluster| {
+        let validated = hello.validate(certified, node, cluster, versions());
+        validated.err().unwrap_or(HelloVerdict::Accepted)
+    };
     assert_eq!(validate(None, bob, ours), HelloVerdict::Accepted);
     assert_eq!(validate(Some(alice), bob, ours), HelloVerdict::Accepted);
     assert_eq!(validate(Some(alice), bob, None), HelloVerdict::Accepted);

@@ -1,12 +1,17 @@
-//! Peer authentication: cluster keys, cluster ids, node ids, and nodes without a cluster.
+//! Peer authentication: cluster keys, cluster ids, node ids, stream headers, protocol versions,
+//! and nodes without a cluster.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
 use bytes::Bytes;
-use transport::{Endpoint, EndpointOptions, Peer, Priority, Security, TransportError};
+use transport::{
+    DatabaseId, Endpoint, EndpointOptions, Peer, Priority, ProtocolVersion, Security, StreamHeader,
+    StreamRejection, TransportError, VersionRange,
+};
 
 use crate::transport::probe::{
-    ALICE, BOB, CLUSTER, ECHO_STREAM, OTHER_CLUSTER, echo, key, options, serving,
+    ALICE, BOB, CLUSTER, ECHO, ECHO_STREAM, OTHER_CLUSTER, TIMEOUT, echo, key, options, pair,
+    serving, until,
 };
 
 async fn rejection(peer: &Peer) -> TransportError {
@@ -61,6 +66,97 @@ async fn unexpected_node_id_is_rejected() {
         let anyone = alice.peer(&bob.local_addr().to_string(), None);
         echo(&anyone, b"whoever is there").await.unwrap();
         assert_eq!(anyone.remote().unwrap().node, BOB);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_stream_is_validated_on_a_shared_connection() {
+    use StreamRejection::{UnknownDatabase, WrongReplica, WrongSender};
+    let (_alice, bob, observed, peer) = pair(&key());
+    peer.connect().await.unwrap();
+    let connection = peer.connection_number();
+    let (default, other) = (DatabaseId::DEFAULT, DatabaseId(7));
+    for (database, from, to, reason) in [
+        (other, ALICE, Some(BOB), UnknownDatabase),
+        (other, ALICE, None, UnknownDatabase),
+        (default, ALICE, Some(BOB + 1), WrongReplica),
+        (default, ALICE + 1, Some(BOB), WrongSender),
+        (default, BOB, None, WrongSender),
+    ] {
+        let wrong = peer
+            .clone()
+            .with_header(StreamHeader { database, from, to });
+        let addr = bob.local_addr().to_string();
+        let expected = TransportError::StreamRejected { addr, reason };
+        assert_eq!(rejection(&wrong).await, expected);
+        let opened = wrong.open_stream(ECHO_STREAM, Priority::Data, Bytes::new());
+        let (mut writer, mut reader) = opened.await.unwrap();
+        assert_eq!(reader.next().await, Err(expected.clone()));
+        // The sending half fails likewise, at the latest when the stream's window is full.
+        let error = loop {
+            if let Err(error) = writer.send(&[0; 1024], &[]).await {
+                break error;
+            }
+        };
+        assert_eq!(error, expected);
+    }
+    assert_eq!(observed.peers(), []);
+    echo(&peer, b"still connected").await.unwrap();
+    assert_eq!(peer.connection_number(), connection);
+}
+
+fn offering(node: u64, (oldest, newest): (u8, u8)) -> EndpointOptions {
+    EndpointOptions {
+        versions: VersionRange::new(newest.into(), newest - oldest).unwrap(),
+        ..options(node, Security::Loopback)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn highest_common_version_is_used() {
+    for (one, other, common) in [
+        ((3, 3), (3, 3), 3),
+        ((3, 4), (3, 3), 3),
+        ((3, 4), (4, 5), 4),
+        ((3, 9), (5, 6), 6),
+    ] {
+        for (dialing, accepting) in [(one, other), (other, one)] {
+            let (bob, observed) = serving(&offering(BOB, accepting));
+            let alice = Endpoint::bind(&offering(ALICE, dialing)).unwrap();
+            let peer = alice.peer(&bob.local_addr().to_string(), Some(BOB));
+            let body = |version: ProtocolVersion| Bytes::from(version.0.to_string());
+            let reply = peer.request_with(ECHO, Priority::Data, body, TIMEOUT).await;
+            let common = ProtocolVersion(common);
+            assert_eq!(reply, Ok((body(common), common)));
+            assert_eq!(observed.peers()[0].version, common);
+            assert_eq!(peer.version(), common);
+            assert_eq!(alice.version_mismatch().or(bob.version_mismatch()), None);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn disjoint_versions_are_reported_on_both_sides() {
+    let (old, new) = (((2, 2), "version 2"), ((3, 4), "versions 3 to 4"));
+    for (dialing, accepting) in [(old, new), (new, old)] {
+        let (bob, observed) = serving(&offering(BOB, accepting.0));
+        let alice = Endpoint::bind(&offering(ALICE, dialing.0)).unwrap();
+        let error = rejection(&alice.peer(&bob.local_addr().to_string(), Some(BOB))).await;
+        assert_eq!(alice.version_mismatch(), Some(error));
+        until(|| bob.version_mismatch().is_some()).await;
+        for (endpoint, peer, ours, theirs) in [
+            (&alice, &bob, dialing.1, accepting.1),
+            (&bob, &alice, accepting.1, dialing.1),
+        ] {
+            let message = endpoint.version_mismatch().unwrap().to_string();
+            let versions = format!("it uses protocol {theirs}, and this node uses {ours}");
+            assert!(message.ends_with(&versions), "{message}");
+            assert!(
+                message.contains(&peer.local_addr().to_string()),
+                "{message}"
+            );
+        }
+        assert_eq!(observed.peers(), []);
     }
 }
 

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tokio::sync::Semaphore;
 use transport::{
     BoxFuture, ClusterKey, Endpoint, EndpointOptions, FrameReader, FrameWriter, Handler, Peer,
-    PeerIdentity, Priority, Security, TransportError,
+    PeerIdentity, PeerReplica, Priority, Security, TransportError,
 };
 use wal::ClusterId;
 
@@ -32,6 +32,7 @@ pub(crate) fn options(node: u64, security: Security) -> EndpointOptions {
         security,
         node,
         cluster: Some(CLUSTER),
+        versions: transport::VersionRange::SUPPORTED,
         keep_alive: Duration::from_millis(200),
         idle_timeout: Duration::from_secs(20),
         connect_timeout: Duration::from_secs(20),
@@ -78,10 +79,10 @@ impl Drop for CountCancellation {
 }
 
 impl Handler for Probe {
-    fn request(&self, peer: PeerIdentity, kind: u8, body: Bytes) -> BoxFuture<'static, Bytes> {
+    fn request(&self, peer: PeerReplica, kind: u8, body: Bytes) -> BoxFuture<'static, Bytes> {
         let observed = self.0.clone();
         Box::pin(async move {
-            observed.peers.lock().unwrap().push(peer);
+            observed.peers.lock().unwrap().push(peer.host);
             if kind == HANG {
                 let _guard = CountCancellation(observed.clone());
                 observed.hanging.fetch_add(1, Ordering::SeqCst);
@@ -93,7 +94,7 @@ impl Handler for Probe {
 
     fn stream(
         &self,
-        peer: PeerIdentity,
+        peer: PeerReplica,
         kind: u8,
         first: Bytes,
         mut frames: FrameReader,
@@ -101,7 +102,7 @@ impl Handler for Probe {
     ) -> BoxFuture<'static, ()> {
         let observed = self.0.clone();
         Box::pin(async move {
-            observed.peers.lock().unwrap().push(peer);
+            observed.peers.lock().unwrap().push(peer.host);
             if kind == ABORT_STREAM {
                 replies.send(b"one frame", &[]).await.unwrap();
                 return;

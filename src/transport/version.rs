@@ -1,0 +1,63 @@
+//! Versions of the protocol between nodes.
+//!
+//! Each side of a connection offers a range in its hello, and both use the highest common version.
+//! A release that changes a message adds a version, and keeps offering that of the release before.
+
+use std::fmt;
+
+/// One version of the protocol.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub struct ProtocolVersion(pub u32);
+
+/// The consecutive protocol versions that a node offers.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct VersionRange {
+    newest: u32,
+    /// The number of versions before `newest` that are offered too.
+    older: u8,
+}
+
+impl VersionRange {
+    /// The versions of this release.
+    pub const SUPPORTED: Self = Self {
+        newest: 3,
+        older: 0,
+    };
+
+    /// The range of `newest` and the `older` versions before it. Returns `None` unless all of them
+    /// are at least 1.
+    #[must_use]
+    pub fn new(newest: u32, older: u8) -> Option<Self> {
+        (u32::from(older) < newest).then_some(Self { newest, older })
+    }
+
+    /// The highest version in the range.
+    #[must_use]
+    pub const fn newest(self) -> ProtocolVersion {
+        ProtocolVersion(self.newest)
+    }
+
+    /// The highest version that is in both ranges.
+    #[must_use]
+    pub fn negotiate(self, other: Self) -> Option<ProtocolVersion> {
+        let version = self.newest.min(other.newest);
+        (version >= self.oldest().max(other.oldest())).then_some(ProtocolVersion(version))
+    }
+
+    pub(super) const fn older(self) -> u8 {
+        self.older
+    }
+
+    fn oldest(self) -> u32 {
+        self.newest - u32::from(self.older)
+    }
+}
+
+impl fmt::Display for VersionRange {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.older {
+            0 => write!(formatter, "version {}", self.newest),
+            _ => write!(formatter, "versions {} to {}", self.oldest(), self.newest),
+        }
+    }
+}
