@@ -37,7 +37,7 @@ pub enum Direction {
 pub struct InterceptedFrame<'a> {
     /// The direction of the frame.
     pub direction: Direction,
-    /// The kind of the request or stream. See the table in `src/node/peers/wire.rs`.
+    /// The kind of the request or stream. See `Kind` in `src/node/api/call.rs`.
     pub kind: u8,
     /// The number of earlier frames in the same direction on this stream.
     pub number: usize,
@@ -251,6 +251,6 @@ const fn priority(kind: u8) -> Priority {
 pub const APPEND: u8 = 5;
 /// The stream kind for snapshot transfer.
 pub const SNAPSHOT: u8 = 6;
-const LOAD: u8 = 13;
+const LOAD: u8 = 7;
 /// Longer than the request timeout of any peer.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,6 +1,8 @@
 //! Fuzzes the decoders of peer messages and Raft log entries: every accepted input survives an
 //! encode and decode round trip.
 
+use std::sync::LazyLock;
+
 use node::decoders;
 use raft::codec;
 use transport::{Hello, HelloReply};
@@ -48,6 +50,8 @@ const EXACT: [(&str, Decoder); 7] = [
     }),
 ];
 
+static MESSAGES: LazyLock<Vec<(String, decoders::Decoder)>> = LazyLock::new(decoders::messages);
+
 fn text(error: codec::CodecError) -> String {
     error.to_string()
 }
@@ -68,7 +72,7 @@ pub fn messages(data: &[u8]) -> Verdict {
     let Some((choice, bytes)) = data.split_first() else {
         return Verdict::Rejected;
     };
-    let choice = usize::from(*choice) % (EXACT.len() + decoders::MESSAGES.len());
+    let choice = usize::from(*choice) % (EXACT.len() + MESSAGES.len());
     if let Some((name, decode)) = EXACT.get(choice) {
         // A member encoded in 20 bytes takes about 250 in the member map.
         let bound = Bound {
@@ -81,7 +85,7 @@ pub fn messages(data: &[u8]) -> Verdict {
         }
         return Verdict::accepted(read.is_ok());
     }
-    let (name, decode) = decoders::MESSAGES[choice - EXACT.len()];
+    let (name, decode) = &MESSAGES[choice - EXACT.len()];
     let Ok(once) = bounded(BOUND, bytes.len(), || decode(bytes)) else {
         return Verdict::Rejected;
     };
@@ -120,97 +124,118 @@ pub(crate) fn samples() -> Vec<Sample> {
         membership(),
         entry(),
     ];
-    let all = exact.into_iter().chain(peer_messages()).enumerate();
-    for (number, bytes) in all {
-        let number = u8::try_from(number).expect("few decoders");
-        let name = EXACT
-            .iter()
-            .map(|(name, _)| name)
-            .chain(decoders::MESSAGES.iter().map(|(name, _)| name))
-            .nth(number.into())
-            .expect("a sample for each decoder")
-            .replace(' ', "-");
-        samples.push(Sample::new(name, [&[number], &bytes[..]].concat()));
+    let exact = EXACT.iter().map(|(name, _)| *name).zip(exact);
+    let messages = MESSAGES
+        .iter()
+        .map(|(name, _)| (&**name, peer_message(name)));
+    for (number, (name, bytes)) in (0_u8..).zip(exact.chain(messages)) {
+        if name == "greeting request" {
+            // It claims a name of 32 MiB.
+            let bytes = vec![number, 7, 252, 0, 0, 0, 2];
+            samples.push(Sample::new("greeting-oversized-length", bytes));
+        }
+        samples.push(Sample::new(
+            name.replace(' ', "-"),
+            [&[number], &bytes[..]].concat(),
+        ));
     }
-    // A greeting that claims a name of 32 MiB.
-    let greeting = EXACT.len() + 7;
-    let greeting = u8::try_from(greeting).expect("few decoders");
-    let bytes = vec![greeting, 7, 252, 0, 0, 0, 2];
-    samples.push(Sample::new("greeting-oversized-length", bytes));
     samples
 }
 
-/// One encoded message for each entry of `decoders::MESSAGES`, in order. bincode writes a small
-/// integer as one byte, and prefixes strings and lists with their length.
-fn peer_messages() -> [Vec<u8>; decoders::MESSAGES.len()] {
-    let text = |text: &str| [&[u8::try_from(text.len()).expect("short")], text.as_bytes()].concat();
-    let member = || [text("n"), text("a:1"), text("a:2"), vec![0]].concat();
-    let mut frame = vec![0; 75];
-    frame[0] = 75;
-    let statement = [
-        vec![1],
-        text("SELECT ?, :n"),
-        vec![2, 0, 1, 10, 1],
-        text("n"),
-        vec![0, 3, 1, 2, 3],
-    ]
-    .concat();
-    let rows = [
-        vec![1, 1],
-        text("x"),
-        vec![1],
-        text("integer"),
-        vec![1, 1, 1, 1, 1, 4],
-    ]
-    .concat();
-    [
-        frame,
-        vec![2, 1, 5, 6, 7],
-        vec![2, 9, 1, 1, 2, 9, 4, 0],
-        vec![1, 2, 9, 1, 1, 0],
-        vec![2, 9, 1],
-        vec![2, 9, 1, 3, 0],
-        [vec![1], text("no")].concat(),
-        [vec![7], member(), vec![3, 0]].concat(),
-        [
-            vec![7],
-            member(),
-            vec![1, 5, 1],
-            text("a:1"),
-            vec![3],
-            text("0.1.0"),
-            vec![0, 1, 50, 200],
-        ]
-        .concat(),
-        [vec![7], member(), vec![1, 0]].concat(),
-        [vec![1, 1], text("a:1")].concat(),
-        vec![5, 0],
-        [vec![1], text("no")].concat(),
-        [
-            vec![0, 0],
-            statement,
-            vec![0, 0, 1, 5, 0, 0, 1, 7, 9, 200, 0, 0, 0],
-        ]
-        .concat(),
-        [vec![0, 2, 1], rows, vec![0, 5, 0, 1, 9], text("a:1")].concat(),
-        vec![1, 2, 5, 6, 7, 8],
-        vec![1, 1, 2, 3, 4, 0, 0, 9, 1, 8, 10, 11],
-        vec![0, 2, 9, 1],
-        vec![7, 1, 0, 0, 0, 0, 0, 0, 0],
-        [
+/// An encoded message for an entry of `MESSAGES`. bincode writes a small integer as one byte, and
+/// prefixes strings and lists with their length. The response to a call starts with 0, or with 1
+/// if it is a rejection.
+fn peer_message(name: &str) -> Vec<u8> {
+    let member = || [string("n"), string("a:1"), string("a:2"), vec![0]].concat();
+    let append_frame = [vec![75], vec![0; 74]].concat();
+    match name {
+        "append frame" => append_frame,
+        "heartbeat request" => [vec![75], append_frame].concat(),
+        "heartbeat response" => vec![0, 2, 1, 5, 6, 7],
+        "append response" => vec![2, 1, 5, 6, 7],
+        "append request" | "forwardstream request" | "appliedindex request" => Vec::new(),
+        "vote request" | "prevote request" => vec![2, 9, 1, 1, 2, 9, 4, 0],
+        "vote response" | "prevote response" => vec![0, 2, 9, 1, 1, 0],
+        "transfer request" => vec![2, 9, 1, 3, 0],
+        "transfer response" | "adopt response" => [vec![1, 5], string("no")].concat(),
+        "snapshot request" => vec![2, 9, 1],
+        "snapshot response" => vec![0, 2, 9, 1],
+        "snapshot receiver frame" => vec![7, 1, 0, 0, 0, 0, 0, 0, 0],
+        "greeting request" => [vec![7], member(), vec![3, 0]].concat(),
+        "greeting response" => {
+            let (leader, version) = (string("a:1"), string("0.1.0"));
+            let rest = [vec![1, 5, 1], leader, vec![3], version, vec![0, 1, 50, 200]];
+            [vec![0, 7], member(), rest.concat()].concat()
+        }
+        "join request" => [vec![7], member(), vec![1, 0]].concat(),
+        "join response" => [vec![0, 1, 1], string("a:1")].concat(),
+        "adopt request" => vec![5, 0],
+        "forward request" | "load request" => forwarded_request(),
+        "forward response" => [vec![0], forwarded_reply()].concat(),
+        "load response" => forwarded_reply(),
+        "forwardstream response" => [
             &[2, 0, 0, 0][..],
             &[1, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0],
             &[2, 0, 0, 0, 0, 0, 0, 0, 255, 255, 255, 255],
             b"b",
         ]
         .concat(),
-        HEALTH.to_vec(),
+        "resultrows request" => vec![0, 9, 4],
+        "resultrows response" => [vec![0, 1], string("rows")].concat(),
+        "progress request" => vec![1, 200],
+        "progress response" => HEALTH.to_vec(),
+        "appliedindex response" => vec![0, 9],
+        "matchindex request" => vec![7],
+        "matchindex response" => vec![0, 1, 9, 2],
+        "missingpages request" | "pages request" => vec![2, 5, 6, 7, 8],
+        "missingpages response" => vec![0, 2, 5, 7],
+        "pages response" => [vec![0, 1, 5], string("image")].concat(),
+        "logpage request" => vec![4, 9],
+        "logpage response" => [vec![0, 4, 5, 1, 5], string("delta")].concat(),
+        "activerequests request" => b"\x01\x01u\x01p\x01\x02id".to_vec(),
+        "activerequests response" => {
+            b"\0\x01\x02id\x01n\x09\x01c\x01\x01u\0\x01\x01q\x01s".to_vec()
+        }
+        _ => panic!("add a sample for the {name}"),
+    }
+}
+
+fn string(text: &str) -> Vec<u8> {
+    [&[u8::try_from(text.len()).expect("short")], text.as_bytes()].concat()
+}
+
+fn forwarded_request() -> Vec<u8> {
+    let statement = [
+        vec![1],
+        string("SELECT ?, :n"),
+        vec![2, 0, 1, 10, 1],
+        string("n"),
+        vec![0, 3, 1, 2, 3],
     ]
+    .concat();
+    [
+        vec![0, 0],
+        statement,
+        vec![0, 0, 1, 5, 0, 0, 1, 7, 9, 200, 0, 0, 0],
+    ]
+    .concat()
+}
+
+fn forwarded_reply() -> Vec<u8> {
+    let rows = [
+        vec![1, 1],
+        string("x"),
+        vec![1],
+        string("integer"),
+        vec![1, 1, 1, 1, 1, 4],
+    ]
+    .concat();
+    [vec![0, 2, 1], rows, vec![0, 5, 0, 1, 9], string("a:1")].concat()
 }
 
 /// A progress report, one problem, an archive setting, an archive summary, a pending check and a
 /// slow write.
-const HEALTH: &[u8] = b"\x01\x01\x02\x03\x04\x00\x00\x09\x01\x08\x0a\x0b\
+const HEALTH: &[u8] = b"\x00\x01\x02\x03\x04\x00\x00\x09\x01\x08\x0a\x0b\
     \x01\x05clock\x01\x01c\x01r\
     \x02\x01u\x01\x01u\x00\
     \x01\x01u\x01\x01\x01\x05\x06\x00\
@@ -245,7 +270,7 @@ mod tests {
     #[test]
     fn every_decoder_accepts_its_sample() {
         let samples = samples();
-        assert_eq!(samples.len(), EXACT.len() + decoders::MESSAGES.len() + 1);
+        assert_eq!(samples.len(), EXACT.len() + MESSAGES.len() + 1);
         for sample in samples {
             let expected = Verdict::accepted(!sample.name.ends_with("oversized-length"));
             assert_eq!(messages(&sample.bytes), expected, "{}", sample.name);

@@ -4,29 +4,6 @@ use bincode::config::{Configuration, Limit, LittleEndian, Varint};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The kinds of peer requests and streams. `peers::wire` documents their payloads, except for
-/// `ACTIVE_REQUESTS` (`service::active_requests`),
-/// `RESULT_ROWS` (`peers::large_results`), and `LOG_PAGE` (`service::changes`).
-pub(crate) mod kind {
-    pub(crate) const VOTE: u8 = 1;
-    pub(crate) const PRE_VOTE: u8 = 2;
-    pub(crate) const TRANSFER: u8 = 3;
-    pub(crate) const HEARTBEAT: u8 = 4;
-    pub(crate) const APPEND: u8 = 5;
-    pub(crate) const SNAPSHOT: u8 = 6;
-    pub(crate) const FORWARD: u8 = 7;
-    pub(crate) const GREETING: u8 = 8;
-    pub(crate) const JOIN: u8 = 9;
-    pub(crate) const ADOPT: u8 = 10;
-    pub(crate) const LOAD: u8 = 13;
-    pub(crate) const FORWARD_STREAM: u8 = 14;
-    pub(crate) const PAGES: u8 = 20;
-    pub(crate) const PROGRESS: u8 = 21;
-    pub(crate) const ACTIVE_REQUESTS: u8 = 22;
-    pub(crate) const LOG_PAGE: u8 = 26;
-    pub(crate) const RESULT_ROWS: u8 = 40;
-}
-
 /// Encodes a message.
 pub(crate) fn encode<T: Serialize>(message: &T) -> Vec<u8> {
     bincode::serde::encode_to_vec(message, CONFIG)

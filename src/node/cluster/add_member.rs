@@ -9,20 +9,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver as _;
 
 use super::error::{MemberChangeError, ProposeError};
 use super::rounds;
+use crate::api::call::call;
 use crate::api::counters::{Counters, NodeCounter};
 use crate::api::tasks::Tasks;
 use crate::peers::quorum::Quorum;
-use crate::peers::wire::{self, Greeting, GreetingReply, JoinReply, JoinRequest, kind};
+use crate::peers::wire::{Greeting, JoinReply, JoinRequest};
 use crate::store::Raft;
 use crate::store::members::{active_member, is_fully_joined, leader_addr, membership};
 use raft::{Member, Membership, Role};
-use transport::{Endpoint, Priority};
+use transport::Endpoint;
 
 /// Handles join requests and serializes membership changes.
 pub(crate) struct MemberChanges {
@@ -275,12 +275,8 @@ impl MemberChanges {
             bootstrap_expect: 0,
             caller: None,
         };
-        let body = Bytes::from(wire::encode(&greeting));
         let peer = self.endpoint.peer(&node.raft_addr, Some(id));
-        let reply = peer
-            .request(kind::GREETING, Priority::Control, body, GREETING_TIMEOUT)
-            .await;
-        let reply: GreetingReply = wire::decode_reply(reply).ok()?;
+        let reply = call(&peer, &greeting, GREETING_TIMEOUT).await.ok()?;
         (reply.raft_id == id).then(|| reply.member.into())
     }
 

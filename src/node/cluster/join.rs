@@ -19,7 +19,6 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use openraft::async_runtime::WatchReceiver as _;
@@ -28,11 +27,12 @@ use super::Cluster;
 use super::relocation::duplicate_message;
 use super::split_brain;
 use crate::api::DiscoveryResult;
+use crate::api::call::{CallError, call};
 use crate::api::timers::Timer;
-use crate::peers::wire::{self, ControlError, JoinReply, JoinRequest, kind};
+use crate::peers::wire::{JoinReply, JoinRequest};
 use crate::store::members::{is_fully_joined, membership};
 use raft::Role;
-use transport::{Peer, Priority};
+use transport::Peer;
 
 /// This node's status in its local copy of the membership.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -51,7 +51,7 @@ enum JoinFailure {
     #[error("no node replied")]
     NoReply,
     #[error("no node replied: {0}")]
-    Unreachable(ControlError),
+    Unreachable(CallError),
     #[error("the nodes that replied have no leader")]
     NoLeader,
     #[error("{0}")]
@@ -275,7 +275,6 @@ impl Cluster {
         if self.raft.is_leader() {
             return Ok(Arc::clone(&self.member_changes).handle_join(request).await);
         }
-        let body = Bytes::from(wire::encode(&request));
         let mut tried: Vec<String> = Vec::new();
         let mut next = self.candidate_addrs(is_returning).await;
         self.prefer_connected(&mut next).await;
@@ -286,8 +285,7 @@ impl Cluster {
             }
             tried.push(addr.clone());
             let peer = self.endpoint.peer(&addr, None);
-            let reply = peer.request(kind::JOIN, Priority::Control, body.clone(), JOIN_TIMEOUT);
-            match wire::decode_reply(reply.await) {
+            match call(&peer, &request, JOIN_TIMEOUT).await {
                 Ok(JoinReply::NotLeader(leader)) => {
                     failure = JoinFailure::NoLeader;
                     next.extend(leader);

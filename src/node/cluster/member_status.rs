@@ -2,15 +2,14 @@
 
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver as _;
 
 use super::Cluster;
 use super::resignation::known_leader;
+use crate::api::call::call;
 use crate::api::{MemberRole, MemberStatus};
-use crate::peers::wire::{self, Greeting, GreetingReply, kind};
+use crate::peers::wire::Greeting;
 use raft::{Member, Role};
-use transport::Priority;
 
 impl Cluster {
     /// Returns the leader if this node has heard from it recently. Sends no requests.
@@ -104,12 +103,11 @@ impl Cluster {
             bootstrap_expect: 0,
             caller: None,
         };
-        let body = Bytes::from(wire::encode(&greeting));
         let peer = self.endpoint.peer(&member.raft_addr, Some(member.raft_id));
-        let greeting = peer.request(kind::GREETING, Priority::Control, body, timeout);
+        let greeting = call(&peer, &greeting, timeout);
         let (reply, ()) = tokio::join!(greeting, self.poll_progress(&member, timeout));
         member.progress = self.progress_of(member.raft_id);
-        match wire::decode_reply::<GreetingReply>(reply) {
+        match reply {
             Ok(reply) => {
                 member.reachable = true;
                 member.catch_up = reply.catch_up;

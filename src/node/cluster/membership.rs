@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -21,16 +20,15 @@ use super::search::ClusterSearch;
 use super::split_brain::{listen_for_old_peers, replacement_message};
 use crate::api::DiscoveryResult;
 use crate::api::blocking::blocking_in_place;
+use crate::api::call::{CallError, call};
 use crate::api::error::Error;
 use crate::api::health::Health;
-use crate::peers::wire::{
-    self, AdoptReply, AdoptRequest, ControlError, Greeting, GreetingReply, WireMember, kind,
-};
+use crate::peers::wire::{AdoptRequest, Greeting, GreetingReply, WireMember};
 use crate::store::Raft;
 use crate::store::identity::{Identity, random_u64};
 use crate::store::members::membership;
 use raft::{Member, Role};
-use transport::{Endpoint, Priority, TransportError};
+use transport::{Endpoint, TransportError};
 use wal::ClusterId;
 
 /// Why this node cannot adopt a cluster id.
@@ -364,52 +362,43 @@ impl Membership {
     /// Sends a greeting to every address in `targets` except this node's own.
     async fn greet_all(&self, endpoint: &Endpoint, targets: &[String]) -> GreetingReplies {
         let mine = self.raft_id();
-        let greeting = Greeting {
+        let greeting = &Greeting {
             raft_id: mine,
             member: self.member.clone().into(),
             bootstrap_expect: self.search.bootstrap_expect,
             caller: self.search.caller.clone(),
         };
-        let body = Bytes::from(wire::encode(&greeting));
         let mut replies = GreetingReplies::default();
         let others = targets
             .iter()
             .filter(|addr| **addr != self.member.raft_addr);
         let greetings = others.map(|addr| {
-            let (peer, body) = (endpoint.peer(addr, None), body.clone());
-            async move {
-                (
-                    addr,
-                    peer.request(kind::GREETING, Priority::Control, body, REQUEST_TIMEOUT)
-                        .await,
-                )
-            }
+            let peer = endpoint.peer(addr, None);
+            async move { (addr, call(&peer, greeting, REQUEST_TIMEOUT).await) }
         });
         for (addr, reply) in futures_util::future::join_all(greetings).await {
             match reply {
-                Ok(reply) => match wire::decode::<GreetingReply>(&reply) {
-                    Ok(peer) if peer.raft_id != mine => {
-                        self.record_rejection(addr, peer.rejection.as_deref());
-                        replies.peers.push(peer);
-                    }
-                    Ok(_) => {}
-                    Err(error) => tracing::warn!(addr, %error, "invalid greeting reply from peer"),
-                },
-                Err(TransportError::Rejected {
+                Ok(peer) if peer.raft_id != mine => {
+                    self.record_rejection(addr, peer.rejection.as_deref());
+                    replies.peers.push(peer);
+                }
+                Ok(_) => {}
+                Err(CallError::Transport(TransportError::Rejected {
                     cluster: Some(theirs),
                     is_replaced,
                     ..
-                }) => {
+                })) => {
                     replies.other_cluster = Some(theirs);
                     replies.is_replaced |= is_replaced;
                 }
-                Err(error) => {
+                Err(CallError::Transport(error)) => {
                     tracing::debug!(addr, %error, "peer is not reachable yet");
                     if matches!(error, TransportError::VersionMismatch { .. }) {
                         self.record_rejection(addr, Some(&error.to_string()));
                     }
                     *self.last_greeting_error.lock() = Some(error);
                 }
+                Err(error) => tracing::warn!(addr, %error, "invalid greeting reply from peer"),
             }
         }
         replies
@@ -490,26 +479,16 @@ impl Membership {
         cluster: ClusterId,
         bootstrap_members: &BTreeMap<u64, Member>,
     ) -> bool {
-        let body = Bytes::from(wire::encode(&AdoptRequest {
+        let request = AdoptRequest {
             cluster: cluster.0,
             caller: self.search.caller.clone(),
-        }));
+        };
         for (id, member) in bootstrap_members
             .iter()
             .filter(|(id, _)| **id != self.raft_id())
         {
             let peer = endpoint.peer(&member.raft_addr, Some(*id));
-            let reply = peer
-                .request(
-                    kind::ADOPT,
-                    Priority::Control,
-                    body.clone(),
-                    REQUEST_TIMEOUT,
-                )
-                .await;
-            let adopted = wire::decode_reply::<AdoptReply>(reply)
-                .and_then(|adopted| adopted.map_err(ControlError::Rejected));
-            if let Err(error) = adopted {
+            if let Err(error) = call(&peer, &request, REQUEST_TIMEOUT).await {
                 // The next round retries. `/readyz` reports what the node is waiting for.
                 let peer = &member.raft_addr;
                 tracing::info!(%peer, %error, "bootstrap peer has not adopted the cluster id yet");

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use bytes::Bytes;
 use futures_util::future::join_all;
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
@@ -17,12 +16,11 @@ use serde::{Deserialize, Serialize};
 use super::Cluster;
 use crate::api::MemberStatus;
 use crate::api::Progress;
+use crate::api::call::{call, request};
 use crate::api::health_report::HealthReport;
 use crate::api::timers::Timer;
-use crate::peers::wire::{self, kind};
 use crate::store::disk_space::PURGE_TIMEOUT;
 use crate::store::reservation::{Offer, Reservation};
-use transport::Priority;
 
 /// A node's report of its own progress.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
@@ -55,13 +53,13 @@ pub(crate) struct PeerHealth {
     pub(crate) report: Option<HealthReport>,
 }
 
-/// The reply to a poll; `None` from a node that has not started Raft.
-pub(crate) type ProgressWithHealth = Option<(ProgressReport, HealthReport)>;
-
-/// Returns the bytes for which a poll asks the member to purge its log before it replies.
-pub(crate) fn purge_request(body: &[u8]) -> Option<u64> {
-    body.try_into().ok().map(u64::from_le_bytes)
+/// Polls a member for its progress and health.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct ProgressRequest {
+    /// The member first purges its log for a transaction of this size.
+    pub(crate) purge_bytes: Option<u64>,
 }
+request!(Progress, Control, ProgressRequest => (ProgressReport, HealthReport));
 
 #[derive(Clone, Copy, Debug)]
 struct PolledProgress {
@@ -202,7 +200,7 @@ impl Cluster {
     /// Polls one member and records its report or its failure to reply.
     pub(crate) async fn poll_progress(&self, member: &MemberStatus, timeout: Duration) {
         if member.raft_id != self.membership.raft_id() {
-            self.poll_with(member, Bytes::new(), timeout).await;
+            self.poll_with(member, None, timeout).await;
         }
     }
 
@@ -211,22 +209,18 @@ impl Cluster {
         if member.raft_id == self.membership.raft_id() {
             return self.disk_space.purge_for(needed_bytes).await;
         }
-        let body = needed_bytes.to_le_bytes().to_vec();
-        self.poll_with(member, body.into(), PURGE_TIMEOUT + POLL_TIMEOUT)
+        self.poll_with(member, Some(needed_bytes), PURGE_TIMEOUT + POLL_TIMEOUT)
             .await;
     }
 
-    async fn poll_with(&self, member: &MemberStatus, body: Bytes, timeout: Duration) {
+    async fn poll_with(&self, member: &MemberStatus, purge_bytes: Option<u64>, timeout: Duration) {
         let peer = self.endpoint.peer(&member.raft_addr, Some(member.raft_id));
         let committed = self.committed();
         let id = member.raft_id;
-        let reply = peer.request(kind::PROGRESS, Priority::Control, body, timeout);
-        let reply = reply.await.unwrap_or_default();
-        if let Ok(Some((progress, health))) = wire::decode::<ProgressWithHealth>(&reply) {
-            self.progress.record(id, progress, health, committed);
-        } else {
+        match call(&peer, &ProgressRequest { purge_bytes }, timeout).await {
+            Ok((progress, health)) => self.progress.record(id, progress, health, committed),
             // This includes a node that responds but has not started Raft, and so cannot vote.
-            self.progress.record_failure(id);
+            Err(_) => self.progress.record_failure(id),
         }
     }
 

@@ -14,17 +14,16 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
+use crate::api::call::call;
 use crate::api::error::Error;
 use crate::api::options::NodeOptions;
-use crate::peers::wire::{self, kind};
 use crate::store::member_list::MemberList;
-use crate::store::repair::RepairRequest;
+use crate::store::repair::MatchIndexRequest;
 use pages::{CheckpointRecord, StartLock};
-use transport::{Endpoint, Priority};
+use transport::Endpoint;
 
 /// Rejects a copy of a member that is running, or that was running when the copy was made. Must be
 /// called before `endpoint` serves, because the recorded address may be an alias of the new one.
@@ -74,11 +73,9 @@ pub(crate) async fn check_up_to_date(
     }
     let ask = |addr: &String| {
         let peer = endpoint.peer(addr, None);
-        let body = Bytes::from(wire::encode(&RepairRequest::Matched(raft_id)));
         async move {
-            let reply = peer.request(kind::PAGES, Priority::Data, body, REQUEST_TIMEOUT);
-            let reply = reply.await.ok()?;
-            reply.first_chunk().copied().map(u64::from_le_bytes)
+            let matched = call(&peer, &MatchIndexRequest(raft_id), REQUEST_TIMEOUT).await;
+            Some(matched.ok()??.index)
         }
     };
     let addrs = others.addrs.values().chain(&options.join);

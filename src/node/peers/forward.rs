@@ -5,7 +5,6 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::large_results::{FetchError, LargeResults, Ticket};
@@ -13,12 +12,19 @@ use super::session::{SessionOperation, SessionReply};
 use super::wire::WireLogId;
 use crate::api::auth::{Credentials, Permission};
 use crate::api::blocking::blocking;
+use crate::api::call::{Call as _, request};
 use crate::api::client::Client;
 use crate::api::idempotency_key::IdempotencyKey;
-use crate::api::message::{self, DecodeError};
 use crate::api::{LeaderError, Level, LoadOptions, RequestError, SqlResponse, WriteSummary};
 use sql::{DetachedRows, Progress, Request, RowsLayout};
-use transport::Peer;
+use transport::{Peer, ProtocolVersion};
+
+request!(Forward, Data, ForwardedRequest => ForwardedReply);
+request!(Load, Bulk, LoadStream);
+
+/// Opens a stream on which the data of a load follows. The peer sends one [`ForwardedReply`].
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct LoadStream(pub(crate) ForwardedRequest);
 
 /// A request forwarded to the leader. It carries the client's credentials, because the leader
 /// authorizes it against its own credential store.
@@ -143,26 +149,17 @@ pub(crate) enum Results {
     Steps(Progress),
 }
 
-/// Encodes a reply. Returns `None` if it is larger than `bytes_max`.
-pub(crate) async fn encode_reply(reply: ForwardedReply, bytes_max: usize) -> Option<Vec<u8>> {
-    let encoded = match reply {
-        // Only these can have many result sets, because their names would be spilled.
-        Ok(OperationResult::Detached(_)) => blocking(move || message::encode(&reply)).await,
-        reply => message::encode(&reply),
-    };
-    (encoded.len() <= bytes_max).then_some(encoded)
-}
-
-/// Decodes the result of [`encode_reply`].
-pub(crate) async fn decode_reply(bytes: Bytes) -> Result<ForwardedReply, DecodeError> {
-    if bytes.len() <= INLINE_BYTES_MAX {
-        return message::decode(&bytes);
+/// Encodes a reply, on another thread if it may be large.
+pub(crate) async fn encode_reply(reply: ForwardedReply, version: ProtocolVersion) -> Vec<u8> {
+    // Only these can have many result sets, because their names would be spilled.
+    let is_large = matches!(reply, Ok(OperationResult::Detached(_)));
+    let encode = move || ForwardedRequest::encode_response(&reply, version);
+    if is_large {
+        blocking(encode).await
+    } else {
+        encode()
     }
-    blocking(move || message::decode(&bytes)).await
 }
-
-/// Larger replies would stall the other tasks of a runtime worker for milliseconds.
-const INLINE_BYTES_MAX: usize = 256 << 10;
 
 impl ForwardedRequest {
     pub(crate) fn new(work: Operation, timeout: Duration, caller: Option<Credentials>) -> Self {
@@ -281,7 +278,7 @@ impl OperationResult {
         });
         match (attached, &mut results) {
             (Ok(()), _) => {}
-            (Err(FetchError::Transport(_) | FetchError::Gone), _) if is_idempotent => {
+            (Err(FetchError::Call(_) | FetchError::Gone), _) if is_idempotent => {
                 return Err(LeaderError::NotLeader);
             }
             (Err(error), Results::Sql(served)) => {

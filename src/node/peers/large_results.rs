@@ -2,25 +2,25 @@
 //!
 //! A reply carries only the rows that are small enough to need no budget. The serving node keeps
 //! the others under a ticket. The receiving node fetches them in pieces into a spill file of its
-//! own, so neither node holds a large result in memory. The peer request `RESULT_ROWS` has a
-//! [`RowsRequest`] as its body, and the bytes of the piece as its reply.
+//! own, so neither node holds a large result in memory.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use futures_util::{TryStreamExt as _, stream};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::wire::{self, kind};
 use crate::api::blocking::blocking;
+use crate::api::call::{Blob, CallError, call, request};
 use pages::SpillFile;
 use sql::{DetachedRows, RowsLayout};
-use transport::{Peer, Priority, TransportError};
+use transport::Peer;
+
+request!(ResultRows, Bulk, RowsRequest => Option<Blob>);
 
 /// Names the rows that a node keeps for a peer. It is unique across restarts.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Hash, PartialEq, Serialize)]
@@ -29,7 +29,7 @@ pub(crate) struct Ticket(pub(crate) u128);
 /// What a node asks of the node that keeps its rows.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
 pub(crate) enum RowsRequest {
-    /// Return the piece at this offset. The reply is empty if the rows are no longer kept.
+    /// Return the piece at this offset, unless the rows are no longer kept.
     Piece(Ticket, u64),
     /// Discard the rows.
     Release(Ticket),
@@ -39,7 +39,7 @@ pub(crate) enum RowsRequest {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FetchError {
     #[error("cannot fetch the result from the node that ran the request: {0}")]
-    Transport(#[from] TransportError),
+    Call(#[from] CallError),
     #[error("the node that ran the request no longer has its result")]
     Gone,
     #[error("the transfer of the result to this node has stalled; send the request to the leader")]
@@ -80,26 +80,23 @@ impl LargeResults {
     }
 
     /// Serves a peer's request.
-    pub(crate) async fn serve(&self, request: RowsRequest) -> Vec<u8> {
+    pub(crate) async fn serve(&self, request: RowsRequest) -> Option<Blob> {
         let (ticket, offset) = match request {
             RowsRequest::Piece(ticket, offset) => (ticket, offset),
             RowsRequest::Release(ticket) => {
                 self.kept.lock().remove(&ticket);
-                return Vec::new();
+                return None;
             }
         };
         let rows = self.kept.lock().get_mut(&ticket).map(|(rows, asked_at)| {
             *asked_at = Instant::now();
             Arc::clone(rows)
-        });
-        let Some(rows) = rows else {
-            return Vec::new();
-        };
+        })?;
         let piece = blocking(move || rows.read(offset, PIECE_BYTES)).await;
-        piece.unwrap_or_else(|error| {
+        let piece = piece.inspect_err(|error| {
             tracing::error!(%error, "cannot read the spilled rows of a forwarded request");
-            Vec::new()
-        })
+        });
+        piece.ok().map(Blob)
     }
 
     /// Copies the rows that `peer` keeps under `ticket` to a new spill file.
@@ -118,7 +115,8 @@ impl LargeResults {
             let (file, pieces) = (Arc::clone(&file), Arc::clone(&self.pieces));
             let copy = async move {
                 let permit = pieces.acquire_owned().await;
-                let piece = request(peer, RowsRequest::Piece(ticket, offset)).await?;
+                let piece = call(peer, &RowsRequest::Piece(ticket, offset), PIECE_TIMEOUT).await?;
+                let Blob(piece) = piece.ok_or(FetchError::Gone)?;
                 if piece.len() as u64 != (bytes - offset).min(PIECE_BYTES as u64) {
                     return Err(FetchError::Gone);
                 }
@@ -138,12 +136,6 @@ impl LargeResults {
     }
 }
 
-async fn request(peer: &Peer, request: RowsRequest) -> Result<Bytes, TransportError> {
-    let body = Bytes::from(wire::encode(&request));
-    let reply = peer.request(kind::RESULT_ROWS, Priority::Bulk, body, PIECE_TIMEOUT);
-    reply.await
-}
-
 /// Tells the peer that it can discard the rows, also if the client has disconnected.
 struct ReleaseOnDrop<'a>(&'a Peer, Ticket);
 
@@ -152,7 +144,7 @@ impl Drop for ReleaseOnDrop<'_> {
         let (peer, release) = (self.0.clone(), RowsRequest::Release(self.1));
         // Without a runtime the node is stopping. Whenever this fails, the rows expire.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            runtime.spawn(async move { drop(request(&peer, release).await) });
+            runtime.spawn(async move { drop(call(&peer, &release, PIECE_TIMEOUT).await) });
         }
     }
 }

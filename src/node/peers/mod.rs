@@ -6,7 +6,7 @@
 //! | `quorum` | when a quorum last acknowledged this leader |
 //! | `snapshot_sender`, `snapshot_receiver` | differential snapshot transfer |
 //! | `snapshot_frame`, `snapshot_error`, `transfers` | its wire format, errors and progress |
-//! | `wire` | control messages, and the table of message kinds |
+//! | `wire` | the messages of Raft, discovery and joining |
 //! | `invalid_message` | the error for a Raft message that fails validation |
 //! | `forward` | client requests forwarded to the leader |
 //! | `addresses` | the current Raft address of each member |

@@ -12,7 +12,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
 use openraft::OptionalSend;
 use openraft::base::{BoxFuture, BoxStream};
@@ -33,14 +32,15 @@ use super::invalid_message::InvalidMessage;
 use super::quorum::Quorum;
 use super::snapshot_sender::SnapshotSender;
 use super::wire::{
-    self, AppendReply, TransferMessage, TransferReply, VoteMessage, VoteReply, VoteResult,
-    WireVote, kind,
+    self, AppendReply, AppendStream, Heartbeat, PreVote, TransferMessage, VoteMessage, VoteResult,
+    WireVote,
 };
+use crate::api::call::{Blob, Call, CallError, call, open};
 use crate::api::health::Health;
 use crate::store::apply::SnapshotData;
 use crate::store::hash_chain::{HashChain, HashConflict};
 use raft::{LeaderId, LogId, Member, Snapshot, TypeConfig, Vote, position_of};
-use transport::{Endpoint, FrameReader, Peer, Priority, TransportError};
+use transport::{Endpoint, FrameReader, Peer, TransportError};
 
 /// Validates Raft replies from peers before openraft sees them.
 pub(crate) trait ReplyValidator: Send + Sync {
@@ -136,27 +136,10 @@ impl Link {
         self.endpoint.peer(&addr, Some(self.target))
     }
 
-    async fn request_control<Q: serde::Serialize, A: serde::de::DeserializeOwned>(
+    /// Requests a vote or a pre-vote, depending on `wrap`.
+    async fn request_vote<C: Call<Response = VoteResult>>(
         &self,
-        kind: u8,
-        message: &Q,
-        deadline: Duration,
-    ) -> Result<A, RPCError<TypeConfig>> {
-        let body = Bytes::from(wire::encode(message));
-        let reply = self
-            .peer()
-            .request(kind, Priority::Control, body, deadline)
-            .await;
-        let reply = reply.map_err(|error| rpc_error(&error))?;
-        if reply.is_empty() {
-            return Err(rejected());
-        }
-        wire::decode(&reply).map_err(protocol_error)
-    }
-
-    async fn request_vote(
-        &self,
-        kind: u8,
+        wrap: fn(VoteMessage) -> C,
         request: VoteRequest<TypeConfig>,
         option: &RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
@@ -164,19 +147,17 @@ impl Link {
             return Err(disk_hung());
         }
         let sent = request.vote.leader_id;
-        let message = VoteMessage {
+        let message = wrap(VoteMessage {
             vote: request.vote.into(),
             last_log_id: request.last_log_id.map(Into::into),
             leadership_transfer: request.leadership_transfer,
-        };
-        let reply: VoteReply = self
-            .request_control(kind, &message, option.hard_ttl())
-            .await?;
+        });
+        let reply = call(&self.peer(), &message, option.hard_ttl()).await;
         let VoteResult {
             vote,
             granted,
             last_log_id,
-        } = reply.ok_or_else(stopped)?;
+        } = reply.map_err(call_error)?;
         let vote = self.validated_vote(sent, vote)?;
         Ok(VoteResponse::new(
             vote,
@@ -196,9 +177,8 @@ impl Link {
         let (quorum, validator) = (self.quorum.clone(), Arc::clone(&self.validator));
         async move {
             let sent = Instant::now();
-            let reply = peer.request(kind::HEARTBEAT, Priority::Control, frame.into(), timeout);
-            let reply = reply.await.map_err(|error| rpc_error(&error))?;
-            let reply = wire::decode(&reply).map_err(protocol_error)?;
+            let reply = call(&peer, &Heartbeat(Blob(frame)), timeout).await;
+            let reply = reply.map_err(call_error)?;
             check_acknowledged(&reply, last)?;
             if matches!(reply, AppendReply::Conflict(_) | AppendReply::Matching(_)) {
                 quorum.acknowledged(target, leader, sent);
@@ -262,11 +242,8 @@ impl RaftNetworkV2<TypeConfig> for Link {
             if first.is_some_and(|it| self.health.disk.has_resigned(it.vote.leader_id.term)) {
                 return Err(disk_hung());
             }
-            let opened = self
-                .peer()
-                .open_stream(kind::APPEND, Priority::Data, Bytes::new())
-                .await;
-            let (writer, reader) = opened.map_err(|error| rpc_error(&error))?;
+            let opened = open(&self.peer(), &AppendStream).await;
+            let (writer, reader, _) = opened.map_err(|error| rpc_error(&error))?;
             let (sent, outstanding) = mpsc::unbounded_channel();
             let feed = AppendFeed {
                 writer,
@@ -301,7 +278,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.request_vote(kind::VOTE, request, &option).await
+        self.request_vote(|message| message, request, &option).await
     }
 
     async fn pre_vote(
@@ -309,7 +286,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.request_vote(kind::PRE_VOTE, request, &option).await
+        self.request_vote(PreVote, request, &option).await
     }
 
     async fn full_snapshot(
@@ -344,12 +321,8 @@ impl RaftNetworkV2<TypeConfig> for Link {
             to: *request.to_node_id(),
             last_log_id: request.last_log_id().copied().map(Into::into),
         };
-        let reply: TransferReply = self
-            .request_control(kind::TRANSFER, &message, option.hard_ttl())
-            .await?;
-        reply
-            .map(Ok)
-            .map_err(|reason| RPCError::Unreachable(Unreachable::from_string(reason)))
+        let reply = call(&self.peer(), &message, option.hard_ttl()).await;
+        reply.map(Ok).map_err(call_error)
     }
 }
 
@@ -431,6 +404,14 @@ fn rpc_error(error: &TransportError) -> RPCError<TypeConfig> {
         RPCError::Unreachable(Unreachable::new(error))
     } else {
         RPCError::Network(NetworkError::new(error))
+    }
+}
+
+fn call_error(error: CallError) -> RPCError<TypeConfig> {
+    match error {
+        CallError::Transport(error) => rpc_error(&error),
+        CallError::Decode(error) => protocol_error(error),
+        error @ CallError::Rejected(_) => RPCError::Unreachable(Unreachable::from_string(error)),
     }
 }
 

@@ -14,14 +14,15 @@ use tokio::sync::{mpsc, watch};
 use super::snapshot_error::SnapshotSendError;
 use super::snapshot_frame::{self as frame, ReceiverFrame};
 use super::transfers::{Transfer, Transfers};
-use super::wire::{self, WireVote, kind};
+use super::wire::{SnapshotStream, WireVote};
 use crate::api::blocking::blocking;
+use crate::api::call;
 use crate::api::counters::{Counters, NodeCounter};
 use crate::store::reply_cache::ReplyCache;
 use crate::store::snapshot::PinnedSnapshot;
 use crate::store::writer_thread::WriterHandle;
 use raft::Vote;
-use transport::{FrameReader, FrameWriter, Peer, Priority};
+use transport::{FrameReader, FrameWriter, Peer};
 use wal::{PageHash, PageNumber};
 
 /// Sends snapshots to peers.
@@ -302,9 +303,8 @@ fn encode(snapshot: &PinnedSnapshot, pages: &[PageNumber]) -> Result<Bytes, Snap
 }
 
 async fn open(peer: &Peer, vote: Vote) -> Result<(FrameWriter, FrameReader), SnapshotSendError> {
-    let first = Bytes::from(wire::encode(&WireVote::from(vote)));
-    let opened = peer.open_stream(kind::SNAPSHOT, Priority::Bulk, first);
-    Ok(opened.await?)
+    let (writer, reader, _) = call::open(peer, &SnapshotStream(vote.into())).await?;
+    Ok((writer, reader))
 }
 
 async fn next(

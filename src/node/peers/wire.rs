@@ -1,64 +1,30 @@
-//! The control messages between nodes, and the content of each kind of request and stream.
+//! The messages of Raft, discovery and joining. `api::call` sends them.
 //!
-//! Messages are encoded with bincode under a size limit and are never stored. Log ids and votes
-//! have their own wire types, so that the protocol does not depend on openraft's layouts. Errors
-//! travel as text.
-//!
-//! | Kind | Lane | Request | Reply |
-//! |---|---|---|---|
-//! | 1 | request, control | [`VoteMessage`] | [`VoteReply`] |
-//! | 2 | request, control | [`VoteMessage`], a pre-vote | [`VoteReply`] |
-//! | 3 | request, control | [`TransferMessage`] | [`TransferReply`] |
-//! | 4 | request, control | a heartbeat: append frame without entries | [`AppendReply`] |
-//! | 5 | stream, data | append frames | one [`AppendReply`] for each, in order |
-//! | 6 | stream, bulk | [`WireVote`], then as in [`super::snapshot_frame`] | the same |
-//! | 7 | request, data | [`ForwardedRequest`] | [`ForwardedReply`] |
-//! | 8 | request, control | [`Greeting`] | [`GreetingReply`] |
-//! | 9 | request, control | [`JoinRequest`] | [`JoinReply`] |
-//! | 10 | request, control | [`AdoptRequest`] | [`AdoptReply`] |
-//! | 13 | stream, bulk | a [`ForwardedRequest`] to load, then the data | [`ForwardedReply`] |
-//! | 14 | stream, data | batches of [`ForwardedRequest`] | batches of [`ForwardedReply`] |
-//! | 20 | request, data | `store::repair::RepairRequest` | page numbers and images |
-//! | 21 | request, control | empty, or bytes to free | `cluster::progress::ProgressWithHealth` |
-//!
-//! Kinds 8, 10 and 25 are the only ones that a peer without a cluster may send or receive.
-//!
-//! [`ForwardedReply`]: super::forward::LeaderAnswer
-//! [`ForwardedRequest`]: super::forward::LeaderCall
+//! Messages are never stored. Log ids and votes have their own wire types, so that the protocol
+//! does not depend on openraft's layouts.
 
-use bytes::Bytes;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::api::CatchUp;
 use crate::api::auth::Credentials;
-pub(crate) use crate::api::message::{DecodeError, decode, encode, kind};
+use crate::api::call::{Blob, request};
+pub(crate) use crate::api::message::{DecodeError, decode, encode};
 use raft::{LeaderId, LogId, Member, Role, Vote};
-use transport::TransportError;
 
-/// Why a control request to a peer produced no usable reply.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum ControlError {
-    #[error(transparent)]
-    Transport(#[from] TransportError),
-    #[error(transparent)]
-    Decode(#[from] DecodeError),
-    /// The peer replied with an error. The text is the peer's error from the wire.
-    #[error("{0}")]
-    Rejected(String),
-}
+request!(Vote, Control, VoteMessage => VoteResult);
+request!(PreVote, Control, PreVote => VoteResult);
+request!(Transfer, Control, TransferMessage => ());
+request!(Heartbeat, Control, Heartbeat => AppendReply);
+request!(Append, Data, AppendStream);
+request!(Snapshot, Bulk, SnapshotStream);
+request!(Greeting, Control, Greeting => GreetingReply);
+request!(Join, Control, JoinRequest => JoinReply);
+request!(Adopt, Control, AdoptRequest => ());
 
 /// A member's name or one of its addresses exceeds the length limit.
 #[derive(Debug, Eq, PartialEq, thiserror::Error)]
 #[error("node name or address is longer than {TEXT_BYTES_MAX} bytes; use a shorter one")]
 pub(crate) struct MemberTooLong;
-
-/// Decodes the reply to a control request, or passes on the transport's error.
-pub(crate) fn decode_reply<T: DeserializeOwned>(
-    reply: Result<Bytes, TransportError>,
-) -> Result<T, ControlError> {
-    Ok(decode(&reply?)?)
-}
 
 /// The wire form of a log id.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
@@ -123,7 +89,7 @@ impl From<WireVote> for Vote {
     }
 }
 
-/// A vote or pre-vote request.
+/// A request for a vote.
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct VoteMessage {
     pub(crate) vote: WireVote,
@@ -131,8 +97,9 @@ pub(crate) struct VoteMessage {
     pub(crate) leadership_transfer: bool,
 }
 
-/// The reply to [`VoteMessage`]. `None` if Raft is not running on the peer.
-pub(crate) type VoteReply = Option<VoteResult>;
+/// Asks whether the peer would grant this vote.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct PreVote(pub(crate) VoteMessage);
 
 /// Whether a vote was granted, with the voter's own vote and last log id.
 #[derive(Debug, Deserialize, Serialize)]
@@ -150,8 +117,17 @@ pub(crate) struct TransferMessage {
     pub(crate) last_log_id: Option<WireLogId>,
 }
 
-/// The reply to [`TransferMessage`], with the peer's error message on failure.
-pub(crate) type TransferReply = Result<(), String>;
+/// An append frame without entries.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct Heartbeat(pub(crate) Blob);
+
+/// Opens a stream of append frames. The peer sends one [`AppendReply`] for each, in order.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct AppendStream;
+
+/// Opens a snapshot transfer under the leader's vote; see [`super::snapshot_frame`].
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct SnapshotStream(pub(crate) WireVote);
 
 /// The reply to one append frame.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
@@ -233,16 +209,13 @@ pub(crate) enum JoinReply {
     Duplicate(String),
 }
 
-/// A request to adopt the id of the cluster that the sender is about to bootstrap.
+/// A request to durably adopt the id of the cluster that the sender is about to bootstrap.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(crate) struct AdoptRequest {
     pub(crate) cluster: u128,
     /// The sender's credentials. Required if the peer has authentication enabled.
     pub(crate) caller: Option<Credentials>,
 }
-
-/// The reply to [`AdoptRequest`]. `Ok` means that the peer has durably adopted the cluster id.
-pub(crate) type AdoptReply = Result<(), String>;
 
 /// The wire form of a member: its name, its addresses, and whether it is a non-voter.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]

@@ -3,17 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::node::{Inner, Node};
 use crate::api::active_requests::{ActiveRequestReport, ActiveRequests, RequestInfo};
 use crate::api::auth::{Credentials, Permission};
-use crate::peers::wire::{self, kind};
+use crate::api::call::{call, request};
 use crate::store::transaction::cancelled;
-use transport::Priority;
 
-/// A peer request for a node's active requests. The reply is a list of [`ActiveRequestReport`].
+request!(ActiveRequests, Control, ActiveRequestsQuery => Vec<ActiveRequestReport>);
+
+/// A peer request for a node's active requests.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(crate) struct ActiveRequestsQuery {
     /// The client's credentials. Without the `statements` permission, users see only their own
@@ -43,7 +43,6 @@ impl Node {
             return Vec::new();
         };
         let query = ActiveRequestsQuery { caller, cancel };
-        let body = Bytes::from(wire::encode(&query));
         let own_id = inner.cluster.membership.raft_id();
         let mut others = tokio::task::JoinSet::new();
         for member in inner.cluster.known_members() {
@@ -54,15 +53,9 @@ impl Node {
                 .cluster
                 .endpoint
                 .peer(&member.raft_addr, Some(member.raft_id));
-            let body = body.clone();
-            others.spawn(async move {
-                let reply = peer
-                    .request(kind::ACTIVE_REQUESTS, Priority::Control, body, timeout)
-                    .await;
-                // A stopped node has no clients.
-                let reply = reply.ok().filter(|reply| !reply.is_empty())?;
-                wire::decode::<Vec<ActiveRequestReport>>(&reply).ok()
-            });
+            let query = query.clone();
+            // A stopped node has no clients.
+            others.spawn(async move { call(&peer, &query, timeout).await.ok() });
         }
         let mut requests = inner.report_active_requests(query).await;
         while let Some(joined) = others.join_next().await {

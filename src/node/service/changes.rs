@@ -14,5 +14,5 @@
 mod commits;
 mod events;
 pub(crate) mod feed;
-mod log_page;
+pub(super) mod log_page;
 pub(super) mod retention;

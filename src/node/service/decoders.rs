@@ -9,19 +9,26 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::forward_stream;
-use crate::cluster::progress::{ProgressReport, ProgressWithHealth};
+use super::active_requests::ActiveRequestsQuery;
+use super::changes::log_page::PageRequest;
+use super::forward_stream::{self, ForwardStream};
+use crate::api::call::{Call, CallError, Kind, Request};
+use crate::cluster::progress::ProgressRequest;
 use crate::peers::append_frame;
-use crate::peers::forward::{ForwardedReply, ForwardedRequest};
+use crate::peers::forward::{ForwardedReply, ForwardedRequest, LoadStream};
+use crate::peers::large_results::RowsRequest;
 use crate::peers::snapshot_frame::{self, Pages, ReceiverFrame, SenderFrame};
 use crate::peers::wire::{
-    self, AdoptReply, AdoptRequest, AppendReply, Greeting, GreetingReply, JoinReply, JoinRequest,
-    SnapshotReply, TransferMessage, TransferReply, VoteMessage, VoteReply, WireVote,
+    self, AdoptRequest, AppendReply, AppendStream, Greeting, Heartbeat, JoinRequest, PreVote,
+    SnapshotReply, SnapshotStream, TransferMessage, VoteMessage,
 };
 use crate::store::identity::Identity;
 use crate::store::manifest::Manifest;
-use crate::store::repair::RepairRequest;
+use crate::store::repair::{
+    AppliedIndexRequest, MatchIndexRequest, MissingPagesRequest, PagesRequest,
+};
 use crate::store::spool::{IncomingPages, Spool};
+use transport::{ProtocolVersion, VersionRange};
 use wal::{PageNumber, PageSize};
 
 /// The error of any decoder.
@@ -31,31 +38,62 @@ pub type AnyError = Box<dyn std::error::Error>;
 pub type Decoder = fn(&[u8]) -> Result<Vec<u8>, AnyError>;
 
 /// The decoders of peer messages. The names are also file names in the fuzz corpus.
-pub const MESSAGES: [(&str, Decoder); 21] = [
-    ("append frame", append),
-    ("append reply", message::<AppendReply>),
-    ("vote request", message::<VoteMessage>),
-    ("vote reply", message::<VoteReply>),
-    ("leader vote", message::<WireVote>),
-    ("transfer", message::<TransferMessage>),
-    ("transfer reply", message::<TransferReply>),
-    ("greeting", message::<Greeting>),
-    ("greeting reply", message::<GreetingReply>),
-    ("join request", message::<JoinRequest>),
-    ("join reply", message::<JoinReply>),
-    ("adopt request", message::<AdoptRequest>),
-    ("adopt reply", message::<AdoptReply>),
-    ("forwarded request", message::<ForwardedRequest>),
-    ("forwarded reply", message::<ForwardedReply>),
-    ("repair request", message::<RepairRequest>),
-    ("progress report", message::<Option<ProgressReport>>),
-    ("snapshot reply", message::<SnapshotReply>),
-    ("snapshot receiver frame", |bytes| {
-        Ok(ReceiverFrame::decode(bytes)?.encode())
-    }),
-    ("forwarded writes", writes),
-    ("health", message::<ProgressWithHealth>),
-];
+#[must_use]
+pub fn messages() -> Vec<(String, Decoder)> {
+    let mut all: Vec<(String, Decoder)> = vec![
+        ("append frame".to_owned(), append),
+        ("snapshot receiver frame".to_owned(), |bytes| {
+            Ok(ReceiverFrame::decode(bytes)?.encode())
+        }),
+    ];
+    for kind in (0..=u8::MAX).map_while(Kind::from_byte) {
+        let (name, [request, response]) = (format!("{kind:?}").to_lowercase(), decoders(kind));
+        all.push((format!("{name} request"), request));
+        all.push((format!("{name} response"), response));
+    }
+    all
+}
+
+/// The decoders of a request and of its response.
+fn decoders(kind: Kind) -> [Decoder; 2] {
+    match kind {
+        Kind::Greeting => call::<Greeting>(),
+        Kind::Vote => call::<VoteMessage>(),
+        Kind::PreVote => call::<PreVote>(),
+        Kind::Transfer => call::<TransferMessage>(),
+        Kind::Heartbeat => call::<Heartbeat>(),
+        Kind::Append => [request::<AppendStream>, message::<AppendReply>],
+        Kind::Snapshot => [request::<SnapshotStream>, message::<SnapshotReply>],
+        Kind::Load => [request::<LoadStream>, message::<ForwardedReply>],
+        Kind::Forward => call::<ForwardedRequest>(),
+        Kind::ForwardStream => [request::<ForwardStream>, writes],
+        Kind::ResultRows => call::<RowsRequest>(),
+        Kind::Adopt => call::<AdoptRequest>(),
+        Kind::Join => call::<JoinRequest>(),
+        Kind::Progress => call::<ProgressRequest>(),
+        Kind::AppliedIndex => call::<AppliedIndexRequest>(),
+        Kind::MatchIndex => call::<MatchIndexRequest>(),
+        Kind::MissingPages => call::<MissingPagesRequest>(),
+        Kind::Pages => call::<PagesRequest>(),
+        Kind::LogPage => call::<PageRequest>(),
+        Kind::ActiveRequests => call::<ActiveRequestsQuery>(),
+    }
+}
+
+const VERSION: ProtocolVersion = VersionRange::SUPPORTED.newest();
+
+fn call<C: Call>() -> [Decoder; 2] {
+    let response: Decoder = |bytes| match C::decode_response(bytes, VERSION) {
+        Ok(response) => Ok(C::encode_response(&response, VERSION)),
+        Err(CallError::Rejected(rejection)) => Ok(rejection.encode()),
+        Err(error) => Err(error.into()),
+    };
+    [request::<C>, response]
+}
+
+fn request<R: Request>(bytes: &[u8]) -> Result<Vec<u8>, AnyError> {
+    Ok(R::decode(bytes, VERSION)?.encode(VERSION))
+}
 
 fn message<T: DeserializeOwned + Serialize>(bytes: &[u8]) -> Result<Vec<u8>, AnyError> {
     Ok(wire::encode(&wire::decode::<T>(bytes)?))

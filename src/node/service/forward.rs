@@ -8,12 +8,11 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-
 use super::node::{Inner, Node};
 use super::routing::{NoLeaderPolicy, RequestKey, Route};
 use crate::api::active_requests;
 use crate::api::auth::Credentials;
+use crate::api::call::{CallError, Rejection, call};
 use crate::api::client::Client;
 use crate::api::counters::NodeCounter;
 use crate::api::idempotency_key::IdempotencyKey;
@@ -21,14 +20,13 @@ use crate::api::logins::LoginError;
 use crate::api::outcomes::RequestClass;
 use crate::api::{LeaderError, RequestError, SqlResponse, WriteSummary};
 use crate::peers::forward::{
-    ForwardedReply, ForwardedRequest, Operation, OperationResult, SqlMode, decode_reply,
+    ForwardedReply, ForwardedRequest, Operation, OperationResult, SqlMode,
 };
 use crate::peers::large_results::Ticket;
-use crate::peers::wire::{self, kind};
 use crate::store::reply_cache::CacheLookup;
 use raft::log_id_of;
 use sql::{Reply, Request, StatementResult, Writer};
-use transport::{BoxFuture, Priority, TransportError};
+use transport::{BoxFuture, TransportError};
 
 impl Node {
     /// Runs independent writes in order. A write whose statements fail or are rejected does not
@@ -221,7 +219,6 @@ impl Inner {
 
     /// Forwards a request to the leader and waits for its reply.
     async fn forward(&self, node: u64, addr: &str, forwarded: &ForwardedRequest) -> ForwardedReply {
-        let body = Bytes::from(wire::encode(forwarded));
         let peer = self.cluster.endpoint.peer(addr, Some(node));
         // The leader enforces the timeout. The margin lets its more specific error arrive first.
         let timeout = forwarded.timeout() + REPLY_MARGIN;
@@ -235,11 +232,8 @@ impl Inner {
         };
         let forwarding = async {
             match forwarder {
-                Some(forwarder) => forwarder.request(&peer, node, body, timeout).await,
-                None => {
-                    peer.request(kind::FORWARD, Priority::Data, body, timeout)
-                        .await
-                }
+                Some(forwarder) => forwarder.call(&peer, node, forwarded, timeout).await,
+                None => call(&peer, forwarded, timeout).await,
             }
         };
         let reply = if is_idempotent || has_key {
@@ -255,15 +249,7 @@ impl Inner {
         } else {
             forwarding.await
         };
-        let reply = reply.map_err(|error| classify_transport_error(&error, is_idempotent))?;
-        let result = decode_reply(reply).await.unwrap_or_else(|error| {
-            let error = if is_idempotent {
-                RequestError::Failed(error.to_string())
-            } else {
-                RequestError::Unknown(error.to_string())
-            };
-            Err(error.into())
-        })?;
+        let result = reply.map_err(|error| classify_call_error(error, is_idempotent))??;
         result
             .attach(&self.large_results, &peer, is_idempotent)
             .await
@@ -454,7 +440,19 @@ fn summarize(reply: &Reply) -> WriteSummary {
 
 /// Classifies a transport error: either the request can be routed again, or it fails as not
 /// committed or with an unknown outcome.
-fn classify_transport_error(error: &TransportError, is_idempotent: bool) -> LeaderError {
+fn classify_call_error(error: CallError, is_idempotent: bool) -> LeaderError {
+    let error = match error {
+        CallError::Transport(error) => error,
+        CallError::Decode(error) if is_idempotent => {
+            return RequestError::Failed(error.to_string()).into();
+        }
+        CallError::Decode(error) => return RequestError::Unknown(error.to_string()).into(),
+        CallError::Rejected(Rejection::Malformed(reason)) => {
+            return RequestError::InvalidInput(reason).into();
+        }
+        // The peer has not started the request.
+        CallError::Rejected(_) => return LeaderError::NotLeader,
+    };
     if let TransportError::TooLong { bytes_max, .. } = error {
         let what = format!(
             "requests over {bytes_max} bytes cannot be forwarded; send the request to the leader"

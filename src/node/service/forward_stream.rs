@@ -26,13 +26,19 @@ use futures_util::StreamExt as _;
 use futures_util::future::{AbortHandle, abortable};
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::yield_now;
 
 use super::peer_error::PeerError;
+use crate::api::call::{Call, CallError, open, receive as decode_response, request};
 use crate::api::client::ClientKey;
-use crate::peers::wire::kind;
-use transport::{FrameReader, FrameWriter, Peer, Priority, TransportError};
+use transport::{FrameReader, FrameWriter, Peer, ProtocolVersion, TransportError};
+
+/// Opens the stream.
+#[derive(Debug, Deserialize, Serialize)]
+pub(super) struct ForwardStream;
+request!(ForwardStream, Data, ForwardStream);
 
 /// A write's number and its request or reply body. An item without a body cancels the write.
 pub(super) type Item = (u64, Option<Bytes>);
@@ -57,6 +63,8 @@ pub(crate) struct WriteForwarder {
 struct LeaderStream {
     node: u64,
     addr: String,
+    /// The version in which the writes are encoded.
+    version: ProtocolVersion,
     commands: mpsc::UnboundedSender<Command>,
     numbers: Arc<AtomicU64>,
     permits: Arc<Semaphore>,
@@ -99,20 +107,42 @@ impl Claim {
 }
 
 impl WriteForwarder {
-    /// Forwards a write. Equivalent to [`Peer::request`] with kind `FORWARD`.
-    pub(crate) async fn request(
+    /// Forwards a write. Equivalent to [`crate::api::call::call`].
+    pub(crate) async fn call<C: Call>(
         &self,
         peer: &Peer,
         node: u64,
+        request: &C,
+        timeout: Duration,
+    ) -> Result<C::Response, CallError> {
+        let version = peer.version();
+        let body = Bytes::from(request.encode(version));
+        // A large write would delay the others on the shared stream.
+        let (response, version) = if body.len() > BODY_BYTES_MAX {
+            let body = |used| match used == version {
+                true => body,
+                false => request.encode(used).into(),
+            };
+            peer.request_with(C::KIND as u8, C::PRIORITY, body, timeout)
+                .await?
+        } else {
+            (
+                self.request(peer, node, version, body, timeout).await?,
+                version,
+            )
+        };
+        decode_response::<C>(response, version).await
+    }
+
+    async fn request(
+        &self,
+        peer: &Peer,
+        node: u64,
+        version: ProtocolVersion,
         body: Bytes,
         timeout: Duration,
     ) -> Result<Bytes, TransportError> {
-        // A large write would delay the others on the shared stream.
-        if body.len() > BODY_BYTES_MAX {
-            let request = peer.request(kind::FORWARD, Priority::Data, body, timeout);
-            return request.await;
-        }
-        let stream = self.stream(peer, node);
+        let stream = self.stream(peer, node, version);
         let claim = Claim::default();
         let exchange = async {
             let share = self.share(ClientKey::current());
@@ -165,19 +195,21 @@ impl WriteForwarder {
 
     /// Returns the stream to `node`, opening it if necessary. The stream to a previous leader
     /// closes once its outstanding writes are done.
-    fn stream(&self, peer: &Peer, node: u64) -> LeaderStream {
+    fn stream(&self, peer: &Peer, node: u64, version: ProtocolVersion) -> LeaderStream {
         let mut stream = self.stream.lock();
         let is_same = |stream: &&LeaderStream| {
-            stream.node == node && stream.addr == peer.addr() && !stream.commands.is_closed()
+            (stream.node, &*stream.addr, stream.version) == (node, peer.addr(), version)
+                && !stream.commands.is_closed()
         };
         if let Some(stream) = stream.as_ref().filter(is_same) {
             return stream.clone();
         }
         let (commands, receiver) = mpsc::unbounded_channel();
-        tokio::spawn(run_stream(peer.clone(), receiver));
+        tokio::spawn(run_stream(peer.clone(), version, receiver));
         let fresh = LeaderStream {
             node,
             addr: peer.addr().to_owned(),
+            version,
             commands,
             numbers: Arc::default(),
             permits: Arc::new(Semaphore::new(WRITES_MAX)),
@@ -208,11 +240,16 @@ impl Drop for CancelOnDrop<'_> {
 type Waiters = Mutex<HashMap<u64, ReplySender>>;
 
 /// Drives a stream until it fails or all its handles are dropped.
-async fn run_stream(peer: Peer, mut commands: mpsc::UnboundedReceiver<Command>) {
+async fn run_stream(
+    peer: Peer,
+    version: ProtocolVersion,
+    mut commands: mpsc::UnboundedReceiver<Command>,
+) {
     let waiters = Waiters::default();
-    let opened = peer.open_stream(kind::FORWARD_STREAM, Priority::Data, Bytes::new());
-    let error = match opened.await {
-        Ok((writer, reader)) => tokio::select! {
+    let error = match open(&peer, &ForwardStream).await {
+        // The writes were encoded before the connection existed. Their retries use its version.
+        Ok((_, _, used)) if used != version => closed(&peer, "the protocol version has changed"),
+        Ok((writer, reader, _)) => tokio::select! {
             error = send(&peer, &mut commands, writer, &waiters) => error,
             error = receive(&peer, reader, &waiters) => error,
         },
@@ -480,7 +517,13 @@ mod tests {
             .to_string();
         let (endpoint, forwarder) = (endpoint(1), WriteForwarder::default());
         let peer = endpoint.peer(&addr, Some(2));
-        let reply = forwarder.request(&peer, 2, Bytes::from_static(b"write"), SHORT);
+        let reply = forwarder.request(
+            &peer,
+            2,
+            peer.version(),
+            Bytes::from_static(b"write"),
+            SHORT,
+        );
         let error = reply.await.expect_err("the peer is unreachable");
         assert!(error.nothing_was_delivered(), "{error}");
     }
@@ -515,7 +558,13 @@ mod tests {
         let peer = endpoint.peer(&leader.local_addr().to_string(), Some(2));
         peer.connect().await.expect("the handshake succeeds");
         let forwarder = WriteForwarder::default();
-        let reply = forwarder.request(&peer, 2, Bytes::from_static(b"write"), 10 * SHORT);
+        let reply = forwarder.request(
+            &peer,
+            2,
+            peer.version(),
+            Bytes::from_static(b"write"),
+            10 * SHORT,
+        );
         let error = reply.await.expect_err("the leader never replies");
         assert!(!error.nothing_was_delivered(), "{error}");
     }
@@ -531,7 +580,7 @@ mod tests {
             to: Some(3),
         });
         let forwarder = WriteForwarder::default();
-        let reply = forwarder.request(&peer, 3, Bytes::from_static(b"write"), LONG);
+        let reply = forwarder.request(&peer, 3, peer.version(), Bytes::from_static(b"write"), LONG);
         let error = reply.await.expect_err("the leader has no such replica");
         assert!(error.nothing_was_delivered(), "{error}");
     }

@@ -1,43 +1,48 @@
 //! Serves the requests and streams that this node receives from its peers.
 
+use std::future::ready;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures_util::{StreamExt as _, pin_mut, stream};
+use futures_util::{FutureExt as _, StreamExt as _, pin_mut, stream};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, TransferLeaderRequest,
     VoteRequest,
 };
 use tokio::sync::mpsc;
 
-use super::forward_stream;
+use super::changes::log_page::{LogPage, PageRequest};
+use super::forward_stream::{self, ForwardStream};
 use super::install_snapshot::install;
 use super::node::Inner;
 use super::peer_error::PeerError;
 use super::slot::Slot;
-use crate::api::LeaderError;
 use crate::api::RequestError;
 use crate::api::auth::Permission;
 use crate::api::blocking::blocking;
+use crate::api::call::{Call as _, Incoming, Kind, Rejection};
 use crate::api::counters::{Counters, NodeCounter};
+use crate::api::health_report::HealthReport;
 use crate::cluster::join_auth::JoinAuthorizer;
 use crate::cluster::membership::Membership;
-use crate::cluster::progress::{ProgressWithHealth, purge_request};
+use crate::cluster::progress::{ProgressReport, ProgressRequest};
 use crate::peers::append_frame;
-use crate::peers::forward::{ForwardedReply, ForwardedRequest, Operation, SqlMode, encode_reply};
+use crate::peers::forward::{
+    ForwardedReply, ForwardedRequest, LoadStream, Operation, SqlMode, encode_reply,
+};
 use crate::peers::snapshot_error::SnapshotReceiveError;
 use crate::peers::snapshot_frame::ReceiverFrame;
 use crate::peers::snapshot_receiver::SnapshotReceiver;
 use crate::peers::transfers::Transfer;
 use crate::peers::wire::{
-    self, AdoptReply, AdoptRequest, AppendReply, Greeting, GreetingReply, JoinReply, JoinRequest,
-    TransferMessage, TransferReply, VoteMessage, VoteReply, VoteResult, WireVote, kind,
+    self, AdoptRequest, AppendReply, AppendStream, Greeting, GreetingReply, Heartbeat, JoinReply,
+    JoinRequest, PreVote, SnapshotStream, TransferMessage, VoteMessage, VoteResult, WireVote,
 };
 use crate::store::hash_chain::HashConflict;
 use crate::store::manifest::Manifest;
 use crate::store::members::leader_addr;
-use crate::store::repair::RepairRequest;
+use crate::store::repair::{AppliedIndexRequest, Repairs};
 use raft::{TypeConfig, Vote, log_id_of};
 use transport::{BoxFuture, FRAME_BYTES_MAX, FrameReader, FrameWriter, Handler, PeerReplica};
 
@@ -54,18 +59,8 @@ impl Handler for Shared {
     fn request(&self, peer: PeerReplica, kind: u8, body: Bytes) -> BoxFuture<'static, Bytes> {
         let peers = Arc::clone(&self.0);
         Box::pin(async move {
-            match peers.serve_request(&peer, kind, body).await {
-                Ok(reply) => Bytes::from(reply),
-                // A peer that has just started sends requests too early, and retries them.
-                Err(error) if peer.host.cluster.is_none() => {
-                    tracing::debug!(peer = %peer.host.addr, kind, %error, "rejected a peer's request");
-                    Bytes::new()
-                }
-                Err(error) => {
-                    tracing::warn!(peer = %peer.host.addr, kind, %error, "rejected a peer's request");
-                    Bytes::new()
-                }
-            }
+            let served = async { peers.serve_call(&peer, admit(&peer, kind, body)?).await };
+            Bytes::from(respond(&peer, kind, served.await))
         })
     }
 
@@ -79,32 +74,13 @@ impl Handler for Shared {
     ) -> BoxFuture<'static, ()> {
         let peers = Arc::clone(&self.0);
         Box::pin(async move {
-            let outcome = match (kind, peer.host.cluster, peers.slot.get()) {
-                (kind::APPEND, Some(_), Some(inner)) => append(&inner, peer, frames, replies).await,
-                (kind::SNAPSHOT, Some(_), Some(inner)) => {
-                    receive_snapshot(&inner, &peer, &first, frames, replies).await
-                }
-                (kind::LOAD, Some(_), Some(inner)) => {
-                    receive_load(&inner, &first, frames, replies).await
-                }
-                (kind::FORWARD_STREAM, Some(_), Some(_)) => {
-                    forward_stream::serve(frames, replies, |body| {
-                        let peers = Arc::clone(&peers);
-                        async move {
-                            match wire::decode(&body) {
-                                Ok(forwarded) => peers.serve_forwarded(forwarded).await,
-                                Err(error) => {
-                                    rejection(RequestError::InvalidInput(error.to_string()))
-                                }
-                            }
-                        }
-                    })
-                    .await
-                }
-                _ => Err(PeerError::StreamRejected),
+            let served = async {
+                let request = admit(&peer, kind, first)?;
+                serve_stream(&peers, peer, request, frames, replies).await
             };
-            if let Err(error) = outcome {
-                tracing::debug!(peer = %peer.host.addr, kind, %error, "a peer's stream ended early");
+            if let Err(error) = served.await {
+                let peer = peer.host.addr;
+                tracing::debug!(%peer, kind, %error, "a peer's stream ended early");
             }
         })
     }
@@ -113,145 +89,176 @@ impl Handler for Shared {
 /// Implements the transport's [`Handler`], whose futures must own their state.
 pub(crate) struct Shared(pub(crate) Arc<Peers>);
 
+/// Rejects a request of an unknown kind, or of one that the peer may not send yet.
+fn admit(peer: &PeerReplica, kind: u8, body: Bytes) -> Result<Incoming, Rejection> {
+    let kind = Kind::from_byte(kind).ok_or(Rejection::UnknownKind)?;
+    if peer.host.cluster.is_none() && !kind.is_served_without_cluster() {
+        return Err(Rejection::NoCluster);
+    }
+    let version = peer.host.version;
+    Ok(Incoming {
+        kind,
+        version,
+        body,
+    })
+}
+
+/// Returns the encoded response to a call, and logs a rejection.
+fn respond(peer: &PeerReplica, kind: u8, served: Result<Vec<u8>, Rejection>) -> Vec<u8> {
+    served.unwrap_or_else(|error| {
+        // A peer that has just started sends requests too early, and retries them.
+        let is_routine = peer.host.cluster.is_none()
+            || matches!(error, Rejection::NotRunning | Rejection::Declined(_));
+        let peer = peer.host.addr;
+        if is_routine {
+            tracing::debug!(%peer, kind, %error, "rejected a peer's request");
+        } else {
+            tracing::warn!(%peer, kind, %error, "rejected a peer's request");
+        }
+        error.encode()
+    })
+}
+
+async fn serve_stream(
+    peers: &Arc<Peers>,
+    peer: PeerReplica,
+    request: Incoming,
+    frames: FrameReader,
+    replies: FrameWriter,
+) -> Result<(), PeerError> {
+    let inner = peers.inner()?;
+    match request.kind {
+        Kind::Append => {
+            let AppendStream = request.decode()?;
+            append(&inner, peer, frames, replies).await
+        }
+        Kind::Snapshot => receive_snapshot(&inner, &peer, request.decode()?, frames, replies).await,
+        Kind::Load => receive_load(&inner, request.decode()?, frames, replies).await,
+        Kind::ForwardStream => {
+            // Each write looks the node up again, so that an idle stream does not keep it alive.
+            drop(inner);
+            let (kind, version) = (Kind::Forward, request.version);
+            let (ForwardStream, peer) = (request.decode()?, &peer);
+            let serve = move |body| async move {
+                let served = peers.serve_forwarded(Incoming {
+                    kind,
+                    version,
+                    body,
+                });
+                respond(peer, kind as u8, served.await)
+            };
+            forward_stream::serve(frames, replies, serve).await
+        }
+        _ => Err(Rejection::UnknownKind.into()),
+    }
+}
+
 impl Peers {
-    fn inner(&self) -> Result<Arc<Inner>, PeerError> {
-        self.slot.get().ok_or(PeerError::Starting)
+    fn inner(&self) -> Result<Arc<Inner>, Rejection> {
+        self.slot.get().ok_or(Rejection::NotRunning)
     }
 
-    async fn serve_request(
+    /// Serves a call. The parameter of each handler determines the request's type.
+    async fn serve_call(&self, peer: &PeerReplica, call: Incoming) -> Result<Vec<u8>, Rejection> {
+        match call.kind {
+            Kind::Greeting => call.serve(|it| self.handle_greeting(it)).await,
+            Kind::Adopt => call.serve(|it| self.adopt(peer, it)).await,
+            Kind::Join => call.serve(|it| self.join(peer, it)).await,
+            Kind::Vote => call.serve(|it| self.vote(peer, it, false)).await,
+            Kind::PreVote => call.serve(|PreVote(it)| self.vote(peer, it, true)).await,
+            Kind::Transfer => call.serve(|it| self.transfer(peer, it)).await,
+            Kind::Heartbeat => call.serve(|it| self.heartbeat(peer, it)).await,
+            Kind::Forward => self.serve_forwarded(call).await,
+            Kind::Progress => call.serve(|it| progress(self.inner(), it)).await,
+            Kind::LogPage => call.serve(|it| log_page(self.inner(), it)).await,
+            Kind::MatchIndex => {
+                let node = self.inner()?;
+                call.serve(|it| ready(Ok(Repairs::match_index(&node.cluster.raft, it))))
+                    .await
+            }
+            Kind::MissingPages => {
+                call.serve(|it| self.repair(Repairs::missing_pages, it))
+                    .await
+            }
+            Kind::Pages => {
+                call.serve(|it| self.repair(Repairs::matching_pages, it))
+                    .await
+            }
+            Kind::AppliedIndex => {
+                let applied = self.inner()?.cluster.applied_state.positions().index();
+                call.serve(|AppliedIndexRequest| ready(Ok(applied))).await
+            }
+            Kind::ResultRows => {
+                let node = self.inner()?;
+                call.serve(|it| node.large_results.serve(it).map(Ok)).await
+            }
+            Kind::ActiveRequests => {
+                let node = self.inner()?;
+                call.serve(|it| node.report_active_requests(it).map(Ok))
+                    .await
+            }
+            Kind::Append | Kind::Snapshot | Kind::Load | Kind::ForwardStream => {
+                Err(Rejection::UnknownKind)
+            }
+        }
+    }
+
+    /// Serves a request of page repair, which may block.
+    async fn repair<Q: Send + 'static, A: Send + 'static>(
         &self,
-        peer: &PeerReplica,
-        kind: u8,
-        body: Bytes,
-    ) -> Result<Vec<u8>, PeerError> {
-        match kind {
-            kind::GREETING => {
-                let greeting: Greeting = wire::decode(&body)?;
-                self.counters.count(NodeCounter::GreetingsReceived);
-                return Ok(wire::encode(&self.handle_greeting(&greeting).await));
-            }
-            kind::ADOPT => {
-                let adoption: AdoptRequest = wire::decode(&body)?;
-                let caller = adoption.caller.as_ref();
-                let addr = peer.host.addr.to_string();
-                let admitted = self.gate.admit(&addr, caller, &[Permission::Join]).await;
-                let adopt = |()| to_wire(self.membership.adopt(adoption.cluster));
-                let adopted: AdoptReply = to_wire(admitted).and_then(adopt);
-                return Ok(wire::encode(&adopted));
-            }
-            _ if peer.host.cluster.is_none() => return Err(PeerError::NoCluster),
-            _ => {}
-        }
-        self.serve_member_request(peer, kind, body).await
-    }
-
-    /// Serves the requests that are accepted only from a peer that belongs to a cluster.
-    async fn serve_member_request(
-        &self,
-        peer: &PeerReplica,
-        kind: u8,
-        body: Bytes,
-    ) -> Result<Vec<u8>, PeerError> {
-        match kind {
-            kind::VOTE | kind::PRE_VOTE => {
-                let message: VoteMessage = wire::decode(&body)?;
-                let last = message.last_log_id.map(Into::into);
-                let Some(inner) = self.slot.get() else {
-                    return Ok(wire::encode(&VoteReply::None));
-                };
-                match inner
-                    .validator
-                    .candidate(&inner.cluster, peer, &message.vote.into(), last)
-                {
-                    Ok(()) => Ok(wire::encode(&Self::vote(&inner, kind, message).await)),
-                    Err(_) => Ok(REJECTED),
-                }
-            }
-            kind::TRANSFER => {
-                let message: TransferMessage = wire::decode(&body)?;
-                Ok(wire::encode(&self.transfer(peer, message).await))
-            }
-            kind::HEARTBEAT => Ok(wire::encode(&self.heartbeat(peer, &body).await?)),
-            kind::FORWARD => {
-                let forwarded = wire::decode(&body)?;
-                drop(body);
-                Ok(self.serve_forwarded(forwarded).await)
-            }
-            kind::RESULT_ROWS => {
-                let (request, inner) = (wire::decode(&body)?, self.inner()?);
-                Ok(inner.large_results.serve(request).await)
-            }
-            kind::PROGRESS => Ok(self.progress(&body).await),
-            kind::LOG_PAGE => {
-                let (request, inner) = (wire::decode(&body)?, self.inner()?);
-                let page = blocking(move || inner.read_log_page(request)).await;
-                Ok(page.map_or(REJECTED, |page| wire::encode(&page)))
-            }
-            kind::ACTIVE_REQUESTS => {
-                let inner = self.inner()?;
-                Ok(wire::encode(
-                    &inner.report_active_requests(wire::decode(&body)?).await,
-                ))
-            }
-            kind::PAGES => {
-                let wanted: RepairRequest = wire::decode(&body)?;
-                let inner = self.inner()?;
-                Ok(
-                    blocking(move || inner.cluster.repairs.serve(&inner.cluster.raft, &wanted))
-                        .await,
-                )
-            }
-            kind::JOIN => {
-                let joining: JoinRequest = wire::decode(&body)?;
-                self.counters.count(NodeCounter::JoinsReceived);
-                if joining.raft_id != peer.raft_id {
-                    return Err(PeerError::JoinIdMismatch);
-                }
-                Ok(wire::encode(&self.handle_join(joining).await))
-            }
-            _ => Err(PeerError::UnknownKind),
-        }
-    }
-
-    /// This node's progress and health.
-    async fn progress(&self, body: &[u8]) -> Vec<u8> {
-        let inner = self.slot.get();
-        if let Some(inner) = &inner {
-            if let Some(needed_bytes) = purge_request(body) {
-                inner.cluster.disk_space.purge_for(needed_bytes).await;
-            }
-            inner.cluster.disk_space.refresh().await;
-        }
-        let reply: ProgressWithHealth =
-            inner.map(|it| (it.cluster.progress_report(), it.health_report()));
-        wire::encode(&reply)
+        serve: fn(&Repairs, Q) -> A,
+        request: Q,
+    ) -> Result<A, Rejection> {
+        let repairs = Arc::clone(&self.inner()?.cluster.repairs);
+        Ok(blocking(move || serve(&repairs, request)).await)
     }
 
     /// Serves a forwarded request and encodes the reply, or an error if the reply exceeds a frame.
-    async fn serve_forwarded(&self, forwarded: ForwardedRequest) -> Vec<u8> {
+    async fn serve_forwarded(&self, call: Incoming) -> Result<Vec<u8>, Rejection> {
+        let version = call.version;
+        let forwarded: ForwardedRequest = call.decode()?;
         let is_idempotent = forwarded.work.is_idempotent();
         if let Operation::Run { mode, .. } = &forwarded.work {
             self.counters.count(received(*mode));
         }
-        let result: ForwardedReply = match self.slot.get() {
-            Some(inner) => inner.serve_forwarded(forwarded).await,
-            None => Err(LeaderError::NotLeader),
-        };
-        let bytes_max = FRAME_BYTES_MAX as usize - forward_stream::OVERHEAD_BYTES;
-        if let Some(reply) = encode_reply(result, bytes_max).await {
-            return reply;
+        let result: ForwardedReply = self.inner()?.serve_forwarded(forwarded).await;
+        let reply = encode_reply(result, version).await;
+        if reply.len() <= FRAME_BYTES_MAX as usize - forward_stream::OVERHEAD_BYTES {
+            return Ok(reply);
         }
         let reason = "too many results to forward; send the request to the leader".to_owned();
-        rejection(if is_idempotent {
+        let error = if is_idempotent {
             RequestError::Overloaded(reason)
         } else {
             RequestError::Unknown(reason)
-        })
+        };
+        Ok(ForwardedRequest::encode_response(
+            &Err(error.into()),
+            version,
+        ))
+    }
+
+    async fn adopt(&self, peer: &PeerReplica, request: AdoptRequest) -> Result<(), Rejection> {
+        let (addr, caller) = (peer.host.addr.to_string(), request.caller.as_ref());
+        let admitted = self.gate.admit(&addr, caller, &[Permission::Join]).await;
+        admitted.map_err(Rejection::declined)?;
+        self.membership
+            .adopt(request.cluster)
+            .map_err(Rejection::declined)
+    }
+
+    async fn join(&self, peer: &PeerReplica, joining: JoinRequest) -> Result<JoinReply, Rejection> {
+        self.counters.count(NodeCounter::JoinsReceived);
+        if joining.raft_id != peer.raft_id {
+            return Err(Rejection::WrongSender);
+        }
+        Ok(self.handle_join(joining).await)
     }
 
     /// Replies to a greeting. A peer needs the `join` permission only if it wants to bootstrap a
     /// cluster with this node.
-    async fn handle_greeting(&self, greeting: &Greeting) -> GreetingReply {
+    async fn handle_greeting(&self, greeting: Greeting) -> Result<GreetingReply, Rejection> {
+        self.counters.count(NodeCounter::GreetingsReceived);
         let rejected = if greeting.bootstrap_expect > 0 {
             let addr = &greeting.member.raft_addr;
             let caller = greeting.caller.as_ref();
@@ -261,11 +268,11 @@ impl Peers {
         } else {
             None
         };
-        GreetingReply {
+        Ok(GreetingReply {
             leader: self.slot.get().and_then(|it| leader_addr(&it.cluster.raft)),
             catch_up: self.snapshots.transfers.catch_up(),
-            ..self.membership.handle_greeting(greeting, rejected)
-        }
+            ..self.membership.handle_greeting(&greeting, rejected)
+        })
     }
 
     /// Handles a join request. Only the leader adds members, and only its credential store applies.
@@ -306,45 +313,56 @@ impl Peers {
         Arc::clone(member_changes).handle_join(joining).await
     }
 
-    async fn vote(inner: &Inner, kind: u8, message: VoteMessage) -> VoteReply {
+    async fn vote(
+        &self,
+        peer: &PeerReplica,
+        message: VoteMessage,
+        is_pre_vote: bool,
+    ) -> Result<VoteResult, Rejection> {
+        let (vote, last) = (message.vote.into(), message.last_log_id.map(Into::into));
+        let inner = self.inner()?;
+        let validated = inner.validator.candidate(&inner.cluster, peer, &vote, last);
+        validated.map_err(Rejection::declined)?;
         let raft = &inner.cluster.raft;
         // A pre-vote would promise a vote that this node cannot store.
         if inner.cluster.health.disk.is_log_hung() {
-            return None;
+            return Err(Rejection::declined("the node's disk is hung"));
         }
-        let mut request: VoteRequest<TypeConfig> =
-            VoteRequest::new(message.vote.into(), message.last_log_id.map(Into::into));
+        let mut request: VoteRequest<TypeConfig> = VoteRequest::new(vote, last);
         request.leadership_transfer = message.leadership_transfer;
-        let result = if kind == kind::VOTE {
-            raft.vote(request).await
-        } else {
+        let result = if is_pre_vote {
             raft.pre_vote(request).await
+        } else {
+            raft.vote(request).await
         };
-        let result = result.ok()?;
-        Some(VoteResult {
+        let result = result.map_err(|_| Rejection::NotRunning)?;
+        Ok(VoteResult {
             vote: result.vote.into(),
             granted: result.vote_granted,
             last_log_id: result.last_log_id.map(Into::into),
         })
     }
 
-    async fn transfer(&self, peer: &PeerReplica, message: TransferMessage) -> TransferReply {
-        let inner = self.slot.get().ok_or("Raft is not running on this node")?;
-        inner
+    async fn transfer(
+        &self,
+        peer: &PeerReplica,
+        message: TransferMessage,
+    ) -> Result<(), Rejection> {
+        let inner = self.inner()?;
+        let validated = inner
             .validator
-            .leader(&inner.cluster, peer, &message.from.into())
-            .map_err(|error| error.to_string())?;
+            .leader(&inner.cluster, peer, &message.from.into());
+        validated.map_err(Rejection::declined)?;
         inner.cluster.contact.record_transfer();
         if let Some(reason) = inner.cluster.health.disk.describe() {
-            return Err(reason);
+            return Err(Rejection::Declined(reason));
         }
         let last = message.last_log_id.map(Into::into);
         let request = TransferLeaderRequest::new(message.from.into(), message.to, last);
-        match inner.cluster.raft.handle_transfer_leader(request).await {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(rejected)) => Err(rejected.to_string()),
-            Err(fatal) => Err(fatal.to_string()),
-        }
+        let transferred = inner.cluster.raft.handle_transfer_leader(request).await;
+        transferred
+            .map_err(Rejection::declined)?
+            .map_err(Rejection::declined)
     }
 
     /// Decodes and validates an append or heartbeat frame. Returns the reply to send instead if the
@@ -379,11 +397,15 @@ impl Peers {
         Ok(request)
     }
 
-    async fn heartbeat(&self, peer: &PeerReplica, body: &Bytes) -> Result<AppendReply, PeerError> {
+    async fn heartbeat(
+        &self,
+        peer: &PeerReplica,
+        Heartbeat(frame): Heartbeat,
+    ) -> Result<AppendReply, Rejection> {
         let Some(inner) = self.slot.get() else {
             return Ok(AppendReply::Stopped);
         };
-        let request = match Self::validate_append(&inner, peer, body).await {
+        let request = match Self::validate_append(&inner, peer, &frame.0.into()).await {
             Ok(request) => request,
             Err(reply) => return Ok(reply),
         };
@@ -398,13 +420,33 @@ impl Peers {
                 AppendReply::Matching(upto.map(Into::into))
             }
             AppendEntriesResponse::Conflict => {
-                AppendReply::Conflict(prev.ok_or(PeerError::ConflictWithoutLogId)?.into())
+                let invalid = || Rejection::declined("log conflict without a previous log id");
+                AppendReply::Conflict(prev.ok_or_else(invalid)?.into())
             }
             AppendEntriesResponse::HigherVote(vote) => AppendReply::HigherVote(vote.into()),
         };
         message.accepted(&inner, reply);
         Ok(reply)
     }
+}
+
+async fn progress(
+    node: Result<Arc<Inner>, Rejection>,
+    request: ProgressRequest,
+) -> Result<(ProgressReport, HealthReport), Rejection> {
+    let node = node?;
+    if let Some(needed_bytes) = request.purge_bytes {
+        node.cluster.disk_space.purge_for(needed_bytes).await;
+    }
+    node.cluster.disk_space.refresh().await;
+    Ok((node.cluster.progress_report(), node.health_report()))
+}
+
+async fn log_page(
+    node: Result<Arc<Inner>, Rejection>,
+    request: PageRequest,
+) -> Result<LogPage, Rejection> {
+    blocking(move || node?.read_log_page(request).map_err(Rejection::declined)).await
 }
 
 /// The arrival time of a leader's message and the commit index that it carries.
@@ -506,11 +548,10 @@ async fn append(
 async fn receive_snapshot(
     inner: &Inner,
     peer: &PeerReplica,
-    first: &Bytes,
+    SnapshotStream(vote): SnapshotStream,
     mut frames: FrameReader,
     mut replies: FrameWriter,
 ) -> Result<(), PeerError> {
-    let vote: WireVote = wire::decode(first)?;
     let transfer = inner.snapshots.transfers.begin(peer.raft_id, false);
     let vote = vote.into();
     let reply = receive_and_install(inner, peer, vote, &transfer, &mut frames, &mut replies).await;
@@ -552,25 +593,15 @@ async fn receive_and_install(
 /// Serves a load that another node forwards on behalf of its client.
 async fn receive_load(
     inner: &Arc<Inner>,
-    first: &Bytes,
+    LoadStream(forwarded): LoadStream,
     frames: FrameReader,
     mut replies: FrameWriter,
 ) -> Result<(), PeerError> {
-    let forwarded = wire::decode(first)?;
     let reply = Arc::clone(inner).receive_load(forwarded, frames).await?;
     replies.send(&wire::encode(&reply), &[]).await?;
     replies.finish();
     Ok(())
 }
-
-/// Encodes an error as the reply to a forwarded request.
-fn rejection(error: RequestError) -> Vec<u8> {
-    let result: ForwardedReply = Err(LeaderError::Rejected(error));
-    wire::encode(&result)
-}
-
-/// The reply to a rejected request of any kind. No valid message is empty.
-const REJECTED: Vec<u8> = Vec::new();
 
 /// Converts an error to the text that a reply carries on the wire.
 fn to_wire<T>(result: Result<T, impl std::error::Error>) -> Result<T, String> {

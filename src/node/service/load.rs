@@ -25,11 +25,14 @@ use super::routing::{NoLeaderPolicy, RequestKey, Route};
 use crate::api::LeaderError;
 use crate::api::auth::{Credentials, Permission};
 use crate::api::blocking::blocking;
+use crate::api::call::open;
 use crate::api::client;
 use crate::api::idempotency_key::IdempotencyKey;
 use crate::api::{LoadOptions, RequestError, SqlResponse};
-use crate::peers::forward::{ForwardedReply, ForwardedRequest, Operation, OperationResult};
-use crate::peers::wire::{self, kind};
+use crate::peers::forward::{
+    ForwardedReply, ForwardedRequest, LoadStream, Operation, OperationResult,
+};
+use crate::peers::wire;
 use crate::store::disk_space::reserve;
 use crate::store::reply_cache::CacheLookup;
 use crate::store::scratch::free_bytes;
@@ -39,7 +42,7 @@ use crate::store::writer_thread::LoadKind;
 use raft::LeaderId;
 use sql::{Reply, RequestKind, StatementResult, Value};
 use transport::BoxFuture;
-use transport::{FrameReader, FrameWriter, Priority};
+use transport::{FrameReader, FrameWriter, TransportError};
 use wal::Settings;
 
 /// Why a node is not the leader of a single-node cluster. rqlite defines the messages of the first
@@ -272,9 +275,8 @@ impl Inner {
         forwarded: &ForwardedRequest,
     ) -> ForwardedReply {
         let peer = self.cluster.endpoint.peer(addr, Some(node));
-        let first = Bytes::from(wire::encode(forwarded));
-        let opened = peer.open_stream(kind::LOAD, Priority::Bulk, first).await;
-        let Ok((writer, mut replies)) = opened else {
+        let opened = open(&peer, &LoadStream(forwarded.clone())).await;
+        let Ok((writer, mut replies, _)) = opened else {
             return Err(LeaderError::NotLeader);
         };
         let is_sent = send(writer, upload).await.map_err(|error| {
@@ -288,7 +290,9 @@ impl Inner {
         let reply = tokio::time::timeout(total_timeout, replies.next()).await;
         let reply = match (reply, is_sent) {
             (Ok(Ok(Some(reply))), _) => reply,
-            (_, Err(())) => return Err(LeaderError::NotLeader),
+            (_, Err(())) | (Ok(Err(TransportError::StreamRejected { .. })), _) => {
+                return Err(LeaderError::NotLeader);
+            }
             (Ok(Err(error)), Ok(())) => {
                 let reason = format!("the leader did not reply: {error}");
                 return Err(LeaderError::Rejected(RequestError::Unknown(reason)));

@@ -8,19 +8,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::join_all;
 
+use crate::api::call::call;
 use crate::api::{LeaderError, MemberStatus, RequestError};
 use crate::cluster::Cluster;
 use crate::peers::forward::{
-    ForwardedReply, ForwardedRequest, Operation, OperationResult, SettingsReply, SettingsRequest,
+    ForwardedRequest, Operation, OperationResult, SettingsReply, SettingsRequest,
 };
-use crate::peers::wire::{self, kind};
 use crate::store::settings::{Change, SettingsStore};
 use crate::store::write::{Leadership, WriteQueue};
 use sql::{Request, RequestKind};
-use transport::Priority;
 use wal::SessionSecret;
 
 /// Commits changes of the settings while this node is the leader.
@@ -198,9 +196,7 @@ impl SettingsLeader {
         let peer = (self.cluster.endpoint).peer(&member.raft_addr, Some(member.raft_id));
         let work = Operation::Settings(SettingsRequest::Report);
         let request = ForwardedRequest::new(work, PEER_TIMEOUT, None);
-        let body = Bytes::from(wire::encode(&request));
-        let reply = peer.request(kind::FORWARD, Priority::Control, body, PEER_TIMEOUT);
-        match wire::decode_reply::<ForwardedReply>(reply.await) {
+        match call(&peer, &request, PEER_TIMEOUT).await {
             Ok(Ok(OperationResult::Settings(report))) => Some(report),
             _ => None,
         }

@@ -10,7 +10,6 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
-use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver as _;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -22,7 +21,7 @@ use super::page_history::Images;
 use super::page_history::logged_images;
 use super::snapshot::{REPAIR_POLL_INTERVAL, REPAIR_WAIT_TIMEOUT};
 use crate::api::blocking::blocking;
-use crate::api::message::{self, kind};
+use crate::api::call::{Blob, CallError, call, request};
 use crate::api::options::NodeOptions;
 use crate::api::{RepairStatus, RequestError};
 use crate::store::Raft;
@@ -30,7 +29,7 @@ use pages::{
     CorruptPage, PageCheck, PageHashes, PageLocation, RepairState, ScrubProgress, StartLock,
 };
 use raft::log::Log;
-use transport::{Endpoint, Priority, TransportError};
+use transport::Endpoint;
 use wal::{PageHash, PageNumber, PageSize};
 
 /// Fetches and serves copies of corrupt pages. Usable before the database is open.
@@ -55,21 +54,32 @@ pub(crate) struct ScrubState {
     pub(crate) completed: Option<SystemTime>,
 }
 
-/// A request to a peer about its pages or log position. Integers in replies are little-endian.
+/// Requests the peer's applied index.
 #[derive(Debug, Deserialize, Serialize)]
-pub(crate) enum RepairRequest {
-    /// Requests the peer's applied index. The reply is a u64.
-    Applied,
-    /// Asks which of these (page number, hash) pairs the peer does not have. The reply is a list of
-    /// u32 page numbers.
-    Missing(Vec<(u32, u128)>),
-    /// Asks the leader for the match index of the given Raft ID. The reply is that index and the
-    /// leader's term as two u64, or empty if the peer is not the leader.
-    Matched(u64),
-    /// Requests the pages with these (page number, hash) pairs. The reply has a u32 page number and
-    /// the image for each matching page, up to a size limit.
-    Pages(Vec<(u32, u128)>),
+pub(crate) struct AppliedIndexRequest;
+request!(AppliedIndex, Data, AppliedIndexRequest => u64);
+
+/// Requests the match index of the member with this Raft ID. Only a leader knows it.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct MatchIndexRequest(pub(crate) u64);
+request!(MatchIndex, Data, MatchIndexRequest => Option<MatchIndex>);
+
+/// The last index that a member has acknowledged to the leader of `term`.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct MatchIndex {
+    pub(crate) index: u64,
+    term: u64,
 }
+
+/// Requests the numbers of those (page number, hash) pairs that the peer does not have.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct MissingPagesRequest(Vec<(u32, u128)>);
+request!(MissingPages, Data, MissingPagesRequest => Vec<u32>);
+
+/// Requests the number and image of each page that matches one of these pairs, up to a size limit.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct PagesRequest(Vec<(u32, u128)>);
+request!(Pages, Data, PagesRequest => Vec<(u32, Blob)>);
 
 impl Repairs {
     pub(crate) fn new(
@@ -242,38 +252,35 @@ impl Repairs {
         (id, addr): (u64, &str),
         missing: &[CorruptPage],
         size: PageSize,
-    ) -> Result<Images, TransportError> {
+    ) -> Result<Images, CallError> {
         let wanted = missing
             .iter()
             .map(|corruption| (corruption.location.page().number(), corruption.expected.0));
-        let body = Bytes::from(message::encode(&RepairRequest::Pages(wanted.collect())));
-        let peer = self.endpoint.peer(addr, Some(id));
-        let reply = peer.request(kind::PAGES, Priority::Data, body, REPAIR_REQUEST_TIMEOUT);
-        let reply = reply.await?;
-        Ok(parse(&reply, size))
-    }
-
-    /// Builds the reply to a peer's request. Blocks.
-    pub(crate) fn serve(&self, raft: &Raft, wanted: &RepairRequest) -> Vec<u8> {
-        match wanted {
-            RepairRequest::Applied => self
-                .applied_state
-                .positions()
-                .index()
-                .to_le_bytes()
-                .to_vec(),
-            RepairRequest::Missing(pages) => self.missing_pages(pages),
-            RepairRequest::Matched(node) => Self::matched(raft, *node).unwrap_or_default(),
-            RepairRequest::Pages(pages) => self.matching_pages(pages),
+        let (peer, request) = (
+            self.endpoint.peer(addr, Some(id)),
+            PagesRequest(wanted.collect()),
+        );
+        let mut images = Images::new();
+        for (number, Blob(image)) in call(&peer, &request, REPAIR_REQUEST_TIMEOUT).await? {
+            if let Some(page) = PageNumber::new(number).filter(|_| image.len() == size.len()) {
+                images.insert((page, PageHash::of(page, &image).0), image);
+            }
         }
+        Ok(images)
     }
 
-    fn matched(raft: &Raft, node: u64) -> Option<Vec<u8>> {
+    /// Serves a peer's request.
+    pub(crate) fn match_index(
+        raft: &Raft,
+        MatchIndexRequest(node): MatchIndexRequest,
+    ) -> Option<MatchIndex> {
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
         let matched = metrics.replication.as_ref()?.get(&node).copied().flatten();
-        let matched = matched.map_or(0, |matched| matched.index);
-        Some([matched.to_le_bytes(), metrics.current_term.to_le_bytes()].concat())
+        Some(MatchIndex {
+            index: matched.map_or(0, |matched| matched.index),
+            term: metrics.current_term,
+        })
     }
 
     /// Asks the leader for this node's match index. Returns `None` unless the leader replies in
@@ -285,16 +292,19 @@ impl Repairs {
             (metrics.current_leader?, metrics.current_term)
         };
         let (id, addr) = self.peers().into_iter().find(|(id, _)| *id == leader)?;
-        let body = Bytes::from(message::encode(&RepairRequest::Matched(self.raft_id)));
-        let peer = self.endpoint.peer(&addr, Some(id));
-        let reply = peer.request(kind::PAGES, Priority::Data, body, REPAIR_REQUEST_TIMEOUT);
-        let reply = reply.await.ok()?;
-        let (matched, rest) = reply.split_first_chunk()?;
-        let leader_term = u64::from_le_bytes(*rest.first_chunk()?);
-        (leader_term == term).then_some(u64::from_le_bytes(*matched))
+        let (peer, request) = (
+            self.endpoint.peer(&addr, Some(id)),
+            MatchIndexRequest(self.raft_id),
+        );
+        let matched = call(&peer, &request, REPAIR_REQUEST_TIMEOUT).await.ok()??;
+        (matched.term == term).then_some(matched.index)
     }
 
-    fn missing_pages(&self, pages: &[(u32, u128)]) -> Vec<u8> {
+    /// Serves a peer's request. Blocks.
+    pub(crate) fn missing_pages(
+        &self,
+        MissingPagesRequest(pages): MissingPagesRequest,
+    ) -> Vec<u32> {
         let page = |(number, hash): &(u32, u128)| {
             let page = PageNumber::new(*number)?;
             Some((page, PageHash(*hash)))
@@ -304,11 +314,11 @@ impl Repairs {
             .page_check
             .get()
             .map_or_else(Vec::new, |page_check| page_check.missing(&pages));
-        let numbers = lacking.iter().map(|page| page.number().to_le_bytes());
-        numbers.flatten().collect()
+        lacking.iter().map(|page| page.number()).collect()
     }
 
-    fn matching_pages(&self, pages: &[(u32, u128)]) -> Vec<u8> {
+    /// Serves a peer's request. Blocks.
+    pub(crate) fn matching_pages(&self, PagesRequest(pages): PagesRequest) -> Vec<(u32, Blob)> {
         let mut reply = Vec::new();
         let Some(page_check) = self.page_check.get() else {
             return reply;
@@ -317,12 +327,11 @@ impl Repairs {
             let Some(page) = PageNumber::new(*number) else {
                 continue;
             };
-            if reply.len() + page_check.page_size().len() > REPLY_BYTES_MAX {
+            if (reply.len() + 1) * page_check.page_size().len() > REPLY_BYTES_MAX {
                 break;
             }
             if let Some(image) = page_check.find(page, PageHash(*hash)) {
-                reply.extend_from_slice(&number.to_le_bytes());
-                reply.extend_from_slice(&image);
+                reply.push((*number, Blob(image)));
             }
         }
         reply
@@ -336,14 +345,9 @@ impl Repairs {
         let started = Instant::now();
         while started.elapsed() < REPAIR_REQUEST_TIMEOUT {
             for (id, addr) in self.peers().into_iter().filter(|(id, _)| *id != origin) {
-                let body = Bytes::from(message::encode(&RepairRequest::Applied));
                 let peer = self.endpoint.peer(&addr, Some(id));
-                let reply = peer.request(kind::PAGES, Priority::Data, body, REPAIR_REQUEST_TIMEOUT);
-                let Ok(reply) = reply.await else { continue };
-                let applied = reply
-                    .first_chunk()
-                    .map(|applied| u64::from_le_bytes(*applied));
-                if applied.is_some_and(|applied| applied >= index) {
+                let applied = call(&peer, &AppliedIndexRequest, REPAIR_REQUEST_TIMEOUT).await;
+                if applied.is_ok_and(|applied| applied >= index) {
                     self.log_differences(id, &addr).await;
                     return true;
                 }
@@ -361,12 +365,14 @@ impl Repairs {
         let mut differing = Vec::new();
         for pages in page_check.current().chunks(HASHES_PER_REQUEST_MAX) {
             let pages = pages.iter().map(|(page, hash)| (page.number(), hash.0));
-            let body = Bytes::from(message::encode(&RepairRequest::Missing(pages.collect())));
-            let peer = self.endpoint.peer(addr, Some(id));
-            let reply = peer.request(kind::PAGES, Priority::Data, body, REPAIR_REQUEST_TIMEOUT);
-            let Ok(reply) = reply.await else { return };
-            let numbers = reply.as_chunks::<4>().0.iter();
-            differing.extend(numbers.map(|number| u32::from_le_bytes(*number)));
+            let (peer, request) = (
+                self.endpoint.peer(addr, Some(id)),
+                MissingPagesRequest(pages.collect()),
+            );
+            let Ok(numbers) = call(&peer, &request, REPAIR_REQUEST_TIMEOUT).await else {
+                return;
+            };
+            differing.extend(numbers);
         }
         let (count, named) = (differing.len(), differing.len().min(LISTED_PAGES_MAX));
         tracing::error!(
@@ -395,18 +401,6 @@ impl Repairs {
         }
         Ok(images.len() == corrupted.len())
     }
-}
-
-fn parse(reply: &[u8], size: PageSize) -> Images {
-    let mut images = Images::new();
-    for item in reply.chunks_exact(size.len() + 4) {
-        let (number, image) = item.split_at(4);
-        let number = u32::from_le_bytes(number.try_into().expect("4 bytes"));
-        if let Some(page) = PageNumber::new(number) {
-            images.insert((page, PageHash::of(page, image).0), image.to_vec());
-        }
-    }
-    images
 }
 
 /// Looks for valid copies in this node's WAL and main file.

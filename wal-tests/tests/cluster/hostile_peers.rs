@@ -17,13 +17,20 @@ use wal_tests::in_process::InProcessCluster;
 use wal_tests::seed::{Random, seed};
 use wal_tests::subprocess::simulated;
 
-/// Request and stream kinds; see `peers/wire.rs`.
+/// Request and stream kinds; see `api/call.rs`.
 const VOTE: u8 = 1;
 const PRE_VOTE: u8 = 2;
 const TRANSFER: u8 = 3;
 const HEARTBEAT: u8 = 4;
 const APPEND: u8 = 5;
 const SNAPSHOT: u8 = 6;
+const GREETING: u8 = 0;
+const ADOPT: u8 = 11;
+/// The start of a response that is a `Rejection`, by variant.
+const UNKNOWN_KIND: &[u8] = &[1, 0];
+const MALFORMED: &[u8] = &[1, 1];
+const NO_CLUSTER: &[u8] = &[1, 2];
+const DECLINED: &[u8] = &[1, 5];
 /// The encoded reply to a rejected append.
 const REJECTED: &[u8] = &[5];
 /// A Raft id that belongs to no member.
@@ -40,21 +47,22 @@ struct Attacker {
 
 impl Attacker {
     fn new(cluster: &InProcessCluster, node: u64) -> Self {
-        Self::offering(cluster, node, VersionRange::SUPPORTED)
+        Self::with(cluster, node, |_| {})
     }
 
-    fn offering(cluster: &InProcessCluster, node: u64, versions: VersionRange) -> Self {
+    fn with(cluster: &InProcessCluster, node: u64, tune: impl Fn(&mut EndpointOptions)) -> Self {
         let id = u128::from_str_radix(&cluster.status(0).cluster_id, 16).unwrap();
-        let options = EndpointOptions {
+        let mut options = EndpointOptions {
             bind: SocketAddr::from(([127, 0, 0, 1], 0)),
             security: Security::Loopback,
             node,
             cluster: Some(ClusterId(id)),
-            versions,
+            versions: VersionRange::SUPPORTED,
             keep_alive: Duration::from_millis(200),
             idle_timeout: Duration::from_secs(2),
             connect_timeout: Duration::from_secs(1),
         };
+        tune(&mut options);
         let bound = cluster.spawn(async move { Endpoint::bind(&options).unwrap() });
         Self {
             endpoint: cluster.join(bound),
@@ -123,6 +131,13 @@ fn number(value: u64, out: &mut Vec<u8>) {
             out.extend_from_slice(&value.to_le_bytes());
         }
     }
+}
+
+fn heartbeat(append_frame: &[u8]) -> Vec<u8> {
+    let mut out = Vec::new();
+    number(append_frame.len() as u64, &mut out);
+    out.extend_from_slice(append_frame);
+    out
 }
 
 /// The vote that a message claims.
@@ -273,8 +288,13 @@ fn heartbeat_with_max_term_is_rejected() {
             for term in [u64::MAX, u64::MAX - 1, 1 << 63] {
                 let body = Vote::leader(term, node).append(Some(last), &[], Some(last));
                 for to in 0..3 {
-                    let reply = attacker.call(&mut cluster, to, HEARTBEAT, body.clone());
-                    assert_eq!(reply.as_deref(), Some(REJECTED), "by node {}", to + 1);
+                    let reply = attacker.call(&mut cluster, to, HEARTBEAT, heartbeat(&body));
+                    assert_eq!(
+                        reply.unwrap(),
+                        [&[0], REJECTED].concat(),
+                        "by node {}",
+                        to + 1
+                    );
                 }
             }
         }
@@ -298,7 +318,7 @@ fn vote_request_with_max_term_is_rejected() {
                 for to in 0..3 {
                     let body = vote.request(Some(last));
                     let reply = attacker.call(&mut cluster, to, kind, body);
-                    assert_eq!(reply.as_deref(), Some(&[][..]), "by node {}", to + 1);
+                    assert!(reply.unwrap().starts_with(DECLINED), "by node {}", to + 1);
                 }
             }
         }
@@ -330,6 +350,34 @@ fn malformed_entry_is_not_appended() {
 }
 
 #[test]
+fn peer_without_cluster_can_only_greet_and_adopt() {
+    simulated(|| {
+        let (mut cluster, leader, last) = start();
+        let outsider = Attacker::with(&cluster, UNKNOWN_ID, |it| it.cluster = None);
+        let mut kinds = 0;
+        for kind in 0..=u8::MAX {
+            // No request accepts these bytes, so an admitted one is reported as malformed.
+            let reply = outsider
+                .call(&mut cluster, leader, kind, vec![255])
+                .unwrap();
+            if reply == UNKNOWN_KIND {
+                continue;
+            }
+            kinds += 1;
+            let expected = match kind {
+                GREETING | ADOPT => MALFORMED,
+                _ => NO_CLUSTER,
+            };
+            assert!(reply.starts_with(expected), "kind {kind}: {reply:?}");
+        }
+        assert!(kinds > ADOPT);
+        let frame = Vote::leader(last.term, UNKNOWN_ID).append(Some(last), &[], None);
+        let replies = outsider.stream(&mut cluster, leader, (APPEND, Vec::new()), vec![frame]);
+        assert!(replies.is_empty(), "{replies:?}");
+    });
+}
+
+#[test]
 fn incompatible_peer_fails_a_health_check() {
     simulated(|| {
         let (mut cluster, leader, _) = start();
@@ -338,7 +386,9 @@ fn incompatible_peer_fails_a_health_check() {
             findings.find(|finding| finding.check == "protocol_version")
         };
         assert!(finding(&cluster).is_none());
-        let old = Attacker::offering(&cluster, UNKNOWN_ID, VersionRange::new(1, 0).unwrap());
+        let old = Attacker::with(&cluster, UNKNOWN_ID, |it| {
+            it.versions = VersionRange::new(1, 0).unwrap();
+        });
         assert_eq!(old.call(&mut cluster, leader, VOTE, Vec::new()), None);
         let cause = finding(&cluster).unwrap().problem.cause;
         assert!(cause.contains("it uses protocol version 1,"), "{cause}");
@@ -481,7 +531,7 @@ fn send_random_message(
         }
         HEARTBEAT => {
             for frame in generator.appends(node, plausible) {
-                let _ = attacker.call(cluster, to, HEARTBEAT, frame);
+                let _ = attacker.call(cluster, to, HEARTBEAT, heartbeat(&frame));
             }
         }
         SNAPSHOT => {

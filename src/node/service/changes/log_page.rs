@@ -1,12 +1,10 @@
 //! Reads a range of the applied log for a feed.
 //!
-//! A node that was filled by a snapshot lacks entries that other nodes still have. The peer request
-//! `LOG_PAGE` asks for them: its body is a [`PageRequest`], and its reply is a [`LogPage`].
+//! A node that was filled by a snapshot lacks entries that other nodes still have.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use openraft::EntryPayload;
@@ -14,9 +12,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::RequestError;
 use crate::api::blocking::blocking;
-use crate::peers::wire::{self, kind};
+use crate::api::call::{call, request};
 use crate::service::node::Inner;
-use transport::Priority;
+
+request!(LogPage, Bulk, PageRequest => LogPage);
 
 /// Asks for the entries after one index, up to and including another.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
@@ -95,13 +94,9 @@ impl Inner {
             .map(|it| self.cluster.endpoint.peer(&it.raft_addr, Some(it.raft_id)));
         let mut replies: FuturesUnordered<_> = peers
             .zip(&members)
-            .map(|(peer, member)| async move {
-                let body = Bytes::from(wire::encode(&request));
-                let reply = peer
-                    .request(kind::LOG_PAGE, Priority::Bulk, body, PEER_TIMEOUT)
-                    .await;
-                (member, wire::decode_reply::<LogPage>(reply))
-            })
+            .map(
+                |(peer, member)| async move { (member, call(&peer, &request, PEER_TIMEOUT).await) },
+            )
             .collect();
         while best.after > request.after
             && let Some((member, reply)) = replies.next().await

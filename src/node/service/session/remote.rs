@@ -3,16 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-
 use crate::api::LeaderError;
 use crate::api::auth::Credentials;
-use crate::peers::forward::{ForwardedReply, ForwardedRequest, Operation, OperationResult};
+use crate::api::call::call;
+use crate::peers::forward::{ForwardedRequest, Operation, OperationResult};
 use crate::peers::session::{SessionOperation, SessionReply};
-use crate::peers::wire::{self, kind};
 use crate::service::node::Inner;
 use crate::service::routing::Route;
-use transport::Priority;
 
 /// Performs `work` on the leader.
 pub(super) async fn send(
@@ -48,11 +45,7 @@ pub(super) async fn send_to_member(
     let member = members.find(|member| member.raft_id == node)?;
     let peer = inner.cluster.endpoint.peer(&member.raft_addr, Some(node));
     let forwarded = ForwardedRequest::new(Operation::Session(Box::new(work)), timeout, caller);
-    let body = Bytes::from(wire::encode(&forwarded));
-    let reply = peer
-        .request(kind::FORWARD, Priority::Data, body, timeout)
-        .await;
-    let result = wire::decode_reply::<ForwardedReply>(reply).ok()?.ok()?;
+    let result = call(&peer, &forwarded, timeout).await.ok()?.ok()?;
     match result.attach(&inner.large_results, &peer, false).await {
         Ok(OperationResult::Session(reply)) => Some(reply),
         _ => None,
